@@ -13,9 +13,9 @@ pub struct DigestsResponse {
 /// The response to `POST /admin/backup/objects`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RestoreResponse {
-    /// The number of values that were written.
+    /// The number of values that the restore request wrote.
     pub written: u64,
-    /// The number of values that already existed or were superseded.
+    /// The number of values that a restore skipped because they already existed or were superseded.
     pub skipped: u64,
     pub rejected: Vec<RejectedKey>,
 }

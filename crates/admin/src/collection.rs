@@ -16,13 +16,15 @@ pub struct Collection {
     fields: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     members: Vec<String>,
-    /// Whether all names and values are base64-encoded because at least one is not valid UTF-8.
+    /// Whether all names and values of a hash or set are base64-encoded because at least one is not valid
+    /// UTF-8.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     base64: bool,
 }
 
 impl Collection {
-    /// Converts the content returned by a read. Returns `None` unless the content is a CRDT hash or set.
+    /// Converts the content returned by a read to the JSON representation of a hash or set. Returns `None`
+    /// unless the content is a CRDT hash or set.
     pub fn from_content(content: &Content) -> Option<Self> {
         let (fields, members) = match content.is_crdt().then(|| content.value())? {
             Value::String(_) => return None,

@@ -21,22 +21,22 @@ pub struct ErrorDetail {
     /// The number of replicas that the quorum requires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub required: Option<u8>,
-    /// The replicas that responded.
+    /// The replicas that responded to a request that did not reach its quorum.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub responded: Option<Vec<String>>,
-    /// The replicas that failed.
+    /// The replicas that failed in a request that did not reach its quorum.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed: Option<Vec<FailedReplica>>,
     /// The node that the write was forwarded to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub coordinator: Option<String>,
-    /// The nodes that did not acknowledge a change of properties.
+    /// The nodes that did not acknowledge a change of bucket properties.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missing: Option<Vec<String>>,
     /// The number of siblings of the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub siblings: Option<u32>,
-    /// The total size that the siblings would have.
+    /// The total size that the key's siblings would have had after the rejected write.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
     /// The limit that was exceeded, in siblings or in bytes.

@@ -63,7 +63,7 @@ pub struct BlockingOwner {
     pub missing_versions: bool,
 }
 
-/// Formats the response as text, with node names in place of IDs.
+/// Formats the versions of a key on each replica as text, with node names in place of IDs.
 pub fn render(result: &ExplainResponse, names: &NodeNames) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(["node", "role", "state", "versions"]);

@@ -47,7 +47,7 @@ fn large_group(group: &LargeGroup) -> HealthCheck {
     )
 }
 
-/// Sets `checks` and `healthy` from the other fields of `status`.
+/// Runs the cluster health checks, setting `checks` and `healthy` from the other fields of `status`.
 ///
 /// `is_stable` is the result of [`gramme_api::ClusterStatus::is_healthy`].
 pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 pub struct HealthCheck {
     pub severity: Severity,
     pub code: CheckCode,
-    /// A description for operators. Unlike the code, the message can change between releases.
+    /// A description of the health check's finding, for operators. Unlike the code, the message can change
+    /// between releases.
     pub message: String,
 }
 
@@ -37,7 +38,7 @@ impl fmt::Display for HealthCheck {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// The cluster is unhealthy.
+    /// The severity of a health check that makes the cluster unhealthy.
     Error,
     /// The condition will become an error unless an operator acts.
     Warning,
@@ -59,7 +60,7 @@ macro_rules! check_codes {
         #[serde(rename_all = "kebab-case")]
         pub enum CheckCode {
             $($code,)*
-            /// A code that was added in a later release. Nodes never send this value.
+            /// A health check code that was added in a later release. Nodes never send this value.
             #[serde(other)]
             Unknown,
         }

@@ -32,7 +32,7 @@ pub struct LocalAdminKey([u8; 32]);
 pub struct ChallengeResponse {
     /// The node's nonce, which the request signature must cover.
     nonce: String,
-    /// The proof that the node has the key: a MAC over both nonces.
+    /// The proof that the node has the local admin key: a MAC over the client's and the node's nonces.
     mac: String,
 }
 
@@ -80,7 +80,7 @@ fn constant_time_eq(one: &str, other: &str) -> bool {
 pub struct LocalAdminAuth {
     key: LocalAdminKey,
     started_at: Instant,
-    /// A random prefix of all nonces, which invalidates them when the node restarts.
+    /// A random prefix of all authentication nonces, which invalidates them when the node restarts.
     run_id: String,
     /// The nonces of recently verified requests, kept to reject replays.
     used_nonces: Mutex<BTreeMap<String, Instant>>,

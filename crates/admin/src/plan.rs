@@ -12,7 +12,7 @@ use crate::status::NodeState;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct PlanResponse {
     pub layout: LayoutVersion,
-    /// A description of each change.
+    /// A description of each layout change in the plan.
     pub changes: Vec<String>,
     pub n: BeforeAfter<u8>,
     pub partition_count: BeforeAfter<u32>,
@@ -28,7 +28,7 @@ pub struct PlanResponse {
     pub partitions_transferring: usize,
     /// The number of partitions that lose all replicas.
     pub partitions_lost: usize,
-    /// The number of other partitions that lose a majority of their replicas.
+    /// The number of partitions that lose a majority, but not all, of their replicas.
     pub partitions_quorum_lost: usize,
 }
 
@@ -46,9 +46,9 @@ pub struct PlannedNode {
     pub state: NodeState,
     pub zone: String,
     pub weight: u32,
-    /// The number of partitions that the node owns before the commit.
+    /// The number of partitions that the node owns before the plan is committed.
     pub before: usize,
-    /// The number of partitions that the node owns after the commit.
+    /// The number of partitions that the node owns after the plan is committed.
     pub after: usize,
 }
 
@@ -58,7 +58,8 @@ pub struct PlannedNode {
 pub struct UnsafeRecoverRequest {
     /// The IDs of the members that are permanently lost.
     pub lost: Vec<String>,
-    /// Whether to perform the recovery. If `false`, nothing changes and the response is a [`DataLossResponse`].
+    /// Whether to perform the unsafe recovery, accepting the data loss that it causes. If `false`, nothing
+    /// changes and the response is a [`DataLossResponse`].
     #[serde(default)]
     pub accept_data_loss: bool,
 }
@@ -70,11 +71,11 @@ pub struct DataLossResponse {
     pub partitions: usize,
     /// The number of partitions that lose all replicas.
     pub partitions_lost: usize,
-    /// The number of other partitions that lose a majority of their replicas.
+    /// The number of partitions that lose a majority, but not all, of their replicas.
     pub partitions_quorum_lost: usize,
     /// The replication factor after the recovery.
     pub n: u8,
-    /// The number of remaining members.
+    /// The number of cluster members that remain after an unsafe recovery.
     pub members: usize,
 }
 

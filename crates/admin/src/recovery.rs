@@ -16,7 +16,7 @@ pub struct RecoveryStatus {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RecoveryGroup {
     pub partitions: Vec<String>,
-    /// The number of keys that the node stores in these partitions.
+    /// The number of keys that the node stores in this group of recovering partitions.
     pub keys: u64,
     /// The owners that the node has not synchronized with since the data loss.
     pub unsynced_owners: Vec<String>,

@@ -74,7 +74,7 @@ pub struct NodeTransfers {
     pub state: NodeState,
     /// Whether the node is being removed from the cluster.
     pub leaving: bool,
-    /// Whether the node reported its progress for this request.
+    /// Whether the node reported its partition transfer progress for this request.
     pub responded: bool,
     /// Whether the node has stored the current layout.
     pub has_layout: bool,

@@ -35,7 +35,8 @@ impl Row {
         out[start..start + 4].copy_from_slice(&length.to_le_bytes());
     }
 
-    /// Reads the next row. Returns `None` at the end of the input.
+    /// Reads the next length-prefixed row (a key with all its versions) from the input. Returns `None` at the
+    /// end of the input.
     pub fn read_from(input: &mut impl Read) -> io::Result<Option<Self>> {
         let mut length = [0; 4];
         // The input may end before a row, but not within its length.
@@ -55,7 +56,7 @@ impl Row {
         Self::decode_exact(bytes.into()).map(Some).map_err(|_| malformed())
     }
 
-    /// Reads all rows of the input.
+    /// Reads all length-prefixed rows (keys with all their versions) from the input.
     pub fn read_all(mut input: &[u8]) -> io::Result<Vec<Self>> {
         std::iter::from_fn(|| Self::read_from(&mut input).transpose()).collect()
     }

@@ -76,7 +76,7 @@ pub struct MemberStatus {
     /// Whether this member is the responding node.
     pub is_self: bool,
     pub state: NodeState,
-    /// The time since `state` last changed.
+    /// The time since the member's failure detector state last changed.
     pub state_age_ms: u64,
     /// The time since the last heartbeat, or `None` if the member is alive.
     pub last_seen_ago_ms: Option<u64>,
@@ -192,18 +192,18 @@ pub struct HintStatus {
     pub bytes: u64,
     /// The number of hints that the running handoff has delivered, or `None` if no handoff is running.
     pub delivered: Option<u64>,
-    /// The duration of the running handoff, or `None` if no handoff is running.
+    /// The duration of the running hinted handoff to the member, or `None` if no handoff is running.
     pub elapsed_ms: Option<u64>,
 }
 
 /// The progress of a running anti-entropy exchange between the responding node and a member.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ExchangeStatus {
-    /// The number of partitions left to compare.
+    /// The number of partitions left to compare in this anti-entropy exchange.
     pub partitions: u64,
     /// The number of Merkle leaves left to compare.
     pub leaves: u64,
-    /// The number of keys repaired so far.
+    /// The number of keys that this anti-entropy exchange has repaired so far.
     pub keys: u64,
     pub elapsed_ms: u64,
 }

@@ -43,7 +43,8 @@ impl<H: Ord + Clone> FairPool<H> {
         self.total
     }
 
-    /// Reserves `amount` for `client`. Returns `None` if that would exceed the client's fair share.
+    /// Tries to reserve `amount` of the shared pool for `client`, within the client's fair share. Returns
+    /// `None` if that would exceed the client's fair share.
     ///
     /// Takes O(log n) time in the number of clients.
     #[must_use]
@@ -70,7 +71,8 @@ pub struct Permit<H: Ord> {
 }
 
 impl<H: Ord + Clone> Permit<H> {
-    /// Grows the reservation by `additional`. Returns `false` if that would exceed the client's fair share.
+    /// Tries to grow this permit's reservation in the shared pool by `additional`. Returns `false` if that
+    /// would exceed the client's fair share.
     ///
     /// Call this method before you allocate.
     #[must_use]
@@ -86,7 +88,7 @@ impl<H: Ord + Clone> Permit<H> {
         fits
     }
 
-    /// Shrinks or grows the reservation to `amount`.
+    /// Shrinks or grows this permit's reservation in the shared pool to `amount`.
     ///
     /// Returns `false` and leaves the reservation unchanged if growing would exceed the client's fair share.
     #[must_use]

@@ -18,9 +18,9 @@ const INCREASE_STEPS: u64 = 8;
 /// The rate bounds and latency target of an [`AdaptiveThrottle`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ThrottleConfig {
-    /// The minimum rate in bytes per second.
+    /// The lowest rate limit for background work, in bytes per second.
     pub min_rate: u64,
-    /// The maximum rate in bytes per second.
+    /// The highest rate limit for background work, in bytes per second.
     pub max_rate: u64,
     /// The highest acceptable 99th percentile of foreground latencies, in microseconds.
     pub target_p99: u64,

@@ -14,7 +14,7 @@ pub struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// Creates a full bucket that refills at `bytes_per_sec`.
+    /// Creates a full token bucket that refills at `bytes_per_sec`.
     #[must_use]
     pub fn new(bytes_per_sec: u64) -> Self {
         // A rate of zero would block the caller permanently.

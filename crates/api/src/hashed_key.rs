@@ -14,7 +14,7 @@ use gramme_ring::{KeyHash, Layout, NodeId, PartitionId};
 /// The storage namespace of an object: regular data, or hints for another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Namespace {
-    /// The node's own data.
+    /// The storage namespace for the node's own data, as opposed to hints for other nodes.
     #[default]
     Data,
     /// Hints to be delivered to the given node.
@@ -79,17 +79,18 @@ impl Ord for HashedKey {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanBound {
     pub hash: u64,
-    /// The last included key with this hash. `None` includes all keys with this hash.
+    /// The last key that the scan includes among the keys with the bound's hash. `None` includes all keys
+    /// with this hash.
     pub key: Option<Key>,
 }
 
 impl ScanBound {
-    /// Creates a bound that includes all keys with `hash`.
+    /// Creates an upper bound for a scan that includes all keys with `hash`.
     pub const fn end_of(hash: u64) -> Self {
         Self { hash, key: None }
     }
 
-    /// Creates a bound whose last included key is `hashed_key`.
+    /// Creates an upper bound for a scan whose last included key is `hashed_key`.
     pub fn at(hashed_key: &HashedKey) -> Self {
         Self {
             hash: hashed_key.hash.0,

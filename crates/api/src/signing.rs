@@ -26,9 +26,10 @@ const HEADER_LEN: usize = 2 + MAC_LEN;
 /// The secrets that sign and verify causal contexts.
 #[derive(Clone)]
 pub struct SigningKeys {
-    /// The ID and secret used to sign new contexts.
+    /// The ID and secret used to sign new causal contexts.
     pub current: (u8, [u8; 32]),
-    /// The ID and secret from before the last rotation, still accepted for verification.
+    /// The context-signing secret from before the last rotation, with its ID, still accepted for
+    /// verification.
     pub previous: Option<(u8, [u8; 32])>,
 }
 

@@ -12,11 +12,12 @@ use gramme_base::Codec;
 /// A user's access level. Each role includes the permissions of the preceding roles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// Can read keys and the cluster status.
+    /// The user role that can read keys and the cluster status.
     Read,
-    /// Can also write keys.
+    /// The user role that can write keys, in addition to reading keys and the cluster status.
     Write,
-    /// Can also change the cluster layout, bucket properties and users.
+    /// The user role that can change the cluster layout, bucket properties and users, as well as read and
+    /// write keys.
     Admin,
 }
 

@@ -32,7 +32,8 @@ const QUEUE_CAPACITY: usize = 4_096;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of warnings written per call site and `RATE_LIMIT_PERIOD`.
 const MAX_LINES_PER_CALLSITE: u64 = 20;
-/// The call-site limit for audit events. It is higher so that harmless ones cannot hide an attack.
+/// The maximum number of audit log lines written per call site and rate limit period. It is higher so that
+/// harmless ones cannot hide an attack.
 const MAX_AUDIT_LINES_PER_CALLSITE: u64 = 1_000;
 const RATE_LIMIT_PERIOD: Duration = Duration::from_secs(60);
 
@@ -80,7 +81,7 @@ pub fn flush() {
 #[derive(Clone, Debug)]
 struct Queue {
     lines: SyncSender<Vec<u8>>,
-    /// The number of queued lines that have not been written yet.
+    /// The number of queued log lines that have not been written yet.
     pending: Arc<AtomicU64>,
     dropped: Arc<AtomicU64>,
 }
@@ -98,7 +99,7 @@ impl Queue {
 }
 
 impl Write for Queue {
-    /// Queues one line. The formatter passes a complete line in each call.
+    /// Queues one log line to be written. The formatter passes a complete line in each call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.pending.fetch_add(1, Ordering::AcqRel);
         if self.lines.try_send(line.to_vec()).is_err() {

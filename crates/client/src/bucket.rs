@@ -397,7 +397,8 @@ enum Action<'a> {
 }
 
 impl Put<'_> {
-    /// Sets the causal context. The write replaces exactly the versions that `context` covers.
+    /// Sets the write's causal context, which identifies the versions that it replaces. The write replaces
+    /// exactly the versions that `context` covers.
     pub fn context(mut self, context: &Context) -> Self {
         self.context = Some(context.clone());
         self
@@ -460,7 +461,7 @@ impl Put<'_> {
         self
     }
 
-    /// Includes the key's stored versions in the response. See [`PutResponse::read`].
+    /// Includes the key's stored versions in the response to this write. See [`PutResponse::read`].
     pub const fn return_body(mut self) -> Self {
         self.options.return_body = true;
         self

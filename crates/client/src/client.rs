@@ -120,7 +120,8 @@ struct Inner {
     connections: Arc<Connections>,
     state: Mutex<State>,
     timeout: Duration,
-    /// The random ID of this client. Together with a sequence number, it uniquely identifies a put.
+    /// The random ID of this client, which is part of the unique ID of each put. Together with a sequence
+    /// number, it uniquely identifies a put.
     origin: u64,
     next_put_id: AtomicU64,
     started_at: Instant,
@@ -398,7 +399,8 @@ struct NodeResponse {
 
 type PendingAttempt<'a> = Pin<Box<dyn Future<Output = NodeResponse> + Send + 'a>>;
 
-/// Waits for the first in-flight attempt to complete. Never resolves if `in_flight` is empty.
+/// Waits for the first of a request's in-flight attempts on different nodes to complete. Never resolves if
+/// `in_flight` is empty.
 async fn next_response(in_flight: &mut Vec<PendingAttempt<'_>>) -> NodeResponse {
     let (at, response) = std::future::poll_fn(|cx| {
         let polled =

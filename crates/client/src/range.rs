@@ -62,7 +62,7 @@ pub struct Page {
 }
 
 impl RangeQuery {
-    /// Returns keys in descending order.
+    /// Makes the range query return keys in descending order.
     pub const fn reverse(mut self) -> Self {
         self.is_reversed = true;
         self
@@ -74,7 +74,7 @@ impl RangeQuery {
         self
     }
 
-    /// Starts the page after `key`, which does not have to exist.
+    /// Starts the range query's page after `key`, which does not have to exist.
     pub fn after(mut self, key: impl AsRef<[u8]>) -> Self {
         self.after = Some(to_bytes(key));
         self

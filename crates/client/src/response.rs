@@ -108,7 +108,8 @@ impl GetResponse {
         }
     }
 
-    /// Returns the causal context. A write with this context replaces all versions in this response.
+    /// Returns the causal context of this read, for the next write to the key. A write with this context
+    /// replaces all versions in this response.
     #[must_use]
     pub const fn context(&self) -> &Context {
         &self.context

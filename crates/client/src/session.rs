@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use gramme_object::Key;
 
-/// The maximum number of contexts sent with one read. If a key has more, additional reads merge them first.
+/// The maximum number of causal contexts that a session sends with one read. If a key has more, additional
+/// reads merge them first.
 pub(crate) const MAX_CONTEXTS_PER_KEY: usize = 16;
 
 /// A session that provides read-your-writes and monotonic reads to the buckets [attached to
@@ -24,7 +25,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Creates an empty session.
+    /// Creates an empty client session for read-your-writes and monotonic reads.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -46,7 +47,8 @@ impl Session {
         self.with_lock(|contexts_by_key| contexts_by_key.get(key).cloned().unwrap_or_default())
     }
 
-    /// Replaces the `covered` contexts of `key` with the `context` of the read that covered them.
+    /// Replaces the session's `covered` causal contexts for `key` with the `context` of the read that covered
+    /// them.
     pub(crate) fn record_read(&self, key: Key, covered: &[Bytes], context: Bytes) {
         self.with_lock(|contexts_by_key| {
             let contexts = contexts_by_key.entry(key).or_default();
@@ -55,7 +57,7 @@ impl Session {
         });
     }
 
-    /// Records the context of a write to `key`.
+    /// Records the causal context of a write to `key` in the session.
     pub(crate) fn record_write(&self, key: Key, context: Bytes) {
         self.with_lock(|contexts_by_key| contexts_by_key.entry(key).or_default().push(context));
     }

@@ -70,7 +70,8 @@ impl Codec for MetadataRecord {
 }
 
 impl MetadataRecord {
-    /// Returns the pair that orders records of the same scope. The greater pair wins.
+    /// Returns the pair that decides which of two metadata records for the same bucket, bucket type or user
+    /// wins. The greater pair wins.
     pub(crate) const fn precedence(&self) -> (u64, u64) {
         (self.version, self.tiebreaker)
     }
@@ -149,7 +150,8 @@ impl Buckets {
         }
     }
 
-    /// Returns the current record for `scope`, or `None` if the scope was never changed.
+    /// Returns the current metadata record for the bucket, bucket type or user `scope`, or `None` if it was
+    /// never changed.
     pub(crate) fn record(&self, scope: &Scope) -> Option<&MetadataRecord> {
         if scope.bucket_type == USERS {
             return self.users.get(scope.bucket.as_ref()?);
@@ -192,7 +194,7 @@ impl Buckets {
         Some(Users { users: users.collect(), auth_enabled: self.users.len() > 1 })
     }
 
-    /// Returns the number of buckets that have their own record.
+    /// Returns the number of buckets that have their own properties record.
     pub(crate) fn count(&self) -> usize {
         self.types.values().map(|type_entry| type_entry.buckets.len()).sum()
     }
@@ -202,7 +204,8 @@ impl Buckets {
         self.digest
     }
 
-    /// Applies `record` if it takes precedence over the current record for its scope.
+    /// Applies a bucket properties or user record if it takes precedence over the current record for its
+    /// scope.
     pub fn apply(&mut self, record: MetadataRecord) {
         if self.record(&record.scope).is_none_or(|current| current.precedence() < record.precedence()) {
             self.insert(record);
@@ -222,7 +225,7 @@ impl Buckets {
         self.digest ^= before.map_or(0, |before| before.digest());
     }
 
-    /// Builds the record that results from applying `change` to `newest`.
+    /// Builds the metadata record that results from applying `change` to the `newest` record.
     ///
     /// `tiebreaker` must be a fresh random number.
     pub(crate) fn next_record(

@@ -36,8 +36,8 @@ struct Samples {
     /// The peer's wall clock minus the local monotonic clock, in microseconds, for its most recent
     /// heartbeats.
     last: [i64; SAMPLES_PER_PEER],
-    /// Whether the peer has been down since the last sample. If so, its next heartbeat replaces all samples,
-    /// because its clock may have changed.
+    /// Whether the peer has been down since its clock was last sampled. If so, its next heartbeat replaces
+    /// all samples, because its clock may have changed.
     is_stale: bool,
 }
 
@@ -136,7 +136,7 @@ impl ClockMonitor {
         (ours.min(theirs), ours.max(theirs))
     }
 
-    /// Returns the results of `range` and [`Self::now_ms`] as one value.
+    /// Returns the lower and upper bounds on the current time together with [`Self::now_ms`].
     pub fn time(&self, now: Now) -> TimeBounds {
         if self.has_samples() && !self.offsets(now).any(exceeds_max_skew) {
             return TimeBounds::exact(now.wall_clock_us / 1_000);

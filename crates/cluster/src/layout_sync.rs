@@ -27,7 +27,7 @@ const MAX_RETAINED_CHANGES: usize = 65_536;
 /// State for fetching newer layouts from peers and sending the current layout to outdated peers.
 #[derive(Debug, Default)]
 pub struct LayoutSync {
-    /// The ID of the latest durable layout.
+    /// The ID of the latest cluster layout that this node has stored durably.
     fenced: LayoutId,
     /// The time of the last layout request to each node.
     requested_at: BTreeMap<NodeId, Instant>,
@@ -38,12 +38,12 @@ pub struct LayoutSync {
 }
 
 impl LayoutSync {
-    /// Creates the state for a node whose stored layout has the ID `fenced`.
+    /// Creates the layout synchronization state for a node whose stored layout has the ID `fenced`.
     pub(crate) fn new(fenced: LayoutId) -> Self {
         Self { fenced, ..Self::default() }
     }
 
-    /// Returns the ID of the latest durable layout.
+    /// Returns the ID of the latest cluster layout that this node has stored durably.
     ///
     /// This node rejects requests from earlier layouts, even after a crash.
     pub const fn fenced(&self) -> LayoutId {

@@ -92,7 +92,7 @@ impl Members {
         self.gossip.records().filter(|record| record.is_member()).map(|record| record.node)
     }
 
-    /// Returns the metadata published by each joined node.
+    /// Returns the gossip metadata published by each node that has joined the cluster.
     pub fn metadata(&self) -> BTreeMap<NodeId, Bytes> {
         let members = self.gossip.records().filter(|record| record.is_member());
         members.map(|record| (record.node, record.metadata.user_data.clone())).collect()

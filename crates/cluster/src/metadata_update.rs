@@ -36,7 +36,7 @@ struct PendingUpdate {
     request_id: ClientRequestId,
     precedence: (u64, u64),
     scope: Scope,
-    /// The nodes that have not acknowledged the record yet, including this node.
+    /// The nodes that have not acknowledged this property change yet, including this node.
     missing: BTreeSet<NodeId>,
     deadline: Instant,
 }
@@ -107,7 +107,7 @@ impl ClusterState {
         self.store_record(cx, record, None);
     }
 
-    /// Returns the newest record for `scope`, even if it is not durable yet.
+    /// Returns the newest bucket properties or user record for `scope`, even if it is not durable yet.
     fn newest(&self, scope: &Scope) -> Option<&MetadataRecord> {
         let unsynced = self.updates.unsynced.get(scope).map(|unsynced| &unsynced.record);
         unsynced.or_else(|| self.buckets.record(scope))
@@ -177,7 +177,7 @@ impl ClusterState {
         }
     }
 
-    /// Stores a peer's record unless an equal or newer one exists locally.
+    /// Stores a peer's bucket properties or user record unless an equal or newer one exists locally.
     ///
     /// Returns the local version if it is at least as new and already durable.
     fn on_record(
@@ -216,7 +216,7 @@ impl ClusterState {
         }
     }
 
-    /// Records that `node`, which may be this node, has durably stored a record.
+    /// Records that `node`, which may be this node, has durably stored a bucket properties or user record.
     fn on_record_acked(&mut self, cx: &mut StepContext, node: NodeId, scope: &Scope, precedence: (u64, u64)) {
         let ours = self.updates.updates.iter_mut().find(|(_, change)| change.scope == *scope);
         let Some((&id, change)) = ours else { return };

@@ -314,8 +314,8 @@ impl PartitionMap {
         QuorumSets { current: set(current), pending: pending.map(set), zones: self.zone_requirement(w) }
     }
 
-    /// Builds the zone requirement for `spec`. The members' zones are listed only if more than one zone is
-    /// required.
+    /// Builds the requirement on how many zones the replicas of the quorum `spec` must span. The members'
+    /// zones are listed only if more than one zone is required.
     fn zone_requirement(&self, spec: QuorumSpec) -> ZoneRequirement {
         let zone = |member: &Member| (member.id, self.zone(member.id));
         let node_zones = if spec.zones > 1 { self.members().iter().map(zone).collect() } else { Vec::new() };

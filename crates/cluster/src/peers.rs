@@ -19,7 +19,7 @@ struct Peer {
     /// Whether the peer is connected with a compatible protocol version.
     is_connected: bool,
     gossip_state: MemberState,
-    /// The time at which the peer entered its current state.
+    /// The time at which the peer entered its current liveness state (alive, suspect or down).
     since: Instant,
     heartbeat: Option<(Heartbeat, Instant)>,
     /// The time at which this node learned of the peer's last restart or data loss.

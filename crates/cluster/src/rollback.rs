@@ -59,14 +59,15 @@ pub const VERIFY_TIMEOUT_US: u64 = 2_000_000;
 /// The result of checking a log position that a peer echoed against the local timeline history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RollbackCheck {
-    /// The position is in the local history, or its timeline is already marked as lost.
+    /// The log position that a peer echoed is in this node's history, or its timeline is already marked as
+    /// lost.
     Consistent,
-    /// The position is not in the local history, so this node has lost data.
+    /// The log position that a peer echoed is not in this node's history, so this node has lost data.
     RolledBack,
     /// The peer is out of date: the position predates a data loss that was already recorded, and the peer is
     /// known to this node.
     StalePeer,
-    /// The position is corrupt or forged.
+    /// The log position that a peer echoed has an invalid MAC, so it is corrupt or forged.
     InvalidMac,
 }
 
@@ -94,7 +95,7 @@ impl PeerPosition {
 pub struct RollbackDetector {
     /// The timelines of this data directory, ending with the current one.
     timelines: Vec<Timeline>,
-    /// The log sequence number at which this run began.
+    /// The log sequence number at which the current run of the node process began.
     base: u64,
     /// The sequence number of the last synced batch, counted from the creation of the log. Each shard updates
     /// it independently.
@@ -102,16 +103,18 @@ pub struct RollbackDetector {
     /// The latest log position of each peer. The entry for this node's own ID is the most recent position
     /// that it has recorded as lost.
     peer_positions: BTreeMap<NodeId, PeerPosition>,
-    /// Whether `peer_positions` has changed since it was last stored.
+    /// Whether the latest known log positions of the peers have changed since they were last stored.
     is_dirty: bool,
     /// The peers that have acknowledged a heartbeat from this run.
     confirmed_by: BTreeSet<NodeId>,
-    /// Whether [`VERIFY_TIMEOUT_US`] has elapsed.
+    /// Whether the timeout for peers to verify that this node's data was not rolled back
+    /// ([`VERIFY_TIMEOUT_US`]) has elapsed.
     deadline_passed: bool,
 }
 
 impl RollbackDetector {
-    /// Loads the stored timeline history and appends a new timeline with the ID `timeline_id`.
+    /// Creates the rollback detector by loading the data directory's stored history and appending a new
+    /// timeline with the ID `timeline_id`.
     pub fn new(map: &PartitionMap, recovered: &StoredState, timeline_id: u64) -> Result<Self, DecodeError> {
         let mut timelines = TIMELINES.find(&recovered.meta)?.unwrap_or_default();
         let reported = PEER_POSITIONS.find(&recovered.meta)?.unwrap_or_default();
@@ -134,7 +137,8 @@ impl RollbackDetector {
         })
     }
 
-    /// Returns the row that persists the timeline history.
+    /// Returns the storage write that persists the data directory's timeline history, which is used to detect
+    /// rollbacks.
     pub fn record(&self) -> BatchOp {
         TIMELINES.row(&self.timelines)
     }
@@ -216,7 +220,8 @@ impl RollbackDetector {
         is_first
     }
 
-    /// Records that the verification timeout has elapsed, after which one confirmation is enough.
+    /// Records that the timeout for rollback verification has elapsed, after which one peer's confirmation is
+    /// enough.
     pub const fn on_deadline(&mut self) {
         self.deadline_passed = true;
     }
@@ -228,7 +233,8 @@ impl RollbackDetector {
         all || !has_others || self.deadline_passed && others.any(|node| self.confirmed_by.contains(&node))
     }
 
-    /// Checks whether a log position echoed by a peer is in the local timeline history.
+    /// Checks whether this node's data was rolled back, by looking up a log position echoed by a peer in the
+    /// local history.
     ///
     /// Call this before [`Self::record_heartbeat`].
     pub fn check(

@@ -170,12 +170,12 @@ pub(crate) fn renew_if_due(config: &Config) {
 pub struct CertRenewer {
     /// The modification times of the node certificate, the CA certificate, and the HTTPS certificate and key.
     modified: [Option<SystemTime>; 4],
-    /// The time of the last check for renewal.
+    /// The time of the last check for whether the node's certificate is due for renewal.
     last_check: Instant,
 }
 
 impl CertRenewer {
-    /// Creates the renewer at node startup, and renews the certificate if it is due.
+    /// Creates the certificate renewer at node startup, and renews the certificate if it is due.
     pub fn new(config: &Config) -> Self {
         renew_if_due(config);
         Self { modified: modified(config), last_check: Instant::now() }

@@ -11,7 +11,7 @@ use crate::network_partition::{DEV_PARENT_ENV, PATH_ENV};
 use crate::ports::PORT_RANGE_ENV;
 
 const PREFIX: &str = "GRAMME_";
-/// The variables of the command-line client and of `gramme dev`.
+/// The names of the environment variables that the command-line client and `gramme dev` read.
 const CLI_VARIABLES: [&str; 6] =
     ["GRAMME_ENDPOINT", "GRAMME_CACERT", "GRAMME_SECRET", PORT_RANGE_ENV, DEV_PARENT_ENV, PATH_ENV];
 

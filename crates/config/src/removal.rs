@@ -32,7 +32,8 @@ pub const fn reason(is_force_removed: bool) -> &'static str {
     }
 }
 
-/// Writes the removal marker, which contains `reason`, next to the ring file.
+/// Writes a marker file next to the ring file, recording that the node was removed from its cluster for
+/// `reason`.
 pub fn record(ring: &Path, reason: &str) {
     if let Err(error) = fs::write(marker_path(ring), reason) {
         tracing::error!(%error, "cannot record that this node was removed; do not start it again");

@@ -51,14 +51,15 @@ pub(crate) struct PutId {
 }
 
 type Outcome = Result<ForwardResult, PutError>;
-/// The requesters waiting for one put. There is usually only one.
+/// The clients and peers that are waiting for the outcome of one put. There is usually only one.
 type Requesters = SmallVec<[PutRequester; 1]>;
 
 #[derive(Debug)]
 struct Entry {
     put_id: PutId,
     expires_at: Instant,
-    /// A hash of the key. Storing the key itself would keep the whole request buffer alive.
+    /// A hash of the key that the put in this deduplication entry writes. Storing the key itself would keep
+    /// the whole request buffer alive.
     key: u64,
     state: State,
 }
@@ -79,16 +80,17 @@ enum State {
 pub(crate) struct DedupWindow {
     pub(crate) now: Instant,
     pub(crate) expires_at: Instant,
-    /// Whether the request limit allows one more waiting request.
+    /// Whether the request limit allows one more duplicate of an in-flight put to wait for its outcome.
     pub(crate) may_wait: bool,
 }
 
 /// The result of looking up an incoming put in the deduplication table.
 pub(crate) enum DedupResult {
     New,
-    /// The put is in flight. The new requester will receive the same outcome.
+    /// The incoming put is a duplicate of a put that is still in flight. The new requester will receive the
+    /// same outcome.
     InFlight,
-    /// The put is in flight, and too many requests are already waiting.
+    /// The incoming put duplicates an in-flight put for which too many requests are already waiting.
     TooManyWaiters(PutRequester),
     /// The put ID was already used for a different key, so the sender is faulty or malicious.
     Reused(PutRequester),
@@ -114,9 +116,10 @@ fn outcome_for_duplicates(done: ForwardResult, writer_context: Context) -> Outco
 
 #[derive(Debug, Default)]
 pub(crate) struct DedupTable {
-    /// The entries, oldest first.
+    /// The entries of the put deduplication table, oldest first.
     entries: VecDeque<Entry>,
-    /// The sequence number of the oldest entry. `index` maps put IDs to these sequence numbers.
+    /// The sequence number of the oldest entry in the put deduplication table. `index` maps put IDs to these
+    /// sequence numbers.
     first: usize,
     index: BTreeMap<PutId, usize>,
 }
@@ -178,7 +181,7 @@ impl DedupTable {
         self.entries.push_back(entry);
     }
 
-    /// Evicts completed puts that have expired or exceed the table's capacity.
+    /// Evicts completed puts that have expired or exceed the capacity of the deduplication table.
     ///
     /// In-flight puts are kept because requesters are waiting for them. The request limit bounds their
     /// number.

@@ -22,12 +22,12 @@ use crate::get::to_get_reply;
 /// The maximum number of concurrent explain requests.
 const MAX_CONCURRENT_EXPLAINS: usize = 64;
 
-/// An in-flight explain request.
+/// An in-flight explain request, which reads a key's state on each replica for diagnostics.
 #[derive(Debug)]
 pub(crate) struct PendingExplain {
     request_id: ClientRequestId,
     pub(crate) hashed_key: HashedKey,
-    /// The queried nodes, in preference list order.
+    /// The nodes that an explain request queried for their state of the key, in preference list order.
     queried: Vec<NodeId>,
     contents: BTreeMap<NodeId, ReplicaContent>,
     gc_blockers: Option<Vec<GcBlocker>>,
@@ -35,7 +35,8 @@ pub(crate) struct PendingExplain {
 }
 
 impl Coordinator {
-    /// Starts an explain request for `key`. `timeout` is in milliseconds.
+    /// Starts an explain request, which reads the state of `key` on each replica for diagnostics. `timeout`
+    /// is in milliseconds.
     pub fn start_explain(
         &mut self,
         local: &mut ShardContext<'_>,

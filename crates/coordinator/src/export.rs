@@ -37,11 +37,12 @@ type ReplicaRow = (Option<u128>, Bytes);
 /// A client request to export part of a partition.
 #[derive(Clone, Debug)]
 pub struct ClientExport {
-    /// The key to resume after. It applies only to keys that have the first hash of the range.
+    /// The key after which the partition export resumes. It applies only to keys that have the first hash of
+    /// the range.
     pub after: Option<Key>,
     pub partition: PartitionId,
     pub kind: ExportKind,
-    /// Whether a response from one owner is enough, instead of a quorum.
+    /// Whether a response from one owner is enough for the partition export, instead of a quorum.
     pub is_partial: bool,
     /// The client's timeout, in milliseconds.
     pub timeout_ms: u32,
@@ -52,7 +53,7 @@ pub struct ClientExport {
 pub enum ExportKind {
     /// The leaves of the partition's Merkle tree.
     Leaves,
-    /// The rows in an inclusive hash range.
+    /// An export of a partition's rows in an inclusive range of key hashes.
     Rows(u64, u64),
 }
 
@@ -244,13 +245,13 @@ pub(crate) struct PendingExport {
     request_id: ClientRequestId,
     partition: PartitionId,
     kind: ExportKind,
-    /// Whether a response from one owner is enough, instead of a quorum.
+    /// Whether a response from one owner is enough for the partition export, instead of a quorum.
     is_partial: bool,
     pub(crate) waiting: BTreeSet<NodeId>,
     parts: BTreeMap<NodeId, ExportPart>,
     failed: Vec<(NodeId, ReplicaError)>,
     deadline: Instant,
-    /// The finished response, while the background throttle delays it.
+    /// The finished response to an export request, while the background throttle delays it.
     throttled_response: Option<Response>,
 }
 

@@ -25,7 +25,7 @@ pub(crate) struct PendingForward {
     pub(crate) hashed_key: HashedKey,
     put_id: PutId,
     put: peer::Put,
-    /// The owners not yet tried, in reverse order.
+    /// The owners to which the put has not been forwarded yet, in reverse order.
     candidates: Vec<NodeId>,
     failed: Vec<(NodeId, ReplicaError)>,
     /// The owner that is currently handling the put.

@@ -30,7 +30,8 @@ const SESSION_MIN_BACKOFF_US: u64 = 20_000;
 const SESSION_MAX_BACKOFF_US: u64 = 1_000_000;
 /// The time to wait for a large value from one replica before requesting it from another, in microseconds.
 const VALUE_TIMEOUT_US: u64 = 25_000;
-/// The maximum number of non-owners queried for the versions that a session requires.
+/// The maximum number of non-owners that a get queries for versions that the client's session has already
+/// read or written.
 const MAX_OBSERVERS: usize = 8;
 /// The maximum number of session contexts in one get.
 const MAX_SESSION_CONTEXTS: usize = 64;
@@ -50,7 +51,7 @@ pub(crate) struct Reading {
 }
 
 impl Reading {
-    /// Passes the reply to this query to the get's state machine.
+    /// Passes a replica's reply to a follow-up query about specific versions to the get's state machine.
     fn apply_reply(&self, get: &mut GetFsm, reply: GetReply, superseded: &[Dot]) -> GetAction {
         match self.is_value_fetch {
             true => get.on_values(self.query.node, reply, superseded),
@@ -72,7 +73,7 @@ struct GetParams {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum GetRequester {
     Client(ClientRequestId),
-    /// A put that depends on the current value.
+    /// A put that is waiting for a get, because it depends on the key's current value.
     PendingPut(RequestId),
     /// A range query that is waiting for the replicas' rows.
     Range(RequestId),
@@ -92,7 +93,7 @@ pub(crate) struct PendingGet {
     r: QuorumSpec,
     pr: u8,
     sloppy: bool,
-    /// Whether nodes that may hold hints have also been queried.
+    /// Whether the get has also queried the fallback nodes that may hold hints.
     includes_fallbacks: bool,
     /// The backoff before the get is retried to meet its session guarantee, in microseconds.
     backoff_us: u64,
@@ -436,7 +437,8 @@ impl Coordinator {
         self.on_get(local, id, action);
     }
 
-    /// Charges a reply's `bytes` to a get. Returns `false` if that would exceed the memory limit.
+    /// Counts the `bytes` of a replica's reply to a get against the request memory limit. Returns `false` if
+    /// that would exceed the memory limit.
     fn reserve_memory(&mut self, cx: &StepContext, get: RequestId, bytes: usize) -> bool {
         let max = cx.limits.in_flight_bytes;
         self.gets.get_mut(&get).is_none_or(|get| get.memory.try_grow(bytes, max))
@@ -490,7 +492,7 @@ impl Coordinator {
         });
     }
 
-    /// Fails the follow-up query with ID `id`, if there is one.
+    /// Fails a get's follow-up query to a replica about specific versions, if one with ID `id` exists.
     pub(crate) fn on_query_failure(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -587,7 +589,7 @@ impl Coordinator {
     }
 }
 
-/// Chooses the owner that must send values regardless of their size.
+/// Chooses the owner that must send full values in its reply to a get, regardless of their size.
 ///
 /// This is the local node if it is a quorum-eligible owner and not overloaded, and otherwise a live owner.
 fn value_source(local: &ShardContext<'_>, get: &PendingGet) -> NodeId {

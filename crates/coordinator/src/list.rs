@@ -32,7 +32,7 @@ pub(crate) struct PendingList {
     bucket: Option<Bytes>,
     /// The position from which the listing continues.
     cursor: Cursor,
-    /// The owners of the current partition that have not been tried, in reverse order.
+    /// The owners of the current partition that the key listing has not tried, in reverse order.
     candidates: Vec<NodeId>,
     pub(crate) sent_to: Option<NodeId>,
     failed: Vec<(NodeId, ReplicaError)>,
@@ -167,8 +167,8 @@ impl Coordinator {
         self.on_page(local, id, next);
     }
 
-    /// Advances a listing after a page has arrived. `next` is the key to resume after, or `None` at the end
-    /// of the partition.
+    /// Advances a key listing after a page of keys has arrived from an owner. `next` is the key to resume
+    /// after, or `None` at the end of the partition.
     fn on_page(&mut self, local: &mut ShardContext<'_>, id: RequestId, next: Option<HashedKey>) {
         let Some(list) = self.lists.get_mut(&id) else { return };
         let has_more = next.is_some();

@@ -17,12 +17,12 @@ const SMALL_REPLY_BYTES: u64 = 4 << 10;
 pub struct RequestMemory(Arc<AtomicU64>);
 
 impl RequestMemory {
-    /// Returns `true` if at least `max_bytes` are in use.
+    /// Returns `true` if in-flight requests hold at least `max_bytes` of memory.
     pub(crate) fn is_full(&self, max_bytes: u64) -> bool {
         self.0.load(Ordering::Relaxed) >= max_bytes
     }
 
-    /// Charges `bytes` for one request until the returned permit is dropped.
+    /// Counts `bytes` of memory as held by one request until the returned permit is dropped.
     pub(crate) fn acquire(&self, bytes: usize) -> MemoryPermit {
         let mut permit = MemoryPermit { total: Arc::clone(&self.0), bytes: 0 };
         permit.add(bytes as u64);
@@ -43,8 +43,8 @@ impl MemoryPermit {
         self.total.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Charges `bytes` more to the request. Returns `false` if the node's total would exceed `max_bytes`,
-    /// unless the reply is small.
+    /// Tries to add `bytes` to the memory charged to the request. Returns `false` if the node's total would
+    /// exceed `max_bytes`, unless the reply is small.
     pub(crate) fn try_grow(&mut self, bytes: usize, max_bytes: u64) -> bool {
         let bytes = bytes as u64;
         let fits = bytes <= SMALL_REPLY_BYTES || self.total.load(Ordering::Relaxed) + bytes <= max_bytes;
@@ -54,7 +54,7 @@ impl MemoryPermit {
         fits
     }
 
-    /// Releases all bytes charged to the request.
+    /// Releases all memory charged to the request.
     pub(crate) fn release(&mut self) {
         self.total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
     }

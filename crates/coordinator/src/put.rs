@@ -87,16 +87,16 @@ pub enum PutEvent {
 pub(crate) struct PendingPut {
     put_id: PutId,
     pub(crate) hashed_key: HashedKey,
-    /// The requested mutation, until it is applied.
+    /// The change that the put requests to the key, until it is applied.
     mutation: Option<Mutation>,
-    /// The value read from R owners, if the mutation depends on it.
+    /// The key's current value as read from R owners, if the put's mutation depends on it.
     current: Option<Object>,
     properties: BucketProperties,
     /// Whether fallbacks may replace owners.
     sloppy: bool,
     quorum: QuorumSpec,
     options: PutOptions,
-    /// The options for reading the current value.
+    /// The options for the quorum read of the current value that a put depends on.
     read_options: GetOptions,
     pub(crate) fsm: PutFsm,
     durability: PutDurability,
@@ -105,7 +105,8 @@ pub(crate) struct PendingPut {
     applied_at_ms: u64,
     /// The write that was sent to the replicas, or `None` if it has not been sent yet.
     pub(crate) write: Option<PreparedWrite>,
-    /// The acknowledgments known when the quorum was reached. Cleared once the response is sent.
+    /// The replica acknowledgments that were known when the put reached its quorum. Cleared once the response
+    /// is sent.
     receipt: Option<Receipt>,
     memory: MemoryPermit,
 }
@@ -142,7 +143,7 @@ impl PendingPut {
         })
     }
 
-    /// Returns `true` if the response must be delayed even though the quorum was reached.
+    /// Returns `true` if the put's response must be delayed even though its write quorum was reached.
     fn must_wait(&self) -> bool {
         let is_stored = self.write.as_ref().is_some_and(|prepared| prepared.is_stored);
         match self.options.return_body || self.should_shorten_context() && self.is_only_version() {

@@ -33,13 +33,14 @@ const MAX_CONCURRENT_GETS: usize = 16;
 #[derive(Debug)]
 pub(crate) struct PendingRange {
     request_id: ClientRequestId,
-    /// The query, with its key range advanced past the keys that were already processed.
+    /// The client's range query, with its key range advanced past the keys that were already processed.
     query: RangeQuery,
     items: Vec<(Key, GetResult)>,
-    /// The total size of the values in `items`, in bytes.
+    /// The total size of the values collected for the range query's page, in bytes.
     bytes: usize,
     rounds: u32,
-    /// The keys that remain to be processed. The list is complete up to `through`.
+    /// The keys that the range query has yet to process, each with its resolution state. The list is complete
+    /// up to `through`.
     rows: VecDeque<(Key, RangeRowState)>,
     through: Option<Key>,
     deadline: Instant,
@@ -111,7 +112,8 @@ impl PendingRange {
         Ok(())
     }
 
-    /// Returns the next divergent keys to read individually, and marks them as being read.
+    /// Returns the range query's next keys on which replicas disagree, and marks them as being read
+    /// individually.
     fn take_divergent(&mut self) -> Vec<Key> {
         let unresolved = self
             .rows

@@ -24,8 +24,8 @@ use crate::message::{MAX_SUSPICIONS_PER_MESSAGE, Message};
 const MAX_PROBES_PER_ROUND: usize = 4;
 /// The maximum number of concurrent pings on behalf of other members.
 const MAX_INDIRECT_PROBES: usize = 64;
-/// The number of rounds for which a suspicion is gossiped. It is then retained for
-/// `SUSPICION_RETENTION_ROUNDS`, so that it does not start to spread again.
+/// The number of gossip rounds for which the suspicion that a member is down is spread. It is then retained
+/// for `SUSPICION_RETENTION_ROUNDS`, so that it does not start to spread again.
 const SUSPICION_GOSSIP_ROUNDS: u64 = 12;
 const SUSPICION_RETENTION_ROUNDS: u64 = 30;
 /// The maximum number of suspicions that the detector tracks.
@@ -109,7 +109,7 @@ impl FailureDetector {
         self.probes.values().map(|probe| probe.deadline).min()
     }
 
-    /// Discards all state for a node that is no longer a member.
+    /// Discards the failure detector's state for a node that is no longer a member.
     pub(crate) fn remove_member(&mut self, node: NodeId) {
         self.members.remove(&node);
         self.probes.retain(|_, probe| probe.target != node);
@@ -362,7 +362,7 @@ impl FailureDetector {
         self.suspicions.insert(node, suspicion);
     }
 
-    /// Returns the suspicions to gossip, newest first.
+    /// Returns the members suspected to be down that should be gossiped, newest suspicion first.
     fn suspicions(&self, now: u64) -> Vec<NodeId> {
         let mut suspicions: Vec<_> =
             self.suspicions.iter().filter(|(_, suspicion)| suspicion.gossip_until > now).collect();

@@ -22,9 +22,9 @@ const DOWN_MEMBER_ROUND_RATIO: u32 = 8;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     pub messages: u64,
-    /// The total size of the sent messages, in bytes.
+    /// The total size of the sent gossip messages, in bytes.
     pub bytes: u64,
-    /// The number of messages dropped by the rate limit.
+    /// The number of gossip messages dropped by the rate limit.
     pub throttled: u64,
     /// The number of messages received from nodes that are not members.
     pub non_member_messages: u64,
@@ -47,7 +47,7 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// Creates a member from its persisted records.
+    /// Creates the gossip state machine of one member from its persisted member records.
     ///
     /// On the first run, pass the initial records, including the member's own.
     #[must_use]
@@ -97,7 +97,8 @@ impl Gossip {
         &self.stats
     }
 
-    /// Handles an input at time `now` and appends the resulting effects to `out`. `now` must never decrease.
+    /// Advances the gossip state machine with an input at time `now` and appends the resulting effects to
+    /// `out`. `now` must never decrease.
     pub fn step(&mut self, now: u64, input: Input, out: &mut Vec<Effect>) {
         let first = out.len();
         match input {
@@ -164,7 +165,7 @@ impl Gossip {
         self.send(to, Some(Message::Records { records, wants: Vec::new() }), out);
     }
 
-    /// Sends a message, or drops it if it would exceed the rate limit.
+    /// Sends a gossip message, or drops it if it would exceed the rate limit.
     fn send(&mut self, to: NodeId, message: Option<Message>, out: &mut Vec<Effect>) {
         let Some(message) = message else { return };
         if self.budget.try_consume(&message) {
@@ -253,7 +254,7 @@ impl Gossip {
         }
     }
 
-    /// Merges another member's version of a record.
+    /// Merges a gossiped member record into the local member table.
     fn merge(&mut self, record: &MemberRecord, out: &mut Vec<Effect>) {
         if !self.table.can_accept(record) {
             self.stats.rejected += 1;

@@ -145,8 +145,8 @@ impl Shared {
         self.started_at.elapsed().as_micros() as u64
     }
 
-    /// Runs the member's event loop. Errors are ignored, because lost and unauthenticated datagrams are
-    /// harmless.
+    /// Runs the background event loop of a gossip member. Errors are ignored, because lost and
+    /// unauthenticated datagrams are harmless.
     async fn run(self: Arc<Self>) {
         let (mut buffer, mut lookups) = (vec![0; 1 << 16], JoinSet::new());
         loop {

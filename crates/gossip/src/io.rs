@@ -31,7 +31,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Creates a configuration with default settings.
+    /// Creates a gossip configuration with default settings.
     ///
     /// The defaults are one round per second, a ping timeout of 300 ms, three indirect checks, four missed
     /// probes, and a rate limit of 32 KiB per second.
@@ -57,7 +57,7 @@ pub enum Input {
     Timer,
     /// A message from another member.
     Message {
-        /// The authenticated sender.
+        /// The authenticated sender of the gossip message.
         from: NodeId,
         message: Message,
     },
@@ -74,7 +74,8 @@ pub enum Input {
     Publish {
         /// The addresses at which other nodes reach this node.
         addresses: Vec<String>,
-        /// Application metadata. See [`NodeMetadata::user_data`](crate::NodeMetadata::user_data).
+        /// The application metadata that this node publishes through gossip. See
+        /// [`NodeMetadata::user_data`](crate::NodeMetadata::user_data).
         metadata: Bytes,
     },
     /// An administrator adds the node with this record to the cluster.
@@ -82,7 +83,7 @@ pub enum Input {
     /// An administrator removes a node permanently.
     Remove {
         node: NodeId,
-        /// The time of the removal, as Unix time in microseconds.
+        /// The time of the node's removal from the cluster, as Unix time in microseconds.
         at: u64,
     },
 }

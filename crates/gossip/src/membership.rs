@@ -98,7 +98,8 @@ impl fmt::Display for MemberInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// Send this datagram. Delivery need not be reliable.
+    /// A request that the caller send this gossip datagram to the given address. Delivery need not be
+    /// reliable.
     Send { to: String, datagram: Vec<u8> },
     /// A member joined, or its address, metadata or state changed.
     Changed(MemberInfo),
@@ -146,7 +147,7 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Creates a member that peers can reach at `address`.
+    /// Creates a gossip cluster member that peers can reach at `address`.
     ///
     /// `name` must be unique in the cluster. `started_at` must increase with each restart; use the Unix time
     /// in microseconds. Any node that has `secret` can join the cluster, and can read and modify all
@@ -209,7 +210,7 @@ impl Membership {
         self.gossip.next_timer()
     }
 
-    /// Handles a received datagram, if any, and all timers that are due at `now`.
+    /// Handles a received gossip datagram, if any, and all membership timers that are due at `now`.
     ///
     /// # Errors
     ///

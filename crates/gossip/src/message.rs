@@ -17,18 +17,19 @@ pub enum Message {
     Buckets(Vec<u64>),
     /// The hashes of the sender's records in the selected buckets, for node IDs from `first` to `last`.
     Digest {
-        /// A bitmask of the selected buckets.
+        /// A bitmask of the selected hash buckets of the gossip member table.
         buckets: u64,
         first: NodeId,
         last: NodeId,
-        /// Each node's ID and the hash of its record.
+        /// Each node's ID and the hash of its gossip member record.
         records: Vec<(NodeId, u64)>,
     },
-    /// Records that the recipient lacks or has in another version, and requests for records.
+    /// A gossip message with member records that the recipient lacks or has in another version, and requests
+    /// for records.
     Records {
-        /// Records to merge.
+        /// The gossiped member records that the recipient merges into its member table.
         records: Vec<MemberRecord>,
-        /// Nodes whose records the sender requests.
+        /// The nodes whose member records the sender of the gossip message requests.
         wants: Vec<NodeId>,
     },
     /// A probe that checks whether the recipient is alive.

@@ -26,8 +26,8 @@ pub struct MemberRecord {
     /// The time at which the node joined, as Unix time in microseconds on the clock of the node that admitted
     /// it.
     pub joined: u64,
-    /// The time at which the node was removed, if it was. Removal is permanent; the machine can rejoin only
-    /// with a new ID.
+    /// The time at which the node was removed from the cluster, if it was removed. Removal is permanent; the
+    /// machine can rejoin only with a new ID.
     pub removed: Option<u64>,
     /// The addresses and application metadata that the node published.
     pub metadata: NodeMetadata,
@@ -43,8 +43,8 @@ pub struct NodeMetadata {
     pub revision: u32,
     /// The addresses at which other nodes reach the node.
     pub addresses: Vec<String>,
-    /// Opaque application metadata. Members forward it without decoding it, so later versions can add fields
-    /// here.
+    /// The opaque application metadata that a node publishes through gossip. Members forward it without
+    /// decoding it, so later versions can add fields here.
     pub user_data: Bytes,
 }
 
@@ -79,7 +79,8 @@ impl MemberRecord {
             && user_data.len() <= MAX_METADATA_BYTES
     }
 
-    /// Merges another version of this record. Returns `true` if this record changed.
+    /// Merges another version of the same node's gossip member record into this one. Returns `true` if this
+    /// record changed.
     pub(crate) fn merge(&mut self, other: &Self) -> bool {
         let joined = self.joined.min(other.joined);
         let removed = match (self.removed, other.removed) {
@@ -104,7 +105,7 @@ impl MemberRecord {
         self.metadata.user_data = Bytes::copy_from_slice(&self.metadata.user_data);
     }
 
-    /// Returns a hash of the encoded record.
+    /// Returns a hash of the encoded gossip member record.
     pub(crate) fn hash(&self) -> u64 {
         let hash = blake3::hash(&self.to_bytes());
         hash.as_bytes().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))

@@ -56,14 +56,15 @@ impl TokenBucket {
         self.refilled_at = now;
     }
 
-    /// Consumes tokens for the message's size. Returns `false` if there are not enough tokens.
+    /// Tries to take the tokens for an outgoing gossip message's size from the rate limiter. Returns `false`
+    /// if there are not enough tokens.
     pub(crate) fn try_consume(&mut self, message: &Message) -> bool {
         let rest = self.tokens.checked_sub(message.size() as u64 * MICROBYTES_PER_BYTE);
         self.tokens = rest.unwrap_or(self.tokens);
         rest.is_some()
     }
 
-    /// Returns the maximum size of the next message in bytes.
+    /// Returns the maximum size that the rate limit allows for the next gossip message, in bytes.
     fn available_bytes(&self) -> usize {
         (self.tokens / MICROBYTES_PER_BYTE).min(self.max_message_bytes) as usize
     }

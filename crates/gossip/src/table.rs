@@ -19,7 +19,7 @@ pub(crate) const FULL_ID_RANGE: (NodeId, NodeId) = (NodeId(0), NodeId(u64::MAX))
 /// A filter that selects member records by bucket and by an inclusive range of node IDs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Selection {
-    /// A bitmask of the selected buckets.
+    /// A bitmask of the selected hash buckets of the gossip member table.
     pub(crate) buckets: u64,
     pub(crate) first: NodeId,
     pub(crate) last: NodeId,
@@ -37,7 +37,8 @@ pub(crate) struct MemberTable {
     buckets: [u64; BUCKET_COUNT],
 }
 
-/// Returns the bucket index of a node. Small consecutive IDs are also spread across the buckets.
+/// Returns the index of the member table's hash bucket that holds a node's record. Small consecutive IDs are
+/// also spread across the buckets.
 pub(crate) const fn bucket(node: NodeId) -> usize {
     (node.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 58) as usize
 }
@@ -47,13 +48,13 @@ impl MemberTable {
         Self { entries: BTreeMap::new(), buckets: [0; BUCKET_COUNT] }
     }
 
-    /// Returns `true` if the record is valid and would not exceed the table's capacity.
+    /// Returns `true` if the member record is valid and would not exceed the member table's capacity.
     pub(crate) fn can_accept(&self, record: &MemberRecord) -> bool {
         record.is_valid() && (self.entries.len() < MAX_RECORDS || self.entries.contains_key(&record.node))
     }
 
-    /// Merges a record into the table and returns `true` if the table changed. Does nothing if `can_accept`
-    /// rejects the record.
+    /// Merges a gossiped record into the member table and returns `true` if the table changed. Does nothing
+    /// if `can_accept` rejects the record.
     pub(crate) fn merge(&mut self, record: &MemberRecord) -> bool {
         if !self.can_accept(record) {
             return false;
@@ -86,7 +87,7 @@ impl MemberTable {
         self.records().filter(|record| record.is_member()).map(|record| record.node)
     }
 
-    /// Returns the hash of the whole table.
+    /// Returns the hash of the whole gossip member table.
     ///
     /// The bucket hashes are hashed instead of combined with XOR, because equal changes in two buckets would
     /// cancel out.
@@ -102,7 +103,7 @@ impl MemberTable {
         &self.buckets
     }
 
-    /// Returns the records that match `selection`, with their hashes.
+    /// Returns the member table's records that match `selection`, with their hashes.
     pub(crate) fn select(&self, selection: Selection) -> impl Iterator<Item = (&MemberRecord, u64)> {
         let Selection { buckets, first, last } = selection;
         let ids = (first <= last).then_some(first..=last);

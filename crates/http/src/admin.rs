@@ -98,7 +98,7 @@ pub(crate) async fn losses(handle: &Handle, is_accepted: bool) -> Result<Respons
     }
 }
 
-/// Groups the partitions that are waiting for the same nodes, which keeps the response short.
+/// Groups the recovering partitions that are waiting for the same nodes, which keeps the response short.
 fn recovery_groups(partitions: &[RecoveringPartition]) -> Vec<RecoveryGroup> {
     let mut groups: BTreeMap<_, Vec<&RecoveringPartition>> = BTreeMap::new();
     for partition in partitions {

@@ -62,7 +62,7 @@ impl PendingBody {
         error
     }
 
-    /// Reads a body of at most `limit` bytes and appends it to `prefix`.
+    /// Reads an HTTP request body of at most `limit` bytes and appends it to `prefix`.
     ///
     /// The body counts against the memory limit until the returned permit is dropped.
     pub(crate) async fn read(

@@ -17,7 +17,7 @@ pub(crate) struct HttpError {
     status: StatusCode,
     code: String,
     message: String,
-    /// Boxed to keep `Result<_, HttpError>` small.
+    /// The machine-readable details of the HTTP error, boxed to keep `Result<_, HttpError>` small.
     detail: Box<ErrorDetail>,
     headers: Vec<(header::HeaderName, HeaderValue)>,
 }
@@ -42,7 +42,7 @@ impl HttpError {
         self
     }
 
-    /// Marks the request as possibly applied, fully or in part.
+    /// Marks the HTTP error to show that the failed request may have been applied, fully or in part.
     pub(crate) fn with_may_be_stored(mut self) -> Self {
         self.detail.may_be_stored = Some(true);
         self

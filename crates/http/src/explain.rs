@@ -16,7 +16,7 @@ use crate::admin::{json_response, node_state, timeout_error};
 use crate::error::HttpError;
 use crate::path::ObjectName;
 
-/// The timeout for responses from other nodes, in milliseconds.
+/// The timeout for other nodes' responses to an explain request, in milliseconds.
 const REPLICA_TIMEOUT_MS: u32 = 700;
 /// The overall timeout for an explain request.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(950);

@@ -11,7 +11,7 @@ use serde::Serialize;
 pub(crate) struct Item<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
-    /// The value, if the key has exactly one.
+    /// The key's value in a JSON response, if the key has exactly one.
     #[serde(flatten)]
     only: Option<ValueJson<'a>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -172,7 +172,8 @@ impl WriteRequest {
         Ok(request)
     }
 
-    /// Checks that a touch request sets an expiry and has no context.
+    /// Checks that a touch request, which changes only a value's expiry, sets an expiry and has no causal
+    /// context.
     fn check_touch(&self) -> Result<(), HttpError> {
         if self.expiry == Expiry::BucketDefault {
             return Err(bad_touch("a touch needs an X-Gramme-Expires header"));
@@ -243,7 +244,8 @@ async fn write(
     request.send(handle, WriteOp::Put(content)).await
 }
 
-/// Deletes the versions that the context covers. Without a context, deletes the versions that a read finds.
+/// Handles an HTTP `DELETE` of a key by deleting the versions that the causal context covers. Without a
+/// context, deletes the versions that a read finds.
 pub(crate) async fn delete(handle: &Handle, name: &ObjectName, parts: &Parts) -> Result<Response, HttpError> {
     let mut params = Params::parse(&parts.uri)?;
     if params.touch {

@@ -30,7 +30,7 @@ struct Operations {
     increment_fields: BTreeMap<String, i64>,
     remove: Option<Vec<String>>,
     add: Option<Vec<String>>,
-    /// Whether names and values are base64-encoded.
+    /// Whether the names and values in a request's CRDT operations are base64-encoded.
     base64: bool,
 }
 

@@ -24,12 +24,14 @@ const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-
 pub struct OriginCheck {
     /// The host names that this node advertises to other nodes.
     advertised: Vec<String>,
-    /// The host names that the operator has allowed, such as the name of a proxy.
+    /// The host names under which the operator allows browsers to reach the node, such as the name of a
+    /// proxy.
     allowed: Vec<String>,
 }
 
 impl OriginCheck {
-    /// Creates a filter that accepts the advertised and allowed host names in `config`.
+    /// Creates a filter against cross-origin and DNS-rebinding requests that accepts the advertised and
+    /// allowed host names in `config`.
     pub fn new(config: &Config) -> Self {
         let advertised = config.advertise_addr.iter().flatten().map(|address| host_of(address).to_owned());
         Self { advertised: advertised.collect(), allowed: config.http_allowed_hosts.clone() }

@@ -56,7 +56,7 @@ pub(crate) enum Resource {
     AcceptDataLoss,
     /// The staged plan of layout changes.
     Plan,
-    /// The endpoint that commits the staged plan.
+    /// The HTTP endpoint that commits the staged plan of cluster layout changes.
     Commit,
     /// The endpoint that removes lost members without a majority vote.
     UnsafeRecover,
@@ -64,7 +64,7 @@ pub(crate) enum Resource {
     Transfers,
     /// The members, and the partitions that they own.
     Ring,
-    /// Raw rows, for backups.
+    /// The HTTP endpoint for raw rows (keys with all their versions), for backups.
     Rows,
     /// The Merkle leaf digests of a partition, for backups.
     Leaves,
@@ -147,7 +147,8 @@ pub(crate) fn parse(path: &str) -> Result<Resource, HttpError> {
     }
 }
 
-/// Parses `BUCKET/KEY` or `types/TYPE/BUCKET/KEY`.
+/// Parses the `BUCKET/KEY` or `types/TYPE/BUCKET/KEY` path of an explain request, which shows a key's
+/// versions on each replica.
 fn explain(name: &str) -> Result<Resource, HttpError> {
     let segments: Vec<&str> = name.split('/').collect();
     let (bucket_type, bucket, key, has_type) = match segments[..] {

@@ -84,7 +84,7 @@ pub(crate) async fn put(
     change(handle, scope, parts, PropertiesChange::Set(parse(&body)?)).await
 }
 
-/// Resets all properties to their defaults.
+/// Resets all properties of a bucket or bucket type to their defaults.
 pub(crate) async fn delete(handle: &Handle, scope: Scope, parts: &Parts) -> Result<Response, HttpError> {
     change(handle, scope, parts, PropertiesChange::Reset).await
 }

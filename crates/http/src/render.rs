@@ -186,7 +186,8 @@ fn version_headers(dot: Dot, sibling: &Sibling) -> HeaderMap {
     headers
 }
 
-/// Adds a stored header to a response. User metadata is returned under both the Gramme and the Riak prefix.
+/// Adds a header that was stored with a value to the HTTP response. User metadata is returned under both the
+/// Gramme and the Riak prefix.
 fn put_stored(headers: &mut HeaderMap, name: &[u8], value: &[u8]) {
     let Ok(value) = HeaderValue::from_bytes(value) else { return };
     // Native clients can store arbitrary headers. Return only these, because other names could be mistaken

@@ -56,7 +56,7 @@ async fn parse<T: serde::de::DeserializeOwned>(
     serde_json::from_slice(&body).map_err(|error| HttpError::bad_request("bad-body", error.to_string()))
 }
 
-/// Adds changes to the plan that is staged on this node.
+/// Adds cluster layout changes to the plan that is staged on this node.
 pub(crate) async fn stage(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
     let Changes { changes } = parse(handle, parts, body).await?;
     let changes = changes.into_iter().map(change).collect::<Result<_, _>>()?;

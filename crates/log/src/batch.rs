@@ -15,7 +15,7 @@ const KIND_SNAPSHOT: u8 = 2;
 pub(crate) struct Batch(Bytes);
 
 impl Batch {
-    /// Creates a batch of records that modify the current state.
+    /// Creates a batch of log records that modify the current state instead of replacing it with a snapshot.
     pub(crate) fn changes(records: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<Self, AppendError> {
         Self::new(KIND_CHANGES, records)
     }
@@ -37,7 +37,7 @@ impl Batch {
         Ok(Self(bytes.into()))
     }
 
-    /// Validates an encoded batch. Returns `None` if it is malformed.
+    /// Validates the on-disk encoding of a batch of log records. Returns `None` if it is malformed.
     pub(crate) fn decode(bytes: Bytes) -> Option<Self> {
         matches!(bytes.first()?, &(KIND_CHANGES | KIND_SNAPSHOT)).then_some(Self(bytes)).filter(|batch| {
             1 + batch.records().map(|record| 4 + record.len()).sum::<usize>() == batch.0.len()

@@ -14,7 +14,7 @@ pub(crate) const MAGIC: &[u8; 4] = b"GRFM";
 const CHECKSUMMED_HEADER_BYTES: usize = 4 + 4 + 8 + 8;
 pub(crate) const HEADER_BYTES: usize = CHECKSUMMED_HEADER_BYTES + 4 + 4;
 
-/// Appends a frame to `out`. `encode` writes the batch.
+/// Encodes a log frame, which holds one batch of records, and appends it to `out`. `encode` writes the batch.
 pub fn encode_frame(
     out: &mut Vec<u8>,
     store_id: &[u8; 16],
@@ -50,13 +50,13 @@ fn checksum(store_id: &[u8; 16], bytes: &[u8]) -> u32 {
 pub(crate) struct Header {
     length: usize,
     pub(crate) sequence: u64,
-    /// The highest sequence number that was synced when the frame was written.
+    /// The highest log sequence number that was synced to disk when this frame was written.
     pub(crate) synced: u64,
     batch_checksum: u32,
 }
 
 impl Header {
-    /// Decodes the header at the start of `bytes`. Returns `None` if it is invalid.
+    /// Decodes the log frame header at the start of `bytes`. Returns `None` if it is invalid.
     pub(crate) fn decode(store_id: &[u8; 16], bytes: &[u8]) -> Option<Self> {
         let header = bytes.get(..HEADER_BYTES).filter(|header| header.starts_with(MAGIC))?;
         let (checked, mut checksums) = header.split_at(CHECKSUMMED_HEADER_BYTES);

@@ -29,7 +29,7 @@ pub struct Log<S> {
     apply: Apply<S>,
     pending: Mutex<PendingBatches>,
     written: Condvar,
-    /// Locked only by the thread that leads the current group commit.
+    /// The writer of the log's segment files, locked only by the thread that leads the current group commit.
     writer: Mutex<LogWriter>,
     _lock: std::fs::File,
 }
@@ -96,7 +96,8 @@ impl<S: Default> Log<S> {
         })
     }
 
-    /// Calls `f` with the current state, which includes all acknowledged records and only durable records.
+    /// Calls `f` with the state built from the log, which includes all acknowledged records and only durable
+    /// records.
     ///
     /// Appends block while `f` runs, so `f` must not use the log.
     ///
@@ -106,7 +107,8 @@ impl<S: Default> Log<S> {
         f(&self.state.read().expect("`apply` has panicked"))
     }
 
-    /// Appends a record and blocks until it is durable and applied. Concurrent appends share one sync.
+    /// Appends a record to the log and blocks until it is durable and applied. Concurrent appends share one
+    /// sync.
     ///
     /// # Errors
     /// Returns an [`AppendError`], which indicates whether the record may have been stored.
@@ -114,7 +116,8 @@ impl<S: Default> Log<S> {
         self.append_all([record])
     }
 
-    /// Appends several records atomically. Readers and crash recovery see either all of the records or none.
+    /// Appends several records to the log atomically. Readers and crash recovery see either all of the
+    /// records or none.
     ///
     /// # Errors
     /// See [`Log::append`].
@@ -218,7 +221,7 @@ fn replay<S: Default>(
     Ok((state, resume(path, oldest.store_id, scan_result)?.writer))
 }
 
-/// Appends and syncs batches, and rotates the segment if it is full.
+/// Appends batches to the log and syncs them, and rotates the segment if it is full.
 ///
 /// A failed sync is never retried: the kernel may have dropped the data and would then report success.
 fn write(writer: &mut LogWriter, batches: &[Batch]) -> Result<(), AppendError> {

@@ -25,7 +25,7 @@ pub(crate) struct FirstSegment {
     pub(crate) first_sequence: u64,
 }
 
-/// Reads the header of the oldest segment. Returns `None` if no log exists yet.
+/// Reads the header of the log's oldest segment file. Returns `None` if no log exists yet.
 ///
 /// If a crash interrupted the creation of the first segment before its header was durable, nothing was ever
 /// appended, and the segment is removed.
@@ -138,8 +138,8 @@ pub(crate) fn scan(
     Ok(ScanResult { newest: open.number, segments, open_bytes, first, last })
 }
 
-/// Truncates any torn tail, deletes stale segments and opens the writer. This is the write phase of
-/// [`recover`].
+/// Prepares a replayed log for appending: truncates any torn tail, deletes stale segments and opens the
+/// writer. This is the write phase of [`recover`].
 pub(crate) fn resume(
     directory: &Path,
     store_id: [u8; 16],
@@ -222,7 +222,8 @@ struct SegmentReader<'a> {
 }
 
 impl SegmentReader<'_> {
-    /// Replays all valid frames. Returns the end offset and sequence number of the last valid frame.
+    /// Replays all valid frames of one log segment. Returns the end offset and sequence number of the last
+    /// valid frame.
     fn replay(
         &self,
         bytes: &Bytes,

@@ -95,7 +95,7 @@ impl LogWriter {
         self.segments.front().map_or(1, |oldest| oldest.number)
     }
 
-    /// Returns the size of the open segment in bytes.
+    /// Returns the size of the log segment that is open for appending, in bytes.
     pub fn open_bytes(&self) -> u64 {
         self.segments.back().map_or(0, |segment| segment.bytes)
     }
@@ -105,7 +105,7 @@ impl LogWriter {
         self.segments.iter().map(|segment| segment.bytes).sum()
     }
 
-    /// Syncs the open segment and starts a new one. If the disk is full, the current segment stays open.
+    /// Syncs the open log segment and starts a new one. If the disk is full, the current segment stays open.
     pub fn rotate(&mut self) -> io::Result<()> {
         self.reserved = self.open_bytes();
         self.file.set_len(self.reserved)?;

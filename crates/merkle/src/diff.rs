@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 
 use crate::{Leaf, Tree};
 
-/// The number of tree levels that each round trip descends.
+/// The number of Merkle tree levels that each round trip of a tree comparison descends.
 const LEVELS_PER_ROUND: u8 = 4;
 /// The maximum number of subtrees in one request.
 const MAX_SUBTREES_PER_REQUEST: usize = 256;
@@ -40,7 +40,7 @@ pub struct Subtree {
 /// ```
 #[derive(Clone, Debug)]
 pub struct TreeDiff {
-    /// Subtrees that may differ and have not been requested yet.
+    /// The Merkle subtrees that may differ from the peer's and have not been requested yet.
     pending: Vec<Subtree>,
     in_flight: Vec<Subtree>,
 }
@@ -52,7 +52,7 @@ impl Default for TreeDiff {
 }
 
 impl TreeDiff {
-    /// Creates a comparison that starts at the root.
+    /// Creates a comparison of two Merkle trees that starts at the root.
     #[must_use]
     pub fn new() -> Self {
         Self { pending: [Subtree { depth: 0, prefix: 0 }].into(), in_flight: Vec::new() }
@@ -70,7 +70,8 @@ impl TreeDiff {
         (!self.in_flight.is_empty()).then_some(&self.in_flight)
     }
 
-    /// Processes the response to the last request and returns the differing leaves that it reveals.
+    /// Processes the peer's response to the last request for Merkle subtree sums and returns the differing
+    /// leaves that it reveals.
     ///
     /// A sum that is missing from the response is treated as different.
     pub fn handle_response(&mut self, ours: &Tree, theirs: &[Leaf]) -> Vec<u32> {
@@ -94,7 +95,7 @@ impl TreeDiff {
 }
 
 impl Tree {
-    /// Returns the sum of each requested subtree, in request order.
+    /// Returns the key count and digest sum of each requested Merkle subtree, in request order.
     ///
     /// Takes O(leaves in the subtrees) time. The response is truncated if the request is too long or comes
     /// from a tree with more bits. The requester then treats the remaining subtrees as different.

@@ -49,8 +49,8 @@ pub struct Leaf {
 }
 
 impl Leaf {
-    /// Replaces a key's digest `old` with `new`. Both `None` and [`Digest::EMPTY`] mean that the key is
-    /// absent.
+    /// Replaces a key's digest `old` with `new` in this Merkle leaf. Both `None` and [`Digest::EMPTY`] mean
+    /// that the key is absent.
     pub fn replace(&mut self, old: Option<Digest>, new: Option<Digest>) {
         if let Some(old) = old.filter(|old| *old != Digest::EMPTY) {
             self.count = self.count.wrapping_sub(1);
@@ -77,7 +77,8 @@ impl Leaf {
         bytes
     }
 
-    /// Decodes a leaf. Returns `None` if `bytes` is not 24 bytes long.
+    /// Decodes a Merkle leaf from its key count and digest sum. Returns `None` if `bytes` is not 24 bytes
+    /// long.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (count, sum) = bytes.split_at_checked(8)?;
@@ -102,12 +103,13 @@ impl Tree {
         Self { bits: if bits < MAX_BITS { bits } else { MAX_BITS }, leaves: Vec::new() }
     }
 
-    /// Adds a version of a key, which must not be in the tree yet. To replace a version, subtract the old one.
+    /// Adds a version of a key to the Merkle tree, which must not contain it yet. To replace a version,
+    /// subtract the old one.
     pub fn add(&mut self, key: &[u8], version: &[u8]) {
         self.replace(hash_key(key), None, Some(Digest::new(key, version)));
     }
 
-    /// Removes a version of a key, which must be in the tree.
+    /// Removes a version of a key from the Merkle tree, which must contain it.
     ///
     /// The tree stores only sums. Adding a version twice or subtracting an absent version silently and
     /// permanently corrupts its leaf.

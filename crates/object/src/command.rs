@@ -26,12 +26,12 @@ pub enum Command {
     /// Replaces the key's value with a string. Replies with 1, or 0 if the condition is not met.
     Set {
         content: Content,
-        /// The new expiry. `None` keeps the current deadline.
+        /// The new expiry of the key that a CRDT `Set` command writes. `None` keeps the current deadline.
         expiry: Option<Expiry>,
         /// Requires the key to exist (`true`) or to be absent (`false`).
         if_exists: Option<bool>,
-        /// If `true`, replies with the previous string. A counter set to 0 this way keeps concurrent
-        /// increments.
+        /// If `true`, the `Set` command replies with the string that the key held before. A counter set to 0
+        /// this way keeps concurrent increments.
         return_previous: bool,
     },
     /// Deletes the key, including all older writes. Replies with 1 if the key existed.
@@ -41,9 +41,10 @@ pub enum Command {
     /// Sets the key's expiry deadline. Replies with 1, or 0 if the key is absent or a condition is not met.
     Expire {
         expiry: Expiry,
-        /// Requires the key to have a deadline (`true`) or no deadline (`false`).
+        /// Requires the key to have an expiry time (`true`) or none (`false`) for the `Expire` command to
+        /// apply.
         if_expires: Option<bool>,
-        /// Requires the new deadline to be later (`true`) or earlier (`false`) than the current one.
+        /// Requires the key's new expiry time to be later (`true`) or earlier (`false`) than the current one.
         if_later: Option<bool>,
     },
     /// Sets a string's expiry deadline and replies with its value.
@@ -176,7 +177,8 @@ impl Command {
         )
     }
 
-    /// Returns the data type that the command requires, or `None` if it accepts any type.
+    /// Returns the data type (string, hash or set) that the CRDT command requires, or `None` if it accepts
+    /// any type.
     const fn kind(&self) -> Option<Kind> {
         match self {
             Self::Set { return_previous: false, .. } | Self::Delete | Self::Expire { .. } => None,
@@ -253,7 +255,7 @@ pub(crate) struct CommandExecutor {
 }
 
 impl CommandExecutor {
-    /// Runs one command in O(elements) time.
+    /// Applies one command to a key's CRDT state in O(elements) time.
     pub(crate) fn run(&mut self, command: &Command) -> Result<Reply, CommandError> {
         // An earlier delete may have left a deadline that applies to concurrent writes.
         let leftover_deadline = self.state.latest_instant(&ElementKey::Deadline).unwrap_or(NEVER);
@@ -350,7 +352,7 @@ impl CommandExecutor {
         self.retain_deadline(deadline);
     }
 
-    /// Keeps a deleted key's deadline so that it applies to concurrent writes.
+    /// Keeps a deleted CRDT key's expiry time so that it applies to concurrent writes.
     ///
     /// Otherwise a rate limit counter that is reset would never expire.
     fn retain_deadline(&mut self, deadline: u64) {

@@ -14,7 +14,8 @@ use crate::{
 #[derive(Clone, Copy, Debug)]
 pub struct CommandContext {
     pub time: TimeBounds,
-    /// The identity of the version to create. Its dot is used only if the key changes.
+    /// The identity (dot and timestamp) of the version that a CRDT write creates. Its dot is used only if the
+    /// key changes.
     pub new_version: NewVersion,
     pub freshness: Freshness,
     /// The time up to which this node has received all writes to the key, in Unix milliseconds. 0 if unknown.
@@ -31,7 +32,8 @@ pub enum Freshness {
     /// The state may lack any write, because the coordinator is a fallback or is still receiving the
     /// partition.
     Unknown,
-    /// The state includes every write, unless one is in flight or a message was lost.
+    /// The coordinator's local state of the key includes every write, unless one is in flight or a message
+    /// was lost.
     Local,
     /// The state includes the result of a quorum read from R replicas that has just completed.
     Quorum,
@@ -41,7 +43,8 @@ pub enum Freshness {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "the large variant is the common case")]
 pub enum CommandOutcome {
-    /// The result could be affected by stale state. Read the key from R owners and retry the write.
+    /// The CRDT write must first read the key from R owners, because stale local state could affect its
+    /// result. Read the key from R owners and retry the write.
     NeedsQuorumRead,
     /// The commands did not change the key.
     Unchanged(Replies),

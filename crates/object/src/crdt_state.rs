@@ -21,7 +21,7 @@ use gramme_vclock::Actor;
 
 use crate::{Content, Sibling, Timestamp, Value, limits, parse_integer};
 
-/// The deadline of a key that does not expire.
+/// The expiry time of a key that never expires.
 pub(crate) const NEVER: u64 = u64::MAX;
 /// The maximum number of actors without elements that an encoded CRDT state retains.
 const MAX_IDLE_ACTORS: usize = 32;
@@ -31,10 +31,10 @@ const MAX_IDLE_ACTORS: usize = 32;
 pub(crate) struct CrdtState {
     /// All elements with a timestamp up to this one are deleted, whether or not they were observed.
     cleared_at: Timestamp,
-    /// The latest observed timestamp of each actor. Its elements up to that timestamp are either stored or
-    /// removed.
+    /// The latest write timestamp that this CRDT state has observed from each writer (actor). Its elements up
+    /// to that timestamp are either stored or removed.
     observed: BTreeMap<Actor, Timestamp>,
-    /// Each actor's latest element for each element key.
+    /// The elements of a CRDT value, holding the latest one from each writer (actor) for each element key.
     elements: BTreeMap<(ElementKey, Actor), Element>,
 }
 
@@ -56,7 +56,8 @@ pub(crate) enum ElementKey {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Element {
-    /// The timestamp of the write. For a count, the timestamp of its first increment.
+    /// The timestamp of the write that stored this CRDT element. For a count, the timestamp of its first
+    /// increment.
     timestamp: Timestamp,
     value: ElementValue,
 }
@@ -66,10 +67,10 @@ pub(crate) enum ElementValue {
     Empty,
     Content(Content),
     Bytes(Bytes),
-    /// One actor's running total. Wider than a counter, because one actor may keep adding while another
-    /// subtracts.
+    /// The running total of one writer's (actor's) increments to a CRDT counter. Wider than a counter,
+    /// because one actor may keep adding while another subtracts.
     Total(i128),
-    /// A time in Unix milliseconds.
+    /// A time stored in a CRDT element, in Unix milliseconds.
     Instant(u64),
 }
 
@@ -160,8 +161,8 @@ impl CrdtState {
         self
     }
 
-    /// Removes the elements that have expired at `now` (in Unix milliseconds). Runs before every read and
-    /// command.
+    /// Removes the CRDT elements that have expired at `now` (in Unix milliseconds). Runs before every read
+    /// and command.
     pub(crate) fn expire(&mut self, now: u64) {
         if self.has_expired(now) {
             // Treat expiry as a delete at the deadline.
@@ -176,7 +177,8 @@ impl CrdtState {
         self.elements.retain(|(name, _), _| name.kind().map_or(exists, |kind| Some(kind) == newest));
     }
 
-    /// Returns `true` if this state has observed a write later than `other.cleared_at`.
+    /// Returns `true` if this CRDT state has observed a write later than the time at which `other` was
+    /// cleared.
     pub(crate) fn has_writes_after_clear(&self, other: &Self) -> bool {
         self.observed.values().any(|observed| *observed > other.cleared_at)
     }
@@ -199,7 +201,7 @@ impl CrdtState {
             .map(|(_, element)| &element.value)
     }
 
-    /// Returns the data type of the newest element.
+    /// Returns the data type (string, hash or set) of the newest element in the CRDT state.
     fn newest_kind(&self) -> Option<Kind> {
         let kinds =
             self.elements.iter().filter_map(|((name, _), element)| Some((element.timestamp, name.kind()?)));
@@ -212,7 +214,7 @@ impl CrdtState {
         self.newest_kind().filter(|kind| *kind != Kind::String || !is_reset())
     }
 
-    /// Returns the latest time stored by any actor under `name`, in Unix milliseconds.
+    /// Returns the latest time that any writer stored in the CRDT element `name`, in Unix milliseconds.
     pub(crate) fn latest_instant(&self, name: &ElementKey) -> Option<u64> {
         let instant = |(_, element): (_, &Element)| match element.value {
             ElementValue::Instant(millis) => Some(millis),
@@ -299,25 +301,27 @@ impl CrdtState {
 
     // Writing.
 
-    /// Deletes all elements older than this write, including elements that have not been observed.
+    /// Deletes all CRDT elements older than this write, including elements that have not been observed.
     pub(crate) fn clear(&mut self, origin: WriteOrigin) {
         *self = Self::with_cleared_at(origin.timestamp.prev());
     }
 
-    /// Removes all actors' elements for `name`. Returns `true` if any existed.
+    /// Removes the element `name` from the CRDT state, whichever writers (actors) stored it. Returns `true`
+    /// if any existed.
     pub(crate) fn remove(&mut self, name: &ElementKey) -> bool {
         let all = (name.clone(), Actor(0))..=(name.clone(), Actor(u64::MAX));
         self.elements.extract_if(all, |_, _| true).count() > 0
     }
 
-    /// Replaces all actors' elements for `name` with `value`. Returns `true` if any existed.
+    /// Sets the CRDT element `name` to `value`, replacing what every writer (actor) stored for it. Returns
+    /// `true` if any existed.
     pub(crate) fn write(&mut self, name: ElementKey, value: ElementValue, origin: WriteOrigin) -> bool {
         let existed = self.remove(&name);
         self.elements.insert((name, origin.actor), Element { timestamp: origin.timestamp, value });
         existed
     }
 
-    /// Adds `delta` to the writing actor's count.
+    /// Adds `delta` to the writing actor's share of a CRDT counter.
     ///
     /// The count keeps its first timestamp, so that a reset on another node removes the entire count.
     pub(crate) fn add(&mut self, field: Option<&Bytes>, delta: i128, origin: WriteOrigin) {

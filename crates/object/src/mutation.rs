@@ -151,7 +151,7 @@ pub struct TimeBounds {
 }
 
 impl TimeBounds {
-    /// Creates bounds with no uncertainty.
+    /// Creates lower and upper bounds on the current time that both equal `millis`, with no uncertainty.
     #[must_use]
     pub const fn exact(millis: u64) -> Self {
         Self { earliest: millis, now: millis, latest: millis }
@@ -187,7 +187,7 @@ pub enum MutationError {
     /// The write's precondition is not met.
     #[error(transparent)]
     PreconditionFailed(#[from] PreconditionFailed),
-    /// A touch found no value.
+    /// A touch, which changes only a value's expiry, found no value.
     #[error("cannot change the expiry because the key has no value")]
     NotFound,
     /// A touch requires a single value, but the key has the given number of siblings.
@@ -243,7 +243,7 @@ gramme_base::enums! {
     }
 }
 
-/// The value that a touch rewrites, with the timestamp and dot of the original write.
+/// The value whose expiry a touch changes, with the timestamp and dot of the original write.
 struct TouchedValue {
     content: Option<Content>,
     stamp: Timestamp,

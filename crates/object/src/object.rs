@@ -97,7 +97,7 @@ impl Object {
         }
     }
 
-    /// Removes touches that are canceled by a delete or outlived by another touch.
+    /// Removes expiry updates (touches) that are canceled by a delete or outlived by another touch.
     ///
     /// A delete that observed the touched value wins, regardless of concurrent changes to the value's expiry.
     /// Several touches of one write have the same value, so only the one that expires last is kept. All other

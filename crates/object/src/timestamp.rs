@@ -44,7 +44,7 @@ impl Timestamp {
         self.0 >> 16
     }
 
-    /// Returns the immediately preceding timestamp.
+    /// Returns the immediately preceding hybrid logical clock timestamp.
     pub(crate) const fn prev(self) -> Self {
         Self(self.0.saturating_sub(1))
     }

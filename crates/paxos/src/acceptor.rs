@@ -11,8 +11,8 @@ pub struct AcceptorState {
     pub promised: Ballot,
     /// The most recently accepted value and its ballot.
     pub accepted: Option<(Ballot, Bytes)>,
-    /// The last round in which this node proposed. Prevents reusing a ballot for a different value after a
-    /// crash.
+    /// The last Paxos round in which this node proposed a value. Prevents reusing a ballot for a different
+    /// value after a crash.
     pub last_round: u64,
 }
 

@@ -30,7 +30,7 @@ pub enum Input {
     Propose(Bytes),
     /// A message received from a peer or from this node itself.
     Message {
-        /// The authenticated sender.
+        /// The authenticated sender of the Paxos message.
         from: NodeId,
         message: Message,
     },
@@ -128,7 +128,7 @@ impl<R: Rng> Paxos<R> {
         }
     }
 
-    /// Starts an attempt with a new ballot.
+    /// Starts a Paxos proposal attempt with a new ballot.
     fn start_attempt(&mut self, now: u64, value: Bytes, attempts: u32, out: &mut Vec<Effect>) {
         self.highest_round = self.highest_round.saturating_add(1);
         self.acceptor.last_round = self.highest_round;
@@ -208,7 +208,8 @@ impl<R: Rng> Paxos<R> {
         }
     }
 
-    /// Runs an acceptor handler and sends its reply. Does nothing if this node is not an acceptor.
+    /// Runs the Paxos acceptor's handler for a request and sends its reply. Does nothing if this node is not
+    /// an acceptor.
     fn respond(
         &mut self,
         to: NodeId,

@@ -23,7 +23,7 @@ pub(crate) struct Proposer {
     pub(crate) ballot: Ballot,
     /// The value to propose if no acceptor has accepted one yet.
     pub(crate) proposed_value: Bytes,
-    /// The number of earlier attempts.
+    /// The number of earlier attempts at this Paxos proposal.
     pub(crate) attempts: u32,
     phase: Phase,
 }

@@ -115,7 +115,7 @@ impl ReplicaError {
 /// Details of a request that did not reach its quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QuorumNotMet {
-    /// The number of responses required.
+    /// The number of replica responses that the request needed to reach its quorum.
     pub required: u8,
     /// The quorum-eligible replicas that responded.
     pub responded: Vec<NodeId>,
@@ -278,7 +278,7 @@ pub enum PutError {
 /// Error returned if a client's causal context is rejected. A write with such a context changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ContextError {
-    /// The bytes are not a valid context.
+    /// The bytes that the client sent are not a valid causal context.
     #[error("malformed context; use a context that a read or write returned")]
     Malformed,
     /// The context was signed with a secret that the cluster no longer has.
@@ -368,7 +368,7 @@ impl GetError {
 }
 
 impl From<GetError> for PutError {
-    /// Converts the failure of a read that the put depends on.
+    /// Converts the error of a read that a put depends on into a put error.
     fn from(error: GetError) -> Self {
         match error {
             GetError::InvalidQuorum(error) => Self::InvalidQuorum(error),

@@ -43,9 +43,11 @@ pub enum GetReply {
 pub enum GetAction {
     /// Wait for more replies.
     Wait,
-    /// Ask these owners whether the versions that they lack were superseded. See [`GetFsm::on_dots_checked`].
+    /// Ask these owners whether the versions missing from their replies to the get were superseded. See
+    /// [`GetFsm::on_dots_checked`].
     CheckDots(Vec<DotQuery>),
-    /// Fetch omitted values from these replicas. See [`GetFsm::on_values`].
+    /// Fetch the values that were omitted from the replies to the get from these replicas. See
+    /// [`GetFsm::on_values`].
     ///
     /// Call [`GetFsm::on_value_timeout`] after a short delay, so that other replicas can be tried.
     FetchValues(Vec<DotQuery>),
@@ -67,7 +69,7 @@ pub enum GetAction {
 /// Optional metadata in a replica's reply to a get: session coverage and omitted values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplyExtras {
-    /// The part of the session's context that the replica has merged or seen superseded.
+    /// The part of the client session's causal context that the replica has merged or seen superseded.
     pub seen: Context,
     /// The versions whose values the reply omits.
     pub omitted: Vec<Dot>,
@@ -87,7 +89,7 @@ pub struct ReadRepair {
     pub node: NodeId,
     /// The replica position for which the node was queried.
     pub position: ReplicaPosition,
-    /// The state that the replica must merge.
+    /// The state of the key that a read repair sends to the stale replica to merge.
     pub object: Object,
 }
 
@@ -100,9 +102,11 @@ struct ReplicaResponse {
     seen: Option<Box<Context>>,
     /// The versions that the replica holds but sent without their values.
     omitted: Vec<Dot>,
-    /// The versions already included in a dot query or value fetch to this replica.
+    /// The versions that the get has already asked this replica about, to check for supersession or to fetch
+    /// values.
     queried: Vec<Dot>,
-    /// The number of pending dot queries to this replica. `pending_fetches` counts pending value fetches.
+    /// The number of pending queries that ask this replica whether versions were superseded.
+    /// `pending_fetches` counts pending value fetches.
     pending_queries: u8,
     pending_fetches: u8,
     /// The versions that this replica reported as superseded. Discarded with its response if the replica
@@ -154,11 +158,11 @@ impl ReplicaResponse {
 /// The state of a get's wait for a value that the replies so far have omitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ValueWait {
-    /// The wait has not started.
+    /// The get has not started to wait for a value that replies omitted.
     NotStarted,
-    /// The value may still arrive in a pending reply.
+    /// The get is waiting for an omitted value that may still arrive in a pending reply.
     Waiting,
-    /// The wait has timed out, so the value is fetched explicitly.
+    /// The get's wait for an omitted value has timed out, so the value is fetched explicitly.
     Expired,
 }
 
@@ -180,7 +184,8 @@ pub struct GetFsm {
     tracker: QuorumTracker<ReplicaResponse>,
     /// The versions that the client's session has read or written.
     session: Context,
-    /// The versions first seen in replies to follow-up requests. They never trigger another dot query.
+    /// The versions that a get first saw in the replies to its follow-up requests. They never trigger another
+    /// dot query.
     from_queries: Vec<Dot>,
     value_wait: ValueWait,
     /// Whether the deadline has passed, after which no follow-up requests are sent.
@@ -188,8 +193,8 @@ pub struct GetFsm {
 }
 
 impl GetFsm {
-    /// Creates a get over the given replica sets. Each set must reach its own R, and `pr` owners must
-    /// respond.
+    /// Creates the state machine of a quorum read over the given replica sets. Each set must reach its own R,
+    /// and `pr` owners must respond.
     #[must_use]
     pub fn new(sets: &QuorumSets, pr: u8) -> Self {
         let (session, from_queries) = (Context::new(), Vec::new());
@@ -270,7 +275,8 @@ impl GetFsm {
         self.tracker.participants.iter().any(|participant| participant.node == node && participant.is_owner)
     }
 
-    /// Returns `true` if no replies, dot queries or required value fetches are pending.
+    /// Returns `true` if the get has no pending replies, queries about superseded versions, or required value
+    /// fetches.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.tracker.is_complete()
@@ -301,7 +307,7 @@ impl GetFsm {
         if self.tracker.record_response(from, state) { self.next_action() } else { GetAction::Wait }
     }
 
-    /// Handles an owner's reply to a dot query.
+    /// Handles an owner's reply to a query about whether the versions that it lacks were superseded.
     ///
     /// `reply` holds the owner's current versions, and `superseded` the queried dots that it has seen but no
     /// longer holds. The reply is used even if the owner is not quorum-eligible.
@@ -360,7 +366,8 @@ impl GetFsm {
         self.next_action()
     }
 
-    /// Handles the request's deadline. Replicas that have not replied are marked as timed out.
+    /// Handles the expiry of the quorum read's deadline and returns the coordinator's next action. Replicas
+    /// that have not replied are marked as timed out.
     pub fn on_deadline(&mut self) -> GetAction {
         self.tracker.on_deadline();
         self.deadline_passed = true;
@@ -442,8 +449,8 @@ impl GetFsm {
         GetAction::Wait
     }
 
-    /// Returns the next action after the client has its response. Read repair may still need to fetch a
-    /// value.
+    /// Returns the get coordinator's next action after the client has received its response. Read repair may
+    /// still need to fetch a value.
     fn action_after_response(&mut self) -> GetAction {
         if !self.is_complete() {
             return GetAction::Wait;
@@ -467,7 +474,7 @@ impl GetFsm {
         covered.includes(&self.session) || planted!(IgnoreSession)
     }
 
-    /// Returns `true` if a dot query to any owner is pending.
+    /// Returns `true` if a query about whether versions were superseded is pending at any owner.
     fn has_pending_queries(&self) -> bool {
         self.tracker.participants.iter().any(has_pending_query)
     }
@@ -479,8 +486,8 @@ impl GetFsm {
         objects.all(|object| object.versions().dots().eq(first.versions().dots()))
     }
 
-    /// Returns the dot queries to send and marks them as pending. Each owner is queried once per version that
-    /// it lacks.
+    /// Returns the queries that ask owners whether the versions they lack were superseded, and marks them as
+    /// pending. Each owner is queried once per version that it lacks.
     fn dot_queries(&mut self) -> Vec<DotQuery> {
         if self.replicas_agree() {
             return Vec::new();

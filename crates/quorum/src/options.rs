@@ -15,8 +15,8 @@ pub struct GetOptions {
     pub timeout_ms: u32,
     /// Whether fallbacks may replace owners (sloppy quorum). `None` uses the bucket's setting.
     pub sloppy: Option<bool>,
-    /// Contexts from the session's earlier responses for this key. The result must include everything that
-    /// they cover.
+    /// The causal contexts from the client session's earlier responses for this key. The result must include
+    /// everything that they cover.
     pub session: Vec<Bytes>,
     /// The number of zones from which replicas must respond. 0 or 1 means no requirement.
     pub zones: u8,

@@ -15,7 +15,8 @@ use crate::{QuorumNotMet, QuorumSets, ReplicaError, ReplicaPosition};
 pub struct ActorEpoch {
     /// The actor ID that the node writes under, or `None` if it is unknown.
     pub actor: Option<Actor>,
-    /// The start time, in microseconds on the node's clock. Later actor epochs always have later start times.
+    /// The time at which the node started writing to the partition under this actor ID, in microseconds on
+    /// its clock. Later actor epochs always have later start times.
     pub started_at_us: u64,
 }
 
@@ -29,9 +30,11 @@ pub struct Ack {
     pub zone: u16,
     /// Whether the replica has synced the write to disk, so that it survives a power loss.
     pub synced: bool,
-    /// The replica's current actor epoch for the partition.
+    /// The replica's current actor epoch: the period during which it writes to the partition under one actor
+    /// ID.
     pub actor_epoch: ActorEpoch,
-    /// The latest actor epochs of the other members that this replica has observed.
+    /// The latest actor epochs (periods of writing under one actor ID) of the other members that this replica
+    /// has observed.
     pub known_epochs: Vec<(NodeId, ActorEpoch)>,
 }
 
@@ -113,7 +116,8 @@ pub struct PutFsm {
 }
 
 impl PutFsm {
-    /// Creates a put over the given replica sets. Each set must reach its own W.
+    /// Creates the state machine of a quorum write over the given replica sets. Each set must reach its own
+    /// W.
     #[must_use]
     pub fn new(sets: &QuorumSets, requirements: PutRequirements) -> Self {
         Self { requirements, tracker: QuorumTracker::new(sets) }
@@ -216,7 +220,8 @@ impl PutFsm {
         }
     }
 
-    /// Handles the request's deadline. Replicas that have not replied are marked as timed out.
+    /// Handles the expiry of the quorum write's deadline and returns the coordinator's next action. Replicas
+    /// that have not replied are marked as timed out.
     pub fn on_deadline(&mut self) -> PutAction {
         self.tracker.on_deadline();
         self.next_action()

@@ -51,7 +51,7 @@ pub struct QuorumSets {
 /// The number of zones (failure domains) that a quorum must span, and each node's zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ZoneRequirement {
-    /// The number of zones required in each replica set. 0 or 1 means no requirement.
+    /// The number of zones that the quorum must span in each replica set. 0 or 1 means no requirement.
     pub required: u8,
     /// The numeric zone ID of each node that may take part in the request.
     pub node_zones: Vec<(NodeId, u16)>,
@@ -98,7 +98,7 @@ pub(crate) struct QuorumTracker<T> {
     owner_positions: PositionMask,
     pub(crate) participants: Vec<Participant<T>>,
     zones: ZoneRequirement,
-    /// The number of fallbacks that may still be added.
+    /// The number of fallback nodes that may still be added to this request to replace failed owners.
     fallbacks_left: u8,
     pub(crate) responded: bool,
 }
@@ -198,8 +198,8 @@ impl<T> QuorumTracker<T> {
         true
     }
 
-    /// Adds a node whose reply is merged but not counted. Returns `false` if the node is already a
-    /// participant.
+    /// Adds a node to the request whose reply is merged but does not count toward the quorum. Returns `false`
+    /// if the node is already a participant.
     pub(crate) fn add_observer(&mut self, node: NodeId) -> bool {
         let is_new = self.participants.iter().all(|participant| participant.node != node);
         if is_new {
@@ -280,7 +280,8 @@ impl<T> QuorumTracker<T> {
         }
     }
 
-    /// Records a reply. Returns `false` if the node is not a participant or has already replied.
+    /// Records a replica's reply or failure for this request's quorum. Returns `false` if the node is not a
+    /// participant or has already replied.
     pub(crate) fn record_response(&mut self, node: NodeId, response: ResponseState<T>) -> bool {
         let is_pending =
             |participant: &&mut Participant<T>| participant.node == node && participant.response.is_none();
@@ -354,7 +355,7 @@ impl<T> QuorumTracker<T> {
         zones.len()
     }
 
-    /// Returns the indexes of the replica sets that are in use.
+    /// Returns the indexes of the replica sets from which this request needs a quorum.
     pub(crate) fn sets(&self) -> impl DoubleEndedIterator<Item = usize> + '_ {
         (0..MAX_SETS).filter(|&set| self.owner_positions[set] != 0)
     }

@@ -48,13 +48,13 @@ impl Args<'_> {
         Pattern::new(self.bytes()?).map_err(error)
     }
 
-    /// Checks that the number of remaining arguments is even.
+    /// Checks that the number of the Redis command's remaining arguments is even.
     pub(crate) fn check_pairs(&self) -> Outcome<()> {
         if self.arguments.len().is_multiple_of(2) { Ok(()) } else { Err(arity(self.name)) }
     }
 
-    /// Builds a plan with one step for each remaining key. `action` consumes the arguments that follow each
-    /// key.
+    /// Builds a Redis command's execution plan, with one step for each remaining key argument. `action`
+    /// consumes the arguments that follow each key.
     pub(crate) fn each_key(&mut self, fold: Fold, action: fn(&mut Self) -> Outcome<Action>) -> Outcome<Plan> {
         let mut steps = Vec::with_capacity(self.arguments.len());
         while self.arguments.len() > 0 {

@@ -39,14 +39,15 @@ pub(crate) struct Connection {
     connection_permit: ConnectionPermit,
     input: BytesMut,
     parser: Parser,
-    /// The plans of the current batch, each with the protocol version for its reply.
+    /// The execution plans of the current batch of Redis commands, each with the protocol version for its
+    /// reply.
     batch: Vec<(Plan, Version)>,
-    /// The memory used by `batch`, in bytes.
+    /// The memory used by the connection's current batch of Redis commands, in bytes.
     batch_bytes: usize,
     input_bytes: usize,
     memory_permit: Option<Permit<ClientId>>,
     recent_writes: RecentWrites,
-    /// Whether input remained after the previous batch was parsed.
+    /// Whether the connection had input left after the previous batch of Redis commands was parsed.
     had_more: bool,
 }
 
@@ -236,7 +237,8 @@ impl Connection {
         needed == 0 || self.memory_permit.is_some()
     }
 
-    /// Runs the current batch, and returns the encoded replies with their memory permits.
+    /// Runs the connection's current batch of Redis commands, and returns the encoded replies with their
+    /// memory permits.
     async fn run_batch(&mut self) -> (Vec<u8>, Vec<Permit<ClientId>>) {
         // A client retries a whole pipeline, and the pipeline's other batches may contain writes.
         let has_more = !self.input.is_empty() || self.parser.memory() > 0;
@@ -303,7 +305,7 @@ impl Connection {
         }
     }
 
-    /// Grows the input buffer. Returns `false` if that would exceed the memory limit.
+    /// Grows the input buffer of the Redis connection. Returns `false` if that would exceed the memory limit.
     fn grow_input(&mut self) -> bool {
         let size = 2 * self.input.len() + READ_CHUNK_BYTES;
         let fits = self.reserve_memory(size.saturating_sub(self.input_bytes));

@@ -49,10 +49,10 @@ pub(crate) struct Executor<'a> {
 /// Consecutive steps on one key that share a single get (queries) or a single put (commands).
 struct KeyBatch {
     key: Key,
-    /// The number of batches for the same key that must run before this one.
+    /// The number of Redis command batches for the same key that must run before this one.
     round: usize,
     multi: Option<usize>,
-    /// The index of each step in the list of all steps.
+    /// The index of each of this key's Redis command steps in the list of the steps for all keys.
     positions: Vec<usize>,
     queries: Vec<Query>,
     commands: Vec<Command>,
@@ -64,7 +64,8 @@ struct KeyBatch {
 struct KeyBatchResult {
     replies: Vec<Reply>,
     permits: Vec<Permit<ClientId>>,
-    /// The context returned by the batch's put. Empty if nothing was written.
+    /// The causal context returned by the put that ran a batch of Redis commands on one key. Empty if nothing
+    /// was written.
     context: Bytes,
 }
 
@@ -88,7 +89,7 @@ impl KeyBatch {
     }
 }
 
-/// Groups steps into per-key batches, sorted by round.
+/// Groups the single-key steps of Redis commands into per-key batches, sorted by the round in which they run.
 fn group_by_key(steps: Vec<Step>, max_bytes: usize) -> Vec<KeyBatch> {
     let mut steps: Vec<_> = steps.into_iter().enumerate().collect();
     steps.sort_by(|(_, one), (_, other)| one.key.cmp(&other.key));
@@ -115,7 +116,8 @@ fn group_by_key(steps: Vec<Step>, max_bytes: usize) -> Vec<KeyBatch> {
 }
 
 impl Executor<'_> {
-    /// Runs steps, and returns their replies in the same order.
+    /// Runs the single-key reads and writes (steps) of Redis commands, and returns their replies in the same
+    /// order.
     pub(crate) async fn run(&mut self, steps: Vec<Step>) -> Vec<Reply> {
         let mut replies = vec![Reply::Null; steps.len()];
         let mut batches = group_by_key(steps, self.server.handle.shared.max_value_bytes);

@@ -31,7 +31,7 @@ impl ExpiryUnit {
         all.into_iter().find_map(|(name, unit)| (name == word).then_some(unit))
     }
 
-    /// Returns the time that the argument is relative to, as Unix time in milliseconds.
+    /// Returns the time that a Redis expiry argument is relative to, as Unix time in milliseconds.
     fn origin(self) -> i64 {
         if self.is_absolute { 0 } else { unix_time().as_millis() as i64 }
     }

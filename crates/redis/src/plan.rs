@@ -38,7 +38,7 @@ pub(crate) struct ScanOptions {
 pub(crate) struct Step {
     pub(crate) key: Key,
     pub(crate) action: Action,
-    /// The `MULTI` block of the batch to which the step belongs, if any.
+    /// The `MULTI` block to which this step of a Redis command belongs, if any.
     ///
     /// A block's writes to one key are stored together, and separately from other writes.
     pub(crate) multi: Option<usize>,
@@ -84,7 +84,8 @@ impl Plan {
         Self::Steps(vec![Step::new(key, Action::Write(command, render))], Fold::First)
     }
 
-    /// Returns the memory used by the plan in bytes, excluding the command's arguments.
+    /// Returns the memory used by a Redis command's execution plan in bytes, excluding the command's
+    /// arguments.
     pub(crate) fn memory(&self) -> usize {
         match self {
             Self::Done(reply) => reply.size(),
@@ -93,7 +94,7 @@ impl Plan {
         }
     }
 
-    /// Returns the number of the plan's replies that may be large.
+    /// Returns the number of potentially large replies in a Redis command's execution plan.
     pub(crate) fn reads(&self) -> usize {
         let is_small =
             |step: &&Step| matches!(&step.action, Action::Write(command, _) if !command.returns_string());

@@ -46,7 +46,7 @@ pub struct HintedHandoff {
     passes: BTreeMap<NodeId, HandoffPass>,
     /// The in-flight deliveries, by ID. Higher IDs have later deadlines.
     deliveries: BTreeMap<u64, Delivery>,
-    /// The delivery that each request belongs to.
+    /// The hint delivery that each in-flight request belongs to.
     requests: BTreeMap<RequestId, u64>,
     /// The hint at which the last pass for each target failed.
     ///
@@ -55,7 +55,8 @@ pub struct HintedHandoff {
     failed_at: BTreeMap<NodeId, HashedKey>,
     /// For each target, the latest time for which all hints held at that time have been delivered.
     delivered: BTreeMap<NodeId, Instant>,
-    /// The next target to serve. Targets are served round-robin while the rate limit applies.
+    /// The next node, in round-robin order, to which hinted handoff delivers hints. Targets are served
+    /// round-robin while the rate limit applies.
     next_target: NodeId,
     timer: Option<Instant>,
 }
@@ -66,7 +67,7 @@ pub struct HandoffPass {
     number: u64,
     /// The number of hints delivered so far.
     pub delivered: u64,
-    /// The time at which the pass started.
+    /// The time at which this hinted handoff pass through a target node's hints started.
     pub started_at: Instant,
     /// Hints that were read but not sent yet.
     waiting: VecDeque<(HashedKey, Bytes)>,
@@ -80,7 +81,7 @@ pub struct HandoffPass {
 
 #[derive(Debug)]
 enum ScanState {
-    /// A page is being read.
+    /// A page of hints is being read from storage for hinted handoff.
     InFlight,
     /// The next page starts after this hint.
     After(HashedKey),
@@ -95,9 +96,9 @@ struct Delivery {
     hashed_key: HashedKey,
     stored: Bytes,
     deadline: Instant,
-    /// The number of owners that have not responded.
+    /// The number of owners that have not responded to this hint delivery.
     pending_owners: usize,
-    /// The first outcome that is not [`DeliveryResult::Stored`], if there is one.
+    /// The first outcome of this hint delivery that is not [`DeliveryResult::Stored`], if there is one.
     outcome: DeliveryResult,
 }
 

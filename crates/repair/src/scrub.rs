@@ -62,12 +62,12 @@ const MAX_LARGE_GROUPS: usize = 8;
 #[derive(Debug)]
 struct ScrubPass {
     started_at: Instant,
-    /// The number of partitions in the pass.
+    /// The number of partitions in this scrub pass.
     total: usize,
     is_full: bool,
     remaining: BTreeSet<PartitionId>,
-    /// The partition at which the pass starts. It is chosen randomly, so that a node that restarts often does
-    /// not always scrub the same partitions.
+    /// The partition at which this scrub pass starts. It is chosen randomly, so that a node that restarts
+    /// often does not always scrub the same partitions.
     first: PartitionId,
 }
 
@@ -75,7 +75,7 @@ struct ScrubPass {
 #[derive(Debug)]
 struct ScrubCursor {
     partition: PartitionId,
-    /// The leaf being read. The range ends at `last`.
+    /// The Merkle leaf whose rows the scrub is reading. The range ends at `last`.
     leaf: u32,
     last: u32,
     after: Option<HashedKey>,
@@ -87,13 +87,13 @@ struct ScrubCursor {
     /// The digest sum of the leaf's rows so far, or `None` if a row could not be decoded.
     sum: Option<Leaf>,
     rows: usize,
-    /// The next expiry time of each row that has one.
+    /// The next expiry time of each row that the scrub has read and that has one.
     expiries: Vec<u64>,
     /// For a recheck, the partition's change marker at the start and the number of earlier rechecks. If the
     /// marker stays the same, the rows must match the leaf's digest.
     recheck: Option<(ChangeMarker, u8)>,
-    /// The total size of the rows read. For a scan of the whole partition, `changes` is its change count at
-    /// the start.
+    /// The total size of the rows that the scrub cursor has read. For a scan of the whole partition,
+    /// `changes` is its change count at the start.
     bytes: u64,
     changes: Option<u64>,
     /// The leaf's oversized key groups, followed by the group being read.
@@ -105,14 +105,15 @@ struct ScrubCursor {
 pub struct Scrub {
     token_bucket: TokenBucket,
     pass: Option<ScrubPass>,
-    /// The time at which the next full pass starts.
+    /// The time at which the next scrub of all the shard's partitions is due.
     next: Instant,
     cursor: Option<ScrubCursor>,
-    /// The ID of the current cursor. Pages for earlier cursors are ignored.
+    /// The ID of the scrub's current cursor over a partition's rows. Pages for earlier cursors are ignored.
     cursor_id: u64,
     /// The leaves whose rows did not match their digest, with the number of rechecks so far.
     mismatched_leaves: BTreeMap<(PartitionId, u32), u8>,
-    /// Whether the pass runs next. The pass alternates with single leaves, so that neither starves the other.
+    /// Whether the full scrub pass runs next, as it alternates with scans of single Merkle leaves. The pass
+    /// alternates with single leaves, so that neither starves the other.
     is_pass_next: bool,
     /// The key groups that were oversized when they were last scanned.
     oversized_groups: Vec<(HashedKey, GroupSize)>,
@@ -236,7 +237,7 @@ impl Scrub {
         }
     }
 
-    /// Returns a cursor over the next partition of the pass.
+    /// Returns a cursor over the next partition of the scrub pass.
     fn next_partition(&mut self, local: &mut ShardContext<'_>) -> Option<ScrubCursor> {
         let pass = self.pass.as_mut()?;
         let next = pass.remaining.range(pass.first..).next().or_else(|| pass.remaining.first()).copied();
@@ -252,7 +253,8 @@ impl Scrub {
         })
     }
 
-    /// Returns a cursor over a mismatched leaf, or else over leaves that have expired values.
+    /// Returns a scrub cursor over a Merkle leaf that did not match its digest, or else over leaves that have
+    /// expired values.
     fn next_leaf(&mut self, local: &mut ShardContext<'_>) -> Option<ScrubCursor> {
         if let Some(((partition, leaf), attempts)) = self.mismatched_leaves.pop_first() {
             let recheck = Some((local.store.change_marker(partition), attempts));
@@ -273,7 +275,7 @@ impl Scrub {
         None
     }
 
-    /// Handles a page of rows read for the cursor with ID `number`.
+    /// Handles a page of rows read from storage for the scrub cursor with ID `number`.
     pub fn on_page(
         &mut self,
         local: &mut ShardContext<'_>,

@@ -32,7 +32,7 @@ pub(crate) struct GlobalStep<'a> {
     pub(crate) transfers: &'a mut Transfers,
     pub(crate) plan_manager: &'a mut PlanManager,
     pub(crate) consensus: &'a mut LayoutConsensus,
-    /// Shard 0.
+    /// Shard 0, which runs the node-wide (global) steps.
     pub(crate) shard: &'a mut Shard,
     pub(crate) other_shards: Vec<&'a mut Shard>,
 }

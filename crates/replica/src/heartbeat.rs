@@ -224,8 +224,8 @@ impl GlobalStep<'_> {
         cluster.peers.record_heartbeat(from, heartbeat, cx.now.monotonic, &known_nodes);
     }
 
-    /// Checks a log position echoed by a peer. Returns `true` and starts recovery if it shows that this node
-    /// lost data.
+    /// Checks whether this node's data was rolled back, using its log position as echoed by a peer. Returns
+    /// `true` and starts recovery if it shows that this node lost data.
     fn detect_rollback(&mut self, from: NodeId, position: &SignedPosition) -> bool {
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
         match cluster.rollback_detector.check(&cluster.map, cx.local_id(), from, position) {
@@ -311,13 +311,15 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// Handles the timeout for the remaining owners to confirm this run.
+    /// Handles the timeout for the remaining owners to confirm that this node's data was not rolled back
+    /// before it started.
     pub(crate) fn on_verify_deadline(&mut self) {
         self.cluster.rollback_detector.on_deadline();
         self.verify_partitions();
     }
 
-    /// Marks partitions as verified once enough of their other owners have confirmed this run.
+    /// Marks partitions as verified once enough of their other owners have confirmed that this node's data
+    /// was not rolled back.
     pub(crate) fn verify_partitions(&mut self) {
         if self.shards().all(|shard| shard.store.all_verified()) {
             return;

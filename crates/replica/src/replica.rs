@@ -196,7 +196,8 @@ impl AllShardsGuard<'_> {
     }
 }
 
-/// A guard for running steps on one shard. Its locks are released when it is dropped.
+/// A guard for running the state machine steps of one of the node's shards. Its locks are released when it is
+/// dropped.
 #[derive(Debug)]
 pub struct ShardGuard<'a> {
     replica: &'a Replica,
@@ -222,7 +223,7 @@ impl ShardGuard<'_> {
         }
     }
 
-    /// Returns `true` if the last step was a global step.
+    /// Returns `true` if the last state machine step did node-wide work across all shards (a global step).
     ///
     /// In that case all shards stay locked until the next step or until this guard is dropped.
     #[must_use]

@@ -430,7 +430,7 @@ impl Shard {
         losses
     }
 
-    /// Notifies partition cleanup that a layout has become durable.
+    /// Notifies the cleanup of formerly owned partitions that a cluster layout has become durable.
     pub(crate) fn on_fenced(&mut self, cluster: &ClusterState) {
         let Self { cx, store, cleanup, .. } = self;
         cleanup.on_fenced(&mut ShardContext { cx, cluster, store });
@@ -450,7 +450,7 @@ impl Shard {
         progress
     }
 
-    /// Applies a new layout that changes the owners of the partitions in `changed`.
+    /// Updates this shard for a new cluster layout that changes the owners of the partitions in `changed`.
     ///
     /// `has_removed_node` indicates whether the layout removes a node.
     pub(crate) fn on_layout(

@@ -186,7 +186,8 @@ struct RecoveredHints {
     hint_backlogs: HintTotals,
     /// The number of hints that are missing from storage.
     lost: u64,
-    /// The rows that store the corrected totals, which the next run may rely on.
+    /// The storage rows that hold the corrected hint totals, which the node may rely on after its next
+    /// restart.
     rows: Vec<BatchOp>,
 }
 

@@ -75,7 +75,7 @@ pub struct Parser {
     /// The bytes received so far of an incomplete line or argument.
     partial: Vec<u8>,
     arguments: Vec<Bytes>,
-    /// The memory used by `arguments`, in bytes.
+    /// The memory used by the arguments parsed so far for the current RESP request, in bytes.
     memory: usize,
     /// The number of arguments of the current request that are not complete yet.
     remaining_arguments: usize,
@@ -216,7 +216,8 @@ impl Parser {
         Ok(self.remaining_arguments == 0)
     }
 
-    /// Appends `bytes` to `partial`, doubling its capacity as needed up to `max_capacity`.
+    /// Appends `bytes` to the buffer for an incomplete RESP line or argument, doubling its capacity as needed
+    /// up to `max_capacity`.
     fn append_partial(&mut self, bytes: &[u8], max_capacity: usize) {
         let (had, needed) = (self.partial.len(), self.partial.len() + bytes.len());
         if needed > self.partial.capacity() {

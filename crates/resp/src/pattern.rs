@@ -28,7 +28,7 @@ impl Pattern {
     /// The pattern that matches everything.
     pub const ANY: Self = Self(Bytes::from_static(b"*"));
 
-    /// Creates a pattern after checking its length.
+    /// Creates a Redis glob pattern after checking its length.
     ///
     /// # Errors
     /// Returns [`PatternTooLong`] if the pattern exceeds 4,096 bytes, or 256 bytes from its first `*` to its

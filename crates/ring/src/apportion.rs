@@ -16,7 +16,7 @@ pub(crate) struct Allocation {
     pub(crate) weight: u64,
     pub(crate) min: u64,
     pub(crate) max: u64,
-    /// The number of replica positions currently assigned.
+    /// The number of partition replicas currently assigned to the node or zone.
     pub(crate) current: u64,
 }
 

@@ -64,8 +64,8 @@ impl Quorums {
 /// The progress of a partition transfer: which replicas are fenced, complete or lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TransferProgress {
-    /// The quorum-eligible replicas that have durably adopted the current epoch. A recovering replica is
-    /// never fenced.
+    /// The quorum-eligible replicas in a partition transfer that have durably adopted the partition's current
+    /// epoch. A recovering replica is never fenced.
     pub fenced: BTreeSet<NodeId>,
     /// The new owners that durably store all data from [`Assignment::required_sources`] fenced old owners.
     pub complete: BTreeSet<NodeId>,

@@ -16,11 +16,11 @@ use crate::{Layout, LayoutError, Member, NodeId};
 /// A change to one partition's assignment in a layout delta.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PartitionChange {
-    /// Starts a transfer to these owners.
+    /// Starts transferring the partition to these owners.
     Start(Vec<NodeId>),
-    /// Advances the transfer to its next stage.
+    /// Advances the partition's transfer to its next stage.
     Advance,
-    /// Cancels the transfer.
+    /// Cancels the partition's transfer to new owners.
     Cancel,
     /// Splits every partition in two.
     ///
@@ -37,7 +37,7 @@ pub struct LayoutDelta {
     pub replicas: u8,
     /// The new roster, or `None` if membership is unchanged.
     pub roster: Option<Roster>,
-    /// The partition changes, each with its partition's prefix.
+    /// The layout delta's changes to partition assignments, each with its partition's hash prefix.
     pub changes: Vec<(u32, PartitionChange)>,
 }
 
@@ -45,13 +45,13 @@ pub struct LayoutDelta {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DeltaError {
-    /// The delta is based on a different layout.
+    /// The layout delta is based on a different layout than the one it is applied to.
     #[error("the change is based on a different layout")]
     WrongBase,
     /// The change is not valid in the current stage of the partition with this prefix.
     #[error("invalid stage transition for partition {0:x}")]
     InvalidTransition(u32),
-    /// The result would not be a valid layout.
+    /// Applying the delta would produce an invalid cluster layout.
     #[error("the resulting layout is invalid: {0}")]
     Layout(#[from] LayoutError),
 }
@@ -231,7 +231,8 @@ impl Roster {
 }
 
 impl Assignment {
-    /// Returns the transfer's next stage without checking its progress.
+    /// Returns the partition's assignment at the next stage of its transfer, without checking the transfer's
+    /// progress.
     pub(crate) fn advanced(&self) -> Option<Self> {
         match self {
             Self::Stable(_) => None,

@@ -78,7 +78,7 @@ pub(crate) struct PartitionEntry {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LayoutId {
-    /// The generation, which each unsafe recovery increments.
+    /// The layout's generation, which each unsafe recovery from permanently lost members increments.
     pub generation: u32,
     /// The version, which each new layout increments.
     pub version: u64,
@@ -107,7 +107,7 @@ pub struct Layout {
     pub(crate) splits: u8,
     pub(crate) replication_factor: u8,
     pub(crate) roster: Roster,
-    /// The partitions, indexed by prefix.
+    /// The owner assignment and epoch of every partition, indexed by hash prefix.
     pub(crate) partitions: Vec<PartitionEntry>,
 }
 
@@ -118,7 +118,7 @@ impl serde::Serialize for Layout {
     }
 }
 
-/// Rejects invalid layouts.
+/// Deserializes a cluster layout, and rejects it if it is invalid.
 #[cfg(feature = "serde")]
 impl<'de> serde::Deserialize<'de> for Layout {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -141,7 +141,7 @@ pub enum LayoutError {
     /// removed.
     #[error("the members must be distinct and sorted by ID")]
     Members,
-    /// The version is 0 or `u64::MAX`, or a partition's epoch is later than the version.
+    /// The layout's version is 0 or `u64::MAX`, or a partition's epoch is later than that version.
     #[error("the layout version is inconsistent with the partition epochs")]
     Version,
     /// A partition has no owners, a duplicate owner, or an owner that was never a member.
@@ -153,9 +153,9 @@ pub enum LayoutError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaMove {
     pub partition: PartitionId,
-    /// The source owner, preferably one that remains an owner.
+    /// The owner from which the replica is copied, preferably one that remains an owner.
     pub from: NodeId,
-    /// The new owner.
+    /// The new owner to which the replica is copied.
     pub to: NodeId,
 }
 

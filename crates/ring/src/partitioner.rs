@@ -97,7 +97,7 @@ impl PartitionId {
         [Self { prefix: self.prefix << 1, depth }, Self { prefix: self.prefix << 1 | 1, depth }]
     }
 
-    /// Returns the partition that contained this one `splits` splits ago.
+    /// Returns the larger partition that contained this one before the last `splits` splits.
     #[must_use]
     pub const fn ancestor(self, splits: u8) -> Self {
         Self { prefix: self.prefix >> splits, depth: self.depth.saturating_sub(splits) }

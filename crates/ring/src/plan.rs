@@ -63,7 +63,7 @@ pub enum PlanError {
     /// A node is listed more than once.
     #[error("node {0} is listed twice")]
     DuplicateNode(NodeId),
-    /// The previous layout has a different depth.
+    /// The previous layout has a different partition count (depth) than the requested one.
     #[error("the previous layout has a different partition count")]
     DepthMismatch,
     /// The replication factor, depth or member count is out of range.
@@ -141,8 +141,8 @@ struct Planner<'a> {
     quota: Vec<usize>,
     load: Vec<usize>,
     positions: Vec<Option<u16>>,
-    /// The position of the last swap, where the next search starts. Earlier positions rarely allow another
-    /// swap.
+    /// The replica slot of the planner's last owner swap, where the search for the next swap starts. Earlier
+    /// positions rarely allow another swap.
     last_swap: usize,
 }
 
@@ -228,7 +228,7 @@ impl<'a> Planner<'a> {
         (0..self.members.len()).filter(move |&index| self.zones[index] == zone)
     }
 
-    /// Keeps each position's previous owner if that member still has a non-zero quota.
+    /// Keeps each replica slot's owner from the previous layout if that member still has a non-zero quota.
     fn keep_previous(&mut self, previous: &Layout) {
         let index: BTreeMap<NodeId, usize> =
             self.members.iter().enumerate().map(|(index, member)| (member.id, index)).collect();
@@ -242,7 +242,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Unassigns positions from nodes that exceed their quota.
+    /// Unassigns replica slots from nodes that own more replicas than their quota.
     ///
     /// Positions in overfilled zones go first, then positions in partitions with no other vacancy, so that a
     /// single new node can take all of them.
@@ -294,7 +294,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Fills a position by swapping, when every node below its quota already owns the partition.
+    /// Fills an unassigned replica slot by swapping owners, when every node below its quota already owns the
+    /// partition.
     ///
     /// One of those nodes takes a position in another partition, whose previous owner moves to this position.
     /// If no swap works, any non-owner is used, because distinct owners have priority over weights.

@@ -78,7 +78,7 @@ pub struct Router {
     health: BTreeMap<NodeId, Health>,
     hedge_budget: u32,
     zone: Option<String>,
-    /// Whether nodes in other zones are used only after a failure.
+    /// Whether the router sends requests to nodes outside its preferred zone only after a failure.
     is_zone_pinned: bool,
 }
 

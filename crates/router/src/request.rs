@@ -17,10 +17,11 @@ pub const MAX_ATTEMPTS: usize = 3;
 pub enum Action {
     /// Send the request to this node.
     Send(NodeId),
-    /// Wait for the outcome of an attempt. If none arrives by the deadline, call [`RequestState::next`]
-    /// again.
+    /// Wait for the outcome of a request that was already sent to a node. If none arrives by the deadline,
+    /// call [`RequestState::next`] again.
     Wait {
-        /// The deadline in microseconds, or `None` to wait only for an outcome.
+        /// The time until which to wait for a node's response, in microseconds, or `None` to wait only for an
+        /// outcome.
         deadline: Option<u64>,
     },
     /// The request has completed with this result.
@@ -63,7 +64,7 @@ pub enum RequestResult {
 #[derive(Clone, Debug)]
 pub struct RequestState {
     operation: Operation,
-    /// The candidates that have not been tried yet, in reverse order.
+    /// The candidate nodes to which the request has not been sent yet, in reverse order.
     untried: Vec<NodeId>,
     /// The nodes that were sent the request and have not responded yet.
     in_flight: Vec<NodeId>,
@@ -123,7 +124,7 @@ impl RequestState {
         Action::Send(node)
     }
 
-    /// Records the outcome of the attempt on `node`, and reports it to the router.
+    /// Records the outcome of sending the request to `node`, and reports it to the router.
     pub fn on_outcome(&mut self, router: &mut Router, node: NodeId, outcome: AttemptResult, now: u64) {
         let Some(at) = self.in_flight.iter().position(|pending| *pending == node) else { return };
         self.in_flight.remove(at);

@@ -22,9 +22,9 @@ pub const AUTH_FAILURE_DELAY: Duration = Duration::from_millis(500);
 pub enum Permission<'a> {
     /// No permission is required, as for health checks.
     Nothing,
-    /// The given role on the given bucket. `None` requires access to all buckets.
+    /// The request requires the given role on the given bucket. `None` requires access to all buckets.
     Bucket(Role, Option<&'a [u8]>),
-    /// The given role on the cluster.
+    /// The request requires the given role on the cluster.
     Cluster(Role),
 }
 

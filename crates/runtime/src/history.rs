@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use gramme_api::Stats;
 
-/// The interval between samples. `MAX_SAMPLES` samples cover one hour.
+/// The interval between samples of the node's request rates and disk latency. `MAX_SAMPLES` samples cover one
+/// hour.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_SAMPLES: usize = 360;
 
@@ -26,7 +27,7 @@ pub struct Sample {
 
 #[derive(Debug, Default)]
 struct SampleBuffer {
-    /// The time and counter values of the last sample.
+    /// The time and raw counter values of the last sample in the metrics history.
     last: Option<(Instant, [u64; 3])>,
     samples: VecDeque<Sample>,
 }
@@ -36,7 +37,8 @@ struct SampleBuffer {
 pub struct History(Mutex<SampleBuffer>);
 
 impl History {
-    /// Records a sample if `SAMPLE_INTERVAL` has elapsed since the previous one.
+    /// Adds a sample of the node's metrics to the history if `SAMPLE_INTERVAL` has elapsed since the previous
+    /// one.
     pub fn record(&self, now: Instant, stats: &Stats) {
         let mut buffer = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let counts = [stats.gets_coordinated, stats.puts_coordinated, stats.gets_failed + stats.puts_failed];
@@ -58,7 +60,7 @@ impl History {
         }
     }
 
-    /// Returns all samples, oldest first.
+    /// Returns all samples in the node's metrics history, oldest first.
     pub fn samples(&self) -> Vec<Sample> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).samples.iter().copied().collect()
     }

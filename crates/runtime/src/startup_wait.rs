@@ -47,8 +47,8 @@ pub(crate) fn cannot_listen(setting: &str, address: SocketAddr) -> String {
     format!("cannot listen on {address} (setting `{setting}`)")
 }
 
-/// Retries `attempt` until `deadline` while it fails because a resource is in use. Other errors are returned
-/// immediately.
+/// Retries a startup `attempt` until `deadline` while it fails because the store or a port is in use. Other
+/// errors are returned immediately.
 fn retry_while_in_use(
     deadline: Instant,
     mut attempt: impl FnMut() -> anyhow::Result<()>,

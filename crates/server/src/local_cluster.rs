@@ -48,7 +48,8 @@ pub struct Error {
 pub struct LocalCluster {
     directory: PathBuf,
     nodes: Vec<LocalNode>,
-    /// Declared after `nodes`, so that the ports are released after the nodes have stopped.
+    /// The reservation of the cluster's ports, declared after `nodes` so that they are released after the
+    /// nodes have stopped.
     _ports: PortReservation,
 }
 

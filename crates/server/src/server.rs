@@ -30,7 +30,7 @@ const PARENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Options that apply to one start of a node and are not part of its configuration.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StartOptions {
-    /// Starts with an empty store that replaces a lost one.
+    /// Whether the node starts with an empty store that replaces a lost one.
     pub lost_disk: bool,
     /// The memory from which the node sizes its buffers. Defaults to the memory of the machine or its control group.
     pub memory_bytes: Option<u64>,
@@ -39,7 +39,7 @@ pub struct StartOptions {
 /// A request to a running [`Server`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Control {
-    /// Shuts down cleanly, and logs the given reason.
+    /// Shuts the server down cleanly, and logs the given reason.
     Stop(&'static str),
     /// Reloads the certificates from their files.
     ReloadCertificates,

@@ -28,7 +28,8 @@ use crate::store::to_range_digest;
 pub const MAX_PARTITIONS_PER_REQUEST: usize = 16;
 /// The maximum total size of the objects in one reply, in bytes. A single object may exceed it.
 pub const MAX_REPLY_BYTES: usize = 1 << 20;
-/// The maximum number of actors of one partition that are retired in one round.
+/// The maximum number of actors (writer IDs in version vectors) of one partition that are retired in one
+/// round.
 pub const MAX_ACTORS_PER_ROUND: usize = 256;
 
 impl ShardContext<'_> {
@@ -286,7 +287,7 @@ impl ShardContext<'_> {
         self.cx.respond(reply_to, PeerMessage::WriteReply(reply));
     }
 
-    /// Sends the reply to a drain request.
+    /// Replies to a former owner's request to take over (drain) its data of a partition.
     pub fn respond_drain(&mut self, reply_to: ReplyTo, partition: PartitionId, status: ReplicaStatus) {
         let header = reply_header(self.cluster, self.store, partition, status);
         self.cx.respond(reply_to, PeerMessage::DrainReply(DrainReply { header }));

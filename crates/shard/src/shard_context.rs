@@ -77,8 +77,8 @@ impl ShardContext<'_> {
         has_newer_layout
     }
 
-    /// Requests the layout of a reply's sender if it has a newer partition epoch. Returns `true` in that
-    /// case.
+    /// Requests the cluster layout from a reply's sender if the reply shows a newer epoch for the partition.
+    /// Returns `true` in that case.
     pub fn observe_epoch(&mut self, from: NodeId, partition: PartitionId, header: &ReplyHeader) -> bool {
         let has_newer_layout = header.epoch > self.cluster.map.epoch(partition);
         if has_newer_layout {

@@ -18,7 +18,7 @@ use crate::settings::Settings;
 pub struct RunResult {
     pub settings: Settings,
     pub violations: Vec<Violation>,
-    /// The history, if the run violated an invariant and did not panic.
+    /// The simulation run's history of operations, if the run violated an invariant and did not panic.
     pub history: Option<History>,
     /// The number of times that each fault was injected.
     pub counts: FaultCounts,

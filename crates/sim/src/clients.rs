@@ -36,7 +36,7 @@ struct SavedContext {
 
 #[derive(Clone, Copy, Debug)]
 enum OpPhase {
-    /// A read with its quorums, each of which sets a minimum number of owners.
+    /// The client's operation is a read with these quorums, each of which sets a minimum number of owners.
     Reading {
         r: Quorum,
         pr: Quorum,
@@ -66,7 +66,8 @@ pub(crate) struct PendingOp {
 }
 
 impl PendingOp {
-    /// Records a request to `node`. Returns `true` if the request is a retry or hedge.
+    /// Records that a request of the simulated client's pending operation was sent to `node`. Returns `true`
+    /// if the request is a retry or hedge.
     pub(crate) fn record_request(&mut self, request_id: ClientRequestId, node: NodeId, now: u64) -> bool {
         let is_first = self.in_flight.is_empty() && self.responses.is_empty();
         self.in_flight.push((request_id, node, now));
@@ -192,7 +193,7 @@ impl Client {
         (key, op_kind)
     }
 
-    /// Starts an operation on a key.
+    /// Starts a simulated client's operation on a key.
     pub(crate) fn start_op(
         &mut self,
         op_id: ClientRequestId,
@@ -337,8 +338,8 @@ impl Client {
         (OpPhase::Writing { id }, ClientRequest::Put(Box::new(put)))
     }
 
-    /// Handles a node's response. Returns the operation's ID if the response belongs to the pending
-    /// operation.
+    /// Handles a node's response to a simulated client's pending operation. Returns the operation's ID if the
+    /// response belongs to the pending operation.
     pub(crate) fn on_response(
         &mut self,
         now: u64,
@@ -532,7 +533,8 @@ fn error_of(response: &Response) -> String {
     }
 }
 
-/// Classifies a response for the router. An isolated node may respond quickly but only with errors.
+/// Classifies a node's response as an attempt result for the simulated client's router. An isolated node may
+/// respond quickly but only with errors.
 fn outcome(response: &Response, after: u64) -> AttemptResult {
     let retry_class = match response {
         Response::Get(Err(error)) => error.retry_class(),

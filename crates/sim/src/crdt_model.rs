@@ -20,14 +20,14 @@ const TTL_US: u64 = 1_500_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Workload {
     Counter,
-    /// A counter that is occasionally read and reset to 0.
+    /// A CRDT workload on a counter that is occasionally read and reset to 0.
     Collected,
     CountingField,
     Set,
     Hash,
-    /// A set that is occasionally deleted.
+    /// A CRDT workload on a set that is occasionally deleted.
     Cart,
-    /// A set whose expiry is renewed with each added member.
+    /// A CRDT workload on a set whose expiry is renewed with each added member.
     Timed,
 }
 
@@ -85,7 +85,7 @@ impl CrdtModel {
         all.map(|workload| Self { workload, entries: Vec::new() }).into()
     }
 
-    /// Randomly chooses the next write, records it, and returns its commands.
+    /// Randomly chooses the next CRDT write, records it in the simulator's model, and returns its commands.
     pub(crate) fn next(&mut self, now: u64, request_id: ClientRequestId, rng: &mut Rng) -> Vec<Command> {
         let number = self.entries.len();
         let op = match (self.workload, rng.random_range(0..12)) {
@@ -149,7 +149,8 @@ impl CrdtModel {
         (0..=MAX_COMMANDS).find(|number| !self.allowed(*number, skew).contains(&times(*number)))
     }
 
-    /// Returns how many times the command `number` may be reflected in the final value.
+    /// Returns the range of how many times the CRDT command `number` may be reflected in the key's final
+    /// value.
     fn allowed(&self, number: usize, skew: u64) -> std::ops::RangeInclusive<i64> {
         let is_added = |entry: &&Entry| {
             entry.op == ModelOp::Add

@@ -42,7 +42,7 @@ pub(crate) enum Event {
     Request {
         client: Option<usize>,
         node: usize,
-        /// The process that the request is for, or `None` for any process of the node.
+        /// The ID of the node process that the client request is for, or `None` for any process of the node.
         run_id: Option<u64>,
         request_id: ClientRequestId,
         request: Box<ClientRequest>,
@@ -81,7 +81,7 @@ pub(crate) enum Event {
 /// An action that ends an injected fault.
 #[derive(Clone, Debug)]
 pub(crate) enum Heal {
-    /// Unblocks the given `(from, to)` directions.
+    /// Ends a simulated network partition by unblocking the given `(from, to)` directions.
     NetworkPartition(Vec<(usize, usize)>),
     SlowNode(usize),
     SlowDisk(usize),
@@ -91,7 +91,7 @@ pub(crate) enum Heal {
     Clock(usize),
     /// Replaces the node's data directory with its snapshot.
     RollBack(usize),
-    /// Stops either the cloned process or the original.
+    /// Ends a cloned-node fault by stopping either the cloned process or the original.
     Clone,
 }
 

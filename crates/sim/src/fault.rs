@@ -211,7 +211,7 @@ impl FaultCounts {
         self.0[fault as usize] += 1;
     }
 
-    /// Adds the counts of another run.
+    /// Adds the injected fault counts of another simulation run to these counts.
     pub fn add(&mut self, other: &Self) {
         self.0.iter_mut().zip(other.0).for_each(|(count, more)| *count += more);
     }

@@ -16,12 +16,12 @@ pub type WriteId = u64;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum BucketKind {
-    /// Keeps siblings, and every acknowledging replica syncs the write.
+    /// A bucket that keeps siblings, and in which every acknowledging replica syncs the write to disk.
     #[default]
     Fsync,
-    /// Keeps siblings, and one acknowledging replica syncs the write.
+    /// A bucket that keeps siblings, and in which one acknowledging replica syncs the write to disk.
     OneOfN,
-    /// Keeps siblings, and acknowledging replicas need not sync the write.
+    /// A bucket that keeps siblings, and in which acknowledging replicas need not sync the write to disk.
     Buffered,
     /// The last write wins, and every acknowledging replica syncs the write.
     Lww,
@@ -136,11 +136,11 @@ pub struct ReadRecord {
 pub struct ChangeRecord {
     /// The kind of the changed bucket, which identifies the bucket.
     pub kind: BucketKind,
-    /// The value that was set, which no other change sets.
+    /// The bucket property value that this change set, which no other change sets.
     pub value: u32,
-    /// The time at which the change was sent.
+    /// The time at which the bucket property change was sent.
     pub sent: u64,
-    /// The time of the response, and whether the change succeeded.
+    /// The time of the response to the bucket property change, and whether the change succeeded.
     pub result: Option<(u64, bool)>,
 }
 
@@ -161,12 +161,12 @@ pub struct DataLoss {
     pub node: usize,
     /// The earliest time from which writes may be lost.
     pub since: u64,
-    /// The end of the affected period. Later writes are not affected.
+    /// The end of the period whose writes this data loss may have destroyed. Later writes are not affected.
     pub at: u64,
-    /// The affected key, or `None` if all keys are affected.
+    /// The key affected by the data loss, or `None` if all keys are affected.
     #[serde(default)]
     pub key: Option<usize>,
-    /// Whether synced data was destroyed, too.
+    /// Whether the data loss also destroyed data that had been synced to disk.
     pub synced: bool,
     /// The time at which the node became quorum-eligible again, with all data that survived on other
     /// replicas.

@@ -17,7 +17,8 @@ use crate::random::Rng;
 pub(crate) struct Packet {
     pub(crate) from: usize,
     pub(crate) to: usize,
-    /// The receiving process. Messages on a connection never reach a later process.
+    /// The ID of the node process that is to receive the message. Messages on a connection never reach a
+    /// later process.
     pub(crate) run_id: u64,
     pub(crate) id: RequestId,
     pub(crate) method: u16,
@@ -65,7 +66,8 @@ pub(crate) enum Delivery {
     Undelivered { busy: bool },
     /// The message is silently lost.
     Lost,
-    /// The message arrives at the first time. A duplicate arrives at the second time, if there is one.
+    /// The simulated network delivers the message at the first of the given times. A duplicate arrives at the
+    /// second time, if there is one.
     Arrives(u64, Option<u64>),
 }
 
@@ -74,7 +76,7 @@ pub(crate) struct Network {
     nodes: usize,
     rates: FaultRates,
     rng: Rng,
-    /// The number of faults that block each direction. Faults can overlap.
+    /// The number of active faults that block each direction between two simulated nodes. Faults can overlap.
     blocks: Vec<u32>,
     connected: Vec<bool>,
     /// The arrival time of the last message in each direction.

@@ -6,7 +6,8 @@ use gramme_base::plant::{Bug, plant};
 use gramme_sim::check::Invariant;
 use gramme_sim::{Settings, check_premature_transfer, check_scripted_histories, run_and_check_all};
 
-/// Bugs that the default number of seeds does not find. `docs/testing.md` explains why, and names the tests that cover them.
+/// The deliberately planted bugs that the simulator does not find with the default number of seeds.
+/// `docs/testing.md` explains why, and names the tests that cover them.
 const KNOWN_MISSES: [Bug; 7] = [
     Bug::VoteTwice,
     Bug::AcceptRemovedNode,

@@ -23,7 +23,8 @@ pub fn check_scripted_histories() -> Option<String> {
     lines.find_map(|line| play(line).err().map(|error| format!("{line}: {error}")))
 }
 
-/// Runs one scripted history. Node 0 is side A. Node 1 is side B, together with node 2.
+/// Runs one scripted test history, given as a line of text, on a simulated cluster. Node 0 is side A. Node 1
+/// is side B, together with node 2.
 fn play(line: &str) -> Result<(), String> {
     let (mut nodes, mut before) = (Scenario::new(3), "first");
     let key = Key::new(REDIS_TYPE, "0", "k").map_err(|error| error.to_string())?;

@@ -6,10 +6,11 @@
 use crate::check::Invariant;
 use crate::settings::Settings;
 
-/// The maximum number of runs tried while shrinking.
+/// The maximum number of simulation runs tried while shrinking a failing run's settings.
 const MAX_ATTEMPTS: usize = 300;
 
-/// Returns the smallest settings found for which `violates` still returns `invariant`.
+/// Returns the smallest simulation settings found for which `violates` still reports a violation of
+/// `invariant`.
 pub fn shrink(
     settings: Settings,
     invariant: Invariant,

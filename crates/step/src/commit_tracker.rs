@@ -28,7 +28,8 @@ pub struct CommitTracker {
     last: BatchSeq,
     written: BatchSeq,
     synced: BatchSeq,
-    /// The waiters for written batches, sorted by sequence number.
+    /// The operations that are waiting for a batch to be written to disk, sorted by the batch's sequence
+    /// number.
     written_waiters: VecDeque<(BatchSeq, CommitWaiter)>,
     synced_waiters: VecDeque<(BatchSeq, CommitWaiter)>,
     /// The batches that have not reached their requested durability.
@@ -100,7 +101,7 @@ impl CommitTracker {
         waiters.insert(at, (sequence, waiter));
     }
 
-    /// Registers a new batch and returns its sequence number.
+    /// Registers a new write batch as in flight to the disk, and returns its sequence number.
     ///
     /// `staged_at` is the current time for a foreground batch, and `None` otherwise.
     pub(crate) fn add(
@@ -158,7 +159,7 @@ impl CommitTracker {
         );
     }
 
-    /// Removes and returns the next waiter whose batch is durable.
+    /// Removes and returns the next waiting operation whose write batch has become durable.
     pub fn next_ready(&mut self) -> Option<CommitWaiter> {
         let (written, synced) = (self.written, self.synced);
         let ready = self.written_waiters.pop_front_if(|(sequence, _)| *sequence <= written);

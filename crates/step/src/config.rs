@@ -51,7 +51,8 @@ pub struct Limits {
     pub staged_batches: usize,
     /// The maximum total size of the values held by requests that have not responded yet, in bytes.
     pub in_flight_bytes: u64,
-    /// The maximum number of pending row reads plus requests waiting for a batch.
+    /// The maximum number of pending row reads plus requests that are waiting for a write batch to become
+    /// durable.
     pub pending_reads: usize,
     /// The maximum total size of idle objects in the object cache, in bytes.
     pub cache_bytes: u64,

@@ -49,7 +49,7 @@ pub enum Input {
     Undelivered {
         to: NodeId,
         id: RequestId,
-        /// Whether the node is connected but its send queue is full.
+        /// Whether the undelivered message's destination node is connected but its send queue is full.
         busy: bool,
     },
     /// A connection to the given peer was established.
@@ -69,7 +69,8 @@ pub enum Input {
     /// A scan that was requested by [`Effect::Scan`] has finished.
     Scanned {
         scan: u64,
-        /// The page of rows. A read error is never reported as an empty page.
+        /// The page of rows that the storage scan read, or the failure to read it. A read error is never
+        /// reported as an empty page.
         result: Result<ScanPage, LoadFailed>,
     },
     /// All batches up to the given sequence numbers have become durable.
@@ -78,7 +79,7 @@ pub enum Input {
         written: BatchSeq,
         /// The last batch that would survive a power failure.
         synced: BatchSeq,
-        /// The number of batches from all shards that have been synced during this run.
+        /// The number of write batches from all shards that have been synced to disk since the node started.
         log: u64,
     },
     /// A batch failed to commit, or its outcome is unknown.
@@ -89,11 +90,11 @@ pub enum Input {
     HostStatus(HostStatus),
     /// The time requested by [`Effect::SetTimer`] has been reached.
     Timer,
-    /// A shard reported an event that needs a global step.
+    /// A shard reported an event that must be handled for the whole node, in a global step.
     ShardEvent(ShardEvent),
 }
 
-/// An event that one shard observes and that must be handled in a global step.
+/// An event that one shard observes and that must be handled for the whole node, in a global step.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ShardEvent {
     /// The given node has a newer layout, which must be requested.
@@ -122,9 +123,9 @@ pub enum ScanRange {
     /// The rows of a partition in an inclusive hash range.
     Range {
         partition: PartitionId,
-        /// The first hash, inclusive.
+        /// The first key hash of the range to scan, inclusive.
         first: u64,
-        /// The last hash, inclusive.
+        /// The last key hash of the range to scan, inclusive.
         last: u64,
     },
     /// The hints for the given target node in one range of the ring. The partitions in the returned keys are
@@ -157,13 +158,13 @@ pub enum Effect {
     Reply { request_id: ClientRequestId, response: Response },
     /// Read a row, as of the last committed batch.
     Load {
-        /// The ID to return in [`Input::Loaded`].
+        /// The ID of this row read, which is returned with its result in [`Input::Loaded`].
         load: u64,
         hashed_key: HashedKey,
     },
     /// Read a page of rows in hashed key order, as of the last committed batch.
     Scan {
-        /// The ID to return in [`Input::Scanned`].
+        /// The ID of this scan, which is returned with its page of rows in [`Input::Scanned`].
         scan: u64,
         rows: ScanRange,
         /// The key after which the scan starts.
@@ -228,7 +229,7 @@ pub enum BatchOp {
     Leaf {
         /// The partition in which the leaf was created, which may since have been split.
         partition: PartitionId,
-        /// The index of the leaf in that partition.
+        /// The index of the Merkle leaf in the partition in which it was created.
         number: u32,
         leaf: Leaf,
     },
@@ -290,15 +291,16 @@ pub struct StoredState {
 pub struct StoredPartition {
     /// The key count and digest sum of the whole partition.
     pub total: Leaf,
-    /// The most recent full record.
+    /// The partition's most recently stored full metadata record.
     pub record: Bytes,
-    /// The deltas to apply to the record. Some may be older than the record.
+    /// The incremental changes to apply to the partition's stored metadata record. Some may be older than the
+    /// record.
     pub deltas: Vec<Bytes>,
     /// The non-empty Merkle leaves that were created in this partition, by index, even if the partition has
     /// since been split.
     pub leaves: BTreeMap<u32, Leaf>,
-    /// Whether objects or the record are missing. If so, `total` and `leaves` describe only the remaining
-    /// objects.
+    /// Whether any of the partition's objects or its metadata record are missing from storage. If so, `total`
+    /// and `leaves` describe only the remaining objects.
     pub is_corrupt: bool,
 }
 

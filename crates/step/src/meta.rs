@@ -27,17 +27,18 @@ pub struct RecordKind<T> {
 }
 
 impl<T: Codec> RecordKind<T> {
-    /// Defines a record kind. If `format` is 0, values are stored without a format byte.
+    /// Defines a kind of node-level metadata record by its name and format number. If `format` is 0, values
+    /// are stored without a format byte.
     pub const fn new(name: &'static str, format: u8) -> Self {
         Self { name, format, value: PhantomData }
     }
 
-    /// Returns the row that stores `value` as the only record of this kind.
+    /// Returns the row that stores `value` as the only node-level metadata record of this kind.
     pub fn row(&self, value: &T) -> BatchOp {
         BatchOp::Meta { name: Bytes::from_static(self.name.as_bytes()), value: self.encode(value) }
     }
 
-    /// Returns the row that stores `value` as this kind's record for `subject`.
+    /// Returns the row that stores `value` as the node-level metadata record of this kind for `subject`.
     pub fn keyed_row(&self, subject: &impl Codec, value: &T) -> BatchOp {
         let mut name = self.name.as_bytes().to_vec();
         subject.encode_to(&mut name);
@@ -51,12 +52,12 @@ impl<T: Codec> RecordKind<T> {
         bytes.into()
     }
 
-    /// Loads the only record of this kind, or returns `None` if it was never stored.
+    /// Loads the only node-level metadata record of this kind, or returns `None` if it was never stored.
     pub fn find(&self, meta: &MetaRecords) -> Result<Option<T>, DecodeError> {
         meta.get(self.name.as_bytes()).map(|value| self.decode(value.clone())).transpose()
     }
 
-    /// Loads all records of this kind, each with its subject.
+    /// Loads all node-level metadata records of this kind, each with the subject by which it is keyed.
     pub fn all<Of: Codec>(&self, meta: &MetaRecords) -> Result<Vec<(Of, T)>, DecodeError> {
         let rows = meta.iter().filter(|(name, _)| name.starts_with(self.name.as_bytes()));
         rows.map(|(name, value)| {
@@ -65,7 +66,8 @@ impl<T: Codec> RecordKind<T> {
         .collect()
     }
 
-    /// Decodes a record's value. Fails if the value is malformed or has a different format number.
+    /// Decodes the stored value of a node-level metadata record. Fails if the value is malformed or has a
+    /// different format number.
     pub fn decode(&self, mut value: Bytes) -> Result<T, DecodeError> {
         match self.format {
             0 => T::decode_exact(value),

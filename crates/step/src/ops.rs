@@ -126,7 +126,8 @@ impl ObjectSnapshot {
 /// The requester to notify when a write is durable or has failed.
 #[derive(Clone, Debug)]
 pub enum WriteWaiter {
-    /// A coordinator's write or a repair. `dot` is the new version, or `None` for a repair.
+    /// A node that is waiting for its coordinated write or its repair to become durable on this replica.
+    /// `dot` is the new version, or `None` for a repair.
     Peer {
         reply_to: ReplyTo,
         partition: PartitionId,
@@ -138,7 +139,8 @@ pub enum WriteWaiter {
         reply_to: ReplyTo,
         partition: PartitionId,
     },
-    /// An anti-entropy leaf comparison, identified by its ID and peer.
+    /// An anti-entropy comparison of Merkle leaves that is waiting for a write to become durable, identified
+    /// by its ID and peer.
     Exchange(u64, NodeId),
     /// A peer that is comparing Merkle roots. `reply` reflects the state at the time of its request.
     Roots {
@@ -154,9 +156,10 @@ pub enum WriteWaiter {
     Properties(Scope, (u64, u64)),
     /// A newly adopted layout that is being persisted.
     Layout(LayoutId),
-    /// This node's Paxos vote on the next layout.
+    /// This node's Paxos vote on the next layout, which is waiting to become durable.
     Vote,
-    /// A node that requested this node's transfer progress.
+    /// A node that requested this node's partition transfer progress, and is answered once a write is
+    /// durable.
     Progress {
         reply_to: ReplyTo,
         progress: Box<Progress>,
@@ -183,9 +186,10 @@ pub enum ScanWaiter {
     RangeRead(Box<RangeReadScan>),
     /// A hinted handoff pass, identified by its ID and target node.
     Handoff(u64, NodeId),
-    /// An anti-entropy leaf comparison, identified by its ID and peer.
+    /// An anti-entropy comparison of Merkle leaves that is waiting for scanned rows, identified by its ID and
+    /// peer.
     Leaf(u64, NodeId),
-    /// The scrub, with the ID of its cursor.
+    /// The background scrub that is waiting for a page of scanned rows, with the ID of its cursor.
     Scrub(u64),
     /// The deletion of a partition that is being dropped.
     Dropping(PartitionId),
@@ -241,7 +245,7 @@ pub struct RowSummary {
     pub bytes: u64,
 }
 
-/// The dots that a write adds to a partition's seen-set. There is usually only one.
+/// The write IDs (dots) that a write adds to a partition's set of seen writes. There is usually only one.
 pub type NewDots = SmallVec<[Dot; 1]>;
 
 /// A key's new state, ready to be staged in place of its old state.
@@ -251,7 +255,7 @@ pub struct StagedUpdate<'a> {
     pub object: Arc<Object>,
     /// The encoded form of `object`.
     pub stored: Bytes,
-    /// The dots that this update adds to the partition's seen-set.
+    /// The write IDs (dots) that this update adds to the partition's set of seen writes.
     pub new_dots: NewDots,
     pub level: DurabilityLevel,
     pub priority: Priority,
@@ -338,7 +342,7 @@ pub enum CommitWaiter {
     Write(WriteWaiter, ReplicaStatus, Superseded),
     /// A cache entry that becomes evictable, unless a later batch was staged for its key.
     CacheEntry(HashedKey, BatchSeq),
-    /// A scan that must include the staged rows.
+    /// A scan that waits for a write batch to become durable, because it must include that batch's rows.
     Scan(u64, ScanRange, Option<HashedKey>, usize),
 }
 

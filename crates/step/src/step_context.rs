@@ -25,7 +25,7 @@ const ID_STRIDE: u64 = MAX_SHARDS as u64;
 /// The time to live of a reply to another node, in microseconds.
 const REPLY_TTL_US: u64 = 10_000_000;
 
-/// Work that a shard queues for the next global step.
+/// Node-wide work that a shard queues for the state machine's next global step.
 #[derive(Debug)]
 pub enum GlobalTask {
     Input(Input),
@@ -46,7 +46,7 @@ pub struct StepContext {
     /// The boot time that identifies the current run, which is later than that of every earlier run. A data
     /// loss also advances it.
     pub boot: u64,
-    /// The value of `boot` when the process started.
+    /// The boot time that identified this node's run (`boot`) when the process started.
     pub first_boot: u64,
     pub stats: Stats,
     /// The adaptive rate limit for background work.
@@ -56,7 +56,7 @@ pub struct StepContext {
     /// The current level of free disk space.
     pub disk_pressure: DiskPressure,
     pub host: HostStatus,
-    /// The latest timestamp that was issued or observed.
+    /// The latest hybrid logical clock timestamp that this shard issued or observed.
     pub(crate) timestamp: Timestamp,
     /// Submission time of the oldest foreground batch not yet durable, sampled at the start of the step.
     pub oldest_unsynced_at: Option<Instant>,
@@ -128,7 +128,7 @@ impl StepContext {
         }
     }
 
-    /// Starts a step at time `now`.
+    /// Starts a step, in which the shard's state machine handles one input, at time `now`.
     ///
     /// The monotonic time never moves backward, even if another thread has already run a step with a later
     /// reading.
@@ -179,7 +179,8 @@ impl StepContext {
         self.now.monotonic + u64::from(millis) * 1_000
     }
 
-    /// Queues `event` for a global step, unless an equal event is already queued.
+    /// Queues a shard's `event` for node-wide handling in a global step, unless an equal event is already
+    /// queued.
     ///
     /// Thousands of requests may report the same event for one peer.
     pub fn notify_global(&mut self, event: ShardEvent) {
@@ -189,7 +190,7 @@ impl StepContext {
         }
     }
 
-    /// Queues `input` for a global step.
+    /// Queues a shard's `input` for node-wide handling in a global step.
     pub fn defer_to_global(&mut self, input: Input) {
         self.tasks.push_back(GlobalTask::Input(input));
     }
@@ -313,7 +314,7 @@ impl StepContext {
         }
     }
 
-    /// Queues a completion that reports `status` to `writer`.
+    /// Queues a notification of a write's `status` for `writer`, the requester that is waiting for it.
     pub fn notify(&mut self, writer: WriteWaiter, status: ReplicaStatus) {
         self.notify_superseded(writer, status, Superseded::default());
     }

@@ -22,9 +22,9 @@ pub enum Timer {
     Transfer,
     /// Retry the Paxos proposal for the next layout.
     Paxos,
-    /// Propose a committed plan again, or time it out.
+    /// Propose a committed plan of cluster layout changes again, or time it out.
     Plan,
-    /// Time out a poll of the members' progress.
+    /// Time out a poll of the members' partition transfer progress.
     ProgressTimeout,
     /// Start handoff passes for deliverable hints.
     HandoffRound,

@@ -23,7 +23,7 @@ const VERSION: u8 = 2;
 /// The namespace of a stored object: regular data, or a hint for another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Namespace {
-    /// This node owns the key.
+    /// The object is regular data for a key that this node owns, rather than a hint.
     #[default]
     Data,
     /// The object is a hint for the node with this ID.

@@ -58,7 +58,7 @@ pub(crate) struct Buffer {
 }
 
 impl Buffer {
-    /// Applies a committed batch.
+    /// Applies a committed write batch to the store's in-memory object buffer.
     pub(crate) fn apply(&mut self, sequence: u64, batch: WriteBatch) {
         debug_assert!(sequence >= self.sequence, "batches are applied in order");
         self.sequence = sequence;
@@ -174,7 +174,7 @@ impl Buffer {
         frozen
     }
 
-    /// Drops the frozen memtable after the engine has synced it.
+    /// Drops the frozen memtable after a checkpoint has synced its rows to the storage engine.
     pub(crate) fn drop_frozen(&mut self) {
         self.frozen = None;
     }

@@ -272,7 +272,7 @@ impl Checkpointer {
         2 * self.shared.buffer().bytes()
     }
 
-    /// Cancels the defragmentation. The old engine stays in use.
+    /// Cancels the defragmentation of the storage engine. The old engine stays in use.
     fn cancel_defrag(&mut self, error: &dyn std::fmt::Display) {
         tracing::warn!(%error, "defragmentation canceled; no data was lost, and it will be retried later");
         self.defrag_policy.record_failure();
@@ -402,8 +402,8 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Replaces the manifest. If the write fails during a defragmentation, cancels the defragmentation to
-    /// free disk space and retries.
+    /// Replaces the store's manifest file, which refers to the current storage engine. If the write fails
+    /// during a defragmentation, cancels the defragmentation to free disk space and retries.
     fn write_manifest(
         &mut self,
         mut manifest: Manifest,
@@ -518,7 +518,8 @@ impl Checkpointer {
         Ok(self.shared.call_engine(|| self.shared.engine().apply(ops))?)
     }
 
-    /// Adds the operations that store one object. Returns the approximate number of bytes.
+    /// Adds the storage engine operations that store one object during a checkpoint. Returns the approximate
+    /// number of bytes.
     fn object_ops(
         &self,
         name: &RowKey,

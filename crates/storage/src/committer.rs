@@ -38,7 +38,8 @@ const STALL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const DISK_CHECK_INTERVAL_BYTES: u64 = 1 << 20;
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The checkpoint lag above which writes are throttled. See [`crate::buffer::Buffer::checkpoint_lag`].
+/// The lag of the checkpoint behind incoming writes above which writes are throttled. See
+/// [`crate::buffer::Buffer::checkpoint_lag`].
 const THROTTLE_LAG_THRESHOLD: f64 = 0.25;
 
 /// Returns the throttling delay for a write of `bytes` bytes at checkpoint lag `lag`.
@@ -50,7 +51,7 @@ fn throttle_delay(lag: f64, bytes: usize) -> Duration {
     Duration::from_secs_f64(0.067 * ((6.2 * over).exp() - 1.0) * bytes as f64 / 1e6)
 }
 
-/// A command for the committer thread.
+/// A command for the committer thread, which writes and syncs batches to the commit log.
 #[derive(Debug)]
 pub(crate) enum CommitterCommand {
     Submit {
@@ -60,7 +61,8 @@ pub(crate) enum CommitterCommand {
     },
     /// Replies when all previously submitted batches are committed and synced.
     Barrier(Sender<()>),
-    /// Syncs all written batches, then replies. Handled ahead of queued batches.
+    /// Asks the commit log's writer thread to sync all written batches to disk and then reply. Handled ahead
+    /// of queued batches.
     Sync(Sender<()>),
     /// Replies with the first log segment that contains a batch after `sequence`. Handled ahead of queued
     /// batches.
@@ -80,14 +82,14 @@ pub(crate) struct Committer {
     shared: Arc<Shared>,
     log: LogWriter,
     checkpoints: Sender<CheckpointRequest>,
-    /// Commands that arrived while the committer was waiting, in order.
+    /// The commands that arrived while the commit log's writer thread was waiting, in order.
     backlog: VecDeque<CommitterCommand>,
     written: u64,
     synced: u64,
     /// The time at which the oldest unsynced batch was written.
     unsynced_since: Option<Instant>,
-    /// The error that stopped the committer. All later batches are rejected, because they depend on the
-    /// failed batch.
+    /// The error that stopped the commit log's writer thread. All later batches are rejected, because they
+    /// depend on the failed batch.
     stopped: Option<CommitError>,
     frames: Vec<u8>,
     /// The time at which free disk space was last checked.
@@ -237,7 +239,8 @@ impl Committer {
         }
     }
 
-    /// Handles a request from the checkpointer, which may no longer be waiting for the reply.
+    /// Handles the checkpoint thread's request to the commit log writer, even though that thread may no
+    /// longer await the reply.
     fn handle_urgent(&mut self, command: CommitterCommand) {
         match command {
             CommitterCommand::Sync(reply) => {

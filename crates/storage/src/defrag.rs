@@ -22,8 +22,8 @@ use crate::engine::{Engine, EngineError, EngineKind, EngineOp};
 /// The maximum ratio of engine size to data size before defragmentation, not counting
 /// [`Options::defrag_slack_bytes`](crate::Options::defrag_slack_bytes).
 const MAX_SPACE_AMPLIFICATION: u64 = 3;
-/// The maximum number of rows copied in one step. Steps are kept small because engines block readers during a
-/// write.
+/// The maximum number of rows copied to the new storage engine in one defragmentation step. Steps are kept
+/// small because engines block readers during a write.
 const MAX_COPY_ROWS: usize = 64;
 const MAX_COPY_BYTES: usize = 256 << 10;
 /// The maximum number of bytes copied in one step to an engine that ingests sorted runs.
@@ -51,7 +51,7 @@ pub(crate) struct Defrag {
 }
 
 impl Defrag {
-    /// Creates an empty engine to copy to.
+    /// Starts a defragmentation by creating an empty storage engine to copy the rows to.
     pub(crate) fn start(
         directory: &Directory,
         number: u64,
@@ -71,8 +71,8 @@ impl Defrag {
         Ok(Self { number, engine, next: Some(Vec::new()), min_free_bytes: headroom, path })
     }
 
-    /// Copies the next batch of rows to the new engine. Stops at the first unreadable row and returns its
-    /// read error in `Ok`.
+    /// Copies the next batch of rows to the new storage engine during a defragmentation. Stops at the first
+    /// unreadable row and returns its read error in `Ok`.
     pub(crate) fn copy_batch(&mut self, from: &dyn Engine) -> Result<Option<EngineError>, EngineError> {
         let Some(first) = self.next.take() else { return Ok(None) };
         let (mut ops, mut bytes) = (Vec::new(), 0);
@@ -220,7 +220,8 @@ pub(crate) struct ObsoleteEngine {
 }
 
 impl ObsoleteEngine {
-    /// Deletes the engine's files. Returns the engine if it still has readers.
+    /// Deletes the files of a storage engine that was replaced or abandoned. Returns the engine if it still
+    /// has readers.
     pub(crate) fn remove(self) -> Option<Self> {
         let Self { engine, path } = self;
         if Arc::strong_count(&engine) > 1 {

@@ -38,7 +38,7 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Locks the directory.
+    /// Locks the store's directory against use by other processes.
     pub(crate) fn lock(path: &Path) -> Result<Self, OpenError> {
         Ok(Self { path: path.to_owned(), _lock: gramme_log::raw::lock(path)? })
     }
@@ -51,8 +51,8 @@ impl Directory {
         self.path.join("log")
     }
 
-    /// Returns the directory of an engine. Number 0 is the original engine; defragmentation creates higher
-    /// numbers.
+    /// Returns the directory of the storage engine instance with the given number. Number 0 is the original
+    /// engine; defragmentation creates higher numbers.
     pub(crate) fn engine(&self, number: u64) -> PathBuf {
         match number {
             0 => self.path.join(ENGINE_DIR),

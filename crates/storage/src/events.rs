@@ -23,17 +23,18 @@ pub enum CommitEvent {
 pub enum Event {
     /// A checkpoint has started.
     CheckpointStarted,
-    /// The engine has received all rows, but has not synced them.
+    /// The storage engine has received all of the checkpoint's rows, but has not synced them.
     EngineFilled,
-    /// The engine has synced. The manifest is still the old one.
+    /// The storage engine has synced the checkpoint's rows to disk. The manifest is still the old one.
     EngineSynced,
-    /// The new manifest is in place. The old log segments still exist.
+    /// The checkpoint's new manifest file is in place. The old log segments still exist.
     ManifestWritten,
     /// The checkpoint is complete.
     CheckpointDone,
     /// A defragmentation has started.
     DefragStarted,
-    /// All rows are copied. The next checkpoint replaces the old engine with the new one.
+    /// The defragmentation has copied all rows to the new storage engine. The next checkpoint replaces the
+    /// old engine with the new one.
     DefragCopied,
     /// The new engine has replaced the old one.
     DefragDone,
@@ -64,10 +65,10 @@ impl fmt::Debug for Hooks {
 /// The level of disk pressure, which determines the writes that the store should accept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskPressure {
-    /// All writes are accepted.
+    /// There is enough free disk space, so all writes are accepted.
     Normal,
     /// Only deletes are accepted, because they free disk space.
     Low,
-    /// No writes are accepted.
+    /// The disk is too full for any writes to be accepted.
     Full,
 }

@@ -31,16 +31,17 @@ const ROWS_PER_BATCH: usize = 4_096;
 #[derive(Debug)]
 struct Layer {
     blocks: Vec<[u64; WORDS_PER_BLOCK]>,
-    /// The number of additional keys that fit in this layer.
+    /// The number of additional keys that fit in this layer of the Bloom filter.
     remaining: u64,
 }
 
 /// The current Bloom filters of the store's keys, and the state of a rebuild in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Filters {
-    /// The filters used for lookups. `None` until the first key scan completes.
+    /// The Bloom filters of stored keys that lookups currently use. `None` until the first key scan
+    /// completes.
     current: Option<KeyFilters>,
-    /// Filters that collect the keys committed during a rebuild.
+    /// The Bloom filters that collect the keys committed while the filters are being rebuilt.
     next: Option<KeyFilters>,
     /// The number of keys in `current` when it was built.
     keys_at_build: u64,
@@ -50,7 +51,7 @@ pub(crate) struct Filters {
 #[derive(Debug, Default)]
 pub(crate) struct KeyFilters {
     pub(crate) keys: Filter,
-    /// The keys whose values the engine stores in chunks.
+    /// The Bloom filter of the keys whose values the storage engine stores in chunks.
     pub(crate) chunked: Filter,
 }
 
@@ -91,7 +92,8 @@ impl Filters {
             .is_none_or(|filters| filters.keys.len() > 2 * self.keys_at_build + MIN_REBUILD_KEYS)
     }
 
-    /// Starts a rebuild. `buffered` yields the hashes of buffered keys, which the engine scan may miss.
+    /// Starts rebuilding the Bloom filters of stored keys. `buffered` yields the hashes of buffered keys,
+    /// which the engine scan may miss.
     pub(crate) fn start_rebuild(&mut self, buffered: impl Iterator<Item = u64>) {
         let next = self.next.insert(KeyFilters::default());
         buffered.for_each(|hash| next.keys.insert(hash));
@@ -127,7 +129,7 @@ impl Filter {
         self.layers.iter().any(|layer| layer.may_contain(hash))
     }
 
-    /// Returns the approximate number of inserted hashes.
+    /// Returns the approximate number of hashes inserted into the Bloom filter.
     fn len(&self) -> u64 {
         self.layers.iter().map(|layer| layer.capacity().saturating_sub(layer.remaining)).sum()
     }

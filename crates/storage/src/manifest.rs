@@ -24,10 +24,11 @@ const VERSION: u32 = 3;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Manifest {
     pub(crate) store_id: [u8; 16],
-    /// The sequence number up to which the engine contains all batches.
+    /// The sequence number of the last write batch that the storage engine contains, with all earlier ones,
+    /// at this checkpoint.
     pub(crate) sequence: u64,
     pub(crate) first_segment: u64,
-    /// The number of the engine's directory.
+    /// The number that identifies the directory of the store's current storage engine instance.
     pub(crate) engine: u64,
     /// The key count and digest sum of each partition at this checkpoint.
     pub(crate) totals: BTreeMap<PartitionId, Leaf>,

@@ -12,7 +12,7 @@ use gramme_merkle::Digest;
 
 use crate::batch::{Namespace, RowKey};
 
-/// The number of leading hash bits that select the inner map.
+/// The number of leading key hash bits that select one of the inner maps of buffered object rows.
 const MAP_INDEX_BITS: u32 = 10;
 /// The index of the inner map that holds all hints. It is last because hint keys sort after data keys.
 const HINTS_MAP_INDEX: usize = 1 << MAP_INDEX_BITS;

@@ -27,7 +27,7 @@ use crate::verify::{Corruption, VerifyReport, sum_leaves, verify};
 
 pub(crate) struct RecoveredStore {
     pub(crate) identity: Identity,
-    /// The engine and its number.
+    /// The recovered store's storage engine instance and the number of its directory.
     pub(crate) engine: (u64, Arc<dyn Engine>),
     pub(crate) buffer: Buffer,
     pub(crate) log: LogWriter,
@@ -155,8 +155,8 @@ fn open(
     Ok(engine)
 }
 
-/// Replays the log into the buffer. Returns the log writer and the partitions whose record the log replaced
-/// or removed.
+/// Replays the commit log into the in-memory object buffer during recovery. Returns the log writer and the
+/// partitions whose record the log replaced or removed.
 fn replay(
     directory: &Directory,
     options: &Options,

@@ -107,7 +107,8 @@ pub(crate) fn data_hash(key: &[u8], fallback: u64) -> u64 {
     if is_data { hash_of(key).unwrap_or(0) } else { fallback }
 }
 
-/// Returns the hash in an object's engine key. The object's chunks use the same hash.
+/// Returns the key hash that is embedded in an object's storage engine key. The object's chunks use the same
+/// hash.
 fn hash_of(key: &[u8]) -> Option<u64> {
     let skip = if key.first() == Some(&TAG_HINT) { 9 } else { 1 };
     key.get(skip..)?.first_chunk().map(|hash| u64::from_be_bytes(*hash))

@@ -18,7 +18,8 @@ use crate::stats::Counters;
 pub(crate) struct Shared {
     pub(crate) options: Options,
     pub(crate) store_id: [u8; 16],
-    /// The current engine and its number. A defragmentation replaces both.
+    /// The store's current storage engine instance and the number of its directory. A defragmentation
+    /// replaces both.
     engine: RwLock<(u64, Arc<dyn Engine>)>,
     buffer: Mutex<Buffer>,
     pub(crate) hooks: Hooks,

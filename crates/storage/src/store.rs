@@ -39,7 +39,8 @@ const MIN_VERIFY_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The reason that a store must be reopened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReopenReason {
-    /// Corruption was detected. The next open determines which data is missing.
+    /// The store must be reopened because corruption was detected. The next open determines which data is
+    /// missing.
     #[error("part of the store is corrupt")]
     Corrupt,
     #[error("the storage engine has failed or has been unresponsive for five minutes")]
@@ -73,8 +74,8 @@ pub struct PartitionRow {
     pub total: Leaf,
     /// The last complete partition record.
     pub record: Bytes,
-    /// The deltas that follow `record`, in order. After a crash, some may be duplicated or older than the
-    /// record.
+    /// The incremental changes to the partition's metadata that follow its last full `record`, in order.
+    /// After a crash, some may be duplicated or older than the record.
     pub deltas: Vec<Bytes>,
     /// The non-empty leaves of the partition's Merkle tree, by index.
     pub leaves: BTreeMap<u32, Leaf>,

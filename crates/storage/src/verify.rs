@@ -212,8 +212,8 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Scans all object rows. Each spawned thread reads one part of the hash space, and the calling thread
-    /// reads the hints.
+    /// Scans and verifies all of the store's object rows. Each spawned thread reads one part of the hash
+    /// space, and the calling thread reads the hints.
     fn read_all(&self) -> Result<ScanTotals, EngineError> {
         const MAX_THREADS: usize = 8;
         let threads = std::thread::available_parallelism().map_or(1, NonZero::get).min(MAX_THREADS) as u64;
@@ -249,7 +249,7 @@ impl Reader<'_> {
         failed.map_or(Ok(found), Err)
     }
 
-    /// Verifies one row and adds it to `found`.
+    /// Verifies one stored object row and adds it to the verification scan's totals in `found`.
     ///
     /// # Errors
     ///

@@ -67,7 +67,7 @@ pub enum ConnectionEvent {
     /// Frames were received, in order.
     Frames {
         connection: Connection,
-        /// The frames. Pings and pongs are not included.
+        /// The frames that were received on the connection, in order. Pings and pongs are not included.
         frames: Vec<Frame>,
         /// The time at which the frames were received.
         received: Instant,
@@ -104,7 +104,8 @@ struct Inner {
     quic: quinn::Connection,
     protocol: Protocol,
     role: Role,
-    /// The ID of the peer's role. For a client, this is a hash of its name.
+    /// The node ID derived from the role (node or client) in the peer's certificate. For a client, this is a
+    /// hash of its name.
     role_id: NodeId,
     foreground: SendBuffer,
     background: SendBuffer,
@@ -142,7 +143,7 @@ impl Connection {
         self.inner.id
     }
 
-    /// Returns the peer's role, as stated in its certificate.
+    /// Returns the peer's role, either node or client, as stated in its certificate.
     #[must_use]
     pub fn role(&self) -> &Role {
         &self.inner.role
@@ -558,9 +559,9 @@ async fn receive_large(connection: Connection, events: mpsc::Sender<ConnectionEv
 
 /// Error returned if a large frame could not be received.
 enum LargeError {
-    /// The data violates the protocol.
+    /// The data received for a large frame violates the protocol.
     Violation(String),
-    /// The stream or the connection was closed.
+    /// The stream or the connection was closed while a large frame was being received.
     Broken,
 }
 
@@ -657,8 +658,8 @@ async fn monitor_liveness(connection: Connection, sink: EventSink) {
 }
 
 impl Connection {
-    /// Holds `permit` until the connection closes, and closes the connection when the client's certificate
-    /// expires.
+    /// Holds a client's connection `permit` until the connection closes, and closes the connection when the
+    /// client's certificate expires.
     ///
     /// Connections between nodes are not closed on expiry, so that a missed certificate renewal does not stop
     /// the cluster.

@@ -50,7 +50,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Binds an endpoint to `address`.
+    /// Binds a QUIC endpoint to the UDP `address`.
     ///
     /// If `listen` is set, the endpoint also accepts connections, and the value is the maximum frame size
     /// that a client may send. Connection events go to the channels of `runtimes`. While a channel is full,

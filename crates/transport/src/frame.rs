@@ -73,8 +73,8 @@ impl FrameHeader {
         Frame { kind, method, id, ttl, body }
     }
 
-    /// Appends the header to `out` with a placeholder for the length. Returns the offset at which the body
-    /// starts.
+    /// Appends the frame header to `out` with a placeholder for the frame's length. Returns the offset at
+    /// which the body starts.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) -> usize {
         out.put_u32_le(0);
         out.put_u8(self.kind.code());
@@ -96,10 +96,10 @@ impl FrameHeader {
 /// Error returned if received bytes are not a valid frame. The connection is then closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The length is above the limit or smaller than a header.
+    /// The received frame's length is above the limit or smaller than a header.
     #[error("invalid frame length: {0} bytes")]
     Length(u32),
-    /// The kind or the flags are unknown.
+    /// The received frame's type or flags are unknown.
     #[error("frame has unknown kind {0} or flags {1}")]
     Kind(u8, u8),
 }

@@ -1,7 +1,8 @@
 //! Entry point for the fuzzer `fuzz/targets/transport.rs`. Not used by the crate itself.
 use crate::frame::Decoder;
 
-/// Decodes a stream of frames in chunks of any size. Decoded frames must encode to the same bytes.
+/// Fuzzes the frame decoder by feeding it a byte stream in chunks of any size. Decoded frames must encode to
+/// the same bytes.
 pub fn frames(input: &[u8]) {
     let mut decoder = Decoder::new(1 << 16);
     let (mut frames, mut out) = (Vec::new(), Vec::new());

@@ -147,7 +147,7 @@ impl Credentials {
         &self.cluster
     }
 
-    /// Returns the role in the certificate.
+    /// Returns the role, either node or client, that the local certificate grants.
     #[must_use]
     pub const fn role(&self) -> &Role {
         &self.role

@@ -47,7 +47,8 @@ pub(crate) const MAX_JOINS_PER_IP: usize = 2;
 pub struct JoinRequest {
     pub address: SocketAddr,
     pub body: Bytes,
-    /// The channel for the reply. If it is dropped, the connection closes without a reply.
+    /// The channel for the reply to the machine that requested to join the cluster. If it is dropped, the
+    /// connection closes without a reply.
     pub reply: oneshot::Sender<Bytes>,
 }
 

@@ -15,7 +15,8 @@ use crate::identity::Credentials;
 use crate::rpc::CallError;
 use crate::server::{METHOD_BUSY, METHOD_FAILED};
 
-/// The idle time after which a server's client may be evicted. Eviction happens when a new server is called.
+/// The idle time after which the connection pool may evict its client for a server. Eviction happens when a
+/// new server is called.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Error returned if a request through a `Pool` did not succeed.
@@ -24,7 +25,8 @@ pub enum RequestError {
     /// The connection failed and nothing was sent, so it is safe to retry on another server.
     #[error("cannot connect, so the request was not sent: {0}")]
     Connect(#[from] ConnectError),
-    /// The call failed. The inner error indicates whether the server may have received the request.
+    /// The remote call through the connection pool failed. The inner error indicates whether the server may
+    /// have received the request.
     #[error(transparent)]
     Call(#[from] CallError),
     /// The server rejected the request without running the handler, so it is safe to retry on another server.

@@ -92,8 +92,8 @@ impl RpcClient {
         Ok(id)
     }
 
-    /// Completes pending calls with frames received on the connection. Frames that are not replies to pending
-    /// calls are dropped.
+    /// Completes pending RPC calls with the reply frames received on the connection. Frames that are not
+    /// replies to pending calls are dropped.
     pub fn handle_frames(&self, frames: Vec<Frame>) {
         let mut pending = self.pending();
         for frame in frames {

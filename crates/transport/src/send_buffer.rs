@@ -15,7 +15,7 @@ use crate::settings::LARGE_FRAME_THRESHOLD_BYTES;
 struct Buffer {
     bytes: Vec<u8>,
     frames: usize,
-    /// The buffered frames' permit from the memory pool shared by all clients.
+    /// The reservation for a send buffer's queued frames in the memory pool shared by all clients.
     permit: Option<BytePermit>,
     closed: bool,
 }
@@ -48,7 +48,7 @@ impl SendBuffer {
         self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Appends a frame. If this fails, no part of the frame is sent.
+    /// Appends a frame to the stream's send buffer. If this fails, no part of the frame is sent.
     pub(crate) fn push(&self, frame: &Frame) -> Result<(), SendError> {
         self.push_with(frame.header(), |out| out.extend_from_slice(&frame.body)).map(drop)
     }
@@ -126,7 +126,7 @@ impl SendBuffer {
         }
     }
 
-    /// Closes the buffer and drops its content.
+    /// Closes the stream's send buffer and drops its unsent frames.
     pub(crate) fn close(&self) {
         let mut buffer = self.buffer();
         buffer.closed = true;

@@ -10,7 +10,7 @@ use quinn::{AckFrequencyConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig,
 use quinn_proto::HashedConnectionIdGenerator;
 use socket2::{Domain, Protocol as SocketProtocol, Socket, Type};
 
-/// The close code for peers that violate the protocol.
+/// The QUIC error code with which a connection is closed if the peer violates the protocol.
 pub(crate) const PROTOCOL_VIOLATION: VarInt = VarInt::from_u32(1);
 
 /// The application protocol of a connection, negotiated through ALPN.
@@ -46,8 +46,8 @@ impl Protocol {
     }
 }
 
-/// The timeout of a handshake. A timeout that is too short wastes work, because the handshake has to start
-/// over.
+/// The timeout for a QUIC connection's handshake. A timeout that is too short wastes work, because the
+/// handshake has to start over.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The maximum number of concurrent outbound handshakes per endpoint. A handshake without any response
 /// releases its permit after `HANDSHAKE_PERMIT_TIMEOUT`.

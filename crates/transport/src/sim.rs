@@ -29,11 +29,11 @@ pub struct Conditions {
     pub loss: u64,
     /// The number of datagrams duplicated per 10,000.
     pub duplication: u64,
-    /// The minimum delay.
+    /// The minimum delay of a datagram on the simulated network.
     pub delay: Duration,
     /// The maximum additional random delay, which can reorder datagrams.
     pub jitter: Duration,
-    /// The maximum datagram size. Larger datagrams are dropped.
+    /// The maximum size of a datagram on the simulated network. Larger datagrams are dropped.
     pub mtu: usize,
 }
 
@@ -63,7 +63,8 @@ struct Inner {
     seed: u64,
     default_conditions: Conditions,
     started_at: Instant,
-    /// The bound sockets. The references are weak, so that a socket is dropped with its endpoint.
+    /// The sockets that are bound on the simulated network, by address. The references are weak, so that a
+    /// socket is dropped with its endpoint.
     sockets: BTreeMap<SocketAddr, Weak<SimSocket>>,
     paths: BTreeMap<(SocketAddr, SocketAddr), SimPath>,
     /// The sequence number of the next datagram, which orders datagrams that are due at the same time.
@@ -78,7 +79,7 @@ struct SimPath {
 }
 
 impl Inner {
-    /// Returns the state of one direction, creating it on first use.
+    /// Returns the state of the simulated network path from one address to another, creating it on first use.
     ///
     /// Each direction has its own random number generator, so its behavior does not depend on traffic in
     /// other directions.
@@ -109,7 +110,8 @@ impl SimPath {
 }
 
 impl SimNetwork {
-    /// Creates a network without sockets. Must be called within the runtime whose clock it should use.
+    /// Creates a simulated datagram network that has no sockets yet. Must be called within the runtime whose
+    /// clock it should use.
     #[must_use]
     pub fn new(seed: u64, default_conditions: Conditions) -> Self {
         let (sockets, paths) = (BTreeMap::new(), BTreeMap::new());
@@ -129,7 +131,8 @@ impl SimNetwork {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Creates a socket at `address`. It replaces an existing one, which is disconnected.
+    /// Creates a UDP socket at `address` on the simulated network. It replaces an existing one, which is
+    /// disconnected.
     #[must_use]
     pub fn bind(&self, address: SocketAddr) -> Arc<dyn AsyncUdpSocket> {
         let socket = Arc::new(SimSocket { address, net: self.clone(), inbox: Mutex::default() });
@@ -142,7 +145,7 @@ impl SimNetwork {
         self.inner().sockets.remove(&address);
     }
 
-    /// Sets the conditions of one direction.
+    /// Sets the loss, duplication, delay and MTU of the simulated network path from one address to another.
     pub fn set_conditions(&self, from: SocketAddr, to: SocketAddr, conditions: Conditions) {
         self.inner().path(from, to).conditions = conditions;
     }
@@ -192,7 +195,7 @@ struct Datagram {
 
 #[derive(Default)]
 struct Inbox {
-    /// The received datagrams, by time of arrival and number.
+    /// The datagrams in a simulated socket's inbox, by time of arrival and number.
     datagrams: BTreeMap<(Instant, u64), Datagram>,
     reader: Option<Waker>,
     sleep: Option<Pin<Box<Sleep>>>,
@@ -278,7 +281,8 @@ impl AsyncUdpSocket for SimSocket {
         Ok(self.address)
     }
 
-    /// Returns `false`, because quinn would otherwise not try datagrams above 1,200 bytes.
+    /// Reports that the simulated socket never fragments datagrams, because quinn would otherwise not try
+    /// sizes above 1,200 bytes.
     fn may_fragment(&self) -> bool {
         false
     }

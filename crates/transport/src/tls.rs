@@ -28,7 +28,7 @@ impl TlsServer {
         Ok(Self(RwLock::new(configure(chain, key)?)))
     }
 
-    /// Replaces the certificate for new connections.
+    /// Replaces the TLS server's certificate for new connections.
     ///
     /// # Errors
     ///

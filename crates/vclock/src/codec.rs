@@ -29,7 +29,7 @@ impl Context {
         8 + 16 * (self.vector().len() + self.extra_dots().len())
     }
 
-    /// Appends the encoded context to `out`.
+    /// Appends the encoded causal context to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         encode_length(self.vector().len(), out);
         for (actor, counter) in self.vector().iter() {
@@ -41,7 +41,7 @@ impl Context {
         }
     }
 
-    /// Decodes a context from the front of `input` and advances past it.
+    /// Decodes a causal context from the front of `input` and advances past it.
     ///
     /// # Errors
     /// Returns [`DecodeError`] if the input is truncated or not in the form that [`Context::encode`] writes.
@@ -65,7 +65,7 @@ impl Context {
 }
 
 impl SeenSet {
-    /// Appends the encoded seen-set to `out`.
+    /// Appends the encoded set of writes that a replica has seen (seen-set) to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         encode_length(self.len(), out);
         for (actor, seen) in self.actors() {
@@ -80,7 +80,7 @@ impl SeenSet {
         }
     }
 
-    /// Decodes a seen-set from the front of `input` and advances past it.
+    /// Decodes a replica's set of seen writes (seen-set) from the front of `input` and advances past it.
     ///
     /// # Errors
     /// Returns [`DecodeError`] if the input is truncated or not in the form that [`SeenSet::encode`] writes.

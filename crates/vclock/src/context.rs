@@ -29,7 +29,7 @@ pub(crate) type ExtraDots = smallvec::SmallVec<[Dot; 1]>;
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(from = "Parts"))]
 pub struct Context {
     vector: VersionVector,
-    /// The sorted dots that `vector` does not cover.
+    /// The sorted write IDs (dots) in a causal context that its version vector does not cover.
     extra_dots: ExtraDots,
 }
 
@@ -59,7 +59,8 @@ impl Context {
         Self { vector: VersionVector::new(), extra_dots: ExtraDots::new_const() }
     }
 
-    /// Creates a context from stored parts. `extra_dots` must be sorted and not covered by `vector`.
+    /// Creates a causal context from a stored version vector and the extra write IDs (dots) beyond it.
+    /// `extra_dots` must be sorted and not covered by `vector`.
     pub(crate) const fn from_parts(vector: VersionVector, extra_dots: ExtraDots) -> Self {
         Self { vector, extra_dots }
     }
@@ -71,7 +72,7 @@ impl Context {
         self.vector.covers(dot) || self.extra_dots.binary_search(&dot).is_ok()
     }
 
-    /// Returns `true` if the context covers `dot` or a later dot of the same actor.
+    /// Returns `true` if the causal context covers the write `dot` or a later write of the same actor.
     pub(crate) fn covers_or_exceeds(&self, dot: Dot) -> bool {
         let at = self.extra_dots.partition_point(|extra_dots| *extra_dots < dot);
         self.vector.covers(dot)
@@ -97,7 +98,7 @@ impl Context {
         part
     }
 
-    /// Adds exactly one dot to the context, without advancing the version vector.
+    /// Adds exactly one write ID (dot) to the causal context, without advancing the version vector.
     pub fn insert(&mut self, dot: Dot) {
         if planted!(AdvanceToDot) {
             return self.advance(dot.actor, dot.counter);
@@ -129,7 +130,8 @@ impl Context {
         self.drop_covered();
     }
 
-    /// Retains only the extra dots for which `keep` returns `true`. The other dots are no longer covered.
+    /// Retains only the causal context's extra write IDs (dots outside its version vector) for which `keep`
+    /// returns `true`. The other dots are no longer covered.
     pub fn retain_extra_dots(&mut self, mut keep: impl FnMut(Dot) -> bool) {
         self.extra_dots.retain(|dot| keep(*dot));
     }

@@ -42,8 +42,8 @@ pub struct DotGenerator {
 }
 
 impl DotGenerator {
-    /// Creates a generator that has issued no dots. `actor` must never have been used before, so choose it
-    /// randomly.
+    /// Creates a generator of write IDs (dots) for `actor` that has issued none yet. `actor` must never have
+    /// been used before, so choose it randomly.
     #[must_use]
     pub const fn new(actor: Actor) -> Self {
         Self { actor, last: 0 }
@@ -187,8 +187,8 @@ mod tests {
     }
 
     struct Model {
-        /// Whether generators are saved with their sets before the sets are shared. If not, each restart uses
-        /// a new actor.
+        /// Whether the test's write ID (dot) generators are saved with their version sets before the sets are
+        /// shared. If not, each restart uses a new actor.
         persists_generators: bool,
         actors: u64,
         values: u32,
@@ -236,7 +236,8 @@ mod tests {
             }
         }
 
-        /// Saves a replica before its sets are read or merged elsewhere, if generators are persisted.
+        /// Saves a test replica before its version sets are read or merged elsewhere, if its dot generators
+        /// are persisted.
         fn persist_before_sharing(&mut self, replica: usize) {
             if self.persists_generators {
                 self.saved[replica] = self.replicas[replica].clone();

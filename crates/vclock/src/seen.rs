@@ -26,15 +26,15 @@ pub struct SeenSet {
 pub(crate) struct ActorRanges {
     /// The counter up to which all of the actor's dots have been seen.
     pub(crate) base: u64,
-    /// The inclusive ranges of seen dots beyond the base. Sorted, disjoint, and not adjacent to each other or
-    /// the base.
+    /// The inclusive ranges of an actor's seen write counters beyond its contiguous prefix (the base).
+    /// Sorted, disjoint, and not adjacent to each other or the base.
     pub(crate) ranges: Vec<(u64, u64)>,
     /// Whether the actor is retired. All of its dots are then treated as seen, and no more are added.
     pub(crate) is_retired: bool,
 }
 
 impl SeenSet {
-    /// Creates an empty seen-set.
+    /// Creates an empty set of the writes (dots) that a replica has seen.
     #[must_use]
     pub const fn new() -> Self {
         Self { actors: BTreeMap::new() }
@@ -46,12 +46,14 @@ impl SeenSet {
         self.actors.get(&dot.actor).is_some_and(|seen| seen.is_retired || seen.contains(dot.counter))
     }
 
-    /// Adds one dot. Returns `true` if it was not already in the set.
+    /// Adds one write ID (dot) to the replica's set of seen writes. Returns `true` if it was not already in
+    /// the set.
     pub fn insert(&mut self, dot: Dot) -> bool {
         self.insert_range(dot.actor, dot.counter, dot.counter)
     }
 
-    /// Adds the dots `first..=last` of `actor`. Returns `true` if any of them was not already in the set.
+    /// Adds the writes of `actor` with counters `first..=last` to the replica's set of seen writes. Returns
+    /// `true` if any of them was not already in the set.
     pub fn insert_range(&mut self, actor: Actor, first: u64, last: u64) -> bool {
         if first == 0 || first > last {
             return false;
@@ -133,13 +135,13 @@ impl SeenSet {
             || self.actors.get(&actor).is_some_and(|seen| seen.is_retired || seen.contains_range(first, last))
     }
 
-    /// Returns the number of actors in the set.
+    /// Returns the number of writers (actors) in the replica's set of seen writes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.actors.len()
     }
 
-    /// Returns `true` if the set contains no actors.
+    /// Returns `true` if the replica's set of seen writes contains no writers (actors).
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.actors.is_empty()

@@ -20,7 +20,7 @@ pub const THRESHOLD: usize = 10;
 pub struct TimestampedEntry {
     /// The actor that the entry belongs to.
     pub actor: Actor,
-    /// The actor's counter.
+    /// The write counter of the actor in this vector clock entry.
     pub counter: u64,
     /// The time at which the actor last advanced this entry, in milliseconds on its wall clock.
     pub millis: u64,

@@ -108,7 +108,8 @@ impl<V> VersionSet<V> {
         1 + self.dots().filter(|&dot| !read.covers(dot)).count()
     }
 
-    /// Removes the versions that `read` covers and joins `read` into the context.
+    /// Removes a key's versions that the causal context `read` covers, and joins `read` into the key's
+    /// context.
     pub(crate) fn discard(&mut self, read: &Context) {
         self.live.retain(|(live, _)| !read.covers(*live));
         self.context.join(read);
@@ -154,7 +155,7 @@ impl<V> VersionSet<V> {
         self.live.retain(|(dot, value)| keep(*dot, value));
     }
 
-    /// Merges another replica of the set into this one.
+    /// Merges another replica's set of a key's versions into this one.
     ///
     /// A version is kept if both sides hold it, or if the side without it has never seen it.
     pub fn merge(&mut self, other: &Self)

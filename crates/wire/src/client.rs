@@ -43,7 +43,8 @@ messages! {
     pub struct GetReply {
         /// The version of the node's layout.
         pub ring: u64,
-        /// The result. The object of a key that was never written has no versions.
+        /// The result of the client's read: the key's versions and causal context, or an error. The object of
+        /// a key that was never written has no versions.
         pub outcome: Result<GetResult, GetError>,
     }
 

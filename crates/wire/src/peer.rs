@@ -31,13 +31,15 @@ messages! {
         pub key: Key,
         /// The size in bytes above which the replica may omit a value. 0 means that values are never omitted.
         pub omit_above_bytes: u32,
-        /// Optional additional queries. Usually `None`.
+        /// The optional additional queries of a replica read: dot checks, session checks and range queries.
+        /// Usually `None`.
         pub extras: Option<Box<ReadExtras>>,
     }
 
     /// The optional parts of a replica read: dot checks, session checks and range queries.
     pub struct ReadExtras {
-        /// Dots that the replica should check for having been superseded.
+        /// The write IDs (dots) of the versions that the replica being read should check for having been
+        /// superseded.
         pub dots: Vec<Dot>,
         /// The causal context of the client's session. The reply reports which part of it the replica has
         /// seen.
@@ -73,7 +75,8 @@ messages! {
         pub header: ReplyHeader,
         /// The replica's versions of the key.
         pub object: StoredObject,
-        /// The response to the request's `extras`.
+        /// The replica's answers to the read request's optional dot checks, session checks and range queries
+        /// (`extras`).
         pub extras: Option<Box<ReadReplyExtras>>,
     }
 
@@ -98,7 +101,7 @@ messages! {
         pub position: ReplicaPosition,
         /// The durability level that the write must reach before it is acknowledged.
         pub durability: Durability,
-        /// The new version's dot.
+        /// The unique write ID (dot) of the new version.
         pub dot: Dot,
         /// The state to merge, encoded as a stored object: the new version, the context that it supersedes,
         /// and possibly its siblings.
@@ -118,12 +121,12 @@ messages! {
     /// The reply to [`Write`] and [`Repair`].
     pub struct WriteReply {
         pub header: ReplyHeader,
-        /// The replica position from the request.
+        /// The replica position (set and index) that the write filled, echoed from the request.
         pub position: ReplicaPosition,
         /// The versions in the request that the replica has already seen superseded.
         pub superseded: Vec<Dot>,
-        /// The versions that superseded them, encoded as a stored object. Empty if those were
-        /// garbage-collected.
+        /// The replica's versions that superseded the written ones, encoded as a stored object. Empty if
+        /// those were garbage-collected.
         pub object: Bytes,
     }
 
@@ -144,9 +147,9 @@ messages! {
         /// Together with `boot` and `request`, it identifies the put. A duplicate request receives the reply
         /// to the original.
         pub origin: u64,
-        /// The run of the originating node in which the put started.
+        /// The boot timestamp of the originating node's run in which the put started.
         pub boot: u64,
-        /// The put's request number within that run.
+        /// The put's request number within the originating node's run in which the put started.
         pub request: u64,
         pub put: Put,
     }
@@ -180,8 +183,8 @@ messages! {
         /// The timestamp that identifies the sender's current run. It is later than that of every earlier
         /// run.
         pub boot: u64,
-        /// The `boot` value with which the sender's process started. If two processes share a node identity,
-        /// the older process has the smaller value.
+        /// The timestamp that identified the sender's run (`boot`) when its process started. If two processes
+        /// share a node identity, the older process has the smaller value.
         pub first_boot: u64,
         /// The sender's wall clock, as Unix time in microseconds.
         pub wall_clock_us: u64,
@@ -256,15 +259,16 @@ messages! {
     pub struct SignedPosition {
         /// The last log position that the peer sent.
         pub log_position: LogPosition,
-        /// The timestamp of the peer's run. Actor epochs of later runs must start after it.
+        /// The boot timestamp that identifies the peer's run in this record of its log position. Actor epochs
+        /// of later runs must start after it.
         pub boot: u64,
-        /// A MAC that distinguishes a corrupt record from a valid record.
+        /// A MAC that distinguishes a corrupt record of a peer's log position from a valid one.
         pub mac: u64,
     }
 
     /// A message that replicates bucket property records to a peer.
     pub struct Properties {
-        /// The records in their storage encoding.
+        /// The bucket property records to replicate, in their storage encoding.
         pub records: Vec<Bytes>,
     }
 
@@ -278,8 +282,8 @@ messages! {
         /// The encoded bucket or bucket type.
         pub scope: Bytes,
         pub version: u64,
-        /// A random number chosen by the record's author. If two records have the same version, the greater
-        /// number wins.
+        /// A random number chosen by the author of a bucket properties record, which breaks ties between
+        /// versions. If two records have the same version, the greater number wins.
         pub tiebreaker: u64,
     }
 
@@ -309,7 +313,7 @@ messages! {
     /// A notification that another process used the recipient's node identity and was rejected. That process
     /// may run on a copied data directory.
     pub struct DuplicateIdentity {
-        /// The `boot` value of the other process, if it sent one.
+        /// The boot timestamp of the other process that used the recipient's node identity, if it sent one.
         pub boot: Option<u64>,
     }
 

@@ -123,14 +123,14 @@ pub struct RangeResult {
 /// The position at which a key listing resumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor {
-    /// The first hash that may still have unlisted keys.
+    /// The first key hash that may still have keys that the listing has not returned.
     pub hash: KeyHash,
-    /// The last scanned key with this hash, if any.
+    /// The last key that the listing scanned among the keys with the cursor's hash, if any.
     pub after: Option<Key>,
 }
 
 impl Cursor {
-    /// Creates a cursor positioned before all keys with `hash`.
+    /// Creates a key listing cursor positioned before all keys with `hash`.
     #[must_use]
     pub const fn at(hash: KeyHash) -> Self {
         Self { hash, after: None }
@@ -203,8 +203,8 @@ pub struct ExplainResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GcBlocker {
     pub node: NodeId,
-    /// Whether the owner's seen-set lacks some of the versions. `false` means that the owner has not reported
-    /// a seen-set since the queried node started.
+    /// Whether the owner's record of the writes it has seen (its seen-set) lacks some of the key's versions.
+    /// `false` means that the owner has not reported a seen-set since the queried node started.
     pub is_missing_versions: bool,
 }
 

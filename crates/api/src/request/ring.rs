@@ -43,17 +43,17 @@ impl PlanChange {
 pub enum PlanCommand {
     /// Adds changes to the plan staged on this node.
     Stage(Vec<PlanChange>),
-    /// Returns the staged changes and their effects.
+    /// Returns the staged cluster layout changes and their effects.
     Show,
-    /// Commits the staged changes by a majority vote of the members.
+    /// Commits the staged cluster layout changes by a majority vote of the members.
     Commit,
-    /// Discards the staged changes.
+    /// Discards the staged cluster layout changes.
     ///
     /// If the outcome of an earlier commit is unknown, either prevents that commit or reports that it
     /// succeeded.
     Discard,
-    /// Returns the partitions that are still being copied to their old owners. Completed transfers are not
-    /// reverted.
+    /// Cancels partition transfers, returning the partitions that are still being copied to their old owners.
+    /// Completed transfers are not reverted.
     Cancel,
     /// Removes the given permanently lost members without a majority vote, when the remaining members are not
     /// a majority.
@@ -71,7 +71,7 @@ pub struct PlanView {
     /// The partition count before and after the plan.
     pub partition_count: (u32, u32),
     pub nodes: Vec<PlanNode>,
-    /// The number of partitions whose owners change.
+    /// The number of partitions whose owners change under the staged plan.
     pub partitions: usize,
     /// The number of partition replicas that must be copied to new owners.
     pub moved_replicas: usize,
@@ -108,7 +108,7 @@ pub struct PlanNode {
 /// Error returned when a plan cannot be staged, shown or committed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// No changes are staged on this node. Nothing was changed.
+    /// No cluster layout changes are staged on this node. Nothing was changed.
     #[error("nothing is staged on this node; stage a change first")]
     Empty,
     /// A change names a node that is not a member. Nothing was changed.
@@ -161,7 +161,7 @@ pub enum PlanError {
     /// The plan has more than `MAX_PLAN_CHANGES` changes. Nothing was changed.
     #[error("a plan may have at most {MAX_PLAN_CHANGES} changes")]
     TooMany,
-    /// A split is staged together with other changes. Nothing was changed.
+    /// A partition split is staged together with other layout changes. Nothing was changed.
     #[error(
         "a split must be the only change in its plan; first commit the staged changes (`gramme plan \
          commit`) or discard them (`gramme plan abort`)"
@@ -195,7 +195,7 @@ pub enum PlanError {
          `gramme plan abort`, which either prevents the commit or reports that it succeeded"
     )]
     OutcomeUnknown,
-    /// The plan was committed before it could be aborted.
+    /// The plan of layout changes was committed before it could be aborted.
     #[error("the plan was committed before it could be aborted; run `gramme transfers` to see its progress")]
     Committed,
     /// This node missed the layout that directly followed the plan's base layout, so the plan's outcome is
@@ -205,7 +205,7 @@ pub enum PlanError {
          `gramme transfers` to see the current layout"
     )]
     LayoutChanged,
-    /// This node is waiting for the outcome of an earlier commit.
+    /// This node is waiting for the outcome of an earlier commit of layout changes.
     #[error("this node is committing another change; try again when it has finished")]
     Busy,
 }
@@ -240,11 +240,11 @@ pub struct TransferNode {
     pub state: MemberState,
     /// Whether the member is leaving the cluster.
     pub is_leaving: bool,
-    /// Whether the member has reported its progress in the last few seconds.
+    /// Whether the member has reported its partition transfer progress in the last few seconds.
     pub has_responded: bool,
     /// Whether the member has persisted the current layout.
     pub has_layout: bool,
-    /// The number of partitions that the member gains.
+    /// The number of partitions that are being transferred to the member.
     pub inbound: usize,
     /// The number of inbound partitions that the member has received completely.
     pub complete: usize,
@@ -261,8 +261,8 @@ pub struct DataLossReport {
     pub lost: usize,
     /// The number of partitions that lose more than half of their owners, and may lose acknowledged writes.
     pub quorum_lost: usize,
-    /// The replication factor N after the removal.
+    /// The replication factor N after the lost members are force-removed.
     pub replicas: u8,
-    /// The number of remaining members.
+    /// The number of members that remain after the lost members are force-removed.
     pub members: usize,
 }

@@ -159,18 +159,18 @@ impl ScrubProgress {
 /// The progress of an anti-entropy exchange with another replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExchangeProgress {
-    /// The number of differing partitions that remain to be compared.
+    /// The number of differing partitions that this anti-entropy exchange has yet to compare.
     pub partitions: u64,
     /// The number of differing Merkle leaves that remain to be compared.
     pub leaves: u64,
-    /// The number of keys repaired so far.
+    /// The number of keys that this anti-entropy exchange has repaired so far.
     pub keys: u64,
-    /// The time since the exchange started, in microseconds.
+    /// The time since the anti-entropy exchange started, in microseconds.
     pub elapsed_us: u64,
 }
 
 impl ExchangeProgress {
-    /// Combines the exchange progress of two shards.
+    /// Combines the anti-entropy exchange progress of two shards.
     pub fn merge(self, other: Self) -> Self {
         Self {
             partitions: self.partitions + other.partitions,

@@ -73,7 +73,7 @@ pub(crate) fn last_record_path() -> Option<PathBuf> {
     Some(state.join("gramme").join("last-cluster"))
 }
 
-/// Records `path` as the cluster that was started last. Without a home directory, does nothing.
+/// Records `path` as the `gramme dev` cluster that was started last. Without a home directory, does nothing.
 pub(crate) fn record_last(path: &Path) -> anyhow::Result<()> {
     let Some(record) = last_record_path() else { return Ok(()) };
     if let Some(directory) = record.parent() {
@@ -82,7 +82,7 @@ pub(crate) fn record_last(path: &Path) -> anyhow::Result<()> {
     write_private(&record, format!("{}\n", path.display()).as_bytes())
 }
 
-/// Deletes the record of the last cluster, if it is `path`.
+/// Deletes the record of the most recently started `gramme dev` cluster, if it is `path`.
 pub(crate) fn clear_last(path: &Path) {
     if let Some(record) = last_record_path()
         && fs::read_to_string(&record).is_ok_and(|last| Path::new(last.trim()) == path)

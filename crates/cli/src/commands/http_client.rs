@@ -119,7 +119,7 @@ pub(crate) struct HttpClient {
     auth: Auth,
     /// The index of the last node to respond, tried first so that writes avoid a hung node.
     preferred: AtomicUsize,
-    /// Whether any request has received a response.
+    /// Whether any request of this HTTP client has received a response.
     has_response: AtomicBool,
     agent: ureq::Agent,
 }

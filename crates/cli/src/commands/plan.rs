@@ -120,7 +120,7 @@ fn print_data_loss(client: &HttpClient, as_json: bool, lost: &[String]) -> anyho
     )
 }
 
-/// Stages a change. Returns the plan and its effect.
+/// Stages a cluster layout change in the plan. Returns the plan and its effect.
 pub(crate) fn stage(client: &HttpClient, change: Change) -> anyhow::Result<Vec<u8>> {
     post_with_retries(client, "/admin/plan", serde_json::to_vec(&Changes { changes: vec![change] })?)
 }
@@ -205,7 +205,7 @@ fn render_stuck_nodes(view: &TransfersResponse, names: &NodeNames) -> String {
 
 const PAUSED_SUFFIX: &str = "; transfers are paused (run `gramme transfers --resume`)";
 
-/// Formats the progress of all transfers as one line.
+/// Formats the progress of all partition transfers as one line.
 pub(crate) fn summary(view: &TransfersResponse) -> String {
     let inbound: usize = view.nodes.iter().map(|node| node.inbound).sum();
     let complete: usize = view.nodes.iter().map(|node| node.inbound_complete).sum();

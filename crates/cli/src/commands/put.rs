@@ -80,7 +80,8 @@ fn write(
     Ok(())
 }
 
-/// Reads the key's context. Fails if the key has siblings, because only the user can merge them.
+/// Reads the key's causal context for a subsequent write. Fails if the key has siblings, because only the
+/// user can merge them.
 fn read_context(client: &HttpClient, key: &KeyArgs, write: &WriteArgs) -> anyhow::Result<Option<String>> {
     let current = read(client, key, write.r.map(|r| r.to_string()), &[])?;
     if current.versions.len() <= 1 {

@@ -35,7 +35,8 @@ pub(crate) fn run(args: &StatusArgs) -> anyhow::Result<()> {
     if status.healthy { Ok(()) } else { Err(exit_error(UNHEALTHY, "")) }
 }
 
-/// Prints the status, or the error, every second. Clears the screen first if the output is a terminal.
+/// Prints the cluster status, or the error from fetching it, every second. Clears the screen first if the
+/// output is a terminal.
 fn watch(client: &HttpClient) -> anyhow::Result<()> {
     let clear = if std::io::stdout().is_terminal() { "\x1b[2J\x1b[H" } else { "" };
     loop {

@@ -21,7 +21,7 @@ pub struct JoinToken {
     pub cluster: String,
     pub key: [u8; 32],
     pub secret: [u8; 16],
-    /// The addresses of the node that created the token.
+    /// The addresses of the node that created the join token.
     pub addresses: Vec<String>,
 }
 

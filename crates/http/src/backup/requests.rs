@@ -83,7 +83,7 @@ pub(crate) async fn export_rows(
 #[derive(Debug, Default)]
 pub(super) struct RestoreResult {
     pub(crate) written: u64,
-    /// The number of values that were skipped because they already existed.
+    /// The number of values that the restore skipped because they already existed.
     pub(crate) skipped: u64,
     /// The keys that could not be restored completely, with their errors.
     pub(crate) failed: Vec<(Key, RequestError)>,

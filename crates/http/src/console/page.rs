@@ -16,7 +16,7 @@ use super::strip::{PartitionHealth, RingHealth};
 pub(super) struct PageModel<'a> {
     pub(super) status: &'a StatusResponse,
     pub(super) ring: &'a RingHealth,
-    /// The staged plan, if any.
+    /// The staged plan of cluster layout changes that the web console shows, if any.
     pub(super) plan: Option<PlanResponse>,
     /// The `BUCKET/KEY` text that the user entered in the key lookup form.
     pub(super) key_input: &'a str,

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use gramme_admin::status::{NodeState, StatusResponse};
 use gramme_ring::Layout;
 
-/// The maximum number of cells in the partition strip. A cell covers adjacent partitions and shows their
-/// worst state.
+/// The maximum number of cells in the web console's strip chart of partition health. A cell covers adjacent
+/// partitions and shows their worst state.
 const MAX_CELLS: usize = 128;
 
 /// The health of a partition, ordered from best to worst.

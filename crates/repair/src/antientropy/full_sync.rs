@@ -30,7 +30,7 @@ enum SyncProgress {
     /// The Merkle leaves have not been compared yet.
     NotStarted,
     LeavesLeft(usize),
-    /// Some of the data could not be merged.
+    /// The full sync of the partition could not merge some of the data.
     Failed,
 }
 
@@ -41,15 +41,17 @@ pub(super) struct FullSync {
     /// The time before which every write had reached an owner when the sync started, as Unix time in
     /// milliseconds.
     stable_before_ms: u64,
-    /// The local disk ID when the sync started. If it changes, the data merged so far is lost.
+    /// The ID of the local disk when this full sync of a partition started. If it changes, the data merged so
+    /// far is lost.
     local_disk_id: u64,
-    /// The length of the partition's log of new dots when the sync started.
+    /// The number of new writes (dots) that the partition had logged when this full sync started.
     dot_log_start: usize,
-    /// The peer's seen-set at the start of the sync, or `None` until it arrives.
+    /// The peer's record of the writes it had seen (seen-set) when the full sync started, or `None` until it
+    /// arrives.
     seen: Option<PartitionSeenSet>,
     /// Whether the peer's replica is quorum-eligible.
     is_eligible: bool,
-    /// The ID of the peer's durable layout at the start of the sync.
+    /// The ID of the cluster layout that the peer had stored durably when the full sync started.
     fenced: LayoutId,
     progress: SyncProgress,
 }
@@ -62,7 +64,7 @@ pub(super) struct CompletedSync {
     pub(super) started_at: Instant,
     /// Whether the peer's replica is quorum-eligible.
     pub(super) is_eligible: bool,
-    /// The ID of the peer's durable layout at the start of the sync.
+    /// The ID of the cluster layout that the peer had stored durably when the full sync started.
     pub(super) fenced: LayoutId,
 }
 
@@ -113,8 +115,8 @@ impl FullSync {
         }
     }
 
-    /// Records that one leaf was compared. The full sync fails unless `is_complete` confirms that all
-    /// received objects were merged.
+    /// Records that the full sync has compared one Merkle leaf with the peer. The full sync fails unless
+    /// `is_complete` confirms that all received objects were merged.
     pub(super) const fn on_leaf(&mut self, is_complete: bool) {
         self.progress = match self.progress {
             SyncProgress::LeavesLeft(leaves) if is_complete => {

@@ -22,10 +22,12 @@ pub(super) const RESPONSE_TIMEOUT_US: u64 = 10_000_000;
 pub(super) struct LeafComparison {
     peer: NodeId,
     pub(super) partition: PartitionId,
-    /// The first hash that has not been compared yet. The leaf ends at `last`.
+    /// The first key hash in the Merkle leaf that has not been compared with the peer yet. The leaf ends at
+    /// `last`.
     pub(super) next: u64,
     pub(super) last: u64,
-    /// The last compared key that has the hash `next`.
+    /// The last key compared with the peer among the keys with the hash at which the Merkle leaf comparison
+    /// resumes.
     pub(super) after: Option<Key>,
     /// The local rows being compared, which the peer may request.
     pub(super) rows: Vec<(HashedKey, Bytes)>,
@@ -33,11 +35,11 @@ pub(super) struct LeafComparison {
     received: Vec<(Key, Bytes)>,
     pub(super) keys: u64,
     pub(super) bytes: u64,
-    /// The position up to which the current page was compared.
+    /// The key position up to which the current page of a Merkle leaf's rows was compared with the peer.
     pub(super) through: ScanBound,
     /// The number of rows that are still being merged, locally or on the peer.
     pub(super) merging: usize,
-    /// Whether every object so far was merged successfully.
+    /// Whether the Merkle leaf comparison has merged every object so far successfully.
     pub(super) is_complete: bool,
     /// Whether both digests of the leaf are the same as in the previous exchange. If so, the difference
     /// cannot be repaired and must not trigger an early exchange.
@@ -76,7 +78,7 @@ impl LeafComparison {
         (comparison_id, comparison)
     }
 
-    /// Starts reading the next page of local rows.
+    /// Starts reading the next page of local rows for a Merkle leaf comparison.
     pub(super) fn read(&mut self, local: &mut ShardContext<'_>, comparison_id: u64) {
         self.deadline = Some(local.cx.now.monotonic + RESPONSE_TIMEOUT_US);
         let rows = ScanRange::Range { partition: self.partition, first: self.next, last: self.last };

@@ -535,8 +535,8 @@ impl AntiEntropy {
         self.advance(local, peer, number);
     }
 
-    /// Skips a leaf that has rows which this node or the peer cannot read. The exchange continues with the
-    /// other leaves.
+    /// Skips a Merkle leaf in an anti-entropy exchange because this node or the peer cannot read some of its
+    /// rows. The exchange continues with the other leaves.
     fn skip(&mut self, local: &mut ShardContext<'_>, peer: NodeId, number: u64) {
         let comparison = self.exchange_with(peer).and_then(|exchange| exchange.comparisons.get_mut(&number));
         let Some(comparison) = comparison else { return };
@@ -586,7 +586,7 @@ impl AntiEntropy {
         self.transfers.completed(local, fenced)
     }
 
-    /// Applies a new layout that changes the owners of the partitions in `changed`.
+    /// Updates anti-entropy for a new cluster layout that changes the owners of the partitions in `changed`.
     pub fn on_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
         self.recovery.on_layout(changed);
         self.retirement.on_layout(local.cx.now.monotonic, changed);
@@ -636,7 +636,8 @@ impl AntiEntropy {
         self.retirement.on_reply(local, from, id, reply);
     }
 
-    /// Handles the actor retirement timer.
+    /// Handles the timer for retiring writer IDs (actors) that are no longer used, so that tombstone GC can
+    /// proceed.
     pub fn on_retirement_timer(&mut self, local: &mut ShardContext<'_>) {
         self.retirement.on_timer(local);
     }

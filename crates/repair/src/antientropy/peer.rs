@@ -35,9 +35,9 @@ pub(super) type LeafDigests = BTreeMap<(PartitionId, u32), (RangeDigest, RangeDi
 pub(super) struct PeerSchedule {
     /// The time at which the next exchange starts.
     next_exchange_at: Instant,
-    /// The current interval between exchanges that repair nothing, in microseconds.
+    /// The current interval between anti-entropy exchanges that repair nothing, in microseconds.
     backoff: u64,
-    /// Whether this node must run its own exchange, instead of relying on the peer's.
+    /// Whether this node must run its own anti-entropy exchange, instead of relying on the peer's.
     is_needed: bool,
     has_failed: bool,
     /// The time since which the peer may be missing data that no exchange has covered.
@@ -45,7 +45,8 @@ pub(super) struct PeerSchedule {
     pub(super) exchange: Option<Exchange>,
     /// The leaves that differed in the previous exchange.
     pub(super) previous_digests: LeafDigests,
-    /// The last partition for which the peer has sent its seen-set. The next exchange continues after it.
+    /// The last partition for which the peer has sent its record of seen writes (seen-set) for a full sync.
+    /// The next exchange continues after it.
     pub(super) full_sync_cursor: Option<PartitionId>,
     /// The peer's seen-sets that could not be adopted because some of their versions were still in transit.
     pub(super) previous_seen_sets: BTreeMap<PartitionId, PartitionSeenSet>,
@@ -68,12 +69,12 @@ pub(super) struct Exchange {
     pub(super) requests: BTreeMap<RequestId, (u64, Option<HashedKey>)>,
     pub(super) full_syncs: BTreeMap<PartitionId, FullSync>,
     pub(super) digests: LeafDigests,
-    /// The number of keys repaired.
+    /// The number of keys that this anti-entropy exchange has repaired.
     pub(super) keys: u64,
 }
 
 impl PeerSchedule {
-    /// Creates the schedule for a peer that may have missed writes up to `now`.
+    /// Creates the anti-entropy schedule for a peer that may have missed writes up to `now`.
     pub(super) fn new(now: Instant) -> Self {
         Self {
             next_exchange_at: now + MIN_BACKOFF_US,

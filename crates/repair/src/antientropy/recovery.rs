@@ -41,7 +41,8 @@ impl RecoveryProgress {
         self.synced_at.retain(|(partition, _), _| changed.binary_search(partition).is_err());
     }
 
-    /// Records completed full syncs. Only those from quorum-eligible replicas count toward recovery.
+    /// Records completed full syncs of partitions from a peer as progress toward recovery from data loss.
+    /// Only those from quorum-eligible replicas count toward recovery.
     pub(super) fn on_full_sync(&mut self, local: &mut ShardContext<'_>, completed: &[CompletedSync]) {
         if local.cx.stats.partitions_recovering == 0 {
             return;

@@ -33,7 +33,7 @@ use super::full_sync::CompletedSync;
 
 /// The maximum number of concurrent actor retirement rounds.
 const MAX_CONCURRENT_ROUNDS: usize = 16;
-/// The retry interval for members that have not responded, in microseconds.
+/// The interval for resending actor retirement requests to members that have not responded, in microseconds.
 const RETRY_INTERVAL_US: u64 = 5_000_000;
 /// The timeout of a retirement round, in microseconds.
 const ROUND_TIMEOUT_US: u64 = 300_000_000;
@@ -44,11 +44,12 @@ const ROUND_BACKOFF_US: u64 = 30_000_000;
 enum Stage {
     Query,
     Retire,
-    /// Waiting for full syncs from the other owners. Only syncs that started at or after this time count.
+    /// The stage of actor retirement that waits for full syncs of the partition from the other owners. Only
+    /// syncs that started at or after this time count.
     FullSync(Instant),
 }
 
-/// One attempt to retire a set of inactive actors in one partition.
+/// One attempt to retire a partition's inactive writer IDs (actors), so that tombstone GC can proceed.
 #[derive(Debug)]
 struct RetirementRound {
     actors: Vec<Actor>,
@@ -63,9 +64,9 @@ struct RetirementRound {
 #[derive(Debug, Default)]
 pub(super) struct ActorRetirement {
     rounds: BTreeMap<PartitionId, RetirementRound>,
-    /// The partition and stage of each in-flight request.
+    /// The partition and stage of each in-flight request to retire inactive writer IDs (actors).
     requests: BTreeMap<RequestId, (PartitionId, Stage)>,
-    /// The time at which each partition's backoff ends.
+    /// The time until which each partition must wait before its next round of actor retirement.
     backoff_until: BTreeMap<PartitionId, Instant>,
     /// The partition at which the next search for actors to retire starts.
     next: Option<PartitionId>,
@@ -124,7 +125,7 @@ impl ActorRetirement {
         self.backoff_until.insert(partition, now + ROUND_BACKOFF_US);
     }
 
-    /// Sends the current stage's request to the members that have not responded.
+    /// Sends the request for the current stage of actor retirement to the members that have not responded.
     fn send_requests(&mut self, local: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(round) = self.rounds.get_mut(&partition) else { return };
         let ShardContext { cx, cluster, .. } = local;
@@ -173,7 +174,8 @@ impl ActorRetirement {
         }
     }
 
-    /// Records completed full syncs from other owners.
+    /// Records completed full syncs from other owners as progress toward retiring inactive writer IDs
+    /// (actors).
     pub(super) fn on_full_sync(&mut self, local: &mut ShardContext<'_>, completed: &[CompletedSync]) {
         for completed in completed {
             let Some(round) = self.rounds.get_mut(&completed.partition) else { continue };

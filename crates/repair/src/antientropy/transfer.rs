@@ -30,12 +30,13 @@ const DRAIN_TTL_US: u64 = 30_000_000;
 /// A peer's pending request to drain its replica of a partition to this node.
 #[derive(Clone, Copy, Debug)]
 struct PendingDrain {
-    /// The ID of the latest request.
+    /// The ID of the peer's latest request to drain its replica of the partition to this node.
     id: RequestId,
-    /// The arrival time of the first request. A full sync that started earlier does not complete the drain.
+    /// The arrival time of the peer's first request to drain its replica of the partition to this node. A
+    /// full sync that started earlier does not complete the drain.
     since: Instant,
-    /// The arrival time of the latest request. A node stops sending requests once it has dropped the
-    /// partition.
+    /// The arrival time of the peer's latest request to drain its replica of the partition to this node. A
+    /// node stops sending requests once it has dropped the partition.
     last_request_at: Instant,
 }
 
@@ -88,7 +89,8 @@ impl PartitionTransfers {
         is_due
     }
 
-    /// Applies a new layout that changes the owners of the partitions in `changed`.
+    /// Updates partition transfers for a new cluster layout that changes the owners of the partitions in
+    /// `changed`.
     pub(super) fn on_layout(&mut self, local_id: NodeId, layout: &Layout, changed: &[PartitionId]) {
         self.inbound.on_layout(local_id, layout);
         self.drains.retain(|(_, partition), _| !changed.contains(partition));

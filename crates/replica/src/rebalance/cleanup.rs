@@ -37,12 +37,14 @@ pub(crate) struct PartitionCleanup {
 struct DeletePass {
     partition: PartitionId,
     found_rows: bool,
-    /// The key after which the scan resumes once there is capacity for more batches.
+    /// The key after which the deletion of a partition's rows resumes once there is capacity for more
+    /// batches.
     resume_after: Option<HashedKey>,
 }
 
 impl PartitionCleanup {
-    /// Starts tracking former partitions for draining once the current layout is durable.
+    /// Starts tracking formerly owned partitions, whose data the current owners must fetch, once the current
+    /// cluster layout is durable.
     ///
     /// From then on, nothing is written to the partitions that this node no longer owns.
     pub(crate) fn on_fenced(&mut self, local: &mut ShardContext<'_>) {
@@ -61,7 +63,7 @@ impl PartitionCleanup {
         self.drop_next(local);
     }
 
-    /// Requests that the current owners drain this node's former partitions.
+    /// Requests that the current owners fetch (drain) the data of partitions that this node no longer owns.
     fn request_drains(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
         let Self { outbound, pending, .. } = self;

@@ -37,7 +37,7 @@ pub(crate) struct LayoutConsensus {
     paxos: Option<Paxos<ChaCha8Rng>>,
     /// The latest Paxos acceptor state and the ID of the layout that it applies to.
     acceptor_state: Option<(LayoutId, AcceptorState)>,
-    /// The effects that are waiting for the latest vote to become durable.
+    /// The Paxos effects that are waiting for this node's latest vote on a layout change to become durable.
     pending_effects: VecDeque<Effect>,
     is_storing: bool,
     timer: Option<Instant>,
@@ -56,14 +56,15 @@ impl LayoutConsensus {
         self.pending_effects.clear();
     }
 
-    /// Proposes a layout delta. A competing delta may be decided instead.
+    /// Proposes a change to the cluster layout through Paxos. A competing delta may be decided instead.
     pub(crate) fn propose(&mut self, local: &mut ShardContext<'_>, delta: &LayoutDelta) {
         if local.cluster.map.layout().apply(delta).is_ok() {
             self.handle(local, Input::Propose(delta.to_bytes()));
         }
     }
 
-    /// Stops proposing a layout delta. Returns `true` if the delta definitely will not be decided.
+    /// Stops proposing a change to the cluster layout through Paxos. Returns `true` if the delta definitely
+    /// will not be decided.
     pub(crate) fn withdraw(&mut self, delta: &LayoutDelta) -> bool {
         planted!(AbortLocally) || self.paxos.as_mut().is_some_and(|paxos| paxos.withdraw(&delta.to_bytes()))
     }

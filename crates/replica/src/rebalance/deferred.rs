@@ -10,15 +10,16 @@ use gramme_step::{Instant, RequestId, StepContext};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::Priority;
 
-/// The maximum number of deferred requests across all shards. Requests that exceed the count, size or time
-/// limit are dropped, as if lost in the network.
+/// The maximum number of peer requests, across all shards, that are deferred until a newer cluster layout
+/// arrives. Requests that exceed the count, size or time limit are dropped, as if lost in the network.
 const MAX_REQUESTS: usize = 4_096;
 const MAX_BYTES: usize = 64 << 20;
 const DEFER_TIMEOUT_US: u64 = 5_000_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct DeferredRequests {
-    /// The deferred requests with their expiry times, earliest first.
+    /// The peer requests deferred until a newer cluster layout arrives, with their expiry times, earliest
+    /// first.
     waiting: VecDeque<(Instant, NodeId, RequestId, PeerMessage)>,
     bytes: usize,
 }
@@ -41,7 +42,8 @@ impl DeferredRequests {
         }
     }
 
-    /// Removes and returns all deferred requests, with their senders and request IDs.
+    /// Removes and returns all peer requests deferred until a newer cluster layout arrives, with their
+    /// senders and request IDs.
     pub(crate) fn take_all(&mut self) -> impl Iterator<Item = (NodeId, RequestId, PeerMessage)> + use<> {
         std::mem::take(self).waiting.into_iter().map(|(_, from, id, message)| (from, id, message))
     }

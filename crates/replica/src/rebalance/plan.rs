@@ -53,7 +53,8 @@ struct PendingCommit {
 }
 
 impl PlanManager {
-    /// Runs an operator's plan command. Returns the layout delta to propose, if there is one.
+    /// Runs an operator's command to stage, show, commit or discard a plan of cluster layout changes. Returns
+    /// the layout delta to propose, if there is one.
     pub(crate) fn on_command(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -132,7 +133,8 @@ impl PlanManager {
         }
     }
 
-    /// Prepares an empty layout delta. Once it is decided, the undecided delta can no longer be.
+    /// Prepares an empty cluster layout change that, once decided, prevents an earlier undecided change from
+    /// taking effect. Once it is decided, the undecided delta can no longer be.
     fn prepare_noop(&mut self, local: &ShardContext<'_>) -> Result<StagedPlan, PlanError> {
         let view = self.staged(local).map_or_else(|_| current_view(local), |staged| staged.view.clone());
         Ok(StagedPlan { delta: local.cluster.map.layout().empty_delta(), view })
@@ -328,7 +330,7 @@ fn delta_to(layout: &Layout, target: &Target) -> LayoutDelta {
     }
 }
 
-/// Appends `new` to the staged changes.
+/// Appends `new` to the staged cluster layout changes.
 ///
 /// An `Add` or `Weight` cancels a staged `Remove` of the same member. Such an `Add` has no other effect: the
 /// zone and weight stay the same.

@@ -14,7 +14,7 @@ use gramme_wire::peer::{GetProgress, Health, Progress};
 
 /// The time to live of a progress request, in microseconds.
 const MESSAGE_TTL_US: u64 = 5_000_000;
-/// The time that a poll waits for a member, in microseconds.
+/// The time that a poll for cluster or transfer status waits for a member's report, in microseconds.
 const POLL_TIMEOUT_US: u64 = 500_000;
 /// The time after a poll starts during which its reports can show that a node is safe to stop, in
 /// microseconds.
@@ -25,14 +25,14 @@ type MemberReport = (bool, Health);
 
 #[derive(Debug, Default)]
 pub(crate) struct StatusPoll {
-    /// The clients waiting for the current poll.
+    /// The clients waiting for the current poll of all members for cluster or transfer status.
     clients: Vec<ClientRequestId>,
     next_clients: Vec<ClientRequestId>,
     started_at: Instant,
-    /// The in-flight requests of the current poll.
+    /// The in-flight requests of the current poll of all members for their status.
     pending: BTreeSet<RequestId>,
     reports: BTreeMap<NodeId, MemberReport>,
-    /// The start time and reports of the last completed poll.
+    /// The start time and reports of the last completed poll of all members for their status.
     last: (Instant, BTreeMap<NodeId, MemberReport>),
 }
 
@@ -42,7 +42,7 @@ impl StatusPoll {
         self.start(local);
     }
 
-    /// Starts a poll if clients are waiting and no poll is in progress.
+    /// Starts polling all members for their status if clients are waiting and no poll is in progress.
     fn start(&mut self, local: &mut ShardContext<'_>) {
         if !self.clients.is_empty() || self.next_clients.is_empty() {
             return;
@@ -56,7 +56,8 @@ impl StatusPoll {
         local.cx.timers.set(self.started_at + POLL_TIMEOUT_US, Timer::ProgressTimeout);
     }
 
-    /// Records a member's report. Returns the clients to respond to if it was the last one.
+    /// Records a member's progress and health report for the current status poll. Returns the clients to
+    /// respond to if it was the last one.
     pub(super) fn on_progress(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -71,7 +72,8 @@ impl StatusPoll {
         if self.pending.is_empty() { self.finish(local) } else { Vec::new() }
     }
 
-    /// Ends the poll without waiting for the remaining members. Returns the clients to respond to.
+    /// Ends the poll of all members for their status without waiting for the remaining reports. Returns the
+    /// clients to respond to.
     pub(super) fn finish(&mut self, local: &mut ShardContext<'_>) -> Vec<ClientRequestId> {
         let clients = std::mem::take(&mut self.clients);
         if !clients.is_empty() {

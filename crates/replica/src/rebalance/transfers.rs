@@ -92,8 +92,8 @@ impl Transfers {
         self.progress_waiters.insert(reply_to.node, (reply_to.id, shard_count));
     }
 
-    /// Records that one shard's puts have finished for a progress request. Returns the reply address if it
-    /// was the last shard.
+    /// Records that one shard's in-flight puts, which delay a report of partition transfer progress, have
+    /// finished. Returns the reply address if it was the last shard.
     pub(crate) fn on_puts_ended(&mut self, node: NodeId, id: RequestId) -> Option<ReplyTo> {
         let (_, shard_count) = self.progress_waiters.get_mut(&node).filter(|(pending, _)| *pending == id)?;
         *shard_count -= 1;
@@ -209,7 +209,7 @@ impl GlobalStep<'_> {
         self.for_each_shard(|_, shard| shard.coordinator.on_get_progress(&mut shard.cx, reply_to));
     }
 
-    /// Sends this node's progress once all data that it reports is durable.
+    /// Sends this node's partition transfer progress once all data that it reports is durable.
     pub(crate) fn send_progress(&mut self, reply_to: ReplyTo) {
         let progress = Box::new(self.progress());
         self.notify_after_barrier(WriteWaiter::Progress { reply_to, progress });

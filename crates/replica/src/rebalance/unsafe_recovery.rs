@@ -69,8 +69,8 @@ impl GlobalStep<'_> {
         self.shard.cx.reply(request_id, Response::EstimateDataLoss(report));
     }
 
-    /// Forces a layout without the `lost` nodes. The remaining members take over their replicas later, as
-    /// after a force-remove.
+    /// Forces a cluster layout without the `lost` nodes, bypassing the majority vote. The remaining members
+    /// take over their replicas later, as after a force-remove.
     pub(crate) fn unsafe_recover(&mut self, request_id: ClientRequestId, lost: &[NodeId]) {
         let result = self.recovery_layout(&lost.iter().copied().collect()).map(|recovered| {
             self.adopt_layout(recovered);

@@ -12,9 +12,9 @@ use gramme_base::planted;
 /// The state of one partition that is being transferred to this node.
 #[derive(Clone, Debug)]
 struct InboundTransfer {
-    /// The partition epoch of the transfer.
+    /// The partition's epoch (the layout that last changed it) for this inbound transfer.
     epoch: LayoutId,
-    /// The old owners, which may include this node.
+    /// The old owners from which the partition is transferred, which may include this node.
     from: Vec<NodeId>,
     to: Vec<NodeId>,
     /// The number of old owners that this node must sync from.

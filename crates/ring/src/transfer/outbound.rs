@@ -83,7 +83,7 @@ impl OutboundTransfers {
         due
     }
 
-    /// Reschedules a failed drain request for `retry_at`.
+    /// Reschedules a failed request to hand off (drain) a partition to a current owner for `retry_at`.
     pub fn on_failed(&mut self, partition: PartitionId, owner: NodeId, retry_at: u64) {
         if let Some(scheduled) =
             self.by_partition.get_mut(&partition).and_then(|transfer| transfer.retry_at.get_mut(&owner))
@@ -106,7 +106,7 @@ impl OutboundTransfers {
         transfer.is_complete()
     }
 
-    /// Stops tracking a partition that is being dropped.
+    /// Stops tracking the outbound transfer of a partition whose local data is being dropped.
     pub fn remove(&mut self, partition: PartitionId) {
         self.by_partition.remove(&partition);
     }

@@ -15,7 +15,8 @@ const REPORT_TTL_US: u64 = 5_000_000;
 /// A node's report of its progress in partition transfers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProgressReport {
-    /// The layout that the node has durably stored. The node rejects requests from earlier epochs.
+    /// The ID of the cluster layout that the reporting node has durably stored. The node rejects requests
+    /// from earlier epochs.
     pub layout_id: LayoutId,
     /// The inbound partitions that the node has completely and durably received.
     pub complete: BTreeSet<PartitionId>,
@@ -85,7 +86,8 @@ impl TransferTracker {
         (delta.roster.is_some() || !delta.changes.is_empty()).then_some(delta)
     }
 
-    /// Returns a node's latest progress report, unless it is 5 seconds old or older.
+    /// Returns a node's latest report of its partition transfer progress, unless it is 5 seconds old or
+    /// older.
     #[must_use]
     pub fn report(&self, now: u64, node: NodeId) -> Option<&ProgressReport> {
         let (report, at) = self.reports.get(&node)?;

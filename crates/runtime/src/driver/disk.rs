@@ -52,7 +52,7 @@ struct UnsyncedBatches {
 }
 
 impl Commits {
-    /// Returns the sequence number of the last written batch.
+    /// Returns the sequence number of the last write batch that the store has written.
     ///
     /// Includes synced batches, because the store sends no `Written` event for a batch that it syncs
     /// immediately.
@@ -79,7 +79,7 @@ impl Commits {
 pub(super) struct Disk {
     store: Arc<Store>,
     commits: Arc<Commits>,
-    /// The store sequence number of the last batch before this run.
+    /// The store's sequence number for the last write batch before the store was opened for this run.
     base: u64,
     /// Whether `flush` blocks until the batch is synced and the shards have been notified.
     ///

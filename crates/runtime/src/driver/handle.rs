@@ -26,7 +26,7 @@ pub enum ClientId {
     User(Arc<str>),
 }
 
-/// State that the driver shares with other threads.
+/// The node state that the driver, which runs the replica's event loops, shares with other threads.
 pub struct Shared {
     pub ring: RingReply,
     pub(crate) metrics: Metrics,
@@ -48,7 +48,7 @@ pub struct Shared {
     /// The number of times that `peer_snapshot` has been replaced.
     snapshot_version: AtomicU64,
     stats: Mutex<StatsSnapshot>,
-    /// The time at which the driver last reported that it is ready.
+    /// The time at which the node's event loop (driver) last reported that the node is ready.
     ready_at: Mutex<Option<std::time::Instant>>,
     identity_conflict: Mutex<Option<(std::time::Instant, String)>>,
     pub history: History,
@@ -199,7 +199,8 @@ pub struct Handle {
     pub shared: Arc<Shared>,
     /// The client on whose behalf requests are sent.
     pub client_id: ClientId,
-    /// The `interface` label of the requests. `None` for the node's own requests, whose duration is not recorded.
+    /// The client protocol under which this handle's requests are counted in the metrics (the `interface`
+    /// label). `None` for the node's own requests, whose duration is not recorded.
     interface: Option<Interface>,
 }
 

@@ -38,7 +38,7 @@ const REOPEN_SLOTS: usize = 16;
 /// The worker for shard 0, which also owns the process-wide state.
 pub(super) struct MainWorker {
     pub(super) worker: Worker,
-    /// The path of the ring file.
+    /// The path of the ring file, which stores the cluster layout and node addresses.
     pub(super) ring_path: PathBuf,
     /// The seed addresses, which are tried for every peer in addition to the peer's own addresses.
     pub(super) seeds: Vec<String>,
@@ -252,7 +252,7 @@ impl MainWorker {
     }
 }
 
-/// The reason that a driver exited without being stopped.
+/// The reason that the node's event loop (driver) exited without being asked to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum ExitReason {
     #[error("the node cannot continue: {0}; restart it to recover from its disk")]

@@ -46,7 +46,8 @@ pub(crate) const DUPLICATE_IDENTITY_REASON: &str =
 #[derive(Debug)]
 struct ActiveConnection {
     connection: Connection,
-    /// The ID of the process at the other end, once that process has identified itself.
+    /// The ID of the peer process at the other end of the connection, once that process has identified
+    /// itself.
     process: Option<u64>,
 }
 
@@ -74,7 +75,7 @@ struct Peer {
 pub(super) enum PeerEvent {
     /// The first connection to the node was established.
     Up(NodeId),
-    /// Another connection or process replaced the previous one.
+    /// A new connection or peer process replaced the previous one for this peer node.
     Replaced(NodeId),
     /// The last connection to the node was closed.
     Down(NodeId),
@@ -86,9 +87,11 @@ pub(super) enum PeerEvent {
 #[derive(Debug)]
 pub(super) struct IdentityConflict {
     pub(super) node: NodeId,
-    /// The ID of the rejected process, if it has identified itself.
+    /// The ID of the process that was rejected for duplicating a node's identity, if it has identified
+    /// itself.
     pub(super) rejected: Option<u64>,
-    /// Whether the rejected process held the active connection until now.
+    /// Whether the process rejected for duplicating a peer's identity held the active connection to that peer
+    /// until now.
     pub(super) is_replaced: bool,
 }
 
@@ -136,7 +139,7 @@ impl Peers {
         self.connection(node).is_some_and(|connection| connection.unacked_for() < SILENCE_TIMEOUT)
     }
 
-    /// Registers a connection that is new or has become responsive again.
+    /// Registers a peer connection that is new or has become responsive again.
     pub(super) fn up(&mut self, node: NodeId, connection: Connection) -> Option<PeerEvent> {
         let is_duplicate = self.duplicate(node).is_some_and(|duplicate| duplicate.id() == connection.id());
         let active = ActiveConnection { connection, process: None };
@@ -186,7 +189,7 @@ impl Peers {
         None
     }
 
-    /// Removes a connection that has closed or become unresponsive.
+    /// Removes a peer connection that has closed or become unresponsive.
     pub(super) fn down(&mut self, node: NodeId, connection: ConnectionId) -> Option<PeerEvent> {
         let peer = self.peers.get_mut(&node)?;
         if peer.duplicate.as_ref().is_some_and(|duplicate| duplicate.candidate.connection.id() == connection)
@@ -297,7 +300,7 @@ impl Peer {
 #[derive(Clone, Debug)]
 pub(super) struct PeerConnections {
     pub(super) connection: Connection,
-    /// A second connection, kept until the duplicate is resolved.
+    /// A second connection to the same peer, kept until this node decides which of the two to keep.
     pub(super) duplicate: Option<Connection>,
     /// Whether both connections belong to the same peer process.
     is_same_process: bool,

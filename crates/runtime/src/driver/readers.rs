@@ -107,7 +107,7 @@ impl ReadHandle {
         self.results.ready.notified().await;
     }
 
-    /// Removes and returns the results of all completed reads.
+    /// Removes and returns the results of all of this worker's completed disk reads.
     pub(super) fn take(&self) -> Vec<Input> {
         std::mem::take(&mut self.results.inputs.lock().unwrap_or_else(PoisonError::into_inner))
     }

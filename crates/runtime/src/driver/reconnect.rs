@@ -31,7 +31,8 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 const REMOVED_NODE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The range of the random delay before the node with the larger ID also dials, in milliseconds.
 const NON_INITIATOR_DELAY_MS: std::ops::Range<u64> = 2_000..4_000;
-/// The number of peers for each multiple of the non-initiator's dial delay, up to `MAX_DELAY_FACTOR`.
+/// The number of peers per step in the dial delay multiplier of the node with the larger ID, up to
+/// `MAX_DELAY_FACTOR`.
 ///
 /// When all nodes of a large cluster start together, the initiator may take longer to dial each peer.
 const PEERS_PER_DELAY_FACTOR: usize = 10;
@@ -139,8 +140,8 @@ impl Reconnector {
         }
     }
 
-    /// Dials each address that `text` resolves to. Returns when the connections have closed or all attempts
-    /// have failed.
+    /// Dials a peer at each socket address that the host name or IP address `text` resolves to. Returns when
+    /// the connections have closed or all attempts have failed.
     async fn connect(&self, text: &str, warned: &mut bool) -> ConnectOutcome {
         let mut outcome = ConnectOutcome::NoResponse;
         let peer = self.peer;

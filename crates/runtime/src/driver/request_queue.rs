@@ -71,7 +71,8 @@ impl Reply {
     }
 }
 
-/// Send errors are ignored, because the recipient may have exited.
+/// Delivery of queued requests and responses, which ignores send errors because the recipient may have
+/// exited.
 impl Envelope {
     fn send(self, via: Option<&Queue>) {
         match via {

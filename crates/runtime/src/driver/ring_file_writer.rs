@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 pub(super) struct RingFileWriter {
     path: PathBuf,
     signing_keys: SigningKeys,
-    /// The layout ID and addresses that were last written to the file.
+    /// The layout ID and node addresses that were last written to the ring file.
     written: (LayoutId, Vec<(NodeId, Vec<String>)>),
     /// The layout summary that was last logged.
     logged_summary: String,
@@ -38,8 +38,8 @@ impl RingFileWriter {
         }
     }
 
-    /// Rewrites the ring file in the background if it is out of date. Does nothing while an earlier write is
-    /// still running.
+    /// Rewrites the file of the cluster layout and node addresses (ring file) in the background if it is out
+    /// of date. Does nothing while an earlier write is still running.
     ///
     /// Each node's address in `last_reached` is stored after its advertised addresses, because host names may
     /// not resolve at the next restart.

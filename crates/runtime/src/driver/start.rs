@@ -122,9 +122,9 @@ pub fn start(config: &Config, memory_bytes: Option<u64>) -> anyhow::Result<Drive
 pub(super) struct Environment {
     pub(super) seed: [u8; 32],
     pub(super) wall_clock: WallClock,
-    /// Whether commits block until they are synced.
+    /// Whether commits to the store block until they are synced to disk.
     pub(super) blocks_until_synced: bool,
-    /// The amount of memory to use instead of the detected amount.
+    /// The memory size in bytes from which the node sizes its buffers, instead of the detected amount.
     pub(super) memory_bytes: Option<u64>,
 }
 
@@ -413,7 +413,7 @@ fn run_main_thread(
     exit
 }
 
-/// Runs a driver until it is stopped or cannot continue.
+/// Runs the node's main event loop (driver) until it is stopped or cannot continue.
 pub(super) async fn drive(
     mut main_worker: MainWorker,
     resources: ThreadResources,

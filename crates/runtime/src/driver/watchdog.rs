@@ -19,9 +19,9 @@ use rustix::time::{ClockId, Timespec, clock_getres, clock_gettime};
 
 use super::handle::Shared;
 
-/// The minimum duration of a step that is counted as a stall.
+/// The minimum duration of an event loop step that is counted as a stall.
 const STALL_THRESHOLD: Duration = Duration::from_millis(5);
-/// The minimum duration of a stall that is also logged.
+/// The minimum duration of an event loop stall that is also logged.
 const LOG_THRESHOLD: Duration = Duration::from_millis(50);
 
 const fn duration(time: Timespec) -> Duration {
@@ -63,12 +63,13 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Samples the clocks. Call this method before a sequence of steps.
+    /// Samples the clocks before a worker runs event loop steps, so that slow steps can be detected. Call
+    /// this method before a sequence of steps.
     pub(super) fn before_steps(&mut self) {
         self.advance();
     }
 
-    /// Reports the step that just ran if it was slow. Call this method after each step.
+    /// Reports the event loop step that just ran as a stall if it was slow. Call this method after each step.
     pub(super) fn after_step(&mut self, label: StepLabel, guard: &ShardGuard<'_>, shared: &Shared) {
         let Some((elapsed, cpu_time)) = self.advance().filter(|(elapsed, _)| *elapsed >= STALL_THRESHOLD)
         else {

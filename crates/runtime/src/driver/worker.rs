@@ -51,8 +51,8 @@ pub(super) type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
 /// A message from one worker thread to another.
 pub(super) enum WorkerMessage {
     Input(Input),
-    /// The receive buffer permit for the preceding messages. Holding it until they are handled bounds the
-    /// queue.
+    /// The reservation of receive buffer space for the messages queued before it to the same worker. Holding
+    /// it until they are handled bounds the queue.
     Permit(Arc<RecvPermit>),
     Request(ClientRequest, Requester),
     Control(ControlEvent),
@@ -72,9 +72,10 @@ pub(super) enum ControlEvent {
         id: u64,
         message: Box<PeerMessage>,
     },
-    /// The receive buffer permit for the preceding events. See [`WorkerMessage::Permit`].
+    /// The reservation of receive buffer space for the events queued before it to the main worker. See
+    /// [`WorkerMessage::Permit`].
     Permit(Arc<RecvPermit>),
-    /// A node-wide effect.
+    /// An action requested by the replica that affects the whole node, which the main worker performs.
     Effect(Effect),
     Fatal(&'static str),
 }
@@ -293,7 +294,8 @@ impl Worker {
         let _ = self.queues[shard].send(message);
     }
 
-    /// Steps a shard through `inputs` and its outbox, and performs the resulting effects.
+    /// Runs a shard's state machine on `inputs` and the messages in its outbox, and performs the resulting
+    /// effects.
     fn run_once(&mut self, shard: usize, io_state: &mut ShardIoState, inputs: &mut VecDeque<Input>) {
         let started_at = Instant::now();
         for message in self.outboxes[shard].drain(..) {
@@ -341,7 +343,8 @@ impl Worker {
         }
     }
 
-    /// Queues the shard's commit progress ahead of its other inputs.
+    /// Queues an input that tells the shard which of its write batches are on disk, ahead of its other
+    /// inputs.
     ///
     /// Otherwise, completed writes would appear to have timed out after a pause.
     fn report_commit_progress(
@@ -374,7 +377,8 @@ impl Worker {
         self.inputs.extend(inputs);
     }
 
-    /// Performs one effect of a shard. A result that is immediately available is appended to `inputs`.
+    /// Performs one action (effect) that a shard's state machine requested. A result that is immediately
+    /// available is appended to `inputs`.
     fn perform(
         &mut self,
         shard: usize,

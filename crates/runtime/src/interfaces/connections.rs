@@ -54,7 +54,7 @@ pub fn max_connections(memory_limit: u64) -> usize {
 #[derive(Debug)]
 pub struct Connections {
     limit: usize,
-    /// The source of the `open_connections` metric.
+    /// The counts of open client connections per protocol, which the `open_connections` metric reports.
     counts: Arc<ConnectionCounts>,
     started_at: Instant,
     open: Mutex<OpenConnections>,
@@ -72,7 +72,8 @@ struct OpenConnections {
 #[derive(Debug)]
 struct Connection {
     peer: IpAddr,
-    /// The time of the last read or write, in microseconds since the node started serving.
+    /// The time of the client connection's last read or write, in microseconds since the node started
+    /// serving.
     last_used_us: Arc<AtomicU64>,
     evict: Arc<Notify>,
 }

@@ -15,7 +15,7 @@ pub enum Interface {
 }
 
 impl Interface {
-    /// Returns the value of the `interface` label.
+    /// Returns the client protocol's name, as used in the `interface` metric label.
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Http => "http",
@@ -46,7 +46,8 @@ impl ConnectionCounts {
         self.0[interface as usize].fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Returns the current counts, in the order of the variants of [`Interface`].
+    /// Returns the current number of open client connections per protocol, in the order of the variants of
+    /// [`Interface`].
     pub(crate) fn snapshot(&self) -> [u64; 3] {
         self.0.each_ref().map(|count| count.load(Ordering::Relaxed))
     }

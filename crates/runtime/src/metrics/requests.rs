@@ -58,7 +58,8 @@ enum Result {
     error,
 }
 
-/// The labels of a request duration. They are hashed for every request, so each one is a single byte.
+/// The labels under which a client request's duration is recorded in the latency metric. They are hashed for
+/// every request, so each one is a single byte.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Labels {
     interface: Interface,

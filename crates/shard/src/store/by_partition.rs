@@ -41,7 +41,7 @@ impl<T> ByPartition<T> {
         self.iter_from(0)
     }
 
-    /// Returns the entries whose prefix is at least `prefix`.
+    /// Returns the map's entries for the partitions whose hash prefix is at least `prefix`.
     pub(super) fn iter_from(&self, prefix: u32) -> impl Iterator<Item = (&PartitionId, &T)> {
         self.0.iter().skip(prefix as usize).flatten().map(|entry| (&entry.0, &entry.1))
     }

@@ -36,7 +36,8 @@ pub(super) struct ObjectCache {
     queued_writes: usize,
     queued_bytes: u64,
     next_load: u64,
-    /// The idle entries, oldest first, each with the sequence number assigned when it became idle.
+    /// The object cache's idle entries, oldest first, each with the sequence number assigned when it became
+    /// idle.
     idle: VecDeque<(u64, HashedKey)>,
     next_idle: u64,
     idle_bytes: u64,
@@ -100,8 +101,8 @@ impl ObjectCache {
         }
     }
 
-    /// Removes the cache entry of a finished load. Returns the key, the load's start time and the queued
-    /// operations.
+    /// Removes a key's object cache entry once its load from disk has finished. Returns the key, the load's
+    /// start time and the queued operations.
     pub(super) fn finish_load(&mut self, load: u64) -> Option<(HashedKey, Instant, KeyOp, Vec<KeyOp>)> {
         let (hashed_key, started_at) = self.loads.remove(&load)?;
         match self.entries.remove(&hashed_key) {

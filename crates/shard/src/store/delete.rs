@@ -23,7 +23,8 @@ use super::{OwnerReport, ShardStore};
 /// The approximate number of keys checked for tombstone GC in one batch.
 const GC_CHECK_BATCH_SIZE: usize = 2_048;
 
-/// A partition's disk ID and change count. If two markers are equal, no row changed between them.
+/// A partition's disk ID and change count, which together show whether its stored data has changed. If two
+/// markers are equal, no row changed between them.
 pub type ChangeMarker = Option<(u64, u64)>;
 
 impl ShardStore {
@@ -134,7 +135,7 @@ impl ShardStore {
         self.readable(partition).map(|readable| (readable.disk_id(), readable.seen()))
     }
 
-    /// Starts recording the new dots of a partition for [`Self::has_new_dots`].
+    /// Starts logging a partition's new writes (dots) for [`Self::has_new_dots`].
     ///
     /// Returns the current position in the log of new dots, or `None` if this node does not own the
     /// partition.
@@ -142,7 +143,7 @@ impl ShardStore {
         self.owned_mut(partition).map(super::Partition::watch)
     }
 
-    /// Ends one recording of new dots that `watch` started.
+    /// Ends one recording of a partition's new writes (dots) that `watch` started.
     pub fn unwatch(&mut self, partition: PartitionId) {
         if let Some(owned) = self.partitions.get_mut(&partition) {
             owned.unwatch();
@@ -155,7 +156,7 @@ impl ShardStore {
         self.owned(partition).is_none_or(|owned| owned.has_new_dots(since, dots, peer))
     }
 
-    /// Merges another owner's synced seen-set into the local one.
+    /// Merges another owner's synced set of seen writes (seen-set) for a partition into the local one.
     ///
     /// All data that the owner had at that time must already have been merged locally.
     pub fn merge_seen(
@@ -260,8 +261,8 @@ impl ShardStore {
         self.gc.take_overflow()
     }
 
-    /// Checks the queued GC candidates and submits at most `max` of them for collection. Returns the number
-    /// submitted.
+    /// Checks the keys queued for tombstone GC and submits at most `max` of them for collection. Returns the
+    /// number submitted.
     pub fn run_gc(
         &mut self,
         cx: &mut StepContext,
@@ -291,7 +292,8 @@ impl ShardStore {
         self.expiry_index.take_due(millis)
     }
 
-    /// Schedules a scan of a leaf after `expires_at_ms` (Unix time in milliseconds).
+    /// Schedules a scan of a Merkle leaf's keys for expired values after `expires_at_ms` (Unix time in
+    /// milliseconds).
     pub fn schedule_expiry(&mut self, partition: PartitionId, leaf: u32, expires_at_ms: u64) {
         self.expiry_index.schedule((partition, leaf), expires_at_ms);
     }

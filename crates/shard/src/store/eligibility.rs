@@ -96,7 +96,8 @@ impl ShardStore {
         self.refresh_eligibility(cx);
     }
 
-    /// Marks the unverified partitions for which `is_verified` returns `true` as verified.
+    /// Marks the unverified partitions for which `is_verified` returns `true` as having passed the rollback
+    /// check.
     pub fn mark_verified(&mut self, cx: &mut StepContext, is_verified: impl Fn(PartitionId) -> bool) {
         for (id, owned) in
             self.partitions.iter_mut().filter(|(_, entry)| entry.is_owned() && !entry.is_verified())

@@ -12,20 +12,21 @@ use gramme_ring::PartitionId;
 /// The granularity to which expiry scan times are rounded up, in milliseconds.
 const GRANULARITY_MS: u64 = 30_000;
 
-/// The maximum distance between leaves that are scanned together. Seeking to a row costs as much as reading
-/// many.
+/// The maximum distance between Merkle leaves that are scanned together for expired values. Seeking to a row
+/// costs as much as reading many.
 const MAX_LEAF_GAP: u32 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct ExpiryIndex {
-    /// The next scan time of each leaf, as Unix time in milliseconds. `due` holds the same entries sorted by
-    /// time.
+    /// The time at which each Merkle leaf is next scanned for expired values, as Unix time in milliseconds.
+    /// `due` holds the same entries sorted by time.
     leaves: BTreeMap<(PartitionId, u32), u64>,
     due: BTreeSet<(u64, PartitionId, u32)>,
 }
 
 impl ExpiryIndex {
-    /// Schedules a scan of a leaf after `expires_at_ms` (Unix time in milliseconds).
+    /// Schedules a scan of a Merkle leaf's keys for expired values after `expires_at_ms` (Unix time in
+    /// milliseconds).
     ///
     /// An earlier scheduled time is kept, because a new value may have arrived while the leaf was being
     /// scanned.

@@ -44,7 +44,8 @@ struct GcCandidate {
     since: Instant,
 }
 
-/// Another owner's seen-set and stable time, as of the last full sync from that owner.
+/// Another owner's set of seen writes and stable time, used for tombstone GC, as of the last full sync from
+/// it.
 #[derive(Debug)]
 pub struct OwnerReport {
     pub seen: SeenSet,
@@ -55,7 +56,7 @@ pub struct OwnerReport {
 
 #[derive(Debug, Default)]
 struct PartitionGc {
-    /// The other owners, each with its latest report.
+    /// The partition's other owners, each with its latest report of seen writes for tombstone GC.
     others: BTreeMap<NodeId, Option<OwnerReport>>,
     candidates: BTreeMap<HashedKey, GcCandidate>,
     /// Whether the partition may have GC candidates that did not fit in the queue.
@@ -65,9 +66,9 @@ struct PartitionGc {
 #[derive(Debug, Default)]
 pub(super) struct TombstoneGc {
     partitions: ByPartition<PartitionGc>,
-    /// The partitions that have changed since their candidates were last checked.
+    /// The partitions that have changed since their tombstone GC candidates were last checked.
     changed: BTreeSet<PartitionId>,
-    /// The partition that was checked last. The next check starts after it.
+    /// The partition whose tombstone GC candidates were checked last. The next check starts after it.
     last: Option<PartitionId>,
     count: usize,
 }
@@ -202,8 +203,8 @@ impl TombstoneGc {
             .collect()
     }
 
-    /// Records another owner's seen-set. All data that the owner held at that time must have been merged
-    /// locally.
+    /// Records which writes another owner of a partition has seen (its seen-set), for tombstone GC. All data
+    /// that the owner held at that time must have been merged locally.
     pub(super) fn record_report(&mut self, partition: PartitionId, node: NodeId, report: OwnerReport) {
         let theirs = self.partitions.get_mut(&partition).and_then(|state| state.others.get_mut(&node));
         if let Some(theirs) = theirs {
@@ -333,8 +334,8 @@ impl TombstoneGc {
 }
 
 impl PartitionGc {
-    /// Returns `true` if a key has anything to collect. A CRDT key is collected as a whole once it has fully
-    /// expired.
+    /// Returns `true` if a key has anything for tombstone GC to collect. A CRDT key is collected as a whole
+    /// once it has fully expired.
     fn is_candidate(&self, hashed_key: &HashedKey, object: &Object, now: Now) -> bool {
         has_garbage(object, self.others.len())
             || !object.is_empty() && expired_at(hashed_key, object, now).is_some()

@@ -239,7 +239,7 @@ impl ShardStore {
         }
     }
 
-    /// Queues the result of a scan as a completion for its waiter.
+    /// Queues the result of a disk range scan for the operation that is waiting for it.
     pub fn on_scanned(&mut self, cx: &mut StepContext, scan: u64, result: Result<ScanPage, LoadFailed>) {
         if let Some(scanner) = self.scans.remove(&scan) {
             cx.completions.push_back(Completion::Scanned { scanner, result });
@@ -356,7 +356,7 @@ impl ShardStore {
         }
     }
 
-    /// Releases the most recently issued dot because nothing was written.
+    /// Releases a partition's most recently issued write ID (dot) because nothing was written.
     ///
     /// A gap in the dots would block tombstone GC of later contexts.
     pub fn release_dot(&mut self, partition: PartitionId) {

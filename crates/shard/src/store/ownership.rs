@@ -164,7 +164,8 @@ impl ShardStore {
         }
     }
 
-    /// Starts dropping a former partition. Call this only once the owners have all of its data.
+    /// Starts deleting the local data of a partition that this node no longer owns. Call this only once the
+    /// owners have all of its data.
     pub fn start_dropping(&mut self, cx: &mut StepContext, partition: PartitionId) {
         let disk_id = cx.random();
         let entry = self.partitions.get_mut(&partition).filter(|entry| entry.role() == Role::Former);

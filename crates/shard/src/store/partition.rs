@@ -35,7 +35,7 @@ pub struct Partition {
     role: Role,
     actor: Actor,
     started_at_us: u64,
-    /// The number of dots issued in the current actor epoch.
+    /// The number of write IDs (dots) that this replica has issued in its current actor epoch.
     counter: u64,
     /// A random ID for this replica's stored data. It changes after a data loss or rollback, and is 0 once
     /// all rows are dropped.
@@ -55,7 +55,7 @@ pub struct Partition {
     is_recovering: bool,
     is_verified: bool,
     delta_count: u32,
-    /// The new dots recorded during full syncs. See [`Self::watch`].
+    /// The log of the partition's new writes (dots), recorded during full syncs. See [`Self::watch`].
     dot_log: DotLog,
 }
 
@@ -66,7 +66,8 @@ struct DotLog {
     dots: Vec<(Dot, Option<NodeId>)>,
 }
 
-/// The maximum length of the log of new dots. A full sync during which the log fills up must be repeated.
+/// The maximum length of a partition's log of new writes (dots) during full syncs. A full sync during which
+/// the log fills up must be repeated.
 const MAX_DOT_LOG_LEN: usize = 65_536;
 
 /// The parameters for starting a new actor epoch on a partition.
@@ -332,7 +333,8 @@ impl Partition {
         &self.seen
     }
 
-    /// Merges another replica's seen-set into the local one. Returns `true` if any dot was new.
+    /// Merges another replica's set of seen writes (seen-set) into the local one. Returns `true` if any dot
+    /// was new.
     ///
     /// All data that the replica had at that time must already be stored locally.
     pub(crate) fn merge_seen(&mut self, theirs: &SeenSet) -> bool {
@@ -347,8 +349,8 @@ impl Partition {
         is_new
     }
 
-    /// Starts recording new dots until [`Self::unwatch`] is called. Returns the current position in the dot
-    /// log.
+    /// Starts logging the partition's new writes (dots) until [`Self::unwatch`] is called. Returns the
+    /// current position in the dot log.
     pub(crate) const fn watch(&mut self) -> usize {
         self.dot_log.watchers += 1;
         self.dot_log.dots.len()
@@ -442,8 +444,8 @@ impl Partition {
         self.retiring.contains(&dot.actor) && !self.seen.contains(dot) || self.seen.is_retired(dot.actor)
     }
 
-    /// Starts retiring `actors`, so that their new writes are rejected. Returns `true` if any actor was
-    /// added.
+    /// Starts retiring the given writer IDs (`actors`), so that the partition rejects their new writes.
+    /// Returns `true` if any actor was added.
     pub(crate) fn retire(&mut self, actors: &[Actor]) -> bool {
         let seen = &self.seen;
         let before = self.retiring.len();
@@ -451,8 +453,8 @@ impl Partition {
         self.retiring.len() > before
     }
 
-    /// Finishes retiring `actors` by marking all of their dots as seen. All of their writes must be stored
-    /// locally.
+    /// Finishes retiring the given writer IDs (`actors`) by marking all of their writes (dots) as seen. All
+    /// of their writes must be stored locally.
     pub(crate) fn finish_retirement(&mut self, actors: &[Actor]) {
         for actor in actors {
             self.retiring.remove(actor);
@@ -515,7 +517,8 @@ impl Partition {
         BatchOp::Delta { partition: self.id, total: self.total, delta: delta.encode() }
     }
 
-    /// Returns the row that stores the partition's full record, and resets the delta count.
+    /// Returns the row that stores the partition's full metadata record, and resets the count of incremental
+    /// updates (deltas).
     pub(crate) fn record(&mut self) -> BatchOp {
         self.delta_count = 0;
         let record = PartitionRecord {

@@ -48,7 +48,8 @@ pub enum DataLossState {
 
 gramme_base::enums! { DataLossState { None = 0, DataAndVotes = 1, Data = 2 } }
 
-/// The retired actors of the partitions that this node does not own.
+/// The retired writer IDs (actors), whose new writes are rejected, for each partition that this node does not
+/// own.
 pub(crate) type RetiredActors = BTreeMap<PartitionId, BTreeSet<Actor>>;
 
 /// Loads the retired actors of non-owned partitions from the stored metadata records.
@@ -60,12 +61,12 @@ pub fn load_retired_actors(meta: &MetaRecords) -> Result<RetiredActors, DecodeEr
 /// This node's ownership role for a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// An old or new owner, which accepts writes.
+    /// This node is an old or new owner of the partition, and accepts its writes.
     Owner,
     /// A former owner, which keeps its data until the current owners have all of it.
     Former,
-    /// A former owner whose data has been drained. Its rows are being deleted and are hidden from other
-    /// nodes.
+    /// This node is a former owner that has handed off the partition's data and is deleting its copy. Its
+    /// rows are being deleted and are hidden from other nodes.
     Dropping,
 }
 

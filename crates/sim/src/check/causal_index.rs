@@ -7,7 +7,7 @@ use crate::history::{BucketKind, DataLoss, History, ReadRecord, WriteId, WriteOu
 
 pub(super) struct CausalIndex<'a> {
     pub(super) history: &'a History,
-    /// For each write, the sorted writes whose clients had read it.
+    /// For each write, the sorted later writes whose clients had read its value.
     successors: Vec<Vec<WriteId>>,
     /// For each write, the acknowledged writes that superseded it, directly or transitively. Only the
     /// earliest is kept for each acknowledgement count.
@@ -130,14 +130,14 @@ impl<'a> CausalIndex<'a> {
         false
     }
 
-    /// Returns how many acknowledged replicas of `id` may have been destroyed by `end`.
+    /// Returns how many acknowledged replicas of the write `id` may have been destroyed by the time `end`.
     ///
     /// This counts replicas on destroyed disks and unsynced replicas on nodes that lost power.
     pub(super) fn destroyed(&self, id: WriteId, end: u64) -> u8 {
         self.missing(id, end, |_| true)
     }
 
-    /// Returns how many destroyed replicas of `id` were still missing when `read` started.
+    /// Returns how many destroyed replicas of the write `id` were still missing when `read` started.
     ///
     /// A node that is quorum-eligible again has all the data that survived on other replicas.
     fn missing_at(&self, id: WriteId, read: &ReadRecord) -> u8 {
@@ -214,7 +214,7 @@ impl<'a> CausalIndex<'a> {
         2 * acks.saturating_sub(self.missing_at(id, view)) > replicas
     }
 
-    /// Returns `true` if `read` must reach a replica that still has `id`.
+    /// Returns `true` if the quorum of `read` must include a replica that still has the write `id`.
     ///
     /// During a transfer, only majorities are guaranteed to overlap. A smaller write may be only on an old
     /// owner that is down, and a smaller read may reach only an owner that has not received the new layout.

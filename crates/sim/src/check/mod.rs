@@ -27,7 +27,8 @@ use causal_index::CausalIndex;
 pub use staleness::Staleness;
 pub use violation::{Invariant, Violation};
 
-/// Runs all checkers on `history`. Returns the invariant violations and the read staleness statistics.
+/// Runs all invariant checkers on a simulation run's `history` of operations. Returns the invariant
+/// violations and the read staleness statistics.
 #[must_use]
 pub fn check(history: &History) -> (Vec<Violation>, Staleness) {
     let index = CausalIndex::new(history);

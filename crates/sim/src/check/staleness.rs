@@ -12,8 +12,8 @@ pub struct Staleness {
 }
 
 impl Staleness {
-    /// Records one read. `missed` holds the age of each acknowledged write that the read missed, in
-    /// microseconds.
+    /// Records one read, and the acknowledged writes that it missed, in the staleness statistics. `missed`
+    /// holds the age of each acknowledged write that the read missed, in microseconds.
     pub(super) fn record(&mut self, missed: &[u64]) {
         self.reads += 1;
         self.stale += u64::from(!missed.is_empty());
@@ -21,7 +21,7 @@ impl Staleness {
         self.oldest_micros = self.oldest_micros.max(missed.iter().copied().max().unwrap_or(0));
     }
 
-    /// Adds the counts of another run.
+    /// Adds the stale read counts of another simulation run to these statistics.
     pub fn add(&mut self, other: &Self) {
         self.reads += other.reads;
         self.stale += other.stale;

@@ -77,7 +77,7 @@ impl Invariant {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     pub invariant: Invariant,
-    /// The key index and the simulated time, if the violation concerns a single key.
+    /// The key index and the simulated time of the invariant violation, if it concerns a single key.
     pub at: Option<(usize, u64)>,
     /// A human-readable description of the violation.
     pub description: String,

@@ -15,7 +15,7 @@ use crate::fault::Fault;
 use crate::history::DataLoss;
 
 impl Cluster {
-    /// Returns the number of nodes, which is also the process index of the clone.
+    /// Returns the number of simulated nodes, which is also the process index of a node's cloned process.
     pub(super) const fn members(&self) -> usize {
         self.settings.nodes
     }
@@ -68,7 +68,8 @@ impl Cluster {
         if has_clone && self.random.clients.random_range(0..2) == 0 { self.members() } else { node }
     }
 
-    /// Copies the victim's data directory, starts the clone, and connects some nodes to it.
+    /// Copies the data directory of the node chosen for faults, starts a clone from it, and connects some
+    /// nodes to the clone.
     pub(super) fn clone_directory(&mut self, duration: u64) {
         let (node, clone) = (self.victim, self.members());
         let others: Vec<usize> = self.others(node).collect();

@@ -123,8 +123,8 @@ impl Cluster {
         }
     }
 
-    /// Queues blind writes to all last-write-wins keys. A write with a context would supersede earlier values
-    /// regardless of timestamps.
+    /// Queues writes without a causal context to all last-write-wins keys. A write with a context would
+    /// supersede earlier values regardless of timestamps.
     fn queue_lww_writes(&mut self) {
         for key in (0..self.keys.len()).filter(|&key| self.history.keys[key].kind == BucketKind::Lww) {
             let client = key % self.clients.len();
@@ -164,7 +164,7 @@ impl Cluster {
         }
     }
 
-    /// Injects one of the run's enabled faults into the victim permanently.
+    /// Permanently injects one of the run's enabled faults into the node chosen for such faults (the victim).
     fn inject_permanent_fault(&mut self) {
         let permanent_faults = [
             Fault::Crash,

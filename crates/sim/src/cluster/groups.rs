@@ -23,8 +23,8 @@ fn key_of(name: impl std::fmt::Display) -> Key {
 }
 
 impl Cluster {
-    /// Occasionally writes to the key group or requests a page of it. Large key groups are slow to simulate,
-    /// so they are rare.
+    /// Occasionally writes to the simulated workload's key group, or requests a page of a range query on it.
+    /// Large key groups are slow to simulate, so they are rare.
     pub(super) fn maybe_access_group(&mut self) {
         let rng = &mut self.random.groups;
         if self.group.size == 0 {

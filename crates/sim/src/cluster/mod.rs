@@ -69,7 +69,7 @@ struct Node {
     run_id: u64,
     /// The next timer deadline of each shard.
     timers: [Option<u64>; MAX_SHARDS],
-    /// The queued inputs and their shards, if the process is paused.
+    /// The inputs queued for a simulated node, each with its shard, if its process is paused.
     frozen: Option<VecDeque<(usize, Input)>>,
     /// The time at which the process last resumed from a pause.
     resumed_at: u64,
@@ -104,9 +104,9 @@ struct Rngs {
     starts: Rng,
     listings: Rng,
     ring: Rng,
-    /// The generator for changes of the replication factor N.
+    /// The random number generator for simulated changes of the replication factor N.
     counts: Rng,
-    /// The generator for partition splits.
+    /// The random number generator for simulated partition splits.
     splits: Rng,
     sessions: Rng,
     shards: Rng,
@@ -167,7 +167,7 @@ pub(crate) struct Cluster {
     crdt_models: Vec<CrdtModel>,
     /// The send time and request ID of the last read of the expiring CRDT key.
     timed_read: Option<(u64, ClientRequestId)>,
-    /// Messages held back by a test.
+    /// The peer messages whose delivery a test is holding back in the simulated network.
     held: Vec<Packet>,
     holds: Vec<HoldRule>,
 }
@@ -302,7 +302,7 @@ impl Cluster {
         self.now = self.now.max(deadline);
     }
 
-    /// Handles the next event. Returns `false` if the queue is empty.
+    /// Handles the next event in the simulation's event queue. Returns `false` if the queue is empty.
     pub(crate) fn step(&mut self) -> bool {
         let Some((at, event)) = self.queue.pop() else { return false };
         self.events_this_instant = if at == self.now { self.events_this_instant + 1 } else { 0 };

@@ -199,7 +199,8 @@ impl Cluster {
         }
     }
 
-    /// Passes an input to a node. Peer messages arrive at a random shard.
+    /// Passes an input event to a simulated node's replica state machine. Peer messages arrive at a random
+    /// shard.
     pub(super) fn input(&mut self, node: usize, input: Input) {
         let shard_count = self.nodes[node].replica.as_ref().map_or(1, Replica::shards);
         let shard = match (&input, &self.nodes[node].replica) {
@@ -432,7 +433,7 @@ impl Cluster {
         self.sync_next(node, run_id);
     }
 
-    /// Starts a sync if one is needed and none is in progress.
+    /// Starts a sync of a simulated node's disk if one is needed and none is in progress.
     fn sync_next(&mut self, node: usize, run_id: u64) {
         if !self.is_alive(node, run_id) {
             return;

@@ -9,11 +9,11 @@ use gramme_object::Key;
 use gramme_step::ClientRequestId;
 use gramme_wire::client::RangeQuery;
 
-/// The recipient of a response.
+/// The recipient of a simulated node's response to a client request.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Requester {
     Client(usize),
-    /// The simulator itself, which stores the response.
+    /// The request was sent by the simulator itself, which stores the response.
     Driver,
     /// No recipient: the response is discarded, as for a duplicate request or a flood of requests.
     None,

@@ -13,7 +13,7 @@ use crate::fault::Fault;
 use crate::history::{ReplicaCountRecord, RuntimeViolation};
 use crate::settings::partitioner;
 
-/// The member weights that random plans choose from.
+/// The node capacity weights from which the simulator's random layout changes choose.
 const WEIGHTS: [u32; 5] = [0, 0, 50, 100, 300];
 
 impl Cluster {

@@ -61,7 +61,8 @@ impl Cluster {
         self.advance_op(client, op_id);
     }
 
-    /// Executes the routing actions of a client's operation until it has to wait or completes.
+    /// Executes the routing actions of a simulated client's operation until it has to wait for a response or
+    /// completes.
     pub(super) fn advance_op(&mut self, client: usize, operation: ClientRequestId) {
         loop {
             match self.clients[client].next(operation, self.now) {

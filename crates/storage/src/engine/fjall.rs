@@ -31,7 +31,8 @@ const MAX_DEEP_MERGE_BYTES: u64 = 2 << 30;
 
 pub(crate) struct FjallEngine {
     rows: Keyspace,
-    /// The database handle. It is dropped last, which waits for fjall's threads.
+    /// The handle to the fjall database that backs the storage engine. It is dropped last, which waits for
+    /// fjall's threads.
     db: Database,
 }
 

@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{EngineError, is_corruption};
 
-/// The content of fjall's file `version`.
+/// The content of the `version` file, which marks the format of a fjall storage engine database.
 const VERSION: &[u8] = b"FJL\x03";
 
 /// Returns an error if fjall would lose rows by opening this database.

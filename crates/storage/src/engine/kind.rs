@@ -14,13 +14,14 @@ use super::{Engine, EngineError};
 /// The kind of storage engine that a store uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EngineKind {
-    /// sled 0.34.
+    /// The storage engine that is based on the sled 0.34 embedded database.
     #[cfg(feature = "sled")]
     Sled,
     /// fjall 3, the default engine.
     #[cfg(feature = "fjall")]
     Fjall,
-    /// An in-memory map without files. The log retains all data. Intended for tests and small data sets.
+    /// A storage engine that keeps its rows in an in-memory map, without files. The log retains all data.
+    /// Intended for tests and small data sets.
     Memory,
 }
 

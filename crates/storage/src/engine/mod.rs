@@ -46,7 +46,7 @@ impl EngineOp {
 #[error("the {engine} engine failed to {action}: {message}")]
 pub struct EngineError {
     pub engine: &'static str,
-    /// The failed operation.
+    /// The name of the storage engine operation that failed.
     pub action: &'static str,
     pub message: String,
     /// Whether the error indicates corrupt files. Otherwise the operating system denied a resource, such as
@@ -84,7 +84,7 @@ pub trait Engine: Send + Sync + fmt::Debug {
         false
     }
 
-    /// Applies operations in order. The write is not atomic for readers.
+    /// Applies puts and removals to the storage engine's rows, in order. The write is not atomic for readers.
     ///
     /// # Errors
     ///

@@ -30,7 +30,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct SledEngine {
     db: sled::Db,
     directory: PathBuf,
-    /// A guard that waits for sled's remaining threads. It must be dropped after `db`.
+    /// A lock file guard that waits for the sled storage engine's remaining threads when dropped. It must be
+    /// dropped after `db`.
     _lock: LockFile,
 }
 

@@ -22,10 +22,10 @@ messages! {
 
     /// A one-way message with the latest layout deltas, for a node that has missed only these deltas.
     pub struct LayoutDeltas {
-        /// The deltas, oldest first.
+        /// The changes from each cluster layout to the next, oldest first.
         pub deltas: Vec<LayoutDelta>,
-        /// The digest of the resulting layout. It is needed because the deltas would also apply to a
-        /// different layout with the same ID.
+        /// The digest of the cluster layout that results from applying the deltas. It is needed because the
+        /// deltas would also apply to a different layout with the same ID.
         pub digest: u64,
     }
 
@@ -80,7 +80,7 @@ messages! {
         pub bytes: u64,
     }
 
-    /// A request that an owner copy the sender's data and seen-set for a partition.
+    /// A former owner's request that a current owner copy its data and set of seen writes for a partition.
     ///
     /// It is sent if the sender no longer owns the partition, or if the owner has missed writes.
     pub struct Drain {

@@ -14,7 +14,7 @@ messages! {
     pub struct Roots {
         /// A digest of the Merkle roots of all partitions in `shard_range` that both nodes own.
         pub digest: u128,
-        /// The partitions whose seen-sets the sender requests.
+        /// The partitions for which the sender requests the replica's sets of seen writes (seen-sets).
         pub seen_set_partitions: Vec<PartitionId>,
         /// The part of the ring to compare, given as a hash prefix like a partition ID.
         pub shard_range: PartitionId,
@@ -28,16 +28,17 @@ messages! {
         /// The shared partitions, across the whole ring, whose replicas on the replying node are not
         /// quorum-eligible.
         pub ineligible: Vec<PartitionId>,
-        /// The requested seen-sets as of the comparison. All of them are synced to disk.
+        /// The replica's sets of seen writes (seen-sets) for the requested partitions, as of the Merkle root
+        /// comparison. All of them are synced to disk.
         pub seen: Vec<PartitionSeenSet>,
         /// The layout that the replica has durably adopted. The replica rejects writes from earlier layouts.
         pub fenced: LayoutId,
     }
 
-    /// A replica's seen-set for one partition.
+    /// The set of writes (dots) that a replica has seen for one partition.
     pub struct PartitionSeenSet {
         pub partition: PartitionId,
-        /// The replica's disk ID for this partition.
+        /// The random ID of the replica's stored data for this partition (disk ID).
         pub disk_id: u64,
         pub dots: SeenSet,
     }
@@ -55,7 +56,7 @@ messages! {
     /// The Merkle leaves of one partition on a replica.
     pub struct PartitionLeaves {
         pub partition: PartitionId,
-        /// The replica's disk ID for this partition.
+        /// The random ID of the replica's stored data for this partition (disk ID).
         pub disk_id: u64,
         /// The non-empty leaves, by index.
         pub leaves: Vec<(u32, RangeDigest)>,
@@ -65,9 +66,9 @@ messages! {
     /// recipient's keys.
     pub struct CompareRange {
         pub header: RequestHeader,
-        /// The first hash of the range.
+        /// The first key hash of the range that anti-entropy compares.
         pub first: u64,
-        /// The last hash of the range, inclusive.
+        /// The last key hash of the range that anti-entropy compares, inclusive.
         pub last: u64,
         /// If set, keys with the hash `first` are compared only after this key.
         pub after: Option<Key>,
@@ -97,17 +98,17 @@ messages! {
     pub struct RetireActors {
         pub header: RequestHeader,
         pub actors: Vec<Actor>,
-        /// Whether to retire the actors because no member writes as them anymore. If `false`, the request is
-        /// only a query.
+        /// Whether to retire the requested writer IDs (actors) because no member writes as them anymore. If
+        /// `false`, the request is only a query.
         pub commit: bool,
     }
 
     /// The reply to [`RetireActors`].
     pub struct RetireActorsReply {
-        /// The reply header. A `Done` status means that the actors are durably retired, or that the request
-        /// was only a query.
+        /// The header of a replica's reply to a request to retire writer IDs (actors). A `Done` status means
+        /// that the actors are durably retired, or that the request was only a query.
         pub header: ReplyHeader,
-        /// The actors that the replica still writes as.
+        /// The requested writer IDs (actors) that the replica still uses for writes.
         pub active: Vec<Actor>,
         /// Whether the replica still has hints for the partition's owners, or data as a former owner.
         pub has_pending_handoff: bool,

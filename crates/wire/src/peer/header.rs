@@ -107,12 +107,12 @@ pub enum Priority {
 /// The level of disk pressure on a node, which determines the writes that it accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DiskPressure {
-    /// All writes are accepted.
+    /// There is enough free disk space, so all writes are accepted.
     #[default]
     Normal,
     /// Only writes that free disk space are accepted: deletes, and repairs without a value.
     Low,
-    /// No writes are accepted.
+    /// The node's disk is too full for any writes to be accepted.
     Full,
 }
 

@@ -75,7 +75,8 @@ pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
     source.check_all_responded()
 }
 
-/// Copies all changes. Returns the manifest, the number of changed partitions and the bytes read.
+/// Copies all partitions that changed since the previous backup to the backup directory. Returns the
+/// manifest, the number of changed partitions and the bytes read.
 fn copy_all(
     source: &Source,
     directory: &Path,

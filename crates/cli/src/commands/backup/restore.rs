@@ -30,11 +30,11 @@ pub(super) struct Batch {
     body: Vec<u8>,
     pub(super) written: u64,
     pub(super) skipped: u64,
-    /// The number of keys or input lines that were rejected.
+    /// The number of keys or input lines that the restore or import rejected.
     pub(super) rejected: u64,
 }
 
-/// Fails if any keys were rejected. Called after all other keys have been written.
+/// Fails if the restore or import rejected any keys. Called after all other keys have been written.
 pub(super) fn check_rejected(rejected: u64) -> anyhow::Result<()> {
     ensure!(
         rejected == 0,

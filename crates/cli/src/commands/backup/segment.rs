@@ -30,7 +30,7 @@ const MAGIC: &[u8; 8] = b"GRMROWS1";
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
 pub(super) struct PartitionBackupResult {
-    /// The manifest entry, or `None` if the partition is empty.
+    /// The manifest entry for the partition's backup file, or `None` if the partition is empty.
     pub(super) segment: Option<Segment>,
     pub(super) bytes_read: u64,
 }
@@ -58,7 +58,7 @@ pub(super) fn open(directory: &Path, segment: &Segment) -> anyhow::Result<Segmen
     open().with_context(|| format!("{}", path.display()))
 }
 
-/// Parses a segment file of `size` bytes. The rows are read lazily.
+/// Parses a backup segment file of `size` bytes. The rows are read lazily.
 fn read(mut file: impl Read + Seek + 'static, size: u64) -> anyhow::Result<SegmentReader> {
     let unsupported = "unsupported backup file format";
     let (mut magic, mut length) = ([0; MAGIC.len()], [0; 4]);
@@ -96,7 +96,7 @@ impl<W: Write> SegmentWriter<W> {
         Self { out, hasher, buffer, keys: 0, bytes: 0, now: unix_time().as_millis() as u64 }
     }
 
-    /// Adds a row, unless all its versions are deleted or expired.
+    /// Appends a row to the backup segment, unless all its versions are deleted or expired.
     fn add(&mut self, row: &Row, object: Object) -> anyhow::Result<()> {
         if object.visible_at(self.now).has_value() {
             row.write_to(&mut self.buffer);
@@ -237,7 +237,7 @@ impl LeafDigests {
         }
     }
 
-    /// Clears the digests that do not match the rows that were read.
+    /// Clears the Merkle leaf digests that do not match the rows that the backup read.
     fn clear_mismatched<'a>(&self, reported: impl Iterator<Item = (&'a u32, &'a mut Option<String>)>) {
         for (leaf, reported) in reported {
             let (count, sum) = self.0.get(leaf).copied().unwrap_or_default();

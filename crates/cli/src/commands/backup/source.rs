@@ -33,9 +33,9 @@ pub(super) struct Source {
     pub(super) partitions: u32,
     /// The number of key hash bits that select a Merkle leaf within a partition.
     leaf_bits: u8,
-    /// Whether one owner of each key is enough, instead of a quorum.
+    /// Whether the backup may read each key from one owner, instead of a quorum.
     is_partial: bool,
-    /// The owners that failed to respond to at least one request.
+    /// The partition owners that failed to respond to at least one request of the backup.
     missing: Mutex<BTreeSet<String>>,
     /// The number of partitions that were skipped because none of their owners responded.
     skipped_partitions: AtomicU32,
@@ -151,7 +151,8 @@ impl Source {
         }
     }
 
-    /// Fails if any owner did not respond. The data that was copied is still usable.
+    /// Fails if any partition owner did not respond during the backup. The data that was copied is still
+    /// usable.
     pub(super) fn check_all_responded(&self) -> anyhow::Result<()> {
         let missing = std::mem::take(&mut *self.missing.lock().unwrap_or_else(PoisonError::into_inner));
         let skipped_partitions = self.skipped_partitions.load(Ordering::Relaxed);

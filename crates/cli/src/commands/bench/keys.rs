@@ -4,7 +4,7 @@ use rand::seq::SliceRandom as _;
 
 use crate::cli::{BenchArgs, Workload};
 
-/// The keys of one worker: every `concurrency`-th key. Each worker has at least one.
+/// The keys that one benchmark worker uses: every `concurrency`-th key. Each worker has at least one.
 pub(super) struct Keys {
     worker: u64,
     workers: u64,

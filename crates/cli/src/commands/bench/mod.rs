@@ -221,7 +221,8 @@ impl Schedule {
         Self { next: first + period.mul_f64(worker as f64 / f64::from(workers)), period }
     }
 
-    /// Waits for the next request. Returns its scheduled time and the number of skipped requests.
+    /// Waits until the benchmark worker's next scheduled request is due. Returns its scheduled time and the
+    /// number of skipped requests.
     async fn wait(&mut self, end: Option<Instant>) -> (Instant, u64) {
         let late = Instant::now().saturating_duration_since(self.next + MAX_SEND_DELAY);
         let skipped = (late.as_secs_f64() / self.period.as_secs_f64()).ceil() as u64;
@@ -235,7 +236,7 @@ impl Schedule {
     }
 }
 
-/// Sends requests until the end of the measurement, or until the keys run out.
+/// Sends benchmark requests until the end of the measurement, or until the keys run out.
 async fn drive(
     mut worker: LoadWorker,
     workload: Workload,

@@ -19,7 +19,7 @@ pub(super) struct LoadWorker {
     bucket: String,
     prefix: Arc<str>,
     value_size: usize,
-    /// The context that the last put of each key returned.
+    /// The causal context that the benchmark worker's last put of each key returned.
     contexts: BTreeMap<u64, SavedContext>,
 }
 
@@ -53,7 +53,7 @@ impl LoadWorker {
         Ok(Self { client: bench_client, bucket, prefix, value_size: *value_size, contexts: BTreeMap::new() })
     }
 
-    /// Writes a new key, and does not keep its context.
+    /// Writes a new benchmark key, and does not keep its causal context.
     pub(super) async fn insert(&mut self, key: u64) -> anyhow::Result<()> {
         self.write(key).await.map(drop)
     }

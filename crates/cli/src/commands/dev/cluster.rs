@@ -28,7 +28,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for admin requests. Committing a plan can take ten seconds.
 pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Selects one of the two node lists in the status response.
+/// Selects either the members or the unassigned nodes in the status response.
 #[derive(Clone, Copy)]
 pub(super) enum NodeList {
     Members,
@@ -75,7 +75,7 @@ impl DevCluster {
         Ok(Self { path, directory, cluster, network_partition })
     }
 
-    /// Opens the cluster and excludes concurrent `add`, `isolate` and `heal` until the file is dropped.
+    /// Opens the dev cluster and locks out other `add`, `isolate` and `heal` runs until the file is dropped.
     pub(super) fn lock(directory: Option<&Path>) -> anyhow::Result<(Self, File)> {
         let directory = Self::open(directory)?.directory;
         let try_lock = || lock(&directory.join("CHANGING"), FlockOperation::NonBlockingLockExclusive).ok();

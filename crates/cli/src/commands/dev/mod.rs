@@ -327,7 +327,8 @@ async fn run_nodes(
     Ok(())
 }
 
-/// Warns about members that have no directory. The cluster cannot become ready if the rest lack a quorum.
+/// Warns about members of the dev cluster that have no node directory. The cluster cannot become ready if the
+/// rest lack a quorum.
 fn report_missing_members(running: &[NodeProcess]) {
     // A node whose ring file is missing reports the error itself.
     let Some(file) = running.iter().find_map(|node| RingFile::read(&node.config.ring_file).ok()) else {
@@ -354,7 +355,8 @@ async fn wait_until_ready(running: &mut Vec<NodeProcess>) -> anyhow::Result<()> 
     check_all_alive(running)
 }
 
-/// Fails if a node has exited. Nodes removed from the cluster are dropped from `running` instead.
+/// Fails if a node process of the dev cluster has exited. Nodes removed from the cluster are dropped from
+/// `running` instead.
 fn check_all_alive(running: &mut Vec<NodeProcess>) -> anyhow::Result<()> {
     running.retain_mut(|node| {
         let reason =

@@ -184,7 +184,7 @@ fn check_no_staged_plan(client: &HttpClient) -> anyhow::Result<()> {
     })
 }
 
-/// Stages a change, shows its effect, and commits it.
+/// Stages a cluster layout change, shows its effect, and commits it.
 fn change(client: &HttpClient, change: &Change) -> anyhow::Result<()> {
     for attempt in 1.. {
         let view = plan::stage(client, change.clone())?;

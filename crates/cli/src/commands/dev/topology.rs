@@ -12,7 +12,8 @@ const MAX_NODES: usize = 200;
 pub(super) struct Topology {
     pub(super) zones: Vec<String>,
     pub(super) replicas: u8,
-    /// R and W, or `None` for a majority. With two zones, the number of replicas per zone.
+    /// The read and write quorums (R and W) of the dev cluster, or `None` for a majority. With two zones, the
+    /// number of replicas per zone.
     pub(super) quorum: Option<u8>,
 }
 
