@@ -193,8 +193,9 @@ fn down_nodes(status: &StatusResponse) -> Option<HealthCheck> {
         format!(
             "cannot reach {}.\nIf this is a network partition, wait. {first} catches up when it \
              reconnects.\nIf {first} is stopped, start it (add `--seed HOST:PORT` if addresses \
-             changed).\nIf {first} is permanently lost, run `gramme plan force-remove {first}`. To put \
-             a new node in its place, run `gramme plan replace {first} NEW` first.",
+             changed).\nIf {first} is permanently lost, join a new node, and run `gramme plan replace \
+             {first} NEW`, `gramme plan force-remove {first}` and `gramme plan commit`. To continue with \
+             fewer nodes, omit the first command.",
             down.join(", ")
         ),
     ))
@@ -208,7 +209,7 @@ fn not_ready_message(status: &StatusResponse) -> String {
         "replicas are not quorum-eligible yet on",
         "handoff is pending on",
         "anti-entropy after an outage is pending on",
-        "layout changes cannot be voted on yet by",
+        "voting on layout changes is not yet possible on",
     ];
     let reason = |node: &MemberStatus| {
         let is = [
@@ -384,7 +385,10 @@ fn unassigned_nodes(status: &StatusResponse) -> Vec<HealthCheck> {
         match node.state == NodeState::Alive {
             true => HealthCheck::new(
                 CheckCode::NodeUnassigned,
-                format!("{name} has joined but owns no partitions. Run `gramme plan add {name}`."),
+                format!(
+                    "{name} has joined but owns no partitions. Run `gramme plan add {name}`, or \
+                     `gramme plan replace OLD {name}` if it replaces another node."
+                ),
             ),
             false => HealthCheck::new(
                 CheckCode::UnassignedNodeDown,
@@ -509,7 +513,8 @@ mod tests {
         assert_eq!(codes(&status), [CheckCode::NodeDown, CheckCode::TransfersPaused]);
         let text = &status.checks[0].message;
         assert!(
-            text.starts_with("cannot reach n3.") && text.ends_with("`gramme plan replace n3 NEW` first."),
+            text.starts_with("cannot reach n3.")
+                && text.contains("`gramme plan replace n3 NEW`, `gramme plan force-remove n3`"),
             "{text}"
         );
     }

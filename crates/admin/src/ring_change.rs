@@ -61,7 +61,7 @@ pub enum Change {
     ///
     /// The new node takes over the partitions of the old node, which then leaves the cluster. No other
     /// partitions move. If the old node is permanently lost, also stage `gramme plan force-remove OLD`, or
-    /// the replacement waits for it indefinitely.
+    /// the commit is rejected.
     Replace {
         /// The node to remove: its name, HTTP address, ID, or ID prefix of at least four digits
         old: String,

@@ -155,8 +155,8 @@ macro_rules! properties {
             $(pub $later: Option<$later_type>,)*
         }
 
-        /// Omits the trailing properties after the last one that is set, so that nodes of earlier versions
-        /// can decode every record that does not use them.
+        /// Omits the trailing properties after the last one that is set, so that adding a property does not
+        /// change the encoding of records that do not use it.
         impl Codec for PropertiesPatch {
             const MIN_SIZE: usize = 0 $(+ <Option<$type> as Codec>::MIN_SIZE)*;
 

@@ -69,7 +69,7 @@ pub trait Codec: Sized {
     }
 }
 
-/// An optional field at the end of a message, which earlier versions do not send.
+/// An optional field at the end of a message, which allows the message to be extended compatibly.
 ///
 /// The field decodes to its default if the input has ended, so it must be decoded last.
 ///

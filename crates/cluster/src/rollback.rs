@@ -3,8 +3,8 @@
 //!
 //! # Problem
 //!
-//! A lost disk or a restored snapshot cannot be detected locally, because the node just looks younger. It
-//! would still count toward R and W without the data that it acknowledged. Only other nodes can detect the
+//! A lost disk or a restored snapshot cannot be detected locally, because it is a valid earlier state. The
+//! node would still count toward R and W without the data that it acknowledged. Only other nodes can detect the
 //! rollback.
 //!
 //! Comparing batch counts is not enough: a directory that is rolled back by ten batches and then writes ten
@@ -47,8 +47,8 @@ use crate::partition_map::PartitionMap;
 /// The on-disk record kind for this data directory's timeline history.
 const TIMELINES: RecordKind<Vec<Timeline>> = RecordKind::new("lineage", 0);
 const PEER_POSITIONS: RecordKind<Vec<(NodeId, SignedPosition)>> = RecordKind::new("heard", 0);
-/// The maximum number of timelines retained in the history. A peer that echoes a position on an older
-/// timeline triggers data loss recovery.
+/// The maximum number of timelines retained in the history. If a peer echoes a position on a timeline that
+/// was dropped from the history, the node treats this as data loss.
 const MAX_TIMELINES: usize = 1_024;
 /// The `end` value that marks a timeline which this directory has lost but a peer still has on record.
 const LOST_TIMELINE_END: u64 = u64::MAX - 1;

@@ -282,7 +282,7 @@ pub enum ContextError {
     #[error("malformed context; use a context that a read or write returned")]
     Malformed,
     /// The context was signed with a secret that the cluster no longer has.
-    #[error("the context was signed with an expired secret; read the key again")]
+    #[error("the context was signed with a key that this cluster no longer has; read the key again")]
     Expired,
     /// The signature does not match the context and key.
     #[error("the context was not issued for this key")]

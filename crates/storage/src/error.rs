@@ -92,7 +92,7 @@ pub enum CommitError {
     DiskFull,
     /// A write or sync failed, and the batch may or may not be on disk. The store rejects all further
     /// batches, and the process must restart to recover.
-    #[error("a disk write failed; the process must restart to recover")]
+    #[error("a disk write or sync failed; the process must restart to recover")]
     Fatal,
     /// A thread of the store panicked because of a bug. The process must restart to recover.
     #[error("a storage thread panicked; the process must restart to recover from disk")]

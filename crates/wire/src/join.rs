@@ -36,8 +36,8 @@ messages! {
 /// Error returned if a join request is rejected. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
-    /// The contacted node did not issue this join token.
-    #[error("the node did not issue this join token; create a new one with `gramme token create`")]
+    /// The contacted node has no record of this join token: it was issued elsewhere, or has expired.
+    #[error("unknown or expired join token; create a new one with `gramme token create`")]
     UnknownToken,
     /// The join token has expired.
     #[error("the join token has expired; create a new one with `gramme token create`")]

@@ -110,9 +110,10 @@ pub(crate) fn access(programs: &Programs) -> anyhow::Result<()> {
 
 /// Runs a page whose commands bootstrap their own cluster, with its ports replaced by free ones.
 fn run_bootstrap_page(programs: &Programs, page: &str) -> anyhow::Result<()> {
+    super::redis::require_redis_cli()?;
     let mut text = std::fs::read_to_string(root().join(page))?;
     for node in 1..=3 {
-        for port in ["809", "709"] {
+        for port in ["809", "709", "639"] {
             text = text.replace(&format!(":{port}{node}"), &format!(":{}", free_port()?));
         }
     }

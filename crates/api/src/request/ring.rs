@@ -112,15 +112,17 @@ pub enum PlanError {
     #[error("nothing is staged on this node; stage a change first")]
     Empty,
     /// A change names a node that is not a member. Nothing was changed.
-    #[error("{0} is not a member of the cluster")]
+    #[error(
+        "{0} is not a member of the cluster, or the staged plan already removes it; see `gramme plan show`"
+    )]
     NotMember(NodeId),
     /// A node to be added has not joined the cluster. Nothing was changed.
     #[error("{0} has not joined the cluster, so its address is unknown")]
     NotJoined(NodeId),
     /// A member or a node to be added is unreachable. Nothing was changed.
     #[error(
-        "{0} is unreachable; start it. If it is permanently lost, abort this plan and first run \
-         `gramme plan force-remove {0}`"
+        "{0} is unreachable; start it. If it is permanently lost, also stage `gramme plan force-remove \
+         {0}`, after any `gramme plan replace {0} NEW`, and commit again"
     )]
     NodeUnreachable(NodeId),
     /// A node to be force-removed is reachable, or was until recently. Nothing was changed.
@@ -132,7 +134,7 @@ pub enum PlanError {
     /// A node that would remain in the cluster is unreachable or has a different layout. Nothing was changed.
     #[error(
         "{0} would remain in the cluster, but is unreachable or has a different layout; wait for it, or \
-         remove it as well"
+         pass it to `gramme plan unsafe-recover` as well if it is permanently lost"
     )]
     SurvivorUnavailable(NodeId),
     /// This node cannot vote, because it has lost data and possibly votes, or has not been contacted by all
@@ -150,7 +152,7 @@ pub enum PlanError {
     )]
     MajorityAvailable,
     /// A node to be added is already a member. Nothing was changed.
-    #[error("{0} is already a member")]
+    #[error("{0} is already a member, or the staged plan already adds it; see `gramme plan show`")]
     AlreadyMember(NodeId),
     /// A node to be added was previously removed from the cluster. Nothing was changed.
     #[error("{0} was removed and is permanently rejected; join it again with a new identity")]

@@ -51,7 +51,7 @@ pub(crate) fn run(args: &JoinArgs) -> anyhow::Result<()> {
         format!(
             "joined cluster '{cluster}' as {node}, which owns no partitions yet\n\nstart the node:    \
              gramme node --config {file}\nassign partitions: gramme plan add {node}, then gramme plan \
-             commit\n"
+             commit\nor replace a node: gramme plan replace OLD {node}\n"
         )
         .as_bytes(),
     )

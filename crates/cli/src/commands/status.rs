@@ -6,7 +6,7 @@ use std::time::Duration;
 use comfy_table::{Table, presets};
 use console::style;
 use gramme_admin::health::{NOT_READY_PREFIX, WAIT_HINT};
-use gramme_admin::health_check::Severity;
+use gramme_admin::health_check::{CheckCode, Severity};
 use gramme_admin::status::StatusResponse;
 use gramme_config::exit::{UNHEALTHY, exit_error};
 use gramme_config::time::format_duration;
@@ -75,7 +75,10 @@ fn wait(client: &HttpClient) -> anyhow::Result<()> {
             Ok(status) => status
                 .checks
                 .first()
-                .map(ToString::to_string)
+                .map(|check| match check.code {
+                    CheckCode::NotSafeToStop => check.message.clone(),
+                    _ => check.to_string(),
+                })
                 .unwrap_or_default()
                 .replace(WAIT_HINT, "")
                 .replace(NOT_READY_PREFIX, "waiting: "),
