@@ -3,14 +3,15 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// The response to `GET /admin/backup/digests`.
+/// The response to `GET /admin/backup/digests`: the digests of a partition's non-empty Merkle leaves.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DigestsResponse {
     /// The index and digest of each non-empty Merkle leaf. The digest is `None` if the owners disagree.
     pub leaves: Vec<(u32, Option<String>)>,
 }
 
-/// The response to `POST /admin/backup/objects`.
+/// The response to a restore request (`POST /admin/backup/objects`): the numbers of values written and
+/// skipped, and the rejected keys.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RestoreResponse {
     /// The number of values that the restore request wrote.
@@ -37,7 +38,7 @@ pub struct SavedProperties {
     pub path: String,
 }
 
-/// The body of a request to, or a response from, a `props` resource.
+/// The JSON body that carries the properties of a bucket or bucket type in an HTTP request or response.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PropertiesBody<P = Map<String, Value>> {
     pub props: P,

@@ -63,12 +63,13 @@ pub fn decode_bytes(text: &str, base64: bool) -> anyhow::Result<Bytes> {
     decoded.map(Bytes::from).map_err(|error| anyhow::anyhow!("base64: {error}"))
 }
 
-/// Decodes a list of hash field names or set members with [`decode_bytes`].
+/// Converts hash field names or set members from JSON strings to bytes, decoding base64 if requested.
 pub fn decode_names<T: FromIterator<Bytes>>(all: &[String], base64: bool) -> anyhow::Result<T> {
     all.iter().map(|name| decode_bytes(name, base64)).collect()
 }
 
-/// Decodes the field names and values of a hash with [`decode_bytes`].
+/// Converts the field names and values of a CRDT hash from JSON strings to bytes, decoding base64 if
+/// requested.
 pub fn decode_pairs<T: FromIterator<(Bytes, Bytes)>>(
     all: &BTreeMap<String, String>,
     base64: bool,

@@ -27,7 +27,7 @@ pub struct ErrorDetail {
     /// The replicas that failed in a request that did not reach its quorum.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed: Option<Vec<FailedReplica>>,
-    /// The node that the write was forwarded to.
+    /// The node that a failed write was forwarded to for coordination.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub coordinator: Option<String>,
     /// The nodes that did not acknowledge a change of bucket properties.
@@ -39,18 +39,18 @@ pub struct ErrorDetail {
     /// The total size that the key's siblings would have had after the rejected write.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
-    /// The limit that was exceeded, in siblings or in bytes.
+    /// The limit on a key's sibling count or size in bytes that the rejected request exceeded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limit: Option<u64>,
 }
 
 impl ErrorDetail {
-    /// Creates the details of a write whose outcome is unknown.
+    /// Creates the error details for a write that may have been stored despite the error.
     pub fn outcome_unknown() -> Self {
         Self { may_be_stored: Some(true), ..Self::default() }
     }
 
-    /// Creates the details of a request that exceeded `limit`.
+    /// Creates the details of an HTTP error response for a request that exceeded `limit`.
     pub fn with_limit(limit: u64) -> Self {
         Self { limit: Some(limit), ..Self::default() }
     }

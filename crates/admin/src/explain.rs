@@ -33,11 +33,11 @@ pub struct ReplicaVersions {
     /// The replica index of an owner, or `None` for a fallback.
     pub replica_index: Option<u8>,
     pub state: NodeState,
-    /// The stored versions, or `None` if they could not be read.
+    /// The versions of the key that this node stores, or `None` if they could not be read.
     pub versions: Option<Vec<VersionInfo>>,
     /// The reason why the replica does not count toward quorums.
     pub ineligible_reason: Option<String>,
-    /// The reason why the versions could not be read.
+    /// The reason why the key's versions could not be read from this node.
     pub error: Option<String>,
 }
 
@@ -59,7 +59,8 @@ pub struct VersionInfo {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BlockingOwner {
     pub node: String,
-    /// Whether the owner is known to be missing versions. If `false`, the owner has not reported.
+    /// Whether an owner that blocks tombstone GC is known to be missing versions of the key. If `false`, the
+    /// owner has not reported.
     pub missing_versions: bool,
 }
 

@@ -18,9 +18,11 @@ use crate::status::{
     DiskPressure, HintStatus, LargeGroup, MemberStatus, NodeState, StatusResponse, UnassignedNode,
 };
 
-/// The prefix of the `not-safe-to-stop` message. `gramme status --wait` replaces it.
+/// The prefix of the health check message that tells operators not to stop a node yet. `gramme status --wait`
+/// replaces it.
 pub const NOT_READY_PREFIX: &str = "do not stop a node yet: ";
-/// The suffix of the `not-safe-to-stop` message. `gramme status --wait` omits it.
+/// The suffix of the `not-safe-to-stop` health check message, which suggests running `gramme status --wait`.
+/// `gramme status --wait` omits it.
 pub const WAIT_HINT: &str = ". Run `gramme status --wait` to wait until it is safe.";
 
 const RESCUE_MODE_MESSAGE: &str = "this node is running in rescue mode, only so that its data can be backed up. Run `gramme backup saved \
@@ -247,7 +249,8 @@ fn ineligible_nodes(status: &StatusResponse) -> Option<HealthCheck> {
     })
 }
 
-/// Reports the recovering partitions of the responding node, and the condition that recovery is waiting for.
+/// Reports the responding node's partitions that may be missing acknowledged writes, and what their recovery
+/// is waiting for.
 fn recovering_partitions(status: &StatusResponse) -> Option<HealthCheck> {
     let partitions = Some(status.partitions_recovering).filter(|partitions| *partitions > 0)?;
     let lacks = format!(

@@ -4,7 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A condition that `gramme status` and the console report.
+/// A finding about the cluster's health, with a severity, a stable code and a message, as reported by
+/// `gramme status` and the console.
 ///
 /// A check is displayed as `SEVERITY code: message`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,12 +18,12 @@ pub struct HealthCheck {
 }
 
 impl HealthCheck {
-    /// Creates a check with the severity of `code`.
+    /// Creates a health check finding with the given code and message, deriving its severity from the code.
     pub(crate) const fn new(code: CheckCode, message: String) -> Self {
         Self { severity: code.severity(), code, message }
     }
 
-    /// Returns the severity and the code, for example `ERROR node-down`.
+    /// Returns a health check's severity and code as text, for example `ERROR node-down`.
     pub fn label(&self) -> String {
         format!("{} {}", self.severity.to_string().to_uppercase(), self.code)
     }
@@ -40,9 +41,9 @@ impl fmt::Display for HealthCheck {
 pub enum Severity {
     /// The severity of a health check that makes the cluster unhealthy.
     Error,
-    /// The condition will become an error unless an operator acts.
+    /// The severity of a health check whose condition will become an error unless an operator acts.
     Warning,
-    /// The check describes background activity or gives advice.
+    /// The severity of a health check that only describes background activity or gives advice.
     Info,
 }
 

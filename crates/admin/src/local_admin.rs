@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 /// How long a nonce issued by the node is valid for signing a request.
 const NONCE_TTL: Duration = Duration::from_secs(30);
-/// The scheme of the `Authorization` header.
+/// The `Authorization` header scheme of requests signed by local admin commands.
 const SCHEME: &str = "Operator";
 
 /// The MAC key for local admin authentication, derived from the node's private key.
@@ -51,8 +51,8 @@ impl LocalAdminKey {
         blake3::keyed_hash(&self.0, parts.join("\n").as_bytes()).to_hex().to_string()
     }
 
-    /// Returns the `Authorization` header for a request to the node that responded to `client_nonce` with
-    /// `proof`.
+    /// Verifies the node's challenge response and returns the `Authorization` header that signs a local admin
+    /// request, or `None` if the response is not authentic.
     ///
     /// Returns `None` if `proof` does not show that the node has the key.
     pub fn sign(
@@ -87,7 +87,7 @@ pub struct LocalAdminAuth {
 }
 
 impl LocalAdminAuth {
-    /// Creates an authenticator that accepts requests signed with `key`.
+    /// Creates an authenticator that accepts local admin requests signed with `key`.
     pub fn new(key: LocalAdminKey) -> Self {
         Self { key, started_at: Instant::now(), run_id: random_nonce(), used_nonces: Mutex::default() }
     }

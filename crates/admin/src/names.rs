@@ -21,7 +21,8 @@ struct NodeName {
 pub struct NodeNames(Vec<NodeName>);
 
 impl NodeNames {
-    /// Collects the names of the members and the unassigned nodes.
+    /// Builds the lookup table of node IDs, names and HTTP addresses from a status response, including nodes
+    /// that are not in the layout yet.
     pub fn from_status(status: &StatusResponse) -> Self {
         let members = status.nodes.iter().map(|node| [&node.id, &node.name, &node.http]);
         let unassigned = status.unassigned_nodes.iter().map(|node| [&node.id, &node.name, &node.http]);
@@ -33,7 +34,7 @@ impl NodeNames {
         Self(members.chain(unassigned).map(entry).collect())
     }
 
-    /// Adds a native client, so that its ID is displayed as its name.
+    /// Adds a native-protocol client to the node name lookup table, so that its ID is displayed as its name.
     pub fn add_client(&mut self, name: &str) {
         let id = Role::Client(name.to_owned()).id().to_string();
         self.0.push(NodeName { id, name: name.to_owned(), http: String::new() });

@@ -8,7 +8,7 @@ use crate::names::NodeNames;
 use crate::ring::LayoutVersion;
 use crate::status::NodeState;
 
-/// A list of changes and their effect on the layout.
+/// The admin API's view of a plan: the staged cluster layout changes and their predicted effects.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct PlanResponse {
     pub layout: LayoutVersion,
@@ -17,42 +17,43 @@ pub struct PlanResponse {
     pub n: BeforeAfter<u8>,
     pub partition_count: BeforeAfter<u32>,
     pub nodes: Vec<PlannedNode>,
-    /// The number of partitions whose owners change.
+    /// The number of partitions whose owners change under the staged layout changes.
     pub partitions_moved: usize,
     pub replicas_moved: usize,
-    /// The estimated amount of data to transfer.
+    /// The estimated number of bytes that the staged layout changes transfer between nodes.
     pub estimated_bytes: u64,
     /// The number of partitions that have more replicas in one zone than an even spread would give them.
     pub zone_imbalanced: usize,
-    /// The number of partitions that an earlier plan is still transferring.
+    /// The number of partitions that are still being transferred because of an earlier layout change.
     pub partitions_transferring: usize,
-    /// The number of partitions that lose all replicas.
+    /// The number of partitions that lose all replicas if the staged layout changes are committed.
     pub partitions_lost: usize,
     /// The number of partitions that lose a majority, but not all, of their replicas.
     pub partitions_quorum_lost: usize,
 }
 
-/// A value before and after a plan is committed.
+/// A value before and after the staged cluster layout changes are committed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct BeforeAfter<T> {
     pub before: T,
     pub after: T,
 }
 
-/// The effect of a plan on one node.
+/// The effect of the staged cluster layout changes on one node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PlannedNode {
     pub id: String,
     pub state: NodeState,
     pub zone: String,
     pub weight: u32,
-    /// The number of partitions that the node owns before the plan is committed.
+    /// The number of partitions that the node owns before the staged layout changes are committed.
     pub before: usize,
-    /// The number of partitions that the node owns after the plan is committed.
+    /// The number of partitions that the node owns after the staged layout changes are committed.
     pub after: usize,
 }
 
-/// The body of `POST /admin/plan/unsafe-recover`.
+/// The body of `POST /admin/plan/unsafe-recover`, which previews or performs the removal of permanently lost
+/// members without a majority vote.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct UnsafeRecoverRequest {
@@ -64,7 +65,8 @@ pub struct UnsafeRecoverRequest {
     pub accept_data_loss: bool,
 }
 
-/// The data loss that an unsafe recovery would cause.
+/// The data loss that removing permanently lost members without a majority vote (an unsafe recovery) would
+/// cause.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DataLossResponse {
     /// The total number of partitions.
@@ -73,13 +75,13 @@ pub struct DataLossResponse {
     pub partitions_lost: usize,
     /// The number of partitions that lose a majority, but not all, of their replicas.
     pub partitions_quorum_lost: usize,
-    /// The replication factor after the recovery.
+    /// The replication factor after an unsafe recovery has removed the permanently lost members.
     pub n: u8,
     /// The number of cluster members that remain after an unsafe recovery.
     pub members: usize,
 }
 
-/// The start of the description of a change that force-removes a node.
+/// The text prefix that identifies a force-removal among the descriptions of staged layout changes.
 pub const FORCE_REMOVE_PREFIX: &str = "force-remove ";
 
 /// The warning that is printed before nodes are force-removed.
@@ -94,7 +96,7 @@ pub fn render_data_loss(partitions: usize, lost_partitions: usize, quorum_lost: 
     )
 }
 
-/// Formats a plan as text, with node names in place of IDs.
+/// Formats the staged cluster layout changes and their effects as text, with node names in place of IDs.
 pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
     let mut output: String = view.changes.iter().map(|change| names.replace_ids(change) + "\n").collect();
     let mut table = Table::new();

@@ -12,7 +12,7 @@ pub struct RecoveryStatus {
     pub users_lost: bool,
 }
 
-/// Recovering partitions that are waiting for the same nodes.
+/// A group of partitions that are recovering from data loss and are waiting for the same nodes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RecoveryGroup {
     pub partitions: Vec<String>,

@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::status::NodeState;
 
-/// The response to `GET /admin/ring`: the current layout.
+/// The response to `GET /admin/ring`: the current cluster layout, with its members, replication factor and
+/// partition counts.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RingResponse {
     pub generation: u32,
@@ -19,7 +20,7 @@ pub struct RingResponse {
     pub removed: Vec<String>,
 }
 
-/// A member of the layout.
+/// A cluster member as listed by `GET /admin/ring`, with its zone, weight, addresses and partition count.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RingMember {
     pub id: String,
@@ -62,7 +63,7 @@ pub struct TransfersResponse {
     pub write_both_read_old: usize,
     /// The number of partitions that have been copied and are switching to their new owners.
     pub write_both_read_new: usize,
-    /// Whether some partitions are waiting for new owners.
+    /// Whether some partitions have fewer than N owners because their replacement owners are not ready yet.
     pub under_replicated: bool,
     pub nodes: Vec<NodeTransfers>,
 }
@@ -76,7 +77,7 @@ pub struct NodeTransfers {
     pub leaving: bool,
     /// Whether the node reported its partition transfer progress for this request.
     pub responded: bool,
-    /// Whether the node has stored the current layout.
+    /// Whether the node has persisted the current cluster layout.
     pub has_layout: bool,
     /// The number of partitions that are being transferred to the node.
     pub inbound: usize,

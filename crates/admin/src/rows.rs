@@ -10,10 +10,10 @@ use bytes::Bytes;
 use gramme_base::{Codec, structs};
 use gramme_object::{Key, limits};
 
-/// The maximum size of an encoded row.
+/// The maximum encoded size of a backup row (a key with all its versions), in bytes.
 const MAX_ROW_BYTES: usize = limits::MAX_STORED_OBJECT_BYTES as usize + (64 << 10);
 
-/// A key with all its versions.
+/// A key with all its versions, as stored in backup files and sent by the backup API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
     /// The hash of the key in the source cluster. Rows are sorted by this hash.
@@ -62,15 +62,16 @@ impl Row {
     }
 }
 
-/// The response header that holds the last key hash covered by a page of rows.
+/// The HTTP response header that holds the last key hash covered by a page of exported backup rows.
 pub const LAST_HASH_HEADER: &str = "x-gramme-last-hash";
 
-/// The response header that holds the last key of a page that ends in the middle of one key hash.
+/// The HTTP response header that holds the last key of a backup page that ends partway through the keys that
+/// share one hash.
 ///
 /// The next request passes this key as `after`.
 pub const NEXT_AFTER_HEADER: &str = "x-gramme-next-after";
 
-/// The response header that lists the owners that did not respond.
+/// The HTTP response header that lists the partition owners that did not respond to a backup request.
 pub const MISSING_REPLICAS_HEADER: &str = "x-gramme-missing-replicas";
 
 #[cfg(test)]

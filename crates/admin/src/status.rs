@@ -16,7 +16,7 @@ use crate::health_check::HealthCheck;
 pub struct StatusResponse {
     /// Whether any one node can be stopped or lose its disk without losing acknowledged writes.
     pub healthy: bool,
-    /// The health checks that apply, most urgent first.
+    /// The findings of the cluster health checks, most urgent first.
     pub checks: Vec<HealthCheck>,
     pub cluster: String,
     /// An ID that distinguishes clusters with the same name.
@@ -31,11 +31,11 @@ pub struct StatusResponse {
     pub properties_digest: String,
     /// A digest that is equal on nodes that have the same members and addresses.
     pub membership_digest: String,
-    /// Whether `/readyz` succeeds.
+    /// Whether the responding node passes its readiness probe, `/readyz`.
     pub ready: bool,
     /// Whether every key has a quorum of reachable, quorum-eligible owners.
     pub quorum_available: bool,
-    /// Whether some partitions are waiting for new owners.
+    /// Whether some partitions have fewer than N owners because their replacement owners are not ready yet.
     pub under_replicated: bool,
     pub single_replica_partitions: usize,
     pub rescue_mode: bool,
@@ -57,7 +57,7 @@ pub struct StatusResponse {
     pub gc_blocked_by: Vec<String>,
     pub background: BackgroundRate,
     pub scrub: Option<ScrubStatus>,
-    /// The time until the first user secret expires.
+    /// The time until the earliest expiry of any user's secret, in seconds.
     pub secret_expires_in_s: Option<u64>,
     pub large_groups: Vec<LargeGroup>,
     /// The members, sorted by name.
@@ -80,12 +80,12 @@ pub struct MemberStatus {
     pub state_age_ms: u64,
     /// The time since the last heartbeat, or `None` if the member is alive.
     pub last_seen_ago_ms: Option<u64>,
-    /// The number of stored keys, or `None` before the first heartbeat.
+    /// The number of keys that the member stores, or `None` before its first heartbeat.
     pub keys: Option<u64>,
-    /// The size of the stored objects, or `None` before the first heartbeat.
+    /// The size of the member's stored objects in bytes, or `None` before its first heartbeat.
     pub bytes: Option<u64>,
     pub partitions: u32,
-    /// The disk pressure, or `None` before the first heartbeat.
+    /// How low the member is on disk space, or `None` before its first heartbeat.
     #[serde(deserialize_with = "Option::deserialize")]
     pub disk_pressure: Option<DiskPressure>,
     pub disk_used_percent: u8,
@@ -104,7 +104,7 @@ pub struct MemberStatus {
     pub unresponsive: bool,
     /// Whether the member cannot vote on layout changes because it lost its Paxos state.
     pub non_voting: bool,
-    /// The clock skew, if it exceeds the limit.
+    /// The member's clock skew in milliseconds, or `None` if it is within the limit.
     #[serde(deserialize_with = "Option::deserialize")]
     pub clock_skew_ms: Option<u64>,
     /// The time until the certificate expires: 0 if it has expired, and `None` if the expiry is unknown.
@@ -153,11 +153,11 @@ impl fmt::Display for NodeState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DiskPressure {
-    /// The node accepts all writes.
+    /// The disk pressure level at which a node has enough free space and accepts all writes.
     Normal,
-    /// The node accepts only deletes.
+    /// The disk pressure level at which a node is low on space and accepts only deletes.
     Low,
-    /// The node accepts no writes.
+    /// The disk pressure level at which a node is out of space and accepts no writes.
     Full,
 }
 
@@ -176,7 +176,8 @@ pub struct ScrubStatus {
     pub elapsed_ms: u64,
 }
 
-/// A key group that exceeds the recommended size. `keys` and `bytes` are lower bounds.
+/// A key group (keys that are stored together in one partition) that exceeds the recommended size. `keys` and
+/// `bytes` are lower bounds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LargeGroup {
     pub bucket: String,

@@ -31,7 +31,7 @@ struct Usage<H> {
 }
 
 impl<H: Ord + Clone> FairPool<H> {
-    /// Creates a pool with a capacity of `total`.
+    /// Creates a resource pool with a capacity of `total` that limits each client to a fair share.
     #[must_use]
     pub fn new(total: u64) -> Arc<Self> {
         Arc::new(Self { total, usage: Mutex::new(Usage { total: 0, by_client: BTreeMap::new() }) })
@@ -62,7 +62,7 @@ impl<H: Ord + Clone> FairPool<H> {
     }
 }
 
-/// A reservation in a [`FairPool`], released when the permit is dropped.
+/// One client's reservation of memory or connections in a shared pool, released when it is dropped.
 #[derive(Debug)]
 pub struct Permit<H: Ord> {
     pool: Arc<FairPool<H>>,

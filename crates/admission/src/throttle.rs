@@ -12,10 +12,10 @@ use hdrhistogram::Histogram;
 const IDLE_THRESHOLD_OPS: u64 = 32;
 /// The maximum recorded latency, in microseconds. Higher latencies are clamped to this value.
 const MAX_LATENCY_US: u64 = 60_000_000;
-/// The number of additive increases that take the rate from zero to its maximum.
+/// The number of additive increases that take the rate limit for background work from zero to its maximum.
 const INCREASE_STEPS: u64 = 8;
 
-/// The rate bounds and latency target of an [`AdaptiveThrottle`].
+/// The rate bounds and foreground latency target of the throttle for background work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ThrottleConfig {
     /// The lowest rate limit for background work, in bytes per second.
@@ -27,7 +27,8 @@ pub struct ThrottleConfig {
 }
 
 impl ThrottleConfig {
-    /// The default configuration: a rate of 1 to 64 MiB per second and a latency target of 20 milliseconds.
+    /// The default: background work gets 1 to 64 MiB/s, with a target of 20 ms for the foreground p99
+    /// latency.
     pub const DEFAULT: Self = Self { min_rate: 1 << 20, max_rate: 64 << 20, target_p99: 20_000 };
 }
 
@@ -55,7 +56,7 @@ pub struct AdaptiveThrottle {
 }
 
 impl AdaptiveThrottle {
-    /// Creates a throttle that starts at the maximum rate.
+    /// Creates an adaptive throttle for background work that starts at the maximum rate.
     #[must_use]
     pub fn new(config: ThrottleConfig) -> Self {
         let ThrottleConfig { min_rate, max_rate, target_p99 } = config;
@@ -75,8 +76,8 @@ impl AdaptiveThrottle {
         self.latencies.saturating_record(micros);
     }
 
-    /// Ends the current measurement period, typically one second, and returns the new rate in bytes per
-    /// second.
+    /// Ends the current latency measurement period, typically one second, and returns the adjusted rate limit
+    /// for background work in bytes per second.
     ///
     /// `oldest_pending_us` is the age of the oldest unfinished operation, in microseconds. It is needed to
     /// detect a stalled disk, on which no operation completes.
@@ -103,8 +104,8 @@ impl AdaptiveThrottle {
         self.rate
     }
 
-    /// Returns the 99th percentile latency of the last period in microseconds, or 0 if there were no
-    /// operations.
+    /// Returns the last period's 99th percentile foreground latency or, if greater, the age of the oldest
+    /// pending operation, in microseconds.
     #[must_use]
     pub const fn p99(&self) -> u64 {
         self.p99

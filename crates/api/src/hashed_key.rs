@@ -17,7 +17,7 @@ pub enum Namespace {
     /// The storage namespace for the node's own data, as opposed to hints for other nodes.
     #[default]
     Data,
-    /// Hints to be delivered to the given node.
+    /// The storage namespace for hinted writes that are to be delivered to the given node.
     Hints(NodeId),
 }
 
@@ -98,12 +98,13 @@ impl ScanBound {
         }
     }
 
-    /// Returns `true` if `hashed_key` sorts at or before this bound.
+    /// Returns `true` if `hashed_key` sorts at or before this upper bound of a scan page.
     pub fn covers(&self, hashed_key: &HashedKey) -> bool {
         (hashed_key.hash.0, false, Some(&hashed_key.key)) <= self.order()
     }
 
-    /// Returns the start of the next page: its first hash, and the key after which it begins.
+    /// Returns the first hash of the next scan page and the key after which it begins, or `None` if the scan
+    /// is complete.
     ///
     /// Returns `None` if no range remains up to and including the hash `last`.
     #[must_use]

@@ -20,7 +20,7 @@ use smallvec::SmallVec;
 
 const VERSION: u8 = 1;
 const MAC_LEN: usize = 16;
-/// The length of the version, secret ID and MAC that precede the encoded context.
+/// The length of the version, secret ID and MAC at the start of a signed causal context, in bytes.
 const HEADER_LEN: usize = 2 + MAC_LEN;
 
 /// The secrets that sign and verify causal contexts.
@@ -40,7 +40,8 @@ impl std::fmt::Debug for SigningKeys {
 }
 
 impl SigningKeys {
-    /// Encodes `context` and signs it for use with `key`.
+    /// Encodes a causal context and signs it with a MAC, producing a client token that is valid only for
+    /// `key`.
     #[must_use]
     pub fn sign(&self, key: &Key, context: &Context) -> Bytes {
         let (id, secret) = &self.current;
@@ -53,7 +54,8 @@ impl SigningKeys {
         token.into()
     }
 
-    /// Verifies and decodes a context that was signed for `key`. An empty `token` is the empty context.
+    /// Verifies the MAC of a causal context token that was signed for `key`, and decodes the context. An
+    /// empty `token` is the empty context.
     ///
     /// # Errors
     /// Returns [`ContextError`] if `token` is malformed, was not signed for this key, or was signed with an

@@ -105,7 +105,7 @@ impl<T: Codec> Codec for Vec<T> {
     }
 }
 
-/// Uses the same encoding as `Vec`.
+/// Encodes a `SmallVec` like a `Vec`: a `u32` item count followed by the items.
 impl<A: Array<Item: Codec>> Codec for SmallVec<A> {
     const MIN_SIZE: usize = 4;
 

@@ -39,7 +39,8 @@ const RATE_LIMIT_PERIOD: Duration = Duration::from_secs(60);
 
 static QUEUE: OnceLock<Queue> = OnceLock::new();
 
-/// Starts logging. `directives` filter the log, for example `info` or `warn,gramme_storage=debug`.
+/// Starts non-blocking, rate-limited logging to standard error, as text or JSON. `directives` filter the log,
+/// for example `info` or `warn,gramme_storage=debug`.
 pub fn start(format: LogFormat, directives: &str) -> anyhow::Result<()> {
     let filter: Targets = directives.parse()?;
     // Duplicate the descriptor, because a thread blocked on `io::stderr()` would hold its lock.

@@ -71,7 +71,8 @@ impl Bucket {
         self.write(key, Action::Put(json(value))).content_type(JSON)
     }
 
-    /// Creates a read-modify-write request for a JSON value.
+    /// Creates a request that reads all siblings of `key` as JSON, passes them to `merge`, and writes the
+    /// result in their place.
     ///
     /// The request reads all siblings of `key`, passes them to `merge`, and replaces them with the result. A
     /// concurrent write becomes a sibling, which the next update merges. **In the bucket types `lww` and
@@ -102,7 +103,8 @@ impl Bucket {
         self.write(key, Action::Other(WriteOp::Touch)).ttl(ttl)
     }
 
-    /// Creates a request that runs CRDT commands on a key in a bucket of type `redis`.
+    /// Creates a request that runs CRDT commands (counter, hash or set operations) on a key in a bucket of
+    /// type `redis`.
     ///
     /// The commands run in order and are stored atomically. [`PutResponse::replies`] returns their replies.
     pub fn execute(
@@ -132,7 +134,7 @@ impl Bucket {
     }
 }
 
-/// Methods for CRDT counters, hashes and sets, in buckets of type `redis`.
+/// Client methods for CRDT counters, hashes and sets, in buckets of type `redis`.
 ///
 /// Concurrent changes merge automatically, so there are no contexts or siblings. [`Bucket::execute`] supports
 /// all commands and request options.
@@ -167,7 +169,7 @@ impl Bucket {
         Ok(read.values().next().map_or(Some(0), |digits| parse_integer(digits)).ok_or(type_error)?)
     }
 
-    /// Sets fields of a hash, and returns the number of fields that were added.
+    /// Sets fields of the CRDT hash stored at `key`, and returns the number of fields that were added.
     ///
     /// # Errors
     /// Fails if the write fails or the key holds another type.
@@ -180,7 +182,7 @@ impl Bucket {
         self.execute_for_integer(key, Command::SetFields(fields)).await
     }
 
-    /// Removes fields from a hash, and returns the number of fields that existed.
+    /// Removes fields from the CRDT hash stored at `key`, and returns the number of fields that existed.
     ///
     /// # Errors
     /// Fails if the write fails or the key holds another type.
@@ -192,7 +194,8 @@ impl Bucket {
         self.execute_for_integer(key, Command::RemoveFields(fields.into_iter().map(to_bytes).collect())).await
     }
 
-    /// Returns all fields of a hash, or an empty map if the key does not exist.
+    /// Returns all fields and values of the CRDT hash stored at `key`, or an empty map if the key does not
+    /// exist.
     ///
     /// # Errors
     /// Fails if the read fails or the key holds another type.
@@ -209,7 +212,7 @@ impl Bucket {
         self.fields(key).await?.into_iter().map(|(field, value)| Ok((text(field)?, text(value)?))).collect()
     }
 
-    /// Adds members to a set, and returns the number of members that were new.
+    /// Adds members to the CRDT set stored at `key`, and returns the number of members that were new.
     ///
     /// # Errors
     /// Fails if the write fails or the key holds another type.
@@ -221,7 +224,7 @@ impl Bucket {
         self.execute_for_integer(key, Command::AddMembers(members.into_iter().map(to_bytes).collect())).await
     }
 
-    /// Removes members from a set, and returns the number of members that existed.
+    /// Removes members from the CRDT set stored at `key`, and returns the number of members that existed.
     ///
     /// # Errors
     /// Fails if the write fails or the key holds another type.
@@ -234,7 +237,7 @@ impl Bucket {
             .await
     }
 
-    /// Returns all members of a set, or an empty set if the key does not exist.
+    /// Returns all members of the CRDT set stored at `key`, or an empty set if the key does not exist.
     ///
     /// # Errors
     /// Fails if the read fails or the key holds another type.
@@ -343,8 +346,8 @@ impl Get {
         self.send_with_contexts(key, contexts).await
     }
 
-    /// Sends a read whose result must cover `contexts`, and replaces them in the session with the result's
-    /// context.
+    /// Sends a read whose result must include the writes in the causal `contexts`, then replaces those
+    /// contexts in the session with the result's context.
     async fn send_with_contexts(self, key: Key, contexts: Vec<Bytes>) -> Result<GetResponse, Error> {
         let session = self.bucket.session.as_ref();
         let options = GetOptions { session: contexts.clone(), ..self.options };

@@ -31,7 +31,7 @@ const TIMEOUT_GRACE: Duration = Duration::from_millis(250);
 /// The maximum number of seed nodes that are contacted concurrently.
 const MAX_CONCURRENT_SEEDS: usize = 16;
 
-/// The configuration of a [`Client`].
+/// The configuration of a native client: its credentials, seed node addresses, default timeout and zone.
 #[derive(Debug)]
 pub struct Config {
     credentials: Arc<Credentials>,
@@ -92,7 +92,7 @@ impl Config {
     }
 }
 
-/// Error returned by [`Config::from_cluster_json`].
+/// Error returned when the client configuration cannot be loaded from a `cluster.json` file.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("cannot read {path}: {error}")]
@@ -133,7 +133,7 @@ struct State {
     partitioner: Partitioner,
     cluster: String,
     refreshing: bool,
-    /// The time at which the ring was last requested.
+    /// The time at which the client last requested the ring (the cluster layout and node addresses).
     last_fetch: Instant,
 }
 
@@ -215,7 +215,8 @@ impl Client {
         self.inner.started_at.elapsed().as_micros() as u64
     }
 
-    /// Sends a request to the nodes of `key`, in the order that [`RequestState`] decides.
+    /// Sends a request to the replicas of `key` in routing order, trying further nodes when that is safe, and
+    /// returns the reply.
     pub(crate) async fn request(
         &self,
         operation: Operation,
@@ -372,7 +373,8 @@ impl Client {
     }
 }
 
-/// Creates a router that is pinned to `zone`, or else prefers the zone of the `nearest` node.
+/// Creates the client's request router, pinned to the configured `zone` or else preferring the zone of the
+/// first seed to respond.
 fn router(layout: Layout, zone: Option<String>, nearest: &Role) -> Result<Router, ConnectError> {
     let nearest = layout.members().iter().find(|member| Role::Node(member.id) == *nearest).cloned();
     let zones: BTreeSet<_> = layout.members().iter().map(|member| member.zone.clone()).collect();
@@ -421,7 +423,8 @@ async fn next_response(in_flight: &mut Vec<PendingAttempt<'_>>) -> NodeResponse 
 /// nodes.
 const MAX_ERROR_REPLY_BYTES: usize = 256;
 
-/// Classifies an error reply that is specific to the node, so that another node may succeed.
+/// Classifies a node's error reply as overloaded, failed or outcome unknown, or returns `None` for a success
+/// or an invalid request.
 ///
 /// Returns `None` for successful replies and for invalid requests.
 fn classify_error(method: u16, body: &Bytes) -> Option<AttemptResult> {

@@ -19,7 +19,7 @@ impl Connections {
         Self { connector: Connector::new(credentials), nodes: Mutex::default() }
     }
 
-    /// Updates the addresses of nodes.
+    /// Updates the addresses that the client's connection pool uses to reach each listed node.
     pub(crate) fn set_addresses(&self, addresses: &[(NodeId, Vec<String>)]) {
         let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
         for (id, texts) in addresses {

@@ -8,10 +8,10 @@ use gramme_quorum::{GetError, PutError, RetryClass};
 /// Error returned when the client cannot connect to a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// No seed node returned the ring.
+    /// The client could not connect because no seed node returned the cluster layout.
     #[error("no node responded: {0}")]
     Unreachable(String),
-    /// No node is in the zone set with [`Config::zone`](crate::Config::zone).
+    /// The client could not connect because no node is in its configured zone.
     #[error("no node is in zone '{zone}'; use one of {zones:?}, or no zone")]
     Zone { zone: String, zones: BTreeSet<String> },
 }
@@ -22,7 +22,7 @@ pub enum Error {
     /// The length of the bucket or key is invalid. Nothing was sent.
     #[error(transparent)]
     InvalidKey(#[from] KeyError),
-    /// The headers are too long. Nothing was sent.
+    /// The headers to be stored with the value are too long. Nothing was sent.
     #[error(transparent)]
     HeadersTooLarge(#[from] ContentError),
     /// No node could be reached. Nothing was sent.

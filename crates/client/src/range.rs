@@ -40,7 +40,8 @@ impl Bucket {
     }
 }
 
-/// A request for one page of keys from a key group, which is sent when it is awaited.
+/// A request for one page of keys and values from a key group (keys stored together in one partition), sent
+/// when it is awaited.
 #[derive(Clone, Debug)]
 #[must_use = "the query is not sent until it is awaited"]
 pub struct RangeQuery {
@@ -52,12 +53,12 @@ pub struct RangeQuery {
     options: GetOptions,
 }
 
-/// One page of the results of a [`RangeQuery`].
+/// One page of the keys and values returned by a range query, with the key after which the next page starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
     /// The keys that have a value, sorted bytewise, each with the response that a get would return.
     pub items: Vec<(Bytes, GetResponse)>,
-    /// The key to pass to [`RangeQuery::after`] for the next page, or `None` on the last page.
+    /// The key after which the next page of the range query starts, or `None` on the last page.
     pub next: Option<Bytes>,
 }
 

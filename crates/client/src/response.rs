@@ -17,13 +17,13 @@ use crate::error::Error;
 pub struct Context(pub(crate) Bytes);
 
 impl Context {
-    /// Returns the context as bytes, for storage or transmission.
+    /// Returns the causal context as opaque bytes, for storage or transmission.
     #[must_use]
     pub const fn as_bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// Restores a context from the bytes of [`Context::as_bytes`].
+    /// Restores a causal context from the bytes that `as_bytes` returned.
     #[must_use]
     pub const fn from_bytes(bytes: Bytes) -> Self {
         Self(bytes)
@@ -145,7 +145,7 @@ pub struct PutResponse {
 }
 
 impl PutResponse {
-    /// Returns the replies to the commands passed to [`Bucket::execute`](crate::Bucket::execute), in order.
+    /// Returns the replies to the CRDT commands that this write executed, in order.
     pub fn replies(&self) -> &[Result<Reply, CommandError>] {
         &self.replies
     }
@@ -164,7 +164,7 @@ impl PutResponse {
         &self.receipt
     }
 
-    /// Returns the key's stored versions, if the request used [`Put::return_body`](crate::Put::return_body).
+    /// Returns the key's stored versions after the write, if the request asked for them with `return_body`.
     #[must_use]
     pub const fn read(&self) -> Option<&GetResponse> {
         self.read.as_ref()

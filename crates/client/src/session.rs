@@ -47,8 +47,8 @@ impl Session {
         self.with_lock(|contexts_by_key| contexts_by_key.get(key).cloned().unwrap_or_default())
     }
 
-    /// Replaces the session's `covered` causal contexts for `key` with the `context` of the read that covered
-    /// them.
+    /// Records a read in the session, replacing the key's `covered` causal contexts with the read's
+    /// `context`, which includes them.
     pub(crate) fn record_read(&self, key: Key, covered: &[Bytes], context: Bytes) {
         self.with_lock(|contexts_by_key| {
             let contexts = contexts_by_key.entry(key).or_default();

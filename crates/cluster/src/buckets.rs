@@ -76,7 +76,8 @@ impl MetadataRecord {
         (self.version, self.tiebreaker)
     }
 
-    /// Returns the hash that this record contributes to `Buckets::digest`.
+    /// Returns the hash that this record contributes to the digest that nodes use to compare their bucket
+    /// properties and users.
     fn digest(&self) -> u64 {
         let mut first = [0; 8];
         first.copy_from_slice(&blake3::hash(&PROPERTIES.encode(self)).as_bytes()[..8]);
@@ -176,7 +177,8 @@ impl Buckets {
         self.records().filter_map(|record| Some((record.scope.clone(), *record.patch()?))).collect()
     }
 
-    /// Returns the marker record that shows that the set of user records is complete.
+    /// Returns the placeholder user record whose presence shows that a node has the complete set of user
+    /// accounts.
     ///
     /// Without the marker, an empty data directory would look like a cluster without users. All initial
     /// members create an identical marker.
@@ -199,7 +201,8 @@ impl Buckets {
         self.types.values().map(|type_entry| type_entry.buckets.len()).sum()
     }
 
-    /// Returns a digest of all records, which is equal on nodes that have the same records.
+    /// Returns a digest of all bucket property and user records, which is equal on nodes that have the same
+    /// records.
     pub const fn digest(&self) -> u64 {
         self.digest
     }
@@ -225,7 +228,8 @@ impl Buckets {
         self.digest ^= before.map_or(0, |before| before.digest());
     }
 
-    /// Builds the metadata record that results from applying `change` to the `newest` record.
+    /// Validates a change of bucket properties or of a user, and builds the next version of the `newest`
+    /// record from it.
     ///
     /// `tiebreaker` must be a fresh random number.
     pub(crate) fn next_record(

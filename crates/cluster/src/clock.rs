@@ -75,7 +75,8 @@ impl ClockMonitor {
         self.is_alone |= is_alone;
     }
 
-    /// Returns the slowest clock among `nodes` and this node, as Unix time in milliseconds.
+    /// Returns the earliest clock reading among `nodes` and this node, as Unix time in milliseconds, or
+    /// `None` unless a majority has reported.
     ///
     /// Returns `None` unless a majority of these nodes, counting this one, have reported their clocks during
     /// this run. The clock of an unreachable node is extrapolated from its last samples.
@@ -95,7 +96,7 @@ impl ClockMonitor {
         (reported > unreported).then_some(slowest / 1_000)
     }
 
-    /// Returns `true` if a peer has reported its clock during this run, or if there are no peers.
+    /// Returns `true` if a peer has reported its clock since this node started, or if there are no peers.
     pub fn has_samples(&self) -> bool {
         self.is_alone || !self.peers.is_empty() || planted!(TrustClock)
     }
@@ -122,7 +123,8 @@ impl ClockMonitor {
         exceeds_max_skew(median).then_some(median)
     }
 
-    /// Returns lower and upper bounds on the current time, as Unix time in milliseconds.
+    /// Returns lower and upper bounds on the current time that allow for clock skew, as Unix time in
+    /// milliseconds.
     ///
     /// The bounds differ if exactly one peer has reported its clock and the local clock is skewed against it.
     /// If there are peers but none has reported, the range is unbounded.
@@ -136,7 +138,8 @@ impl ClockMonitor {
         (ours.min(theirs), ours.max(theirs))
     }
 
-    /// Returns the lower and upper bounds on the current time together with [`Self::now_ms`].
+    /// Returns the skew-corrected current time together with its lower and upper bounds, as Unix time in
+    /// milliseconds.
     pub fn time(&self, now: Now) -> TimeBounds {
         if self.has_samples() && !self.offsets(now).any(exceeds_max_skew) {
             return TimeBounds::exact(now.wall_clock_us / 1_000);
@@ -153,8 +156,8 @@ impl ClockMonitor {
         self.skewed_median(now, None)
     }
 
-    /// Returns the offset of a peer's clock from [`Self::now_ms`], in microseconds, if it exceeds the
-    /// tolerated skew.
+    /// Returns the offset of a peer's clock from this node's skew-corrected time, in microseconds, if it
+    /// exceeds the tolerated skew.
     pub fn peer_skew(&self, node: NodeId, now: Now) -> Option<i64> {
         let latest = self.peers.get(&node).and_then(|samples| samples.last.iter().max())?;
         let theirs = now.monotonic.0.cast_signed().wrapping_add(*latest) / 1_000;

@@ -33,7 +33,8 @@ pub struct LayoutSync {
     requested_at: BTreeMap<NodeId, Instant>,
     /// The ID of the layout last sent to each node, and the time it was sent.
     last_sent: BTreeMap<NodeId, (LayoutId, Instant)>,
-    /// The most recent layout deltas, in order, ending at the current layout.
+    /// The most recent differences between consecutive cluster layouts, in order, kept to update outdated
+    /// peers.
     deltas: VecDeque<LayoutDelta>,
 }
 
@@ -66,7 +67,8 @@ impl LayoutSync {
         }
     }
 
-    /// Returns the deltas from layout `known` to layout `ours`, or `None` if any of them is not retained.
+    /// Returns the incremental changes that lead from cluster layout `known` to layout `ours`, or `None` if
+    /// any of them is not retained.
     fn deltas_after(&self, known: LayoutId, ours: LayoutId) -> Option<Vec<LayoutDelta>> {
         let first = self.deltas.iter().position(|delta| delta.layout_id == known.next())?;
         let is_last = self.deltas.back().is_some_and(|last| last.layout_id == ours);
@@ -77,7 +79,8 @@ impl LayoutSync {
         self.requested_at.get(&node).is_some_and(|at| cx.now.monotonic < *at + RESEND_INTERVAL_US)
     }
 
-    /// Schedules a global step that requests a newer layout from `from`, unless one was requested recently.
+    /// Schedules a node-wide (cross-shard) step that requests a newer cluster layout from `from`, unless one
+    /// was requested recently.
     pub fn schedule_request(&self, cx: &mut StepContext, from: NodeId) {
         if !self.was_recently_requested(cx, from) {
             cx.notify_global(ShardEvent::RequestLayout(from));

@@ -29,7 +29,7 @@ pub use partition_map::{PartitionMap, QuorumSpec};
 pub use peers::{HEARTBEAT_TTL_US, Peers};
 pub use rollback::{RollbackCheck, RollbackDetector, VERIFY_TIMEOUT_US};
 
-/// The maximum time from a write's timestamp to its arrival at a fallback, in milliseconds.
+/// The assumed maximum time from a write's timestamp to its arrival at a fallback node, in milliseconds.
 ///
 /// This covers the request duration and clock skew.
 const MAX_WRITE_DELAY_MS: u64 = 30_000;
@@ -52,7 +52,7 @@ pub struct NodeTotals {
 /// state.
 #[derive(Debug)]
 pub struct ClusterState {
-    /// Node-wide statistics as of the start of the last global step.
+    /// Statistics summed over all shards, as of the start of the last node-wide (global) step.
     pub totals: NodeTotals,
     pub map: PartitionMap,
     pub buckets: Buckets,
@@ -79,7 +79,8 @@ impl ClusterState {
         Self { totals, map, buckets, rollback_detector, clock, members, layouts, peers, updates }
     }
 
-    /// Reports the user accounts to the driver, if this node has received them.
+    /// Passes the user accounts to the runtime that drives the node's state machine, if this node has
+    /// received them.
     pub fn publish_users(&self, cx: &mut StepContext) {
         cx.out.extend(self.buckets.users().map(Effect::Users));
     }
@@ -125,7 +126,8 @@ impl ClusterState {
         self.map.others(local_id).filter(|node| self.peers.drained_since(*node, owners).is_none()).collect()
     }
 
-    /// Returns [`Self::stable_before`] for the key's partition if the key is in a last-write-wins bucket.
+    /// Returns the time before which every write to the key's partition has reached an owner, or `None`
+    /// unless its bucket is last-write-wins.
     pub fn lww_stable_before(&self, local_id: NodeId, hashed_key: &HashedKey) -> Option<u64> {
         let is_lww = self.properties(&hashed_key.key).is_some_and(|properties| !properties.allow_mult);
         is_lww.then(|| self.stable_before(local_id, hashed_key.partition))

@@ -82,7 +82,7 @@ impl Members {
         self.gossip.record(node).map_or(&[], |record| &record.metadata.addresses)
     }
 
-    /// Returns `true` if an address is known for `node`.
+    /// Returns `true` if `node` has joined the cluster, meaning that gossip knows an address for it.
     pub fn has_joined(&self, node: NodeId) -> bool {
         !self.addresses(node).is_empty()
     }
@@ -103,7 +103,8 @@ impl Members {
         self.joined().map(|node| (node, self.addresses(node).to_vec())).collect()
     }
 
-    /// Publishes this node's addresses and reports the other members' addresses to the driver.
+    /// Starts gossip by publishing this node's addresses, and passes the other members' addresses to the
+    /// runtime.
     ///
     /// Returns the rows to store.
     pub fn start_gossip(&mut self, cx: &mut StepContext, peers: &mut Peers) -> Vec<BatchOp> {

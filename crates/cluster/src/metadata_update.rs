@@ -18,11 +18,11 @@ use gramme_wire::peer::{self, DiskPressure, Priority, PropertiesReply, Propertie
 use crate::ClusterState;
 use crate::buckets::{Buckets, MetadataRecord, PROPERTIES};
 
-/// The maximum number of property records in one message.
+/// The maximum number of bucket property and user records in one message.
 const MAX_RECORDS_PER_MESSAGE: usize = 256;
-/// The time to live of property messages, in microseconds.
+/// The time to live of messages that replicate bucket properties and users, in microseconds.
 const MESSAGE_TTL_US: u64 = 5_000_000;
-/// The maximum number of concurrent property changes per node.
+/// The maximum number of changes of bucket properties or users that a node coordinates at once.
 const MAX_CONCURRENT_UPDATES: usize = 64;
 /// The maximum number of buckets with their own properties.
 ///
@@ -30,7 +30,7 @@ const MAX_CONCURRENT_UPDATES: usize = 64;
 /// limit, because its record is retained.
 const MAX_CUSTOM_BUCKETS: usize = 65_536;
 
-/// An in-flight property change coordinated by this node.
+/// An in-flight change of bucket properties or of a user account, coordinated by this node.
 #[derive(Debug)]
 struct PendingUpdate {
     request_id: ClientRequestId,
@@ -41,14 +41,15 @@ struct PendingUpdate {
     deadline: Instant,
 }
 
-/// A property record that is not durable yet, with the peer requests to acknowledge once it is.
+/// A bucket properties or user record that is not durable yet, with the peer requests to acknowledge once it
+/// is.
 #[derive(Debug)]
 struct UnsyncedRecord {
     record: MetadataRecord,
     waiters: Vec<(NodeId, RequestId)>,
 }
 
-/// The property changes that are in progress on this node.
+/// The changes of bucket properties and users that are in progress on this node.
 #[derive(Debug, Default)]
 pub(crate) struct PendingUpdates {
     updates: BTreeMap<RequestId, PendingUpdate>,
@@ -143,7 +144,8 @@ impl ClusterState {
         }
     }
 
-    /// Applies a property record that has become durable, and acknowledges it to the waiting nodes.
+    /// Applies a bucket properties or user record that has become durable, and acknowledges it to the waiting
+    /// nodes.
     pub fn on_record_stored(&mut self, cx: &mut StepContext, scope: &Scope, precedence: (u64, u64)) {
         if self.updates.unsynced.get(scope).is_none_or(|unsynced| unsynced.record.precedence() != precedence)
         {
@@ -161,7 +163,8 @@ impl ClusterState {
         self.on_record_acked(cx, cx.local_id(), scope, precedence);
     }
 
-    /// Handles property records sent by a peer.
+    /// Stores the newer bucket property and user records that a peer sent, and acknowledges those that are
+    /// already durable.
     pub fn on_properties(
         &mut self,
         cx: &mut StepContext,
@@ -207,7 +210,7 @@ impl ClusterState {
         None
     }
 
-    /// Handles a peer's acknowledgment of property records.
+    /// Handles a peer's acknowledgment that it has durably stored bucket property or user records.
     pub fn on_properties_reply(&mut self, cx: &mut StepContext, from: NodeId, reply: PropertiesReply) {
         for PropertiesVersion { scope, version, tiebreaker } in reply.versions {
             if let Ok(scope) = Scope::decode_exact(scope) {
@@ -246,7 +249,8 @@ impl ClusterState {
         }
     }
 
-    /// Sends all property and user records to a node whose digest differs.
+    /// Sends all bucket property and user records to a node whose digest of those records differs from this
+    /// node's.
     pub fn send_all_records(&self, cx: &mut StepContext, node: NodeId) {
         let records: Vec<_> = self.buckets.records().map(|record| PROPERTIES.encode(record)).collect();
         records.chunks(MAX_RECORDS_PER_MESSAGE).for_each(|records| send_records(cx, node, records.to_vec()));

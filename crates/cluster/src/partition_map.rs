@@ -14,7 +14,8 @@ use gramme_ring::change::{Assignment, LayoutId};
 use gramme_ring::{Layout, Member, NodeId, PartitionId, Partitioner};
 use gramme_wire::peer::Heartbeat;
 
-/// An R or W quorum that is not yet resolved to a number.
+/// A requested read or write quorum (such as a majority) and minimum zone count, not yet resolved to a number
+/// of replicas.
 ///
 /// It is resolved per owner set, because the old and new owner sets of a moving partition can differ in size.
 #[derive(Clone, Copy, Debug)]
@@ -26,8 +27,8 @@ pub struct QuorumSpec {
 }
 
 impl QuorumSpec {
-    /// Creates a spec from the `requested` quorum, or from the bucket's quorum if the request uses the
-    /// default.
+    /// Creates a quorum specification from the `requested` quorum, or from the bucket's quorum if the request
+    /// uses the default.
     pub const fn new(requested: Quorum, bucket: Quorum) -> Self {
         Self { quorum: if matches!(requested, Quorum::Default) { bucket } else { requested }, zones: 0 }
     }
@@ -44,7 +45,8 @@ impl QuorumSpec {
         self.quorum.resolve_positive(owners, Quorum::Majority).unwrap_or(owners)
     }
 
-    /// Returns the read quorum size for a set of `owners` nodes.
+    /// Returns the read quorum size for a set of `owners` nodes, increased by one for each owner beyond the
+    /// replication factor.
     ///
     /// While N is being decreased, there are more than N old owners, but a write may require only W of them.
     /// A read therefore needs one extra response for each owner beyond N, or it could miss the write.
@@ -57,7 +59,8 @@ impl QuorumSpec {
         }
     }
 
-    /// Returns the write quorum size for a set of `owners` nodes.
+    /// Returns the write quorum size for a set of `owners` nodes, keeping a majority quorum a majority when
+    /// there are more than N owners.
     fn resolve_for_write(self, owners: usize, replicas: u8) -> u8 {
         // N is at most 255.
         preserve_majority(self.resolve(owners), self.resolve(replicas.into()), owners as u8, replicas)
@@ -96,7 +99,8 @@ impl PartitionMap {
         Self { layout: Arc::new(layout), digest, partitioner, fallbacks }
     }
 
-    /// Returns the value that [`Self::digest`] will have once `layout` is current.
+    /// Returns the hash of the given cluster layout, which distinguishes it from other layouts with the same
+    /// ID.
     pub fn digest_of(&self, layout: &Layout) -> u64 {
         self.partitioner.hash(&layout.to_bytes()).0
     }
@@ -122,7 +126,8 @@ impl PartitionMap {
         *self = Self::new(layout, self.partitioner.clone());
     }
 
-    /// Hashes `key` and returns it as a [`HashedKey`]. This is the only place where keys are hashed.
+    /// Hashes `key` and returns it together with its hash and its partition in the current layout. This is
+    /// the only place where keys are hashed.
     #[inline]
     pub fn hash_key(&self, key: Key) -> HashedKey {
         let hash = self.partitioner.hash(key.partition_key());
@@ -195,7 +200,8 @@ impl PartitionMap {
         self.layout.all_owners(partition)
     }
 
-    /// Returns `true` if `node` owns `partition` or may have owned it earlier.
+    /// Returns `true` if `node` owns `partition`, or if the partition's assignment has changed so that any
+    /// node may have owned it earlier.
     ///
     /// Former owners are not recorded, so this is `true` for every node once the partition epoch has changed.
     pub fn may_have_owned(&self, partition: PartitionId, node: NodeId) -> bool {
@@ -218,8 +224,8 @@ impl PartitionMap {
         known.map_or(&[], |known| known.get_or_init(listed))
     }
 
-    /// Returns the key under which a fallback stores a hint for the owner at `position`, or `None` if there
-    /// is no such owner.
+    /// Returns the storage key under which a fallback node stores a hint for the owner at replica `position`,
+    /// or `None` if there is no such owner.
     pub fn hint_key(&self, hashed_key: &HashedKey, position: ReplicaPosition) -> Option<HashedKey> {
         let (first, second) = self.owner_sets(hashed_key.partition);
         let set = if position.set == 0 { Some(first) } else { second.filter(|_| position.set == 1) };
@@ -277,7 +283,8 @@ impl PartitionMap {
         (owners.len() / 2 + 1).min(self.surviving(owners).count()).max(1)
     }
 
-    /// Returns the number of owners that must respond to a read with the primary quorum `pr`.
+    /// Returns the number of owners (not fallbacks) that must respond to a read with the primary quorum `pr`,
+    /// adjusted for extra or removed owners.
     pub fn read_primaries(&self, partition: PartitionId, pr: u8) -> u8 {
         let (set, _) = self.owner_sets(partition);
         let owners = set.len();
@@ -332,7 +339,8 @@ impl PartitionMap {
         if requested > zones { Err(QuorumError::Zones { count: requested, zones }) } else { Ok(()) }
     }
 
-    /// Returns the partition epoch.
+    /// Returns the partition's epoch: the layout ID that requests carry so that replicas can detect a stale
+    /// view of its owners.
     ///
     /// A partition that has been split gets the current layout ID as its epoch, so that requests for it are
     /// rejected as stale.

@@ -50,8 +50,8 @@ pub struct Peers {
     pub transfer_pause: (u64, bool),
     /// This node's hinted handoff progress, as reported in its latest heartbeats.
     pub watermark: HandoffWatermark,
-    /// The members that had lost their Paxos acceptor state when this node forced a layout, each with its
-    /// boot time and data loss count.
+    /// The members whose lost Paxos votes were waived when this node forced a layout in an unsafe recovery,
+    /// with their boot times and data loss counts.
     waived: BTreeMap<NodeId, (u64, u64)>,
 }
 
@@ -68,7 +68,8 @@ impl Peers {
             has_lost.map(|(node, heartbeat)| (node, (heartbeat.boot, heartbeat.data_loss_count))).collect();
     }
 
-    /// Returns `true` if the member's lost votes were waived and it has not restarted or lost data since.
+    /// Returns `true` if an unsafe recovery waived the member's lost Paxos votes and the member has not
+    /// restarted or lost data since.
     pub fn is_waived(&self, node: NodeId) -> bool {
         let reported = self.heartbeat(node).map(|heartbeat| (heartbeat.boot, heartbeat.data_loss_count));
         reported.is_some() && self.waived.get(&node).copied() == reported
@@ -122,7 +123,8 @@ impl Peers {
         self.peers.get(&node)?.heartbeat.as_ref().map(|(heartbeat, _)| heartbeat)
     }
 
-    /// Returns the peer's last heartbeat if it acknowledges this node's current run and latest data loss.
+    /// Returns the peer's last heartbeat if it shows that the peer knows of this node's latest restart and
+    /// latest data loss.
     pub fn current_heartbeat(&self, node: NodeId, cx: &StepContext) -> Option<&Heartbeat> {
         let is_current = |heartbeat: &&Heartbeat| {
             (heartbeat.acked_boot, heartbeat.acked_data_loss_count) == (cx.boot, cx.stats.data_loss_events)
@@ -141,7 +143,8 @@ impl Peers {
         self.recent_heartbeat(node, now).is_some_and(|heartbeat| heartbeat.is_quorum_eligible)
     }
 
-    /// Returns the partitions on `node` that do not count toward quorums.
+    /// Returns the partitions on `node` that do not count toward quorums, or `None` if no recent heartbeat
+    /// identifies them.
     ///
     /// Returns `None` if the node has no recent heartbeat, or has too many such partitions to list.
     pub fn ineligible(&self, node: NodeId, now: Instant) -> Option<&[PartitionId]> {
@@ -173,8 +176,8 @@ impl Peers {
         (peer.map_or(Instant(0), |peer| peer.since), received_at)
     }
 
-    /// Returns each node's boot time as an actor epoch, which is a lower bound on the node's current actor
-    /// epochs.
+    /// Returns each node's last reported boot time as a lower bound on the actor epochs (writer incarnations)
+    /// under which it currently writes.
     pub fn run_epochs(&self, nodes: impl Iterator<Item = NodeId>) -> Vec<(NodeId, ActorEpoch)> {
         let run_epoch =
             |node| Some((node, ActorEpoch { actor: None, started_at_us: self.heartbeat(node)?.boot }));
@@ -234,7 +237,8 @@ impl Peers {
         }
     }
 
-    /// Updates the handoff watermark, given that this node holds hints only for `targets`.
+    /// Updates the watermark that tells peers up to what time this node has delivered its hints, given that
+    /// it holds hints only for `targets`.
     ///
     /// Hints for all other nodes have been delivered up to `until_ms` (Unix time in milliseconds).
     pub fn update_watermark(&mut self, targets: &BTreeSet<NodeId>, now: Instant, until_ms: u64) {

@@ -44,28 +44,32 @@ use gramme_wire::peer::{Heartbeat, LogPosition, SignedPosition, Timeline};
 
 use crate::partition_map::PartitionMap;
 
-/// The on-disk record kind for this data directory's timeline history.
+/// The on-disk record kind for this data directory's history of timelines (one per process run), which is
+/// used to detect rollbacks.
 const TIMELINES: RecordKind<Vec<Timeline>> = RecordKind::new("lineage", 0);
 const PEER_POSITIONS: RecordKind<Vec<(NodeId, SignedPosition)>> = RecordKind::new("heard", 0);
-/// The maximum number of timelines retained in the history. If a peer echoes a position on a timeline that
-/// was dropped from the history, the node treats this as data loss.
+/// The maximum number of timelines (one per process run) that the data directory's history retains for
+/// rollback detection. If a peer echoes a position on a timeline that was dropped from the history, the node
+/// treats this as data loss.
 const MAX_TIMELINES: usize = 1_024;
-/// The `end` value that marks a timeline which this directory has lost but a peer still has on record.
+/// The sentinel end position that marks a timeline (one process run's writes) which this data directory has
+/// lost but a peer still remembers.
 const LOST_TIMELINE_END: u64 = u64::MAX - 1;
-/// The time that a restarted node waits for the remaining owners after the first confirmation, in
-/// microseconds.
+/// How long, in microseconds from the first confirmation, a restarted node waits for the remaining owners to
+/// confirm that its data was not rolled back.
 pub const VERIFY_TIMEOUT_US: u64 = 2_000_000;
 
-/// The result of checking a log position that a peer echoed against the local timeline history.
+/// The result of checking whether this node's data was rolled back, by comparing a log position that a peer
+/// remembers with the local history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RollbackCheck {
-    /// The log position that a peer echoed is in this node's history, or its timeline is already marked as
-    /// lost.
+    /// No new rollback was detected: the log position that a peer remembers is in this node's history, or its
+    /// loss is already recorded.
     Consistent,
     /// The log position that a peer echoed is not in this node's history, so this node has lost data.
     RolledBack,
-    /// The peer is out of date: the position predates a data loss that was already recorded, and the peer is
-    /// known to this node.
+    /// A known peer is out of date: the log position that it remembers for this node predates a data loss
+    /// that was already recorded.
     StalePeer,
     /// The log position that a peer echoed has an invalid MAC, so it is corrupt or forged.
     InvalidMac,
@@ -89,11 +93,12 @@ impl PeerPosition {
     }
 }
 
-/// Detects rollbacks of the data directory by tracking this node's timeline history and the peers' latest log
-/// positions.
+/// Detects that the data directory was lost or restored to an older state, by comparing its history with the
+/// log positions that peers remember.
 #[derive(Debug)]
 pub struct RollbackDetector {
-    /// The timelines of this data directory, ending with the current one.
+    /// The data directory's history of timelines, ending with the current one; a new timeline begins at each
+    /// start or detected data loss.
     timelines: Vec<Timeline>,
     /// The log sequence number at which the current run of the node process began.
     base: u64,
@@ -105,7 +110,8 @@ pub struct RollbackDetector {
     peer_positions: BTreeMap<NodeId, PeerPosition>,
     /// Whether the latest known log positions of the peers have changed since they were last stored.
     is_dirty: bool,
-    /// The peers that have acknowledged a heartbeat from this run.
+    /// The peers that have acknowledged a heartbeat since this node started, which counts as confirmation
+    /// that its data was not rolled back.
     confirmed_by: BTreeSet<NodeId>,
     /// Whether the timeout for peers to verify that this node's data was not rolled back
     /// ([`VERIFY_TIMEOUT_US`]) has elapsed.
@@ -113,8 +119,8 @@ pub struct RollbackDetector {
 }
 
 impl RollbackDetector {
-    /// Creates the rollback detector by loading the data directory's stored history and appending a new
-    /// timeline with the ID `timeline_id`.
+    /// Creates the rollback detector from the data directory's stored history, and starts a new timeline
+    /// (this process run's writes) with the ID `timeline_id`.
     pub fn new(map: &PartitionMap, recovered: &StoredState, timeline_id: u64) -> Result<Self, DecodeError> {
         let mut timelines = TIMELINES.find(&recovered.meta)?.unwrap_or_default();
         let reported = PEER_POSITIONS.find(&recovered.meta)?.unwrap_or_default();
@@ -153,13 +159,14 @@ impl RollbackDetector {
         LogPosition { timeline: current.map_or(0, |timeline| timeline.id), sequence }
     }
 
-    /// Records that this run's batches are synced up to and including batch `through`.
+    /// Advances this node's log position once the write batches since startup are synced to disk, up to and
+    /// including batch `through`.
     pub fn on_synced(&self, through: u64) {
         self.sequence.fetch_max(self.base + through, Ordering::Relaxed);
     }
 
-    /// Returns the timelines to send to a peer: those from `known_timeline` onward, or all if that timeline
-    /// is unknown.
+    /// Returns the history of timelines (process runs) to send to a peer for rollback detection: from
+    /// `known_timeline` onward, or all if it is unknown.
     pub fn timelines_for(&self, known_timeline: Option<u64>) -> Vec<Timeline> {
         if self.log_position().timeline == 0 {
             return Vec::new();
@@ -168,8 +175,8 @@ impl RollbackDetector {
         self.timelines[from.unwrap_or(0)..].to_vec()
     }
 
-    /// Records the timeline history in a peer's heartbeat. Returns `true` if the peer's current timeline is
-    /// new.
+    /// Updates a peer's recorded log position from its heartbeat, unless the heartbeat's history does not
+    /// contain the position already on record. Returns `true` if the peer's current timeline is new.
     ///
     /// A history that does not extend the known one is ignored. The old position is kept and echoed to the
     /// peer.
@@ -195,8 +202,8 @@ impl RollbackDetector {
         same.is_none()
     }
 
-    /// Advances a peer's log position within its known timeline. New timelines are accepted only from
-    /// heartbeats.
+    /// Advances the log position recorded for a peer, if the new position is later and in the same timeline
+    /// (process run). New timelines are accepted only from heartbeats.
     pub fn record_position(&mut self, from: NodeId, timeline: u64, sequence: u64) {
         if let Some(known) = self.peer_positions.get_mut(&from)
             && known.timeline == timeline
@@ -212,8 +219,8 @@ impl RollbackDetector {
         self.peer_positions.get(&node).map(|known| sign(map, node, known))
     }
 
-    /// Records that a peer has acknowledged a heartbeat from this run. Returns `true` if no peer had done so
-    /// before.
+    /// Records that a peer has acknowledged a heartbeat since this node started, confirming that its data was
+    /// not rolled back. Returns `true` if no peer had done so before.
     pub fn record_confirmation(&mut self, from: NodeId) -> bool {
         let is_first = self.confirmed_by.is_empty();
         self.confirmed_by.insert(from);
@@ -269,7 +276,8 @@ impl RollbackDetector {
         }
     }
 
-    /// Marks the timeline in `reported` as lost, so that the loss is detected only once.
+    /// Records a detected rollback by starting a new timeline (log history segment) and marking the
+    /// `reported` one as lost, so it is detected only once.
     ///
     /// Also starts a new timeline with the ID `timeline_id`, because part of the current timeline may have
     /// been lost.
@@ -286,8 +294,8 @@ impl RollbackDetector {
         }
     }
 
-    /// Marks an earlier timeline as lost, so that peers that have it on record accept this node's history
-    /// again.
+    /// Marks an earlier timeline (one process run's writes) as lost, so that peers that remember it accept
+    /// this node's history again.
     pub fn mark_timeline_lost(&mut self, reported: &SignedPosition) {
         self.timelines.retain(|timeline| timeline.id != reported.log_position.timeline);
         let before_current = self.timelines.len().saturating_sub(1);

@@ -151,7 +151,7 @@ pub fn ensure_uninitialized(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns `true` if `directory` contains a store.
+/// Returns `true` if `directory` contains a node's data store, as shown by its `IDENTITY` file.
 pub fn has_store(directory: &Path) -> bool {
     directory.join("IDENTITY").exists()
 }
@@ -191,7 +191,7 @@ pub fn write_node_files(config: &Config, identity: &Identity<'_>, ring: &RingFil
     Ok(())
 }
 
-/// Waits until a [`write_node_files`] call in another process has finished.
+/// Blocks until another process that is writing this node's ring file and empty store has finished.
 ///
 /// After that call has written the ring file and before it has created the store, the node looks as if it had
 /// lost its disk.

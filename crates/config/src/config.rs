@@ -32,7 +32,8 @@ pub struct Config {
     pub cert_file: PathBuf,
     pub key_file: PathBuf,
     pub ring_file: PathBuf,
-    /// The path of a join token. A node that belongs to no cluster waits for this file and then joins.
+    /// The path of a file that holds a token for joining a cluster. A node that belongs to no cluster waits
+    /// for this file and then joins.
     pub join_token_file: Option<PathBuf>,
     /// The storage engine, or `None` to keep the store's current engine.
     pub engine: Option<EngineKind>,
@@ -45,7 +46,8 @@ pub struct Config {
     pub background: ThrottleConfig,
     pub scrub_interval_hours: usize,
     pub insecure_http: bool,
-    /// Whether the node runs in rescue mode after it was force-removed. Set only by `--rescue`.
+    /// Whether a force-removed node is running in rescue mode, only so that its data can be backed up. Set
+    /// only by `--rescue`.
     pub is_rescue_mode: bool,
     /// Whether the HTTP listener uses TLS.
     pub http_tls: bool,
@@ -60,7 +62,8 @@ pub struct Config {
     pub redis_tls: bool,
     /// Additional addresses at which to look for other nodes.
     pub seeds: Vec<String>,
-    /// Additional host names under which browsers can reach the node.
+    /// Additional host names under which browsers and other HTTP clients may reach the node, which its
+    /// certificate also includes.
     pub http_allowed_hosts: Vec<String>,
 }
 

@@ -62,7 +62,8 @@ fn is_kubernetes_service_variable(name: &str, names: &BTreeSet<String>) -> bool 
     })
 }
 
-/// Returns the first setting that extends `key` by whole words, or else the closest one if `key` looks like a typo.
+/// Suggests a setting for an unknown name: the first that extends `key` by whole words, or else the closest
+/// if `key` looks like a typo.
 fn closest_setting(key: &str) -> Option<&'static str> {
     let extends_key = |setting: &&str| setting.strip_prefix(key).is_some_and(|rest| rest.starts_with('_'));
     setting_names().find(extends_key).or_else(|| {

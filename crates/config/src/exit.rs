@@ -26,7 +26,8 @@ pub fn exit_error(code: u8, message: impl Into<String>) -> anyhow::Error {
     ExitError { code, message: message.into() }.into()
 }
 
-/// Transforms the message of an [`ExitError`], keeping its exit code. Other errors are returned unchanged.
+/// Transforms the message of an error that carries a process exit code, keeping the code. Other errors are
+/// returned unchanged.
 pub fn map_message(error: anyhow::Error, map: impl FnOnce(&str) -> String) -> anyhow::Error {
     match error.downcast::<ExitError>() {
         Ok(ExitError { code, message }) => exit_error(code, map(&message)),
@@ -34,7 +35,8 @@ pub fn map_message(error: anyhow::Error, map: impl FnOnce(&str) -> String) -> an
     }
 }
 
-/// Returns the exit code for an error.
+/// Returns the process exit code for an error, which becomes "outcome unknown" if a failed command may
+/// already have changed something.
 ///
 /// Codes 1 to 4 guarantee that nothing was changed. They become [`OUTCOME_UNKNOWN`] if `may_have_written`
 /// is `true`, which means that an earlier step of the command may have changed the cluster.

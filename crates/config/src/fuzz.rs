@@ -1,6 +1,6 @@
 //! Entry point of the fuzzer `fuzz/targets/config.rs`.
 
-/// Parses `input` as a configuration file and as a ring file.
+/// Fuzzing entry point that parses `input` as a configuration file and as a ring file.
 pub fn files(input: &[u8]) {
     if let Ok(text) = std::str::from_utf8(input) {
         crate::config::fuzz(text);

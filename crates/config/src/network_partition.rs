@@ -12,10 +12,11 @@ use crate::files::write_private;
 
 /// The environment variable that holds the process ID of `gramme dev`, so that its nodes stop when it exits.
 pub const DEV_PARENT_ENV: &str = "GRAMME_DEV_PARENT";
-/// The environment variable that holds the path of the network partition file. Nodes without it are never
-/// isolated.
+/// The environment variable that holds the path of the file describing a dev cluster's simulated network
+/// partition. Nodes without it are never isolated.
 pub const PATH_ENV: &str = "GRAMME_DEV_NETWORK_PARTITION_FILE";
-/// The name of the network partition file in the cluster's directory. `gramme dev` deletes it at startup.
+/// The name of the file in a dev cluster's directory that describes the simulated network partition.
+/// `gramme dev` deletes it at startup.
 pub const FILE_NAME: &str = "network-partition.json";
 
 /// A simulated network partition: the QUIC addresses of the nodes on each side. Clients can reach all sides.
@@ -25,18 +26,20 @@ pub struct NetworkPartition {
 }
 
 impl NetworkPartition {
-    /// Reads the network partition from `path`. A missing or invalid file means that there is none.
+    /// Reads a dev cluster's simulated network partition from the file at `path`. A missing or invalid file
+    /// means that there is none.
     pub fn read(path: &Path) -> Self {
         let sides = std::fs::read(path).ok().and_then(|text| serde_json::from_slice(&text).ok());
         Self { sides: sides.unwrap_or_default() }
     }
 
-    /// Reads the network partition that applies to this process, from the file named by [`PATH_ENV`].
+    /// Reads the simulated network partition that applies to this process, from the file that an environment
+    /// variable names.
     pub fn current() -> Self {
         std::env::var_os(PATH_ENV).map(|path| Self::read(path.as_ref())).unwrap_or_default()
     }
 
-    /// Atomically writes the network partition to `path`.
+    /// Atomically writes a dev cluster's simulated network partition to the file at `path`.
     pub fn write(&self, path: &Path) -> anyhow::Result<()> {
         write_private(path, &serde_json::to_vec(&self.sides)?)
     }
@@ -49,7 +52,7 @@ impl NetworkPartition {
         Self { sides: halves.flat_map(<[Vec<_>; 2]>::from).filter(|side| !side.is_empty()).collect() }
     }
 
-    /// Returns the addresses that `node` cannot reach.
+    /// Returns the addresses that `node` cannot reach because of the simulated network partition.
     pub fn unreachable_from(&self, node: SocketAddr) -> Vec<SocketAddr> {
         self.sides.iter().filter(|side| !side.contains(&node)).flatten().copied().collect()
     }

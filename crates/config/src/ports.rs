@@ -9,7 +9,8 @@ use anyhow::bail;
 
 use crate::exit::{USAGE, exit_error};
 
-/// The environment variable that sets the range of ports to pick from.
+/// The environment variable that sets the range from which ports are picked for the nodes of a local dev
+/// cluster.
 ///
 /// Clusters with disjoint ranges never take the ports of each other's stopped nodes.
 pub(crate) const PORT_RANGE_ENV: &str = "GRAMME_DEV_PORTS";

@@ -17,7 +17,8 @@ use crate::files::{ensure_private, write_private};
 
 const MAGIC: &[u8; 8] = b"GRMRING3";
 
-/// The contents of a ring file: the ring, and the keys that sign causal contexts.
+/// The contents of a node's ring file: the cluster layout, node addresses and placement key, and the keys
+/// that sign causal contexts.
 #[derive(Clone, Debug)]
 pub struct RingFile {
     pub ring: RingReply,
@@ -50,7 +51,8 @@ impl RingFile {
         Ok(Self { ring, signing_keys: SigningKeys { current: (id, secret), previous: None } })
     }
 
-    /// Reads a ring file. Fails if the file is corrupt or accessible to other users.
+    /// Reads the file that stores the node's cluster layout, member addresses and cluster secrets. Fails if
+    /// the file is corrupt or accessible to other users.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let read = || {
             ensure_private(path)?;

@@ -24,23 +24,25 @@ use smallvec::SmallVec;
 /// The maximum number of puts in the deduplication table. Beyond this, the oldest are evicted early.
 const MAX_ENTRIES: usize = 1 << 16;
 
-/// The maximum number of CRDT command replies stored for one put.
+/// The maximum number of CRDT command replies that the deduplication table stores for one put.
 const MAX_STORED_REPLIES: usize = 4;
 
-/// The maximum number of entries examined per eviction. Evicting a full second's entries in one step would
-/// delay all requests.
+/// The maximum number of entries in the put deduplication table that one eviction step examines. Evicting a
+/// full second's entries in one step would delay all requests.
 const EVICTION_BATCH_SIZE: usize = 4;
 
 /// A client or peer that is waiting for the outcome of a put.
 #[derive(Clone, Debug)]
 pub(crate) enum PutRequester {
-    /// A client of this node, with the key for which its new context is signed.
+    /// A client of this node that is waiting for a put's outcome, with the key for which its new causal
+    /// context is signed.
     Client(ClientRequestId, Key),
-    /// A node that forwarded the put.
+    /// A node that forwarded the put and is waiting for its outcome.
     Peer(NodeId, RequestId),
 }
 
-/// The unique ID of a put: its origin node, that node's boot time, and a request number.
+/// The unique ID that deduplicates a put: its originating node or client, the node's boot time, and a request
+/// number.
 ///
 /// The request number is the first field because it decides most comparisons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,8 +68,8 @@ struct Entry {
 
 #[derive(Debug)]
 enum State {
-    /// The put has not completed. `writer_context` is the writer's context if `return_body` is set, and empty
-    /// otherwise.
+    /// The put recorded in this deduplication entry has not completed yet. `writer_context` is the writer's
+    /// context if `return_body` is set, and empty otherwise.
     InFlight {
         writer_context: Context,
         requesters: Requesters,
@@ -97,7 +99,8 @@ pub(crate) enum DedupResult {
     Done(PutRequester, Box<Outcome>),
 }
 
-/// Reduces a put's result to the outcome that is stored for duplicates.
+/// Reduces a put's result to the compact outcome that is kept to answer duplicates, or to an error if its
+/// replies are too large to keep.
 ///
 /// The object is dropped because it can be large. The context must then not cover the object's other
 /// versions, which the writer has not seen. If the command replies are large, a duplicate gets an error

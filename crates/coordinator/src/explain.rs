@@ -77,7 +77,8 @@ impl Coordinator {
         );
     }
 
-    /// Handles a read reply if it belongs to an explain request.
+    /// Records a replica's read reply if it belongs to an explain request, which reports a key's state on
+    /// each replica.
     pub(crate) fn on_explain_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -129,7 +130,8 @@ impl Coordinator {
         }
     }
 
-    /// Completes an explain request, reporting the nodes that have not responded as timed out.
+    /// Completes a diagnostic (explain) request for a key's replicas, reporting the nodes that have not
+    /// responded as timed out.
     pub fn on_explain_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(mut explain) = self.explains.remove(&id) else { return };
         let ShardContext { cx, cluster, .. } = local;

@@ -48,10 +48,11 @@ pub struct ClientExport {
     pub timeout_ms: u32,
 }
 
-/// The kind of data that an export request reads from each owner.
+/// The kind of data that a backup or export request reads from a partition's owners: Merkle leaf digests or
+/// rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExportKind {
-    /// The leaves of the partition's Merkle tree.
+    /// An export of the leaf digests of the partition's Merkle tree.
     Leaves,
     /// An export of a partition's rows in an inclusive range of key hashes.
     Rows(u64, u64),
@@ -239,7 +240,8 @@ impl ExportPart {
     }
 }
 
-/// An in-flight export request.
+/// An in-flight request that reads a partition's rows or Merkle leaf digests from its owners, for a backup or
+/// export.
 #[derive(Debug)]
 pub(crate) struct PendingExport {
     request_id: ClientRequestId,

@@ -11,10 +11,11 @@ use gramme_quorum::ReplicaPosition;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::ShardContext;
 
-/// A get or put state machine whose replica positions can be filled by fallbacks.
+/// A get or put state machine in which fallback nodes can take the place of unreachable owners.
 pub(crate) trait QuorumRequest {
     fn position_of(&self, node: NodeId) -> Option<ReplicaPosition>;
-    /// Assigns `node` as the fallback for `position`. Returns `false` if that is not allowed.
+    /// Assigns `node` as the fallback that stands in for the owner at replica `position`. Returns `false` if
+    /// that is not allowed.
     fn assign_fallback(&mut self, position: ReplicaPosition, node: NodeId) -> bool;
 }
 
@@ -47,7 +48,8 @@ pub(crate) fn max_fallbacks(cluster: &ClusterState, partition: PartitionId) -> u
     cluster.map.fallbacks(partition).len().min(max) as u8
 }
 
-/// Assigns the next live fallback to a replica position. Returns `None` if none is available.
+/// Assigns the next live, unused fallback node to stand in for the owner at a replica position. Returns
+/// `None` if none is available.
 pub(crate) fn assign_fallback(
     local: &mut ShardContext<'_>,
     partition: PartitionId,
@@ -61,7 +63,8 @@ pub(crate) fn assign_fallback(
     request.assign_fallback(position, next).then_some(next)
 }
 
-/// Assigns fallbacks to the positions of all owners that are not alive, except `own_position`.
+/// Assigns fallback nodes to stand in for all owners that are not alive, except at the replica position that
+/// this node fills.
 pub(crate) fn assign_fallbacks_for_unreachable(
     local: &mut ShardContext<'_>,
     partition: PartitionId,

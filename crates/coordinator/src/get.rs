@@ -30,18 +30,19 @@ const SESSION_MIN_BACKOFF_US: u64 = 20_000;
 const SESSION_MAX_BACKOFF_US: u64 = 1_000_000;
 /// The time to wait for a large value from one replica before requesting it from another, in microseconds.
 const VALUE_TIMEOUT_US: u64 = 25_000;
-/// The maximum number of non-owners that a get queries for versions that the client's session has already
-/// read or written.
+/// The maximum number of fallback nodes that a get additionally queries for versions that the client's
+/// session has already read or written.
 const MAX_OBSERVERS: usize = 8;
-/// The maximum number of session contexts in one get.
+/// The maximum number of causal contexts that a client's session may send with one get.
 const MAX_SESSION_CONTEXTS: usize = 64;
 const MAX_SESSION_DOTS: usize = 4_096;
 
-/// The parameters of a replica read: the size in bytes above which values may be omitted (0 for never), and
-/// optional extras.
+/// The parameters of a replica read: the byte size above which values may be omitted (0 for never), and
+/// optional extras such as a key range.
 type ReadParams = (u32, Option<Box<peer::ReadExtras>>);
 
-/// An in-flight follow-up query from a get to one replica about specific versions.
+/// An in-flight follow-up query from a get to one replica, which fetches omitted values or checks whether
+/// specific versions were superseded.
 #[derive(Debug)]
 pub(crate) struct Reading {
     get: RequestId,
@@ -75,9 +76,9 @@ pub(crate) enum GetRequester {
     Client(ClientRequestId),
     /// A put that is waiting for a get, because it depends on the key's current value.
     PendingPut(RequestId),
-    /// A range query that is waiting for the replicas' rows.
+    /// A range query that is waiting for a get to return the replicas' rows.
     Range(RequestId),
-    /// A range query that is waiting for one key on which the replicas disagree.
+    /// A range query that is waiting for the get of one key on which the replicas disagree.
     Item(RequestId),
 }
 
@@ -264,7 +265,8 @@ impl Coordinator {
         }
     }
 
-    /// Handles a get whose replies so far lack versions that the session requires.
+    /// Handles a get whose replies lack versions that the client's session has seen, by querying fallbacks,
+    /// retrying after a backoff, or failing at the deadline.
     ///
     /// Queries other nodes that may hold those versions, and then retries the whole get after a backoff.
     fn on_session_not_satisfied(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
@@ -325,7 +327,8 @@ impl Coordinator {
         }
     }
 
-    /// Handles a get's timeout while it is waiting for a large value.
+    /// Handles the timeout of a get that is waiting for a large value from one replica, so that it can ask
+    /// another.
     pub fn on_get_value_timeout(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         self.update_get(local, id, GetFsm::on_value_timeout);
     }
@@ -349,7 +352,7 @@ impl Coordinator {
         }
     }
 
-    /// Sends the gets that are waiting for a suspect node to fallbacks as well.
+    /// Sends the gets that are waiting for a node suspected of being down to fallback nodes as well.
     pub(crate) fn on_get_peer_suspect(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
         let is_waiting = |get: &PendingGet| get.fsm.is_pending(node) && !get.fsm.has_responded();
         let waiting = self.gets.iter().filter(|(_, get)| is_waiting(get));
@@ -610,7 +613,8 @@ fn value_source(local: &ShardContext<'_>, get: &PendingGet) -> NodeId {
     near.or_else(|| owners.find(is_alive)).unwrap_or(local_id)
 }
 
-/// Verifies a session's signed contexts and joins them into one.
+/// Verifies the signed causal contexts of a client's session and merges them into one, failing if they exceed
+/// the size limits.
 fn session_context(cx: &StepContext, key: &Key, contexts: &[Bytes]) -> Result<Context, GetError> {
     let mut session = Context::new();
     for context in contexts.iter().take(MAX_SESSION_CONTEXTS + 1) {

@@ -39,7 +39,8 @@ const LINGER_US: u64 = 2_000_000;
 #[derive(Debug, Default)]
 pub struct Coordinator {
     gets: BTreeMap<RequestId, Box<PendingGet>>,
-    /// The in-flight follow-up queries of gets, by request ID.
+    /// The in-flight follow-up queries that gets sent to replicas to fetch values or check for superseded
+    /// versions, by request ID.
     queries: BTreeMap<RequestId, Reading>,
     puts: BTreeMap<RequestId, Box<PendingPut>>,
     forwards: BTreeMap<RequestId, PendingForward>,
@@ -78,7 +79,8 @@ impl Coordinator {
         cx.open_requests > max || self.in_flight() >= 4 * max || is_full
     }
 
-    /// Handles a request that `to` definitely did not execute.
+    /// Reports the failure of node `to` to the pending request `id`, typically because the message to it was
+    /// not delivered.
     pub fn on_undelivered(
         &mut self,
         local: &mut ShardContext<'_>,

@@ -21,7 +21,7 @@ use gramme_wire::peer::{ListKeys, ListKeysReply, ReplicaStatus};
 
 use crate::Coordinator;
 
-/// The number of scanned rows after which a listing responds, however few keys matched.
+/// The number of scanned rows after which a key listing returns a page, however few keys matched.
 const MAX_ROWS_PER_RESPONSE: usize = 8 * PAGE_ROWS;
 
 /// An in-flight request for one page of a key listing.
@@ -30,7 +30,7 @@ pub(crate) struct PendingList {
     request_id: ClientRequestId,
     bucket_type: String,
     bucket: Option<Bytes>,
-    /// The position from which the listing continues.
+    /// The position from which the key listing continues.
     cursor: Cursor,
     /// The owners of the current partition that the key listing has not tried, in reverse order.
     candidates: Vec<NodeId>,
@@ -84,7 +84,8 @@ impl Coordinator {
         self.list_partition(local, id);
     }
 
-    /// Starts listing the current partition at its most suitable owner.
+    /// Starts listing the keys of the current partition at its most suitable owner, preferring this node and
+    /// then live owners.
     fn list_partition(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(list) = self.lists.get_mut(&id) else { return };
         let partition = list.partition(local.cluster);

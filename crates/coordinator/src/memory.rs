@@ -8,8 +8,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The maximum size in bytes of a reply that is accepted regardless of the memory limit. Small replies carry
-/// a request's outcome.
+/// The maximum size in bytes of a replica's reply that is accepted even if in-flight requests have reached
+/// their memory limit. Small replies carry a request's outcome.
 const SMALL_REPLY_BYTES: u64 = 4 << 10;
 
 /// A node-wide counter of the bytes held by in-flight requests.

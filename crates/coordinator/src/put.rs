@@ -58,16 +58,13 @@ use crate::{Coordinator, LINGER_US};
 /// The time for which a put stays in the deduplication table after its deadline, in microseconds. A duplicate
 /// may arrive late.
 const DEDUP_GRACE_US: u64 = 5_000_000;
-/// The time that a put waits for the owners beyond its quorum in order to return a shorter context, in
-/// microseconds.
+/// How long a put waits past its quorum to return a shorter causal context, in microseconds.
 const SHORT_CONTEXT_TIMEOUT_US: u64 = 100_000;
-/// The maximum time that a batch with waiters may remain unsynced before new puts are rejected, in
-/// microseconds.
+/// How long an awaited disk sync may lag before new puts are rejected, in microseconds.
 const MAX_DISK_LAG_US: u64 = 1_000_000;
 /// The time to live of the reply to a forwarded put, in microseconds.
 const REPLY_TTL_US: u64 = 5_000_000;
-/// The maximum number of extra dots in a writer's context for which a put does not wait to shorten the
-/// context.
+/// How many individual versions a writer's causal context may list before a put shortens it.
 const SHORT_CONTEXT_DOTS: usize = 16;
 
 /// An event that advances a put's state machine.
@@ -76,9 +73,9 @@ pub enum PutEvent {
     Started,
     /// The quorum read of the current value succeeded or failed.
     ReadCompleted(Result<Object, GetError>),
-    /// Loading the key from local storage succeeded or failed.
+    /// Loading the put's key from local storage succeeded or failed.
     Loaded(Result<(), LoadFailed>),
-    /// A replica responded or failed.
+    /// A replica acknowledged or failed the put's write, which resulted in this quorum action.
     ReplicaResponded(PutAction),
 }
 
@@ -92,7 +89,7 @@ pub(crate) struct PendingPut {
     /// The key's current value as read from R owners, if the put's mutation depends on it.
     current: Option<Object>,
     properties: BucketProperties,
-    /// Whether fallbacks may replace owners.
+    /// Whether the put uses a sloppy quorum, in which fallback nodes may replace unreachable owners.
     sloppy: bool,
     quorum: QuorumSpec,
     options: PutOptions,
@@ -101,7 +98,7 @@ pub(crate) struct PendingPut {
     pub(crate) fsm: PutFsm,
     durability: PutDurability,
     deadline: Instant,
-    /// The earliest possible time of the write, as Unix time in milliseconds.
+    /// The earliest possible time of the write given clock skew, as Unix time in milliseconds.
     applied_at_ms: u64,
     /// The write that was sent to the replicas, or `None` if it has not been sent yet.
     pub(crate) write: Option<PreparedWrite>,
@@ -153,15 +150,14 @@ impl PendingPut {
     }
 }
 
-/// A write that is retained so that it can be resent with the same dot, in a later partition epoch or to a
-/// fallback.
+/// A put's new version, kept so it can be resent unchanged to new owners or to a fallback.
 #[derive(Debug)]
 pub(crate) struct PreparedWrite {
     dot: Dot,
-    /// The context that the writer supplied.
+    /// The causal context that the writer supplied with the put.
     writer_context: Context,
     object: Bytes,
-    /// The key's state as stored on this node.
+    /// The key's state on this node after the put was applied.
     state: Arc<Object>,
     /// Whether the local write has reached the requested durability.
     is_stored: bool,
@@ -182,7 +178,7 @@ impl PutDurability {
         if is_own { self.own } else { self.others }
     }
 
-    /// Returns the bucket's durability, raised if the request requires `synced` synced acknowledgments.
+    /// Returns a put's local and remote durability: the bucket's, raised to get `synced` synced acks.
     ///
     /// If `is_eligible` is set, the coordinator's own replica provides the first of them.
     const fn for_bucket(durability: BucketDurability, synced: u8, is_eligible: bool) -> Self {
@@ -503,7 +499,8 @@ impl Coordinator {
         self.on_put(local, id, PutEvent::ReplicaResponded(action));
     }
 
-    /// Returns the put that a late reply is wrongly attributed to. Used only by the planted bug `OldReply`.
+    /// Simulates a bug for tests by attributing a late reply to a different in-flight put. Used only by the
+    /// planted bug `OldReply`.
     fn other_put(&self, id: RequestId, from: NodeId) -> RequestId {
         let is_old = !self.puts.contains_key(&id);
         let other = self.puts.iter().find(|(_, put)| is_old && put.fsm.is_pending(from));
@@ -609,7 +606,7 @@ impl Coordinator {
         self.complete_unwritten(cx, id, Err(error));
     }
 
-    /// Completes a put that wrote nothing.
+    /// Responds to and removes a put that wrote nothing, because it failed or changed nothing.
     fn complete_unwritten(
         &mut self,
         cx: &mut StepContext,
@@ -637,7 +634,7 @@ impl Coordinator {
         }
     }
 
-    /// Removes a put that has already responded.
+    /// Removes a put that has responded, marking unresponsive replicas as possibly missing the write.
     fn finish_put(&mut self, cx: &mut StepContext, id: RequestId) {
         let Some(put) = self.puts.remove(&id) else { return };
         cx.timers.cancel(put.deadline, Timer::Put(id));
@@ -648,7 +645,7 @@ impl Coordinator {
         self.notify_puts_ended(cx);
     }
 
-    /// Handles a peer's request for this node's replication progress.
+    /// Answers a peer's replication progress request once the puts now replicating have finished.
     ///
     /// The reply waits for the writes that some owners have not acknowledged yet. This node may have their
     /// only replica, and the owners that missed them are known only when the puts finish.
@@ -889,8 +886,7 @@ fn to_ack(from: NodeId, zone: u16, requested: DurabilityLevel, header: ReplyHead
     Ack { node: from, zone, synced, actor_epoch, known_epochs: header.known_epochs }
 }
 
-/// Returns `true` if the writer's context `read` has grown enough that the put should try to return a shorter
-/// one.
+/// Returns `true` if the writer's causal context is large enough for the put to try to shorten it.
 fn should_shorten_context(read: &Context, return_body: bool) -> bool {
     !return_body && read.extra_dots().len() > SHORT_CONTEXT_DOTS
 }

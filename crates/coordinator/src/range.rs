@@ -26,7 +26,8 @@ use crate::memory::MemoryPermit;
 /// The size in bytes after which a range query page ends early.
 const MAX_PAGE_BYTES: usize = 1 << 20;
 const MAX_ROUNDS: u32 = 20;
-/// The maximum number of concurrent gets for one range query.
+/// The maximum number of concurrent gets that one range query uses to resolve keys on which the replicas
+/// disagree.
 const MAX_CONCURRENT_GETS: usize = 16;
 
 /// An in-flight range query for one page of a key group.
@@ -69,8 +70,8 @@ impl PendingRange {
         Ok(())
     }
 
-    /// Compares the replicas' rows up to the last key covered by all replies, and queues each key as resolved
-    /// or divergent.
+    /// Compares the replicas' rows for a range query, up to the last key that all replies cover, and queues
+    /// each key as agreed or divergent.
     fn compare(
         &mut self,
         local: &ShardContext<'_>,
@@ -129,7 +130,8 @@ impl PendingRange {
     }
 }
 
-/// The resolution state of one key in a range query.
+/// The state of one key in a range query: the replicas disagree on it, it is being read individually, or its
+/// result is known.
 #[derive(Debug)]
 enum RangeRowState {
     Divergent,
@@ -141,9 +143,9 @@ enum RangeRowState {
 pub(crate) type ReplicaRows = (RangeRows, bool);
 
 pub(crate) enum RangeEvent {
-    /// The rows from R replicas, and the number of owners among those replicas.
+    /// The rows that R replicas returned for a range query, and the number of owners among those replicas.
     Rows(Vec<ReplicaRows>, u8),
-    /// The result of reading one key on which the replicas disagreed.
+    /// The result of individually reading one key of a range query on which the replicas disagreed.
     Item(Key, GetResult),
 }
 

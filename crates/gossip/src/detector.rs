@@ -28,7 +28,7 @@ const MAX_INDIRECT_PROBES: usize = 64;
 /// for `SUSPICION_RETENTION_ROUNDS`, so that it does not start to spread again.
 const SUSPICION_GOSSIP_ROUNDS: u64 = 12;
 const SUSPICION_RETENTION_ROUNDS: u64 = 30;
-/// The maximum number of suspicions that the detector tracks.
+/// The maximum number of gossiped suspicions that a member is down that the failure detector tracks.
 const MAX_SUSPICIONS: usize = 64;
 /// The maximum number of consecutive probe timeouts that are ignored because this node handled them late.
 const MAX_IGNORED_TIMEOUTS: u8 = 3;
@@ -45,7 +45,7 @@ struct Probe {
     target: NodeId,
     /// The time at which the ping times out.
     deadline: u64,
-    /// The members that received an indirect ping request for the target. `None` until the direct ping has
+    /// The members that were asked to ping the target on this node's behalf. `None` until the direct ping has
     /// timed out.
     helpers: Option<Vec<NodeId>>,
 }
@@ -72,8 +72,8 @@ pub(crate) struct FailureDetector {
     peers: BTreeMap<NodeId, PeerState>,
     /// The members that have not been pinged in the current round-robin cycle, in random order.
     probe_order: Vec<NodeId>,
-    /// Members to ping soon because of this node's own observations. Members that peers suspect are in
-    /// `suspected_by_peers`.
+    /// The members that the failure detector must ping soon because of this node's own observations, such as
+    /// a failed request. Members that peers suspect are in `suspected_by_peers`.
     urgent_probes: BTreeSet<NodeId>,
     suspected_by_peers: BTreeSet<NodeId>,
     probes: BTreeMap<u64, Probe>,
@@ -83,8 +83,8 @@ pub(crate) struct FailureDetector {
 }
 
 impl FailureDetector {
-    /// Creates a failure detector whose ping sequence numbers start after `last_seq`, so that acks from an
-    /// earlier run do not match.
+    /// Creates a failure detector whose ping sequence numbers start after `last_seq`, so that acks from
+    /// before a restart do not match.
     pub(crate) fn new(config: Config, last_seq: u64) -> Self {
         Self {
             config,
@@ -125,7 +125,7 @@ impl FailureDetector {
         self.schedule_probe(node);
     }
 
-    /// Schedules a ping to `node`.
+    /// Schedules a failure detector ping to `node`, ahead of its turn in the round-robin cycle.
     pub(crate) fn schedule_probe(&mut self, node: NodeId) {
         self.urgent_probes.insert(node);
     }
@@ -227,7 +227,8 @@ impl FailureDetector {
         }
     }
 
-    /// Returns `true` if a probe timeout that was handled late should be ignored.
+    /// Counts a ping timeout that this node handled late, and returns `true` if it is within the limit of
+    /// consecutive timeouts to ignore.
     ///
     /// The number of ignored timeouts is limited. Otherwise, a node that is always late would never mark a
     /// member down.

@@ -12,7 +12,7 @@ use crate::record::{MemberRecord, NodeMetadata};
 use crate::sync::{self, TokenBucket};
 use crate::table::{MemberTable, Selection};
 
-/// One in this many gossip rounds targets a member that is marked down.
+/// The inverse of the fraction of gossip rounds that target a member marked down instead of a live one.
 ///
 /// The member may have recovered, or a network partition may have healed. This lets any member reconnect the
 /// two sides of a network partition.
@@ -41,7 +41,7 @@ pub struct Gossip {
     budget: TokenBucket,
     rng: StdRng,
     next_round: u64,
-    /// The addresses and metadata that this node has published in the current run.
+    /// The addresses and metadata that this node has published through gossip since it last started.
     published: Option<(Vec<String>, Bytes)>,
     stats: Stats,
 }
@@ -199,7 +199,8 @@ impl Gossip {
         self.dispatch(now, from, message, out);
     }
 
-    /// Returns `true` if this node may handle the message as a member.
+    /// Returns `true` if this node is still a cluster member, or has no record of itself yet and the gossip
+    /// message carries member records.
     ///
     /// If this node was removed, it notifies the sender, because no other node may have the removal yet. If
     /// this node does not have its own record yet, it accepts only `Records` messages.
@@ -281,7 +282,8 @@ impl Gossip {
         }
     }
 
-    /// Republishes this node's metadata with a higher incarnation number than `theirs`.
+    /// Overrides a conflicting gossip record about this node by republishing its metadata with an incarnation
+    /// number higher than the record's, `theirs`.
     ///
     /// Called when a peer has newer metadata for this node than the current run has published. That metadata
     /// comes from an earlier run whose data was lost, or from another process with the same identity.

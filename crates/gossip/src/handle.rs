@@ -103,7 +103,7 @@ impl GossipHandle {
         peers
     }
 
-    /// Waits until another member has changed since the last call, and returns [`Self::members`].
+    /// Waits until the gossip membership has changed since the last call, and returns all members.
     ///
     /// Only one task may wait at a time. This method is cancel safe and can be used in `select!`.
     pub async fn changed(&self) -> Vec<MemberInfo> {

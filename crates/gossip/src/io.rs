@@ -11,8 +11,8 @@ use crate::record::MemberRecord;
 pub struct Config {
     /// The ID of this node.
     pub local_id: NodeId,
-    /// The incarnation number of this run of the node. It must be higher than that of every earlier run known
-    /// to the node.
+    /// The number that distinguishes this start of the node from earlier ones in gossip. It must be higher
+    /// than that of every earlier run known to the node.
     pub incarnation: u64,
     /// The interval between gossip rounds.
     ///
@@ -53,7 +53,7 @@ impl Config {
 /// An event that advances the gossip state machine.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// The time returned by [`Gossip::next_timer`](crate::Gossip::next_timer) has been reached.
+    /// The gossip state machine's next timer is due, for a gossip round or a probe timeout.
     Timer,
     /// A message from another member.
     Message {
@@ -78,7 +78,7 @@ pub enum Input {
         /// [`NodeMetadata::user_data`](crate::NodeMetadata::user_data).
         metadata: Bytes,
     },
-    /// An administrator adds the node with this record to the cluster.
+    /// An administrator adds a node to the cluster's gossip membership, given its member record.
     AddMember(MemberRecord),
     /// An administrator removes a node permanently.
     Remove {
@@ -93,7 +93,7 @@ pub enum Input {
 pub enum Effect {
     /// Send a message to another member. Delivery need not be reliable.
     Send { to: NodeId, message: Message },
-    /// Persist this member record for the next run.
+    /// A request that the caller persist a gossip member record, so that it survives a restart.
     Store(MemberRecord),
     /// The local failure detector changed a member's state.
     StateChanged { node: NodeId, state: MemberState },

@@ -30,7 +30,8 @@ use crate::record::{MAX_ADDRESS_BYTES, MAX_METADATA_BYTES, MemberRecord};
 
 const VERSION: u8 = 2;
 const MAC_BYTES: usize = 16;
-/// The target size limit of a datagram. Larger datagrams are fragmented, and some networks drop fragments.
+/// The target size limit of a gossip datagram, in bytes. Larger datagrams are fragmented, and some networks
+/// drop fragments.
 const MAX_DATAGRAM_BYTES: usize = 1_200;
 /// The maximum length of a member's name, in bytes. The name, the application metadata and their length
 /// prefixes must fit in a record together.
@@ -38,7 +39,7 @@ const MAX_NAME_BYTES: usize = 255;
 const MAX_USER_METADATA_BYTES: usize = 750;
 const _: () = assert!(MAX_NAME_BYTES + MAX_USER_METADATA_BYTES + 8 <= MAX_METADATA_BYTES);
 
-/// The payload of a datagram between members.
+/// The payload of a datagram between cluster members: a gossip message, a join request or a member record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Datagram {
     Message(Message),
@@ -69,7 +70,8 @@ pub struct MemberInfo {
 }
 
 impl MemberInfo {
-    /// Creates a `MemberInfo` from a record. If the record contains no name, the node ID is used as the name.
+    /// Creates a member's description (name, address, metadata and liveness) from its gossip record. If the
+    /// record contains no name, the node ID is used as the name.
     fn new(record: &MemberRecord, state: MemberState) -> Self {
         let decoded = <(String, String)>::decode_exact(record.metadata.user_data.clone());
         let (name, metadata) = decoded.unwrap_or_else(|_| (record.node.to_string(), String::new()));
@@ -103,7 +105,7 @@ pub enum Event {
     Send { to: String, datagram: Vec<u8> },
     /// A member joined, or its address, metadata or state changed.
     Changed(MemberInfo),
-    /// The member with this name was removed. This may be the local member.
+    /// An event reporting that the named member was removed from the cluster. This may be the local member.
     Removed(String),
 }
 

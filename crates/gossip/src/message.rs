@@ -13,9 +13,11 @@ pub(crate) const MAX_SUSPICIONS_PER_MESSAGE: usize = 8;
 pub enum Message {
     /// The root hash of the sender's member table. The recipient responds only if its own hash differs.
     Root(u64),
-    /// The bucket hashes of the sender's member table.
+    /// A gossip message with the hash of each bucket of the sender's member table, from which the recipient
+    /// finds the buckets that differ.
     Buckets(Vec<u64>),
-    /// The hashes of the sender's records in the selected buckets, for node IDs from `first` to `last`.
+    /// A gossip message with the hashes of the sender's member records in selected hash buckets and an ID
+    /// range, used to find differing records.
     Digest {
         /// A bitmask of the selected hash buckets of the gossip member table.
         buckets: u64,
@@ -34,7 +36,7 @@ pub enum Message {
     },
     /// A probe that checks whether the recipient is alive.
     Ping {
-        /// The sequence number that the ack must echo.
+        /// The sequence number of a failure detector ping, which the ack must echo.
         seq: u64,
         /// Nodes that are suspected to be down.
         suspicions: Vec<NodeId>,
@@ -49,7 +51,7 @@ pub enum Message {
     PingReq {
         /// The sequence number that the indirect ack must echo.
         seq: u64,
-        /// The node to ping.
+        /// The node that the recipient of an indirect probe request should ping on the sender's behalf.
         target: NodeId,
     },
     /// The response to a `PingReq`, confirming that the target is alive.

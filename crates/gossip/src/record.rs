@@ -16,7 +16,8 @@ pub const MAX_ADDRESS_BYTES: usize = 256;
 /// The maximum length of a node's application metadata in bytes.
 pub const MAX_METADATA_BYTES: usize = 1_024;
 
-/// An upper limit for the size of a record, and of other messages that cannot be split.
+/// An upper bound on the size of a gossip member record, and of other gossip messages that cannot be split,
+/// in bytes.
 pub(crate) const MAX_RECORD_BYTES: usize = MAX_ADDRESSES * (MAX_ADDRESS_BYTES + 4) + MAX_METADATA_BYTES + 128;
 
 /// The gossiped record of a current or former cluster member.
@@ -39,7 +40,7 @@ pub struct MemberRecord {
 pub struct NodeMetadata {
     /// The incarnation number of the node, which increases with each restart.
     pub incarnation: u64,
-    /// The number of metadata changes within the current incarnation.
+    /// The number of times that a node has changed its gossip metadata within its current incarnation.
     pub revision: u32,
     /// The addresses at which other nodes reach the node.
     pub addresses: Vec<String>,
@@ -67,8 +68,8 @@ impl MemberRecord {
         self.removed.is_none()
     }
 
-    /// Returns `true` if the record is within the size limits and its incarnation number can still be
-    /// incremented.
+    /// Returns `true` if a gossip member record is within the size limits and its incarnation number can
+    /// still be incremented.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let NodeMetadata { addresses, user_data, .. } = &self.metadata;

@@ -17,10 +17,12 @@ use crate::message::Message;
 use crate::record::{MAX_RECORD_BYTES, MemberRecord};
 use crate::table::{BUCKET_COUNT, FULL_ID_RANGE, MemberTable, Selection, bucket};
 
-/// An upper bound on the size of a `Digest` or `Records` message, excluding its records and hashes.
+/// An upper bound on the size of a gossip message that synchronizes member tables, excluding its records and
+/// hashes, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 32;
 
-/// The minimum number of bytes that the rate limit must allow before a response is computed.
+/// The minimum number of bytes that the gossip rate limit must allow before a response that synchronizes
+/// member tables is computed.
 const MIN_RESPONSE_BYTES: usize = 1_024;
 
 /// A rate limiter for outgoing bytes. Tokens are millionths of a byte, so that short intervals do not round
@@ -28,7 +30,7 @@ const MIN_RESPONSE_BYTES: usize = 1_024;
 #[derive(Debug)]
 pub(crate) struct TokenBucket {
     bytes_per_second: u64,
-    /// The size limit of a message.
+    /// The size limit of one gossip message, in bytes.
     max_message_bytes: u64,
     tokens: u64,
     refilled_at: u64,
@@ -69,18 +71,21 @@ impl TokenBucket {
         (self.tokens / MICROBYTES_PER_BYTE).min(self.max_message_bytes) as usize
     }
 
-    /// Returns `true` if the rate limit allows a response of at least `MIN_RESPONSE_BYTES`.
+    /// Returns `true` if the gossip rate limit currently allows enough bytes for a response of the minimum
+    /// size.
     pub(crate) fn has_capacity(&self) -> bool {
         self.available_bytes() >= MIN_RESPONSE_BYTES
     }
 }
 
-/// Responds to a peer's root hash with the local bucket hashes, if the root hashes differ.
+/// Responds to the hash of a peer's whole gossip member table with the local table's bucket hashes, if the
+/// tables differ.
 pub(crate) fn on_root(table: &MemberTable, root: u64) -> Option<Message> {
     (root != table.root_hash()).then(|| Message::Buckets(table.buckets().to_vec()))
 }
 
-/// Responds to a peer's bucket hashes with a digest of as many differing buckets as the rate limit allows.
+/// Responds to the bucket hashes of a peer's member table with the record hashes of as many differing buckets
+/// as the rate limit allows.
 pub(crate) fn on_buckets(
     table: &MemberTable,
     budget: &TokenBucket,
@@ -117,7 +122,8 @@ pub(crate) fn on_buckets(
     (buckets != 0).then_some(Message::Digest { buckets, first, last, records })
 }
 
-/// Returns a digest of a random part of a bucket that is too large for one message.
+/// Returns a gossip message with the record hashes of a random part of a member table bucket that is too
+/// large for one message.
 fn partial_digest(index: usize, all: &[(NodeId, u64)], max_records: usize, rng: &mut impl Rng) -> Message {
     // At least one record fits, or no response would be computed.
     let start = rng.random_range(0..all.len().div_ceil(max_records.max(1))) * max_records;
@@ -128,8 +134,8 @@ fn partial_digest(index: usize, all: &[(NodeId, u64)], max_records: usize, rng: 
     Message::Digest { buckets: 1 << index, first, last, records }
 }
 
-/// Responds to a digest with the local versions of the differing records and a request for the peer's
-/// versions.
+/// Responds to the hashes of a peer's gossip member records with the local versions of the differing records
+/// and a request for the peer's versions.
 pub(crate) fn on_digest(
     table: &MemberTable,
     budget: &TokenBucket,
@@ -160,8 +166,8 @@ pub(crate) fn on_wants(
     (!records.is_empty()).then_some(Message::Records { records, wants: Vec::new() })
 }
 
-/// Returns a random subset of the records of `nodes` that fits in `max_bytes` along with `reserved_bytes` of
-/// other data.
+/// Returns a random subset of the gossip member records of `nodes` that fits in a message of `max_bytes` with
+/// `reserved_bytes` of other data.
 fn select_records(
     table: &MemberTable,
     mut nodes: Vec<NodeId>,

@@ -82,7 +82,8 @@ fn ready(handle: &Handle) -> Result<Response, HttpError> {
     Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "not-ready", message))
 }
 
-/// Responds with the node's partitions that may lack data.
+/// Handles the HTTP request that lists this node's partitions that may have lost data, or that accepts the
+/// loss.
 ///
 /// If `is_accepted` is set, also accepts the data loss, so that the partitions count toward quorums again.
 pub(crate) async fn losses(handle: &Handle, is_accepted: bool) -> Result<Response, HttpError> {
@@ -300,7 +301,8 @@ fn index() -> Value {
     })
 }
 
-/// Returns the oversized key groups that the requesting user may see.
+/// Returns the oversized key groups (keys that share a partition key) that the requesting user may see, for
+/// the cluster status.
 ///
 /// A group name is part of its keys, so it is visible only to users who may read the bucket.
 fn large_groups(status: &ClusterStatus, handle: &Handle) -> Vec<LargeGroup> {

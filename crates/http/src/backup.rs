@@ -38,7 +38,7 @@ fn hex_param(uri: &Uri, wanted: &str) -> Result<Option<u64>, HttpError> {
     u64::from_str_radix(value, 16).map(Some).map_err(bad)
 }
 
-/// Parses the requested partition from the query string.
+/// Parses the ID of the ring partition that a backup request names in its query string.
 ///
 /// Clients also send the partition count that they expect, because the partitions may have been split since
 /// they read it.
@@ -54,12 +54,13 @@ fn partition(uri: &Uri) -> Result<PartitionId, HttpError> {
     Ok(PartitionId { prefix: prefix as u32, depth: partition_count.trailing_zeros() as u8 })
 }
 
-/// Returns `true` if the query has `partial=true`, which accepts data from one owner instead of a quorum.
+/// Returns `true` if a backup request has `partial=true`, which accepts data from one owner of a partition
+/// instead of a quorum.
 fn is_partial(uri: &Uri) -> bool {
     uri.query().unwrap_or_default().split('&').any(|pair| pair == "partial=true")
 }
 
-/// Responds with the digests of a partition's Merkle leaves.
+/// Handles a backup's HTTP request for the digests of the leaves of a partition's Merkle tree.
 pub(crate) async fn leaves(handle: &Handle, parts: &Parts) -> Result<Response, HttpError> {
     let timeout = Params::parse(&parts.uri)?.get.timeout_ms;
     let found = requests::leaves(handle, partition(&parts.uri)?, is_partial(&parts.uri), timeout).await?;

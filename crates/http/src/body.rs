@@ -19,7 +19,8 @@ use crate::memory::{self, MemoryPermit, UNTRACKED_BYTES};
 
 /// The maximum number of bytes of a rejected body that are read and discarded.
 const MAX_DRAIN_BYTES: u64 = 128 << 20;
-/// The maximum size of a signed request body. Every body that the CLI sends is smaller.
+/// The maximum body size of an HTTP request that a local admin command has signed, in bytes. Every body that
+/// the CLI sends is smaller.
 const MAX_SIGNED_BODY_BYTES: usize = 64 << 20;
 /// The timeout for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,7 +30,8 @@ pub(crate) fn empty(status: StatusCode) -> Response {
     status.into_response()
 }
 
-/// Reads the body of a signed request, and returns it if it matches the signed `hash`.
+/// Reads the body of an HTTP request signed by a local admin command, and returns it if it matches the signed
+/// `hash`.
 pub(crate) async fn verify_signed(handle: &Handle, body: PendingBody, hash: &str) -> Result<Body, HttpError> {
     let (bytes, _permit) = body.read(handle, MAX_SIGNED_BODY_BYTES, Vec::new()).await?;
     if blake3::hash(&bytes).to_hex().as_str() == hash {
@@ -54,7 +56,8 @@ impl PendingBody {
         }
     }
 
-    /// Discards the body if necessary so that the client will read the error response, and returns `error`.
+    /// Returns `error` for a rejected HTTP request, first discarding any body that the client is sending so
+    /// that it will read the response.
     pub(crate) async fn reject(self, error: HttpError) -> HttpError {
         if !self.expects_continue {
             drain_body(self.body).await;

@@ -13,7 +13,7 @@ use crate::origin::OriginCheck;
 pub struct RequestContext {
     pub handle: Handle,
     pub origin_check: Arc<OriginCheck>,
-    /// Whether remote clients are allowed even though no users are configured.
+    /// Whether remote HTTP clients may send unauthenticated requests while no users are configured.
     pub is_insecure: bool,
     /// The IP address of the connected client.
     pub peer: IpAddr,

@@ -15,8 +15,8 @@ pub(crate) fn quoted(tag: &str) -> String {
     ["\"", tag, "\""].concat()
 }
 
-/// Parses the `X-Gramme-If-Not-Modified` header or its Riak alias: a context that must cover every current
-/// version.
+/// Parses the `X-Gramme-If-Not-Modified` header or its Riak alias: a causal context that must include every
+/// current version for the write to proceed.
 pub(crate) fn covered_by(headers: &HeaderMap) -> Result<Option<Bytes>, HttpError> {
     headers.get(IF_NOT_MODIFIED).or_else(|| headers.get(RIAK_IF_NOT_MODIFIED)).map(decode_context).transpose()
 }

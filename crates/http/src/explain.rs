@@ -16,9 +16,10 @@ use crate::admin::{json_response, node_state, timeout_error};
 use crate::error::HttpError;
 use crate::path::ObjectName;
 
-/// The timeout for other nodes' responses to an explain request, in milliseconds.
+/// How long a request that shows a key's versions on each replica waits for other nodes' responses, in
+/// milliseconds.
 const REPLICA_TIMEOUT_MS: u32 = 700;
-/// The overall timeout for an explain request.
+/// The overall timeout for an explain request, which shows a key's versions on each replica.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(950);
 
 pub(crate) async fn get(handle: &Handle, name: &ObjectName) -> Result<Response, HttpError> {
@@ -84,7 +85,7 @@ fn versions(object: &Object) -> Vec<VersionInfo> {
     siblings.collect()
 }
 
-/// Returns whether all owners have the same versions, or `None` if an owner did not respond.
+/// Returns whether all owners of a key store the same versions of it, or `None` if an owner did not respond.
 fn are_equal(replicas: &[ReplicaInfo]) -> Option<bool> {
     let owners = replicas.iter().filter(|replica| replica.index.is_some());
     let dots = |replica: &ReplicaInfo| match &replica.content {

@@ -32,8 +32,8 @@ use crate::path::BucketName;
 /// The maximum number of buckets in a listing. Bucket names are kept in memory until the listing is complete.
 const MAX_BUCKETS: usize = 100_000;
 
-/// The memory reserved for the in-flight pages of one listing: up to three pages of 1,000 names of 2 KiB
-/// each.
+/// The memory reserved for the in-flight pages of one key listing, in bytes: up to three pages of 1,000 names
+/// of 2 KiB each.
 const PAGE_BUFFER_BYTES: usize = 6 << 20;
 
 /// The default number of keys per page of a range query.
@@ -41,7 +41,8 @@ const DEFAULT_LIMIT: u32 = 100;
 
 type BodySender = Sender<Bytes, std::io::Error>;
 
-/// Lists the keys of a bucket, or runs a range query on a key group.
+/// Handles an HTTP request that lists a bucket's keys, or that reads a sorted range of keys sharing a
+/// partition key (a key group).
 ///
 /// `?keys=true` returns one JSON object, and `?keys=stream` returns a sequence of objects. Both are sent page
 /// by page.
@@ -129,7 +130,8 @@ impl Source {
     }
 }
 
-/// Builds a range query from the request parameters. Fails unless the prefix names a key group.
+/// Builds a query for a sorted range of keys from the HTTP request parameters. Fails unless the prefix names
+/// a key group.
 fn range_query(bucket: &BucketName, params: &Params) -> Result<RangeQuery, HttpError> {
     let key = |name| Key::new(&bucket.bucket_type, &bucket.bucket, name);
     let prefix = key(&params.prefix)
@@ -144,7 +146,7 @@ fn range_query(bucket: &BucketName, params: &Params) -> Result<RangeQuery, HttpE
     Ok(RangeQuery { prefix, key_range: range, options: params.get.clone() })
 }
 
-/// Runs a range query, and responds with one page of keys with their values and contexts.
+/// Runs a range query, and responds with one JSON page of keys with their values and causal contexts.
 async fn page(handle: &Handle, query: RangeQuery) -> Result<Response, HttpError> {
     #[derive(Serialize)]
     struct RangeResponse<'a> {
@@ -162,7 +164,8 @@ async fn page(handle: &Handle, query: RangeQuery) -> Result<Response, HttpError>
     memory::track_response(handle, json_response(Bytes::from(body).into()), 0).await
 }
 
-/// Acquires a permit for one concurrent listing, and a memory permit for its pages.
+/// Reserves one of the limited slots for concurrent key or bucket listings, and memory for the listing's
+/// pages.
 fn acquire_listing(handle: &Handle) -> Result<(MemoryPermit, MemoryPermit), HttpError> {
     let slot = handle.shared.listing_pool.try_acquire(handle.client_id.clone(), 1);
     let slot = slot.ok_or_else(|| HttpError::busy("too many key listings are in progress".to_owned()))?;
@@ -209,7 +212,8 @@ impl ListingWriter {
     }
 }
 
-/// Converts a key or bucket name to a JSON string.
+/// Converts a key or bucket name to a string for JSON, percent-encoding it if it is not UTF-8 or contains
+/// `%`.
 ///
 /// The name is percent-encoded if it is not UTF-8 or contains `%`, so that distinct names never have the same
 /// encoding.

@@ -15,7 +15,7 @@ use hyper::body::Body as _;
 
 use crate::error::HttpError;
 
-/// The size up to which a body or response needs no memory permit.
+/// The size in bytes up to which an HTTP request body or response is not counted against the memory limit.
 ///
 /// Even the maximum number of connections cannot exhaust memory at this size.
 pub(crate) const UNTRACKED_BYTES: usize = 8 << 10;
@@ -45,7 +45,8 @@ pub(crate) fn acquire(handle: &Handle, bytes: usize) -> Result<MemoryPermit, Htt
     })
 }
 
-/// Reserves `bytes` of memory for the requesting client, unless `bytes` is at most `UNTRACKED_BYTES`.
+/// Reserves `bytes` of memory for the requesting HTTP client, unless the amount is too small to count against
+/// the memory limit.
 ///
 /// Call this function before rendering the objects that a read returned.
 pub(crate) fn acquire_if_large(handle: &Handle, bytes: usize) -> Result<Option<MemoryPermit>, HttpError> {

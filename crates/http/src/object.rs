@@ -99,7 +99,8 @@ fn size(object: &Object) -> usize {
     object.siblings().iter().filter_map(|(_, sibling)| sibling.content.as_ref().map(size)).sum()
 }
 
-/// Writes a value under a generated key that starts with the `prefix` parameter.
+/// Handles an HTTP `POST` to a bucket by writing the value under a generated key that starts with the
+/// `prefix` parameter.
 ///
 /// The generated part is random. In a key group, it starts with the current time.
 pub(crate) async fn post(

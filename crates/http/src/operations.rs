@@ -18,7 +18,8 @@ use crate::object::WriteRequest;
 use crate::path::ObjectName;
 use crate::{admin, memory, render};
 
-/// An upper bound on the memory of the parsed commands, as a multiple of the body size.
+/// An upper bound on the memory used by the CRDT commands parsed from an HTTP request, as a multiple of the
+/// body size.
 const PARSE_MEMORY_FACTOR: usize = 16;
 
 #[derive(Default, Deserialize)]
@@ -34,7 +35,7 @@ struct Operations {
     base64: bool,
 }
 
-/// The location of a command's reply in the JSON response: an operation name and an optional field name.
+/// The location of a CRDT command's reply in the JSON response: an operation name and an optional field name.
 type Label = (&'static str, Option<String>);
 
 impl Operations {

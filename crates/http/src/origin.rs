@@ -37,7 +37,8 @@ impl OriginCheck {
         Self { advertised: advertised.collect(), allowed: config.http_allowed_hosts.clone() }
     }
 
-    /// Validates the `Origin`, `Host` and `Content-Type` headers of a request.
+    /// Rejects an HTTP request whose `Origin`, `Host` or `Content-Type` header could indicate cross-site
+    /// request forgery or DNS rebinding.
     ///
     /// `is_unauthenticated` means that the request needs no secret, so a foreign web page could send it.
     pub(crate) fn check(&self, parts: &Parts, is_unauthenticated: bool) -> Result<(), HttpError> {
@@ -75,7 +76,8 @@ impl OriginCheck {
         Ok(())
     }
 
-    /// Returns `true` if `host` refers to this node or is empty.
+    /// Returns `true` if a request's `Host` header is empty, an IP address, `localhost`, or one of this
+    /// node's advertised or allowed names.
     ///
     /// HTTP/1.0 clients may omit the host, but browsers always send it.
     fn is_own_host(&self, host: &str) -> bool {

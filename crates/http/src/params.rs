@@ -24,13 +24,14 @@ pub(crate) struct Params {
     pub(crate) vtag: Option<String>,
     /// The prefix of the keys to list, or of the key that the node generates.
     pub(crate) prefix: Vec<u8>,
-    /// The key after which a page begins.
+    /// The key after which a page of a range query or backup begins.
     pub(crate) after: Option<Vec<u8>>,
     pub(crate) reverse: bool,
     pub(crate) limit: Option<u32>,
     /// The key to look up in the web console.
     pub(crate) key: Option<String>,
-    /// The requested format of a key or bucket listing.
+    /// The `keys` query parameter, which confirms a key listing and selects one JSON document (`true`) or a
+    /// stream (`stream`).
     pub(crate) keys: Option<String>,
     pub(crate) buckets: Option<String>,
 }
@@ -123,19 +124,20 @@ fn parse_timeout(value: &str) -> Result<u32, HttpError> {
     })
 }
 
-/// Returns the signed context from `X-Gramme-Context` or `X-Riak-Vclock`, or empty bytes if neither header is
-/// set.
+/// Returns a request's signed causal context from `X-Gramme-Context` or `X-Riak-Vclock`, or empty bytes if
+/// neither header is set.
 pub(crate) fn context(headers: &HeaderMap) -> Result<Bytes, HttpError> {
     let Some(value) = headers.get(CONTEXT).or_else(|| headers.get(VCLOCK)) else { return Ok(Bytes::new()) };
     decode_context(value)
 }
 
-/// Returns the session contexts that a read must cover, from the repeatable `X-Gramme-Session` header.
+/// Returns the causal contexts from the repeatable `X-Gramme-Session` header, whose versions the result of a
+/// read must include or supersede.
 pub(crate) fn session(headers: &HeaderMap) -> Result<Vec<Bytes>, HttpError> {
     headers.get_all(SESSION).iter().map(decode_context).collect()
 }
 
-/// Decodes the base64 signed context in a header value.
+/// Decodes the signed causal context in an HTTP header value from base64.
 pub(crate) fn decode_context(value: &HeaderValue) -> Result<Bytes, HttpError> {
     let malformed = || HttpError::bad_request("context-malformed", "the context is not base64");
     let decoded = STANDARD.decode(value.as_bytes()).map_err(|_| malformed())?;

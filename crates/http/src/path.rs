@@ -45,30 +45,32 @@ pub(crate) enum Resource {
     Object(ObjectName),
     Keys(BucketName),
     Properties(BucketName),
-    /// The properties of a bucket type.
+    /// The HTTP endpoint for the properties of a bucket type.
     TypeProperties(String),
     /// The list of buckets in a bucket type.
     Buckets(String),
     Admin(Page),
-    /// The versions of a key on each replica.
+    /// The HTTP endpoint that shows the versions of a key on each replica.
     Explain(ObjectName),
     /// The endpoint that reports or accepts a node's data loss.
     AcceptDataLoss,
-    /// The staged plan of layout changes.
+    /// The HTTP endpoint that shows, adds to or discards the cluster layout changes that an operator has
+    /// prepared but not committed.
     Plan,
-    /// The HTTP endpoint that commits the staged plan of cluster layout changes.
+    /// The HTTP endpoint that commits the cluster layout changes that an operator has prepared.
     Commit,
     /// The endpoint that removes lost members without a majority vote.
     UnsafeRecover,
-    /// The progress of partition transfers.
+    /// The HTTP endpoint that shows the progress of partition transfers between nodes, and that pauses or
+    /// cancels them.
     Transfers,
-    /// The members, and the partitions that they own.
+    /// The HTTP endpoint that lists the cluster's members and the partitions that they own.
     Ring,
     /// The HTTP endpoint for raw rows (keys with all their versions), for backups.
     Rows,
-    /// The Merkle leaf digests of a partition, for backups.
+    /// The HTTP endpoint for the digests of the leaves of a partition's Merkle tree, for backups.
     Leaves,
-    /// The property overrides of all buckets and bucket types, for backups.
+    /// The HTTP endpoint that returns the property overrides of all buckets and bucket types, for backups.
     AllProperties,
     Users,
     User(String),

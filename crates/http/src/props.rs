@@ -22,14 +22,14 @@ use crate::path::BucketName;
 /// The maximum body size of a request that sets properties.
 const MAX_BODY_BYTES: usize = 64 << 10;
 
-/// Validates a bucket name, and returns the scope of the bucket's properties.
+/// Validates a bucket name, and returns the identifier under which the bucket's properties are stored.
 pub(crate) fn bucket_scope(bucket: &BucketName) -> Result<Scope, HttpError> {
     // Validates the bucket's name with an arbitrary key.
     Key::new(&bucket.bucket_type, &bucket.bucket, b"-")?;
     Ok(Scope { bucket_type: bucket.bucket_type.clone(), bucket: Some(bucket.bucket.clone().into()) })
 }
 
-/// Returns the scope of a bucket type's properties.
+/// Returns the identifier under which a bucket type's properties are stored.
 pub(crate) fn type_scope(bucket_type: String) -> Scope {
     Scope { bucket_type, bucket: None }
 }
@@ -49,7 +49,7 @@ pub(crate) async fn get(handle: &Handle, scope: Scope) -> Result<Response, HttpE
     Ok(response)
 }
 
-/// Converts property overrides to a request body that sets them.
+/// Converts the property overrides of a bucket or bucket type to the JSON body of a request that sets them.
 pub(crate) fn render_patch(patch: &PropertiesPatch) -> PropertiesBody {
     PropertiesBody { props: settings(patch) }
 }

@@ -34,7 +34,7 @@ pub(crate) struct SiblingFormat {
     pub(crate) multipart: bool,
     /// Whether to return all siblings as JSON. `multipart` takes precedence.
     json: bool,
-    /// The tag of the only sibling to return, if any.
+    /// The entity tag of the single sibling that the client requested, if any.
     pub(crate) vtag: Option<String>,
 }
 
@@ -228,7 +228,8 @@ pub(crate) fn stored_headers(headers: &HeaderMap) -> Result<HeaderPairs, HttpErr
     Ok(stored)
 }
 
-/// Adds the context and receipt headers of a successful write.
+/// Adds the response headers of a successful write: its causal context and a receipt that counts the
+/// acknowledging replicas.
 pub(crate) fn put_write_headers(headers: &mut HeaderMap, context: &Bytes, receipt: &Receipt) {
     let Receipt { acks, primaries, fallbacks, zones, synced } = receipt;
     let receipt =

@@ -25,7 +25,8 @@ use crate::admin::{id_strings, json_response, node_state};
 use crate::body::PendingBody;
 use crate::error::HttpError;
 
-/// The maximum body size of a plan or transfer request.
+/// The maximum body size of an HTTP request that changes the cluster layout or pauses partition transfers, in
+/// bytes.
 const MAX_BODY_BYTES: usize = 1 << 20;
 
 fn id(text: &str) -> Result<NodeId, HttpError> {
@@ -56,7 +57,7 @@ async fn parse<T: serde::de::DeserializeOwned>(
     serde_json::from_slice(&body).map_err(|error| HttpError::bad_request("bad-body", error.to_string()))
 }
 
-/// Adds cluster layout changes to the plan that is staged on this node.
+/// Adds cluster layout changes to those that an operator has prepared on this node but not yet committed.
 pub(crate) async fn stage(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
     let Changes { changes } = parse(handle, parts, body).await?;
     let changes = changes.into_iter().map(change).collect::<Result<_, _>>()?;
@@ -112,7 +113,8 @@ fn plan_error(error: &PlanError) -> HttpError {
     HttpError::new(status, code, error.to_string())
 }
 
-/// Removes permanently lost members without a majority vote.
+/// Handles the HTTP request that removes permanently lost members without a majority vote, or only estimates
+/// the data loss if it is not accepted.
 ///
 /// Unless the request sets `accept_data_loss`, only reports the data that would be lost.
 pub(crate) async fn unsafe_recover(

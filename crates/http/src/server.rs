@@ -34,7 +34,8 @@ use crate::{RequestContext, handle_request};
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(620);
 /// The request line prefixes that identify health checks.
 const HEALTH_CHECK_PREFIXES: [&[u8]; 2] = [b"GET /livez", b"GET /readyz"];
-/// The number of bytes needed to distinguish a health check from other requests.
+/// The number of bytes to inspect at the start of an HTTP connection to distinguish a health check from other
+/// requests.
 const PEEK_BYTES: usize = 11;
 const PLAINTEXT_ERROR_RESPONSE: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: text/plain\r\n\r\n\

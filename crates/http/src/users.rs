@@ -16,7 +16,8 @@ use crate::error::HttpError;
 
 /// The maximum body size of a request that adds a user.
 const MAX_BODY_BYTES: usize = 16 << 10;
-/// The timeout for replicating a user change to all nodes, in milliseconds.
+/// The timeout for replicating the creation, change or removal of a user account to all nodes, in
+/// milliseconds.
 const UPDATE_TIMEOUT_MS: u32 = 5_000;
 
 pub(crate) fn list(context: &RequestContext) -> Result<Response, HttpError> {

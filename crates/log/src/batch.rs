@@ -11,7 +11,7 @@ use crate::error::AppendError;
 const KIND_CHANGES: u8 = 1;
 const KIND_SNAPSHOT: u8 = 2;
 
-/// A validated batch of records in its on-disk encoding.
+/// A validated group of log records that are written atomically, in its on-disk encoding.
 pub(crate) struct Batch(Bytes);
 
 impl Batch {

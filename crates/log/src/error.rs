@@ -18,7 +18,8 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// Returns a function that converts a read error on `path` to `Corrupt` or `Io`, depending on its cause.
+    /// Returns a function that converts a read error on `path` to a corruption error or a general I/O error,
+    /// depending on its cause.
     pub fn unreadable(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         move |error| {
             if is_corruption(&error) { Self::corrupt(path, error.to_string()) } else { Self::io(path)(error) }

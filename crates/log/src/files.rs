@@ -62,7 +62,7 @@ pub fn write_temp(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Atomically replaces `path` with the temporary file that [`write_temp`] wrote.
+/// Atomically and durably replaces `path` with the temporary file that was written for it earlier.
 pub fn persist_temp(path: &Path) -> io::Result<()> {
     fs::rename(temporary_path(path), path)?;
     sync_parent(path)

@@ -75,14 +75,14 @@ impl Header {
     }
 }
 
-/// A frame that was read from the log.
+/// One checksummed entry read from the write-ahead log: a sequence number and a batch of records.
 pub struct Frame {
     pub sequence: u64,
     pub batch: Bytes,
 }
 
-/// Decodes a frame from the front of `rest` and advances past it. Returns `None` if it is incomplete or
-/// invalid.
+/// Decodes one checksummed write-ahead log entry (frame) from the front of `rest` and advances past it.
+/// Returns `None` if it is incomplete or invalid.
 pub(crate) fn decode_frame(store_id: &[u8; 16], rest: &mut Bytes) -> Option<Frame> {
     let header = Header::decode(store_id, rest)?;
     let batch = rest.get(HEADER_BYTES..header.size())?;
@@ -93,7 +93,8 @@ pub(crate) fn decode_frame(store_id: &[u8; 16], rest: &mut Bytes) -> Option<Fram
     Some(Frame { sequence: header.sequence, batch })
 }
 
-/// Fuzzing entry point that decodes arbitrary bytes as a frame and round-trips them as a frame's batch.
+/// Fuzzing entry point that decodes arbitrary bytes as a write-ahead log entry, and checks that they
+/// round-trip as an entry's payload.
 pub fn fuzz(bytes: &Bytes) {
     let store_id = [1; 16];
     let _ = decode_frame(&store_id, &mut bytes.clone());

@@ -42,7 +42,8 @@ struct PendingBatches {
     appended: u64,
     applied: u64,
     is_writing: bool,
-    /// The number of compactions waiting to write. They have priority, and also commit the pending batches.
+    /// The number of log compactions that are waiting for their turn to write a snapshot. They have priority,
+    /// and also commit the pending batches.
     waiting_compactions: usize,
     failed: Option<AppendError>,
 }
@@ -163,7 +164,8 @@ impl<S: Default> Log<S> {
         pending.failed.map_or(fits, Err)
     }
 
-    /// Writes and applies all pending batches, then runs `then` before any other thread writes.
+    /// Performs one group commit: writes, syncs and applies all queued batches of log records, then runs
+    /// `then` before any other thread writes.
     fn commit_group<'a>(
         &'a self,
         mut pending: MutexGuard<'a, PendingBatches>,
@@ -242,7 +244,7 @@ fn write(writer: &mut LogWriter, batches: &[Batch]) -> Result<(), AppendError> {
     }
 }
 
-/// Writes a snapshot to a new segment and deletes all earlier segments.
+/// Writes a snapshot of the state to a new log segment file and deletes all earlier segments.
 fn write_snapshot(writer: &mut LogWriter, snapshot: Batch) -> Result<(), AppendError> {
     let is_full = |error: &std::io::Error| error.kind() == std::io::ErrorKind::StorageFull;
     writer

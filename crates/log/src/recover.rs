@@ -21,7 +21,7 @@ use crate::writer::{HEADER_BYTES, LogWriter, MAGIC, Segment, segment_path};
 pub(crate) struct FirstSegment {
     pub(crate) number: u64,
     pub(crate) store_id: [u8; 16],
-    /// The sequence number of the segment's first frame.
+    /// The sequence number of the first entry (frame) in the log's oldest segment file.
     pub(crate) first_sequence: u64,
 }
 
@@ -68,10 +68,12 @@ pub fn recover(
     resume(directory, store_id, scan(directory, store_id, first, after, replay)?)
 }
 
-/// The valid segments and frames found by scanning a log.
+/// The result of scanning a write-ahead log during recovery: its valid segment files and last sequence
+/// number.
 pub(crate) struct ScanResult {
     segments: VecDeque<Segment>,
-    /// The contents of the newest segment, excluding any torn tail.
+    /// The contents of the newest log segment file, excluding any incomplete write that a crash left at its
+    /// end.
     open_bytes: Bytes,
     newest: u64,
     first: u64,
@@ -160,7 +162,8 @@ pub(crate) fn resume(
     })
 }
 
-/// Starts a new segment after a corrupt log. The next checkpoint deletes the earlier segments.
+/// Opens a corrupt write-ahead log for appending by starting a new segment file after the existing ones. The
+/// next checkpoint deletes the earlier segments.
 pub fn resume_after_corruption(
     directory: &Path,
     store_id: [u8; 16],
@@ -251,7 +254,8 @@ impl SegmentReader<'_> {
         Ok((bytes.len(), last))
     }
 
-    /// Returns the highest sequence number that any frame header in `rest` reports as synced.
+    /// Returns the highest sequence number that any log entry header in `rest` reports as synced, which
+    /// distinguishes corruption from a torn write.
     ///
     /// Headers have their own checksums, so the search does not need to read batches.
     fn max_synced_sequence(&self, rest: &[u8]) -> u64 {

@@ -13,7 +13,8 @@ use crate::files::{private_options, sync_directory};
 
 pub(crate) const MAGIC: &[u8; 8] = b"GRMLOG02";
 pub(crate) const HEADER_BYTES: usize = 8 + 8 + 16 + 8 + 4;
-/// The number of zero bytes to preallocate at a time.
+/// The number of zero bytes by which the open log segment file is extended at a time, so that syncs need not
+/// update its length.
 const PREALLOCATE_BYTES: usize = 1 << 20;
 static ZEROS: [u8; PREALLOCATE_BYTES] = [0; PREALLOCATE_BYTES];
 
@@ -31,21 +32,23 @@ pub struct LogWriter {
     pub(crate) directory: PathBuf,
     pub(crate) store_id: [u8; 16],
     pub(crate) file: File,
-    /// The file length of the open segment, including preallocated zeros.
+    /// The file length of the log segment that is open for appending, in bytes, including preallocated zeros.
     pub(crate) reserved: u64,
-    /// The segments, oldest first. The last one is open.
+    /// The write-ahead log's segment files, oldest first. The last one is open.
     pub(crate) segments: VecDeque<Segment>,
 }
 
 impl LogWriter {
-    /// Creates segment `number`, whose first frame will have sequence number `last + 1`.
+    /// Creates a log writer with a new segment file `number`, whose first entry will have sequence number
+    /// `last + 1`.
     pub fn create(directory: &Path, store_id: [u8; 16], number: u64, last: u64) -> io::Result<Self> {
         let file = create_segment(directory, store_id, number, last)?;
         let segments = [Segment { number, last, bytes: HEADER_BYTES as u64 }].into();
         Ok(Self { directory: directory.to_owned(), store_id, file, reserved: HEADER_BYTES as u64, segments })
     }
 
-    /// Appends encoded frames, ending with sequence number `last`, without syncing them.
+    /// Appends encoded entries (frames), ending with sequence number `last`, to the write-ahead log without
+    /// syncing them.
     ///
     /// The log is unchanged after [`AppendError::DiskFull`].
     pub fn append(&mut self, frames: &[u8], last: u64) -> Result<(), AppendError> {
@@ -69,7 +72,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Preallocates zeros after `end` if another append of the same size would extend the file.
+    /// Extends the open log segment file with zeros after `end`, if the last append was small and another of
+    /// the same size would grow the file.
     ///
     /// Large frames skip preallocation, because it would only double the bytes written.
     fn preallocate(&mut self, frames: usize, end: u64) {
@@ -80,7 +84,7 @@ impl LogWriter {
         }
     }
 
-    /// Makes all appended frames durable.
+    /// Syncs the write-ahead log to disk, which makes all appended entries durable.
     pub fn sync(&mut self) -> io::Result<()> {
         self.file.sync_data()
     }
@@ -122,14 +126,14 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Returns the number of the first segment with a frame after `sequence`, or of the open segment if there
-    /// is none.
+    /// Returns the number of the first log segment file with an entry after `sequence`, or of the open
+    /// segment if there is none.
     pub fn first_needed_segment(&self, sequence: u64) -> u64 {
         let open = self.segments.back().map_or(1, |open| open.number);
         self.segments.iter().find(|segment| segment.last > sequence).map_or(open, |segment| segment.number)
     }
 
-    /// Deletes the segments before `number`.
+    /// Deletes the log segment files numbered below `number`, except the one that is open for appending.
     pub fn delete_segments_before(&mut self, number: u64) -> io::Result<()> {
         while let Some(oldest) = self.segments.front().filter(|oldest| oldest.number < number) {
             if self.segments.len() == 1 {

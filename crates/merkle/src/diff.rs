@@ -11,7 +11,7 @@ use crate::{Leaf, Tree};
 
 /// The number of Merkle tree levels that each round trip of a tree comparison descends.
 const LEVELS_PER_ROUND: u8 = 4;
-/// The maximum number of subtrees in one request.
+/// The maximum number of Merkle subtrees whose digests one request of a tree comparison asks for.
 const MAX_SUBTREES_PER_REQUEST: usize = 256;
 
 /// A Merkle subtree, covering all keys whose hash starts with the `depth` bits of `prefix`. Depth 0 is the
@@ -22,7 +22,7 @@ pub struct Subtree {
     pub prefix: u32,
 }
 
-/// A state machine that finds the differing leaves of a local and a remote tree with the same number of bits.
+/// A state machine that finds the differing leaves of a local and a remote Merkle tree of the same depth.
 ///
 /// ```
 /// use gramme_merkle::{Tree, TreeDiff};
@@ -58,8 +58,8 @@ impl TreeDiff {
         Self { pending: [Subtree { depth: 0, prefix: 0 }].into(), in_flight: Vec::new() }
     }
 
-    /// Returns the subtrees whose sums to request from the remote tree ([`Tree::sums`]), or `None` when
-    /// finished.
+    /// Returns the Merkle subtrees whose digest sums to request from the peer next, or `None` when the tree
+    /// comparison is finished.
     ///
     /// Returns the same request again if no response has been handled since the last call.
     pub fn next_request(&mut self) -> Option<&[Subtree]> {

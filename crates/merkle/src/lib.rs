@@ -20,12 +20,13 @@ pub const MAX_BITS: u8 = 24;
 pub struct Digest(pub u128);
 
 impl Digest {
-    /// The digest of a key without versions, which affects neither the sum nor the count of its leaf.
+    /// The Merkle digest of a key without versions, which affects neither the digest sum nor the key count of
+    /// its leaf.
     ///
     /// Replicas compare equal whether or not they have already garbage-collected such a key.
     pub const EMPTY: Self = Self(0);
 
-    /// Computes the digest of `key` with the versions that `clock` encodes.
+    /// Computes the Merkle digest of `key` together with the versions that `clock` encodes.
     #[must_use]
     pub fn new(key: &[u8], clock: &[u8]) -> Self {
         // Hashing one buffer is faster than incremental hashing.
@@ -44,7 +45,7 @@ impl Digest {
 pub struct Leaf {
     /// The number of keys in the leaf.
     pub count: u64,
-    /// The sum of the keys' digests, modulo 2^128.
+    /// The sum of the digests of all keys in a Merkle leaf, modulo 2^128.
     pub sum: u128,
 }
 
@@ -62,13 +63,13 @@ impl Leaf {
         }
     }
 
-    /// Adds the count and sum of `other` to this leaf.
+    /// Adds the key count and digest sum of another Merkle leaf to this one.
     pub const fn add(&mut self, other: Self) {
         self.count = self.count.wrapping_add(other.count);
         self.sum = self.sum.wrapping_add(other.sum);
     }
 
-    /// Encodes the leaf as its count and sum in little-endian order.
+    /// Encodes a Merkle leaf as its key count and digest sum in little-endian order.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 24] {
         let mut bytes = [0; 24];
@@ -97,7 +98,8 @@ pub struct Tree {
 }
 
 impl Tree {
-    /// Creates an empty tree that selects leaves by the first `bits` bits of a hash (capped at [`MAX_BITS`]).
+    /// Creates an empty Merkle tree that assigns keys to leaves by the first `bits` bits of their hash
+    /// (capped at [`MAX_BITS`]).
     #[must_use]
     pub const fn new(bits: u8) -> Self {
         Self { bits: if bits < MAX_BITS { bits } else { MAX_BITS }, leaves: Vec::new() }
@@ -131,7 +133,7 @@ impl Tree {
         &mut self.leaves
     }
 
-    /// Returns the number of hash bits that select a leaf.
+    /// Returns the number of hash bits that select a leaf of the Merkle tree, which is the tree's depth.
     #[must_use]
     pub const fn bits(&self) -> u8 {
         self.bits
@@ -143,8 +145,8 @@ impl Tree {
         leaf_of(hash, self.bits)
     }
 
-    /// Replaces a key's digest and returns its leaf index, for callers that hash keys and versions
-    /// themselves.
+    /// Replaces a key's digest in the Merkle tree and returns its leaf index, for callers that hash keys and
+    /// versions themselves.
     ///
     /// `old` must be the digest that is in the tree. Otherwise the leaf is silently and permanently
     /// corrupted.
@@ -167,7 +169,8 @@ impl Tree {
         }
     }
 
-    /// Splits the tree into trees for the lower and upper halves of the hash space, each with one bit fewer.
+    /// Splits a Merkle tree into trees for the lower and upper halves of the hash space, each one level
+    /// shallower.
     ///
     /// A tree with a single leaf splits into itself and an empty tree.
     #[must_use]

@@ -37,7 +37,7 @@ pub enum DecodeError {
     /// The object was written by a newer release.
     #[error("unsupported object format version {0}; this release supports version {FORMAT_VERSION}")]
     UnsupportedVersion(u8),
-    /// The encoding is truncated or not canonical.
+    /// The stored object's encoding is truncated or not canonical.
     #[error("malformed object")]
     Malformed,
 }
@@ -103,7 +103,8 @@ impl Object {
         out
     }
 
-    /// Decodes an object. Its values share the memory of `bytes`.
+    /// Decodes a key's stored state (its versions and causal context) from bytes, and verifies its checksum.
+    /// Its values share the memory of `bytes`.
     ///
     /// # Errors
     /// Returns [`DecodeError`] if the checksum does not match, the version is unknown or the encoding is not

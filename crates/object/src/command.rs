@@ -14,8 +14,8 @@ use crate::crdt_state::{
 };
 use crate::{Content, Expiry, Timestamp};
 
-/// How long a drained counter's counts are retained, in milliseconds. An isolated node may still increment
-/// its own.
+/// How long a CRDT counter that was read and deleted in one command keeps its per-node counts, in
+/// milliseconds. An isolated node may still increment its own.
 const DRAINED_COUNTER_TTL_MS: u64 = 7 * 86_400_000;
 /// The minimum encoded size of a hash field or set member, excluding its name, in bytes.
 const MIN_ELEMENT_OVERHEAD_BYTES: usize = 14;
@@ -34,11 +34,13 @@ pub enum Command {
         /// this way keeps concurrent increments.
         return_previous: bool,
     },
-    /// Deletes the key, including all older writes. Replies with 1 if the key existed.
+    /// A CRDT command that deletes the key, including all older writes to it. Replies with 1 if the key
+    /// existed.
     Delete,
     /// Deletes a string and replies with its value. A counter keeps concurrent increments.
     GetDel,
-    /// Sets the key's expiry deadline. Replies with 1, or 0 if the key is absent or a condition is not met.
+    /// A CRDT command that sets the time at which the key expires. Replies with 1, or 0 if the key is absent
+    /// or a condition is not met.
     Expire {
         expiry: Expiry,
         /// Requires the key to have an expiry time (`true`) or none (`false`) for the `Expire` command to
@@ -47,7 +49,8 @@ pub enum Command {
         /// Requires the key's new expiry time to be later (`true`) or earlier (`false`) than the current one.
         if_later: Option<bool>,
     },
-    /// Sets a string's expiry deadline and replies with its value.
+    /// A CRDT command that sets the expiry time of a string value and replies with the value, like Redis
+    /// `GETEX`.
     GetEx(Expiry),
     /// Increments a counter or a hash field. Replies with the new value.
     Increment { field: Option<Bytes>, by: i64 },
@@ -63,7 +66,7 @@ pub enum Command {
     RemoveMembers(Vec<Bytes>),
 }
 
-/// The reply to a [`Command`].
+/// The reply to a Redis-style CRDT command: a number or an optional string.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     Number(i64),
@@ -71,8 +74,8 @@ pub enum Reply {
     String(Option<Bytes>),
 }
 
-/// Error returned by a [`Command`] that failed and changed nothing. Other commands in the same write still
-/// run.
+/// Error returned by a CRDT command that changed nothing because of a wrong data type, a non-integer value or
+/// an overflow. Other commands in the same write still run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     #[error("the key holds a different data type; delete it first")]
@@ -105,19 +108,19 @@ gramme_base::enums! {
 }
 
 impl Command {
-    /// Creates an unconditional [`Self::Set`].
+    /// Creates a CRDT command that unconditionally replaces the key's value with a string.
     #[must_use]
     pub const fn set(content: Content, expiry: Expiry) -> Self {
         Self::Set { content, expiry: Some(expiry), if_exists: None, return_previous: false }
     }
 
-    /// Creates an unconditional [`Self::Expire`].
+    /// Creates a CRDT command that unconditionally sets the key's expiry time.
     #[must_use]
     pub const fn expire(expiry: Expiry) -> Self {
         Self::Expire { expiry, if_expires: None, if_later: None }
     }
 
-    /// Returns the commands that replace a key's contents with `value`.
+    /// Returns the CRDT commands that replace a key's contents with the given string, hash or set.
     #[must_use]
     pub fn replace(value: Value, expiry: Expiry) -> Vec<Self> {
         let fill = match value {
@@ -153,8 +156,8 @@ impl Command {
         matches!(self, Self::Set { return_previous: true, .. } | Self::GetDel | Self::GetEx(_))
     }
 
-    /// Returns `true` if the command's effect depends on the current value, which must then be read from R
-    /// owners.
+    /// Returns `true` if the CRDT command's effect depends on the key's current value, which must then be
+    /// read from a read quorum first.
     pub(crate) fn depends_on_value(&self) -> bool {
         let is_blind = matches!(
             self,
@@ -201,12 +204,13 @@ pub enum Value {
     String(Content),
     /// A non-empty map from fields to values.
     Hash(BTreeMap<Bytes, Bytes>),
-    /// A non-empty set of members.
+    /// A Redis-style set value, which has at least one member.
     Set(BTreeSet<Bytes>),
 }
 
 impl Value {
-    /// Encodes the value as the content of a new version, or returns `None` if it is empty or has expired.
+    /// Encodes a CRDT string, hash or set as the content of a new version, or returns `None` if it is empty
+    /// or has expired.
     ///
     /// `expires` is in Unix milliseconds.
     #[must_use]
@@ -249,7 +253,7 @@ pub(crate) struct CommandExecutor {
     pub(crate) origin: WriteOrigin,
     /// The bucket's default TTL for new keys, in seconds. 0 means no expiry.
     pub(crate) ttl: u32,
-    /// The base time for TTLs, in Unix milliseconds.
+    /// The current time from which CRDT commands compute expiry times, in Unix milliseconds.
     pub(crate) now: u64,
     pub(crate) is_changed: bool,
 }
@@ -369,8 +373,8 @@ impl CommandExecutor {
         }
     }
 
-    /// Resets a counter to 0 by subtracting its locally observed value. Returns `false` if the string is not
-    /// a number.
+    /// Resets a CRDT counter to 0 by subtracting its locally observed value, which preserves concurrent
+    /// increments. Returns `false` if the string is not a number.
     fn drain_counter(&mut self) -> bool {
         let Some(number) = self.state.number(None).filter(|_| !planted!(CrdtOverwriteCounter)) else {
             return false;

@@ -10,12 +10,13 @@ use crate::{
     Sibling, TimeBounds, Timestamp, WriteOp, limits, write_id,
 };
 
-/// The coordinator's inputs to a CRDT write: time, new version, freshness and bucket settings.
+/// The coordinator's inputs to a CRDT write: the time, the new version's identity, how current its copy of
+/// the key is, and limits.
 #[derive(Clone, Copy, Debug)]
 pub struct CommandContext {
     pub time: TimeBounds,
-    /// The identity (dot and timestamp) of the version that a CRDT write creates. Its dot is used only if the
-    /// key changes.
+    /// The unique ID (dot) and timestamp of the version that a CRDT write creates. Its dot is used only if
+    /// the key changes.
     pub new_version: NewVersion,
     pub freshness: Freshness,
     /// The time up to which this node has received all writes to the key, in Unix milliseconds. 0 if unknown.
@@ -26,20 +27,21 @@ pub struct CommandContext {
     pub max_collection_bytes: usize,
 }
 
-/// The freshness of the coordinator's state for a key.
+/// How up to date the coordinator's copy of a key is, which determines whether a CRDT write needs a quorum
+/// read first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    /// The state may lack any write, because the coordinator is a fallback or is still receiving the
-    /// partition.
+    /// The coordinator's copy of the key may lack any write, because the coordinator is a fallback node or is
+    /// still receiving the partition.
     Unknown,
     /// The coordinator's local state of the key includes every write, unless one is in flight or a message
     /// was lost.
     Local,
-    /// The state includes the result of a quorum read from R replicas that has just completed.
+    /// The coordinator's copy of the key includes the result of a quorum read that has just completed.
     Quorum,
 }
 
-/// The outcome of [`Object::apply_commands`].
+/// The result of applying CRDT commands to a key: changed, unchanged, or a quorum read is needed first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "the large variant is the common case")]
 pub enum CommandOutcome {
@@ -52,7 +54,8 @@ pub enum CommandOutcome {
 }
 
 impl Object {
-    /// Applies a write to a CRDT key, like [`Self::apply`] does for other keys.
+    /// Applies a write to a CRDT key by merging its versions and running the write's commands, or reports
+    /// that a quorum read is needed first.
     ///
     /// Puts, deletes and touches are converted to commands.
     ///
@@ -137,7 +140,8 @@ impl Object {
         Ok(CommandOutcome::Changed(MutationResult { dot: new_version.dot, context, state, delta }, replies))
     }
 
-    /// Checks the preconditions and limits that apply to the whole write.
+    /// Checks the preconditions, the command count and the expiry time of a write to a CRDT key before its
+    /// commands run.
     fn check_write(
         &self,
         mutation: &Mutation,

@@ -28,8 +28,8 @@ impl Object {
         }
     }
 
-    /// Returns the object with its merged CRDT value, as visible between `earliest` and `latest`, in the
-    /// first version.
+    /// Returns a CRDT key as a reader sees it, merged into one value, or `None` if that value expires between
+    /// `earliest` and `latest`.
     ///
     /// Returns `None` if the value expires within that interval. The other versions become placeholder
     /// tombstones that delete nothing, because ETags and preconditions need their dots.
@@ -68,7 +68,8 @@ impl Object {
         }
     }
 
-    /// Returns the time at which an expired value may be [purged](Self::purge), in Unix milliseconds.
+    /// Returns the time from which the bytes of a key's next expiring value may be dropped from storage, in
+    /// Unix milliseconds.
     ///
     /// A CRDT key is purged only if its single version is a plain string.
     #[must_use]
@@ -82,8 +83,8 @@ impl Object {
         }
     }
 
-    /// Returns the first time after `after` at which part of the key may be purged or collected, in Unix
-    /// milliseconds.
+    /// Returns the first time after `after` at which a key's expired data may be dropped or
+    /// garbage-collected, in Unix milliseconds.
     #[must_use]
     pub fn next_purge_at(&self, key: &Key, after: u64) -> Option<u64> {
         if key.is_crdt() {
@@ -97,7 +98,8 @@ impl Object {
         values.filter_map(|sibling| sibling.expires_at_ms).filter(|at| *at > after).min()
     }
 
-    /// Returns the state of a CRDT key after tombstone GC, like [`Self::after_gc`] does for other keys.
+    /// Returns the state of a CRDT key after tombstone garbage collection, which is empty if all its data was
+    /// deleted or expired by `stable_before`.
     ///
     /// All writes up to `stable_before` (in Unix milliseconds) must have been received. If several versions
     /// still contribute to the value, they are kept until the next write merges them.

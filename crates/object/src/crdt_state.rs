@@ -23,13 +23,15 @@ use crate::{Content, Sibling, Timestamp, Value, limits, parse_integer};
 
 /// The expiry time of a key that never expires.
 pub(crate) const NEVER: u64 = u64::MAX;
-/// The maximum number of actors without elements that an encoded CRDT state retains.
+/// The maximum number of past writers (actors) that an encoded CRDT state remembers although it no longer
+/// holds any of their data.
 const MAX_IDLE_ACTORS: usize = 32;
 
 /// The mergeable state of a CRDT key: its elements and the causal metadata needed to merge them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CrdtState {
-    /// All elements with a timestamp up to this one are deleted, whether or not they were observed.
+    /// The timestamp up to which all data in a CRDT value is deleted, including writes that this replica has
+    /// not observed.
     cleared_at: Timestamp,
     /// The latest write timestamp that this CRDT state has observed from each writer (actor). Its elements up
     /// to that timestamp are either stored or removed.
@@ -42,12 +44,13 @@ pub(crate) struct CrdtState {
 pub(crate) enum ElementKey {
     /// The contents of a string value.
     Value,
-    /// The sum of one actor's increments to a string counter.
+    /// The CRDT element that holds the sum of one writer's increments to a counter.
     Count,
     Field(Bytes),
     FieldCount(Bytes),
     Member(Bytes),
-    /// Marks a drained counter, for which a sum of 0 means that the key is absent.
+    /// A CRDT element that marks a counter as deleted by subtracting its value, so that a sum of 0 means that
+    /// the key is absent.
     ///
     /// The marker's instant is the key's deadline unless a `Deadline` element exists.
     CounterReset,
@@ -80,7 +83,8 @@ gramme_base::enums! {
 }
 gramme_base::structs! { Element { timestamp: Timestamp, value: ElementValue } }
 
-/// The encoded form of a CRDT state: `cleared_at`, then each actor with its observed timestamp and elements.
+/// The encoded form of a CRDT state: the time of its last delete, then each writer with its latest observed
+/// timestamp and its elements.
 type EncodedState = (Timestamp, Vec<((Actor, Timestamp), Vec<(ElementKey, Element)>)>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,7 +94,7 @@ pub(crate) enum Kind {
     Set,
 }
 
-/// The actor and timestamp of a new write.
+/// The writer ID (actor) and timestamp of a new CRDT write.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WriteOrigin {
     pub(crate) actor: Actor,
@@ -123,7 +127,7 @@ impl ElementKey {
 }
 
 impl CrdtState {
-    /// Creates an empty state in which all elements up to `cleared_at` are deleted.
+    /// Creates an empty CRDT state that treats all writes with a timestamp up to `cleared_at` as deleted.
     pub(crate) fn with_cleared_at(cleared_at: Timestamp) -> Self {
         Self { cleared_at, ..Self::default() }
     }
@@ -194,7 +198,8 @@ impl CrdtState {
         self.elements_for(name).next().is_some()
     }
 
-    /// Returns the value with the latest timestamp among all actors' elements for `name`.
+    /// Returns the most recently written value of the CRDT element `name`, such as a hash field, among all
+    /// writers.
     fn latest_value(&self, name: &ElementKey) -> Option<&ElementValue> {
         self.elements_for(name)
             .max_by_key(|(_, element)| element.timestamp)
@@ -208,7 +213,8 @@ impl CrdtState {
         kinds.max().map(|(_, kind)| kind)
     }
 
-    /// Returns the key's data type, or `None` if the key is absent. Takes O(elements) time.
+    /// Returns a CRDT key's data type (string, hash or set), or `None` if the key is absent. Takes
+    /// O(elements) time.
     pub(crate) fn kind(&self) -> Option<Kind> {
         let is_reset = || self.has(&ElementKey::CounterReset) && self.number(None) == Some(0);
         self.newest_kind().filter(|kind| *kind != Kind::String || !is_reset())
@@ -236,7 +242,8 @@ impl CrdtState {
         self.deadline() <= now.min(limits::MAX_EXPIRY_MS)
     }
 
-    /// Returns the time at which all elements have expired, in Unix milliseconds, or 0 if there are none.
+    /// Returns the time at which all data in a CRDT state has expired, in Unix milliseconds, or 0 if it holds
+    /// no data.
     pub(crate) fn fully_expires_at(&self) -> Option<u64> {
         let value_elements = self.elements.iter().filter(|((name, _), _)| name.kind().is_some());
         let Some(written) = value_elements.map(|(_, element)| element.timestamp.millis()).max() else {
@@ -245,7 +252,8 @@ impl CrdtState {
         Some(self.deadline()).filter(|deadline| *deadline != NEVER && written < *deadline)
     }
 
-    /// Returns the integer value of the string or of a hash field, including all increments.
+    /// Returns the integer value of a CRDT counter or hash field, including all writers' increments, or
+    /// `None` if it is not an integer.
     ///
     /// Returns 0 if the value is absent, and `None` if it is not an integer.
     pub(crate) fn number(&self, field: Option<&Bytes>) -> Option<i64> {
@@ -261,7 +269,8 @@ impl CrdtState {
         Some(sum.clamp(i64::MIN.into(), i64::MAX.into()) as i64)
     }
 
-    /// Returns the decimal value of the string or of a hash field, if it has been incremented.
+    /// Returns the value of a CRDT counter or hash field as decimal text, or `None` if it has no increments
+    /// or is not an integer.
     fn counter_digits(&self, field: Option<&Bytes>) -> Option<String> {
         let [_, count] = value_and_count_keys(field);
         self.has(&count).then(|| self.number(field))?.map(|number| number.to_string())
@@ -336,7 +345,7 @@ impl CrdtState {
         }
     }
 
-    /// Caps all timestamps in the state at `to`, the timestamp of a new write.
+    /// Caps all timestamps in a CRDT state at `to`, the timestamp of a new write.
     ///
     /// Later timestamps exist only after a clock was set back, and their elements would survive every delete.
     pub(crate) fn clamp_timestamps(&mut self, to: Timestamp) {
@@ -371,7 +380,7 @@ impl CrdtState {
         state
     }
 
-    /// Converts the state to the content and expiry time of the version that `origin` writes.
+    /// Converts a CRDT state to the stored content and expiry time of the new version that a write creates.
     ///
     /// The content is a plain value if possible. Otherwise it is the encoded state, which expires at
     /// [`Self::fully_expires_at`].
@@ -427,7 +436,8 @@ impl CrdtState {
     }
 }
 
-/// Returns the element keys of the assigned value and of the increments, for a hash field or for the string.
+/// Returns the two identifiers under which a CRDT state stores the assigned value and the increments of a
+/// hash field or string.
 pub(crate) fn value_and_count_keys(field: Option<&Bytes>) -> [ElementKey; 2] {
     field.map_or([ElementKey::Value, ElementKey::Count], |field| {
         [ElementKey::Field(field.clone()), ElementKey::FieldCount(field.clone())]
@@ -435,7 +445,7 @@ pub(crate) fn value_and_count_keys(field: Option<&Bytes>) -> [ElementKey; 2] {
 }
 
 impl Content {
-    /// Decodes the string, hash or set in content returned by [`visible`](crate::Object::visible).
+    /// Decodes the CRDT string, hash or set from the content that a read of a key returns.
     ///
     /// Takes O(n log n) time for n fields or members.
     #[must_use]

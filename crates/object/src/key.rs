@@ -29,8 +29,8 @@ pub const GROUPED_TYPE: &str = "grouped";
 /// ```
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
-    /// The encoding `type length u8 | type | bucket length u16 | bucket | key`, which is unambiguous and safe
-    /// to hash.
+    /// The bucket type, bucket and key as one unambiguous byte string that is safe to hash:
+    /// `type length u8 | type | bucket length u16 | bucket | key`.
     encoded: Bytes,
 }
 
@@ -46,7 +46,8 @@ pub enum KeyError {
     /// The bucket type name is empty or longer than [`limits::MAX_BUCKET_TYPE_BYTES`].
     #[error("a bucket type name must be 1 to 255 bytes long, got {0}")]
     Type(usize),
-    /// A key of the [`GROUPED_TYPE`] starts with `/`.
+    /// The key is invalid because it starts with `/` in the `grouped` bucket type, which leaves its group
+    /// name empty.
     #[error("a key of type `grouped` must not start with /; start it with the group name, as in alice/17")]
     Group,
     /// The bytes are not a valid encoded key.
@@ -72,7 +73,7 @@ impl Key {
         Ok(Self { encoded: encoded.into() })
     }
 
-    /// Decodes a key from the output of [`Key::as_bytes`].
+    /// Decodes and validates a fully qualified key (bucket type, bucket and key) from its stored encoding.
     ///
     /// # Errors
     /// Returns [`KeyError`] if the encoding is malformed or a part is invalid.
@@ -121,7 +122,8 @@ impl Key {
         self.has_type(REDIS_TYPE)
     }
 
-    /// Returns the key group name, which is the prefix before the first `/`.
+    /// Returns the prefix before the first `/` of a key in the `grouped` bucket type, which names the keys
+    /// that are stored together.
     ///
     /// Returns `None` if the key has no `/` or is not of the [`GROUPED_TYPE`].
     #[must_use]

@@ -16,9 +16,11 @@ use crate::precondition::PreconditionFailed;
 use crate::sibling::write_id;
 use crate::{Command, Content, Expiry, Key, Object, Precondition, Sibling, Timestamp, limits};
 
-/// The maximum size in bytes of the remaining siblings that are replicated together with a new version.
+/// The maximum size in bytes of a key's other siblings for which a write replicates the key's full state
+/// instead of only the new version.
 const MAX_FULL_STATE_BYTES: u64 = 64 << 10;
-/// The number of extra dots in a context above which the full state is replicated regardless of its size.
+/// The number of non-contiguous version IDs (dots) in a key's causal context above which a write replicates
+/// the full state regardless of its size.
 const MAX_EXTRA_DOTS: usize = 64;
 
 /// The operation that a write performs on a key.
@@ -89,14 +91,15 @@ gramme_base::enums! { WriteOp { Put(content) = 1, Delete = 2, Touch = 3, Command
 gramme_base::structs! { Mutation { op: WriteOp, expiry: Expiry, context: Option<Context>, condition: Precondition } }
 
 impl Mutation {
-    /// Creates a write without a context or precondition.
+    /// Creates a write request with the bucket's default expiry, and without a causal context or
+    /// precondition.
     #[must_use]
     pub fn new(op: WriteOp) -> Self {
         Self { op, expiry: Expiry::BucketDefault, context: None, condition: Precondition::default() }
     }
 
-    /// Returns `true` if the write's outcome depends on the current value, which must then be read from R
-    /// owners.
+    /// Returns `true` if the write's outcome depends on the key's current value, which must then be read from
+    /// a read quorum first.
     #[must_use]
     pub fn depends_on_value(&self) -> bool {
         match &self.op {
@@ -158,26 +161,29 @@ impl TimeBounds {
     }
 }
 
-/// The dot, timestamp and random number that the coordinator assigns to a new version.
+/// The unique version ID (dot), timestamp and random number that the coordinator of a write assigns to the
+/// new version.
 #[derive(Clone, Copy, Debug)]
 pub struct NewVersion {
     pub dot: Dot,
     /// The version's timestamp, which is later than all timestamps that the coordinator has seen.
     pub stamp: Timestamp,
-    /// The random number from which the write ID is derived.
+    /// The random number from which a new version's write ID is derived, to distinguish writes with identical
+    /// bytes.
     pub random: u64,
 }
 
 /// The result of applying a write: the key's new state and the data to replicate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MutationResult {
-    /// The new version's dot.
+    /// The unique ID (writer and counter) of the version that a write created.
     pub dot: Dot,
     /// The client's causal context, or the context of the state that the write was evaluated against.
     pub context: Context,
     /// The key's complete state after the write.
     pub state: Object,
-    /// The partial state to send to other replicas, or `None` to send the complete state.
+    /// The part of a key's state to send to other replicas after a write, or `None` to send the complete
+    /// state.
     pub delta: Option<Object>,
 }
 
@@ -190,7 +196,8 @@ pub enum MutationError {
     /// A touch, which changes only a value's expiry, found no value.
     #[error("cannot change the expiry because the key has no value")]
     NotFound,
-    /// A touch requires a single value, but the key has the given number of siblings.
+    /// A request to change only a value's expiry (a touch) failed, because the key has the given number of
+    /// siblings instead of one value.
     #[error(
         "the key has {0} siblings; its expiry was not changed. Read the key, merge the values, and \
          write the result with the context of that read"
@@ -217,7 +224,7 @@ pub enum MutationError {
     /// The write contains CRDT commands, but the key is not in a CRDT bucket.
     #[error("counters, hashes and sets require a bucket of type `redis`; nothing was changed")]
     NotCrdtBucket,
-    /// The write has more than [`limits::MAX_COMMANDS`] commands.
+    /// The write has more CRDT commands than one write may contain.
     #[error("a write can contain at most {} commands; nothing was changed", limits::MAX_COMMANDS)]
     TooManyCommands,
     /// A hash or set would exceed the node's size limit.
@@ -243,7 +250,8 @@ gramme_base::enums! {
     }
 }
 
-/// The value whose expiry a touch changes, with the timestamp and dot of the original write.
+/// The existing value that an expiry-only write (a touch) rewrites, with the timestamp and version ID of the
+/// original write.
 struct TouchedValue {
     content: Option<Content>,
     stamp: Timestamp,
@@ -273,7 +281,8 @@ impl Object {
         Some(visible)
     }
 
-    /// Evaluates a write against this object and returns the new state.
+    /// Evaluates a put, delete or expiry change against a key's current versions, and returns the new state
+    /// or the reason for rejection.
     ///
     /// `new_version` is called only if the write is accepted.
     ///
@@ -338,7 +347,8 @@ impl Object {
         Ok(MutationResult { dot: version.dot, context, state, delta })
     }
 
-    /// Returns the single visible value for a touch to rewrite, or an error if there are none or several.
+    /// Returns the key's single visible value for an expiry-only write (a touch) to rewrite, or an error if
+    /// there are none or several.
     fn touched_value(&self) -> Result<TouchedValue, MutationError> {
         let mut values = self.siblings().iter().filter(|(_, sibling)| !sibling.is_tombstone());
         let (dot, sibling) = values.next().ok_or(MutationError::NotFound)?;
@@ -368,8 +378,8 @@ impl Object {
         if siblings > limit { Err(MutationError::TooManySiblings { siblings, limit }) } else { Ok(()) }
     }
 
-    /// Returns `true` if a write with context `read` supersedes exactly the stored state, and all of it
-    /// expires by `expires`.
+    /// Returns `true` if a write with causal context `read` supersedes exactly the key's stored versions, and
+    /// all of them expire by `expires`.
     fn fully_expires_by(&self, read: &Context, expires: u64) -> bool {
         let expires_in_time = |(dot, sibling): &(Dot, Sibling)| {
             read.covers(*dot)
@@ -380,7 +390,8 @@ impl Object {
         !has_only_context && self.context().includes(read) && siblings.iter().all(expires_in_time)
     }
 
-    /// Adds a version and returns the new state, plus a delta if the full state is too large to replicate.
+    /// Adds a written version to a key and returns the new state, plus a delta if the full state is too large
+    /// to replicate.
     ///
     /// In the full state, the coordinator's version vector entry is advanced to the write's dot. Otherwise
     /// contexts would grow by one dot per write. A replica that merges this state drops every older version

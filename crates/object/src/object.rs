@@ -21,7 +21,8 @@ impl Object {
         Self::default()
     }
 
-    /// Creates an object with one new version that supersedes `read`, as a coordinator sends it to replicas.
+    /// Creates a key's state with one new version that supersedes the versions in the causal context `read`,
+    /// as a coordinator sends it to replicas.
     #[must_use]
     pub fn from_write(read: &Context, dot: Dot, sibling: Sibling) -> Self {
         let mut versions = VersionSet::new();
@@ -29,14 +30,15 @@ impl Object {
         Self { versions }
     }
 
-    /// Returns an object with only the version `dot` and a context that covers only that dot.
+    /// Returns a copy of a key's state with only the version whose ID is `dot`, and a causal context that
+    /// covers only that version.
     #[must_use]
     pub fn single_version(&self, dot: Dot) -> Self {
         let live = self.siblings().iter().filter(|(other, _)| *other == dot).cloned().collect();
         Self { versions: VersionSet::from_parts(Context::new(), live) }
     }
 
-    /// Returns the versions with their dots and causal context.
+    /// Returns a key's concurrent versions with their unique IDs (dots) and causal context.
     #[must_use]
     pub const fn versions(&self) -> &VersionSet<Sibling> {
         &self.versions
@@ -53,20 +55,20 @@ impl Object {
         self.versions.context()
     }
 
-    /// Returns the siblings with their dots, including tombstones.
+    /// Returns a key's concurrent versions, including tombstones, each with its unique ID (dot).
     #[must_use]
     pub fn siblings(&self) -> &[(Dot, Sibling)] {
         self.versions.versions()
     }
 
-    /// Returns the version with the given dot, if it is live.
+    /// Returns the key's version with the given ID (dot), if it is stored and has not been superseded.
     fn sibling(&self, dot: Dot) -> Option<&Sibling> {
         let at = self.siblings().binary_search_by_key(&dot, |(dot, _)| *dot).ok()?;
         Some(&self.siblings()[at].1)
     }
 
-    /// Returns `true` if the live version for `dot` differs from `sibling`, which happens if one of them was
-    /// purged.
+    /// Returns `true` if the stored version with ID `dot` differs from `sibling`, which happens if only one
+    /// copy has dropped its expired value.
     #[must_use]
     pub fn differs(&self, dot: Dot, sibling: &Sibling) -> bool {
         self.sibling(dot).is_some_and(|ours| ours != sibling)
@@ -97,7 +99,8 @@ impl Object {
         }
     }
 
-    /// Removes expiry updates (touches) that are canceled by a delete or outlived by another touch.
+    /// Removes versions that only changed a value's expiry (touches) if a delete cancels them or another
+    /// touch of that value expires later.
     ///
     /// A delete that observed the touched value wins, regardless of concurrent changes to the value's expiry.
     /// Several touches of one write have the same value, so only the one that expires last is kept. All other
@@ -138,7 +141,8 @@ impl Object {
         self.filter_versions(|dot| *dot == winner)
     }
 
-    /// Returns a copy with only the siblings whose dots match `predicate`. The full context is kept.
+    /// Returns a copy of a key's state with only the siblings whose version IDs (dots) match `predicate`. The
+    /// full context is kept.
     #[must_use]
     pub fn filter_versions(&self, predicate: impl Fn(&Dot) -> bool) -> Self {
         let mut filtered = self.clone();
@@ -146,7 +150,8 @@ impl Object {
         filtered
     }
 
-    /// Returns a copy with values larger than `limit` bytes omitted, and the dots of the affected versions.
+    /// Returns a copy of a key's state with values larger than `limit` bytes emptied, and the IDs (dots) of
+    /// the affected versions.
     ///
     /// These versions keep an empty placeholder value, which loses to the real value in any merge. The result
     /// must not be stored.
@@ -200,7 +205,8 @@ impl Object {
         self.versions.values().map(|sibling| sibling.timestamp).max().unwrap_or_default()
     }
 
-    /// Returns the object after tombstone GC, which is safe once every replica has seen its whole context.
+    /// Returns a key's state without its tombstones and causal history, which is safe once every replica has
+    /// seen its whole causal context.
     ///
     /// Tombstones are removed and the context shrinks to the dots of the remaining values, because replicas
     /// reject versions that they have seen superseded. For a last-write-wins bucket, call this on the result
@@ -222,8 +228,8 @@ impl Object {
     }
 }
 
-/// Returns the sort key that decides between two different siblings with the same dot. The greater sibling
-/// wins.
+/// Returns the sort key that decides which of two differing copies of the same version a merge keeps. The
+/// greater sibling wins.
 ///
 /// A purged sibling wins over an unpurged one. Otherwise a dot identifies exactly one value, but if that
 /// invariant is violated, all replicas still choose the same value.
@@ -232,7 +238,8 @@ fn conflict_order(sibling: &Sibling) -> impl Ord + '_ {
     (sibling.is_purged(), sibling.expires_at_ms, sibling.timestamp, sibling.write_id, content)
 }
 
-/// Returns the input to a key's Merkle digest: the live dots, including tombstones, and their expiry times.
+/// Returns the input to a key's Merkle digest: the IDs (dots) and expiry times of its current versions,
+/// including tombstones.
 ///
 /// Replicas with the same dots hold the same values, except for purged values, which do not count as a
 /// difference. Contexts are excluded because they can differ between replicas that agree.

@@ -10,7 +10,8 @@ pub fn version_etag(dot: Dot) -> String {
     short_hash(dot.to_string().as_bytes())
 }
 
-/// Returns the ETag of a key's current state: the ETag of its only version, or a hash of all siblings' dots.
+/// Returns the ETag of a key's current state: the ETag of its only version, or a hash of all siblings'
+/// version IDs.
 #[must_use]
 pub fn object_etag(object: &Object) -> String {
     match object.siblings() {
@@ -33,9 +34,9 @@ fn short_hash(bytes: &[u8]) -> String {
 pub enum ETag {
     /// The wildcard `*`, which matches any existing value.
     Any,
-    /// A strong tag, which identifies one state of a key.
+    /// A strong HTTP entity tag (ETag), which identifies one state of a key.
     Strong(String),
-    /// A weak tag, which never matches in `If-Match`.
+    /// A weak HTTP entity tag (ETag), which never matches in `If-Match`.
     Weak(String),
 }
 
@@ -53,7 +54,8 @@ pub struct Precondition {
     ///
     /// Applies only to reads, and is ignored if `if_none_match` is set.
     pub modified_since: Option<u64>,
-    /// Requires that this causal context covers every current version.
+    /// A write precondition that requires the given causal context to include every current version of the
+    /// key.
     pub covered_by: Option<Context>,
 }
 
@@ -69,7 +71,8 @@ pub enum PreconditionFailed {
     /// The value was modified after `unmodified_since`.
     #[error("the value was modified after the time in the precondition")]
     IfUnmodifiedSince,
-    /// The key has a version that `covered_by` does not cover.
+    /// The write's precondition failed because the key has a version that the client's causal context does
+    /// not include.
     #[error("the key has a version that the precondition's context does not cover")]
     IfNotModified,
 }

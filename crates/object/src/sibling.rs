@@ -22,21 +22,22 @@ pub struct Sibling {
     pub expires_at_ms: Option<u64>,
     /// The written value, or `None` for a tombstone.
     pub content: Option<Content>,
-    /// The versions that a delete superseded, or the original write of a touched value. Never an empty
-    /// context.
+    /// The earlier versions that this version refers to: those that a delete superseded, or the original
+    /// write whose expiry it changes. Never an empty context.
     pub origin: Option<Box<Context>>,
 }
 
 impl Sibling {
-    /// Returns `true` if this version is a delete that observed the touched value, and so cancels the
-    /// concurrent `touch`.
+    /// Returns `true` if this version is a delete that observed the value whose expiry the concurrent version
+    /// `touch` changes, and so cancels that change.
     pub(crate) fn cancels_touch(&self, touch: &Self) -> bool {
         let is_delete = self.content.is_none() && self.expires_at_ms.is_none();
         let (Some(read), Some(touched)) = (&self.origin, &touch.origin) else { return false };
         is_delete && touch.content.is_some() && read.includes(touched)
     }
 
-    /// Returns `true` if both versions are touches of the same write and this one expires later.
+    /// Returns `true` if both versions only change the expiry of the same original write, and this one
+    /// expires later or wins the tie.
     ///
     /// `is_greater` breaks a tie.
     pub(crate) fn expires_later_than(&self, touch: &Self, is_greater: bool) -> bool {
@@ -47,7 +48,8 @@ impl Sibling {
             && (expires_at(self), is_greater) > (expires_at(touch), false)
     }
 
-    /// Returns `true` if this version was written by a touch: it has an origin and a live or purged value.
+    /// Returns `true` if this version was written by a touch, which changes only the expiry of an existing
+    /// value.
     const fn is_touch(&self) -> bool {
         self.origin.is_some() && (self.content.is_some() || self.expires_at_ms.is_some())
     }
@@ -72,18 +74,19 @@ impl Sibling {
         self.expires_at_ms.is_some() && self.write_id >> 32 == NO_TOMBSTONE_MARKER >> 32
     }
 
-    /// Returns `true` if this version's value has expired and was purged.
+    /// Returns `true` if this version's value has expired and its bytes were dropped, leaving a tombstone.
     #[must_use]
     pub const fn is_purged(&self) -> bool {
         self.content.is_none() && self.expires_at_ms.is_some()
     }
 }
 
-/// A marker in the upper half of a write ID, set if everything that the write superseded expires no later
-/// than it.
+/// A marker in the upper half of a write ID, meaning that no tombstone is needed after expiry because all
+/// superseded versions expire no later.
 const NO_TOMBSTONE_MARKER: u64 = 0x656e_6473 << 32;
 
-/// Builds a write ID from a random number.
+/// Builds a version's write ID from a random number, encoding in it whether the key can be dropped without a
+/// tombstone after expiry.
 ///
 /// Set `needs_no_tombstone` if the value expires and no superseded version outlives it. See
 /// [`Sibling::needs_no_tombstone`].
@@ -150,7 +153,7 @@ impl Content {
         Self { body_offset: 2, is_crdt: false, encoded: encoded.into() }
     }
 
-    /// Decodes content from the output of [`Content::as_bytes`].
+    /// Decodes a stored value's headers and body from their binary encoding.
     ///
     /// # Errors
     /// Returns [`ContentError`] if the encoding is invalid.
@@ -171,7 +174,7 @@ impl Content {
         Self { is_crdt: true, ..self }
     }
 
-    /// Returns `true` if the body is encoded CRDT state, which [`Self::value`] decodes.
+    /// Returns `true` if a stored value's body is encoded CRDT state instead of plain bytes.
     #[must_use]
     pub const fn is_crdt(&self) -> bool {
         self.is_crdt

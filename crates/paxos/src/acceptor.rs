@@ -9,7 +9,7 @@ use crate::message::{Ballot, Message};
 pub struct AcceptorState {
     /// The highest promised ballot. The acceptor rejects all lower ballots.
     pub promised: Ballot,
-    /// The most recently accepted value and its ballot.
+    /// The value that this Paxos acceptor most recently accepted, and its ballot.
     pub accepted: Option<(Ballot, Bytes)>,
     /// The last Paxos round in which this node proposed a value. Prevents reusing a ballot for a different
     /// value after a crash.

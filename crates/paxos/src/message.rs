@@ -6,9 +6,9 @@ use gramme_ring::NodeId;
 /// A Paxos ballot number, which is unique across all attempts of all proposers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ballot {
-    /// The round number, which increases with each attempt.
+    /// The round number of a Paxos ballot, which increases with each attempt to propose.
     pub round: u64,
-    /// The ID of the proposer.
+    /// The ID of the node that proposes with this Paxos ballot.
     pub node: NodeId,
 }
 

@@ -19,7 +19,8 @@ pub struct Config {
     pub local_id: NodeId,
     /// All acceptors. The list must be identical on all nodes. A node can propose without being an acceptor.
     pub acceptors: Vec<NodeId>,
-    /// The timeout of an attempt, in microseconds. It should allow for several round trips and disk syncs.
+    /// The timeout of one attempt to get a Paxos proposal decided, in microseconds. It should allow for
+    /// several round trips and disk syncs.
     pub timeout: u64,
 }
 
@@ -34,7 +35,7 @@ pub enum Input {
         from: NodeId,
         message: Message,
     },
-    /// The deadline returned by [`Paxos::next_timer`] has passed.
+    /// The Paxos state machine's timer has expired, so a timeout or retry is due.
     Timer,
 }
 
@@ -58,7 +59,7 @@ pub struct Paxos<R> {
     decided: Option<Bytes>,
     /// The values that this node has sent in `Accept` requests.
     offered: Vec<Bytes>,
-    /// The highest round that this node has observed.
+    /// The highest Paxos ballot round that this node has observed.
     highest_round: u64,
     timer: Option<u64>,
     rng: R,
@@ -112,7 +113,8 @@ impl<R: Rng> Paxos<R> {
         self.timer
     }
 
-    /// Handles an event and appends the resulting effects to `out`.
+    /// Advances the Paxos state machine with a proposal, message or timer event, and appends the resulting
+    /// effects to `out`.
     pub fn step(&mut self, now: u64, input: Input, out: &mut Vec<Effect>) {
         match input {
             Input::Propose(value) => {

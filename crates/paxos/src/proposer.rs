@@ -14,7 +14,8 @@ enum Phase {
     Preparing(BTreeMap<NodeId, Option<(Ballot, Bytes)>>),
     /// Phase 2. Holds the proposed value and the acceptors that have accepted it.
     Accepting(Bytes, BTreeSet<NodeId>),
-    /// Another proposer has a higher ballot.
+    /// The Paxos attempt cannot continue, because an acceptor has promised a higher ballot to another
+    /// proposer.
     Preempted,
 }
 
@@ -32,7 +33,7 @@ pub(crate) struct Proposer {
 #[derive(Debug)]
 pub(crate) enum Progress {
     Pending,
-    /// Send this message to all acceptors.
+    /// A request that the caller send this Paxos message to all acceptors.
     Broadcast(Message),
     Decided(Bytes),
 }
@@ -75,7 +76,8 @@ impl Proposer {
         if accepted.len() < majority { Progress::Pending } else { Progress::Decided(value.clone()) }
     }
 
-    /// Handles a `Nack`, which preempts the attempt if it refers to the current ballot.
+    /// Handles a Paxos acceptor's rejection, which ends the proposer's attempt if it refers to the current
+    /// ballot.
     pub(crate) fn on_nack(&mut self, ballot: Ballot) {
         if ballot == self.ballot {
             self.phase = Phase::Preempted;

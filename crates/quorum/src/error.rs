@@ -23,11 +23,13 @@ pub enum ReplicaError {
     DiskFull,
     /// The replica may lack acknowledged writes, so it does not count toward quorums.
     Recovering,
-    /// The replica has a newer partition epoch than the request.
+    /// The replica did not serve the request because it knows a newer version (epoch) of the partition's
+    /// ownership than the request.
     StaleEpoch,
     /// The replica does not own the partition.
     NotOwner,
-    /// The replica rejected the write because its timestamp is too far in the future or its actor is retired.
+    /// The replica rejected the write because its timestamp is too far in the future or its writer ID (actor)
+    /// is retired.
     Rejected,
     /// The replica has restarted, and other members have not yet verified that its data was not rolled back.
     Unverified,
@@ -37,7 +39,8 @@ pub enum ReplicaError {
     Unsupported,
     /// The replica's clock is skewed relative to the other nodes.
     ClockSkew,
-    /// The replica is a fallback and has reached its hint limit for the owner.
+    /// The replica is a fallback node and has reached its limit on hinted writes stored for the unavailable
+    /// owner.
     HintsFull,
     /// The replica returned an error that this version does not recognize.
     Other,
@@ -117,7 +120,7 @@ impl ReplicaError {
 pub struct QuorumNotMet {
     /// The number of replica responses that the request needed to reach its quorum.
     pub required: u8,
-    /// The quorum-eligible replicas that responded.
+    /// The replicas whose responses counted toward the quorum of a request that failed to reach it.
     pub responded: Vec<NodeId>,
     /// The replicas that failed, with their errors. Replicas with pending replies are not listed.
     pub failed: Vec<(NodeId, ReplicaError)>,
@@ -157,27 +160,27 @@ pub enum RetryClass {
 /// Error returned by a failed get. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GetError {
-    /// `r` or `pr` is out of range.
+    /// The read's quorum setting (`r`, or `pr` for primary replicas) is out of range.
     #[error(transparent)]
     InvalidQuorum(#[from] QuorumError),
     /// The bucket type does not exist.
     #[error("unknown bucket type '{0}'")]
     UnknownType(String),
-    /// A context in the request was not issued by this cluster for this key.
+    /// A causal context in the read request was not issued by this cluster for this key.
     #[error(transparent)]
     Context(#[from] ContextError),
     /// Too few replicas responded. Retry, or use a smaller quorum.
     #[error("too few replicas responded in time: {0}")]
     Unavailable(QuorumNotMet),
-    /// No replica reachable in time has all of the session's reads and writes. Retry, or read without the
-    /// session.
+    /// The read failed because no replica that responded in time has all versions that the client's session
+    /// has read or written. Retry, or read without the session.
     #[error(
         "no replica that responded in time has all versions that the session has read or written; \
          retry, or read without the session"
     )]
     SessionNotSatisfied,
-    /// The node cannot determine whether a value has expired because its clock is unconfirmed. Retry on
-    /// another node.
+    /// The node cannot determine whether a value has expired, because its clock may be skewed relative to the
+    /// other nodes. Retry on another node.
     ///
     /// Since it started, the node has observed either no other clock, or only one that is skewed relative to
     /// its own.
@@ -189,7 +192,8 @@ pub enum GetError {
     /// The node is overloaded. Retry later or on another node.
     #[error("this node is overloaded and did not start the request; try again later")]
     Overloaded,
-    /// The range query does not specify a key group, or requests too many keys.
+    /// The range query is invalid because its prefix does not name a key group (keys that share a partition
+    /// key), or it requests too many keys.
     #[error(
         "invalid range query: it requires a bucket of type `grouped`, a prefix that contains a / (such \
          as alice/) and a limit of 1 to 1,000 keys; `after` must be a complete key in the same group"
@@ -203,13 +207,14 @@ pub enum GetError {
 /// Error returned by a put that was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PutError {
-    /// `w`, `pw` or `dw` is out of range. Nothing was changed.
+    /// The write's quorum setting (`w`, `pw` for primary replicas or `dw` for durable ones) is out of range.
+    /// Nothing was changed.
     #[error(transparent)]
     InvalidQuorum(#[from] QuorumError),
     /// The bucket type does not exist. Nothing was changed.
     #[error("unknown bucket type '{0}'")]
     UnknownType(String),
-    /// The context was not issued by this cluster for this key. Nothing was changed.
+    /// The write's causal context was not issued by this cluster for this key. Nothing was changed.
     #[error(transparent)]
     Context(#[from] ContextError),
     /// The request ID was already used for a different key. Nothing was changed.
@@ -281,10 +286,10 @@ pub enum ContextError {
     /// The bytes that the client sent are not a valid causal context.
     #[error("malformed context; use a context that a read or write returned")]
     Malformed,
-    /// The context was signed with a secret that the cluster no longer has.
+    /// The client's causal context was signed with a secret that the cluster no longer has.
     #[error("the context was signed with a key that this cluster no longer has; read the key again")]
     Expired,
-    /// The signature does not match the context and key.
+    /// The signature on the client's causal context does not match that context and the requested key.
     #[error("the context was not issued for this key")]
     InvalidSignature,
 }

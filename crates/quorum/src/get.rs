@@ -31,8 +31,8 @@ use crate::{QuorumNotMet, QuorumSets, ReplicaError, ReplicaPosition};
 pub enum GetReply {
     /// All versions that the replica holds, or an empty object if it has none.
     Object(Arc<Object>),
-    /// The versions of a replica that is not quorum-eligible, with the reason. They are still merged into the
-    /// result.
+    /// A read reply from a replica that does not count toward the quorum, with its versions and the reason.
+    /// They are still merged into the result.
     Ineligible(Arc<Object>, ReplicaError),
     /// The replica failed. A disk error must be reported here, never as an empty object.
     Failed(ReplicaError),
@@ -51,14 +51,15 @@ pub enum GetAction {
     ///
     /// Call [`GetFsm::on_value_timeout`] after a short delay, so that other replicas can be tried.
     FetchValues(Vec<DotQuery>),
-    /// Wait for a value that all replies so far have omitted but a pending reply may contain.
+    /// The read coordinator must wait for a large value that all replies so far have omitted but a pending
+    /// reply may contain.
     ///
     /// Call [`GetFsm::on_value_timeout`] after a short delay.
     WaitForValue,
     /// Respond to the client with the merged replies.
     ReplicaResponse(Object),
-    /// All replicas have replied, but a version that the session requires is missing. Query other nodes or
-    /// retry later.
+    /// All replicas have replied to the read, but a version that the client's session has read or written is
+    /// missing. Query other nodes or retry later.
     SessionNotSatisfied,
     /// Report to the client that the get failed.
     Fail(QuorumNotMet),
@@ -66,12 +67,14 @@ pub enum GetAction {
     Finished,
 }
 
-/// Optional metadata in a replica's reply to a get: session coverage and omitted values.
+/// Optional metadata in a replica's reply to a get: which of the client session's versions it has seen, and
+/// which large values it omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplyExtras {
     /// The part of the client session's causal context that the replica has merged or seen superseded.
     pub seen: Context,
-    /// The versions whose values the reply omits.
+    /// The versions whose large values a replica left out of its reply to a get, because only one replica has
+    /// to send them.
     pub omitted: Vec<Dot>,
 }
 
@@ -87,7 +90,8 @@ pub struct DotQuery {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadRepair {
     pub node: NodeId,
-    /// The replica position for which the node was queried.
+    /// The position in the preference list for which the stale replica was queried, which its read repair
+    /// also targets.
     pub position: ReplicaPosition,
     /// The state of the key that a read repair sends to the stale replica to merge.
     pub object: Object,
@@ -98,7 +102,7 @@ struct ReplicaResponse {
     object: Arc<Object>,
     /// The reason that the replica does not count toward R, or `None` if it is quorum-eligible.
     ineligible: Option<ReplicaError>,
-    /// The part of the session's context that this replica has merged or seen superseded.
+    /// The part of the client session's causal context that this replica has merged or seen superseded.
     seen: Option<Box<Context>>,
     /// The versions that the replica holds but sent without their values.
     omitted: Vec<Dot>,
@@ -130,13 +134,14 @@ impl ReplicaResponse {
         }
     }
 
-    /// Returns `true` if a request of the given kind (value fetch or dot query) to this replica is pending.
+    /// Returns `true` if a follow-up request of the given kind (a value fetch, or a check for superseded
+    /// versions) to this replica is pending.
     const fn has_pending(&self, is_value_fetch: bool) -> bool {
         if is_value_fetch { self.pending_fetches > 0 } else { self.pending_queries > 0 }
     }
 
-    /// Merges the reply to a dot query or value fetch: the replica's current versions and the superseded
-    /// dots.
+    /// Merges a replica's reply to a get's follow-up request into its first response, adding its current
+    /// versions and removing superseded ones.
     fn merge_reply(
         &mut self,
         object: &Object,
@@ -188,7 +193,7 @@ pub struct GetFsm {
     /// dot query.
     from_queries: Vec<Dot>,
     value_wait: ValueWait,
-    /// Whether the deadline has passed, after which no follow-up requests are sent.
+    /// Whether the quorum read's deadline has passed, after which no follow-up requests are sent to replicas.
     deadline_passed: bool,
 }
 
@@ -213,12 +218,14 @@ impl GetFsm {
         self.tracker.allow_fallbacks(count);
     }
 
-    /// Requires the result to contain or supersede each version in `session`.
+    /// Requires the result of a quorum read to contain or supersede each version that the client's session
+    /// has read or written.
     pub fn require_session(&mut self, session: Context) {
         self.session = session;
     }
 
-    /// Adds a node whose reply can satisfy the session but does not count toward R.
+    /// Adds a node to a quorum read whose reply can supply versions that the client's session requires, but
+    /// does not count toward R.
     ///
     /// Returns `false` if the node is already a participant.
     pub fn add_observer(&mut self, node: NodeId) -> bool {
@@ -231,13 +238,14 @@ impl GetFsm {
         self.next_action()
     }
 
-    /// Returns the next replica position that needs a fallback, if the fallback limit allows one.
+    /// Returns the next preference list position whose replica needs a fallback node for this read, if the
+    /// fallback limit allows one.
     #[must_use]
     pub fn next_unfilled(&self) -> Option<ReplicaPosition> {
         self.tracker.next_unfilled(needs_fallback)
     }
 
-    /// Returns the replica position for which `node` is queried.
+    /// Returns the replica set and preference list index for which a quorum read queries `node`.
     #[must_use]
     pub fn position_of(&self, node: NodeId) -> Option<ReplicaPosition> {
         self.tracker.position_of(node)
@@ -251,7 +259,7 @@ impl GetFsm {
         self.tracker.assign_fallback(position, node)
     }
 
-    /// Returns the number of quorum-eligible owners that have responded.
+    /// Returns the number of owners (primary replicas) whose responses count toward the read quorum.
     #[must_use]
     pub fn owners_responded(&self) -> u8 {
         // The count is at most the number of replica positions, so it fits.
@@ -269,7 +277,8 @@ impl GetFsm {
         self.tracker.nodes()
     }
 
-    /// Returns `true` if `node` takes part as an owner, not as a fallback or observer.
+    /// Returns `true` if `node` takes part in the read as an owner (primary replica), not as a fallback or an
+    /// extra node outside the quorum.
     #[must_use]
     pub fn is_owner(&self, node: NodeId) -> bool {
         self.tracker.participants.iter().any(|participant| participant.node == node && participant.is_owner)
@@ -295,7 +304,8 @@ impl GetFsm {
         self.on_reply_with(from, reply, ReplyExtras::default())
     }
 
-    /// Handles a replica's reply together with its session coverage and omitted values.
+    /// Handles a replica's reply to a quorum read, including which of the client session's versions it has
+    /// seen and which values it omitted.
     pub fn on_reply_with(&mut self, from: NodeId, reply: GetReply, extras: ReplyExtras) -> GetAction {
         let state = match reply {
             GetReply::Object(object) => ResponseState::Ok(ReplicaResponse::new(object, None, extras)),
@@ -375,8 +385,8 @@ impl GetFsm {
         self.next_action()
     }
 
-    /// Abandons pending follow-up requests, except for fetches of values that another replica has already
-    /// sent.
+    /// Abandons a quorum read's pending follow-up requests and marks those replicas as timed out, except for
+    /// fetches of values already received.
     fn abandon_queries(&mut self) {
         let has_values = self.has_values();
         let is_outstanding = |participant: &&mut Participant<ReplicaResponse>| {
@@ -461,7 +471,8 @@ impl GetFsm {
         GetAction::FetchValues(self.value_queries())
     }
 
-    /// Returns `true` if the replies contain or supersede every version that the session has read or written.
+    /// Returns `true` if the replies to a read contain or supersede every version that the client's session
+    /// has read or written.
     fn satisfies_session(&self) -> bool {
         if self.session.is_empty() {
             return true;
@@ -585,7 +596,8 @@ impl GetFsm {
         self.on_extras(from, reply, superseded, true)
     }
 
-    /// Handles a timeout while waiting for an omitted value, and fetches the value from another replica.
+    /// Handles a quorum read's timeout while waiting for a large value that replies omitted, and fetches it
+    /// from another replica.
     pub fn on_value_timeout(&mut self) -> GetAction {
         self.value_wait = ValueWait::Expired;
         if self.deadline_passed || self.is_complete() {
@@ -600,7 +612,8 @@ impl GetFsm {
         }
     }
 
-    /// Returns a wait action if an omitted value may still arrive in a pending reply.
+    /// Tells the read coordinator to wait if a large value that the replies so far omitted may still arrive
+    /// in a pending reply.
     fn wait_for_value(&mut self) -> Option<GetAction> {
         let may_arrive = !self.deadline_passed && !self.tracker.is_complete();
         let action = match self.value_wait {
@@ -614,7 +627,8 @@ impl GetFsm {
         may_arrive.then_some(action)
     }
 
-    /// Returns `true` if the value of every merged version has been received.
+    /// Returns `true` if a quorum read has received the value of every version in its merged result, since
+    /// replies may omit large values.
     fn has_values(&self) -> bool {
         planted!(ReturnOmitted)
             || self.responses().all(|(_, response)| response.omitted.is_empty())
@@ -630,8 +644,8 @@ impl GetFsm {
         self.merged().versions().dots().filter(is_missing).collect()
     }
 
-    /// Returns a fetch for each missing value, addressed to one replica that omitted it and has not been
-    /// queried for it.
+    /// Returns the requests that fetch each value a quorum read still lacks, from one replica that omitted it
+    /// and has not been asked for it.
     fn value_queries(&mut self) -> Vec<DotQuery> {
         let mut missing = self.missing_values();
         let mut queries = Vec::new();
@@ -660,7 +674,7 @@ impl GetFsm {
         }
     }
 
-    /// Returns `true` if a value fetch is pending.
+    /// Returns `true` if a quorum read is still fetching a value that the replicas' first replies omitted.
     fn is_fetching(&self) -> bool {
         self.responses().any(|(_, response)| response.pending_fetches > 0)
     }
@@ -670,7 +684,8 @@ fn has_pending_query(participant: &Participant<ReplicaResponse>) -> bool {
     matches!(&participant.response, Some(ResponseState::Ok(response)) if response.pending_queries > 0)
 }
 
-/// Marks a replica as failed because it did not complete a follow-up request.
+/// Stops counting a replica toward a read quorum because it did not complete a follow-up request, and
+/// discards its reply unless it was already ineligible.
 ///
 /// The first reply is kept if the replica is not quorum-eligible anyway and omitted no values.
 fn abandon(participant: &mut Participant<ReplicaResponse>, failure: ReplicaError) {

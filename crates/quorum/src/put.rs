@@ -13,7 +13,7 @@ use crate::{QuorumNotMet, QuorumSets, ReplicaError, ReplicaPosition};
 /// earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ActorEpoch {
-    /// The actor ID that the node writes under, or `None` if it is unknown.
+    /// The ID (actor) under which the node writes versions during this period, or `None` if it is unknown.
     pub actor: Option<Actor>,
     /// The time at which the node started writing to the partition under this actor ID, in microseconds on
     /// its clock. Later actor epochs always have later start times.
@@ -38,12 +38,13 @@ pub struct Ack {
     pub known_epochs: Vec<(NodeId, ActorEpoch)>,
 }
 
-/// The `pw` and `dw` thresholds that a put must meet in addition to W.
+/// The numbers of primary (`pw`) and durable (`dw`) acknowledgments that a put needs in addition to W.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PutRequirements {
-    /// The required number of owner acknowledgments for each replica set. The sets may differ in size.
+    /// The number of write acknowledgments that must come from owners (primary replicas), for each replica
+    /// set. The sets may differ in size.
     pub pw: [u8; 2],
-    /// The required number of synced acknowledgments in each replica set.
+    /// The number of replicas in each replica set that must acknowledge the write as synced to disk.
     pub dw: u8,
 }
 
@@ -66,7 +67,8 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// Returns the field-wise minimum of two receipts, with `fallbacks` recomputed.
+    /// Returns the field-wise minimum of two summaries of a write's acknowledgments, with the number of
+    /// fallbacks recomputed.
     fn min(self, other: Self) -> Self {
         let (acks, primaries) = (self.acks.min(other.acks), self.primaries.min(other.primaries));
         let (zones, synced) = (self.zones.min(other.zones), self.synced.min(other.synced));
@@ -134,7 +136,8 @@ impl PutFsm {
         self.next_action()
     }
 
-    /// Returns the next replica position that needs a fallback, if the fallback limit allows one.
+    /// Returns the next preference list position whose replica needs a fallback node for this write, if the
+    /// fallback limit allows one.
     #[must_use]
     pub fn next_unfilled(&self) -> Option<ReplicaPosition> {
         self.tracker.next_unfilled(needs_fallback)
@@ -148,7 +151,8 @@ impl PutFsm {
         self.tracker.assign_fallback(position, node)
     }
 
-    /// Restarts the put with the replica sets of a new partition epoch, discarding earlier acknowledgments.
+    /// Restarts a quorum write with new replica sets after the partition's ownership has changed, discarding
+    /// earlier acknowledgments.
     pub fn restart(&mut self, sets: &QuorumSets) {
         self.tracker.restart(sets);
     }
@@ -158,7 +162,7 @@ impl PutFsm {
         self.tracker.nodes()
     }
 
-    /// Returns the replica position for which `node` receives the write.
+    /// Returns the replica set and preference list index for which `node` receives the write.
     #[must_use]
     pub fn position_of(&self, node: NodeId) -> Option<ReplicaPosition> {
         self.tracker.position_of(node)
@@ -176,7 +180,8 @@ impl PutFsm {
         self.tracker.is_complete()
     }
 
-    /// Returns `true` if every owner has sent a synced acknowledgment that counts toward the quorum.
+    /// Returns `true` if every owner has acknowledged the write as synced to disk, and each acknowledgment
+    /// counts toward the quorum.
     #[must_use]
     pub fn is_unanimous(&self) -> bool {
         let mut owners = self.tracker.participants.iter().filter(|participant| participant.is_owner);
@@ -305,7 +310,8 @@ impl PutFsm {
             && (participant.is_owner || !self.tracker.owner_of(participant).is_some_and(has_lost))
     }
 
-    /// Returns `true` if the participant has sent a synced acknowledgment that counts toward the quorum.
+    /// Returns `true` if a replica has acknowledged the write as synced to disk, and the acknowledgment
+    /// counts toward the quorum.
     fn is_synced(&self, participant: &Participant<Ack>) -> bool {
         matches!(&participant.response, Some(ResponseState::Ok(ack)) if ack.synced)
             && self.is_eligible(participant)
@@ -368,5 +374,6 @@ fn needs_fallback(response: &ResponseState<Ack>) -> bool {
     matches!(response, ResponseState::Failed(failure) if failure.allows_fallback())
 }
 
-/// The maximum number of zones that a receipt distinguishes: one for each replica of two sets.
+/// The maximum number of zones that are counted among a write's acknowledgments: one for each replica of a
+/// partition's old and new owners.
 const MAX_ZONES: usize = 2 * crate::tracker::MAX_REPLICAS;

@@ -40,9 +40,10 @@ pub struct ReplicaSet {
 /// The replica sets from which a request needs a quorum, each with its own threshold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuorumSets {
-    /// The owners that serve reads.
+    /// The partition's owners that currently serve reads, and the quorum required from them.
     pub current: ReplicaSet,
-    /// During a partition transfer, the other set of owners (old or new).
+    /// The second set of owners (old or new) from which a request also needs a quorum while its partition is
+    /// being transferred.
     pub pending: Option<ReplicaSet>,
     /// The required number of zones and each node's zone.
     pub zones: ZoneRequirement,
@@ -80,7 +81,8 @@ type PositionMask = [u32; MAX_SETS];
 pub(crate) struct Participant<T> {
     pub(crate) node: NodeId,
     positions: PositionMask,
-    /// Whether the node is an owner rather than a fallback or observer.
+    /// Whether a node takes part in the request as an owner (primary replica), not as a fallback or an extra
+    /// node outside the quorum.
     pub(crate) is_owner: bool,
     pub(crate) response: Option<ResponseState<T>>,
 }
@@ -94,7 +96,7 @@ pub(crate) enum ResponseState<T> {
 #[derive(Clone, Debug)]
 pub(crate) struct QuorumTracker<T> {
     required: [u8; MAX_SETS],
-    /// The replica positions of all owners.
+    /// A bitmask of the preference list positions that have an owner, in each of the request's replica sets.
     owner_positions: PositionMask,
     pub(crate) participants: Vec<Participant<T>>,
     zones: ZoneRequirement,
@@ -104,7 +106,7 @@ pub(crate) struct QuorumTracker<T> {
 }
 
 impl<T> Participant<T> {
-    /// Returns `true` if the participant has a replica position in `set`.
+    /// Returns `true` if this node answers the request for a replica in the given set of owners.
     pub(crate) const fn is_in_set(&self, set: usize) -> bool {
         self.positions[set] != 0
     }
@@ -213,7 +215,8 @@ impl<T> QuorumTracker<T> {
         is_new
     }
 
-    /// Returns the next replica position that needs a fallback, if the fallback limit allows one.
+    /// Returns the next preference list position whose replica needs a fallback node for this request, if the
+    /// fallback limit allows one.
     ///
     /// `needs_fallback` selects the responses after which a participant no longer fills its position.
     pub(crate) fn next_unfilled(
@@ -298,8 +301,8 @@ impl<T> QuorumTracker<T> {
         }
     }
 
-    /// Returns `true` if the participants selected by `is_eligible` fill the required positions in each
-    /// replica set.
+    /// Returns `true` if the nodes selected by `is_eligible` represent enough distinct replicas to reach R or
+    /// W in each replica set.
     pub(crate) fn is_quorum_reached(&self, is_eligible: impl Fn(&Participant<T>) -> bool) -> bool {
         let positions = self.positions_of(is_eligible);
         (0..MAX_SETS).all(|set| positions[set].count_ones() >= u32::from(self.required[set]))
@@ -336,8 +339,8 @@ impl<T> QuorumTracker<T> {
         })
     }
 
-    /// Returns the number of zones with eligible replicas in `set`, before or after hinted handoff, whichever
-    /// is smaller.
+    /// Returns the number of zones that a replica set's counted replies span, taking fallbacks' own zones or
+    /// their owners' zones, whichever gives fewer.
     fn zones_in(&self, set: usize, is_eligible: impl Fn(&Participant<T>) -> bool) -> usize {
         let counted = || self.distinct(|participant| participant.is_in_set(set) && is_eligible(participant));
         let owner = |participant: &Participant<T>| {
@@ -360,8 +363,8 @@ impl<T> QuorumTracker<T> {
         (0..MAX_SETS).filter(|&set| self.owner_positions[set] != 0)
     }
 
-    /// Returns `true` if the participants selected by `is_eligible` fill `required` positions in each replica
-    /// set.
+    /// Returns `true` if the nodes selected by `is_eligible` represent `required` distinct replicas in each
+    /// replica set, or all replicas of a smaller set.
     ///
     /// A set with fewer positions must be filled completely.
     pub(crate) fn meets_quorum(
@@ -379,7 +382,8 @@ impl<T> QuorumTracker<T> {
         })
     }
 
-    /// Returns `true` if the quorum can still be reached, assuming that fallbacks take unfilled positions.
+    /// Returns `true` if the request can still reach its quorum, assuming that the remaining fallback nodes
+    /// replace failed owners.
     ///
     /// `is_eligible` selects the participants that count toward the quorum or still may.
     pub(crate) fn can_meet_quorum(
@@ -390,8 +394,8 @@ impl<T> QuorumTracker<T> {
         self.can_reach(|set| u32::from(self.required[set]), is_eligible, needs_fallback)
     }
 
-    /// Returns `true` if `required` positions in each replica set (or all positions of a smaller set) can
-    /// still be filled.
+    /// Returns `true` if `required` replicas in each replica set (or all of a smaller set) can still respond,
+    /// counting possible fallback nodes.
     pub(crate) fn can_fill(
         &self,
         required: u8,
@@ -418,7 +422,8 @@ impl<T> QuorumTracker<T> {
         })
     }
 
-    /// Returns the participants selected by `is_eligible` that represent distinct replicas, owners first.
+    /// Returns the request's nodes selected by `is_eligible`, owners first, without fallbacks that stand in
+    /// for a replica already counted.
     ///
     /// A fallback whose positions are already filled is skipped: after hinted handoff, it and its owner are
     /// one replica.

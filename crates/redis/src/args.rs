@@ -15,7 +15,7 @@ pub(crate) struct Args<'a> {
     pub(crate) arguments: std::vec::IntoIter<Bytes>,
 }
 
-/// An option or subcommand name, in lowercase and as the client sent it.
+/// An option or subcommand name of a Redis command, both in lowercase and as the client sent it.
 pub(crate) struct Word {
     pub(crate) lower: String,
     pub(crate) original: String,

@@ -33,13 +33,15 @@ fn read_set(key: Key, render: impl FnOnce(&Set) -> Reply + Send + 'static) -> Pl
     })
 }
 
-/// Plans a read of a hash, whose reply `render` computes from the hash and the remaining arguments.
+/// Builds the execution plan of a Redis command that reads a hash, whose reply `render` computes from the
+/// hash and the remaining arguments.
 pub(crate) fn query_hash(args: &mut Args<'_>, render: fn(&Hash, &[Bytes]) -> Reply) -> Outcome<Plan> {
     let (key, fields) = (args.key()?, args.rest());
     Ok(read_hash(key, move |hash| render(hash, &fields)))
 }
 
-/// Plans a read of a set, whose reply `render` computes from the set and the remaining arguments.
+/// Builds the execution plan of a Redis command that reads a set, whose reply `render` computes from the set
+/// and the remaining arguments.
 pub(crate) fn query_set(args: &mut Args<'_>, render: fn(&Set, &[Bytes]) -> Reply) -> Outcome<Plan> {
     let (key, members) = (args.key()?, args.rest());
     Ok(read_set(key, move |set| render(set, &members)))
@@ -61,7 +63,8 @@ pub(crate) fn smismember(set: &Set, members: &[Bytes]) -> Reply {
     Reply::Array(members.iter().map(|member| set.contains(member).into()).collect())
 }
 
-/// Plans a write whose remaining arguments are hash fields or set members.
+/// Builds the execution plan of a Redis write command whose arguments after the key are hash fields or set
+/// members.
 pub(crate) fn with_names(args: &mut Args<'_>, command: fn(Vec<Bytes>) -> Command) -> Outcome<Plan> {
     Ok(Plan::write(args.key()?, command(args.rest()), passthrough))
 }

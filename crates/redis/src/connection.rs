@@ -28,10 +28,10 @@ use crate::table::CommandSpec;
 const READ_CHUNK_BYTES: usize = 16 << 10;
 /// The memory that each connection may use without a permit from the node's memory pool, in bytes.
 const UNTRACKED_BYTES: usize = 3 * READ_CHUNK_BYTES;
-/// The number of bytes by which a request may exceed the maximum value size.
+/// The number of bytes by which a whole Redis request may exceed the maximum value size.
 const REQUEST_OVERHEAD_BYTES: usize = 8 << 20;
-/// The maximum number of requests in a batch, and the maximum number of reads among them, whose replies may
-/// be large.
+/// The maximum number of pipelined Redis requests in one batch, and the maximum number of reads among them,
+/// whose replies may be large.
 const BATCH_LIMITS: (usize, usize) = (128, 32);
 
 pub(crate) struct Connection {
@@ -109,7 +109,8 @@ impl Connection {
         tokio::time::timeout(AUTH_FAILURE_DELAY, stream.shutdown()).await?
     }
 
-    /// Parses and plans buffered requests until the batch is full or the input is exhausted.
+    /// Parses buffered Redis requests into execution plans until the connection's batch is full or the input
+    /// is exhausted.
     fn parse_requests(&mut self) {
         let (max_argument_bytes, mut reads) = (self.session.server.handle.shared.max_value_bytes, 0);
         while self.batch.len() < BATCH_LIMITS.0
@@ -155,7 +156,8 @@ impl Connection {
         self.session.server.commands.fetch_add(self.batch.len() as u64, Ordering::Relaxed);
     }
 
-    /// Plans a command, or queues it after `MULTI`.
+    /// Authorizes a Redis command and adds its execution plan to the connection's batch, or queues the
+    /// command inside a `MULTI` transaction.
     fn plan_command(&mut self, words: Vec<Bytes>) -> Outcome<()> {
         // Any web page can make a browser send a request to this port, with commands in its body.
         if [&b"post"[..], b"host:"].iter().any(|word| words[0].eq_ignore_ascii_case(word)) {
@@ -203,8 +205,8 @@ impl Connection {
         }
     }
 
-    /// Adds a plan to the batch, and returns an error if there is no memory for the plan and its `arguments`
-    /// bytes.
+    /// Adds a Redis command's execution plan to the connection's batch, and returns an error if there is no
+    /// memory for it and its `arguments` bytes.
     fn push_plan(&mut self, plan: Plan, arguments: usize) -> Outcome<()> {
         self.batch_bytes += plan.memory() + arguments;
         // Such a command has already modified the session, so it must not fail.

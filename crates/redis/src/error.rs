@@ -18,7 +18,7 @@ use crate::session::Session;
 const TRY_AGAIN_CODE: &str = "TRYAGAIN";
 const UNAVAILABLE_CODE: &str = "UNAVAILABLE";
 
-/// The result of a command step, whose error is a Redis error reply.
+/// The result of parsing or running a Redis command, whose error is a Redis error reply.
 pub(crate) type Outcome<T = Reply> = Result<T, Reply>;
 
 pub(crate) fn coded(code: &str, text: impl Display) -> Reply {

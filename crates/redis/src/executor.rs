@@ -23,16 +23,18 @@ use crate::error::{Outcome, error, from_request_error, may_be_stored, out_of_mem
 use crate::plan::{Action, Entry, Fold, Query, Render, STEP_BYTES, Step, as_ok};
 use crate::server::Server;
 
-/// The number of recent writes for which a connection guarantees read-your-writes, regardless of R and W.
+/// The number of recent writes that a connection tracks to provide read-your-writes, regardless of R and W.
 const MAX_RECENT_WRITES: usize = 64;
 /// The maximum number of retries of a write on an overloaded node. With linear backoff, the retries take
 /// three seconds in total.
 const MAX_BUSY_RETRIES: u32 = 16;
 const BUSY_BACKOFF_STEP: Duration = Duration::from_millis(22);
-/// The value size above which the executor yields to other connections between queries on the value.
+/// The value size in bytes above which a Redis connection yields to other connections between read commands
+/// on the same value.
 const YIELD_THRESHOLD_BYTES: usize = 16 << 10;
 
-/// The keys that a connection wrote most recently, each with the context of its write.
+/// The keys that a Redis connection wrote most recently, each with the causal context of its write, for
+/// read-your-writes.
 pub(crate) type RecentWrites = VecDeque<(Key, Bytes)>;
 
 /// The executor of one batch of commands from a connection.
@@ -40,13 +42,14 @@ pub(crate) struct Executor<'a> {
     pub(crate) server: &'a Server,
     pub(crate) client_id: ClientId,
     pub(crate) recent_writes: &'a mut RecentWrites,
-    /// The memory permits for large replies.
+    /// The memory reservations held for large replies to a batch of Redis commands.
     pub(crate) permits: Vec<Permit<ClientId>>,
     /// Whether any write in the pipeline may be stored.
     pub(crate) has_written: bool,
 }
 
-/// Consecutive steps on one key that share a single get (queries) or a single put (commands).
+/// Consecutive Redis operations on one key that are combined into a single get (if reads) or a single put (if
+/// writes).
 struct KeyBatch {
     key: Key,
     /// The number of Redis command batches for the same key that must run before this one.
@@ -59,7 +62,8 @@ struct KeyBatch {
     renders: Vec<Render>,
 }
 
-/// The replies and write context produced by a `KeyBatch`.
+/// The replies, memory reservations and causal context produced by running a batch of Redis operations on one
+/// key.
 #[derive(Default)]
 struct KeyBatchResult {
     replies: Vec<Reply>,
@@ -70,7 +74,8 @@ struct KeyBatchResult {
 }
 
 impl KeyBatch {
-    /// Returns `true` if the step can join this batch, given that a put is limited to about `max_bytes`.
+    /// Returns `true` if a Redis operation can share the get or put of this single-key batch, given that a
+    /// put is limited to about `max_bytes`.
     fn can_append(&self, Step { key, action, multi }: &Step, max_bytes: usize) -> bool {
         let fits = |command: &Command| {
             self.commands.len() < limits::MAX_COMMANDS
@@ -145,7 +150,8 @@ impl Executor<'_> {
         replies
     }
 
-    /// Runs each command of a batch as a separate put.
+    /// Runs each Redis command of a single-key batch as a separate put, after the combined put exceeded the
+    /// size limit.
     ///
     /// An oversized command must not fail the commands of other callers that share the connection.
     async fn run_individually(&mut self, batch: &mut KeyBatch) -> Vec<Reply> {
@@ -193,7 +199,8 @@ impl Executor<'_> {
         self.server.handle.shared.memory_pool.try_acquire(self.client_id.clone(), bytes)
     }
 
-    /// Sends the get or put for a batch, and reserves memory for the replies as soon as they arrive.
+    /// Sends the get or put for a batch of Redis operations on one key, and reserves memory for the replies
+    /// as soon as they arrive.
     async fn send(&self, batch: &mut KeyBatch) -> Result<KeyBatchResult, RequestError> {
         let mut result = KeyBatchResult::default();
         if batch.commands.is_empty() {
@@ -221,8 +228,8 @@ impl Executor<'_> {
         Ok(KeyBatchResult { context: stored.context, ..result })
     }
 
-    /// Appends a reply that keeps `retained` bytes alive, or the `fallback` error if there is no memory for
-    /// the reply.
+    /// Appends a Redis reply and reserves memory for it or the `retained` bytes it references, or appends the
+    /// `fallback` error if there is no memory.
     fn push_reply(
         &self,
         result: &mut KeyBatchResult,
@@ -283,7 +290,8 @@ impl Executor<'_> {
         }
     }
 
-    /// Records a batch's write for read-your-writes, and returns the batch's replies.
+    /// Returns the replies of a batch of Redis operations on one key, and remembers its write for the
+    /// connection's read-your-writes guarantee.
     fn record_outcome(
         &mut self,
         batch: &KeyBatch,

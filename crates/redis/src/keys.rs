@@ -16,7 +16,7 @@ use crate::session::DATABASES;
 #[derive(Clone, Copy)]
 pub(crate) struct ExpiryUnit {
     millis: i64,
-    /// Whether the argument is a Unix time rather than relative to the current time.
+    /// Whether a Redis expiry argument is a Unix time rather than relative to the current time.
     is_absolute: bool,
 }
 

@@ -20,11 +20,12 @@ use crate::executor::Executor;
 use crate::plan;
 use crate::plan::{Action, BarrierCommand, ScanOptions, Step};
 
-/// The maximum number of keys that one `SCAN` call aims to return, and the maximum number of pages that it
-/// reads.
+/// The maximum number of keys that one Redis `SCAN` call aims to return, and the maximum number of internal
+/// listing pages that it reads.
 const SCAN_LIMITS: (usize, usize) = (1_000, 256);
 
-/// The cursor and permit of a key listing in progress.
+/// The state of a Redis key listing in progress: its bucket, its cursor, and its slot among the allowed
+/// concurrent listings.
 struct Pages {
     bucket: Option<&'static str>,
     /// The cursor for the next page, or `None` after the last page.

@@ -8,15 +8,17 @@ use gramme_resp::{Pattern, Reply};
 
 use crate::error::{Outcome, from_command_error};
 
-/// The estimated memory for one step and a small reply, in bytes.
+/// The estimated memory for one single-key read or write of a Redis command and its small reply, in bytes.
 pub(crate) const STEP_BYTES: usize = 512;
 
 pub(crate) enum Plan {
-    /// A reply that is already complete and needs no key access.
+    /// The execution plan of a Redis command whose reply is already known and needs no key access.
     Done(Reply),
-    /// Single-key reads or writes, and the rule that combines their replies.
+    /// The execution plan of a Redis command as single-key reads or writes, and the rule that combines their
+    /// replies.
     Steps(Vec<Step>, Fold),
-    /// A command that runs after all earlier commands and before all later ones.
+    /// A Redis command, such as `RENAME` or `SCAN`, that runs after all earlier commands in the pipeline and
+    /// before all later ones.
     Barrier(Box<BarrierCommand>),
 }
 
@@ -119,7 +121,8 @@ impl From<BarrierCommand> for Plan {
 }
 
 impl Fold {
-    /// Combines the replies of a command's steps into one reply. If any step failed, returns the first error.
+    /// Combines the replies of a Redis command's single-key operations into one reply: the first, their sum
+    /// or an array. If any step failed, returns the first error.
     pub(crate) fn apply(self, mut replies: Vec<Reply>) -> Reply {
         let number = |reply: &Reply| if let Reply::Integer(number) = reply { *number } else { 0 };
         match (replies.iter().position(|reply| matches!(reply, Reply::Error(_))), self) {

@@ -11,15 +11,15 @@ use tokio::sync::Semaphore;
 /// The node handle, limits and statistics shared by all Redis connections of a node.
 pub struct Server {
     pub(crate) handle: Handle,
-    /// Whether remote clients are allowed even though no users are configured.
+    /// Whether remote Redis clients may run commands without authentication while no users are configured.
     pub(crate) is_insecure: bool,
     /// A semaphore that limits concurrent gets and puts. Under load, Redis clients expect to wait rather than
     /// be rejected.
     pub(crate) permits: Semaphore,
-    /// The maximum number of `permits` that one connection holds at a time.
+    /// The maximum number of gets and puts that one Redis connection runs concurrently.
     pub(crate) max_permits_per_connection: usize,
-    /// The maximum size of one memory permit in bytes, needed because an unused memory pool grants any
-    /// amount.
+    /// The maximum size of one memory reservation by a Redis connection, in bytes, needed because an unused
+    /// memory pool grants any amount.
     pub(crate) max_permit_bytes: u64,
     pub(crate) started_at: Instant,
     pub(crate) run_id: u128,

@@ -54,7 +54,7 @@ pub(crate) struct Multi {
     /// The memory used by the queued commands, in bytes.
     pub(crate) memory: usize,
     pub(crate) has_failed: bool,
-    /// Whether a queued `SELECT` changes the database for later commands.
+    /// Whether a Redis transaction has queued a `SELECT`, which changes the database for its later commands.
     pub(crate) has_selected: bool,
 }
 

@@ -74,7 +74,7 @@ pub(crate) fn setex(args: &mut Args<'_>, unit: ExpiryUnit) -> Outcome<Plan> {
     Ok(Plan::write(key, Command::set(content(args)?, expiry), as_ok))
 }
 
-/// Plans a `SETNX` or `GETSET` command.
+/// Builds the execution plan of a Redis `SETNX` or `GETSET` command.
 pub(crate) fn set_with(args: &mut Args<'_>, if_exists: Option<bool>, return_previous: bool) -> Outcome<Plan> {
     let (key, content) = (args.key()?, content(args)?);
     Ok(Plan::write(
@@ -108,7 +108,7 @@ pub(crate) fn getex(args: &mut Args<'_>) -> Outcome<Plan> {
     Ok(Plan::write(key, Command::GetEx(new_expiry), passthrough))
 }
 
-/// Plans an `INCR`, `INCRBY`, `DECR` or `DECRBY` command. `sign` is 1 or -1.
+/// Builds the execution plan of a Redis `INCR`, `INCRBY`, `DECR` or `DECRBY` command. `sign` is 1 or -1.
 pub(crate) fn incr(args: &mut Args<'_>, sign: i64) -> Outcome<Plan> {
     let key = args.key()?;
     let amount = if args.arguments.len() == 0 { 1 } else { args.integer()? };

@@ -16,7 +16,7 @@ use crate::session::Session;
 use crate::unsupported::unknown_command;
 use crate::{handshake, info, plan, strings};
 
-/// The name, arity, required access and planning function of a Redis command.
+/// The name, arity and required access of a Redis command, and the function that builds its execution plan.
 ///
 /// As in Redis, the arity includes the name, and a negative arity is a minimum.
 pub(crate) struct CommandSpec(&'static str, i8, Access, fn(&mut Args<'_>) -> Outcome<Plan>);

@@ -32,11 +32,12 @@ use gramme_wire::peer::{Hint, HintReply, ReplicaStatus};
 
 /// The interval between checks for deliverable hints, in microseconds.
 const ROUND_INTERVAL_US: u64 = 5_000_000;
-/// The maximum number of in-flight hint deliveries per pass.
+/// The maximum number of in-flight hint deliveries for one target node.
 const MAX_CONCURRENT_DELIVERIES: usize = 32;
 /// The timeout of a hint delivery, in microseconds.
 const DELIVERY_TIMEOUT_US: u64 = 10_000_000;
-/// The rate limit for all handoff passes until the background throttle sets one, in bytes per second.
+/// The rate limit for all hinted handoff deliveries until the background throttle sets one, in bytes per
+/// second.
 const INITIAL_BYTES_PER_SECOND: u64 = 16 << 20;
 
 /// The hinted handoff state of one shard, which delivers stored hints to their owners.
@@ -44,16 +45,18 @@ const INITIAL_BYTES_PER_SECOND: u64 = 16 << 20;
 pub struct HintedHandoff {
     token_bucket: TokenBucket,
     passes: BTreeMap<NodeId, HandoffPass>,
-    /// The in-flight deliveries, by ID. Higher IDs have later deadlines.
+    /// The in-flight hint deliveries, by ID. Higher IDs have later deadlines.
     deliveries: BTreeMap<u64, Delivery>,
     /// The hint delivery that each in-flight request belongs to.
     requests: BTreeMap<RequestId, u64>,
-    /// The hint at which the last pass for each target failed.
+    /// The hint at which the last hinted handoff attempt for each target node failed, after which the next
+    /// attempt resumes.
     ///
     /// The next pass resumes after that hint and then restarts from the first hint. Hints for a removed node
     /// go to several owners, and one owner that is down must not block delivery to the rest.
     failed_at: BTreeMap<NodeId, HashedKey>,
-    /// For each target, the latest time for which all hints held at that time have been delivered.
+    /// For each target node of hinted handoff, the latest time for which all hints held at that time have
+    /// been delivered.
     delivered: BTreeMap<NodeId, Instant>,
     /// The next node, in round-robin order, to which hinted handoff delivers hints. Targets are served
     /// round-robin while the rate limit applies.
@@ -61,7 +64,7 @@ pub struct HintedHandoff {
     timer: Option<Instant>,
 }
 
-/// One pass through the hints stored for a target node.
+/// One attempt to deliver all the hints stored for a target node, in order.
 #[derive(Debug)]
 pub struct HandoffPass {
     number: u64,
@@ -69,12 +72,13 @@ pub struct HandoffPass {
     pub delivered: u64,
     /// The time at which this hinted handoff pass through a target node's hints started.
     pub started_at: Instant,
-    /// Hints that were read but not sent yet.
+    /// The hints that were read from storage but not yet sent to their target node.
     waiting: VecDeque<(HashedKey, Bytes)>,
     in_flight: usize,
-    /// Whether any hint was rejected.
+    /// Whether any hint was rejected during this attempt to deliver a node's hints, and so remains stored.
     is_partial: bool,
-    /// Whether the pass resumed after a failed pass instead of starting at the first hint.
+    /// Whether this attempt to deliver a node's hints resumed where a failed attempt stopped, instead of
+    /// starting at the first hint.
     is_resumed: bool,
     scan: ScanState,
 }
@@ -83,7 +87,7 @@ pub struct HandoffPass {
 enum ScanState {
     /// A page of hints is being read from storage for hinted handoff.
     InFlight,
-    /// The next page starts after this hint.
+    /// Hinted handoff has more hints to read from storage, starting after this key.
     After(HashedKey),
     Done,
 }
@@ -98,7 +102,8 @@ struct Delivery {
     deadline: Instant,
     /// The number of owners that have not responded to this hint delivery.
     pending_owners: usize,
-    /// The first outcome of this hint delivery that is not [`DeliveryResult::Stored`], if there is one.
+    /// The result of this hint delivery so far: the first rejection or failure by an owner, or success if
+    /// there was none.
     outcome: DeliveryResult,
 }
 
@@ -108,7 +113,7 @@ enum DeliveryResult {
     Stored,
     /// The owner rejected this hint.
     Rejected,
-    /// The owner is unreachable or overloaded, which ends the pass.
+    /// The hint's owner is unreachable or overloaded, which ends the current attempt to deliver its hints.
     Failed,
 }
 
@@ -140,7 +145,7 @@ impl Default for HintedHandoff {
 }
 
 impl HintedHandoff {
-    /// Returns the handoff pass for `target`, if one is in progress.
+    /// Returns the in-progress attempt to deliver the hints stored for `target`, if there is one.
     pub fn pass(&self, target: NodeId) -> Option<&HandoffPass> {
         self.passes.get(&target)
     }
@@ -150,7 +155,8 @@ impl HintedHandoff {
         self.delivered.get(&target).copied()
     }
 
-    /// Starts a handoff pass for each node that has deliverable hints, and schedules the next round.
+    /// Starts delivering stored hints to each node that can receive them, and schedules the next periodic
+    /// check.
     pub fn on_round(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
         local.cx.timers.set(now + ROUND_INTERVAL_US, Timer::HandoffRound);
@@ -175,7 +181,7 @@ impl HintedHandoff {
         self.drive(local);
     }
 
-    /// Fails the hint deliveries that have timed out, and continues the handoff passes.
+    /// Fails the hint deliveries that have timed out, and continues delivering the remaining hints.
     pub fn on_timer(&mut self, local: &mut ShardContext<'_>) {
         self.timer = None;
         let now = local.cx.now.monotonic;
@@ -187,7 +193,8 @@ impl HintedHandoff {
         self.drive(local);
     }
 
-    /// Starts a handoff pass for each of `targets` whose hints can be delivered and that has no pass yet.
+    /// Starts delivering the stored hints of each node in `targets` that is alive or leaving the cluster,
+    /// unless their delivery is already running.
     fn start_passes(&mut self, local: &mut ShardContext<'_>, targets: Vec<NodeId>) {
         let cluster = local.cluster;
         let layout = cluster.map.layout();
@@ -219,7 +226,7 @@ impl HintedHandoff {
         self.passes.insert(target, pass);
     }
 
-    /// Handles a page of hints read from storage for the pass with ID `number`.
+    /// Handles a page of hints read from storage for the hinted handoff attempt with ID `number`.
     pub fn on_page(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -243,7 +250,8 @@ impl HintedHandoff {
         self.drive(local);
     }
 
-    /// Sends as many hints as the limits allow, reads the next pages, and finishes the completed passes.
+    /// Sends as many hints as the rate and concurrency limits allow, reads further pages of hints, and
+    /// finishes handoff for completed target nodes.
     fn drive(&mut self, local: &mut ShardContext<'_>) {
         self.token_bucket.refill(local.cx.now.monotonic.0);
         let round_robin = self.passes.range(self.next_target..).chain(self.passes.range(..self.next_target));

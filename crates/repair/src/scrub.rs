@@ -38,27 +38,35 @@ use gramme_wire::peer::{GroupSize, Priority};
 
 /// The interval between checks for scrub and tombstone GC work, in microseconds.
 const POLL_INTERVAL_US: u64 = 1_000_000;
-/// The check interval while many keys are waiting for tombstone GC, in microseconds.
+/// The shorter interval between tombstone GC batches while many keys are waiting for collection, in
+/// microseconds.
 const BUSY_POLL_INTERVAL_US: u64 = 50_000;
-/// The rate limit cost of each scanned row in addition to its size, in bytes.
+/// The bytes that the scrub charges to its rate limit for each scanned row, in addition to the row's size.
 const ROW_COST_BYTES: u64 = 256;
-/// The rate limit cost of looking up a single key, in bytes. The storage engine reads a whole page for it.
+/// The bytes that tombstone GC charges to the scrub's rate limit for looking up a single key. The storage
+/// engine reads a whole page for it.
 const LOOKUP_COST_BYTES: u64 = 4_096;
 /// The maximum number of keys looked up in one tombstone GC batch.
 const GC_BATCH_SIZE: usize = 256;
-/// The maximum number of expired leaf ranges skipped in one step because the owners' clocks are unknown.
+/// The maximum number of Merkle leaf ranges with expired values that the scrub postpones in one step because
+/// the owners' clocks are unknown.
 const MAX_SKIPPED_LEAVES: usize = 256;
-/// The maximum number of mismatched leaves queued for a recheck. The next pass finds the rest.
+/// The maximum number of Merkle leaves that the scrub queues for a recheck because their rows did not match
+/// their digest. The next pass finds the rest.
 const MAX_MISMATCHED_LEAVES: usize = 1_024;
-/// The maximum number of further rechecks of a leaf that keeps changing. The next pass returns to it.
+/// The maximum number of times that the scrub rereads a Merkle leaf whose rows mismatch its digest while the
+/// partition keeps changing. The next pass returns to it.
 const MAX_RECHECKS: u8 = 8;
-/// A leaf is rescanned once one in this many of its rows has expired, instead of after each expiry.
+/// The scrub rescans a Merkle leaf to purge expired values once one in this many of its rows has expired,
+/// instead of after each expiry.
 const EXPIRED_FRACTION_DIVISOR: usize = 8;
 
-/// The maximum number of oversized key groups that are tracked.
+/// The maximum number of oversized key groups (keys that share a partition key) that the scrub tracks for the
+/// cluster status.
 const MAX_LARGE_GROUPS: usize = 8;
 
-/// One scrub pass over a set of partitions.
+/// One background scan of a set of partitions that verifies rows, purges expired values and collects
+/// tombstones.
 #[derive(Debug)]
 struct ScrubPass {
     started_at: Instant,
@@ -79,24 +87,28 @@ struct ScrubCursor {
     leaf: u32,
     last: u32,
     after: Option<HashedKey>,
-    /// The partition's change marker when the pending page was requested, or `None` if no page is pending.
+    /// A marker of the partition's modification state when the scrub requested its pending page of rows, or
+    /// `None` if no page is pending.
     requested_at_change: Option<ChangeMarker>,
     /// The slowest known clock among the owners, as Unix time in milliseconds, or `None` unless a majority is
     /// known.
     slowest_clock_ms: Option<u64>,
-    /// The digest sum of the leaf's rows so far, or `None` if a row could not be decoded.
+    /// The key count and digest sum of the rows that the scrub has read from the current Merkle leaf, or
+    /// `None` if one was undecodable.
     sum: Option<Leaf>,
     rows: usize,
     /// The next expiry time of each row that the scrub has read and that has one.
     expiries: Vec<u64>,
-    /// For a recheck, the partition's change marker at the start and the number of earlier rechecks. If the
-    /// marker stays the same, the rows must match the leaf's digest.
+    /// For the scrub's recheck of a mismatched Merkle leaf, a marker of the partition's modification state at
+    /// the start and the number of earlier rechecks. If the marker stays the same, the rows must match the
+    /// leaf's digest.
     recheck: Option<(ChangeMarker, u8)>,
     /// The total size of the rows that the scrub cursor has read. For a scan of the whole partition,
     /// `changes` is its change count at the start.
     bytes: u64,
     changes: Option<u64>,
-    /// The leaf's oversized key groups, followed by the group being read.
+    /// The oversized key groups (keys that share a partition key) that the scrub found in the current Merkle
+    /// leaf, followed by the group being read.
     groups: Vec<GroupSize>,
 }
 
@@ -110,12 +122,14 @@ pub struct Scrub {
     cursor: Option<ScrubCursor>,
     /// The ID of the scrub's current cursor over a partition's rows. Pages for earlier cursors are ignored.
     cursor_id: u64,
-    /// The leaves whose rows did not match their digest, with the number of rechecks so far.
+    /// The Merkle leaves whose rows did not match their digest during the scrub, with the number of rechecks
+    /// so far.
     mismatched_leaves: BTreeMap<(PartitionId, u32), u8>,
-    /// Whether the full scrub pass runs next, as it alternates with scans of single Merkle leaves. The pass
-    /// alternates with single leaves, so that neither starves the other.
+    /// Whether the scrub next scans a whole partition of its current pass, instead of single Merkle leaves.
+    /// The pass alternates with single leaves, so that neither starves the other.
     is_pass_next: bool,
-    /// The key groups that were oversized when they were last scanned.
+    /// The key groups (keys that share a partition key) that exceeded the size threshold when the scrub last
+    /// scanned them.
     oversized_groups: Vec<(HashedKey, GroupSize)>,
 }
 
@@ -148,7 +162,8 @@ impl Scrub {
         Some(ScrubProgress { done: done as u64, total: pass.total as u64, elapsed_us })
     }
 
-    /// Returns the oversized key groups whose Merkle leaves are still large enough to contain them.
+    /// Returns the oversized key groups (keys that share a partition key) that the scrub found and whose
+    /// Merkle leaves are still large enough to contain them.
     pub fn large_groups(&self, store: &ShardStore) -> Vec<GroupSize> {
         let current = |(hashed_key, group): &(HashedKey, GroupSize)| {
             let keys = store.leaf(hashed_key.partition, store.leaf_of(hashed_key))?.count.min(group.keys);
@@ -182,7 +197,8 @@ impl Scrub {
         count == GC_BATCH_SIZE
     }
 
-    /// Starts a full pass if one is due, and otherwise a pass over the partitions whose GC queue overflowed.
+    /// Starts a scrub of all partitions if one is due, and otherwise of the partitions whose tombstone GC
+    /// queue overflowed.
     fn start_pass(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
         let is_full = now >= self.next;
@@ -207,7 +223,7 @@ impl Scrub {
         self.token_bucket.has_tokens() && !store.is_overloaded(cx) && !store.is_full(cx, Priority::Background)
     }
 
-    /// Starts reading the next page of rows, if there is one and the rate limit allows it.
+    /// Starts reading the scrub's next page of rows, if there is one and the rate limit allows it.
     fn drive(&mut self, local: &mut ShardContext<'_>) {
         if self.cursor.as_ref().is_some_and(|cursor| cursor.requested_at_change.is_some())
             || !self.can_read(local)
@@ -309,7 +325,8 @@ impl Scrub {
         self.drive(local);
     }
 
-    /// Verifies a fully read leaf against its digest, and schedules its next expiry scan.
+    /// Verifies a Merkle leaf that the scrub has fully read against its digest, and schedules its next scan
+    /// for expired values.
     fn finish_leaf(&mut self, local: &mut ShardContext<'_>, cursor: &mut ScrubCursor) {
         let (partition, number) = (cursor.partition, cursor.leaf);
         let leaf = local.store.leaf(partition, number);
@@ -427,7 +444,8 @@ impl ScrubCursor {
         }
     }
 
-    /// Adds a row to the size of its key group, if it belongs to one.
+    /// Adds a scrubbed row to the measured size of its key group (keys that share a partition key), if it
+    /// belongs to one.
     fn measure_group(&mut self, HashedKey { key, .. }: &HashedKey, bytes: u64) {
         match self.groups.last_mut() {
             Some(group) if group.key.partition_key() == key.partition_key() => {
@@ -463,7 +481,7 @@ const fn is_large(group: &GroupSize) -> bool {
     group.keys > limits::LARGE_GROUP_THRESHOLD.0 || group.bytes > limits::LARGE_GROUP_THRESHOLD.1
 }
 
-/// Returns the rate limit cost of reading `page`, in bytes.
+/// Returns the bytes that the scrub charges to its rate limit for reading a page of rows.
 fn cost(page: &ScanPage) -> u64 {
     page.rows.iter().map(|(_, stored)| ROW_COST_BYTES + stored.len() as u64).sum::<u64>() + ROW_COST_BYTES
 }

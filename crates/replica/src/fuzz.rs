@@ -8,7 +8,8 @@ use gramme_shard::{NewEpoch, Partition};
 use gramme_step::{StoredPartition, StoredState};
 use gramme_vclock::{Actor, Context};
 
-/// Decodes `input` as stored partition, property and timeline records, and as a client's signed context.
+/// Fuzzing entry point that decodes `input` as stored partition, bucket property and rollback detection
+/// records, and as a client's signed causal context.
 pub fn records(input: &[u8]) {
     let bytes = Bytes::copy_from_slice(input);
     let id = gramme_ring::PartitionId { prefix: 0, depth: 0 };

@@ -32,13 +32,14 @@ pub(crate) struct GlobalStep<'a> {
     pub(crate) transfers: &'a mut Transfers,
     pub(crate) plan_manager: &'a mut PlanManager,
     pub(crate) consensus: &'a mut LayoutConsensus,
-    /// Shard 0, which runs the node-wide (global) steps.
+    /// The node's first shard, which runs the node-wide operations such as layout changes and heartbeats.
     pub(crate) shard: &'a mut Shard,
     pub(crate) other_shards: Vec<&'a mut Shard>,
 }
 
 impl GlobalStep<'_> {
-    /// Runs the global tasks that the shards have queued, until none remain.
+    /// Runs the node-wide tasks, such as layout changes and heartbeats, that the shards have queued, until
+    /// none remain.
     pub(crate) fn step(&mut self, now: Now, out: &mut Vec<Effect>) {
         out.append(&mut self.shard.cx.out);
         std::mem::swap(&mut self.shard.cx.out, out);
@@ -71,8 +72,8 @@ impl GlobalStep<'_> {
         next.or_else(|| other_shards.iter_mut().find_map(|other| other.cx.tasks.pop_front()))
     }
 
-    /// Moves the other shards' pending commits to shard 0's effects, so that they reach the log before
-    /// batches staged later.
+    /// Moves the other shards' pending storage commits to shard 0's output, so that they reach the commit log
+    /// before any later writes.
     fn gather_commits(&mut self) {
         for other in &mut self.other_shards {
             self.shard
@@ -82,7 +83,8 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// Ends the global step, and wakes each other shard that has effects other than commits to emit.
+    /// Ends a node-wide operation that locked all shards, and wakes each other shard that has output other
+    /// than storage commits to emit.
     fn end_step(&mut self) {
         self.gather_commits();
         let Self { shard, other_shards, .. } = self;
@@ -144,7 +146,7 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// Notifies `writer` once everything that any shard has staged is synced to disk.
+    /// Notifies `writer` once all writes that any shard has submitted so far are synced to disk.
     pub(crate) fn notify_after_barrier(&mut self, writer: WriteWaiter) {
         self.gather_commits();
         if self.other_shards.iter().any(|other| !other.cx.commits.last(DurabilityLevel::Synced).1) {
@@ -157,7 +159,8 @@ impl GlobalStep<'_> {
 
     // Data loss.
 
-    /// Puts all partitions into recovery after a rollback was detected.
+    /// Puts all partitions into recovery after detecting that this node's data was rolled back to an older
+    /// state.
     ///
     /// `record` is the timeline history that records the loss. `started_at_us` is the boot time of the lost
     /// run, as reported by a peer.
@@ -181,7 +184,8 @@ impl GlobalStep<'_> {
         self.propagate_eligibility();
     }
 
-    /// Resumes Paxos voting, once it is certain that no lost vote applied to the next layout or a later one.
+    /// Lets this node vote on cluster layouts again after data loss, once no lost Paxos vote can apply to the
+    /// next layout or a later one.
     pub(crate) fn resume_voting(&mut self) {
         self.for_each_shard(|_, shard| shard.store.resume_voting());
         self.shard.cx.commit(
@@ -435,7 +439,8 @@ impl GlobalStep<'_> {
 
 /// Handlers for anti-entropy requests that cover many partitions, possibly in several shards.
 impl GlobalStep<'_> {
-    /// Handles a peer's digest of the partitions that both nodes share in one range of the ring.
+    /// Responds to a peer's anti-entropy digest of the shared partitions in one ring range, with their Merkle
+    /// roots if the local digest differs.
     fn on_roots(&mut self, from: NodeId, id: RequestId, request: &Roots) {
         let (mut shared, mut ineligible) = (Vec::new(), Vec::new());
         self.for_each_shard(|cluster, shard| {
@@ -470,7 +475,8 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// Returns this node's seen-sets for the `partitions` that `peer` owns, as many as fit in one reply.
+    /// Returns this node's records of seen writes (seen-sets) for the `partitions` that `peer` owns, as many
+    /// as fit in one reply.
     fn seen_sets_for(&self, peer: NodeId, partitions: &[PartitionId]) -> Vec<PartitionSeenSet> {
         let (mut all, mut bytes) = (Vec::new(), 0);
         for &partition in partitions {

@@ -15,7 +15,7 @@ use gramme_wire::{MIN_VERSION, PeerMessage, VERSION};
 use crate::global::GlobalStep;
 use crate::shard::Shard;
 
-/// The maximum number of quorum-ineligible partitions listed in a heartbeat.
+/// The maximum number of partitions that a heartbeat lists as not counting toward quorums on this node.
 const MAX_LISTED_INELIGIBLE: usize = 256;
 /// The interval between heartbeats, in microseconds.
 ///
@@ -337,7 +337,8 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// Stores the peers' latest log positions if they have changed.
+    /// Persists the latest write-ahead log positions seen from peers, if they have changed, so that a later
+    /// rollback of a peer's data can be detected.
     fn persist_peer_positions(&mut self, level: DurabilityLevel) {
         if let Some(row) = self.cluster.rollback_detector.take_dirty_row(&self.cluster.map) {
             self.shard.cx.commit_and_notify(vec![row], level, WriteWaiter::None);

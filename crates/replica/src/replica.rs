@@ -62,7 +62,8 @@ impl Replica {
         self.shards.len()
     }
 
-    /// Returns a guard for running steps on a shard.
+    /// Returns a guard for running state machine steps on one of the node's shards, which acquires its locks
+    /// when a step runs.
     ///
     /// The guard may hold the locks of all shards after a global step, so do not call other methods of the
     /// replica until it is dropped.
@@ -145,7 +146,7 @@ impl Replica {
         self.local_id
     }
 
-    /// Returns the current layout.
+    /// Returns the current cluster layout, which lists the members and the owners of each partition.
     #[must_use]
     pub fn layout(&self) -> Arc<Layout> {
         self.read().cluster.map.shared_layout()
@@ -213,7 +214,7 @@ enum LockState<'a> {
 }
 
 impl ShardGuard<'_> {
-    /// Returns a description of the timers that fired in the last [`Input::Timer`].
+    /// Returns a text description of the timers that fired when this shard last handled a timer input.
     #[must_use]
     pub fn last_timers(&self) -> String {
         match &self.lock_state {

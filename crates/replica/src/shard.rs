@@ -108,7 +108,8 @@ impl Shard {
         }
     }
 
-    /// Processes completions and loopback messages until none remain.
+    /// Processes a shard's queued storage completions, stale-replica notices and messages from this node to
+    /// itself until none remain.
     pub(crate) fn run_until_idle(&mut self, cluster: &ClusterState) {
         loop {
             if let Some(peer) = self.cx.stale_replicas.pop() {
@@ -123,7 +124,7 @@ impl Shard {
         }
     }
 
-    /// Forwards the queued global tasks to shard 0, which runs global steps.
+    /// Forwards a shard's queued node-wide tasks to shard 0, which runs them with all shards locked.
     pub(crate) fn forward_tasks(&mut self, out: &mut Vec<Effect>) {
         for task in self.cx.tasks.drain(..) {
             match task {
@@ -146,7 +147,8 @@ impl Shard {
 
     // Requests and messages.
 
-    /// Starts a client request on this shard, or defers it to a global step if it is node-wide.
+    /// Starts a client request on this shard, or queues it to run with all shards locked if it concerns the
+    /// whole node or cluster.
     fn on_client(&mut self, cluster: &ClusterState, request_id: ClientRequestId, request: ClientRequest) {
         let Self { cx, store, coordinator, .. } = self;
         let local = &mut ShardContext { cx, cluster, store };
@@ -206,7 +208,8 @@ impl Shard {
         }
     }
 
-    /// Records the sender's log position from a message header.
+    /// Records the sender's write-ahead log position from a message header, so that a later rollback of the
+    /// sender's data can be detected.
     fn record_peer_position(&mut self, from: NodeId, message: &PeerMessage) {
         let from_request = message.request_header().map(|header| &header.log_position);
         if let Some(log_position) =
@@ -217,8 +220,8 @@ impl Shard {
         }
     }
 
-    /// Defers a request from a newer partition epoch until this node has that layout. Returns any other
-    /// message unchanged.
+    /// Defers a peer request that is based on a newer cluster layout for its partition until this node has
+    /// fetched that layout. Returns any other message unchanged.
     fn defer_if_newer_layout(
         &mut self,
         cluster: &ClusterState,
@@ -303,7 +306,8 @@ impl Shard {
         }
     }
 
-    /// Notifies all components of a request that `to` definitely did not execute.
+    /// Notifies the coordinator, hinted handoff, anti-entropy and partition cleanup that a peer definitely
+    /// did not execute a request.
     fn on_failed(&mut self, cluster: &ClusterState, to: NodeId, id: RequestId, failure: ReplicaError) {
         let Self { cx, store, coordinator, handoff, anti_entropy, cleanup, .. } = self;
         let local = &mut ShardContext { cx, cluster, store };
@@ -419,7 +423,8 @@ impl Shard {
         anti_entropy.on_data_loss(local);
     }
 
-    /// Ends recovery because an operator accepted the data loss. Returns the affected partitions.
+    /// Ends the recovery of this shard's partitions from other replicas, because an operator has accepted the
+    /// loss of any data still missing. Returns the affected partitions.
     pub(crate) fn accept_loss(&mut self, cluster: &ClusterState) -> Vec<RecoveringPartition> {
         let Self { cx, store, anti_entropy, .. } = self;
         let losses = anti_entropy.recovering_partitions(&ShardContext { cx, cluster, store });
@@ -483,7 +488,8 @@ impl Shard {
         }
     }
 
-    /// Advances partition transfers and cleanup. Returns `true` if former partitions remain to be drained or
+    /// Starts inbound partition transfers on this shard, and continues handing over and deleting the
+    /// partitions that this node no longer owns. Returns `true` if former partitions remain to be drained or
     /// deleted.
     pub(crate) fn drive_transfers(&mut self, cluster: &ClusterState) -> bool {
         let Self { cx, store, anti_entropy, cleanup, .. } = self;

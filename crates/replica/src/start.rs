@@ -34,7 +34,8 @@ pub enum StartError {
     /// A stored record is corrupt or was written by a newer release.
     #[error("the stored record of {what} cannot be used: {error}")]
     Record { what: String, error: DecodeError },
-    /// The store contains a partition that is not in the layout.
+    /// The node cannot start because its storage contains a partition that is not in the cluster layout,
+    /// which indicates data from another cluster.
     #[error(
         "the store contains partition {0}, which is not in the layout; the data directory and the ring \
          file belong to different clusters"
@@ -180,11 +181,12 @@ fn corrupt_record(what: &str) -> impl Fn(DecodeError) -> StartError {
     move |error| StartError::Record { what: what.to_owned(), error }
 }
 
-/// The hint totals recovered at startup.
+/// The per-target totals of stored hinted-handoff writes, as reconciled with storage at startup.
 #[derive(Default)]
 struct RecoveredHints {
     hint_backlogs: HintTotals,
-    /// The number of hints that are missing from storage.
+    /// The number of hinted-handoff writes that the stored totals count but that were not found in storage at
+    /// startup.
     lost: u64,
     /// The storage rows that hold the corrected hint totals, which the node may rely on after its next
     /// restart.
@@ -215,7 +217,8 @@ fn recover_hints(recovered: &StoredState) -> Result<RecoveredHints, StartError> 
     Ok(RecoveredHints { hint_backlogs, lost, rows })
 }
 
-/// Splits the stored partitions that the layout has already split, and returns them.
+/// At startup, splits the stored partitions that the cluster layout has already split, marks their children
+/// as corrupt, and returns the parents.
 ///
 /// This happens if the store is an old copy or has lost its most recent writes. The child partitions are
 /// marked as corrupt.

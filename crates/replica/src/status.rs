@@ -15,7 +15,8 @@ use crate::global::GlobalStep;
 use crate::shard::Shard;
 
 impl GlobalStep<'_> {
-    /// Returns `true` if every partition has a quorum. See [`Replica::is_ready`](crate::Replica::is_ready).
+    /// Returns `true` if every partition has enough reachable, quorum-eligible owners for the default read
+    /// and write quorums. See [`Replica::is_ready`](crate::Replica::is_ready).
     pub(crate) fn is_ready(&self) -> bool {
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
         let (layout, now) = (cluster.map.layout(), cx.now.monotonic);

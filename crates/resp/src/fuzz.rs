@@ -6,8 +6,8 @@ use crate::{Limits, Parser, Pattern, ProtocolError, Reply, Request, Version};
 
 const LIMITS: Limits = Limits { max_argument_bytes: 40, max_request_bytes: 600, is_unauthenticated: false };
 
-/// Asserts that parsing `input` is independent of how it is chunked, and that each parsed command survives an
-/// encoding round trip.
+/// Fuzzes the Redis protocol parser, asserting that results are independent of input chunking and that each
+/// parsed command survives an encoding round trip.
 pub fn requests(input: &[u8]) {
     let unchunked = read(input, usize::MAX, LIMITS);
     assert!([1, 3].iter().all(|chunk| read(input, *chunk, LIMITS) == unchunked));

@@ -4,8 +4,8 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 
-/// Splits an inline command into words. Returns `None` if a quote is unclosed or is not followed by
-/// whitespace after it closes.
+/// Splits a Redis inline command, which is one line of plain text, into its arguments, decoding quoted
+/// strings. Returns `None` if a quote is unclosed or is not followed by whitespace after it closes.
 pub(crate) fn split(line: &[u8]) -> Option<Vec<Bytes>> {
     let (mut words, mut rest) = (Vec::new(), line.trim_ascii());
     while !rest.is_empty() {

@@ -31,7 +31,8 @@ pub struct Limits {
     pub is_unauthenticated: bool,
 }
 
-/// A completely parsed request. Each request needs exactly one reply.
+/// The result of parsing one complete Redis request: a command with its arguments, or the reason that the
+/// request was dropped. Each request needs exactly one reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
     /// The command name followed by its arguments. Never empty.
@@ -40,7 +41,8 @@ pub enum Request {
     ArgumentTooLarge,
     /// The request was dropped because it exceeded [`Limits::max_request_bytes`].
     TooLarge,
-    /// The request was dropped by a call to [`Parser::discard`].
+    /// The Redis request was dropped on the caller's instruction while it was still being received, which
+    /// freed its buffered arguments.
     Discarded,
 }
 
@@ -86,7 +88,8 @@ pub struct Parser {
 }
 
 impl Parser {
-    /// Consumes bytes from `input` up to the end of the next request, and returns that request.
+    /// Consumes bytes from `input` up to the end of the next Redis request and returns it, or returns `None`
+    /// if more input is needed.
     ///
     /// Returns `None` if all of `input` was consumed and more is needed. Takes time linear in the number of
     /// bytes.
@@ -108,13 +111,14 @@ impl Parser {
         Ok(None)
     }
 
-    /// Returns the number of bytes allocated for the incomplete request.
+    /// Returns the number of bytes allocated for the Redis request that has been only partly received.
     #[must_use]
     pub const fn memory(&self) -> usize {
         self.memory + self.partial.capacity()
     }
 
-    /// Frees the arguments of the incomplete request, which is later returned as [`Request::Discarded`].
+    /// Frees the buffered arguments of a partly received Redis request, which is reported as discarded once
+    /// the rest has arrived.
     ///
     /// At most one line of 64 KiB remains buffered.
     pub fn discard(&mut self) {
@@ -227,7 +231,7 @@ impl Parser {
     }
 }
 
-/// Parses the integer that follows the type byte of a header line.
+/// Parses the array length or string length that follows the type byte in a RESP header line.
 fn number(line: &[u8]) -> Option<i64> {
     core::str::from_utf8(line[1..].strip_suffix(b"\r\n")?).ok()?.parse().ok()
 }

@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 
-/// The maximum length of a pattern, and the maximum length of the part that starts at its first `*`, in
-/// bytes.
+/// The maximum length of a Redis glob pattern, and the maximum length of the part that starts at its first
+/// `*`, in bytes.
 const LENGTH_LIMITS: (usize, usize) = (4_096, 256);
 
 /// A Redis glob pattern that supports `*`, `?`, `[a-z]`, `[^a]`, and `\` to escape a byte.

@@ -40,7 +40,8 @@ impl PartialOrd for Ratio {
     }
 }
 
-/// Divides `total` positions among `allocations`, minimizing the maximum number of positions per weight.
+/// Divides `total` partition replicas among nodes or zones, minimizing the maximum replicas per weight while
+/// keeping current counts where possible.
 ///
 /// Subject to that, the result stays as close as possible to the current allocation. If the bounds cannot be
 /// met, the result sums to less or more than `total`. Takes O(total × log n) time.
@@ -72,8 +73,8 @@ pub(crate) fn apportion(total: u64, allocations: &[Allocation]) -> Vec<u64> {
     assign_until(kept, allocations, total, limit)
 }
 
-/// Assigns positions one at a time to the allocation with the lowest load per weight, until `total` are
-/// assigned.
+/// Assigns partition replicas one at a time to the node or zone with the lowest load per weight, until
+/// `total` are assigned.
 fn assign_until(
     mut positions: Vec<u64>,
     allocations: &[Allocation],
@@ -96,8 +97,8 @@ fn assign_until(
     positions
 }
 
-/// Removes positions one at a time from the allocation with the highest load per weight, until at most
-/// `total` remain.
+/// Removes partition replicas one at a time from the node or zone with the highest load per weight, until at
+/// most `total` remain.
 fn release_until(mut positions: Vec<u64>, allocations: &[Allocation], total: u64) -> Vec<u64> {
     let next = |index: usize, positions: u64| {
         let has_some = positions > allocations[index].min && allocations[index].weight > 0;

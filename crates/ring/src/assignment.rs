@@ -61,13 +61,15 @@ impl Quorums {
     }
 }
 
-/// The progress of a partition transfer: which replicas are fenced, complete or lost.
+/// The progress of a partition transfer: which replicas have durably adopted its current stage, have received
+/// all data, or are permanently lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TransferProgress {
     /// The quorum-eligible replicas in a partition transfer that have durably adopted the partition's current
     /// epoch. A recovering replica is never fenced.
     pub fenced: BTreeSet<NodeId>,
-    /// The new owners that durably store all data from [`Assignment::required_sources`] fenced old owners.
+    /// The new owners in a partition transfer that durably store all data from enough old owners, copied
+    /// after those began rejecting outdated writes.
     pub complete: BTreeSet<NodeId>,
     /// The owners that are permanently lost. If too few owners survive to meet a threshold, all survivors
     /// suffice.
@@ -81,7 +83,8 @@ impl TransferProgress {
 }
 
 impl Assignment {
-    /// Returns the sets of owners that receive writes. A write needs W acknowledgments from each set.
+    /// Returns the sets of nodes that receive a partition's writes: its owners, or both the old and the new
+    /// owners during a transfer. A write needs W acknowledgments from each set.
     #[must_use]
     pub fn write_sets(&self) -> Vec<&[NodeId]> {
         match self {
@@ -179,7 +182,8 @@ impl Assignment {
         if can_advance { self.advanced() } else { None }
     }
 
-    /// Returns the assignment that cancels the transfer, or `None` if the partition is stable.
+    /// Returns the ownership that cancels a partition's transfer by returning it to its old owners, or `None`
+    /// if no transfer is in progress.
     ///
     /// Write-both-read-old ends immediately, because the old owners have all data. Write-both-read-new
     /// reverses direction without copying, because both sets have every write. A stable partition can only be

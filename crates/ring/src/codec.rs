@@ -55,7 +55,8 @@ gramme_base::structs! {
 
 gramme_base::enums! { PartitionChange { Start(to) = 1, Advance = 2, Cancel = 3, Split = 4 } }
 
-/// The bit offset of the split count in the byte that it shares with the depth, which is at most 16.
+/// The bit offset of the number of partition splits within the encoded layout byte that also holds the base-2
+/// logarithm of the partition count.
 const SPLITS_SHIFT: u8 = 5;
 
 const STAGE_STABLE: u8 = 1;

@@ -13,7 +13,8 @@ use crate::layout::PartitionEntry;
 use crate::layout::{LayoutId, Roster};
 use crate::{Layout, LayoutError, Member, NodeId};
 
-/// A change to one partition's assignment in a layout delta.
+/// One change to partition ownership within a cluster layout change: starting, advancing or canceling a
+/// transfer, or splitting all partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PartitionChange {
     /// Starts transferring the partition to these owners.
@@ -35,7 +36,8 @@ pub struct LayoutDelta {
     pub layout_id: LayoutId,
     /// The replication factor (N) of the resulting layout.
     pub replicas: u8,
-    /// The new roster, or `None` if membership is unchanged.
+    /// The cluster's new lists of members, leaving members and removed nodes, or `None` if the layout change
+    /// leaves membership unchanged.
     pub roster: Option<Roster>,
     /// The layout delta's changes to partition assignments, each with its partition's hash prefix.
     pub changes: Vec<(u32, PartitionChange)>,
@@ -48,7 +50,8 @@ pub enum DeltaError {
     /// The layout delta is based on a different layout than the one it is applied to.
     #[error("the change is based on a different layout")]
     WrongBase,
-    /// The change is not valid in the current stage of the partition with this prefix.
+    /// The layout change for the partition with this hash prefix is not valid, for example in the partition's
+    /// current transfer stage.
     #[error("invalid stage transition for partition {0:x}")]
     InvalidTransition(u32),
     /// Applying the delta would produce an invalid cluster layout.
@@ -103,8 +106,8 @@ impl Layout {
         Ok(next.validate()?)
     }
 
-    /// Advances the epoch of each partition with a newly removed owner, because fewer of its owners must now
-    /// respond.
+    /// Sets the epoch (last-changed layout version) of each partition with a newly removed owner to the
+    /// current version, because fewer owners must now respond.
     fn remove_lost(&mut self, before: &Roster) {
         let removed = &self.roster.removed;
         let lost: Vec<NodeId> =
@@ -200,7 +203,7 @@ impl Roster {
         self.members.iter().filter(|member| self.as_planned(member).weight > 0).count()
     }
 
-    /// Returns `member` as input for the planner, with weight 0 if it is leaving.
+    /// Returns a copy of `member` as input for replica placement, with weight 0 if it is leaving the cluster.
     ///
     /// The roster keeps the real weight in case the member stays.
     #[must_use]

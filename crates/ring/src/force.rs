@@ -40,7 +40,8 @@ impl Layout {
         estimate
     }
 
-    /// Returns the next generation of this layout without the members `lost` (unsafe recovery).
+    /// Returns a cluster layout without the members `lost`, with a higher generation so that it overrides
+    /// older layouts without a majority vote.
     ///
     /// N is capped at the number of remaining members. Takes O(partitions) time.
     ///

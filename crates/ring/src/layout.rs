@@ -65,7 +65,8 @@ pub struct Roster {
     pub removed: Vec<NodeId>,
 }
 
-/// One partition's assignment and epoch in a layout.
+/// One partition's entry in the cluster layout: its owners, its transfer stage and the layout version that
+/// last changed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct PartitionEntry {
@@ -80,7 +81,7 @@ pub(crate) struct PartitionEntry {
 pub struct LayoutId {
     /// The layout's generation, which each unsafe recovery from permanently lost members increments.
     pub generation: u32,
-    /// The version, which each new layout increments.
+    /// The version number of the cluster layout, which each new layout increments.
     pub version: u64,
 }
 
@@ -130,11 +131,11 @@ impl<'de> serde::Deserialize<'de> for Layout {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LayoutError {
-    /// The depth exceeds [`MAX_DEPTH`], or partitions were split more than [`MAX_SPLITS`] times.
+    /// The layout has more than 65,536 partitions, or its partitions were split more times than allowed.
     #[error("a layout can have at most 2^{MAX_DEPTH} partitions and {MAX_SPLITS} splits")]
     Depth,
-    /// The replication factor is 0 or exceeds the member count, or there are more than 65,535 members and
-    /// removed nodes.
+    /// The layout has an invalid count, such as a replication factor of 0, too few members, or more than
+    /// 65,535 members and removed nodes.
     #[error("invalid number of members or replicas")]
     Counts,
     /// The roster is unsorted or has duplicates, a leaving node is not a member, or a member is listed as
@@ -160,7 +161,8 @@ pub struct ReplicaMove {
 }
 
 impl Layout {
-    /// Creates a layout in which all partitions are stable.
+    /// Creates a cluster layout from the members and each partition's owners, with no partition transfers in
+    /// progress.
     ///
     /// `owner_indices` holds `replication_factor` indexes into `members` for each partition.
     ///
@@ -317,13 +319,15 @@ impl Layout {
         self.partitions.get(partition.prefix as usize).filter(|_| partition.depth == self.depth)
     }
 
-    /// Returns a partition's owners and transfer stage, or `None` if its depth differs from the layout's.
+    /// Returns a partition's owners and transfer stage, or `None` if the partition ID was made for a
+    /// different partition count than the layout's.
     #[must_use]
     pub fn assignment(&self, partition: PartitionId) -> Option<&Assignment> {
         self.partition_entry(partition).map(|partition_entry| &partition_entry.entry)
     }
 
-    /// Returns a partition's epoch: the current generation and the version that last changed the partition.
+    /// Returns a partition's epoch, which consists of the cluster layout's current generation and the layout
+    /// version that last changed the partition.
     ///
     /// The version is 0 if the partition's depth differs from the layout's.
     #[must_use]

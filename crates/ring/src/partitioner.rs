@@ -24,20 +24,23 @@ pub struct Partitioner {
 }
 
 impl Partitioner {
-    /// Creates a partitioner from a cluster's placement key.
+    /// Creates a partitioner from the cluster's placement key, which seeds the hash function that places keys
+    /// on the ring.
     #[must_use]
     pub const fn new(placement_key: [u8; 32]) -> Self {
         Self { placement_key }
     }
 
-    /// Hashes `key`, which must be an unambiguous encoding of bucket type, bucket and key.
+    /// Returns the ring position of `key`, which must be an unambiguous encoding of bucket type, bucket and
+    /// key.
     #[must_use]
     pub fn hash(&self, key: &[u8]) -> KeyHash {
         let half = core::array::from_fn(|at| self.placement_key[at]);
         KeyHash(SipHasher24::new_with_key(&half).hash(key))
     }
 
-    /// Returns the placement key, for sending to a node or native client.
+    /// Returns the key that seeds the cluster's hash function for ring positions, for sending to a node or
+    /// native client.
     #[must_use]
     pub const fn placement_key(&self) -> &[u8; 32] {
         &self.placement_key
@@ -62,7 +65,7 @@ impl fmt::Debug for Partitioner {
 pub struct PartitionId {
     /// The leading bits of the partition's hashes, right-aligned.
     pub prefix: u32,
-    /// The number of bits in `prefix`, at most [`MAX_DEPTH`].
+    /// The number of leading hash bits that identify the partition, at most 16.
     pub depth: u8,
 }
 

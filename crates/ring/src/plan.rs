@@ -45,7 +45,8 @@ pub struct PlanRequest<'a> {
 /// A planned layout, with the number of replicas that must move and any unmet zone goals.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanOutput {
-    /// The new layout, one version after the previous layout, or version 1 if there is none.
+    /// The cluster layout that the placement planner computed, one version after the previous layout, or
+    /// version 1 if there is none.
     pub layout: Layout,
     /// The number of replicas that move to a different node. 0 if there is no previous layout.
     pub moved_replicas: usize,
@@ -53,7 +54,8 @@ pub struct PlanOutput {
     pub zone_imbalanced: Vec<PartitionId>,
 }
 
-/// Error returned if no layout can be planned. Nothing was changed.
+/// Error returned if the placement planner cannot assign partition replicas to the given members. Nothing was
+/// changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlanError {
@@ -228,7 +230,8 @@ impl<'a> Planner<'a> {
         (0..self.members.len()).filter(move |&index| self.zones[index] == zone)
     }
 
-    /// Keeps each replica slot's owner from the previous layout if that member still has a non-zero quota.
+    /// Keeps each replica's owner from the previous layout, unless that member should own no replicas in the
+    /// new one.
     fn keep_previous(&mut self, previous: &Layout) {
         let index: BTreeMap<NodeId, usize> =
             self.members.iter().enumerate().map(|(index, member)| (member.id, index)).collect();
@@ -348,7 +351,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns `true` if the partition has too many owners in the zone of this position's owner.
+    /// Returns `true` if the zone of the node in this replica slot holds more of the partition's replicas
+    /// than its limit allows.
     fn exceeds_zone_cap(&self, position: usize) -> bool {
         let zone = self.positions[position].map(|owner| self.zones[usize::from(owner)]);
         zone.is_some_and(|zone| self.owners_in(position / self.replicas, zone) > self.zone_cap[zone])

@@ -19,7 +19,8 @@ pub fn efficiency(loads: &[f64]) -> f64 {
     if max == 0.0 { 1.0 } else { mean / max }
 }
 
-/// Returns each node's load under strategy 1: random tokens, with the ranges between them as partitions.
+/// Returns each node's share of the keyspace under the Dynamo paper's strategy 1: random tokens, with the
+/// ranges between them as partitions.
 ///
 /// `tokens` holds `(position in 0..1, node)` pairs in any order. A range belongs to the first `replicas`
 /// distinct nodes clockwise from its end. The metadata consists of the tokens. Takes O(tokens × replicas)
@@ -38,8 +39,8 @@ pub fn random_ranges(mut tokens: Vec<(f64, usize)>, nodes: usize, replicas: usiz
     loads
 }
 
-/// Returns each node's load under strategy 2: equal-sized partitions whose owners are chosen by random
-/// tokens.
+/// Returns each node's share of the keyspace under the Dynamo paper's strategy 2: equal-sized partitions
+/// whose owners are chosen by random tokens.
 ///
 /// A partition belongs to the first `replicas` distinct nodes clockwise from its end. The metadata consists
 /// of the tokens and the partitions.
@@ -62,7 +63,8 @@ pub fn random_tokens_equal_partitions(
     loads
 }
 
-/// Returns each node's load under strategy 3: equal-sized partitions and the same number of tokens per node.
+/// Returns each node's share of the keyspace under the Dynamo paper's strategy 3: equal-sized partitions and
+/// the same number of tokens per node.
 ///
 /// `tokens[p]` is the first owner of partition `p`. Its other replicas are on the next distinct nodes
 /// clockwise. The metadata consists of the partitions.

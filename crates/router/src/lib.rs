@@ -14,7 +14,8 @@ pub use gramme_ring;
 
 /// The time for which a node is avoided after a failed request, in microseconds.
 const FAILURE_BACKOFF_US: u64 = 1_000_000;
-/// The budget that one hedged read consumes.
+/// The number of credits that one hedged read takes from the client's hedging budget, to which each
+/// successful request adds one.
 ///
 /// Each successful request adds 1 to the budget, so at most 10% of requests are hedged.
 const HEDGE_COST: u32 = 10;
@@ -82,7 +83,8 @@ pub struct Router {
     is_zone_pinned: bool,
 }
 
-/// The latency penalty for nodes in another zone, as a power of two.
+/// The base-2 logarithm of the factor by which the latency of a node outside the client's preferred zone is
+/// multiplied when ranking nodes.
 ///
 /// Such nodes are ranked as if they were four times as slow, because cross-zone traffic also costs money.
 const REMOTE_ZONE_PENALTY: u32 = 2;
@@ -175,7 +177,8 @@ impl Router {
         }
     }
 
-    /// Updates a node's latency and failure statistics with the outcome of an attempt at time `now`.
+    /// Updates the latency estimate of a node that responded successfully, or marks a node whose request
+    /// failed to be avoided temporarily.
     pub fn on_outcome(&mut self, node: NodeId, outcome: AttemptResult, now: u64) {
         let health = self.health.entry(node).or_default();
         match outcome {

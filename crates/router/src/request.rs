@@ -12,7 +12,8 @@ use crate::{AttemptResult, Operation, Router};
 /// The maximum number of nodes to which one request is sent.
 pub const MAX_ATTEMPTS: usize = 3;
 
-/// The action that the caller must take next for a request.
+/// The next action for a client request with retries and hedging: send it to a node, wait, or finish with a
+/// result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Send the request to this node.
@@ -94,7 +95,8 @@ impl RequestState {
         }
     }
 
-    /// Returns the action that the caller must take at time `now`.
+    /// Returns what the caller must do next for a client request at time `now`: send it to a node, wait, or
+    /// finish.
     pub fn next(&mut self, router: &mut Router, now: u64) -> Action {
         if let Some(result) = self.result {
             return Action::Done(result);

@@ -17,7 +17,7 @@ use gramme_config::time::unix_time;
 /// the log.
 pub const AUTH_FAILURE_DELAY: Duration = Duration::from_millis(500);
 
-/// The permission that a request requires.
+/// The permission that a client request requires: none, a role on a bucket, or a role on the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission<'a> {
     /// No permission is required, as for health checks.

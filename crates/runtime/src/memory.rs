@@ -55,13 +55,13 @@ fn cgroup_limits(groups: &str) -> Vec<u64> {
 pub(crate) struct MemoryBudget {
     /// The limit for in-flight HTTP and Redis requests and responses.
     pub(crate) http: u64,
-    /// The size of the store's object buffer.
+    /// The memory limit for the storage engine's in-memory buffer of objects, in bytes.
     pub(crate) buffer: u64,
-    /// The limit for all in-flight requests in the replica.
+    /// The memory limit for all requests that the node's replica is processing, in bytes.
     pub(crate) in_flight: u64,
-    /// The limit for write batches that are waiting for the commit log.
+    /// The memory limit for write batches that are waiting for the commit log, in bytes.
     pub(crate) staged: u64,
-    /// The size of the object cache.
+    /// The memory limit for the cache of recently used objects, in bytes.
     pub(crate) cached: u64,
 }
 

@@ -25,12 +25,14 @@ use crate::server::{Control, Server, StartOptions};
 
 const MAX_NODES: usize = 16;
 const MAX_REPLICAS: usize = 3;
-/// The memory from which each node sizes its buffers. By default, every node would plan with the whole machine's memory.
+/// The amount of memory, in bytes, from which each node of an in-process test cluster sizes its buffers. By
+/// default, every node would plan with the whole machine's memory.
 const NODE_MEMORY_BYTES: u64 = 256 << 20;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Error returned by the methods of [`LocalCluster`]. Its message names the operation that failed and the cause.
+/// Error returned when starting, stopping or connecting to an in-process test cluster or one of its nodes
+/// fails. Its message names the operation that failed and the cause.
 #[derive(Debug, thiserror::Error)]
 #[error("{inner:#}")]
 pub struct Error {
@@ -48,8 +50,8 @@ pub struct Error {
 pub struct LocalCluster {
     directory: PathBuf,
     nodes: Vec<LocalNode>,
-    /// The reservation of the cluster's ports, declared after `nodes` so that they are released after the
-    /// nodes have stopped.
+    /// The reservation of an in-process test cluster's ports, which is released only after its nodes have
+    /// stopped.
     _ports: PortReservation,
 }
 
@@ -141,7 +143,8 @@ impl LocalCluster {
         start.await.with_context(|| format!("cannot start node {index}")).map_err(|inner| Error { inner })
     }
 
-    /// Writes the files of a new cluster. Starts no node.
+    /// Writes the configuration, certificates and other files of a new in-process test cluster, and reserves
+    /// its ports. Starts no node.
     fn create(directory: &Path, count: usize) -> anyhow::Result<Self> {
         ensure!((1..=MAX_NODES).contains(&count), "expected 1 to {MAX_NODES} nodes, not {count}");
         // Tests may change the working directory while the nodes run.
@@ -208,7 +211,8 @@ impl LocalCluster {
     }
 }
 
-/// One node of a [`LocalCluster`]. Its addresses stay the same across restarts.
+/// One node of a cluster that runs inside the calling process for tests. Its addresses stay the same across
+/// restarts.
 #[derive(Debug)]
 pub struct LocalNode {
     id: NodeId,
@@ -218,7 +222,8 @@ pub struct LocalNode {
 }
 
 impl LocalNode {
-    /// Returns the node's ID, as it appears in [`Client::route`].
+    /// Returns the ID of a node in an in-process test cluster, which is the ID by which clients route
+    /// requests to it.
     #[must_use]
     pub const fn id(&self) -> NodeId {
         self.id
@@ -262,7 +267,8 @@ impl LocalNode {
     }
 }
 
-/// The ports of all clusters in this process. The port of a node that is not running looks free to the operating system.
+/// The network ports reserved by all in-process test clusters, so that a stopped node's ports are not given
+/// to another cluster. The port of a node that is not running looks free to the operating system.
 static RESERVED_PORTS: Mutex<Vec<u16>> = Mutex::new(Vec::new());
 
 /// Free ports that no other cluster in this process picks until the reservation is dropped.

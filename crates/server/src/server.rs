@@ -36,7 +36,7 @@ pub struct StartOptions {
     pub memory_bytes: Option<u64>,
 }
 
-/// A request to a running [`Server`].
+/// A command to a running node: shut down or reload its certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Control {
     /// Shuts the server down cleanly, and logs the given reason.
@@ -95,7 +95,8 @@ impl Server {
         self.driver.handle.clone()
     }
 
-    /// Serves clients until `controls` delivers [`Control::Stop`] or closes. Calls `on_ready` once all ports accept requests.
+    /// Serves a node's clients until a stop command arrives, the control channel closes or the node's event
+    /// loop exits, and then shuts down. Calls `on_ready` once all ports accept requests.
     ///
     /// # Errors
     /// Fails if a port cannot be bound, or if the node cannot continue. See [`is_reopen_request`].
@@ -162,14 +163,15 @@ impl Server {
     }
 }
 
-/// Returns `true` if [`Server::serve`] failed because the store must be reopened, which requires a new
-/// process.
+/// Returns `true` if an error shows that the node stopped because its store must be reopened for repair,
+/// which requires a new process.
 #[must_use]
 pub fn is_reopen_request(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(ExitReason::ReopenStore(_)))
 }
 
-/// Creates an empty store for `--lost-disk`.
+/// Creates an empty store to replace a lost data directory, with a marker that makes the node recover its
+/// data from other nodes.
 ///
 /// The other nodes track which data this node had, so it is not quorum-eligible until it has recovered all of
 /// that data.
@@ -223,7 +225,7 @@ fn add_recovery_hint(error: anyhow::Error, config: &Config) -> anyhow::Error {
     }
 }
 
-/// Serves HTTP and Redis clients until `stop` is dropped.
+/// Binds the HTTP and Redis ports, and spawns the tasks that serve their clients until `stop` is dropped.
 fn listen(
     config: &Config,
     driver: &driver::Driver,
@@ -272,7 +274,8 @@ fn reload_certificates(config: &Config, driver: &driver::Driver, https: Option<&
     }
 }
 
-/// Applies the network partitions of the parent `gramme dev` process, and resolves when that process exits.
+/// Applies the simulated network partitions of the parent `gramme dev` process to this node, and resolves
+/// when that process exits.
 ///
 /// Never resolves if the node was not started by `gramme dev`.
 async fn watch_dev_parent(endpoint: Endpoint, quic: SocketAddr) {

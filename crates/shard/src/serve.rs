@@ -28,8 +28,8 @@ use crate::store::to_range_digest;
 pub const MAX_PARTITIONS_PER_REQUEST: usize = 16;
 /// The maximum total size of the objects in one reply, in bytes. A single object may exceed it.
 pub const MAX_REPLY_BYTES: usize = 1 << 20;
-/// The maximum number of actors (writer IDs in version vectors) of one partition that are retired in one
-/// round.
+/// The maximum number of a partition's writer IDs (actors in version vectors) that one request between
+/// replicas may retire.
 pub const MAX_ACTORS_PER_ROUND: usize = 256;
 
 impl ShardContext<'_> {
@@ -129,13 +129,15 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Checks that this node can serve a request for `hashed_key`.
+    /// Checks that a peer's request for a key names the key's partition, is not based on an outdated layout,
+    /// and can be served now.
     fn admit(&self, header: &RequestHeader, hashed_key: &HashedKey) -> Result<(), ReplicaStatus> {
         self.admit_partition(header)?;
         if header.partition == hashed_key.partition { Ok(()) } else { Err(ReplicaStatus::NotOwner) }
     }
 
-    /// Checks that this node can serve a request for the partition and epoch in `header`.
+    /// Rejects a peer's request if it is based on an outdated layout for its partition, or this node is still
+    /// deleting its old replica.
     ///
     /// Requests from a newer epoch do not reach this check, because they are deferred until the layout
     /// arrives.
@@ -287,7 +289,8 @@ impl ShardContext<'_> {
         self.cx.respond(reply_to, PeerMessage::WriteReply(reply));
     }
 
-    /// Replies to a former owner's request to take over (drain) its data of a partition.
+    /// Replies to a former owner's request that this node fetch its data for a partition, so that the former
+    /// owner can delete it.
     pub fn respond_drain(&mut self, reply_to: ReplyTo, partition: PartitionId, status: ReplicaStatus) {
         let header = reply_header(self.cluster, self.store, partition, status);
         self.cx.respond(reply_to, PeerMessage::DrainReply(DrainReply { header }));
@@ -313,7 +316,8 @@ impl ShardContext<'_> {
         self.on_range_read_page(Box::new(scan), Ok(ScanPage { rows: Vec::new(), next: None }));
     }
 
-    /// Adds one namespace's rows to a range read, and then scans the next namespace or sends the reply.
+    /// Adds a scanned page of rows to a range read, and then scans the next set of stored hints or sends the
+    /// reply.
     pub fn on_range_read_page(&mut self, mut scan: Box<RangeReadScan>, result: Result<ScanPage, LoadFailed>) {
         // The partition may have changed owners during the scan.
         let page = match self
@@ -551,7 +555,8 @@ impl ShardContext<'_> {
     }
 }
 
-/// The differences between a page of local rows and a peer's keys.
+/// The result of an anti-entropy comparison with a peer's keys: the objects to send, the keys to request, and
+/// how far the comparison reached.
 #[derive(Default)]
 pub(crate) struct ComparisonResult {
     pub(crate) objects: Vec<(Key, Bytes)>,
@@ -566,7 +571,8 @@ pub fn digest(hashed_key: &HashedKey, stored: &Bytes) -> Result<Option<u128>, De
     Ok((!object.versions().is_empty()).then(|| digest_of(&hashed_key.key, &object).0))
 }
 
-/// Returns the position up to which `page` contains all rows of a scan that ends at hash `last`.
+/// Returns the upper bound (a hash and optional key) up to which a page of scanned rows is complete, for a
+/// scan ending at hash `last`.
 pub fn through(page: &ScanPage, last: u64) -> ScanBound {
     // `next` is the last row that was examined, whether or not it still exists.
     page.next.as_ref().map_or(ScanBound::end_of(last), ScanBound::at)
@@ -574,7 +580,8 @@ pub fn through(page: &ScanPage, last: u64) -> ScanBound {
 
 /// Handles a peer's requests to retire actors. Anti-entropy sends these requests and documents the protocol.
 impl ShardContext<'_> {
-    /// Returns `true` if this node still holds data of `partition` for other nodes.
+    /// Returns `true` if this node holds data for `partition` as a former owner, or holds hints for a node
+    /// that may have owned it.
     ///
     /// This is either hints for a current or former owner, or its own undrained replica as a former owner.
     pub fn has_pending_handoff(&self, partition: PartitionId) -> bool {
@@ -582,7 +589,8 @@ impl ShardContext<'_> {
         self.store.has_former_data(partition) || self.store.hint_backlogs().keys().any(owned)
     }
 
-    /// Handles a peer's request to check whether actors are still active, or to retire them.
+    /// Handles a peer's request to check whether writer IDs (actors) of a partition are still in use, or to
+    /// retire them if none is.
     pub fn on_retire_actors(&mut self, from: NodeId, id: RequestId, request: &RetireActors) {
         let (reply_to, partition) = (ReplyTo { node: from, id }, request.header.partition);
         if let Err(status) = self.admit_partition(&request.header) {

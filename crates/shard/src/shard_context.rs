@@ -12,8 +12,8 @@ use gramme_wire::peer::{LogPosition, ReplicaStatus, ReplyHeader, RequestHeader};
 
 use crate::store::{Ineligible, ShardStore};
 
-/// The state available while a shard handles an input: its step context, the read-only cluster state, and its
-/// store.
+/// The state available while a shard handles an input: its clock, timers and outgoing effects, the read-only
+/// cluster state, and its store.
 pub struct ShardContext<'a> {
     pub cx: &'a mut StepContext,
     pub cluster: &'a ClusterState,
@@ -61,7 +61,8 @@ impl ShardContext<'_> {
                 .is_verified(cluster.map.others(cx.local_id()).collect::<Vec<_>>().into_iter())
     }
 
-    /// Records the actor epoch in an owner's reply, or requests the sender's layout if it is newer.
+    /// Records the current writer identity (actor epoch) that a partition's owner reports in a reply, or
+    /// requests the sender's layout if it is newer.
     ///
     /// Returns `true` if the sender's layout is newer.
     pub fn observe_reply(&mut self, from: NodeId, partition: PartitionId, header: &ReplyHeader) -> bool {
@@ -120,7 +121,8 @@ pub(crate) fn reply_header(
     ReplyHeader { epoch, actor_epoch, disk_id, log_position, ..empty_header(status) }
 }
 
-/// Returns the owners' known actor epochs, for inclusion in an acknowledgment.
+/// Returns the latest known writer identity (actor epoch) of each of a partition's owners, for inclusion in a
+/// write acknowledgment.
 ///
 /// A fallback knows only each owner's boot time. An owner's acknowledgment from before that time does not
 /// count together with this node's.
@@ -134,7 +136,8 @@ pub(crate) fn known_actor_epochs(
         .unwrap_or_else(|| cluster.peers.run_epochs(cluster.map.all_owners(partition)))
 }
 
-/// Returns `done` if the local replica is quorum-eligible, and otherwise the status that gives the reason.
+/// Returns the success status `done` if the local replica counts toward quorums, and otherwise a status
+/// saying that it is recovering or unverified.
 pub(crate) fn status_if_eligible(
     store: &ShardStore,
     partition: PartitionId,

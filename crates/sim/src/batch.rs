@@ -83,8 +83,8 @@ pub fn run_and_check(settings: Settings) -> RunResult {
     }
 }
 
-/// Runs and checks all `settings` in parallel. Passes the results to `on_result` in order, until it returns
-/// `false`.
+/// Runs one cluster simulation for each of `settings` in parallel, and checks each for invariant violations.
+/// Passes the results to `on_result` in order, until it returns `false`.
 pub fn run_and_check_all(settings: &[Settings], mut on_result: impl FnMut(RunResult) -> bool + Send) {
     let next = AtomicU64::new(0);
     let waiting: Mutex<(u64, BTreeMap<u64, RunResult>)> = Mutex::new((0, BTreeMap::new()));

@@ -36,7 +36,8 @@ struct SavedContext {
 
 #[derive(Clone, Copy, Debug)]
 enum OpPhase {
-    /// The client's operation is a read with these quorums, each of which sets a minimum number of owners.
+    /// The simulated client's operation is a read with the quorums R and PR, each of which sets a minimum
+    /// number of owners that must respond.
     Reading {
         r: Quorum,
         pr: Quorum,
@@ -53,15 +54,17 @@ pub(crate) struct PendingOp {
     pub(crate) id: ClientRequestId,
     phase: OpPhase,
     key: usize,
-    /// The writes that a read's session had read or written.
+    /// The writes that the client's session had already read or written, which this read must return or
+    /// supersede.
     session: Vec<WriteId>,
     sent: u64,
     pub(crate) request: ClientRequest,
-    /// The routing state that selects the nodes to contact, as in the native client.
+    /// The retry and hedging state of a simulated client's operation, which selects the nodes to contact as
+    /// the native client does.
     call: RequestState,
     /// The requests in flight, each with its node and send time.
     in_flight: Vec<(ClientRequestId, NodeId, u64)>,
-    /// The responses received so far.
+    /// The responses that nodes have sent so far for a simulated client's pending operation.
     responses: Vec<(NodeId, Box<Response>)>,
 }
 
@@ -74,8 +77,8 @@ impl PendingOp {
         !is_first
     }
 
-    /// Returns the time after which the client abandons the operation, in microseconds. This is longer than
-    /// the request's timeout.
+    /// Returns how long a simulated client waits before abandoning its operation, in microseconds. This is
+    /// longer than the request's timeout.
     pub(crate) const fn deadline_us(&self) -> u64 {
         timeout_of(&self.request) as u64 * 1_500
     }
@@ -118,7 +121,8 @@ pub(crate) struct NamedKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OpKind {
     Read,
-    /// A write with the client's context, or without a context if `blindly` is set.
+    /// A simulated client's write, with its saved causal context for the key, or without a context if
+    /// `blindly` is set.
     Write {
         blindly: bool,
     },
@@ -138,7 +142,8 @@ pub(crate) struct Client {
     pub(crate) last_error: Option<String>,
 }
 
-/// Returns the bucket type and bucket name for `kind`.
+/// Returns the bucket type and bucket name that the simulator uses for a kind of bucket, such as fsync,
+/// buffered or last-write-wins.
 pub(crate) const fn bucket_of(kind: BucketKind) -> (&'static str, &'static str) {
     match kind {
         BucketKind::Fsync => ("default", "fsync"),
@@ -259,7 +264,8 @@ impl Client {
         self.pending.insert(pending)
     }
 
-    /// Returns the next routing action for the operation, or `None` if it is no longer in flight.
+    /// Returns whether a simulated client must next send a request, wait or finish its operation, or `None`
+    /// if it is no longer in flight.
     pub(crate) fn next(&mut self, op_id: ClientRequestId, now: u64) -> Option<Action> {
         let pending = self.pending.as_mut().filter(|pending| pending.id == op_id)?;
         Some(pending.call.next(&mut self.router, now))
@@ -450,7 +456,8 @@ impl Client {
     }
 }
 
-/// Returns a description of the problem if `response` is wrong regardless of any fault.
+/// Returns a description of the problem if a simulated node's response to a client request is invalid in a
+/// way that no injected fault can explain.
 ///
 /// Simulated clients send only valid requests.
 pub(crate) fn protocol_violation(
@@ -551,7 +558,8 @@ fn outcome(response: &Response, after: u64) -> AttemptResult {
     }
 }
 
-/// Randomly chooses an expiry for one in eight writes.
+/// Randomly gives one in eight simulated writes an expiry, as a TTL or an absolute time, and returns it with
+/// the expected expiry time.
 ///
 /// Returns the expiry for the request and the expiry time according to a correct clock. That time may pass
 /// before the write completes.
@@ -573,7 +581,8 @@ fn timeout(rng: &mut Rng) -> u32 {
     if rng.random_range(0..16) == 0 { rng.random_range(1..200) } else { TIMEOUT_MS }
 }
 
-/// Randomly chooses between the bucket's default and a strict quorum.
+/// Randomly chooses whether a simulated request uses the bucket's default sloppy quorum setting or a strict
+/// quorum, which last-write-wins buckets always use.
 ///
 /// Last-write-wins buckets always use strict quorums, because the checkers need responses from owners to
 /// determine the last write.
@@ -606,7 +615,8 @@ fn body(id: WriteId, key: usize, largest: usize, rng: &mut Rng) -> Vec<u8> {
     body
 }
 
-/// Returns the sorted write IDs of an object's values.
+/// Returns the sorted IDs of the simulated writes that produced an object's sibling values, as read from the
+/// start of each value.
 pub(crate) fn values(object: &Object) -> Vec<WriteId> {
     let contents = object.versions().values().filter_map(|sibling| sibling.content.as_ref());
     let mut values: Vec<_> = contents.map(value).collect();
@@ -614,7 +624,7 @@ pub(crate) fn values(object: &Object) -> Vec<WriteId> {
     values
 }
 
-/// Removes invalid write IDs, which the checkers report separately.
+/// Removes the ID 0, which marks a value that no simulated client wrote, from a list of write IDs.
 fn valid_writes(mut values: Vec<WriteId>) -> Vec<WriteId> {
     values.retain(|id| *id != 0);
     values
@@ -624,7 +634,8 @@ fn value(content: &Content) -> WriteId {
     content.body().first_chunk().map_or(0, |bytes| WriteId::from_le_bytes(*bytes))
 }
 
-/// Records the mapping between dots and writes in both directions.
+/// Records in the simulation history which write each of an object's version IDs (dots) identifies, and the
+/// reverse, to check that both are unique.
 pub(crate) fn record_dots(partition: u32, object: &Object, history: &mut History) {
     for (dot, sibling) in object.siblings() {
         let dot = dot.to_string();

@@ -12,9 +12,10 @@ use rand::RngExt;
 use crate::random::Rng;
 use crate::settings::START_TIME_US;
 
-/// The maximum number of commands per key, limited by the two bits that each command uses in a counter.
+/// The maximum number of CRDT commands that the simulator sends to one key, limited because each is tracked
+/// in two bits of a counter.
 pub(crate) const MAX_COMMANDS: usize = 30;
-/// The TTL that each command sets on the expiring key, in microseconds.
+/// The TTL that each simulated CRDT command sets on the key that tests expiry, in microseconds.
 const TTL_US: u64 = 1_500_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +35,7 @@ pub(crate) enum Workload {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ModelOp {
     Add,
-    /// Removes the element added by the command with this number.
+    /// A simulated CRDT operation that removes the element added by the earlier command with this number.
     Remove(usize),
     Collect,
     Delete,
@@ -45,7 +46,8 @@ pub(crate) enum OpOutcome {
     /// The command may take effect at any time, or never.
     Unknown,
     Rejected,
-    /// The command was acknowledged by this time, by enough replicas to survive the run's faults.
+    /// The simulated CRDT command was acknowledged no later than the given time, by enough replicas to
+    /// survive the injected faults.
     Done(u64, Reply),
 }
 
@@ -118,15 +120,16 @@ impl CrdtModel {
         std::iter::once(command).chain(deadline).collect()
     }
 
-    /// Returns `true` if the expiring key may still be visible at `now`, given clocks up to `skew`
-    /// microseconds apart.
+    /// Returns `true` if the simulated CRDT key with a TTL may not have expired at `now`, given clocks up to
+    /// `skew` microseconds apart.
     pub(crate) fn may_live(&self, now: u64, skew: u64) -> bool {
         self.entries
             .iter()
             .any(|entry| entry.outcome != OpOutcome::Rejected && now <= entry.sent + TTL_US + skew)
     }
 
-    /// Returns the number of the first command that the final value reflects too many or too few times.
+    /// Returns the number of the first simulated CRDT command that the key's final value shows was applied
+    /// too many or too few times.
     pub(crate) fn first_mismatch(&self, value: Option<&Value>, skew: u64) -> Option<usize> {
         let mut sum = match value {
             Some(Value::String(content)) => digits(Some(&content.body())),

@@ -13,7 +13,8 @@ use crate::network::Packet;
 pub(crate) enum Event {
     /// A peer message arrives at its node.
     Arrive(Packet),
-    /// An input from the node itself, such as a loaded row or an undelivered message.
+    /// A simulator event that delivers an input originating on the node itself, such as a disk read result or
+    /// a failed-send notification.
     Local {
         node: usize,
         run_id: u64,
@@ -36,7 +37,7 @@ pub(crate) enum Event {
         run_id: u64,
         sync: u64,
     },
-    /// A client starts its next operation.
+    /// A simulator event that makes the given client start its next operation.
     Client(usize),
     /// A client's request reaches its node.
     Request {
@@ -89,7 +90,7 @@ pub(crate) enum Heal {
     ReadErrors(usize),
     DiskFull(usize),
     Clock(usize),
-    /// Replaces the node's data directory with its snapshot.
+    /// Rolls a simulated node's data directory back to the snapshot taken earlier, and restarts the node.
     RollBack(usize),
     /// Ends a cloned-node fault by stopping either the cloned process or the original.
     Clone,
@@ -98,7 +99,8 @@ pub(crate) enum Heal {
 /// A priority queue of events, ordered by simulated time.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
-    /// The time, insertion number and index in `events` of each event.
+    /// A min-heap that orders the simulator's pending events by time and then by insertion, and holds each
+    /// event's storage index.
     order: BinaryHeap<Reverse<(u64, u64, usize)>>,
     events: Vec<Option<Event>>,
     free: Vec<usize>,

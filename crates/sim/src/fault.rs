@@ -17,7 +17,7 @@ macro_rules! faults {
             /// All kinds of faults.
             pub const ALL: [Self; [$($name),*].len()] = [$(Self::$variant),*];
 
-            /// Returns the fault's name on the command line.
+            /// Returns the name that selects this fault on the simulator's command line.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
@@ -43,7 +43,8 @@ faults! {
     OneWayPartition = "one-way-partition",
     /// A network partition separates some pairs of nodes.
     PartialPartition = "partial-partition",
-    /// Several nodes are isolated and then reconnected in a different order.
+    /// A simulated fault that isolates several nodes from the network at once and reconnects them in random
+    /// order.
     Swizzle = "swizzle",
     /// Messages to a node arrive late.
     SlowNode = "slow-node",
@@ -89,7 +90,8 @@ faults! {
     Overload = "overload",
     /// A bucket's properties are changed.
     PropertyChange = "property-change",
-    /// Members or their weights change, and partitions move.
+    /// A simulated fault that changes cluster membership or node weights, so that partitions move between
+    /// nodes.
     RingChange = "ring-change",
     /// A machine is permanently lost, and the operator force-removes it.
     NodeLost = "node-lost",

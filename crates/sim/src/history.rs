@@ -9,7 +9,8 @@ use std::io::{BufRead, Write as _};
 
 use serde::{Deserialize, Serialize};
 
-/// The ID of a write, which is also the value written. IDs are consecutive and start at 1.
+/// The ID of a write in a test history, which is also used as the written value so that reads identify the
+/// write. IDs are consecutive and start at 1.
 pub type WriteId = u64;
 
 /// The durability and conflict resolution settings of a key's bucket.
@@ -32,14 +33,15 @@ impl BucketKind {
     pub const ALL: [Self; 4] = [Self::Fsync, Self::OneOfN, Self::Buffered, Self::Lww];
 }
 
-/// A key in a history, with its bucket kind and owners.
+/// The description of one key in a recorded test history, with its bucket kind and owner nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRecord {
     pub kind: BucketKind,
     /// The nodes that own or have owned the key, if known.
     #[serde(default)]
     pub owners: Vec<usize>,
-    /// The time spans in which a layout that changes the key's owners or transfer stage was propagating.
+    /// The time spans during which a new cluster layout that changed this key's owners or data transfer stage
+    /// had not reached every node.
     ///
     /// Each span lasts from when the first node adopted the layout until all nodes had it.
     #[serde(default)]
@@ -60,7 +62,8 @@ pub enum WriteOutcome {
         at: u64,
         /// The minimum number of replicas that acknowledged the write.
         acks: u8,
-        /// The number of acknowledging replicas that were fallbacks.
+        /// The number of replicas acknowledging a write that were fallbacks, meaning nodes that stood in for
+        /// unavailable owners of the key.
         #[serde(default)]
         fallbacks: u8,
         /// The number of acknowledging replicas that had synced the write.
@@ -69,7 +72,8 @@ pub enum WriteOutcome {
 }
 
 impl WriteOutcome {
-    /// Returns the minimum number of owners that acknowledged the write.
+    /// Returns a lower bound on how many of the key's owners, excluding fallback nodes, acknowledged the
+    /// write, or 0 if it was not acknowledged.
     #[must_use]
     pub const fn primaries(self) -> u8 {
         match self {
@@ -85,11 +89,12 @@ pub struct WriteRecord {
     pub client: usize,
     /// The index of the key in `History::keys`.
     pub key: usize,
-    /// The writes that the request's context covers, which the client had read or made itself.
+    /// The IDs of the earlier writes that this write supersedes through its causal context, because its
+    /// client had read or made them.
     pub read: Vec<WriteId>,
     pub is_delete: bool,
-    /// The expiry time according to a correct clock, assuming that the value was written when the request was
-    /// sent.
+    /// The time at which the written value should expire on an accurate clock, counted from when the request
+    /// was sent, if it expires.
     #[serde(default)]
     pub expires: Option<u64>,
     /// The time at which the write was sent.
@@ -114,16 +119,17 @@ pub struct ReadRecord {
     pub client: usize,
     /// The index of the key in `History::keys`.
     pub key: usize,
-    /// The minimum number of owners that responded.
+    /// A lower bound on the number of the key's owners that responded to a recorded read.
     pub r: u8,
-    /// Whether only fallbacks responded. Fallbacks may lack causal information that the owners have already
-    /// garbage-collected.
+    /// Whether a read was answered only by fallback nodes, which stand in for unavailable owners of the key.
+    /// Fallbacks may lack causal information that the owners have already garbage-collected.
     #[serde(default)]
     pub by_fallbacks: bool,
-    /// The writes that the read's session had read or made, which the read must reflect.
+    /// The IDs of the writes that the client's session had already seen or made, which this read must
+    /// reflect.
     #[serde(default)]
     pub session: Vec<WriteId>,
-    /// The returned values, sorted.
+    /// The values that a recorded read returned, as sorted IDs of the writes that stored them.
     pub values: Vec<WriteId>,
     /// The time at which the read was sent.
     pub sent: u64,
@@ -134,7 +140,8 @@ pub struct ReadRecord {
 /// A change to a bucket's properties in a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeRecord {
-    /// The kind of the changed bucket, which identifies the bucket.
+    /// The kind of the bucket whose properties were changed, which identifies the bucket because the
+    /// simulation has one of each kind.
     pub kind: BucketKind,
     /// The bucket property value that this change set, which no other change sets.
     pub value: u32,
@@ -159,7 +166,7 @@ pub struct ReplicaCountRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataLoss {
     pub node: usize,
-    /// The earliest time from which writes may be lost.
+    /// The start of the period whose writes this data loss may have destroyed.
     pub since: u64,
     /// The end of the period whose writes this data loss may have destroyed. Later writes are not affected.
     pub at: u64,
@@ -168,8 +175,8 @@ pub struct DataLoss {
     pub key: Option<usize>,
     /// Whether the data loss also destroyed data that had been synced to disk.
     pub synced: bool,
-    /// The time at which the node became quorum-eligible again, with all data that survived on other
-    /// replicas.
+    /// The time at which a node that lost data had recovered what survived on other replicas and counted
+    /// toward quorums again, if it did.
     #[serde(default)]
     pub repaired_at: Option<u64>,
 }
@@ -212,7 +219,8 @@ pub struct History {
     pub replicas: u8,
     /// The changes of the replication factor, in time order.
     pub replica_counts: Vec<ReplicaCountRecord>,
-    /// The maximum difference between two clocks that are used for expiry, in microseconds.
+    /// The maximum clock skew between nodes that the history checker allows for when it checks expiry, in
+    /// microseconds.
     pub skew: u64,
     /// All keys, indexed by key number.
     pub keys: Vec<KeyRecord>,
@@ -220,8 +228,8 @@ pub struct History {
     pub writes: Vec<WriteRecord>,
     /// All reads, in the order of their responses.
     pub reads: Vec<ReadRecord>,
-    /// Hypothetical reads during ownership changes: the results of quorums that would miss values stored on
-    /// other owners.
+    /// The computed results of possible quorum reads during ownership changes that would have missed a value
+    /// stored on another owner.
     pub views: Vec<ReadRecord>,
     /// The final reads after all faults were healed, several per key.
     pub final_reads: Vec<ReadRecord>,
@@ -231,11 +239,12 @@ pub struct History {
     pub permanent_fault_since: Option<u64>,
     /// Changes of bucket properties, in the order in which they were sent.
     pub changes: Vec<ChangeRecord>,
-    /// The final value of each bucket's property, if it was set.
+    /// The value of each test bucket's `max_siblings` property at the end of the simulation, if it was set.
     pub properties: Vec<(BucketKind, Option<u32>)>,
-    /// The write IDs seen for each partition and dot. The checkers use dots only as opaque names.
+    /// The test writes observed under each dot (the store's unique version ID), by partition and dot. The
+    /// checkers use dots only as opaque names.
     pub dots: BTreeMap<(u32, String), BTreeSet<u64>>,
-    /// The dots seen for each write.
+    /// The dots (the store's unique version IDs) under which each test write was observed.
     pub dots_by_write: BTreeMap<WriteId, BTreeSet<String>>,
     /// The invariant violations that the simulator detected during the run.
     pub violations: Vec<RuntimeViolation>,
@@ -276,7 +285,8 @@ impl History {
         self.writes.get(id.checked_sub(1)? as usize)
     }
 
-    /// Writes the history as JSON Lines, without dots.
+    /// Writes the recorded test history as JSON Lines, omitting the observed dots (version IDs) and the
+    /// bucket property records.
     ///
     /// # Errors
     /// Returns any I/O error from `out`.

@@ -18,7 +18,8 @@ const KNOWN_MISSES: [Bug; 7] = [
     Bug::CarryAcks,
 ];
 
-/// Runs the planted bugs whose description contains `only`, and prints the results as a Markdown table.
+/// Runs simulations with each deliberately planted bug whose description contains `only`, and prints a
+/// Markdown table of how each was detected.
 ///
 /// Fails if a bug that is not a known miss goes undetected for `seeds` seeds. Known misses run only if `only`
 /// selects them.

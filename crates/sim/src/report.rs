@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use crate::history::{History, ReadRecord, WriteId, WriteOutcome, WriteRecord};
 
-/// The number of timeline lines to print before the time of the violation.
+/// The maximum number of a key's events that a failure report prints from before the invariant violation.
 const LINES_BEFORE: usize = 60;
 const LINES_AFTER: usize = 10;
 

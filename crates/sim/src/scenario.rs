@@ -54,7 +54,7 @@ impl Scenario {
         Self::with_type("default", nodes)
     }
 
-    /// Starts a cluster like [`Self::new`], but stores the keys in a last-write-wins bucket.
+    /// Starts a simulated test cluster of `nodes` nodes whose keys are stored in a last-write-wins bucket.
     ///
     /// # Panics
     /// Panics if `nodes` is less than 3.
@@ -155,7 +155,8 @@ impl Scenario {
         self.cluster.run_until(deadline);
     }
 
-    /// Returns the nodes that own the keys, and the remaining nodes.
+    /// Returns the simulated nodes in two lists: the owners of the test cluster's only partition, and all
+    /// other nodes.
     pub fn owners_and_others(&mut self) -> (Vec<usize>, Vec<usize>) {
         self.cluster.owners_and_others()
     }
@@ -196,7 +197,7 @@ impl Scenario {
         self.cluster.roll_back_now(node);
     }
 
-    /// Starts a node.
+    /// Starts a stopped node of the simulated cluster, then runs the cluster for 100 ms of simulated time.
     pub fn start(&mut self, node: usize) {
         self.cluster.start(node);
         self.wait(100_000);

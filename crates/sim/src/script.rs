@@ -16,7 +16,8 @@ const LINES: &str =
     concat!(include_str!("../histories/network-partitions.txt"), include_str!("../histories/rules.txt"));
 const SECOND: u64 = 1_000_000;
 
-/// Runs all scripted histories. Returns a description of the first failure, if any.
+/// Runs all scripted tests of Redis commands on CRDT keys against simulated clusters. Returns a description
+/// of the first failure, if any.
 #[must_use]
 pub fn check_scripted_histories() -> Option<String> {
     let mut lines = LINES.lines().filter(|line| !line.starts_with('#'));
@@ -64,7 +65,8 @@ fn play(line: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Configures the network for the next phase of a scripted history.
+/// Partitions or heals the simulated network, and controls replica repair, as the next phase of a scripted
+/// CRDT test requires.
 fn set_up_network(nodes: &mut Scenario, side: &str, key: &Key) {
     let stop_exchanges = |nodes: &mut Scenario, from| (0..3).for_each(|to| nodes.hold("Roots", from, to));
     match side {

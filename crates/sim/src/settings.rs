@@ -32,7 +32,8 @@ pub struct Settings {
     pub keys: usize,
     /// The maximum value size, in bytes.
     pub max_value_bytes: usize,
-    /// The maximum number of staged batches per node.
+    /// The limit on the write batches that a simulated node may have submitted to disk but not yet made
+    /// durable.
     pub staged: usize,
     /// The size of each node's object cache, in bytes.
     pub cached: u64,

@@ -17,14 +17,15 @@ struct Batch {
     sequence: BatchSeq,
     level: DurabilityLevel,
     bytes: u64,
-    /// The time at which the batch was staged, if a foreground request is waiting for it.
+    /// The time at which the write batch was submitted to the disk, recorded only if a foreground request is
+    /// waiting for it.
     staged_at: Option<Instant>,
 }
 
 /// Tracks which of a shard's batches are durable, and the operations that are waiting for them.
 #[derive(Debug, Default)]
 pub struct CommitTracker {
-    /// The last batch submitted to the disk.
+    /// The sequence number of the last write batch submitted to the disk.
     last: BatchSeq,
     written: BatchSeq,
     synced: BatchSeq,
@@ -34,7 +35,8 @@ pub struct CommitTracker {
     synced_waiters: VecDeque<(BatchSeq, CommitWaiter)>,
     /// The batches that have not reached their requested durability.
     in_flight: VecDeque<Batch>,
-    /// The times at which the in-flight foreground batches were staged.
+    /// The submission times of the write batches that foreground requests are waiting for and that are not
+    /// yet durable, oldest first.
     foreground_staged_at: VecDeque<Instant>,
     bytes: u64,
 }
@@ -54,7 +56,8 @@ impl CommitTracker {
         (self.last, self.is_durable(self.last, level))
     }
 
-    /// Returns `true` if too much data is in flight to accept another write.
+    /// Returns `true` if the bytes or batches waiting to become durable leave no room for more writes, using
+    /// half the limits for background work.
     ///
     /// `writes` and `bytes` describe the writes that are queued but not staged yet. Background work may use
     /// only half of the limit.
@@ -64,7 +67,8 @@ impl CommitTracker {
             || self.in_flight.len() + writes >= limits.staged_batches / divisor as usize
     }
 
-    /// Returns `true` if the staged bytes have reached twice the limit.
+    /// Returns `true` if the bytes submitted to the disk but not yet durable have reached twice their
+    /// configured limit.
     ///
     /// This can happen because a small write to a key with large siblings is admitted by its own size, but
     /// stages all the siblings.
@@ -72,7 +76,8 @@ impl CommitTracker {
         self.bytes >= 2 * limits.staged_bytes
     }
 
-    /// Returns the time at which the oldest in-flight foreground batch was staged.
+    /// Returns the submission time of the oldest write batch that a foreground request is waiting for and
+    /// that is not yet durable.
     pub(crate) fn oldest_foreground(&self) -> Option<Instant> {
         self.foreground_staged_at.front().copied()
     }
@@ -82,7 +87,8 @@ impl CommitTracker {
         self.written_waiters.len() + self.synced_waiters.len()
     }
 
-    /// Returns the total bytes and the number of batches that are staged but not durable.
+    /// Returns the total bytes and the number of write batches that were submitted to the disk but are not
+    /// yet durable.
     pub(crate) fn staged(&self) -> (u64, u64) {
         (self.bytes, self.in_flight.len() as u64)
     }
@@ -118,7 +124,8 @@ impl CommitTracker {
         sequence
     }
 
-    /// Records that the batches up to `written` and `synced` are durable. Reports may arrive out of order.
+    /// Records that the batches up to `written` are written and those up to `synced` are synced, and stops
+    /// tracking those that are now durable. Reports may arrive out of order.
     ///
     /// Calls `on_durable` with the staging time of each foreground batch that has become durable.
     pub(crate) fn on_committed(

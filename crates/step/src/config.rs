@@ -16,12 +16,14 @@ pub struct Config {
     /// The cluster's initial layout, or a later one. A newer layout in the store takes precedence.
     pub layout: Layout,
     pub partitioner: Partitioner,
-    /// The number of shards.
+    /// The number of shards into which a node divides its range of key hashes, each with its own state
+    /// machine.
     ///
     /// It is rounded down to a power of two, and capped at [`MAX_SHARDS`](gramme_api::MAX_SHARDS) and at the
     /// cluster's initial partition count.
     pub shard_count: u8,
-    /// The keys used to sign and verify client contexts.
+    /// The keys used to sign and verify the causal contexts that clients receive from reads and send back
+    /// with writes.
     pub signing_keys: SigningKeys,
     /// The maximum number of concurrent client requests. Further requests are rejected.
     pub max_requests: usize,
@@ -30,12 +32,14 @@ pub struct Config {
     pub limits: Limits,
     /// The settings of the throttle that keeps background work from slowing down client requests.
     pub background: ThrottleConfig,
-    /// The interval between the starts of two full scrub passes, in microseconds.
+    /// The interval between the starts of two full scrubs (background integrity checks of all stored data),
+    /// in microseconds.
     pub scrub_interval_us: u64,
     /// The metadata that this node publishes to all nodes through gossip. The embedding application defines
     /// its format.
     pub metadata: Bytes,
-    /// Whether the store replaces one that was lost.
+    /// Whether the node is starting with a new store because its previous data was lost, for example with a
+    /// failed disk.
     ///
     /// If so, the node's replicas do not count toward quorums until it has received the layout and all its
     /// data from other members. A node that knows no other member waits for an operator.
@@ -45,9 +49,9 @@ pub struct Config {
 /// Limits on the data that a replica holds in memory or accepts before it is durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The maximum total size of objects that are staged but not durable, in bytes.
+    /// The maximum total size of the writes that are submitted to the disk but not yet durable, in bytes.
     pub staged_bytes: u64,
-    /// The maximum number of batches that are staged but not durable.
+    /// The maximum number of write batches that are submitted to the disk but not yet durable.
     pub staged_batches: usize,
     /// The maximum total size of the values held by requests that have not responded yet, in bytes.
     pub in_flight_bytes: u64,
@@ -66,7 +70,8 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Returns the limits for one of 2^`bits` shards.
+    /// Returns one shard's share of the node's limits, which is twice an even share if there are several
+    /// (2^`bits`) shards.
     ///
     /// If there are several shards, each gets twice its even share, because keys and requests may be
     /// distributed unevenly.

@@ -24,7 +24,8 @@ pub struct Now {
     pub wall_clock_us: u64,
 }
 
-/// The ID of a client request, chosen by the driver and valid until the response is sent.
+/// The ID of a client request, chosen by the I/O layer that drives the replica state machine and valid until
+/// the response is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientRequestId(pub u64);
 
@@ -73,7 +74,8 @@ pub enum Input {
         /// reported as an empty page.
         result: Result<ScanPage, LoadFailed>,
     },
-    /// All batches up to the given sequence numbers have become durable.
+    /// A notification from the disk that all write batches up to the given sequence numbers have been written
+    /// or synced, respectively.
     Committed {
         /// The last batch that would survive a process crash.
         written: BatchSeq,
@@ -88,13 +90,15 @@ pub enum Input {
     DiskPressure(DiskPressure),
     /// The status of the host machine has changed. It is only reported to operators.
     HostStatus(HostStatus),
-    /// The time requested by [`Effect::SetTimer`] has been reached.
+    /// A notification that the wakeup time requested by the replica state machine has been reached.
     Timer,
-    /// A shard reported an event that must be handled for the whole node, in a global step.
+    /// An input that carries an event from one shard that must be handled for the whole node rather than by
+    /// that shard alone.
     ShardEvent(ShardEvent),
 }
 
-/// An event that one shard observes and that must be handled for the whole node, in a global step.
+/// An event that one shard observes but that must be handled for the whole node, such as a peer having a
+/// newer layout.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ShardEvent {
     /// The given node has a newer layout, which must be requested.
@@ -105,9 +109,11 @@ pub enum ShardEvent {
     PeerResponded(NodeId),
     /// A shard has delivered all hints that it held for the given node at the start of a handoff pass.
     HintsDelivered(NodeId),
-    /// In one shard, the puts that a node's progress request is waiting for have finished.
+    /// One shard has finished the in-flight puts that must end before this node answers the given node's
+    /// request for partition transfer progress.
     PutsEnded(NodeId, RequestId),
-    /// Paxos decided the delta that leads to the next layout.
+    /// Paxos has reached consensus on the given change, which turns the current cluster layout into the next
+    /// one.
     Decided(LayoutDelta),
 }
 
@@ -118,7 +124,8 @@ pub struct LoadFailed;
 /// The set of rows that a scan reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScanRange {
-    /// The rows of one key group that have the hash of `prefix` and whose keys start with its key.
+    /// A scan of the rows in one key group (keys that share a partition key) whose keys start with `prefix`,
+    /// optionally in reverse order.
     Group { prefix: Box<HashedKey>, is_reversed: bool },
     /// The rows of a partition in an inclusive hash range.
     Range {
@@ -182,7 +189,8 @@ pub enum Effect {
         /// The batch's priority, which is foreground if a request is waiting for it.
         priority: Priority,
     },
-    /// Pass an input to another shard. Delivery may be delayed.
+    /// An effect that asks for an input to be passed to another shard of the same node. Delivery may be
+    /// delayed.
     ForwardToShard { shard: usize, input: Box<Input> },
     /// Report the latest published addresses of a node, which may be this node.
     Addresses {
@@ -240,7 +248,8 @@ pub enum BatchOp {
         total: Leaf,
         record: Bytes,
     },
-    /// Appends a delta to the metadata record of a partition.
+    /// Appends an incremental change to a partition's stored metadata record, instead of rewriting the whole
+    /// record.
     Delta {
         partition: PartitionId,
         /// The key count and digest sum of the whole partition.
@@ -249,7 +258,8 @@ pub enum BatchOp {
     },
     /// Stores a node-level metadata record.
     Meta { name: Bytes, value: Bytes },
-    /// Deletes the record and deltas of a partition that was split. Its halves have their own records.
+    /// Deletes the stored metadata record, and its incremental changes, of a partition that was split in two.
+    /// Its halves have their own records.
     Split { partition: PartitionId },
 }
 
@@ -282,7 +292,7 @@ pub struct StoredState {
     ///
     /// `None` if the hints were not counted because none are missing.
     pub hints: Option<BTreeMap<(NodeId, u8), Leaf>>,
-    /// Whether the most recent batches or records may be missing.
+    /// Whether the store may have lost its most recent write batches or metadata records before this startup.
     pub is_lost: bool,
 }
 

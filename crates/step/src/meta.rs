@@ -79,7 +79,8 @@ impl<T: Codec> RecordKind<T> {
     }
 }
 
-/// Asserts that a record encodes to its golden bytes, that it decodes again, and that no truncated form decodes.
+/// Asserts that a metadata record's encoding matches the expected bytes, that it decodes to the original
+/// value, and that every truncation fails to decode.
 ///
 /// The unit tests of the crates that define records call this function.
 pub fn check_golden<T: Codec + PartialEq + std::fmt::Debug>(

@@ -37,8 +37,8 @@ pub struct CachedObject {
     pub stored: Bytes,
     /// The object's contribution to its Merkle leaf, if it has been computed.
     pub digest: Option<Digest>,
-    /// The last batch that changed the key, and the durability that it must reach before this state is
-    /// visible.
+    /// The last write batch submitted for this cached key, and the durability that the batch must reach
+    /// before readers may see this state.
     pub staged: Option<(BatchSeq, DurabilityLevel)>,
 }
 
@@ -56,7 +56,7 @@ impl CachedObject {
         }
     }
 
-    /// Wraps an object that is returned to readers but is not stored in this form.
+    /// Creates a cache entry for an object that is only returned to readers and is not stored in this form.
     pub fn from_object(object: Object) -> Self {
         let stored = if object.is_empty() { Bytes::new() } else { object.encode().into() };
         Self { object: Arc::new(object), stored, digest: None, staged: None }
@@ -126,8 +126,8 @@ impl ObjectSnapshot {
 /// The requester to notify when a write is durable or has failed.
 #[derive(Clone, Debug)]
 pub enum WriteWaiter {
-    /// A node that is waiting for its coordinated write or its repair to become durable on this replica.
-    /// `dot` is the new version, or `None` for a repair.
+    /// A node that is waiting for a write or repair that it sent to become durable on this replica. `dot` is
+    /// the new version, or `None` for a repair.
     Peer {
         reply_to: ReplyTo,
         partition: PartitionId,
@@ -142,17 +142,20 @@ pub enum WriteWaiter {
     /// An anti-entropy comparison of Merkle leaves that is waiting for a write to become durable, identified
     /// by its ID and peer.
     Exchange(u64, NodeId),
-    /// A peer that is comparing Merkle roots. `reply` reflects the state at the time of its request.
+    /// A peer whose anti-entropy request for Merkle roots is answered once the pending writes are durable.
+    /// `reply` reflects the state at the time of its request.
     Roots {
         reply_to: ReplyTo,
         reply: Box<RootsReply>,
     },
-    /// A peer that requested actor retirement.
+    /// A peer that is waiting for this node to durably retire actors, the writer IDs in version vectors that
+    /// are no longer in use.
     RetireActors {
         reply_to: ReplyTo,
         partition: PartitionId,
     },
-    /// A bucket properties record, identified by its scope and precedence.
+    /// A bucket properties record that is waiting to become durable, identified by its bucket or bucket type
+    /// and its precedence over other changes.
     Properties(Scope, (u64, u64)),
     /// A newly adopted layout that is being persisted.
     Layout(LayoutId),
@@ -164,7 +167,8 @@ pub enum WriteWaiter {
         reply_to: ReplyTo,
         progress: Box<Progress>,
     },
-    /// A node whose replica of a partition is being drained to this node.
+    /// A node that is handing its copy of a partition over to this node and is waiting for that data to
+    /// become durable.
     Drain {
         reply_to: ReplyTo,
         partition: PartitionId,
@@ -184,14 +188,15 @@ pub enum ScanWaiter {
     ListKeys(Box<KeyScan>),
     /// A coordinator's range read on a key group.
     RangeRead(Box<RangeReadScan>),
-    /// A hinted handoff pass, identified by its ID and target node.
+    /// A round of hint delivery that is waiting for scanned hints, identified by its ID and target node.
     Handoff(u64, NodeId),
     /// An anti-entropy comparison of Merkle leaves that is waiting for scanned rows, identified by its ID and
     /// peer.
     Leaf(u64, NodeId),
     /// The background scrub that is waiting for a page of scanned rows, with the ID of its cursor.
     Scrub(u64),
-    /// The deletion of a partition that is being dropped.
+    /// The deletion of a partition that this node no longer owns, which is waiting for the next page of rows
+    /// to delete.
     Dropping(PartitionId),
     /// A peer's request to compare a hash range.
     CompareRange(Box<CompareScan>),
@@ -207,7 +212,8 @@ pub struct KeyScan {
     pub bucket: Option<Bytes>,
 }
 
-/// A coordinator's pending range read on a key group.
+/// A coordinator's pending request for a range of keys within one key group (keys that share a partition
+/// key).
 #[derive(Clone, Debug)]
 pub struct RangeReadScan {
     pub reply_to: ReplyTo,
@@ -248,7 +254,8 @@ pub struct RowSummary {
 /// The write IDs (dots) that a write adds to a partition's set of seen writes. There is usually only one.
 pub type NewDots = SmallVec<[Dot; 1]>;
 
-/// A key's new state, ready to be staged in place of its old state.
+/// A key's old and new state, with the durability and priority at which the new state is to be written to
+/// disk.
 #[derive(Debug)]
 pub struct StagedUpdate<'a> {
     pub old: &'a CachedObject,
@@ -274,11 +281,13 @@ pub struct IncomingObject {
 pub enum KeyOp {
     /// Return the key's state to a reader.
     Read(ReadWaiter),
-    /// Merge the key's state into a read of several hints.
+    /// Merges one stored hint for the key into the pending read with this ID, which combines the hints held
+    /// for several nodes.
     ReadHint(u64),
     /// Merge an incoming object, and notify the writer once the result has the requested durability.
     Merge { incoming: Box<IncomingObject>, write_options: WriteOptions },
-    /// Report the key as loaded, for a put that this node coordinates.
+    /// Loads the key's object and reports that it is ready, so that the put that this node coordinates can
+    /// proceed.
     Coordinate(RequestId),
     /// Delete a delivered hint, unless it has changed since it was sent.
     DeleteHint(Bytes),
@@ -292,7 +301,7 @@ pub enum KeyOp {
     /// Purge the values that have expired by `millis` (Unix time in milliseconds). `is_lww` is set for a
     /// last-write-wins bucket.
     Purge { millis: u64, is_lww: bool },
-    /// Delete a row of a partition that is being dropped.
+    /// Deletes the key's row because this node is discarding its copy of the key's partition.
     Drop,
 }
 
@@ -340,7 +349,8 @@ pub enum CommitWaiter {
     Read(ReadWaiter, HashedKey, ObjectSnapshot),
     ReadHint(u64, CachedObject),
     Write(WriteWaiter, ReplicaStatus, Superseded),
-    /// A cache entry that becomes evictable, unless a later batch was staged for its key.
+    /// An object cache entry that may be evicted once the given write batch is durable, unless a later batch
+    /// has changed its key.
     CacheEntry(HashedKey, BatchSeq),
     /// A scan that waits for a write batch to become durable, because it must include that batch's rows.
     Scan(u64, ScanRange, Option<HashedKey>, usize),
@@ -360,7 +370,8 @@ pub struct Superseded {
 pub enum Completion {
     /// Loading the key for a put succeeded or failed.
     Loaded { put: RequestId, result: Result<(), LoadFailed> },
-    /// A read has finished. A crash cannot undo the returned state.
+    /// A local read of a key has finished, either with an error or with a state that a crash cannot undo. A
+    /// crash cannot undo the returned state.
     Read { reader: ReadWaiter, hashed_key: HashedKey, result: Result<ObjectSnapshot, LoadFailed> },
     /// A write reached the requested durability or failed. `superseded` lists its versions that were already
     /// superseded.

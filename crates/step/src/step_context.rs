@@ -25,7 +25,8 @@ const ID_STRIDE: u64 = MAX_SHARDS as u64;
 /// The time to live of a reply to another node, in microseconds.
 const REPLY_TTL_US: u64 = 10_000_000;
 
-/// Node-wide work that a shard queues for the state machine's next global step.
+/// Work that a shard queues to be handled for the whole node: an input, a finished store operation or a
+/// timer.
 #[derive(Debug)]
 pub enum GlobalTask {
     Input(Input),
@@ -43,10 +44,11 @@ pub struct StepContext {
     /// This shard's share of the node's limits.
     pub limits: Limits,
     pub now: Now,
-    /// The boot time that identifies the current run, which is later than that of every earlier run. A data
-    /// loss also advances it.
+    /// The boot time that identifies the node's current incarnation, which is later than that of every
+    /// earlier start of the node. A data loss also advances it.
     pub boot: u64,
-    /// The boot time that identified this node's run (`boot`) when the process started.
+    /// The boot time that the node had when its process started, which stays fixed even if a data loss later
+    /// advances the current boot time.
     pub first_boot: u64,
     pub stats: Stats,
     /// The adaptive rate limit for background work.
@@ -66,7 +68,8 @@ pub struct StepContext {
     pub completions: VecDeque<Completion>,
     /// The peers that are missing data. The shard schedules an early anti-entropy exchange with each.
     pub stale_replicas: Vec<NodeId>,
-    /// The highest log sequence number received for each peer and timeline since the last global step.
+    /// The highest commit log position that this shard has received for each peer and timeline (one
+    /// continuous history of its log), awaiting node-wide processing.
     pub peer_positions: BTreeMap<(NodeId, u64), u64>,
     pub tasks: VecDeque<GlobalTask>,
     pub out: Vec<Effect>,
@@ -93,7 +96,8 @@ pub fn shard_for(bits: u8, id: RequestId, message: &PeerMessage) -> usize {
 }
 
 impl StepContext {
-    /// Creates the context of one shard for the run identified by `boot`.
+    /// Creates the environment in which one shard handles inputs, for the node incarnation identified by the
+    /// boot time `boot`.
     pub fn new(
         shard_range: PartitionId,
         config: Arc<Config>,
@@ -162,8 +166,8 @@ impl StepContext {
         self.rng.random()
     }
 
-    /// Returns a request ID that this node has not used in this or an earlier run. The ID encodes the shard
-    /// index.
+    /// Returns a request ID that this node has not used before, even before a restart. The ID encodes the
+    /// shard index.
     pub const fn next_request_id(&mut self) -> RequestId {
         RequestId(self.next_id())
     }
@@ -179,7 +183,7 @@ impl StepContext {
         self.now.monotonic + u64::from(millis) * 1_000
     }
 
-    /// Queues a shard's `event` for node-wide handling in a global step, unless an equal event is already
+    /// Queues a shard's `event` to be handled later for the whole node, unless an equal event is already
     /// queued.
     ///
     /// Thousands of requests may report the same event for one peer.
@@ -190,7 +194,7 @@ impl StepContext {
         }
     }
 
-    /// Queues a shard's `input` for node-wide handling in a global step.
+    /// Queues an `input` that a shard cannot handle alone, to be handled later for the whole node.
     pub fn defer_to_global(&mut self, input: Input) {
         self.tasks.push_back(GlobalTask::Input(input));
     }
@@ -270,7 +274,8 @@ impl StepContext {
         self.notify_when_durable(sequence, level, writer, done_status(level), Superseded::default());
     }
 
-    /// Returns a batch that reaches the durability `level` only after everything staged so far has.
+    /// Returns the sequence number of a batch that reaches the durability `level` only after all writes
+    /// submitted so far, submitting an empty batch if needed.
     ///
     /// This is the last batch, or a new empty batch if a sync is required.
     pub fn barrier(&mut self, level: DurabilityLevel) -> BatchSeq {
@@ -281,7 +286,8 @@ impl StepContext {
         self.commit(Vec::new(), level, Priority::Foreground)
     }
 
-    /// Notifies `writer` once everything staged so far has reached the durability `level`.
+    /// Notifies the waiting `writer` once all write batches submitted to the disk so far have reached the
+    /// durability `level`.
     pub fn notify_after_barrier(&mut self, writer: WriteWaiter, level: DurabilityLevel) {
         let sequence = self.barrier(level);
         self.notify_when_durable(sequence, level, writer, done_status(level), Superseded::default());
@@ -319,7 +325,8 @@ impl StepContext {
         self.notify_superseded(writer, status, Superseded::default());
     }
 
-    /// Queues a completion that reports `status` and the write's superseded versions to `writer`.
+    /// Queues a notification for the waiting `writer` with its write's `status` and the versions that were
+    /// rejected as already superseded.
     pub fn notify_superseded(&mut self, writer: WriteWaiter, status: ReplicaStatus, superseded: Superseded) {
         if !matches!(writer, WriteWaiter::None) {
             self.completions.push_back(Completion::Written { writer, status, superseded });

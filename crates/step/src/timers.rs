@@ -16,26 +16,29 @@ pub enum Timer {
     AntiEntropy,
     /// Adapt the rate limit for background work.
     Throttle,
-    /// Run tombstone GC, actor retirement and the scrub.
+    /// A timer that runs tombstone garbage collection, the retirement of unused writer IDs (actors), and the
+    /// background integrity scrub.
     Gc,
     /// Check the progress of partition transfers.
     Transfer,
     /// Retry the Paxos proposal for the next layout.
     Paxos,
-    /// Propose a committed plan of cluster layout changes again, or time it out.
+    /// A timer that proposes an operator's submitted layout change for consensus again, or times it out.
     Plan,
     /// Time out a poll of the members' partition transfer progress.
     ProgressTimeout,
-    /// Start handoff passes for deliverable hints.
+    /// A timer that starts delivering stored hints to the target nodes that can receive them.
     HandoffRound,
     /// Continue or time out hint deliveries.
     Handoff,
-    /// Stop waiting for all owners to confirm that this node was not rolled back.
+    /// A timer that ends a restarted node's wait for all owners to confirm that its data was not rolled back.
     VerifyDeadline,
     Get(RequestId),
-    /// Retry a get whose session guarantee was not met.
+    /// A timer that retries a get whose result did not yet include the writes that the client's session had
+    /// already seen.
     GetRetry(RequestId),
-    /// Request a delayed large value from another owner.
+    /// A timer that makes a get request a large value from another owner because the owner asked first has
+    /// not yet returned it.
     GetValue(RequestId),
     Put(RequestId),
     Forward(RequestId),

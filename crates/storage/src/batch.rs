@@ -45,7 +45,8 @@ pub struct RowKey {
 gramme_base::structs! { RowKey { namespace: Namespace, hash: u64, key: Bytes } }
 
 impl RowKey {
-    /// Returns the hash that identifies this row key in the key filters.
+    /// Returns the hash that represents this row key in the in-memory filters that let reads skip the storage
+    /// engine for absent keys.
     pub(crate) fn filter_hash(&self) -> u64 {
         // Many keys may share `self.hash`, so mix in the full key.
         let hash = self.hash ^ xxhash_rust::xxh3::xxh3_64(&self.key);
@@ -78,7 +79,8 @@ pub enum BatchOp {
         number: u32,
         leaf: Leaf,
     },
-    /// Replaces a partition's record and drops its deltas.
+    /// Replaces a partition's stored metadata record and discards the incremental changes appended to the old
+    /// record.
     Partition {
         partition: PartitionId,
         /// The key count and digest sum of the whole partition after this batch.
@@ -86,7 +88,8 @@ pub enum BatchOp {
         /// The partition record, which is opaque to the store.
         record: Bytes,
     },
-    /// Appends a delta to a partition's record.
+    /// Appends an incremental change to a partition's stored metadata record, instead of rewriting the whole
+    /// record.
     PartitionDelta {
         partition: PartitionId,
         /// The key count and digest sum of the whole partition after this batch.
@@ -96,7 +99,8 @@ pub enum BatchOp {
     },
     /// Stores a node-level metadata record, such as the bucket properties.
     Meta { name: Bytes, value: Bytes },
-    /// Removes the record and deltas of a partition that was split. The two halves have their own records.
+    /// Removes the stored metadata record, and its incremental changes, of a partition that was split in two.
+    /// The two halves have their own records.
     Split { partition: PartitionId },
 }
 

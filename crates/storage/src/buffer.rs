@@ -26,7 +26,8 @@ pub(crate) enum BufferLookup {
     Miss,
 }
 
-/// A partition's current record, deltas and Merkle total, which are always kept in memory.
+/// A partition's in-memory metadata: its latest full record, the incremental changes since, and its key count
+/// and digest sum.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PartitionState {
     pub(crate) total: Leaf,
@@ -40,7 +41,8 @@ pub(crate) struct Memtable {
     pub(crate) objects: ObjectMap,
     pub(crate) leaves: HashMap<(PartitionId, u32), Leaf>,
     pub(crate) meta: BTreeMap<Bytes, Bytes>,
-    /// Partitions whose record was changed or removed.
+    /// The partitions whose metadata record was changed or removed in this memtable, and must be updated by a
+    /// checkpoint.
     pub(crate) partitions: HashSet<PartitionId>,
     bytes: u64,
 }
@@ -138,8 +140,8 @@ impl Buffer {
         rows
     }
 
-    /// Discards the node metadata records replayed from the log, which are unusable without the remaining
-    /// records.
+    /// Discards the node metadata records replayed from the commit log, because they are unusable once the
+    /// node's other metadata records are lost.
     pub(crate) fn clear_meta(&mut self) {
         self.active.meta.clear();
     }
@@ -188,7 +190,8 @@ impl Buffer {
         self.checkpoint_progress = fraction;
     }
 
-    /// Returns how far writes are ahead of the checkpoint, as a fraction of `memtable_bytes`.
+    /// Returns how far incoming writes are ahead of the checkpoint: the active memtable's fill fraction minus
+    /// the fraction of the frozen memtable already flushed.
     ///
     /// The active memtable fills while the frozen memtable is written to the engine. At 1, the buffer is full
     /// before the checkpoint completes.

@@ -39,13 +39,15 @@ const THROTTLE_SLEEP_FACTOR: u32 = 2;
 const FILTER_BUILD_BACKOFF: Duration = Duration::from_secs(60);
 /// The interval at which a suspended checkpoint checks whether enough disk space is free.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval at which to check whether a replaced engine still has readers.
+/// How often to check whether a storage engine that defragmentation replaced still has readers, so that its
+/// files can be deleted.
 const OBSOLETE_ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request to the checkpointer thread.
 #[derive(Debug)]
 pub(crate) enum CheckpointRequest {
-    /// Start a checkpoint if one is still due.
+    /// Asks the checkpoint thread to flush buffered writes to the storage engine, but only if a checkpoint is
+    /// still due.
     IfNeeded,
     /// Start a checkpoint now, and reply when it is done.
     Now(Sender<()>),
@@ -73,13 +75,14 @@ pub(crate) struct Checkpointer {
     last_defrag_check: Instant,
     has_checkpoint: bool,
     defrag: Option<Defrag>,
-    /// The operations that the current checkpoint has yet to write to the new engine of a defragmentation, as
-    /// one run.
+    /// The row changes that the current checkpoint collects to write in one bulk operation to the new storage
+    /// engine that a defragmentation is filling.
     run: Vec<EngineOp>,
     defrag_policy: DefragPolicy,
     obsolete: Option<ObsoleteEngine>,
     filter_builder: Option<FilterBuilder>,
-    /// The time at which reading the engine's keys for the filters last failed.
+    /// The time at which a rebuild of the in-memory key filters last failed to read the storage engine's
+    /// keys.
     filter_build_failed_at: Option<Instant>,
 }
 
@@ -430,7 +433,8 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Syncs and returns the new engine of the defragmentation, if all rows have been copied to it.
+    /// Syncs the new storage engine that a defragmentation is filling and returns the defragmentation, if all
+    /// rows have been copied and the sync succeeds.
     fn copied_engine(&mut self) -> Option<Defrag> {
         let copied = self.defrag.take_if(|defrag| defrag.is_copied())?;
         match copied.engine.sync() {
@@ -566,7 +570,8 @@ impl Checkpointer {
     }
 }
 
-/// Returns an ID for the chunks of a large value.
+/// Returns the ID shared by all chunks of one large value, derived from the checkpoint's sequence number and
+/// the value's position in that checkpoint.
 ///
 /// A checkpoint that is repeated after a crash either has a different sequence number or writes the same
 /// chunks.

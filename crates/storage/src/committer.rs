@@ -31,7 +31,8 @@ use crate::stats::add;
 const MAX_SYNC_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of bytes collected for one write to the log.
 const MAX_GROUP_BYTES: usize = 4 << 20;
-/// The interval at which a stalled committer checks whether it can resume.
+/// How often the commit log's writer thread checks whether it can resume while the disk or the write buffer
+/// is full.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of written bytes after which free disk space is checked, unless `DISK_CHECK_INTERVAL` elapses
 /// first.
@@ -42,7 +43,8 @@ const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// [`crate::buffer::Buffer::checkpoint_lag`].
 const THROTTLE_LAG_THRESHOLD: f64 = 0.25;
 
-/// Returns the throttling delay for a write of `bytes` bytes at checkpoint lag `lag`.
+/// Returns how long to delay a commit log write of `bytes` bytes, given how far checkpoints lag behind
+/// incoming writes.
 ///
 /// The curve allows about 10 MB/s shortly above the threshold and 0.2 MB/s when the buffer is full, because
 /// engines and disks vary that much in throughput.
@@ -147,7 +149,8 @@ impl Committer {
         }
     }
 
-    /// Waits for the next command, and syncs in the meantime if a sync is due.
+    /// Waits for the commit log writer's next command, syncing the log meanwhile if written batches have been
+    /// unsynced for too long.
     fn next_command(&mut self, commands: &Receiver<CommitterCommand>) -> Option<CommitterCommand> {
         loop {
             if let Some(command) = self.backlog.pop_front() {
@@ -162,8 +165,8 @@ impl Committer {
         }
     }
 
-    /// Blocks for the current group's throttling delay, and until the object buffer and the disk have free
-    /// space.
+    /// Blocks the commit log writer for any delay caused by lagging checkpoints, and while the write buffer
+    /// or the disk is full.
     ///
     /// Throttling keeps writes from getting far ahead of the checkpoint. Does not block if a barrier is
     /// pending, because the checkpointer is then waiting for the committer.
@@ -207,7 +210,8 @@ impl Committer {
         self.shared.buffer().bytes() > limit + extra
     }
 
-    /// Collects queued batches into a commit group, up to the first barrier.
+    /// Collects queued write batches into one group for a single log write, stopping at the size limit or at
+    /// a barrier or stop command.
     fn collect_group(&mut self, commands: &Receiver<CommitterCommand>) -> CommitGroup {
         self.frames.clear();
         let mut group = CommitGroup::default();
@@ -239,8 +243,8 @@ impl Committer {
         }
     }
 
-    /// Handles the checkpoint thread's request to the commit log writer, even though that thread may no
-    /// longer await the reply.
+    /// Handles a checkpoint's request to sync the commit log, or to find or delete log segments, ahead of any
+    /// queued write batches.
     fn handle_urgent(&mut self, command: CommitterCommand) {
         match command {
             CommitterCommand::Sync(reply) => {

@@ -19,17 +19,18 @@ use gramme_log::raw::{create_private_dir, remove_directory, sync_directory};
 use crate::directory::Directory;
 use crate::engine::{Engine, EngineError, EngineKind, EngineOp};
 
-/// The maximum ratio of engine size to data size before defragmentation, not counting
-/// [`Options::defrag_slack_bytes`](crate::Options::defrag_slack_bytes).
+/// The ratio of the storage engine's disk usage to its data size above which it is defragmented, after
+/// allowing for a configured slack.
 const MAX_SPACE_AMPLIFICATION: u64 = 3;
 /// The maximum number of rows copied to the new storage engine in one defragmentation step. Steps are kept
 /// small because engines block readers during a write.
 const MAX_COPY_ROWS: usize = 64;
 const MAX_COPY_BYTES: usize = 256 << 10;
-/// The maximum number of bytes copied in one step to an engine that ingests sorted runs.
+/// The maximum number of bytes copied in one defragmentation step to a storage engine that ingests each step
+/// as one sorted table.
 const MAX_RUN_BYTES: usize = 16 << 20;
-/// The bit offset of the engine kind, which is stored in the highest byte of an engine number. Kind 0 is the
-/// kind that the store was created with.
+/// The bit offset of the engine kind within the number that identifies a storage engine instance, whose
+/// highest byte holds the kind. Kind 0 is the kind that the store was created with.
 const ENGINE_KIND_SHIFT: u32 = 56;
 /// The minimum free disk space to keep for a checkpoint, even with a nearly empty buffer, because of write
 /// amplification.
@@ -42,7 +43,8 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(600);
 pub(crate) struct Defrag {
     pub(crate) number: u64,
     pub(crate) engine: Arc<dyn Engine>,
-    /// The key at which the next copy step starts, or `None` when the copy is complete.
+    /// The key at which a defragmentation continues copying rows to the new storage engine, or `None` when
+    /// the copy is complete.
     next: Option<Vec<u8>>,
     /// The free disk space below which the defragmentation is canceled, so that it does not block writes by
     /// filling the disk.
@@ -98,7 +100,8 @@ impl Defrag {
         Ok(read.err())
     }
 
-    /// Advances the copy past unreadable rows, and returns the bounds of the skipped key range.
+    /// Advances a copy between storage engines past a range of corrupt rows, and returns the bounds of the
+    /// skipped key range.
     pub(crate) fn skip_unreadable(&mut self, from: &dyn Engine) -> Result<[Vec<u8>; 2], EngineError> {
         let first = self.next.take().unwrap_or_default();
         let reads_at = |key: &[u8]| match from.range(key, None, &mut |_, _| false) {
@@ -148,7 +151,8 @@ impl Defrag {
     }
 }
 
-/// Returns the kind of the engine with this number, or `None` if this build does not include that kind.
+/// Returns the kind of storage engine encoded in an engine instance's number, or `None` if this build does
+/// not include that kind.
 ///
 /// `first` is the kind that the store was created with.
 pub(crate) fn engine_kind(number: u64, first: EngineKind) -> Option<EngineKind> {
@@ -158,7 +162,8 @@ pub(crate) fn engine_kind(number: u64, first: EngineKind) -> Option<EngineKind> 
     }
 }
 
-/// Returns the engine number that follows `number` for an engine of `kind`. `None` keeps the current kind.
+/// Returns the number for the next storage engine instance, which increments the counter in `number` and
+/// encodes the engine `kind`. `None` keeps the current kind.
 pub(crate) fn next_engine_number(number: u64, kind: Option<EngineKind>) -> u64 {
     let current = number >> ENGINE_KIND_SHIFT;
     let kind = kind.map_or(current, |kind| kind.code().into());
@@ -198,7 +203,7 @@ impl DefragPolicy {
         !self.is_paused() && engine_bytes > max_bytes && engine_bytes / 2 > self.bytes_after_last
     }
 
-    /// Returns `true` if a defragmentation failed within the last `RETRY_BACKOFF`.
+    /// Returns `true` if defragmentation is paused because an attempt failed within the last ten minutes.
     pub(crate) fn is_paused(&self) -> bool {
         self.failed_at.is_some_and(|failed| failed.elapsed() < RETRY_BACKOFF)
     }

@@ -98,7 +98,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Reads the corruption marker. Returns `None` if there is no marker.
+    /// Reads the corruption marker, a file that records suspected corruption and known data losses in the
+    /// store. Returns `None` if there is no marker.
     pub(crate) fn read_corruption_marker(&self) -> Option<CorruptionMarker> {
         match fs::read(self.path.join(CORRUPTION_MARKER_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -161,7 +162,8 @@ impl Directory {
         is_nearly_full(&self.path, minimum)
     }
 
-    /// Reserves disk space, unless it is already reserved. Does nothing if the file system does not support that.
+    /// Preallocates a reserve file that can be deleted to free space when the disk fills up, unless it is
+    /// already allocated. Does nothing if the file system does not support that.
     pub(crate) fn create_reserve(&self) {
         let file = private_options().create(true).truncate(false).open(self.path.join("RESERVE"));
         if let Ok(file) = file {

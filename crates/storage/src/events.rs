@@ -36,14 +36,16 @@ pub enum Event {
     /// The defragmentation has copied all rows to the new storage engine. The next checkpoint replaces the
     /// old engine with the new one.
     DefragCopied,
-    /// The new engine has replaced the old one.
+    /// A defragmentation has finished, and the new storage engine with the copied rows has replaced the old
+    /// one.
     DefragDone,
 }
 
 /// Callbacks for the store's events. They run on the store's threads, so they must be fast and must not call
 /// the store.
 pub struct Hooks {
-    /// Receives the results of submitted batches.
+    /// A callback that is told when submitted write batches have been written, have been synced, or have
+    /// failed.
     pub on_commit: Box<dyn Fn(CommitEvent) + Send + Sync>,
     /// Receives the stages of checkpoints and defragmentations.
     pub on_event: Box<dyn Fn(Event) + Send + Sync>,
@@ -67,7 +69,7 @@ impl fmt::Debug for Hooks {
 pub enum DiskPressure {
     /// There is enough free disk space, so all writes are accepted.
     Normal,
-    /// Only deletes are accepted, because they free disk space.
+    /// Disk space is low, so only deletes are accepted, because they free space.
     Low,
     /// The disk is too full for any writes to be accepted.
     Full,

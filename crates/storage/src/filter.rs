@@ -21,7 +21,7 @@ use crate::rows;
 const WORDS_PER_BLOCK: usize = 8;
 const BITS_PER_KEY: u64 = 12;
 const HASHES_PER_KEY: u32 = 6;
-/// The number of keys below which a filter is never rebuilt.
+/// The number of keys by which a Bloom filter must exceed twice its initial key count before it is rebuilt.
 const MIN_REBUILD_KEYS: u64 = 1 << 20;
 /// The key capacity of a filter's first layer. Each further layer is four times as large.
 const FIRST_LAYER_KEYS: u64 = 4_096;
@@ -43,7 +43,7 @@ pub(crate) struct Filters {
     current: Option<KeyFilters>,
     /// The Bloom filters that collect the keys committed while the filters are being rebuilt.
     next: Option<KeyFilters>,
-    /// The number of keys in `current` when it was built.
+    /// The number of keys in the current Bloom filter when it was built, used to decide when to rebuild it.
     keys_at_build: u64,
 }
 
@@ -85,7 +85,8 @@ impl Filters {
         self.current.iter_mut().chain(&mut self.next).for_each(|filters| filters.chunked.insert(hash));
     }
 
-    /// Returns `true` if there is no filter yet, or if half of the filter's keys may have been deleted.
+    /// Returns `true` if there is no Bloom filter yet, or its key count has more than doubled, by a fixed
+    /// margin, since it was built.
     pub(crate) fn needs_rebuild(&self) -> bool {
         self.current
             .as_ref()

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use crate::batch::WriteBatch;
 use crate::{directory, manifest, rows};
 
-/// Decodes the input as a batch, log frames, a manifest, an identity file and checksummed rows.
+/// A fuzzing entry point that decodes arbitrary input as each of the store's on-disk formats: batch, log
+/// frames, manifest, identity file and rows.
 pub fn files(input: &[u8]) {
     let bytes = Bytes::copy_from_slice(input);
     if let Ok(batch) = WriteBatch::decode(&bytes) {

@@ -14,7 +14,8 @@ use crate::batch::{Namespace, RowKey};
 
 /// The number of leading key hash bits that select one of the inner maps of buffered object rows.
 const MAP_INDEX_BITS: u32 = 10;
-/// The index of the inner map that holds all hints. It is last because hint keys sort after data keys.
+/// The index of the B-tree that holds all hint rows, among the many small B-trees that make up a memtable. It
+/// is last because hint keys sort after data keys.
 const HINTS_MAP_INDEX: usize = 1 << MAP_INDEX_BITS;
 
 /// A buffered write or deletion of an object, which a checkpoint will apply to the engine.

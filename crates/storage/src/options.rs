@@ -18,7 +18,8 @@ pub struct Options {
     /// The number of hash bits, after the partition prefix, that select a Merkle leaf. Fixed when the store
     /// is created.
     pub leaf_bits: u8,
-    /// The length of a partition prefix in bits when the cluster was bootstrapped, if known.
+    /// The base-2 logarithm of the partition count when the cluster was bootstrapped, which is the initial
+    /// partition prefix length in bits, if known.
     ///
     /// Merkle leaves stay keyed by the initial partitions. If no leaf is stored, the depth cannot be derived
     /// from the store.
@@ -29,8 +30,8 @@ pub struct Options {
     /// A function that returns `true` if a stored object is intact. It is called only after corruption was
     /// detected.
     pub validate_object: fn(&Bytes) -> bool,
-    /// The object buffer size that triggers a checkpoint. A checkpoint also starts when the log has grown by
-    /// four times this size.
+    /// The size in bytes of the in-memory write buffer that triggers a checkpoint, which flushes the buffer
+    /// to the storage engine. A checkpoint also starts when the log has grown by four times this size.
     pub checkpoint_bytes: u64,
     /// The object buffer size above which commits wait for a checkpoint.
     pub buffer_bytes: u64,
@@ -43,8 +44,8 @@ pub struct Options {
     /// Below this amount, the caller should accept no new values, and below half of it, no writes at all
     /// ([`Store::disk_pressure`](crate::Store::disk_pressure)). Below an eighth, batches are not committed.
     pub min_free_bytes: u64,
-    /// The number of bytes by which the engine's files may exceed three times the data size
-    /// ([`Store::set_stored_bytes`](crate::Store::set_stored_bytes)) before the engine is defragmented.
+    /// The number of bytes by which the storage engine's files may exceed three times the size of the stored
+    /// objects before the engine is defragmented.
     pub defrag_slack_bytes: u64,
 }
 

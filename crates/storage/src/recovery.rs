@@ -85,7 +85,8 @@ impl RecoveredStore {
         Ok(self)
     }
 
-    /// Adds the detected losses to the corruption marker, and persists the marker before any repair.
+    /// Adds the data losses found at startup to the store's corruption marker file, and persists that file
+    /// before any repair.
     fn record_corruption(
         mut self,
         directory: &Directory,
@@ -237,7 +238,7 @@ fn load_partitions(
     Ok(unreadable)
 }
 
-/// Returns the partition whose record `op` replaces or removes.
+/// Returns the partition whose stored metadata record the batch operation `op` replaces or removes, if any.
 fn replaced_partition_record(op: &BatchOp) -> Option<PartitionId> {
     match op {
         BatchOp::Partition { partition, .. } | BatchOp::Split { partition } => Some(*partition),

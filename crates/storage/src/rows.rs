@@ -101,7 +101,8 @@ pub(crate) fn hint_prefix() -> [u8; 1] {
     [TAG_HINT]
 }
 
-/// Returns the hash in the key of a data row, or `fallback` if the key sorts after all data rows.
+/// Returns the key hash embedded in a data row's storage engine key, or `fallback` if the key sorts after all
+/// data rows.
 pub(crate) fn data_hash(key: &[u8], fallback: u64) -> u64 {
     let is_data = key.first().is_none_or(|first| *first <= TAG_DATA);
     if is_data { hash_of(key).unwrap_or(0) } else { fallback }
@@ -279,7 +280,8 @@ fn decode_header(mut header: Bytes) -> Result<RowHeader, ReadError> {
     Ok(RowHeader { digest, location })
 }
 
-/// Encodes the value of a partition's row: its total, its record and the deltas that follow the record.
+/// Encodes a partition's stored metadata: its key count and digest sum, its last full record, and the
+/// incremental changes that follow.
 pub(crate) fn encode_partition(state: &PartitionState) -> Vec<u8> {
     let mut out = Vec::new();
     out.extend_from_slice(&state.total.to_bytes());
@@ -302,7 +304,7 @@ pub(crate) fn decode_partition(mut bytes: Bytes) -> Option<PartitionState> {
     Some(PartitionState { total, record, deltas })
 }
 
-/// Decodes the content of a leaf's row.
+/// Decodes a Merkle tree leaf from the value of its storage engine row.
 pub(crate) fn decode_leaf(bytes: &Bytes) -> Option<Leaf> {
     Leaf::from_bytes(bytes)
 }

@@ -18,8 +18,8 @@ use crate::error::OpenError;
 use crate::manifest::Manifest;
 use crate::rows;
 
-/// Opens the engine that the manifest refers to, or a copy of its readable rows, and records any losses in
-/// `marker`.
+/// Opens a possibly corrupt storage engine, replacing it with a copy of its readable rows if necessary, and
+/// records any data losses in `marker`.
 ///
 /// `is_replicated` indicates whether other nodes also have the data. If not, the corrupt engine is
 /// quarantined instead of deleted.
@@ -135,7 +135,8 @@ fn open_unchecked(
     kind.open(&path)
 }
 
-/// Checks that the engine contains the manifest's checkpoint.
+/// Checks that the storage engine has not lost the last checkpoint, by comparing its stored checkpoint
+/// sequence number with the manifest's.
 ///
 /// Leaves and totals verify the objects, but partition and metadata records carry no version. They could be
 /// stale if a corrupt engine rolled back to an earlier state.

@@ -32,7 +32,8 @@ pub(crate) struct Shared {
     pub(crate) stored_bytes: AtomicU64,
     /// Whether the store has failed, for example because of a disk error. A failed store rejects all batches.
     failed: AtomicBool,
-    /// The time of the full verification at open, if a corruption marker triggered one.
+    /// The time at which the store was fully verified on opening, if an earlier sign of corruption required
+    /// that.
     pub(crate) verified_at: Option<Instant>,
     /// Whether corruption has been detected since the store was opened.
     is_corrupt: AtomicBool,
@@ -111,7 +112,8 @@ impl Shared {
         self.failed.load(Ordering::Acquire)
     }
 
-    /// Writes the corruption marker, so that the next open verifies the whole store.
+    /// Writes a marker file that flags the store as corrupt, so that all of its data is verified the next
+    /// time it is opened.
     ///
     /// If the marker cannot be written, the store is not flagged as corrupt, because the next open would find
     /// nothing. The write is retried when the corruption is encountered again.

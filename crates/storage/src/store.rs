@@ -33,7 +33,8 @@ use crate::verify::Corruption;
 
 /// The time after which an engine call is considered hung.
 const ENGINE_CALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// The time after a full verification during which `report_corruption` does not request another verification.
+/// The time after a full verification of the store during which reports of inconsistent rows do not trigger
+/// another verification.
 const MIN_VERIFY_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// The reason that a store must be reopened.
@@ -67,12 +68,13 @@ pub struct OpenedStore {
     pub hints: Option<BTreeMap<(u64, u8), Leaf>>,
 }
 
-/// The stored record, deltas and Merkle leaves of a partition.
+/// A partition's metadata as loaded from the store: its last full record, the incremental changes since, and
+/// its Merkle leaves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PartitionRow {
     /// The key count and digest sum of the whole partition.
     pub total: Leaf,
-    /// The last complete partition record.
+    /// The partition's last fully written metadata record, without the incremental changes that follow it.
     pub record: Bytes,
     /// The incremental changes to the partition's metadata that follow its last full `record`, in order.
     /// After a crash, some may be duplicated or older than the record.
@@ -245,7 +247,8 @@ impl Store {
         sequence
     }
 
-    /// Looks up a key as of the last committed batch, without disk I/O.
+    /// Looks up a key in the store's memory only, returning its value, its known absence, or `None` if a disk
+    /// read is needed.
     ///
     /// Returns `Some(Some(_))` if the object is in the object buffer, `Some(None)` if it is known not to
     /// exist, and `None` if an engine lookup is required.
@@ -338,7 +341,8 @@ impl Store {
         }
     }
 
-    /// Writes a checkpoint and deletes the corruption marker.
+    /// Deletes the marker file that records the store's corruption, after a checkpoint has made all submitted
+    /// batches durable, unless new corruption was found.
     ///
     /// Call this after submitting batches that record the losses reported at open. If one of those batches
     /// was rejected, the marker is kept and the next open reports the corruption again.
@@ -357,7 +361,8 @@ impl Store {
         }
     }
 
-    /// Writes a checkpoint now. Returns when it is complete or the store has failed.
+    /// Runs a checkpoint now, flushing the buffered writes to the storage engine. Returns when it is complete
+    /// or the store has failed.
     pub fn checkpoint(&self) {
         let (done, wait) = mpsc::channel();
         if self.checkpoints.send(CheckpointRequest::Now(done)).is_ok() {

@@ -31,7 +31,7 @@ pub enum Corruption {
     RowChecksum(String),
     /// The digests of the objects do not add up to the partition's total.
     DigestMismatch { found: u64, expected: u64 },
-    /// The partition record is missing or corrupt.
+    /// The partition may lack data because its stored metadata record is missing or corrupt.
     Record,
 }
 
@@ -61,7 +61,8 @@ pub(crate) fn sum_leaves(
     Ok(VerifyReport { corrupt_partitions, leaves, ..VerifyReport::default() })
 }
 
-/// Verifies all rows, builds the key filters, and applies corrections to the buffer.
+/// Scans all stored object rows for corruption, builds the Bloom filters, and buffers corrections that delete
+/// bad rows and fix Merkle leaves.
 ///
 /// Leaves and totals are recomputed from the readable rows, and unreadable rows are deleted. If `is_deep` is
 /// `true`, the chunks of large objects are read too.
@@ -140,7 +141,8 @@ impl LeafIndexer {
     }
 }
 
-/// The set of partitions that have a record. During a split, they have different depths.
+/// The set of partitions that have a stored metadata record, used to find the partition that contains a key
+/// hash. During a split, they have different depths.
 struct KnownPartitions {
     partitions: BTreeSet<PartitionId>,
     depths: BTreeSet<u8>,
@@ -169,7 +171,7 @@ fn first_hash(leaf: u32, leaf_bits: u8) -> u64 {
 struct ScanTotals {
     leaves: Leaves,
     hints: BTreeMap<(u64, u8), Leaf>,
-    /// Each object's filter hash, and whether the object is stored in chunks.
+    /// The Bloom filter hash of each scanned object's key, and whether the object is stored in chunks.
     hashes: Vec<(u64, bool)>,
     /// The rows to delete because they are corrupt or belong to no partition, each with the reason.
     unreadable: Vec<(RowKey, String)>,

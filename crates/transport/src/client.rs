@@ -32,7 +32,8 @@ struct Inner {
     /// The result and time of the last connection attempt. Locked during an attempt, so that concurrent calls
     /// share it.
     last_attempt: Arc<tokio::sync::Mutex<Option<ConnectAttempt>>>,
-    /// The last result of `is_disconnected`, returned while `last_attempt` is locked.
+    /// The cached result of the last check for a lost connection, which is returned while a connection
+    /// attempt holds the lock.
     is_disconnected: AtomicBool,
 }
 

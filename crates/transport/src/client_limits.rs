@@ -12,7 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::settings::{CLIENT_RECV_MEMORY_BYTES, CLIENT_SEND_MEMORY_BYTES, MAX_CLIENTS};
 
-/// A permit from a [`ByteSemaphore`], which is released when dropped.
+/// A semaphore permit for a number of bytes of memory, which is released when dropped.
 pub(crate) type BytePermit = OwnedSemaphorePermit;
 
 /// A semaphore that limits a number of bytes, with a granularity of 1 KiB.

@@ -31,7 +31,8 @@ use crate::settings::{
 pub(crate) struct EventSink {
     pub(crate) events: mpsc::Sender<ConnectionEvent>,
     pub(crate) started_at: Instant,
-    /// A reference that counts the connection toward its runtime's load until the connection closes.
+    /// A reference that counts the connection toward the load of the async runtime that runs it, until the
+    /// connection closes.
     pub(crate) _slot: Arc<dyn std::any::Any + Send + Sync>,
 }
 
@@ -104,8 +105,8 @@ struct Inner {
     quic: quinn::Connection,
     protocol: Protocol,
     role: Role,
-    /// The node ID derived from the role (node or client) in the peer's certificate. For a client, this is a
-    /// hash of its name.
+    /// The peer's ID, derived from the identity in its certificate, whether it is a node or a client. For a
+    /// client, this is a hash of its name.
     role_id: NodeId,
     foreground: SendBuffer,
     background: SendBuffer,
@@ -149,7 +150,8 @@ impl Connection {
         &self.inner.role
     }
 
-    /// Returns the [`Role::id`] of the peer.
+    /// Returns the peer's ID from its certificate: the node ID for a node, or a hash of the name for a
+    /// client.
     #[must_use]
     pub fn role_id(&self) -> NodeId {
         self.inner.role_id
@@ -186,7 +188,8 @@ impl Connection {
         self.send_on_own_stream(frame)
     }
 
-    /// Queues a frame like [`Self::send`], but lets `encode` write the body directly into the send buffer.
+    /// Queues a frame for sending at the given priority, letting `encode` write the body directly into the
+    /// send buffer.
     ///
     /// # Errors
     ///
@@ -243,7 +246,8 @@ impl Connection {
         self.inner.started_at + ping_sent_at > since
     }
 
-    /// Sets whether a call is waiting for a reply.
+    /// Records whether an RPC is waiting for a reply on this connection, in which case liveness checks keep
+    /// pinging the peer.
     ///
     /// The peer may acknowledge a request and then fail, so it is pinged at every liveness check while a
     /// reply is pending.
@@ -298,7 +302,8 @@ impl Connection {
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
-/// The local side of a connection: the dialer opens the streams, and the acceptor accepts them.
+/// Whether this end of a connection initiated it and opens the streams (dialer), or received it and accepts
+/// them (acceptor).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     Dialer,

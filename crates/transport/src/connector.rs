@@ -16,8 +16,8 @@ use crate::settings::Protocol;
 
 type RpcClients = Arc<Mutex<BTreeMap<ConnectionId, RpcClient>>>;
 
-/// The shared sockets through which [`Client`](crate::Client)s connect. Dropping the connector closes their
-/// connections.
+/// A set of UDP sockets that several clients share for their outbound QUIC connections to nodes. Dropping the
+/// connector closes their connections.
 #[derive(Debug)]
 pub struct Connector {
     credentials: Arc<Credentials>,
@@ -59,7 +59,8 @@ impl Connector {
         Ok(cached.insert(endpoint).clone())
     }
 
-    /// Returns `true` if `rpc` can still be used for calls.
+    /// Returns `true` if the RPC client's connection is still open and registered with the connector, so that
+    /// it can be used for calls.
     pub(crate) fn is_open(&self, rpc: &RpcClient) -> bool {
         !rpc.connection().is_closed() && lock(&self.rpc_clients).contains_key(&rpc.connection().id())
     }

@@ -45,7 +45,7 @@ pub enum SendError {
     /// The connection is closed.
     #[error("the connection is closed")]
     Closed,
-    /// The frame is larger than [`MAX_FRAME_BYTES`](crate::MAX_FRAME_BYTES).
+    /// The frame cannot be sent because it exceeds the maximum frame size of 64 MiB.
     #[error("the message is too large for a frame")]
     TooLarge,
 }

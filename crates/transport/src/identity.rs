@@ -21,7 +21,8 @@ use crate::settings::Protocol;
 /// The TLS server name in every node's certificate. Nodes are distinguished by the certificate's URI.
 pub(crate) const SERVER_NAME: &str = "node.gramme";
 
-/// The role and identity that a certificate grants: a node or a client.
+/// The identity that a TLS certificate grants to its holder: either a cluster node with its ID, or a client
+/// with its name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Role {
     /// A node, identified by its ID.
@@ -161,7 +162,7 @@ impl Credentials {
         own.zip(host).is_some_and(|(own, host)| own.verify_is_valid_for_subject_name(&host).is_ok())
     }
 
-    /// Checks that the local certificate was issued by a trusted CA.
+    /// Checks that the local TLS certificate is currently valid and was issued by a trusted CA.
     ///
     /// # Errors
     ///
@@ -180,7 +181,8 @@ impl Credentials {
         verifier.build().map_err(|error| CredentialError::Tls(error.to_string()))
     }
 
-    /// Returns the private key's bytes, for deriving secrets that are stable across restarts.
+    /// Returns the bytes of the local TLS private key, for deriving secrets that stay the same across
+    /// restarts.
     pub(crate) fn secret(&self) -> &[u8] {
         self.key.secret_der()
     }

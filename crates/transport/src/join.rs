@@ -34,7 +34,8 @@ use crate::settings::{self, HANDSHAKE_TIMEOUT, PROTOCOL_VIOLATION, bind_socket};
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 /// The maximum size of a join reply, in bytes. A ring of 65,536 partitions fits.
 const MAX_REPLY_BYTES: usize = 16 << 20;
-/// The timeout for receiving a join request.
+/// How long a node waits to receive the join request from a machine that has connected in order to join the
+/// cluster.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of join requests served concurrently. `MAX_JOINS_PER_IP` prevents one machine from

@@ -29,7 +29,8 @@ pub struct TrustAnchor {
 }
 
 impl TrustAnchor {
-    /// Creates a self-signed certificate that differs from the CA's certificate only in its key.
+    /// Creates a stand-in CA certificate with a throwaway key, into which a joining machine inserts the real
+    /// CA's public key to verify nodes.
     pub(crate) fn synthetic_certificate(&self) -> Result<CertifiedIssuer<'static, KeyPair>, PkiError> {
         Ok(CertifiedIssuer::self_signed(parameters(&self.cluster), KeyPair::generate_for(&PKCS_ED25519)?)?)
     }
@@ -49,7 +50,7 @@ impl NodeKey {
         Ok(Self(KeyPair::generate_for(&PKCS_ED25519)?))
     }
 
-    /// Parses a key pair from the output of [`NodeKey::to_pem`].
+    /// Parses a node's Ed25519 key pair from a PEM-encoded PKCS #8 private key.
     ///
     /// # Errors
     ///
@@ -137,7 +138,7 @@ impl CertificateAuthority {
         Self::load(cluster, certificate, key_pem)
     }
 
-    /// Loads a CA from the output of [`CertificateAuthority::certificate`] and [`CertificateAuthority::key`].
+    /// Loads a cluster's certificate authority from its PEM-encoded certificate and private key.
     ///
     /// # Errors
     ///
@@ -164,7 +165,8 @@ impl CertificateAuthority {
         &self.key
     }
 
-    /// Returns the trust anchor with which machines without a certificate verify this CA.
+    /// Returns the cluster name and CA public key, which a joining machine without a certificate uses to
+    /// verify the cluster's nodes.
     #[must_use]
     pub fn trust_anchor(&self) -> TrustAnchor {
         TrustAnchor { cluster: self.cluster.clone(), key: raw(self.issuer.key()) }
@@ -287,7 +289,8 @@ fn parameters(cluster: &str) -> CertificateParams {
     parameters
 }
 
-/// Sets a validity period of one century, because CA certificates are not renewed.
+/// Sets a certificate's validity period to the century from 2024 to 2124, because CA certificates are not
+/// renewed.
 fn set_validity(parameters: &mut CertificateParams) {
     parameters.not_before = date_time_ymd(2024, 1, 1);
     parameters.not_after = date_time_ymd(2124, 1, 1);

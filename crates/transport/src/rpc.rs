@@ -107,7 +107,7 @@ impl RpcClient {
         self.connection.set_awaiting_reply(!pending.calls.is_empty());
     }
 
-    /// Fails all pending calls with `CallError::Unknown` and rejects new calls.
+    /// Closes the RPC client, failing all pending calls with an unknown outcome and rejecting new calls.
     pub fn close(&self) {
         let mut pending = self.pending();
         pending.closed = true;

@@ -31,7 +31,8 @@ pub(crate) struct SendBuffer {
     shared: Option<ByteSemaphore>,
 }
 
-/// The maximum size of a reply that may exceed the send buffer's limits, up to twice those limits.
+/// The size in bytes up to which a reply counts as small and is still queued until the send buffer reaches
+/// twice its normal limits.
 ///
 /// This leaves space to acknowledge a write, or to report that a large reply does not fit.
 const MAX_SMALL_REPLY_BYTES: usize = 1 << 10;
@@ -53,7 +54,8 @@ impl SendBuffer {
         self.push_with(frame.header(), |out| out.extend_from_slice(&frame.body)).map(drop)
     }
 
-    /// Appends a frame whose body `encode` writes directly into the buffer.
+    /// Appends a frame whose body `encode` writes directly into the send buffer, or returns the frame if it
+    /// is large enough to need its own stream.
     ///
     /// If the body is larger than `LARGE_FRAME_THRESHOLD_BYTES`, the frame is removed from the buffer and
     /// returned, because it needs its own stream.

@@ -58,8 +58,8 @@ pub(crate) const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The time without acknowledgments after which a peer is reported as suspect.
 pub(crate) const SUSPECT_TIMEOUT: Duration = Duration::from_millis(600);
 pub(crate) const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The number of liveness checks without sending after which a connection is considered idle. By then, QUIC
-/// has retransmitted any unacknowledged data.
+/// The number of consecutive liveness checks with nothing sent or awaited after which a connection is
+/// considered idle. By then, QUIC has retransmitted any unacknowledged data.
 pub(crate) const IDLE_TICKS: usize = 3;
 /// The maximum body size of a frame on a shared stream. Larger frames get their own stream.
 pub(crate) const LARGE_FRAME_THRESHOLD_BYTES: usize = 64 << 10;
@@ -84,7 +84,8 @@ pub(crate) const MAX_CLIENTS: usize = 4_096;
 /// The maximum number of incoming connections waiting to be accepted.
 pub(crate) const MAX_INCOMING: usize = 256;
 pub(crate) const MAX_HANDSHAKES_PER_IP: usize = 1_024;
-/// The number of concurrent inbound handshakes at which peers must first validate their address.
+/// The number of concurrent inbound QUIC handshakes at which new peers must first prove that their source
+/// address is not spoofed.
 pub(crate) const ADDRESS_VALIDATION_THRESHOLD: usize = 64;
 pub(crate) const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
@@ -94,7 +95,7 @@ pub(crate) const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 /// more load.
 const IDLE_TIMEOUT_MS: u32 = 5_000;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// The upper bound of MTU discovery, which stops at a precision of `MTU_STEP`.
+/// The largest UDP payload size, in bytes, that QUIC's path MTU discovery tries.
 ///
 /// Discovery is a binary search, so it needs five probes if all sizes pass. On standard Ethernet, it ends at
 /// 1,452 bytes.

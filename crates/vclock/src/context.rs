@@ -4,12 +4,14 @@ use gramme_base::planted;
 
 use crate::{Actor, Dot, VersionVector};
 
-/// A sorted list of a context's dots that its version vector does not cover.
+/// A sorted list of the individual write IDs (dots) in a causal context that its version vector does not
+/// cover.
 ///
 /// One dot is stored inline, because a context often has one briefly, until a vector entry covers it.
 pub(crate) type ExtraDots = smallvec::SmallVec<[Dot; 1]>;
 
-/// A causal context: a version vector plus the extra dots that the vector does not cover.
+/// A causal context, which records the writes that a client or replica has observed as a version vector plus
+/// individual write IDs (dots).
 ///
 /// A read returns a context with the versions that it covers, and the client sends it back with the write
 /// that supersedes them. Extra dots are exact. A vector entry is not: it covers whichever of the actor's dots
@@ -87,7 +89,8 @@ impl Context {
         self.vector.descends(&other.vector) && other.extra_dots.iter().all(|&dot| self.covers(dot))
     }
 
-    /// Returns the part of `other` that this context also covers.
+    /// Returns a causal context with those version vector entries and individual write IDs (dots) of `other`
+    /// that this context fully covers.
     ///
     /// Vector entries must be covered by vector entries. Extra dots may be covered by either entries or dots.
     #[must_use]
@@ -111,7 +114,8 @@ impl Context {
         }
     }
 
-    /// Advances the vector entry of `actor` to `counter` and drops the extra dots that it now covers.
+    /// Raises the causal context's version vector entry for the writer `actor` to `counter`, and drops the
+    /// individual write IDs (dots) that it now covers.
     ///
     /// This is correct only if every live dot of `actor` on this key, up to `counter`, is either contained in
     /// or superseded by the state that carries this context.
@@ -136,7 +140,8 @@ impl Context {
         self.extra_dots.retain(|dot| keep(*dot));
     }
 
-    /// Returns a context with only the vector entry and extra dots of `actor`.
+    /// Returns the part of the causal context that concerns the writer `actor`: its version vector entry and
+    /// its individual write IDs (dots).
     #[must_use]
     pub fn for_actor(&self, actor: Actor) -> Self {
         let extra_dots = self.extra_dots.iter().filter(|dot| dot.actor == actor);
@@ -145,7 +150,7 @@ impl Context {
         filtered
     }
 
-    /// Returns the actors in the context, possibly with duplicates.
+    /// Returns the IDs of the writers (actors) that appear in the causal context, possibly with duplicates.
     pub fn actors(&self) -> impl Iterator<Item = Actor> {
         self.vector.iter().map(|(actor, _)| actor).chain(self.extra_dots.iter().map(|dot| dot.actor))
     }
@@ -156,19 +161,21 @@ impl Context {
         &self.vector
     }
 
-    /// Returns the sorted dots that the version vector does not cover.
+    /// Returns the causal context's individual write IDs (dots) that its version vector does not cover, in
+    /// sorted order.
     #[must_use]
     pub fn extra_dots(&self) -> &[Dot] {
         &self.extra_dots
     }
 
-    /// Returns the total number of vector entries and extra dots, which determines the context's size.
+    /// Returns the size of the causal context, as its number of version vector entries plus individual write
+    /// IDs (dots).
     #[must_use]
     pub fn len(&self) -> usize {
         self.vector.len() + self.extra_dots.len()
     }
 
-    /// Returns `true` if the context covers no dots.
+    /// Returns `true` if the causal context covers no writes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0

@@ -44,7 +44,8 @@ pub struct Dot {
 }
 
 impl Dot {
-    /// Creates the dot for write number `counter` of `actor`.
+    /// Creates a dot, the unique ID of one write, from the writer's ID `actor` and its sequence number
+    /// `counter`.
     #[must_use]
     pub const fn new(actor: Actor, counter: u64) -> Self {
         Self { actor, counter }

@@ -3,8 +3,8 @@ use alloc::vec::Vec;
 
 use crate::{Context, SeenSet};
 
-/// Checks that arbitrary input either fails to decode as a context or seen-set, or re-encodes to the same
-/// bytes.
+/// A fuzz check that arbitrary input either fails to decode as a causal context or a set of seen writes, or
+/// re-encodes to the same bytes.
 pub fn clocks(input: &[u8]) {
     let mut rest = input;
     if let Ok(context) = Context::decode(&mut rest) {

@@ -11,7 +11,7 @@
 
 use crate::{Actor, Context, Dot, VersionSet};
 
-/// A source of dots for one writer of [`VersionSet`]s, such as a device, process or replica.
+/// A generator of unique write IDs (dots) for one writer, such as a device, process or replica.
 ///
 /// A generator may write to any number of sets, but always to the same replica of each. There are two ways to
 /// handle restarts:
@@ -56,8 +56,8 @@ impl DotGenerator {
     }
 }
 
-/// Error returned if a write would reuse a dot because its generator was rolled back, for example by a
-/// restore.
+/// Error returned if a write would reuse a write ID (dot) because the writer's counter was rolled back, for
+/// example by a restore.
 ///
 /// Nothing was changed. Continue with a new generator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -65,8 +65,8 @@ impl DotGenerator {
 pub struct DotReusedError(pub Dot);
 
 impl<V> VersionSet<V> {
-    /// Writes a value that supersedes exactly the versions that `read` covers, and returns the new version's
-    /// dot.
+    /// Writes a new version of a key that supersedes exactly the versions that the causal context `read`
+    /// covers, and returns its write ID (dot).
     ///
     /// `read` is the [`context`](Self::context) of this set or of another replica, read together with all of
     /// its values. Takes O(siblings + entries) time.
@@ -89,7 +89,7 @@ impl<V> VersionSet<V> {
         Ok(dot)
     }
 
-    /// Writes a value that supersedes all versions in this replica.
+    /// Writes a new version of a key that supersedes all versions that this replica currently holds for it.
     ///
     /// # Errors
     /// See [`write`](Self::write).
@@ -97,7 +97,8 @@ impl<V> VersionSet<V> {
         self.write(generator, &self.context().clone(), value)
     }
 
-    /// Removes the versions that `read` covers. Concurrent versions are kept, in this replica and in others.
+    /// Removes the versions of a key that the causal context `read` covers. Concurrent versions are kept, in
+    /// this replica and in others.
     ///
     /// ```
     /// use gramme_vclock::{Actor, VersionSet, DotGenerator};
@@ -115,8 +116,8 @@ impl<V> VersionSet<V> {
         self.discard(read);
     }
 
-    /// Removes all versions in this replica. Concurrent versions in other replicas survive and arrive with
-    /// the next merge.
+    /// Removes all versions of a key that this replica currently holds. Concurrent versions in other replicas
+    /// survive and arrive with the next merge.
     pub fn clear(&mut self) {
         self.retain(|_, _| false);
     }

@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 
 use crate::{Actor, Context, Dot};
 
-/// The exact set of dots that a replica has observed, across all of its keys.
+/// The exact set of write IDs (dots) that a replica has observed, across all of its keys.
 ///
 /// For each dot in the set, the replica has durably merged a state of the dot's key that contains or
 /// supersedes the dot. The literature calls this structure a node clock or bitmapped version vector.
@@ -24,7 +24,7 @@ pub struct SeenSet {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ActorRanges {
-    /// The counter up to which all of the actor's dots have been seen.
+    /// The counter up to which a replica has seen all of one writer's (actor's) writes, without gaps.
     pub(crate) base: u64,
     /// The inclusive ranges of an actor's seen write counters beyond its contiguous prefix (the base).
     /// Sorted, disjoint, and not adjacent to each other or the base.
@@ -40,7 +40,7 @@ impl SeenSet {
         Self { actors: BTreeMap::new() }
     }
 
-    /// Returns `true` if `dot` has been seen.
+    /// Returns `true` if the replica has seen the write with the ID `dot`, or if its writer is retired.
     #[must_use]
     pub fn contains(&self, dot: Dot) -> bool {
         self.actors.get(&dot.actor).is_some_and(|seen| seen.is_retired || seen.contains(dot.counter))
@@ -61,14 +61,15 @@ impl SeenSet {
         self.actors.entry(actor).or_default().insert(first, last)
     }
 
-    /// Retires `actor`, so that all of its dots are treated as seen from now on.
+    /// Marks the writer `actor` as retired in a replica's set of seen writes, so that all of its writes count
+    /// as seen from now on.
     pub fn retire(&mut self, actor: Actor) {
         let seen = self.actors.entry(actor).or_default();
         seen.is_retired = true;
         seen.ranges.clear();
     }
 
-    /// Adds all dots and retired actors of `other` to this set.
+    /// Adds all write IDs (dots) and retired writers of `other` to this set of seen writes.
     pub fn join(&mut self, other: &Self) {
         for (&actor, seen) in &other.actors {
             self.insert_range(actor, 1, seen.base);
@@ -81,7 +82,8 @@ impl SeenSet {
         }
     }
 
-    /// Returns `true` if this set contains all dots and retired actors of `other`.
+    /// Returns `true` if this set of seen writes contains all write IDs (dots) and retired writers of
+    /// `other`.
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
         other.actors.iter().all(|(actor, theirs)| {
@@ -91,7 +93,7 @@ impl SeenSet {
         })
     }
 
-    /// Returns `true` if every dot that `context` may cover has been seen.
+    /// Returns `true` if the replica has seen every write that the causal context `context` may cover.
     ///
     /// A vector entry gives only an upper bound, so all of that actor's dots up to the bound must have been
     /// seen.
@@ -112,8 +114,8 @@ impl SeenSet {
             && context.extra_dots().iter().all(|&dot| self.contains(dot))
     }
 
-    /// Returns the part of `context` that has been seen: its seen extra dots and its completely seen vector
-    /// entries.
+    /// Returns the part of a causal context that the replica has seen: its seen individual write IDs (dots)
+    /// and its fully seen version vector entries.
     #[must_use]
     pub fn intersection(&self, context: &Context) -> Context {
         let dots = context.extra_dots().iter().copied().filter(|&dot| self.contains(dot));
@@ -147,8 +149,8 @@ impl SeenSet {
         self.actors.is_empty()
     }
 
-    /// Returns the number of gaps that lost messages have left, which is the number of ranges beyond the
-    /// bases.
+    /// Returns the number of gaps, such as those left by lost messages, in the write counters that a replica
+    /// has seen from all writers.
     #[must_use]
     pub fn gap_count(&self) -> usize {
         self.actors.values().map(|seen| seen.ranges.len()).sum()

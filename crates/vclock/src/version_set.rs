@@ -101,8 +101,8 @@ impl<V> VersionSet<V> {
         self.live.is_empty()
     }
 
-    /// Returns the number of versions that would be live after a put with context `read`, including the new
-    /// one.
+    /// Returns the number of siblings that a key would have after a put with the causal context `read`,
+    /// including the new version.
     #[must_use]
     pub fn len_after_put(&self, read: &Context) -> usize {
         1 + self.dots().filter(|&dot| !read.covers(dot)).count()
@@ -115,7 +115,8 @@ impl<V> VersionSet<V> {
         self.context.join(read);
     }
 
-    /// Writes `value` under `dot`, superseding exactly the versions that `read` covers.
+    /// Adds `value` as a new version of a key with the write ID `dot`, superseding exactly the versions that
+    /// the causal context `read` covers.
     ///
     /// Use this if you allocate dots across many sets and decide which vector entries may be advanced
     /// yourself. [`write`](Self::write) does both automatically.
@@ -134,8 +135,8 @@ impl<V> VersionSet<V> {
         }
     }
 
-    /// Advances the context's vector entry for `dot`'s actor to `dot`, which keeps contexts to one entry per
-    /// writer.
+    /// Advances a writer's own version vector entry in a key's causal context to its write `dot`, which keeps
+    /// the context to one entry per writer.
     ///
     /// Only the actor itself may do this, because no other node can tell which of its dots up to `dot` belong
     /// to this key. It may do so only in a state that it sends to replicas, never in a context that it

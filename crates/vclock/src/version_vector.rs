@@ -6,8 +6,8 @@ use core::cmp::Ordering;
 
 use crate::{Actor, Dot};
 
-/// A version vector, which maps each actor to the counter up to which all of its dots for one key are
-/// covered.
+/// A version vector, which maps each writer (actor) to the counter up to which all of its writes to one key
+/// are covered.
 ///
 /// Entries are sorted by actor and are never 0. Lookups take O(log n) time, and joins O(n + m).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -39,7 +39,8 @@ impl VersionVector {
         self.position(actor).map_or(0, |at| self.entries[at].1)
     }
 
-    /// Returns `true` if the counter of `dot` is at most its actor's entry.
+    /// Returns `true` if the version vector covers the write `dot`, meaning that its entry for that writer is
+    /// at least the write's counter.
     #[must_use]
     pub fn covers(&self, dot: Dot) -> bool {
         self.get(dot.actor) >= dot.counter

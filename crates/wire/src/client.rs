@@ -15,7 +15,8 @@ messages! {
         pub version: u64,
     }
 
-    /// The reply to [`GetRing`], with the information that a client needs to route requests.
+    /// A node's reply to a client's ring request, with the cluster layout, node addresses and hashing key
+    /// needed to route requests.
     pub struct RingReply {
         pub cluster: String,
         /// The key for the keyed hash that maps keys to partitions.
@@ -41,14 +42,15 @@ messages! {
 
     /// The reply to [`Get`].
     pub struct GetReply {
-        /// The version of the node's layout.
+        /// The version of the replying node's cluster layout (the assignment of partitions to nodes).
         pub ring: u64,
         /// The result of the client's read: the key's versions and causal context, or an error. The object of
         /// a key that was never written has no versions.
         pub outcome: Result<GetResult, GetError>,
     }
 
-    /// A request to read a range of keys and their values from a key group, in key order.
+    /// A request to read a range of keys and their values, in key order, from a key group (keys that share a
+    /// partition key).
     pub struct RangeQuery {
         /// The common prefix of the keys, which must include at least the key group's name and a `/`.
         pub prefix: Key,
@@ -66,7 +68,7 @@ messages! {
 
     /// The reply to [`RangeQuery`].
     pub struct RangeQueryReply {
-        /// The version of the node's layout.
+        /// The version of the replying node's cluster layout (the assignment of partitions to nodes).
         pub ring: u64,
         pub outcome: Result<RangeResult, GetError>,
     }
@@ -99,7 +101,7 @@ messages! {
 
     /// The reply to [`Put`].
     pub struct PutReply {
-        /// The version of the node's layout.
+        /// The version of the replying node's cluster layout (the assignment of partitions to nodes).
         pub ring: u64,
         pub outcome: Result<PutResult, PutError>,
     }

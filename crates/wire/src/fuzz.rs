@@ -3,8 +3,8 @@ use bytes::Bytes;
 
 use crate::{ClientMessage, JoinMessage, PeerMessage};
 
-/// Decodes the input as a method number, version and body, and checks that any decoded message survives a
-/// round trip.
+/// A fuzzing entry point that decodes arbitrary input as peer, join and client messages, and checks that any
+/// decoded message survives a round trip.
 pub fn messages(input: &[u8]) {
     let Some((number, body)) = input.split_first() else { return };
     let body = Bytes::copy_from_slice(body);

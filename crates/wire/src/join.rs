@@ -54,7 +54,8 @@ pub enum JoinError {
     /// The contacted node cannot admit new nodes.
     #[error("the node cannot admit new nodes: {0}")]
     Unavailable(String),
-    /// An error from a later version that this version does not recognize.
+    /// A reason for rejecting a join request that was added in a later software version and that this version
+    /// does not recognize.
     #[error("the node rejected the join with an error that this version does not recognize")]
     Other,
 }
@@ -90,7 +91,7 @@ impl JoinMessage {
         out.into()
     }
 
-    /// Decodes the output of [`JoinMessage::to_bytes`].
+    /// Decodes a join protocol message from bytes that start with its method number.
     ///
     /// # Errors
     ///

@@ -31,12 +31,13 @@ messages! {
         pub key: Key,
         /// The size in bytes above which the replica may omit a value. 0 means that values are never omitted.
         pub omit_above_bytes: u32,
-        /// The optional additional queries of a replica read: dot checks, session checks and range queries.
-        /// Usually `None`.
+        /// The optional extra queries of a replica read: whether given versions are superseded, which session
+        /// writes the replica has seen, and a key range. Usually `None`.
         pub extras: Option<Box<ReadExtras>>,
     }
 
-    /// The optional parts of a replica read: dot checks, session checks and range queries.
+    /// The optional extra queries of a replica read: whether given versions are superseded, which session
+    /// writes the replica has seen, and a key range.
     pub struct ReadExtras {
         /// The write IDs (dots) of the versions that the replica being read should check for having been
         /// superseded.
@@ -66,7 +67,8 @@ messages! {
         ///
         /// An object is empty if it is not durable yet or is very large. A fallback may return a key twice.
         pub rows: Vec<(Key, Bytes)>,
-        /// The key up to which `rows` is complete, or `None` if there are no further rows.
+        /// The key up to which a replica's rows for a range query are complete, or `None` if there are no
+        /// further rows.
         pub through: Option<Key>,
     }
 
@@ -75,17 +77,19 @@ messages! {
         pub header: ReplyHeader,
         /// The replica's versions of the key.
         pub object: StoredObject,
-        /// The replica's answers to the read request's optional dot checks, session checks and range queries
-        /// (`extras`).
+        /// The replica's answers to a read's optional queries: superseded versions, seen session writes,
+        /// omitted values and range rows.
         pub extras: Option<Box<ReadReplyExtras>>,
     }
 
     /// The optional parts of a replica's read reply, in addition to the object.
     #[derive(Default)]
     pub struct ReadReplyExtras {
-        /// The requested dots that the replica has seen but no longer holds as live versions.
+        /// The write IDs (dots) from the read request whose versions the replica has seen but no longer holds
+        /// as live versions.
         pub superseded: Vec<Dot>,
-        /// The part of the session context that the replica has merged or overwritten.
+        /// The part of the client session's causal context whose writes the replica has already merged or
+        /// overwritten.
         pub seen: Context,
         /// The versions whose values the replica omitted from the reply.
         pub omitted: Vec<Dot>,
@@ -97,7 +101,8 @@ messages! {
     pub struct Write {
         pub header: RequestHeader,
         pub key: Key,
-        /// The replica position (set and index) that the recipient fills for this write.
+        /// The slot among the key's replicas that the recipient fills for this write, given as a replica set
+        /// and an index in it.
         pub position: ReplicaPosition,
         /// The durability level that the write must reach before it is acknowledged.
         pub durability: Durability,
@@ -112,7 +117,8 @@ messages! {
     pub struct Repair {
         pub header: RequestHeader,
         pub key: Key,
-        /// The replica position (set and index) that the recipient fills for this write.
+        /// The slot among the key's replicas that the recipient fills for this repair, given as a replica set
+        /// and an index in it.
         pub position: ReplicaPosition,
         /// The state to merge, encoded as a stored object.
         pub object: Bytes,
@@ -121,7 +127,8 @@ messages! {
     /// The reply to [`Write`] and [`Repair`].
     pub struct WriteReply {
         pub header: ReplyHeader,
-        /// The replica position (set and index) that the write filled, echoed from the request.
+        /// The slot among the key's replicas (replica set and index) that the write filled, echoed from the
+        /// request.
         pub position: ReplicaPosition,
         /// The versions in the request that the replica has already seen superseded.
         pub superseded: Vec<Dot>,
@@ -147,9 +154,11 @@ messages! {
         /// Together with `boot` and `request`, it identifies the put. A duplicate request receives the reply
         /// to the original.
         pub origin: u64,
-        /// The boot timestamp of the originating node's run in which the put started.
+        /// The boot timestamp that identifies the incarnation of the originating node in which the forwarded
+        /// put started.
         pub boot: u64,
-        /// The put's request number within the originating node's run in which the put started.
+        /// The forwarded put's request number, which is unique within one incarnation of the node where the
+        /// put originated.
         pub request: u64,
         pub put: Put,
     }
@@ -164,14 +173,16 @@ messages! {
         pub receipt: Receipt,
         /// The stored object, if `return_body` was set.
         pub object: Option<Bytes>,
-        /// The new version's dot, or `None` if the commands left the key unchanged.
+        /// The write ID (dot) of the version that the forwarded put created, or `None` if its CRDT commands
+        /// left the key unchanged.
         pub dot: Option<Dot>,
         pub replies: Replies,
     }
 
     /// The reply to [`Forward`].
     pub struct ForwardReply {
-        /// The owner's view of the partition.
+        /// The reply header with the status and partition state reported by the owner that coordinated the
+        /// forwarded put.
         pub header: ReplyHeader,
         pub outcome: Result<ForwardResult, PutError>,
     }
@@ -180,11 +191,12 @@ messages! {
     pub struct Heartbeat {
         /// The oldest protocol version that the sender can decode, and the version that it writes.
         pub versions: (u8, u8),
-        /// The timestamp that identifies the sender's current run. It is later than that of every earlier
-        /// run.
+        /// The boot timestamp that identifies the current incarnation of the heartbeat's sender. It is later
+        /// than that of every earlier run.
         pub boot: u64,
-        /// The timestamp that identified the sender's run (`boot`) when its process started. If two processes
-        /// share a node identity, the older process has the smaller value.
+        /// The boot timestamp that the sender had when its process started, which stays fixed even if its
+        /// current boot timestamp later advances. If two processes share a node identity, the older process
+        /// has the smaller value.
         pub first_boot: u64,
         /// The sender's wall clock, as Unix time in microseconds.
         pub wall_clock_us: u64,
@@ -198,14 +210,15 @@ messages! {
         pub bytes: u64,
         /// The sender's disk pressure.
         pub disk_pressure: DiskPressure,
-        /// The timeline history of the sender's data directory, with the current timeline last. Empty until
-        /// the current timeline is persisted.
+        /// The timelines of the sender's data directory, one per node start with the log position at which it
+        /// ended, the current one last. Empty until the current timeline is persisted.
         pub timelines: Vec<Timeline>,
         /// The current log position of the sender's data directory.
         pub log_position: LogPosition,
         /// The recipient's last log position that the sender has recorded, for rollback detection.
         pub recipient_position: Option<SignedPosition>,
-        /// The recipient's latest `boot` value that the sender has received, or 0 if there is none.
+        /// The recipient's latest boot timestamp that the sender has received, echoed as an acknowledgment,
+        /// or 0 if there is none.
         ///
         /// If it matches the recipient's current run, this heartbeat acknowledges the heartbeats of that run.
         pub acked_boot: u64,
@@ -215,13 +228,14 @@ messages! {
         ///
         /// After a data loss, the recipient can rely only on heartbeats that carry the current count.
         pub acked_data_loss_count: u64,
-        /// Whether all of the sender's replicas are quorum-eligible, meaning that none is recovering or
-        /// unverified.
+        /// Whether all of the sender's replicas may count toward quorums, because none is recovering lost
+        /// data or awaiting confirmation that it was not rolled back.
         pub is_quorum_eligible: bool,
-        /// The partitions whose replicas on the sender are not quorum-eligible. Empty if there are too many
-        /// to list.
+        /// The partitions whose replicas on the sender may not count toward quorums, because they are
+        /// recovering or may have been rolled back. Empty if there are too many to list.
         pub ineligible: Vec<PartitionId>,
-        /// The target nodes of the sender's hints that may predate the recipient's current run.
+        /// The nodes for which the sender holds hints that may have been stored before the recipient's
+        /// current incarnation started.
         pub hint_targets: Vec<NodeId>,
         /// The sender's progress in delivering hints.
         pub handoff_watermark: HandoffWatermark,
@@ -233,8 +247,8 @@ messages! {
         pub lost_acceptor_state: bool,
         /// Whether the sender has not yet voted on the next layout.
         pub has_not_voted: bool,
-        /// Whether the recipient had already lost its acceptor state when the sender forced its layout
-        /// through unsafe recovery.
+        /// Whether the sender's forced (unsafe) layout recovery overrides the recipient's lost Paxos votes,
+        /// because the recipient had already lost its acceptor state by then.
         pub waives_lost_votes: bool,
     }
 
@@ -247,11 +261,12 @@ messages! {
         pub exceptions: Vec<(NodeId, u64)>,
     }
 
-    /// One run of a data directory, identified by a random ID, with the log position at which the next run
-    /// started.
+    /// One period in a data directory's history, from one node start to the next, with a random ID and its
+    /// last commit log position.
     pub struct Timeline {
         pub id: u64,
-        /// The last log position in this timeline, or `u64::MAX` for the current timeline.
+        /// The last commit log position in this period of a data directory's history (timeline), or
+        /// `u64::MAX` for the current period.
         pub end: u64,
     }
 
@@ -259,8 +274,8 @@ messages! {
     pub struct SignedPosition {
         /// The last log position that the peer sent.
         pub log_position: LogPosition,
-        /// The boot timestamp that identifies the peer's run in this record of its log position. Actor epochs
-        /// of later runs must start after it.
+        /// The boot timestamp of the peer's incarnation whose commit log position this record holds. Actor
+        /// epochs of later runs must start after it.
         pub boot: u64,
         /// A MAC that distinguishes a corrupt record of a peer's log position from a valid one.
         pub mac: u64,
@@ -272,7 +287,8 @@ messages! {
         pub records: Vec<Bytes>,
     }
 
-    /// The reply to [`Properties`], with the versions of those records that the node has now persisted.
+    /// A node's acknowledgment of replicated bucket property records, with the versions of those records that
+    /// it has now persisted.
     pub struct PropertiesReply {
         pub versions: Vec<PropertiesVersion>,
     }

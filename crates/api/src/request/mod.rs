@@ -30,7 +30,8 @@ pub enum ClientRequest {
     Get(ClientGet),
     /// Writes or deletes a key.
     Put(Box<ClientPut>),
-    /// Reads a range of keys of a key group with their values, in key order.
+    /// Reads a range of keys and their values, in key order, from a key group (keys stored together in one
+    /// partition).
     Range(Box<gramme_wire::client::RangeQuery>),
     /// Lists one page of the keys of a bucket type, in hash order.
     ///
@@ -81,7 +82,7 @@ pub enum ClientRequest {
     RecoveryStatus,
     /// Accepts the loss of data that only this node had, which makes its replicas quorum-eligible again.
     AcceptDataLoss,
-    /// Records that a node has joined and is reachable at the given addresses.
+    /// Records that a node has joined the cluster and is reachable at the given addresses.
     AddJoinedNode { node: NodeId, addresses: Vec<String> },
     /// Publishes new gossip metadata for this node.
     SetMetadata(Bytes),
@@ -127,7 +128,7 @@ impl ClientRequest {
     }
 }
 
-/// The response to a [`ClientRequest`].
+/// A node's response to a client request, with one variant for each kind of result.
 #[derive(Clone, Debug)]
 pub enum Response {
     Get(Result<GetResult, GetError>),
@@ -144,7 +145,7 @@ pub enum Response {
     /// The partitions that may lack data, including any whose data loss was just accepted.
     RecoveryStatus(Vec<RecoveringPartition>),
     Accepted,
-    /// The effects of the plan, returned for every plan command.
+    /// The staged cluster layout changes and their effects, returned for every plan command.
     Plan(Result<PlanView, PlanError>),
     EstimateDataLoss(Result<DataLossReport, PlanError>),
     Ring {

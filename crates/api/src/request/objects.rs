@@ -42,8 +42,8 @@ pub struct ClientPut {
     pub expiry: Expiry,
     /// The condition that the current value must satisfy for the write to be applied.
     pub precondition: Precondition,
-    /// A signed context from an earlier response that must cover every current version. `None` disables this
-    /// condition.
+    /// A signed causal context from an earlier response that must include every current version of the key
+    /// for the write to be applied. `None` disables this condition.
     pub covered_by: Option<Bytes>,
     pub options: PutOptions,
     /// Options for reading the current value, used by touches, conditional writes and deletes without a
@@ -107,14 +107,16 @@ pub struct GetResult {
     pub context: Bytes,
     /// The versions of the key. Empty if the key was never written.
     pub object: Object,
-    /// The number of quorum-eligible owners that responded. If 0, the versions may already be superseded.
+    /// The number of quorum-eligible owners that responded to the read. If 0, the versions may already be
+    /// superseded.
     pub owners: u8,
 }
 
 /// One page of the result of a range query on a key group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeResult {
-    /// The keys that have a value, in key order, each with the result that a get would return.
+    /// The keys in a page of a range query that have a value, in key order, each with the result that a get
+    /// would return.
     pub items: Vec<(Key, GetResult)>,
     /// The key after which the next page begins, or `None` on the last page.
     pub next: Option<Key>,
@@ -140,7 +142,7 @@ impl Cursor {
 /// One page of a key listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeysPage {
-    /// The keys that have a value, without duplicates.
+    /// The keys in this page of a key listing that have a value, without duplicates.
     pub keys: Vec<Key>,
     /// The cursor for the next page, or `None` on the last page.
     pub next: Option<Cursor>,
@@ -151,7 +153,8 @@ pub struct KeysPage {
 /// Equal digests imply the same versions of the same keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeafDigests {
-    /// The index and digest of each leaf. The digest is `None` if the responding owners disagree.
+    /// The index and digest of each non-empty Merkle leaf of the partition. The digest is `None` if the
+    /// responding owners disagree.
     pub leaves: Vec<(u32, Option<RangeDigest>)>,
     /// The owners that did not respond or are not quorum-eligible.
     pub missing: Vec<NodeId>,
@@ -160,12 +163,13 @@ pub struct LeafDigests {
 /// One page of the rows exported from a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExportPage {
-    /// The hash, key and encoded object of each row, in sorted order.
+    /// The hash, key and encoded object of each row in this page of a partition export, in sorted order.
     pub rows: Vec<(u64, Key, Bytes)>,
-    /// The keys on which the owners currently disagree. The caller must read them with ordinary gets.
+    /// The keys in this page of an export on which the partition's owners currently disagree. The caller must
+    /// read them with ordinary gets.
     pub divergent: Vec<(u64, Key)>,
     pub through: ScanBound,
-    /// The number of owners that responded.
+    /// The number of partition owners that responded to the export request.
     pub responded: u8,
     /// The owners that did not respond or are not quorum-eligible.
     pub missing: Vec<NodeId>,
@@ -178,7 +182,7 @@ pub struct PutResult {
     pub context: Bytes,
     /// The replica acknowledgments that had been received when the put completed.
     pub receipt: Receipt,
-    /// The stored object, if `return_body` was set.
+    /// The object as stored after the put, if the client requested it with `return_body`.
     pub object: Option<Object>,
     /// The replies to CRDT commands. If the commands did not modify the key, `context` and `receipt` are
     /// empty.
@@ -220,7 +224,8 @@ pub struct ReplicaInfo {
     pub content: ReplicaContent,
 }
 
-/// One node's response to an explain request.
+/// One node's response to a diagnostic (explain) request: the object that it stores for the key, or the
+/// reason that this is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplicaContent {
     /// The object that the node stores for the key. Empty if the node has none.
@@ -229,6 +234,7 @@ pub enum ReplicaContent {
         /// The reason that the replica is not quorum-eligible, or `None` if it is eligible.
         ineligible: Option<ReplicaError>,
     },
-    /// The node did not return a usable response, for the given reason.
+    /// The node's copy of the key is unknown because it did not return a usable response, for the given
+    /// reason.
     Unknown(ReplicaError),
 }

@@ -4,13 +4,13 @@ use gramme_gossip::MemberState;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{Member, NodeId, PlanError as PlacementError};
 
-/// The maximum number of changes in one plan.
+/// The maximum number of cluster layout changes that an operator can stage in one plan.
 pub const MAX_PLAN_CHANGES: usize = 4_096;
 
 /// A change to the cluster layout that an operator stages in a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlanChange {
-    /// Assigns partitions to a node that has joined.
+    /// A layout change that makes a joined node a member and assigns partitions to it.
     Add(Member),
     /// Transfers all partitions of a node to other nodes, and then removes the node.
     Remove(NodeId),
@@ -21,7 +21,7 @@ pub enum PlanChange {
     /// Removes a node that is down and permanently lost, and reassigns its partitions. Data that only this
     /// node had is lost.
     ForceRemove(NodeId),
-    /// Changes a node's weight.
+    /// A layout change that sets a node's weight, which determines its share of the partitions.
     Weight(NodeId, u32),
     /// Changes a node's zone.
     Zone(NodeId, String),
@@ -41,7 +41,7 @@ impl PlanChange {
 /// An operator command that stages, shows, commits or discards a plan of layout changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlanCommand {
-    /// Adds changes to the plan staged on this node.
+    /// Adds cluster layout changes to the uncommitted plan on this node.
     Stage(Vec<PlanChange>),
     /// Returns the staged cluster layout changes and their effects.
     Show,
@@ -63,24 +63,24 @@ pub enum PlanCommand {
 /// A staged plan of layout changes and its predicted effects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanView {
-    /// The layout on which the plan is based.
+    /// The ID of the cluster layout on which the staged changes are based.
     pub layout: LayoutId,
     pub changes: Vec<PlanChange>,
-    /// The replication factor N before and after the plan.
+    /// The replication factor N before and after the staged layout changes.
     pub replicas: (u8, u8),
-    /// The partition count before and after the plan.
+    /// The partition count before and after the staged layout changes.
     pub partition_count: (u32, u32),
     pub nodes: Vec<PlanNode>,
     /// The number of partitions whose owners change under the staged plan.
     pub partitions: usize,
     /// The number of partition replicas that must be copied to new owners.
     pub moved_replicas: usize,
-    /// The estimated size of the moved replicas, in bytes.
+    /// The estimated size of the replicas that the staged layout changes move, in bytes.
     pub bytes: u64,
     /// The number of partitions with more owners in one zone than an even distribution would give.
     pub zone_imbalanced: usize,
-    /// The number of partitions still being transferred under an earlier plan. These transfers must finish
-    /// before this plan can be committed.
+    /// The number of partitions that are still being transferred because of an earlier layout change. These
+    /// transfers must finish before this plan can be committed.
     pub transferring: usize,
     /// The number of partitions whose owners are all force-removed. All their keys are lost.
     pub lost: usize,
@@ -89,29 +89,30 @@ pub struct PlanView {
     pub quorum_lost: usize,
 }
 
-/// The effect of a plan on one node.
+/// The effect of the staged cluster layout changes on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanNode {
     pub id: NodeId,
     /// The node's member state, as seen by the queried node.
     pub state: MemberState,
-    /// The node's zone after the plan.
+    /// The node's zone after the staged layout changes.
     pub zone: String,
-    /// The node's weight after the plan, or 0 if the node leaves.
+    /// The node's weight after the staged layout changes, or 0 if the node leaves.
     pub weight: u32,
     /// The number of partitions that the node currently owns.
     pub before: usize,
-    /// The number of partitions that the node owns after the plan.
+    /// The number of partitions that the node owns after the staged layout changes.
     pub after: usize,
 }
 
-/// Error returned when a plan cannot be staged, shown or committed.
+/// Error returned when a plan of cluster layout changes cannot be staged, shown or committed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     /// No cluster layout changes are staged on this node. Nothing was changed.
     #[error("nothing is staged on this node; stage a change first")]
     Empty,
-    /// A change names a node that is not a member. Nothing was changed.
+    /// A layout change names a node that is not a member, or that the staged changes already remove. Nothing
+    /// was changed.
     #[error(
         "{0} is not a member of the cluster, or the staged plan already removes it; see `gramme plan show`"
     )]
@@ -137,8 +138,8 @@ pub enum PlanError {
          pass it to `gramme plan unsafe-recover` as well if it is permanently lost"
     )]
     SurvivorUnavailable(NodeId),
-    /// This node cannot vote, because it has lost data and possibly votes, or has not been contacted by all
-    /// members since it started. Nothing was changed.
+    /// This node cannot vote on layout changes, because it has lost data and possibly votes, or has not been
+    /// contacted by all members since it started. Nothing was changed.
     #[error(
         "this node cannot vote on layout changes yet: it has lost data or has just started, and is \
          waiting for the other members. Stage and commit the plan on another node. If most nodes \
@@ -157,10 +158,10 @@ pub enum PlanError {
     /// A node to be added was previously removed from the cluster. Nothing was changed.
     #[error("{0} was removed and is permanently rejected; join it again with a new identity")]
     Removed(NodeId),
-    /// No valid replica placement exists for the plan. Nothing was changed.
+    /// No valid replica placement exists for the staged layout changes. Nothing was changed.
     #[error("{0}")]
     Impossible(PlacementError),
-    /// The plan has more than `MAX_PLAN_CHANGES` changes. Nothing was changed.
+    /// The plan has more than `MAX_PLAN_CHANGES` staged layout changes. Nothing was changed.
     #[error("a plan may have at most {MAX_PLAN_CHANGES} changes")]
     TooMany,
     /// A partition split is staged together with other layout changes. Nothing was changed.
@@ -169,7 +170,7 @@ pub enum PlanError {
          commit`) or discard them (`gramme plan abort`)"
     )]
     SplitNotExclusive,
-    /// Partition transfers are still in progress. Nothing was changed.
+    /// A layout change was rejected because partition transfers are still in progress. Nothing was changed.
     #[error(
         "{transferring} partitions are still being transferred; wait for the transfers to finish, or cancel them"
     )]
@@ -177,21 +178,22 @@ pub enum PlanError {
     /// No partition is being copied, so there is nothing to cancel. Nothing was changed.
     #[error("no partition is being copied, so there is nothing to cancel")]
     NoTransfers,
-    /// The layout changed after the plan was staged. The plan was discarded, and nothing was changed.
+    /// The cluster layout changed after the operator staged changes to it. The plan was discarded, and
+    /// nothing was changed.
     #[error(
         "the plan is stale because the layout has changed; nothing was committed. Stage the changes again \
          and review them with `gramme plan show`"
     )]
     StalePlan,
-    /// Fewer than a majority of the members responded. Nothing was changed, and the plan will not be
-    /// committed later.
+    /// A layout change failed because fewer than a majority of the members responded. Nothing was changed,
+    /// and the plan will not be committed later.
     #[error(
         "fewer than a majority of the members responded; nothing was changed. Start the stopped \
          members, or see `gramme plan unsafe-recover --help` if they are permanently lost"
     )]
     NoMajority,
-    /// Too few members responded before the timeout. The plan may have been committed, or may still be
-    /// committed later.
+    /// Too few members responded before the timeout, so the outcome of a layout change is unknown. The plan
+    /// may have been committed, or may still be committed later.
     #[error(
         "too few members responded in time, so it is unknown whether the plan was committed. Run \
          `gramme plan abort`, which either prevents the commit or reports that it succeeded"
@@ -200,8 +202,8 @@ pub enum PlanError {
     /// The plan of layout changes was committed before it could be aborted.
     #[error("the plan was committed before it could be aborted; run `gramme transfers` to see its progress")]
     Committed,
-    /// This node missed the layout that directly followed the plan's base layout, so the plan's outcome is
-    /// unknown.
+    /// The outcome of a submitted layout change is unknown, because this node missed the layout that directly
+    /// followed the one it was based on.
     #[error(
         "the layout has changed more than once since the plan was staged; run `gramme status` and \
          `gramme transfers` to see the current layout"

@@ -49,7 +49,7 @@ pub struct ClusterStatus {
     pub gc_pending: u64,
     /// The owners that block tombstone GC because they are unreachable and cannot report their seen-sets.
     pub gc_blocked_by: Vec<NodeId>,
-    /// The nodes that block replica recovery on this node.
+    /// The nodes that this node is waiting for before its partitions can finish recovering from data loss.
     ///
     /// Each must report that it holds no hints for the owners of the recovering partitions before those
     /// partitions become quorum-eligible.
@@ -105,7 +105,7 @@ pub struct NodeStatus {
     pub bytes: u64,
     /// How low the member is on disk space.
     pub disk_pressure: DiskPressure,
-    /// Whether the member has just sent a report, so that the following fields up to `host` are current.
+    /// Whether the member has just sent a status report, so that its reported health fields are current.
     ///
     /// To refresh the reports, first send [`ClientRequest::Transfers`], which waits for all members.
     ///
@@ -122,7 +122,8 @@ pub struct NodeStatus {
     /// Whether all of the member's partitions count toward quorums, meaning that none is recovering or
     /// unverified.
     pub is_quorum_eligible: bool,
-    /// Whether the member may have lost its vote on the next layout, and therefore abstains from that vote.
+    /// Whether the member may have lost its Paxos vote on the next cluster layout, and therefore abstains
+    /// from that vote.
     pub lost_acceptor_state: bool,
     /// The member's clock skew in microseconds, or `None` if the skew is within tolerance.
     pub clock_skew_us: Option<u64>,
@@ -220,7 +221,7 @@ pub struct HostStatus {
     pub disk_used_percent: u8,
 }
 
-/// Encodes the backlog in the following format:
+/// Encodes the summary of a node's undelivered hints in the following format:.
 ///
 /// ```text
 /// u64 hint count | u128 sum of digests | u64 bytes

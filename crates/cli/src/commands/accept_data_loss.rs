@@ -48,7 +48,7 @@ fn render(status: &RecoveryStatus, is_dry_run: bool) -> String {
     output
 }
 
-/// Formats one line for a group of partitions that are waiting for the same nodes.
+/// Formats one output line for recovering partitions that are waiting for the same nodes.
 fn render_group(group: &RecoveryGroup) -> String {
     const MAX_LISTED_PARTITIONS: usize = 8;
     let RecoveryGroup { partitions, keys, unsynced_owners, hint_holders } = group;

@@ -19,14 +19,14 @@ use ureq::tls::{PemItem, RootCerts, TlsConfig};
 use crate::cli::{Endpoint, KeyArgs};
 use crate::commands::cluster_file::ClusterFile;
 
-/// The time that the client waits beyond the node's timeout, so that the node's response can still arrive.
+/// The extra time that the CLI waits beyond the request timeout for the node's response.
 const TIMEOUT_GRACE: Duration = Duration::from_millis(500);
 /// The TCP connect timeout. It is short because a nearby node accepts immediately or not at all.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RENEW_HINT: &str = " (renew it with `gramme certificate renew --config FILE` on the node's machine)";
 /// The timeout for a `/livez` probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The value of `HttpClient::preferred` before a node has been selected.
+/// The sentinel index that means the HTTP client has not yet chosen a node to try first.
 const NO_PREFERRED_NODE: usize = usize::MAX;
 /// The maximum size of a response body, which can contain many siblings.
 const MAX_RESPONSE_BYTES: u64 = limits::MAX_VALUE_BYTES as u64 * 100;
@@ -44,7 +44,7 @@ pub(crate) fn may_have_written() -> bool {
     MAY_HAVE_WRITTEN.load(Ordering::Relaxed)
 }
 
-/// Records a change that a command makes without an HTTP request, so that a later failure exits with "outcome unknown".
+/// Records that this command may have changed state, so a later failure means "outcome unknown".
 pub(crate) fn record_change() {
     MAY_HAVE_WRITTEN.store(true, Ordering::Relaxed);
 }
@@ -90,7 +90,7 @@ impl HttpResponse {
         self.error_body().is_some_and(|body| body.error == code)
     }
 
-    /// Converts an unsuccessful response to an error with the matching exit code.
+    /// Converts an unsuccessful HTTP response to an error with the matching CLI exit code.
     pub(crate) fn error(&self) -> anyhow::Error {
         let body = self.error_body();
         let text = String::from_utf8_lossy(&self.body);
@@ -271,7 +271,7 @@ impl HttpClient {
             .map(drop)
     }
 
-    /// Detects DNS and TLS failures before the first write is sent.
+    /// Probes a node before the first write, so that DNS and TLS failures occur before it is sent.
     ///
     /// Both are plain IO errors, which look the same as a connection that broke after the write was sent.
     fn check_connection(&self, address: &str) -> Result<(), ureq::Error> {
@@ -360,8 +360,7 @@ impl HttpClient {
     }
 }
 
-/// Returns the default configuration file if environment variables configure a node, as in a container, and
-/// neither an endpoint nor a secret is set.
+/// Returns the default config path if the environment configures a node but no endpoint or secret.
 fn local_node_config(endpoint: &Endpoint) -> Option<PathBuf> {
     let variable = |name: &str| std::env::var(name).ok();
     let has_user = variable("GRAMME_SECRET").is_some_and(|secret| !secret.is_empty());

@@ -15,7 +15,7 @@ pub(crate) fn fetch(client: &HttpClient) -> anyhow::Result<NodeNames> {
     Ok(NodeNames::from_status(&client.status()?))
 }
 
-/// Returns `change` with node names resolved to IDs, retrying for nodes that have just started.
+/// Resolves the node names in a layout change to IDs, retrying for nodes that have just started.
 pub(crate) fn resolve(names: &mut NodeNames, client: &HttpClient, change: &Change) -> anyhow::Result<Change> {
     let started_at = Instant::now();
     loop {

@@ -20,7 +20,8 @@ use crate::commands::get::write_stdout;
 use crate::commands::http_client::{HttpClient, HttpRequest, parse_json};
 use crate::commands::names;
 
-/// The timeout for plan requests. Committing a plan can take ten seconds.
+/// The timeout for admin requests about layout changes and partition transfers. Committing a plan can take
+/// ten seconds.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(12);
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to retry while a node that has just started is still considered unreachable.
@@ -68,7 +69,7 @@ const STAGED_MESSAGE: &str = "\nnothing has changed yet; apply these changes wit
      `gramme plan abort`\n";
 const COMMITTED_MESSAGE: &str = "\ncommitted; follow the progress with `gramme transfers --watch`\n";
 
-/// Sends a `POST` request, retrying while a node in the plan is unreachable, since it may have just started.
+/// Posts a layout change request, retrying while a node is unreachable but may have just started.
 fn post_with_retries(client: &HttpClient, path: &str, body: Vec<u8>) -> anyhow::Result<Vec<u8>> {
     let started_at = Instant::now();
     loop {
@@ -100,7 +101,7 @@ fn unsafe_recover(client: &HttpClient, lost: &[String], accept_data_loss: bool) 
     if response.status == 200 { Ok(response.body) } else { Err(response.error()) }
 }
 
-/// Prints the data loss that an unsafe recovery without the `lost` nodes would cause.
+/// Prints the data loss that removing the `lost` nodes without a majority vote would cause.
 fn print_data_loss(client: &HttpClient, as_json: bool, lost: &[String]) -> anyhow::Result<()> {
     let body = unsafe_recover(client, lost, false)?;
     if as_json {
@@ -120,7 +121,7 @@ fn print_data_loss(client: &HttpClient, as_json: bool, lost: &[String]) -> anyho
     )
 }
 
-/// Stages a cluster layout change in the plan. Returns the plan and its effect.
+/// Stages a cluster layout change on the node, without committing it. Returns the plan and its effect.
 pub(crate) fn stage(client: &HttpClient, change: Change) -> anyhow::Result<Vec<u8>> {
     post_with_retries(client, "/admin/plan", serde_json::to_vec(&Changes { changes: vec![change] })?)
 }
@@ -246,7 +247,7 @@ fn render_transfers(view: &TransfersResponse, names: &NodeNames) -> String {
     )
 }
 
-/// Returns the note on a node's remaining work for the transfers table.
+/// Returns the text that describes a node's remaining work in the `gramme transfers` table.
 fn transfer_note(node: &NodeTransfers) -> String {
     let note = if node.state == NodeState::Down {
         "unreachable; start it, or continue without it (`gramme plan force-remove`)"

@@ -87,7 +87,7 @@ pub fn request_join(config: &Config, token: &JoinToken, key: &NodeKey) -> anyhow
     runtime.block_on(request_from_any(token, &JoinMessage::Join(message)))
 }
 
-/// Loads the node's private key from an earlier attempt, or generates and stores a new key.
+/// Loads the node's private key from an earlier attempt to join a cluster, or generates and stores a new key.
 fn load_or_generate_key(config: &Config) -> anyhow::Result<NodeKey> {
     let path = &config.key_file;
     if path.exists() {

@@ -40,8 +40,8 @@ impl JoinToken {
         PREFIX.to_owned() + &URL_SAFE_NO_PAD.encode(bytes)
     }
 
-    /// Parses the output of [`Self::to_text`], ignoring surrounding whitespace. Fails if the checksum does
-    /// not match.
+    /// Parses a join token from its one-line text form, ignoring surrounding whitespace. Fails if the
+    /// checksum does not match.
     pub fn from_text(text: &str) -> anyhow::Result<Self> {
         let bytes = text.trim().strip_prefix(PREFIX).map(|text| URL_SAFE_NO_PAD.decode(text));
         let parsed = bytes.and_then(Result::ok).and_then(|bytes| parse(bytes.into()));

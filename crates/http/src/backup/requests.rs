@@ -21,7 +21,8 @@ use tokio::task::JoinSet;
 const MAX_CONCURRENT_RESTORES: usize = 64;
 const SHUTTING_DOWN: RequestError = RequestError::ShuttingDown { is_write: false };
 
-/// Converts the error of a backup request. The replica returns `Other` only if the partition does not exist.
+/// Converts the read error of a backup request to a request error. The replica returns `Other` only if the
+/// partition does not exist.
 fn to_request_error(error: GetError) -> RequestError {
     if error == GetError::Other { RequestError::UnknownPartition } else { RequestError::Get(error) }
 }
@@ -79,11 +80,12 @@ pub(crate) async fn export_rows(
     Ok(ExportedRows { rows, through, missing })
 }
 
-/// The result of restoring rows.
+/// The result of restoring backup rows: the numbers of values written and skipped, and the keys that failed.
 #[derive(Debug, Default)]
 pub(super) struct RestoreResult {
     pub(crate) written: u64,
-    /// The number of values that the restore skipped because they already existed.
+    /// The number of values that a restore skipped because they already existed or, under last-writer-wins,
+    /// the key already had a value.
     pub(crate) skipped: u64,
     /// The keys that could not be restored completely, with their errors.
     pub(crate) failed: Vec<(Key, RequestError)>,
@@ -202,7 +204,8 @@ async fn restore_key(
     Ok(restored)
 }
 
-/// Reads a key from all owners, or with `read_options` if some owners are unavailable.
+/// Reads a key from all its replicas during a restore, falling back to the requested read quorum if some are
+/// unavailable.
 ///
 /// A failed write may be stored on only one owner.
 async fn read_all(handle: &Handle, key: &Key, read_options: &GetOptions) -> Result<GetResult, RequestError> {

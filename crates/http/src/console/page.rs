@@ -16,7 +16,8 @@ use super::strip::{PartitionHealth, RingHealth};
 pub(super) struct PageModel<'a> {
     pub(super) status: &'a StatusResponse,
     pub(super) ring: &'a RingHealth,
-    /// The staged plan of cluster layout changes that the web console shows, if any.
+    /// The cluster layout changes that an operator has prepared but not committed, for display in the web
+    /// console.
     pub(super) plan: Option<PlanResponse>,
     /// The `BUCKET/KEY` text that the user entered in the key lookup form.
     pub(super) key_input: &'a str,

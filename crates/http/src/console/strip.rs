@@ -46,7 +46,8 @@ impl PartitionHealth {
 #[derive(Debug)]
 pub(super) struct RingHealth {
     pub(super) cells: Vec<PartitionHealth>,
-    /// The number of partitions in each state of [`PartitionHealth::ALL`].
+    /// The number of partitions in each health state: healthy, transferring, under-replicated and
+    /// unavailable.
     pub(super) counts: [usize; 4],
 }
 

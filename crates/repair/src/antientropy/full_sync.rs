@@ -24,7 +24,7 @@ use gramme_shard::{OwnerReport, ShardContext, ShardStore};
 use gramme_step::Instant;
 use gramme_wire::peer::{PartitionSeenSet, RootsReply};
 
-/// The progress of a full sync of one partition.
+/// The progress of a full sync, which merges all of a peer's data for one partition into this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SyncProgress {
     /// The Merkle leaves have not been compared yet.
@@ -34,7 +34,8 @@ enum SyncProgress {
     Failed,
 }
 
-/// An in-progress full sync of one partition from a peer.
+/// An in-progress anti-entropy sync that merges all of a peer's data for one partition and then adopts its
+/// record of seen writes.
 #[derive(Debug)]
 pub(super) struct FullSync {
     started_at: Instant,
@@ -49,7 +50,7 @@ pub(super) struct FullSync {
     /// The peer's record of the writes it had seen (seen-set) when the full sync started, or `None` until it
     /// arrives.
     seen: Option<PartitionSeenSet>,
-    /// Whether the peer's replica is quorum-eligible.
+    /// Whether the peer's replica of the partition being synced counts toward quorums.
     is_eligible: bool,
     /// The ID of the cluster layout that the peer had stored durably when the full sync started.
     fenced: LayoutId,
@@ -62,14 +63,15 @@ pub(super) struct CompletedSync {
     pub(super) partition: PartitionId,
     pub(super) peer: NodeId,
     pub(super) started_at: Instant,
-    /// Whether the peer's replica is quorum-eligible.
+    /// Whether the peer's replica of the fully synced partition counted toward quorums.
     pub(super) is_eligible: bool,
     /// The ID of the cluster layout that the peer had stored durably when the full sync started.
     pub(super) fenced: LayoutId,
 }
 
 impl FullSync {
-    /// Starts a full sync of `partition`. Returns `None` if this node does not own it.
+    /// Starts a full sync, which merges all of a peer's data for `partition` into this node. Returns `None`
+    /// if this node does not own it.
     pub(super) fn start(local: &mut ShardContext<'_>, partition: PartitionId) -> Option<(PartitionId, Self)> {
         let dot_log_start = local.store.watch(partition)?;
         let sync = Self {
@@ -85,7 +87,8 @@ impl FullSync {
         Some((partition, sync))
     }
 
-    /// Records the peer's seen-set and whether the partition's Merkle roots differ.
+    /// Records, for a full sync of a partition, the peer's record of the writes it has seen (seen-set) and
+    /// whether the Merkle roots differ.
     pub(super) fn on_seen(&mut self, seen: &PartitionSeenSet, reply: &RootsReply, is_differing: bool) {
         self.seen = Some(seen.clone());
         self.is_eligible = !reply.ineligible.contains(&seen.partition);
@@ -95,7 +98,7 @@ impl FullSync {
         }
     }
 
-    /// Records the number of Merkle leaves that differ.
+    /// Records the number of differing Merkle leaves that a partition's full sync must compare with the peer.
     pub(super) fn on_leaves(&mut self, differing: usize) {
         // Otherwise some leaves would be counted twice, and the sync would finish before others were
         // compared.
@@ -108,7 +111,8 @@ impl FullSync {
         }
     }
 
-    /// Fails the full sync if the peer's disk ID has changed since it sent its seen-set.
+    /// Fails a partition's full sync if the peer's disk ID has changed since it sent its record of seen
+    /// writes (seen-set).
     pub(super) fn on_disk_id(&mut self, disk_id: u64) {
         if self.seen.as_ref().is_some_and(|seen| seen.disk_id != disk_id) {
             self.progress = SyncProgress::Failed;
@@ -130,7 +134,8 @@ impl FullSync {
         matches!(self.progress, SyncProgress::LeavesLeft(0) | SyncProgress::Failed)
     }
 
-    /// Finishes a full sync by adopting the peer's seen-set, or the one from the previous exchange.
+    /// Finishes a partition's full sync by adopting the peer's record of seen writes, or the previous
+    /// exchange's record if concurrent writes make that unsafe.
     ///
     /// Returns `None` unless all data that belongs to one of these sets has been merged.
     pub(super) fn finish(

@@ -12,15 +12,17 @@ use gramme_ring::PartitionId;
 use gramme_step::Instant;
 use gramme_wire::peer::RangeDigest;
 
-/// The minimum number of keys in a large leaf. Key counts that differ by at least half this number indicate a
-/// real difference.
+/// The minimum number of keys at which anti-entropy treats a Merkle leaf as large, and rechecks its digest
+/// before scanning it. Key counts that differ by at least half this number indicate a real difference.
 const LARGE_LEAF_KEYS: u64 = 256;
-/// The maximum number of times that a large leaf's digest is requested per exchange.
+/// The maximum number of times that an anti-entropy exchange requests a large Merkle leaf's digest, in case
+/// it differs only because of in-flight writes.
 ///
 /// A leaf gets one request per [`LARGE_LEAF_KEYS`] keys, up to this limit. In a store with many millions of
 /// keys, all leaves are large.
 const MAX_RECHECKS: u8 = 16;
-/// The backoff per key after a large leaf is compared, and the maximum backoff, in microseconds.
+/// How long anti-entropy skips a large Merkle leaf after comparing it, in microseconds: the time per key and
+/// the maximum.
 const BACKOFF_PER_KEY_AND_MAX_US: (u64, u64) = (10_000, 600_000_000);
 
 /// A Merkle leaf that differs: its index, the local digest and the peer's digest.
@@ -28,21 +30,22 @@ pub(super) type DifferingLeaf = (u32, RangeDigest, RangeDigest);
 
 #[derive(Debug, Default)]
 pub(super) struct HotLeaves {
-    /// For each partition, the number of digest requests in the current exchange and the leaves that differed
-    /// every time.
+    /// For each partition, the number of digest requests in the current anti-entropy exchange and the Merkle
+    /// leaves that differed every time.
     rechecks: BTreeMap<PartitionId, (u8, Vec<u32>)>,
     backoff_until: BTreeMap<(PartitionId, u32), Instant>,
 }
 
 impl HotLeaves {
-    /// Resets the rechecks for a new exchange, because earlier matches prove nothing about the current state.
+    /// Forgets which large Merkle leaves were being rechecked when a new anti-entropy exchange starts,
+    /// because earlier results prove nothing about the current state.
     pub(super) fn start_exchange(&mut self, now: Instant) {
         self.rechecks.clear();
         self.backoff_until.retain(|_, expires_at| *expires_at > now);
     }
 
-    /// Returns the leaves whose rows must be compared, or `None` if the partition's digests should be
-    /// requested again.
+    /// Returns the Merkle leaves that keep differing and need a row comparison, or `None` to request the
+    /// digests again because writes may be in flight.
     pub(super) fn filter_stable(
         &mut self,
         partition: PartitionId,

@@ -29,27 +29,29 @@ pub(super) struct LeafComparison {
     /// The last key compared with the peer among the keys with the hash at which the Merkle leaf comparison
     /// resumes.
     pub(super) after: Option<Key>,
-    /// The local rows being compared, which the peer may request.
+    /// The current page of local rows in a Merkle leaf comparison, which the peer may request.
     pub(super) rows: Vec<(HashedKey, Bytes)>,
-    /// The rows received from the peer that are waiting for write capacity.
+    /// The rows received from the peer in a Merkle leaf comparison that are waiting for local write capacity.
     received: Vec<(Key, Bytes)>,
     pub(super) keys: u64,
     pub(super) bytes: u64,
     /// The key position up to which the current page of a Merkle leaf's rows was compared with the peer.
     pub(super) through: ScanBound,
-    /// The number of rows that are still being merged, locally or on the peer.
+    /// The number of rows of a Merkle leaf comparison that are still being merged, locally or on the peer.
     pub(super) merging: usize,
-    /// Whether the Merkle leaf comparison has merged every object so far successfully.
+    /// Whether nothing in this Merkle leaf was missed so far: no merge failed, no rows were skipped or
+    /// unreadable, and the peer was quorum-eligible.
     pub(super) is_complete: bool,
-    /// Whether both digests of the leaf are the same as in the previous exchange. If so, the difference
-    /// cannot be repaired and must not trigger an early exchange.
+    /// Whether a Merkle leaf's local and remote digests are both the same as in the previous anti-entropy
+    /// exchange. If so, the difference cannot be repaired and must not trigger an early exchange.
     pub(super) is_unchanged: bool,
-    /// The time at which the peer times out, or `None` while the next page is waiting for the rate limit.
+    /// The time at which a Merkle leaf comparison times out, or `None` while its next page is waiting for the
+    /// rate limit.
     pub(super) deadline: Option<Instant>,
 }
 
 impl LeafComparison {
-    /// Starts comparing a leaf with `peer`. Returns the comparison and its ID.
+    /// Starts comparing the keys of a differing Merkle leaf with `peer`. Returns the comparison and its ID.
     pub(super) fn start(
         local: &mut ShardContext<'_>,
         peer: NodeId,
@@ -90,7 +92,8 @@ impl LeafComparison {
         );
     }
 
-    /// Queues the objects in the peer's reply for [`Self::merge_received`].
+    /// Records the peer's reply in a Merkle leaf comparison, and queues the objects in it to be merged
+    /// locally.
     pub(super) fn on_reply(&mut self, reply: &CompareRangeReply) {
         self.through = ScanBound { hash: reply.through, key: reply.last_key.clone() };
         // The peer may hold acknowledged writes that it cannot read and that this node lacks.
@@ -99,8 +102,8 @@ impl LeafComparison {
         self.bytes += self.received.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
     }
 
-    /// Merges as many received rows as there is write capacity for. Returns `false` if the comparison cannot
-    /// make progress.
+    /// Merges as many of the rows that a peer sent in a Merkle leaf comparison as there is local write
+    /// capacity for. Returns `false` if the comparison cannot make progress.
     ///
     /// The remaining rows are merged once these are stored. Aborting instead would restart the leaf at its
     /// first key, so a large key group would rarely finish.
@@ -114,7 +117,8 @@ impl LeafComparison {
         self.received.is_empty() || self.merging > 0
     }
 
-    /// Takes the rows that the peer requested, except rows that the peer's own objects already include.
+    /// Takes the local rows that the peer requested in a Merkle leaf comparison, except rows whose versions
+    /// the peer's own objects already include.
     ///
     /// The rows count toward `merging` until the peer responds.
     pub(super) fn take_requested(&mut self, reply: &CompareRangeReply) -> Vec<(HashedKey, Bytes)> {

@@ -50,13 +50,14 @@ use recovery::RecoveryProgress;
 use retirement::ActorRetirement;
 use transfer::{PartitionTransfers, is_new_owner};
 
-/// The rate limit for all exchanges until the background throttle sets one, in bytes per second.
+/// The rate limit for all anti-entropy exchanges until the background throttle sets one, in bytes per second.
 const INITIAL_BYTES_PER_SECOND: u64 = 16 << 20;
 /// The minimum interval between exchanges triggered by replica recovery or tombstone GC, in microseconds.
 const MIN_TRIGGER_INTERVAL_US: u64 = 5_000_000;
-/// The maximum number of leaves whose digests are recorded per exchange.
+/// The maximum number of differing Merkle leaves whose digests an anti-entropy exchange records, to detect
+/// unchanged differences in the next one.
 const MAX_RECORDED_DIGESTS: usize = 4_096;
-/// The size of one digest and its partition or leaf ID, in bytes.
+/// The size that anti-entropy statistics count for one Merkle digest and its partition or leaf ID, in bytes.
 const DIGEST_ENTRY_BYTES: u64 = 28;
 /// The maximum number of partitions that are fully synced in one exchange.
 const MAX_FULL_SYNCS_PER_EXCHANGE: usize = 1_024;
@@ -65,12 +66,13 @@ const MAX_FULL_SYNCS_PER_EXCHANGE: usize = 1_024;
 #[derive(Debug)]
 pub struct AntiEntropy {
     token_bucket: TokenBucket,
-    /// The exchange schedule of each reachable peer.
+    /// The anti-entropy schedule and current exchange of each reachable peer.
     peers: BTreeMap<NodeId, PeerSchedule>,
     recovery: RecoveryProgress,
     retirement: ActorRetirement,
     transfers: PartitionTransfers,
-    /// The earliest time at which early exchanges with all peers may be triggered again.
+    /// The earliest time at which replica recovery or tombstone GC may again trigger early anti-entropy
+    /// exchanges with all peers.
     next_trigger: Instant,
     timer: Option<Instant>,
 }
@@ -120,8 +122,8 @@ impl AntiEntropy {
         })
     }
 
-    /// Returns `true` if a member has not been fully compared since it was last unreachable or known to be
-    /// missing data.
+    /// Returns `true` if anti-entropy has not fully compared data with some member since it was last
+    /// unreachable or known to be missing data.
     pub fn has_unsynced_peer(&self, cx: &StepContext, cluster: &ClusterState) -> bool {
         cluster
             .map
@@ -171,7 +173,8 @@ impl AntiEntropy {
         self.set_timer(local.cx);
     }
 
-    /// Discards all full syncs and all recovery progress after this node has lost data.
+    /// Discards anti-entropy's in-progress partition syncs and all recovery and transfer progress after this
+    /// node has lost data.
     pub fn on_data_loss(&mut self, local: &mut ShardContext<'_>) {
         for peer in self.peers.values_mut() {
             peer.cancel_full_syncs(local.store);
@@ -196,7 +199,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Requests an early exchange with each peer for which `is_needed` returns `true`.
+    /// Requests an early anti-entropy exchange with each peer for which `is_needed` returns `true`.
     fn request_exchange(&mut self, local: &mut ShardContext<'_>, is_needed: impl Fn(NodeId) -> bool) {
         for (_, peer) in self.peers.iter_mut().filter(|(id, _)| is_needed(**id)) {
             peer.request_exchange(local.cx.now.monotonic);
@@ -204,7 +207,7 @@ impl AntiEntropy {
         self.set_timer(local.cx);
     }
 
-    /// Aborts the exchanges that have timed out and starts the exchanges that are due.
+    /// Aborts the anti-entropy exchanges that have timed out and starts those that are due.
     pub fn on_timer(&mut self, local: &mut ShardContext<'_>) {
         self.timer = None;
         let now = local.cx.now.monotonic;
@@ -219,7 +222,7 @@ impl AntiEntropy {
         self.drive(local);
     }
 
-    /// Aborts the exchange with `to` if the undelivered request `id` belongs to it.
+    /// Aborts the anti-entropy exchange with the peer `to` if the undelivered request `id` belongs to it.
     pub fn on_failed(&mut self, local: &mut ShardContext<'_>, to: NodeId, id: RequestId) {
         let exchange = self.peers.get(&to).and_then(|peer| peer.exchange.as_ref());
         if exchange.is_some_and(|exchange| exchange.is_pending(id)) {
@@ -227,7 +230,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Aborts the exchange with a peer that is unresponsive or overloaded.
+    /// Aborts the anti-entropy exchange with a peer that is unresponsive or overloaded, and schedules a
+    /// retry.
     fn fail(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.fail(local.cx, local.store);
@@ -237,7 +241,8 @@ impl AntiEntropy {
 
     // The stages of an exchange.
 
-    /// Starts an exchange by sending the peer the digest of all shared partitions.
+    /// Starts an anti-entropy exchange by sending the peer one digest of all partitions that both nodes
+    /// store.
     fn start_exchange(&mut self, local: &mut ShardContext<'_>, id: NodeId) {
         let seen_set_partitions = self.full_sync_targets(local, id);
         let Some(peer) = self.peers.get_mut(&id) else { return };
@@ -253,7 +258,8 @@ impl AntiEntropy {
         peer.start(exchange);
     }
 
-    /// Returns the partitions to fully sync from `peer` in the next exchange.
+    /// Returns the partitions whose data the next anti-entropy exchange must completely merge from `peer`,
+    /// for recovery, tombstone GC or a partition transfer.
     ///
     /// The list continues after the previous exchange's partitions and has at most
     /// `MAX_FULL_SYNCS_PER_EXCHANGE` entries.
@@ -271,7 +277,8 @@ impl AntiEntropy {
         after.into_iter().chain(before).take(MAX_FULL_SYNCS_PER_EXCHANGE).collect()
     }
 
-    /// Handles a peer's Merkle roots and seen-sets, and queues the differing partitions for comparison.
+    /// Handles a peer's anti-entropy reply with its Merkle roots and records of seen writes, and queues the
+    /// differing partitions for comparison.
     pub fn on_roots_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -353,7 +360,8 @@ impl AntiEntropy {
         self.drive(local);
     }
 
-    /// Starts as many leaf comparisons as the limits allow, and finishes the completed exchanges.
+    /// Starts as many Merkle leaf comparisons as the rate and concurrency limits allow, and finishes the
+    /// completed anti-entropy exchanges.
     fn drive(&mut self, local: &mut ShardContext<'_>) {
         self.token_bucket.refill(local.cx.now.monotonic.0);
         for (&id, peer) in &mut self.peers {
@@ -387,8 +395,8 @@ impl AntiEntropy {
         self.set_timer(local.cx);
     }
 
-    /// Finishes the completed full syncs from a peer and reports them to recovery, actor retirement and
-    /// transfers.
+    /// Finishes the completed full partition syncs from a peer, and reports them to data loss recovery,
+    /// retirement of unused writer IDs and partition transfers.
     fn finish_full_syncs(&mut self, local: &mut ShardContext<'_>, from: NodeId) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         let completed = peer.finish_full_syncs(local, from);
@@ -408,7 +416,8 @@ impl AntiEntropy {
         self.peers.get_mut(&peer)?.exchange.as_mut()
     }
 
-    /// Sends the keys and digests of a page of local rows to the peer for comparison.
+    /// Sends the keys and digests of a page of local rows in a differing Merkle leaf to the peer for
+    /// comparison.
     pub fn on_leaf_page(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -440,8 +449,8 @@ impl AntiEntropy {
         local.cx.send(peer, id, RESPONSE_TIMEOUT_US, PeerMessage::CompareRange(range));
     }
 
-    /// Handles a peer's comparison of one page: merges the objects that it sent, and sends the objects that
-    /// it lacks.
+    /// Handles a peer's anti-entropy comparison of one page of keys: merges the objects that it sent, and
+    /// sends the objects that it lacks.
     pub fn on_compare_range_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -544,7 +553,8 @@ impl AntiEntropy {
         self.advance(local, peer, number);
     }
 
-    /// Continues a leaf comparison with its next page, or finishes it, once all received objects are merged.
+    /// Continues a Merkle leaf comparison with its next page of rows, or finishes it, once all received
+    /// objects are merged.
     fn advance(&mut self, local: &mut ShardContext<'_>, peer: NodeId, number: u64) {
         let Some(exchange) = self.exchange_with(peer) else { return };
         if exchange
@@ -594,7 +604,7 @@ impl AntiEntropy {
         self.start_transfers(local);
     }
 
-    /// Requests exchanges with the nodes from which partitions must be transferred.
+    /// Requests anti-entropy exchanges with the nodes from which partitions must be transferred to this node.
     pub fn start_transfers(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
         if !self.transfers.poll_due(now) {
@@ -608,7 +618,8 @@ impl AntiEntropy {
         self.set_timer(local.cx);
     }
 
-    /// Handles a request from a former or current owner to drain its replica of a partition to this node.
+    /// Handles a former or current owner's request that this node copy all data from that owner's replica of
+    /// a partition (a drain).
     pub fn on_drain(&mut self, local: &mut ShardContext<'_>, from: NodeId, id: RequestId, request: &Drain) {
         let (partition, now) = (request.header.partition, local.cx.now.monotonic);
         let is_stable = local.cluster.map.is_stable(partition) && local.store.owns(partition);
@@ -625,7 +636,7 @@ impl AntiEntropy {
 
     // Actor retirement.
 
-    /// Handles a member's reply to an actor retirement request.
+    /// Handles a member's reply to a request to retire writer IDs (actors) that are no longer used.
     pub fn on_retire_actors_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -642,7 +653,8 @@ impl AntiEntropy {
         self.retirement.on_timer(local);
     }
 
-    /// Records that a peer's own exchange found no differences in this shard's partitions.
+    /// Records that an anti-entropy exchange started by a peer found no differences in this shard's
+    /// partitions.
     pub fn on_in_sync(&mut self, peer: NodeId, now: Instant) {
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.on_in_sync(now);
@@ -650,8 +662,8 @@ impl AntiEntropy {
     }
 }
 
-/// Returns the partitions that have actors to retire, or that have tombstones to collect while all their
-/// owners are alive.
+/// Returns the partitions that have unused writer IDs (actors) to retire, or that have tombstones to collect
+/// while all their owners are alive.
 fn gc_partitions(local: &ShardContext<'_>) -> impl Iterator<Item = PartitionId> {
     let peers = &local.cluster.peers;
     let is_alive = move |node| peers.state(node) == MemberState::Alive;
@@ -676,7 +688,8 @@ fn leaf_digest(leaves: &[(u32, RangeDigest)], leaf: u32) -> RangeDigest {
     leaves.iter().find(|(number, _)| *number == leaf).map(|(_, sum)| *sum).unwrap_or_default()
 }
 
-/// Returns the IDs whose digests differ between two lists, including IDs that appear in only one list.
+/// Returns the IDs of the partitions or Merkle leaves whose digests differ between two lists, including IDs
+/// that appear in only one list.
 fn differing<N: Copy + Ord>(ours: &[(N, RangeDigest)], theirs: &[(N, RangeDigest)]) -> Vec<N> {
     let to_map = |digests: &[(N, RangeDigest)]| digests.iter().copied().collect::<BTreeMap<N, RangeDigest>>();
     let (ours, theirs) = (to_map(ours), to_map(theirs));

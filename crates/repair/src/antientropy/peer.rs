@@ -17,14 +17,15 @@ use super::full_sync::{CompletedSync, FullSync};
 use super::hot_leaves::HotLeaves;
 use super::leaf::{LeafComparison, RESPONSE_TIMEOUT_US};
 
-/// The interval after an exchange that repaired something, in microseconds.
+/// The interval until the next anti-entropy exchange after one that repaired something, in microseconds.
 const MIN_BACKOFF_US: u64 = 1_000_000;
-/// The delay before an exchange that other work is waiting for, in microseconds.
+/// The delay before an anti-entropy exchange that other work, such as recovery or a partition transfer, is
+/// waiting for, in microseconds.
 const URGENT_DELAY_US: u64 = 200_000;
-/// The maximum interval between exchanges, in microseconds.
+/// The maximum interval between anti-entropy exchanges with a peer, in microseconds.
 const MAX_BACKOFF_US: u64 = 60_000_000;
 
-/// The maximum number of leaves that one exchange compares concurrently.
+/// The maximum number of Merkle leaves that one anti-entropy exchange compares concurrently.
 pub(super) const MAX_CONCURRENT_LEAVES: usize = 4;
 
 /// The local and remote digests of each differing Merkle leaf.
@@ -33,22 +34,25 @@ pub(super) type LeafDigests = BTreeMap<(PartitionId, u32), (RangeDigest, RangeDi
 /// The anti-entropy schedule and current exchange for one reachable peer.
 #[derive(Debug)]
 pub(super) struct PeerSchedule {
-    /// The time at which the next exchange starts.
+    /// The time at which the next anti-entropy exchange with this peer starts.
     next_exchange_at: Instant,
     /// The current interval between anti-entropy exchanges that repair nothing, in microseconds.
     backoff: u64,
     /// Whether this node must run its own anti-entropy exchange, instead of relying on the peer's.
     is_needed: bool,
     has_failed: bool,
-    /// The time since which the peer may be missing data that no exchange has covered.
+    /// The latest time at which the peer was suspected of missing data, or `None` if an anti-entropy exchange
+    /// has covered it since.
     stale_since: Option<Instant>,
     pub(super) exchange: Option<Exchange>,
-    /// The leaves that differed in the previous exchange.
+    /// The local and remote digests of the Merkle leaves that differed in the previous anti-entropy exchange
+    /// with this peer.
     pub(super) previous_digests: LeafDigests,
     /// The last partition for which the peer has sent its record of seen writes (seen-set) for a full sync.
     /// The next exchange continues after it.
     pub(super) full_sync_cursor: Option<PartitionId>,
-    /// The peer's seen-sets that could not be adopted because some of their versions were still in transit.
+    /// The peer's records of seen writes (seen-sets) that an earlier full sync could not adopt, because some
+    /// of those writes were still in transit.
     pub(super) previous_seen_sets: BTreeMap<PartitionId, PartitionSeenSet>,
     pub(super) hot_leaves: HotLeaves,
 }
@@ -57,15 +61,18 @@ pub(super) struct PeerSchedule {
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
     pub(super) started_at: Instant,
-    /// The differing partitions whose leaves have not been compared yet.
+    /// The partitions that differ from the peer's in this anti-entropy exchange and whose Merkle leaves have
+    /// not been compared yet.
     pub(super) partitions: VecDeque<PartitionId>,
-    /// The differing leaves whose keys have not been compared yet.
+    /// The Merkle leaves that differ from the peer's in this anti-entropy exchange and whose keys have not
+    /// been compared yet.
     pub(super) leaves: VecDeque<(PartitionId, u32)>,
     /// The in-flight request for Merkle roots or leaves, and its deadline.
     pub(super) pending_request: Option<(RequestId, Instant)>,
     /// The in-progress leaf comparisons, by ID.
     pub(super) comparisons: BTreeMap<u64, LeafComparison>,
-    /// The leaf comparison that each in-flight request belongs to and, for a repair, the key being sent.
+    /// The Merkle leaf comparison that each in-flight anti-entropy request belongs to and, for a repair, the
+    /// key being sent.
     pub(super) requests: BTreeMap<RequestId, (u64, Option<HashedKey>)>,
     pub(super) full_syncs: BTreeMap<PartitionId, FullSync>,
     pub(super) digests: LeafDigests,
@@ -100,7 +107,8 @@ impl PeerSchedule {
         self.exchange.is_none() && self.next_exchange_at <= now
     }
 
-    /// Records that the peer is missing data, and schedules an early exchange.
+    /// Records that the peer is missing data, and schedules an early anti-entropy exchange unless the last
+    /// one failed.
     ///
     /// If the previous exchange failed, the peer may be overloaded, so the longer backoff is kept.
     pub(super) fn mark_stale(&mut self, now: Instant) {
@@ -118,7 +126,8 @@ impl PeerSchedule {
         self.stale_since = Some(now);
     }
 
-    /// Requests an early exchange initiated by this node, because other work is waiting for it.
+    /// Requests that this node start an anti-entropy exchange with the peer early, because other work is
+    /// waiting for it.
     pub(super) fn request_exchange(&mut self, now: Instant) {
         self.is_needed = true;
         if !self.has_failed {
@@ -126,7 +135,8 @@ impl PeerSchedule {
         }
     }
 
-    /// Records that the peer's own exchange found no differences, which postpones this node's next exchange.
+    /// Records that an anti-entropy exchange started by the peer found no differences, which postpones this
+    /// node's next exchange unless one is needed.
     pub(super) fn on_in_sync(&mut self, now: Instant) {
         self.stale_since = None;
         if self.exchange.is_none() && !self.is_needed {
@@ -144,7 +154,8 @@ impl PeerSchedule {
         (self.is_needed, self.exchange) = (false, Some(exchange));
     }
 
-    /// Finishes a completed exchange and schedules the next one.
+    /// Finishes a completed anti-entropy exchange and schedules the next one, backing off if nothing was
+    /// repaired.
     pub(super) fn finish(&mut self, now: Instant, store: &mut ShardStore) {
         let Some(Exchange { keys, started_at, .. }) = self.stop(store) else { return };
         self.has_failed = false;
@@ -155,7 +166,7 @@ impl PeerSchedule {
         (self.backoff, self.next_exchange_at) = (MIN_BACKOFF_US, now + MIN_BACKOFF_US);
     }
 
-    /// Aborts the current exchange and schedules a retry with exponential backoff.
+    /// Aborts the current anti-entropy exchange with the peer and schedules a retry with exponential backoff.
     ///
     /// The first backoff is short regardless of the previous interval, because partition transfers may be
     /// waiting for the next exchange.
@@ -169,7 +180,8 @@ impl PeerSchedule {
         }
     }
 
-    /// Removes and returns the current exchange, canceling its unfinished full syncs.
+    /// Removes and returns the current anti-entropy exchange with the peer, canceling its unfinished
+    /// partition syncs.
     pub(super) fn stop(&mut self, store: &mut ShardStore) -> Option<Exchange> {
         let mut exchange = self.exchange.take()?;
         exchange.full_syncs.keys().for_each(|partition| store.unwatch(*partition));
@@ -177,14 +189,15 @@ impl PeerSchedule {
         Some(exchange)
     }
 
-    /// Returns the current exchange if `id` matches its pending request for roots or leaves, and clears that
-    /// request.
+    /// Returns the current anti-entropy exchange if `id` matches its pending request for Merkle roots or
+    /// leaves, and clears that request.
     pub(super) fn on_reply(&mut self, id: RequestId) -> Option<&mut Exchange> {
         let exchange = self.exchange.as_mut()?;
         exchange.pending_request.take_if(|(pending, _)| *pending == id).map(|_| exchange)
     }
 
-    /// Finishes the completed full syncs, adopting the peer's seen-sets where possible.
+    /// Finishes the completed full partition syncs from a peer, adopting its records of seen writes
+    /// (seen-sets) where possible.
     pub(super) fn finish_full_syncs(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -206,7 +219,7 @@ impl PeerSchedule {
         full_syncs.iter().flat_map(BTreeMap::keys).for_each(|partition| store.unwatch(*partition));
     }
 
-    /// Returns the time of the next scheduled work or timeout for this peer.
+    /// Returns the time of the next scheduled anti-entropy work or timeout for this peer.
     pub(super) fn next_timer(&self, token_bucket: &TokenBucket) -> Option<Instant> {
         let Some(exchange) = &self.exchange else { return Some(self.next_exchange_at) };
         let has_work = !exchange.leaves.is_empty() && exchange.comparisons.len() < MAX_CONCURRENT_LEAVES

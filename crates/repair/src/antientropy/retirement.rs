@@ -31,21 +31,24 @@ use gramme_wire::peer::{Drain, RetireActors, RetireActorsReply};
 
 use super::full_sync::CompletedSync;
 
-/// The maximum number of concurrent actor retirement rounds.
+/// The maximum number of partitions that concurrently retire unused writer IDs (actors), which tombstone GC
+/// requires.
 const MAX_CONCURRENT_ROUNDS: usize = 16;
-/// The interval for resending actor retirement requests to members that have not responded, in microseconds.
+/// The interval for resending requests to retire unused writer IDs (actors) to members that have not
+/// responded, in microseconds.
 const RETRY_INTERVAL_US: u64 = 5_000_000;
-/// The timeout of a retirement round, in microseconds.
+/// The timeout of one attempt to retire a partition's unused writer IDs (actors), in microseconds.
 const ROUND_TIMEOUT_US: u64 = 300_000_000;
-/// The backoff before a partition's next retirement round, in microseconds.
+/// The delay after an aborted attempt to retire a partition's unused writer IDs (actors) before the next one,
+/// in microseconds.
 const ROUND_BACKOFF_US: u64 = 30_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Query,
     Retire,
-    /// The stage of actor retirement that waits for full syncs of the partition from the other owners. Only
-    /// syncs that started at or after this time count.
+    /// The stage of retiring unused writer IDs (actors) that waits until this node has merged all the
+    /// partition's data from the other owners. Only syncs that started at or after this time count.
     FullSync(Instant),
 }
 
@@ -54,8 +57,8 @@ enum Stage {
 struct RetirementRound {
     actors: Vec<Actor>,
     stage: Stage,
-    /// The members that have responded in this stage or, in the last stage, the owners that were fully
-    /// synced.
+    /// The members that have responded in the current stage of retiring unused writer IDs or, in the last
+    /// stage, the owners that were fully synced.
     done: BTreeSet<NodeId>,
     retry_at: Instant,
     deadline: Instant,
@@ -66,14 +69,16 @@ pub(super) struct ActorRetirement {
     rounds: BTreeMap<PartitionId, RetirementRound>,
     /// The partition and stage of each in-flight request to retire inactive writer IDs (actors).
     requests: BTreeMap<RequestId, (PartitionId, Stage)>,
-    /// The time until which each partition must wait before its next round of actor retirement.
+    /// The time until which each partition must wait before its next attempt to retire unused writer IDs
+    /// (actors).
     backoff_until: BTreeMap<PartitionId, Instant>,
-    /// The partition at which the next search for actors to retire starts.
+    /// The partition at which the next search for unused writer IDs (actors) that block tombstone GC starts.
     next: Option<PartitionId>,
 }
 
 impl ActorRetirement {
-    /// Starts new retirement rounds and resends requests to the members that have not responded.
+    /// Starts new attempts to retire unused writer IDs (actors), aborts those that timed out, and resends
+    /// requests to members that have not responded.
     pub(super) fn on_timer(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
         self.backoff_until.retain(|_, deadline| *deadline > now);
@@ -102,8 +107,8 @@ impl ActorRetirement {
         local.cx.stats.partitions_retiring_actors = self.rounds.len() as u64;
     }
 
-    /// Aborts the retirement rounds of partitions whose owners changed, because earlier responses are no
-    /// longer valid.
+    /// Aborts the retirement of unused writer IDs (actors) in partitions whose owners changed, because
+    /// earlier responses are no longer valid.
     pub(super) fn on_layout(&mut self, now: Instant, changed: &[PartitionId]) {
         for &partition in changed {
             if self.rounds.contains_key(&partition) {
@@ -112,7 +117,7 @@ impl ActorRetirement {
         }
     }
 
-    /// Aborts all retirement rounds, which a local data loss has invalidated.
+    /// Aborts all attempts to retire unused writer IDs (actors), which a local data loss has invalidated.
     pub(super) fn on_data_loss(&mut self, now: Instant) {
         for partition in self.rounds.keys().copied().collect::<Vec<_>>() {
             self.back_off(partition, now);
@@ -125,7 +130,8 @@ impl ActorRetirement {
         self.backoff_until.insert(partition, now + ROUND_BACKOFF_US);
     }
 
-    /// Sends the request for the current stage of actor retirement to the members that have not responded.
+    /// Sends the request for the current stage of retiring a partition's unused writer IDs (actors) to the
+    /// members that have not responded.
     fn send_requests(&mut self, local: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(round) = self.rounds.get_mut(&partition) else { return };
         let ShardContext { cx, cluster, .. } = local;
@@ -188,7 +194,8 @@ impl ActorRetirement {
         }
     }
 
-    /// Advances a retirement round to its next stage if the current stage is complete.
+    /// Advances the retirement of a partition's unused writer IDs (actors) to its next stage if the current
+    /// stage is complete.
     fn advance(&mut self, local: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(round) = self.rounds.get_mut(&partition) else { return };
         let (local_id, now) = (local.cx.local_id(), local.cx.now.monotonic);
@@ -226,7 +233,7 @@ impl ActorRetirement {
     }
 }
 
-/// Requests that the other owners run a full sync of `partition` from this node.
+/// Requests that the other owners of `partition` copy all of this node's data for it through anti-entropy.
 ///
 /// The dots that they lack belong to an active actor, and may exist here only in a context. An owner that has
 /// no tombstones to collect would never sync them otherwise.

@@ -17,17 +17,20 @@ use gramme_wire::peer::ReplicaStatus;
 
 use super::full_sync::CompletedSync;
 
-/// The maximum number of drain requests that this node accepts concurrently.
+/// The maximum number of pending drain requests, in which a peer asks this node to copy all data from its
+/// replica of a partition.
 const MAX_CONCURRENT_DRAINS: usize = 4_096;
-/// The interval between exchanges with peers that still have data to transfer, in microseconds.
+/// The interval between anti-entropy exchanges with peers that still have partition data to transfer to this
+/// node, in microseconds.
 const POLL_INTERVAL_US: u64 = 500_000;
-/// The lifetime of a drain request, in microseconds.
+/// How long a peer's request that this node copy its replica of a partition (a drain) stays active unless it
+/// is repeated, in microseconds.
 ///
 /// The sender repeats the request every few seconds while it has the partition. This is also how long a
 /// transfer source may keep failing to read its rows.
 const DRAIN_TTL_US: u64 = 30_000_000;
 
-/// A peer's pending request to drain its replica of a partition to this node.
+/// A peer's pending request that this node copy all data from the peer's replica of a partition.
 #[derive(Clone, Copy, Debug)]
 struct PendingDrain {
     /// The ID of the peer's latest request to drain its replica of the partition to this node.
@@ -61,7 +64,8 @@ impl PartitionTransfers {
         self.read_errors.retain(|(from, _), _| *from != peer);
     }
 
-    /// Registers a peer's request to drain its replica of `partition` to this node.
+    /// Registers a peer's request that this node copy all data from the peer's replica of `partition` (a
+    /// drain).
     pub(super) fn on_drain(
         &mut self,
         now: Instant,
@@ -82,7 +86,8 @@ impl PartitionTransfers {
         Ok(())
     }
 
-    /// Returns `true` if transfers are pending and it is time to poll their sources again.
+    /// Returns `true` if partition transfers to this node are pending and it is time to poll their source
+    /// nodes again.
     pub(super) fn poll_due(&mut self, now: Instant) -> bool {
         let is_due = now >= self.poll_due && !(self.inbound.is_empty() && self.drains.is_empty());
         self.poll_due = if is_due { now + POLL_INTERVAL_US } else { self.poll_due };
@@ -134,7 +139,8 @@ impl PartitionTransfers {
         self.drains.clear();
     }
 
-    /// Returns the partitions that are waiting to be transferred or drained from `peer`.
+    /// Returns the partitions whose data this node still has to copy from `peer`, as a new owner or at the
+    /// peer's request.
     pub(super) fn pending_from<'a>(
         &'a self,
         local: &'a ShardContext<'_>,
@@ -150,7 +156,8 @@ impl PartitionTransfers {
         inbound.into_iter().filter(move |_| !is_paused).chain(drains)
     }
 
-    /// Returns `true` if a differing partition should be compared with `peer` outside a full sync.
+    /// Returns `true` if routine anti-entropy should compare a differing partition with `peer`, which is not
+    /// the case while its initial transfer is pending.
     pub(super) fn is_compared(&self, local: &ShardContext<'_>, peer: NodeId, partition: PartitionId) -> bool {
         let layout = local.cluster.map.layout();
         match is_new_owner(layout, partition, local.cx.local_id()) {
@@ -159,8 +166,8 @@ impl PartitionTransfers {
         }
     }
 
-    /// Records completed full syncs, and acknowledges the drain requests that they satisfy once the data is
-    /// durable.
+    /// Records completed full partition syncs as transfer progress, and acknowledges peers' requests to copy
+    /// their replicas (drains) once the data is durable.
     pub(super) fn on_full_sync(&mut self, local: &mut ShardContext<'_>, completed: &[CompletedSync]) {
         for &CompletedSync { partition, peer, started_at, is_eligible, fenced } in completed {
             self.read_errors.remove(&(peer, partition));

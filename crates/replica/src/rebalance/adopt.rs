@@ -15,7 +15,8 @@ use crate::global::GlobalStep;
 use crate::shard::Shard;
 
 impl GlobalStep<'_> {
-    /// Applies layout deltas and adopts the resulting layout.
+    /// Applies incremental changes to the cluster layout and adopts the result, or reports a split brain if
+    /// they conflict with the local layout.
     ///
     /// If the deltas came from a peer, `source` holds the peer and the digest that the result must match.
     pub(crate) fn apply_deltas(&mut self, deltas: Vec<LayoutDelta>, source: Option<(NodeId, u64)>) {
@@ -117,7 +118,8 @@ impl GlobalStep<'_> {
     }
 }
 
-/// Returns `true` if `layout` can be a successor of `before`.
+/// Returns `true` if a cluster layout can be a successor of an earlier one, judging by their members, removed
+/// nodes and partition counts.
 ///
 /// If not, it belongs to another cluster or to the other side of a split brain. Members leave only by being
 /// removed, removed nodes stay removed, and only a forced layout can undo a partition split.

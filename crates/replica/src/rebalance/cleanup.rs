@@ -17,17 +17,20 @@ use gramme_step::{Instant, LoadFailed, RequestId, ScanPage};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Drain, DrainReply, Health, Priority, Progress};
 
-/// The time to live of drain requests, in microseconds.
+/// The time to live of a request that an owner fetch the data of a partition that this node no longer owns,
+/// in microseconds.
 const MESSAGE_TTL_US: u64 = 5_000_000;
-/// The delay before a failed drain request is retried, in microseconds.
+/// The delay before retrying a failed request that an owner fetch the data of a partition that this node no
+/// longer owns, in microseconds.
 const RETRY_INTERVAL_US: u64 = 2_000_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct PartitionCleanup {
     outbound: OutboundTransfers,
-    /// The in-flight drain requests, each with its partition, target owner and partition epoch.
+    /// The in-flight requests that owners fetch this node's formerly owned partitions, each with its
+    /// partition, target owner and partition epoch.
     pending: BTreeMap<RequestId, (PartitionId, NodeId, LayoutId)>,
-    /// The pass that is currently deleting a partition's rows.
+    /// The scan that is currently deleting the rows of a partition that this node no longer owns.
     delete_pass: Option<DeletePass>,
 }
 
@@ -57,7 +60,8 @@ impl PartitionCleanup {
         }
     }
 
-    /// Sends the drain requests that are due, and continues deleting drained partitions.
+    /// Sends the due requests that owners fetch this node's formerly owned partitions, and continues deleting
+    /// the partitions that they have fetched.
     pub(crate) fn on_timer(&mut self, local: &mut ShardContext<'_>) {
         self.request_drains(local);
         self.drop_next(local);
@@ -102,14 +106,16 @@ impl PartitionCleanup {
         }
     }
 
-    /// Schedules a retry of a drain request that was definitely not executed.
+    /// Schedules a retry of a request that an owner fetch a formerly owned partition, after the request was
+    /// definitely not executed.
     pub(crate) fn on_failed(&mut self, now: Instant, id: RequestId) {
         if let Some((partition, owner, _)) = self.pending.remove(&id) {
             self.outbound.on_failed(partition, owner, (now + RETRY_INTERVAL_US).0);
         }
     }
 
-    /// Starts or resumes deleting a drained partition, if there is write capacity.
+    /// Starts or resumes deleting a partition that has been handed over to its new owners, if there is write
+    /// capacity.
     fn drop_next(&mut self, local: &mut ShardContext<'_>) {
         let ShardContext { cx, store, .. } = local;
         if store.is_full(cx, Priority::Background) {

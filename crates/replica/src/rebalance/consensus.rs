@@ -28,8 +28,8 @@ use rand::{RngExt, SeedableRng};
 const ACCEPTOR_STATE: RecordKind<(LayoutId, AcceptorState)> = RecordKind::new("vote", 1);
 /// The retry interval of a Paxos proposal and the time to live of its messages, in microseconds.
 const PROPOSAL_TIMEOUT_US: u64 = 1_000_000;
-/// The maximum number of effects waiting for a vote to become durable. Beyond this, incoming messages are
-/// dropped.
+/// The maximum number of Paxos actions queued until this node's vote on a layout change is durable. Beyond
+/// this, incoming messages are dropped.
 const MAX_PENDING_EFFECTS: usize = 1_024;
 
 #[derive(Debug, Default)]
@@ -44,7 +44,8 @@ pub(crate) struct LayoutConsensus {
 }
 
 impl LayoutConsensus {
-    /// Loads the Paxos acceptor state that the previous run stored.
+    /// Creates the state for deciding cluster layout changes, loading the Paxos acceptor state that was
+    /// stored before the restart.
     pub(crate) fn new(meta: &MetaRecords) -> Result<Self, DecodeError> {
         Ok(Self { acceptor_state: ACCEPTOR_STATE.find(meta)?, ..Self::default() })
     }
@@ -69,7 +70,8 @@ impl LayoutConsensus {
         planted!(AbortLocally) || self.paxos.as_mut().is_some_and(|paxos| paxos.withdraw(&delta.to_bytes()))
     }
 
-    /// Returns `true` if this node has taken part in deciding the successor of `layout`.
+    /// Returns `true` if this node has stored a Paxos promise or vote for the cluster layout that follows
+    /// `layout`.
     pub(crate) fn has_voted(&self, layout: &Layout) -> bool {
         self.acceptor_state.as_ref().is_some_and(|(layout_id, _)| *layout_id == layout.id().next())
     }
@@ -99,7 +101,8 @@ impl LayoutConsensus {
         self.handle(local, Input::Timer);
     }
 
-    /// Performs the effects that were waiting for the latest vote to become durable.
+    /// Performs the Paxos actions, such as sending messages, that were waiting for this node's latest vote on
+    /// a layout change to become durable.
     pub(crate) fn on_stored(&mut self, local: &mut ShardContext<'_>) {
         self.is_storing = false;
         self.drive(local);
@@ -185,7 +188,8 @@ fn next_layout_id(local: &ShardContext<'_>) -> LayoutId {
     local.cluster.map.layout().id().next()
 }
 
-/// Decodes a decided Paxos value into a layout delta.
+/// Decodes a decided Paxos value into a change to the cluster layout, substituting an empty change if the
+/// value is invalid.
 ///
 /// If the value does not apply to `layout`, every node uses an empty delta, which changes only the version.
 /// Such a value is never proposed, but if one were decided it must not block all later decisions.

@@ -49,7 +49,8 @@ impl DeferredRequests {
     }
 }
 
-/// Returns the approximate size of a request, in bytes.
+/// Returns the approximate payload size of a peer request in bytes, to limit the memory of requests that wait
+/// for a newer cluster layout.
 fn size(message: &PeerMessage) -> usize {
     match message {
         PeerMessage::Write(write) => write.object.len(),

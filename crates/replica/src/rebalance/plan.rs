@@ -24,27 +24,31 @@ use gramme_step::{ClientRequestId, Instant, StepContext, Timer};
 
 use crate::rebalance::consensus::LayoutConsensus;
 
-/// The timeout for deciding a committed plan, in milliseconds.
+/// How long an operator's submitted layout change waits for consensus before the request fails, in
+/// milliseconds.
 const COMMIT_TIMEOUT_MS: u32 = 10_000;
-/// The interval at which a pending layout delta is proposed again, in microseconds.
+/// The interval at which a cluster layout change that is still waiting for consensus is proposed again, in
+/// microseconds.
 const PROPOSE_INTERVAL_US: u64 = 250_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct PlanManager {
     staged: Option<StagedPlan>,
     pending: Option<PendingCommit>,
-    /// A layout delta that was committed on this node and whose outcome is still unknown.
+    /// A cluster layout change that an operator submitted on this node and that may still be decided,
+    /// although the request has already ended.
     undecided: Option<LayoutDelta>,
 }
 
-/// Staged changes and their effects, as shown to the operator for review.
+/// A set of cluster layout changes that an operator has prepared but not yet submitted, with a preview of
+/// their effects.
 #[derive(Clone, Debug)]
 struct StagedPlan {
     delta: LayoutDelta,
     view: PlanView,
 }
 
-/// A committed plan whose decision a client is waiting for.
+/// A layout change that an operator has submitted and that is waiting for consensus.
 #[derive(Debug)]
 struct PendingCommit {
     request_id: ClientRequestId,
@@ -165,7 +169,8 @@ impl PlanManager {
         Some(delta)
     }
 
-    /// Returns the pending layout delta to propose again, because a competing proposal may have blocked it.
+    /// Returns an operator's pending layout change to propose again, or fails the operator's request if the
+    /// change has timed out or become invalid.
     ///
     /// After the timeout the delta is withdrawn, so that it does not take effect after a failure was reported
     /// to the operator.
@@ -195,7 +200,8 @@ impl PlanManager {
         None
     }
 
-    /// Completes the pending commit if a newly adopted layout has decided it or made it stale.
+    /// Responds to the operator whose layout change is waiting for consensus, if a newly adopted layout has
+    /// applied or superseded that change.
     pub(crate) fn on_layout(&mut self, cx: &mut StepContext, before: &Layout, layout: &Layout) {
         let is_made_by = |delta: &LayoutDelta| before.apply(delta).is_ok_and(|next| next == *layout);
         let undecided = self.undecided.take_if(|delta| layout.id() >= delta.layout_id);
@@ -257,7 +263,8 @@ fn only_force_removes(changes: &[PlanChange]) -> bool {
     changes.iter().all(|change| matches!(change, PlanChange::ForceRemove(_) | PlanChange::Revoke(_)))
 }
 
-/// Returns the layout delta that replaces force-removed owners.
+/// Returns a layout change that assigns the replicas of force-removed nodes to the remaining members, if all
+/// are alive and no partitions are moving.
 ///
 /// Returns `None` while partitions are moving, or while any member is unresponsive, because that member may
 /// be lost too.
@@ -288,7 +295,7 @@ fn prepare_cancel(local: &ShardContext<'_>) -> Result<StagedPlan, PlanError> {
     Ok(StagedPlan { delta, view: current_view(local) })
 }
 
-/// The roster and partition ownership that result from a plan's changes.
+/// The cluster membership and partition ownership that would result from an operator's proposed changes.
 struct Target {
     roster: Roster,
     layout: Layout,
@@ -330,7 +337,8 @@ fn delta_to(layout: &Layout, target: &Target) -> LayoutDelta {
     }
 }
 
-/// Appends `new` to the staged cluster layout changes.
+/// Appends new cluster layout changes to those that an operator has prepared, canceling a node's prepared
+/// removal if it is added again or reweighted.
 ///
 /// An `Add` or `Weight` cancels a staged `Remove` of the same member. Such an `Add` has no other effect: the
 /// zone and weight stay the same.
@@ -416,8 +424,8 @@ fn leave(roster: &mut Roster, node: NodeId) -> Result<(), PlanError> {
     Ok(())
 }
 
-/// Checks that a partition split is the only change in its plan, is within the depth limits, and that every
-/// member is reachable.
+/// Checks that a requested doubling of the partition count is the only proposed change, is within the limits,
+/// and that every node is reachable.
 fn check_split(local: &ShardContext<'_>, changes: &[PlanChange]) -> Result<(), PlanError> {
     if !changes.contains(&PlanChange::Split) {
         return Ok(());
@@ -435,7 +443,8 @@ fn check_split(local: &ShardContext<'_>, changes: &[PlanChange]) -> Result<(), P
     all.find(|node| !peers.has_heartbeat(*node)).map_or(Ok(()), |node| Err(PlanError::NodeUnreachable(node)))
 }
 
-/// Returns a plan view of the current layout, without changes.
+/// Returns the operator's preview of a layout change for the case that nothing changes, which describes the
+/// current cluster layout.
 pub(super) fn current_view(local: &ShardContext<'_>) -> PlanView {
     view(local, Vec::new(), &Target::unchanged(local.cluster.map.layout()))
 }

@@ -12,7 +12,7 @@ use gramme_step::{ClientRequestId, Instant, RequestId, Timer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{GetProgress, Health, Progress};
 
-/// The time to live of a progress request, in microseconds.
+/// The time to live of a request for a member's partition transfer progress and health, in microseconds.
 const MESSAGE_TTL_US: u64 = 5_000_000;
 /// The time that a poll for cluster or transfer status waits for a member's report, in microseconds.
 const POLL_TIMEOUT_US: u64 = 500_000;
@@ -85,7 +85,8 @@ impl StatusPoll {
         clients
     }
 
-    /// Returns a member's report from the last poll, if it is still fresh.
+    /// Returns a member's health and pending handoff status from the last poll of all members, if that poll
+    /// is recent enough.
     ///
     /// The poll must not have started before `since`, the time at which the member entered its current state.
     pub(crate) fn health(&self, node: NodeId, since: Instant, now: Instant) -> Option<&MemberReport> {
@@ -94,7 +95,7 @@ impl StatusPoll {
     }
 }
 
-/// Sends a progress request to each of `nodes`, and returns the request IDs.
+/// Asks each of `nodes` for its partition transfer progress and health, and returns the request IDs.
 pub(super) fn request_progress(
     local: &mut ShardContext<'_>,
     nodes: Vec<NodeId>,

@@ -24,15 +24,16 @@ use crate::rebalance::status_poll::{StatusPoll, request_progress};
 
 /// The interval between polls of transfer progress, in microseconds.
 const POLL_INTERVAL_US: u64 = 250_000;
-/// The duration of a member's turn as proposer, in microseconds.
+/// How long one member is responsible for proposing the layout changes that advance partition transfers
+/// before the next takes over, in microseconds.
 const TURN_DURATION_US: u64 = 2_000_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     tracker: TransferTracker,
     pub(crate) status_poll: StatusPoll,
-    /// The peers waiting for this node's progress, each with the number of shards whose puts must finish
-    /// first.
+    /// The peers waiting for this node's partition transfer progress, each with the number of shards whose
+    /// in-flight puts must finish first.
     progress_waiters: BTreeMap<NodeId, (RequestId, usize)>,
     is_timer_set: bool,
     /// The time at which the current layout was adopted.
@@ -40,7 +41,7 @@ pub(crate) struct Transfers {
 }
 
 impl Transfers {
-    /// Schedules a transfer poll after a layout change or at startup.
+    /// Schedules the next poll of partition transfer progress after a cluster layout change or at startup.
     pub(crate) fn on_layout(&mut self, cx: &mut StepContext) {
         self.since = cx.now.monotonic;
         self.schedule_poll(cx);
@@ -53,12 +54,14 @@ impl Transfers {
         }
     }
 
-    /// Discards all progress reports after a split, because they name partitions that no longer exist.
+    /// Discards all reports of transfer progress after the partition count doubles, because they name
+    /// partitions that no longer exist.
     pub(crate) fn reset_after_split(&mut self) {
         self.tracker = TransferTracker::default();
     }
 
-    /// Handles the transfer timer. Returns `true` if it is this node's turn to propose a layout delta.
+    /// Handles the periodic timer that drives partition transfers, and schedules it again while rebalancing
+    /// work remains. Returns `true` if it is this node's turn to propose a layout delta.
     ///
     /// The timer is set again if the layout is still changing or `has_former_partitions` is set.
     pub(crate) fn on_timer(&mut self, local: &mut ShardContext<'_>, has_former_partitions: bool) -> bool {
@@ -73,7 +76,8 @@ impl Transfers {
         is_changing && self.has_turn(local)
     }
 
-    /// Polls the other members for their progress, and returns the next layout delta to propose, if any.
+    /// Polls the other members for their partition transfer progress, and returns the next layout change that
+    /// advances rebalancing, if any.
     ///
     /// `own` is this node's progress.
     fn next_delta(&mut self, local: &mut ShardContext<'_>, own: &Progress) -> Option<LayoutDelta> {
@@ -87,7 +91,7 @@ impl Transfers {
             .or_else(|| plan::replace_lost_owners(local))
     }
 
-    /// Delays a progress report until the in-flight puts of all shards have finished.
+    /// Delays a report of partition transfer progress until the in-flight puts of all shards have finished.
     fn await_puts(&mut self, reply_to: ReplyTo, shard_count: usize) {
         self.progress_waiters.insert(reply_to.node, (reply_to.id, shard_count));
     }
@@ -100,7 +104,8 @@ impl Transfers {
         (*shard_count == 0).then(|| self.progress_waiters.remove(&node)).map(|_| ReplyTo { node, id })
     }
 
-    /// Returns `true` if it is this node's turn to propose layout deltas.
+    /// Returns `true` if it is this node's turn, in a rotation among the members, to propose the layout
+    /// changes that advance partition transfers.
     fn has_turn(&self, local: &ShardContext<'_>) -> bool {
         let ShardContext { cx, cluster, .. } = local;
         let has_vote = |id: &NodeId| {

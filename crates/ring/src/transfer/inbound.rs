@@ -17,7 +17,8 @@ struct InboundTransfer {
     /// The old owners from which the partition is transferred, which may include this node.
     from: Vec<NodeId>,
     to: Vec<NodeId>,
-    /// The number of old owners that this node must sync from.
+    /// The minimum number of old owners from which this node must copy a partition before its transfer is
+    /// complete.
     required_sources: usize,
     /// The old owners whose data this node has completely and durably received.
     received_from: BTreeSet<NodeId>,
@@ -78,7 +79,8 @@ impl InboundTransfers {
         self.by_partition.values_mut().for_each(|transfer| transfer.received_from.clear());
     }
 
-    /// Returns the partitions that this node should sync from `peer` now.
+    /// Returns the partitions being transferred to this node whose data it should now copy from the old owner
+    /// `peer`.
     ///
     /// A node with no data for a partition syncs from a single old owner first, because otherwise every old
     /// owner would send everything. It prefers an owner that is losing the partition, if `is_available`
@@ -112,7 +114,8 @@ impl InboundTransfers {
         self.by_partition.is_empty()
     }
 
-    /// Records that this node has received all of `peer`'s data for a partition.
+    /// Records that this node has received all of an old owner's data for a partition, provided that owner
+    /// had already stored the transfer's layout.
     ///
     /// `fenced` is the layout that the peer had durably stored before the sync started. If it predates the
     /// transfer's epoch, the sync is ignored, because the peer may have accepted writes that the sync missed.

@@ -8,19 +8,23 @@ use crate::assignment::Assignment;
 use crate::layout::LayoutId;
 use crate::{Layout, NodeId, PartitionId};
 
-/// The maximum number of partitions that a former owner drains concurrently.
+/// The maximum number of formerly owned partitions that a node hands over to their current owners at the same
+/// time.
 const MAX_CONCURRENT_TRANSFERS: usize = 1_024;
-/// The time to wait for an owner's confirmation before repeating a drain request, in microseconds.
+/// How long a former owner waits for a current owner to confirm that it has fetched a partition before asking
+/// again, in microseconds.
 const RETRY_INTERVAL_US: u64 = 15_000_000;
 
-/// The drain state of one partition that this node stores but no longer owns.
+/// The progress of handing over one partition, which this node stores but no longer owns, to its current
+/// owners.
 #[derive(Clone, Debug)]
 struct OutboundTransfer {
     epoch: LayoutId,
     owners: Vec<NodeId>,
     /// The owners that have durably received all of this node's data for the partition.
     confirmed: BTreeSet<NodeId>,
-    /// The time at which to repeat the request to each owner that has been contacted.
+    /// The time at which to ask each contacted owner again to fetch this node's data for a formerly owned
+    /// partition.
     retry_at: BTreeMap<NodeId, u64>,
 }
 
@@ -30,14 +34,16 @@ impl OutboundTransfer {
     }
 }
 
-/// The partitions that this node, as a former owner, is draining to their current owners.
+/// The partitions that this node no longer owns and is handing over to their current owners before deleting
+/// them.
 #[derive(Clone, Debug, Default)]
 pub struct OutboundTransfers {
     by_partition: BTreeMap<PartitionId, OutboundTransfer>,
 }
 
 impl OutboundTransfers {
-    /// Updates the outbound transfers for a layout that this node has durably adopted.
+    /// Updates the set of formerly owned partitions to hand over to their current owners, after this node has
+    /// durably adopted a cluster layout.
     ///
     /// `unowned` lists the partitions that the node stores but does not own. Partitions that are not yet
     /// stable are skipped.
@@ -59,7 +65,8 @@ impl OutboundTransfers {
         }
     }
 
-    /// Returns the drain requests to send now, as pairs of partition and owner, and schedules their retries.
+    /// Returns the partition and owner of each due request to fetch data that this node no longer owns, and
+    /// schedules their retries.
     pub fn due_requests(
         &mut self,
         now: u64,
@@ -92,7 +99,8 @@ impl OutboundTransfers {
         }
     }
 
-    /// Records that `owner` has all data that this node held for the partition when it sent the request.
+    /// Records that a current owner has fetched this node's data for a formerly owned partition, and returns
+    /// `true` once a majority of owners have.
     ///
     /// Returns `true` if a majority of the owners have confirmed, so that the partition can be dropped.
     pub fn on_confirmed(&mut self, partition: PartitionId, owner: NodeId, epoch: LayoutId) -> bool {

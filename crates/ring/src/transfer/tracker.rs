@@ -9,7 +9,7 @@ use crate::delta::{LayoutDelta, PartitionChange};
 use crate::layout::LayoutId;
 use crate::{Layout, NodeId, PartitionId};
 
-/// How long a progress report remains valid, in microseconds.
+/// How long a node's report of its partition transfer progress remains valid, in microseconds.
 const REPORT_TTL_US: u64 = 5_000_000;
 
 /// A node's report of its progress in partition transfers.
@@ -20,7 +20,8 @@ pub struct ProgressReport {
     pub layout_id: LayoutId,
     /// The inbound partitions that the node has completely and durably received.
     pub complete: BTreeSet<PartitionId>,
-    /// The partitions for which the node's replica is not quorum-eligible.
+    /// The partitions for which the reporting node's replica does not count toward quorums, for example
+    /// because it is recovering lost data.
     pub ineligible: BTreeSet<PartitionId>,
     /// Whether the node still stores data that it must hand off to other nodes.
     pub has_pending_handoff: bool,
@@ -33,13 +34,13 @@ pub struct TransferTracker {
 }
 
 impl TransferTracker {
-    /// Records a node's progress report.
+    /// Records a node's latest report of its partition transfer progress, with the time of receipt.
     pub fn on_report(&mut self, now: u64, node: NodeId, report: ProgressReport) {
         self.reports.insert(node, (report, now));
     }
 
-    /// Returns a delta that advances ready transfers and removes drained members, or `None` if nothing is
-    /// ready.
+    /// Returns a layout change that advances ready partition transfers, cancels impossible ones and removes
+    /// leaving members without data, or `None` if nothing is ready.
     ///
     /// With majority quorums, the thresholds of the stage rules would suffice. However, a write with a
     /// smaller W may be on a single owner, so a transfer waits for all reachable owners. A read with a
@@ -123,8 +124,8 @@ fn cannot_complete(assignment: &Assignment, lost: &BTreeSet<NodeId>) -> bool {
     }
 }
 
-/// Returns `true` if all reachable owners are ready for the next stage, and no added owner is still
-/// incomplete.
+/// Returns `true` if all reachable owners are ready for a partition transfer's next stage, and every
+/// surviving added owner has received the data.
 fn all_available_nodes_ready(
     assignment: &Assignment,
     progress: &TransferProgress,

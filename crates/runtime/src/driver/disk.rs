@@ -29,7 +29,8 @@ const FLUSH_THRESHOLD_BYTES: u64 = 128 << 10;
 pub(super) struct Commits {
     written: AtomicU64,
     synced: AtomicU64,
-    /// The last synced batch for which the store's thread has also woken the shards.
+    /// The sequence number of the last write batch that was synced to disk and whose waiting shards have been
+    /// woken.
     notified: AtomicU64,
     has_failed: AtomicBool,
     shards: [ShardCommits; MAX_SHARDS as usize],
@@ -64,7 +65,8 @@ impl Commits {
         self.shards[shard].unsynced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Wakes every shard that has an unsynced batch with a sequence number of at most `through`.
+    /// Wakes every shard that is waiting on a write batch with a sequence number of at most `through`, so
+    /// that it checks its commit progress.
     fn notify_shards(&self, through: u64) {
         for shard in 0..self.shards.len() {
             if self.unsynced(shard).sequences.front().is_some_and(|first| *first <= through) {
@@ -79,9 +81,11 @@ impl Commits {
 pub(super) struct Disk {
     store: Arc<Store>,
     commits: Arc<Commits>,
-    /// The store's sequence number for the last write batch before the store was opened for this run.
+    /// The sequence number of the last write batch that the storage engine had stored before this process
+    /// opened it.
     base: u64,
-    /// Whether `flush` blocks until the batch is synced and the shards have been notified.
+    /// Whether submitting buffered write batches to the storage engine blocks until they are synced to disk
+    /// and the shards have been notified.
     ///
     /// Tests with paused time need this, because no other thread may run or wake a task while they advance.
     blocks_until_synced: bool,
@@ -157,7 +161,8 @@ impl Disk {
         }
     }
 
-    /// Looks up a row without disk I/O.
+    /// Looks up a row in the storage engine's in-memory buffer, and returns `None` if answering requires a
+    /// disk read.
     ///
     /// Returns `Some(None)` if the row is known not to exist, and `None` if a disk read is needed.
     pub(crate) fn load_buffered(&self, hashed_key: &HashedKey) -> Option<Option<Bytes>> {
@@ -175,7 +180,8 @@ impl Disk {
         }
     }
 
-    /// Submits all buffered batches to the store.
+    /// Submits all write batches that this worker thread has buffered to the storage engine, as one combined
+    /// batch.
     ///
     /// No other thread may have stepped the batches' shards since the batches were buffered.
     pub(crate) fn flush(&mut self) {
@@ -202,13 +208,14 @@ impl Disk {
         }
     }
 
-    /// Waits until [`Self::progress`] may have changed for `shard`.
+    /// Waits until more of a shard's write batches may have been written or synced to disk, or a commit has
+    /// failed.
     pub(crate) async fn changed(&self, shard: usize) {
         self.commits.shards[shard].changed.notified().await;
     }
 
-    /// Returns the numbers of a shard's last written and last synced batch, and the number of store batches
-    /// synced in this run.
+    /// Returns the numbers of a shard's last written and last synced write batch, and how many batches the
+    /// store has synced since it was opened.
     pub(crate) fn progress(&self, shard: usize) -> (u64, u64, u64) {
         let commits = &self.commits;
         // Read `synced` first, because every synced batch has already been written.

@@ -19,7 +19,8 @@ use crate::access::Authorizer;
 use crate::history::History;
 use crate::metrics::{ConnectionCounts, Interface, Metrics};
 
-/// The identity to which memory and permits are charged: the user if authenticated, otherwise the IP address.
+/// The identity to which a client's request memory and key listings are charged: the user if authenticated,
+/// otherwise the IP address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClientId {
     Address(IpAddr),
@@ -31,7 +32,8 @@ pub struct Shared {
     pub ring: RingReply,
     pub(crate) metrics: Metrics,
     pub max_value_bytes: usize,
-    /// Whether the node is running in rescue mode after being force-removed from its cluster.
+    /// Whether the node is running in rescue mode, in which it keeps running although it was force-removed
+    /// from its cluster.
     pub is_rescue_mode: bool,
     pub stopping: AtomicBool,
     pub open_connections: Arc<ConnectionCounts>,
@@ -45,7 +47,8 @@ pub struct Shared {
     last_served_at: Mutex<std::time::Instant>,
     pub(super) commits: Arc<Commits>,
     peer_snapshot: Mutex<Arc<PeerSnapshot>>,
-    /// The number of times that `peer_snapshot` has been replaced.
+    /// The number of times that the shared snapshot of peer connections has been replaced, which lets workers
+    /// detect an outdated copy.
     snapshot_version: AtomicU64,
     stats: Mutex<StatsSnapshot>,
     /// The time at which the node's event loop (driver) last reported that the node is ready.
@@ -124,8 +127,8 @@ impl Shared {
         self.peer_snapshot().layout.members().len()
     }
 
-    /// Replaces `snapshot` with the current peer snapshot if `seen_version` is outdated, and updates
-    /// `seen_version`.
+    /// Updates a worker's copy of the snapshot of peer connections, cluster layout and addresses if a newer
+    /// one has been published.
     pub(super) fn refresh(&self, seen_version: &mut u64, snapshot: &mut Arc<PeerSnapshot>) {
         let version = self.snapshot_version.load(Ordering::Acquire);
         if std::mem::replace(seen_version, version) != version {
@@ -163,7 +166,8 @@ impl Shared {
         *self.identity_conflict.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, message));
     }
 
-    /// Returns the description of a recently observed identity conflict, if any.
+    /// Returns a description of a recent observation that two processes or two clusters have the same
+    /// identity, if there is one.
     pub fn identity_conflict(&self) -> Option<String> {
         let conflict = self.identity_conflict.lock().unwrap_or_else(PoisonError::into_inner);
         conflict
@@ -175,14 +179,14 @@ impl Shared {
 
 /// The maximum number of concurrent key listings. Each listing reads all data.
 const MAX_CONCURRENT_LISTINGS: u64 = 16;
-/// The time for which the driver's readiness report remains valid. The driver renews it several times per
-/// second.
+/// How long the node counts as ready to serve requests after its event loop (driver) last reported readiness.
+/// The driver renews it several times per second.
 const READY_TTL: Duration = Duration::from_secs(3);
 /// The time without a report from the HTTP threads after which the node is unresponsive. They report every
 /// two seconds.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time for which the status reports an identity conflict after it was last observed. The duplicate
-/// process retries every few seconds.
+/// How long the node's status keeps reporting two processes or clusters with the same identity after they
+/// were last observed. The duplicate process retries every few seconds.
 const IDENTITY_CONFLICT_TTL: Duration = Duration::from_secs(15);
 
 /// The request queues of the worker threads, with the replica that maps requests to shards.
@@ -209,7 +213,8 @@ impl Handle {
         Self { queues, shared, client_id: ClientId::Address(Ipv4Addr::LOCALHOST.into()), interface: None }
     }
 
-    /// Labels the requests sent through this handle with `interface` in the metrics.
+    /// Returns this request handle with its requests labeled in the metrics by the given client protocol,
+    /// such as HTTP or Redis.
     #[must_use]
     pub fn with_interface(self, interface: Interface) -> Self {
         Self { interface: Some(interface), ..self }
@@ -220,7 +225,8 @@ impl Handle {
         Self { client_id, ..self.clone() }
     }
 
-    /// Sends a request to the replica. Returns `None` if the node is shutting down.
+    /// Sends a client request to the local node's worker for the responsible shard, and waits for the
+    /// response. Returns `None` if the node is shutting down.
     pub async fn request(&self, request: ClientRequest) -> Option<Response> {
         let worker = &self.queues.workers[self.queues.replica.shard_of(&request)];
         request_queue::send_request(worker, request, self.interface).await

@@ -30,12 +30,13 @@ const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The maximum time for which a node defers reopening a corrupt store while other nodes are down.
 const MAX_REOPEN_DEFERRAL: Duration = Duration::from_secs(3_600);
-/// The delay between consecutive members reopening their stores after corruption. There are `REOPEN_SLOTS`
-/// distinct delays.
+/// The extra delay per position in the member list before a node reopens its corrupt store, so that nodes do
+/// not reopen simultaneously. There are `REOPEN_SLOTS` distinct delays.
 const REOPEN_STAGGER: Duration = Duration::from_secs(3);
 const REOPEN_SLOTS: usize = 16;
 
-/// The worker for shard 0, which also owns the process-wide state.
+/// The worker thread that runs shard 0 and manages process-wide state, such as peer connections, the ring
+/// file and host status.
 pub(super) struct MainWorker {
     pub(super) worker: Worker,
     /// The path of the ring file, which stores the cluster layout and node addresses.
@@ -54,7 +55,8 @@ pub(super) struct MainWorker {
     /// The addresses of all nodes, as sent to clients.
     pub(super) addresses: Vec<(NodeId, Vec<String>)>,
     pub(super) fatal: Option<&'static str>,
-    /// The reason to reopen the store for repair, set once reopening is no longer deferred.
+    /// The reason that the storage engine must now be reopened for repair, set once reopening is no longer
+    /// postponed for availability.
     pub(super) reopen_reason: Option<ReopenReason>,
     pub(super) reopen_needed_since: Option<Instant>,
     /// The message to log if this node was removed from the cluster.
@@ -168,7 +170,8 @@ impl MainWorker {
         self.addresses.retain(|(node, _)| !layout.is_removed(*node));
     }
 
-    /// Returns the delay between detecting corruption and reopening the store.
+    /// Returns how long this node waits before reopening a corrupt store, based on its position in the member
+    /// list so that nodes take turns.
     ///
     /// The delay differs between members, because one cause may corrupt several stores at the same time.
     fn reopen_delay(&self) -> Duration {
@@ -257,7 +260,8 @@ impl MainWorker {
 pub enum ExitReason {
     #[error("the node cannot continue: {0}; restart it to recover from its disk")]
     Failed(String),
-    /// The store must be reopened, which repairs it.
+    /// The node's event loop exited because the storage engine is corrupt or has failed, and must be reopened
+    /// to repair it.
     #[error("reopening the store: {0}")]
     ReopenStore(ReopenReason),
 }

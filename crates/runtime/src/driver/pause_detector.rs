@@ -11,7 +11,8 @@ use tokio::time::Instant;
 /// The gap between event loop iterations that indicates a process pause. The loop normally runs several times
 /// per second.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
-/// The time that it takes to detect closed connections after a pause.
+/// The time allowed for detecting closed connections after the process resumes from a pause, during which
+/// client requests are deferred.
 const DISCONNECT_DETECTION_DELAY: Duration = Duration::from_millis(500);
 /// The maximum time for which requests wait for other nodes to reconnect after a pause.
 const MAX_REQUEST_DEFERRAL: Duration = Duration::from_secs(3);
@@ -28,7 +29,8 @@ impl PauseDetector {
         Self { last_tick: now, resumed_at: None }
     }
 
-    /// Records an iteration of the event loop. Returns `true` if requests should be deferred.
+    /// Records an iteration of the event loop to detect that the whole process was paused, as in a frozen
+    /// container. Returns `true` if requests should be deferred.
     ///
     /// `is_ready` indicates whether the other nodes are reachable.
     pub(super) fn tick(&mut self, now: Instant, is_ready: bool) -> bool {

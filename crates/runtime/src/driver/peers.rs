@@ -28,14 +28,17 @@ use gramme_ring::{Layout, NodeId};
 use gramme_transport::{Connection, ConnectionId};
 use tokio::time::Instant;
 
-/// The time for which the active connection must be silent before a duplicate connection replaces it.
+/// How long the active connection to a peer must be silent before a second connection from the same node
+/// replaces it.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(450);
-/// The time after which a duplicate connection is closed if its process has not identified itself.
+/// How long a second connection from a peer may stay open without its process identifying itself, while the
+/// first connection is alive.
 ///
 /// A process normally identifies itself every second.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum number of rejected duplicate processes that are tracked.
+/// The maximum number of peer processes that are remembered as rejected for using the identity of a node that
+/// is already running.
 const MAX_REJECTED_PROCESSES: usize = 256;
 
 /// The close reason sent to a process whose identity is already in use by an older process. The receiver
@@ -73,11 +76,11 @@ struct Peer {
 /// A change in the connections to a peer.
 #[derive(Debug)]
 pub(super) enum PeerEvent {
-    /// The first connection to the node was established.
+    /// The node became reachable, through a new connection or one that is responding again.
     Up(NodeId),
     /// A new connection or peer process replaced the previous one for this peer node.
     Replaced(NodeId),
-    /// The last connection to the node was closed.
+    /// The last usable connection to the node closed or became unresponsive.
     Down(NodeId),
     /// Two processes have the peer's identity. The process that started later was rejected.
     IdentityConflict(IdentityConflict),
@@ -100,7 +103,7 @@ pub(super) struct IdentityConflict {
 pub(super) struct Peers {
     local_id: NodeId,
     peers: BTreeMap<NodeId, Peer>,
-    /// The most recently rejected duplicate processes.
+    /// The peer processes most recently rejected for using the identity of a node that is already running.
     rejected_processes: VecDeque<(NodeId, u64)>,
 }
 
@@ -119,7 +122,8 @@ impl Peers {
         self.peers.iter().map(|(node, peer)| (*node, to_connections(peer))).collect()
     }
 
-    /// Returns the unresolved duplicate connection to `node`, if any.
+    /// Returns the second connection to `node`, if there is one and this node has not yet decided which of
+    /// the two to keep.
     fn duplicate(&self, node: NodeId) -> Option<&Connection> {
         self.peers.get(&node)?.duplicate.as_ref().map(|duplicate| &duplicate.candidate.connection)
     }
@@ -134,7 +138,8 @@ impl Peers {
         self.connection(node).is_some_and(|active| active.id() == connection)
     }
 
-    /// Returns `true` if the active connection to `node` has been silent for less than `SILENCE_TIMEOUT`.
+    /// Returns `true` if there is an active connection to `node` and it has been silent for less than 450
+    /// milliseconds.
     pub(super) fn is_responsive(&self, node: NodeId) -> bool {
         self.connection(node).is_some_and(|connection| connection.unacked_for() < SILENCE_TIMEOUT)
     }
@@ -160,7 +165,8 @@ impl Peers {
         }
     }
 
-    /// Records which peer process is at the other end of a connection.
+    /// Records which peer process is at the other end of a connection, or closes the connection if that
+    /// process was previously rejected as a duplicate.
     ///
     /// A previously rejected process is rejected again, even if the older process is now silent. Otherwise,
     /// its messages would be mistaken for those of the real node.
@@ -322,7 +328,8 @@ impl PeerSnapshot {
         self.nodes.get(&node).map(|connections| &connections.connection)
     }
 
-    /// Returns the duplicate connection to `node`, if any.
+    /// Returns the second connection to `node`, if any, which is kept until this node decides which of the
+    /// two to use.
     pub(super) fn duplicate(&self, node: NodeId) -> Option<&Connection> {
         self.nodes.get(&node)?.duplicate.as_ref()
     }

@@ -102,7 +102,7 @@ impl ReadHandle {
         }
     }
 
-    /// Waits until read results are available.
+    /// Waits until the results of this worker's background disk reads are available.
     pub(super) async fn ready(&self) {
         self.results.ready.notified().await;
     }

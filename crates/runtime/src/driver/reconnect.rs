@@ -18,21 +18,22 @@ use tokio::time::Instant;
 
 /// The range of the random delay between connection attempts, in milliseconds.
 const RETRY_INTERVAL_MS: std::ops::Range<u64> = 100..300;
-/// The time within which a closed connection is treated as rejected by the peer, which triggers a longer
-/// backoff.
+/// How soon after connecting a peer connection must close to be treated as rejected by the peer, which
+/// triggers a longer backoff.
 const REJECTION_WINDOW: Duration = Duration::from_secs(2);
 const REJECTED_BACKOFF: Duration = Duration::from_secs(1);
-/// The backoff after a different node responded at the peer's address, so that this node is not dialed
-/// continuously.
+/// The delay before dialing a peer again after a different node responded at its address, so that the wrong
+/// node is not dialed continuously.
 const WRONG_NODE_BACKOFF: Duration = Duration::from_secs(5);
 /// The timeout for DNS resolution.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which a removed node is dialed, until a different node responds at its address.
 const REMOVED_NODE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// The range of the random delay before the node with the larger ID also dials, in milliseconds.
+/// The range of the random delay, in milliseconds, before the node with the larger ID dials a disconnected
+/// peer that normally dials it.
 const NON_INITIATOR_DELAY_MS: std::ops::Range<u64> = 2_000..4_000;
-/// The number of peers per step in the dial delay multiplier of the node with the larger ID, up to
-/// `MAX_DELAY_FACTOR`.
+/// The number of peers per increase in the multiplier of the delay before a node dials a disconnected peer
+/// that normally dials it.
 ///
 /// When all nodes of a large cluster start together, the initiator may take longer to dial each peer.
 const PEERS_PER_DELAY_FACTOR: usize = 10;
@@ -80,7 +81,8 @@ impl ConnectionManager {
 pub(super) struct Reconnector {
     pub(crate) endpoint: Endpoint,
     pub(crate) peer: NodeId,
-    /// Whether the local node has the smaller ID, and therefore dials without delay.
+    /// Whether the local node has a smaller ID than the peer, and therefore dials the peer without first
+    /// waiting to be dialed.
     pub(crate) is_initiator: bool,
     /// The number of peers of the local node.
     pub(crate) peer_count: Arc<AtomicUsize>,

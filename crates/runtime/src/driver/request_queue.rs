@@ -12,7 +12,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::metrics::Interface;
 
-/// A client thread's queue of outgoing requests and incoming responses.
+/// The queue in which a thread that serves client connections batches its requests to the workers and their
+/// responses.
 ///
 /// It needs no bound, because each request holds a permit for a worker's queue and each response belongs to a
 /// request.
@@ -41,7 +42,8 @@ enum Envelope {
     Response(oneshot::Sender<Response>, Response),
 }
 
-/// Installs the current thread's request queue and delivers its entries. Never returns.
+/// Installs the current client-serving thread's queue, and keeps forwarding its requests to the workers and
+/// its responses to the waiting tasks. Never returns.
 pub(crate) async fn run_request_queue() {
     let ((queue, mut receiver), mut batch) = (mpsc::unbounded_channel(), Vec::new());
     QUEUE.set(Some(queue));

@@ -20,7 +20,8 @@ pub(super) struct RingFileWriter {
     signing_keys: SigningKeys,
     /// The layout ID and node addresses that were last written to the ring file.
     written: (LayoutId, Vec<(NodeId, Vec<String>)>),
-    /// The layout summary that was last logged.
+    /// The last logged summary of the cluster layout's members, replication factor and partition count, kept
+    /// so that only changes are logged.
     logged_summary: String,
     write_task: Option<JoinHandle<()>>,
 }

@@ -48,7 +48,7 @@ pub struct Driver {
     pub handle: Handle,
     pub endpoint: Endpoint,
     stop: Option<oneshot::Sender<()>>,
-    /// A channel that resolves when the driver has exited.
+    /// A channel that resolves when the node's main event loop thread has exited.
     pub exited: oneshot::Receiver<()>,
     thread: JoinHandle<Result<(), ExitReason>>,
 }
@@ -76,7 +76,7 @@ impl Driver {
         Ok(self.endpoint.accept_joins(join_requests)?)
     }
 
-    /// Stops the driver, and waits until its store is closed.
+    /// Stops the node's event loop and worker threads, and waits until its store is closed.
     ///
     /// # Errors
     /// Returns an [`ExitReason`] if the driver had already exited on its own.
@@ -118,7 +118,8 @@ pub fn start(config: &Config, memory_bytes: Option<u64>) -> anyhow::Result<Drive
     }
 }
 
-/// The clock, random seed and other environment of a driver, which tests replace.
+/// The wall clock, random seed, commit blocking and memory size with which a node's event loop runs, which
+/// tests replace.
 pub(super) struct Environment {
     pub(super) seed: [u8; 32],
     pub(super) wall_clock: WallClock,
@@ -142,7 +143,8 @@ impl Environment {
     }
 }
 
-/// An initialized driver whose socket has not been bound and whose threads have not been started.
+/// A node whose store is open and whose replica is initialized, but whose socket is not bound and whose
+/// worker threads are not started.
 pub(super) struct PreparedDriver {
     pub(super) main_worker: MainWorker,
     pub(super) resources: ThreadResources,
@@ -151,7 +153,8 @@ pub(super) struct PreparedDriver {
     pub(super) shared: Arc<Shared>,
 }
 
-/// Opens the store and starts the replica.
+/// Opens a node's store and initializes its replica and workers, without binding the socket or starting the
+/// worker threads.
 pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<PreparedDriver> {
     let file = RingFile::read(&config.ring_file)?;
     let ring_file_writer = RingFileWriter::new(config.ring_file.clone(), &file);
@@ -215,7 +218,8 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
 /// The capacity of a worker's request queue. Senders wait when the queue is full.
 const REQUEST_QUEUE_CAPACITY: usize = 4_096;
 
-/// The number of bytes by which a client message may exceed the value size, for names, headers and a context.
+/// The number of bytes by which a native client's message may exceed the maximum value size, for names,
+/// headers and the causal context.
 const CLIENT_FRAME_OVERHEAD_BYTES: usize = 1 << 20;
 
 pub(super) const EVENT_QUEUE_CAPACITY: usize = 1_024;
@@ -251,7 +255,8 @@ fn addresses(config: &Config, node: NodeId, ring: &RingReply) -> BTreeMap<NodeId
 }
 
 impl MainWorker {
-    /// Starts the replica with the state that the store contains.
+    /// Creates the node's replica from the state in the opened store, along with its per-shard workers,
+    /// request queues and disk readers.
     fn start(
         config: gramme_step::Config,
         opened: gramme_storage::OpenedStore,
@@ -338,7 +343,8 @@ struct StartedWorkers {
     request_queues: RequestQueues,
 }
 
-/// The resources that the main worker thread needs in addition to its `MainWorker`.
+/// The credentials, inbox, stop signal and other workers that a node's main worker thread needs to bind its
+/// socket and start running.
 pub(super) struct ThreadResources {
     rng: StdRng,
     node: NodeId,

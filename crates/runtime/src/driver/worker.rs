@@ -30,7 +30,8 @@ use crate::metrics::{Interface, Operation};
 
 /// The maximum number of events received from a queue in one batch.
 const RECV_BATCH_SIZE: usize = 256;
-/// The maximum number of messages for another shard that a worker handles itself instead of forwarding them.
+/// The maximum number of messages for another idle shard that a worker thread processes itself instead of
+/// waking that shard's thread.
 const MAX_INLINE_MESSAGES: usize = 4;
 
 /// The destination of a response: a task in this process, or a native client connection.
@@ -120,7 +121,8 @@ pub(super) struct Worker {
     pub(super) reads: Arc<[ReadHandle]>,
     pub(super) shared: Arc<Shared>,
     pub(super) peer_snapshot: Arc<PeerSnapshot>,
-    /// The version of `peer_snapshot`, used to detect a newer snapshot.
+    /// The version of this worker's copy of the snapshot of peer connections, used to detect that a newer one
+    /// was published.
     snapshot_version: u64,
     pub(super) started_at: Instant,
     pub(super) wall_clock: WallClock,
@@ -132,7 +134,8 @@ pub(super) struct Worker {
     effects: Vec<Effect>,
     pause_detector: PauseDetector,
     watchdog: Watchdog,
-    /// The requests that are deferred until the other nodes are reachable.
+    /// The received client requests that are not dispatched yet, where reads and writes wait briefly for
+    /// peers to reconnect after a process pause.
     deferred_requests: Vec<QueuedRequest>,
     /// The message queues of all workers.
     pub(super) queues: Arc<[mpsc::UnboundedSender<WorkerMessage>]>,
@@ -238,8 +241,8 @@ impl Worker {
         }
     }
 
-    /// Holds a connection's receive buffer permit until other workers have received the messages forwarded to
-    /// them.
+    /// Keeps a connection's receive buffer space reserved until other workers have taken the messages
+    /// forwarded to them, which bounds their queues.
     pub(super) fn retain_permit(&mut self, permit: RecvPermit) {
         if self.outboxes.len() > 1 {
             let permit = Arc::new(permit);
@@ -431,7 +434,8 @@ impl ShardIoState {
         Input::Client { request_id, request }
     }
 
-    /// Completes a pending request and records its latency.
+    /// Completes a pending client request and records its latency, delivering the response to a local task or
+    /// returning it for a native connection.
     ///
     /// Sends the response directly to an in-process requester. For a native client, returns the response for
     /// the caller to send.

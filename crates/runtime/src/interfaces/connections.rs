@@ -84,7 +84,8 @@ impl Connections {
         Arc::new(Self { limit, counts, started_at: Instant::now(), open: Mutex::default() })
     }
 
-    /// Admits a new connection, and evicts another connection if a limit is exceeded.
+    /// Admits a new client connection, and evicts a longest-idle connection if the per-address or total
+    /// connection limit is reached.
     ///
     /// Eviction takes time linear in the number of connections.
     pub fn admit(self: &Arc<Self>, peer: IpAddr, interface: Interface) -> ConnectionPermit {

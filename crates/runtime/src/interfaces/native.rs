@@ -11,7 +11,7 @@ use crate::requests::clamp_timeout;
 
 /// A request decoded from a native client's message.
 pub(crate) enum NativeRequest {
-    /// A request for the replica.
+    /// A native client's get, put or range query, to be passed to the node's replica for execution.
     Request(ClientRequest),
     /// A request for the cluster layout and node addresses.
     Ring,
@@ -59,7 +59,8 @@ pub(crate) fn parse_request(message: ClientMessage, max_value: usize) -> Option<
     })
 }
 
-/// Replaces a reply that does not fit in the send queue with a small one.
+/// Shrinks a native client reply that does not fit in the send queue: reads become overload errors, and
+/// writes omit the object and context.
 ///
 /// A read becomes an `Overloaded` error, because it can be retried later or on another node. A put still
 /// succeeds, but loses its object and also its context, which would cover siblings that the client has not

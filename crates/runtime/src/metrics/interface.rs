@@ -41,7 +41,7 @@ impl ConnectionCounts {
         self.0[interface as usize].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Records that a connection passed to [`Self::record_open`] has closed.
+    /// Decrements the count of open client connections for a protocol, because one has closed.
     pub(crate) fn record_close(&self, interface: Interface) {
         self.0[interface as usize].fetch_sub(1, Ordering::Relaxed);
     }

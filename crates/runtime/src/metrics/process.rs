@@ -10,7 +10,8 @@ use prometheus_client::registry::Unit;
 use rustix::param::{clock_ticks_per_second, page_size};
 use rustix::time::{ClockId, clock_gettime};
 
-/// Reads the process's metrics on demand.
+/// A Prometheus collector that reports the process's CPU time, resident memory and start time when it is
+/// scraped.
 #[derive(Debug)]
 pub(super) struct Process;
 

@@ -72,7 +72,8 @@ struct StallLabels {
     cause: String,
 }
 
-/// Metrics that are measured outside the replica.
+/// The Prometheus metrics for client request latency and event loop stalls, which are measured outside the
+/// replica's state machine.
 pub struct Metrics {
     /// The latency of client requests, from when the node received them until it responded.
     latency: Family<Labels, Histogram, fn() -> Histogram>,

@@ -7,7 +7,7 @@ pub use objects::{RequestError, keys_page, range, read, write};
 /// The maximum timeout of a request, in milliseconds.
 pub const MAX_TIMEOUT: u32 = 600_000;
 
-/// Limits a timeout to `MAX_TIMEOUT`.
+/// Limits a client request's timeout in milliseconds to the maximum of 10 minutes.
 pub(crate) const fn clamp_timeout(millis: u32) -> u32 {
     if millis > MAX_TIMEOUT { MAX_TIMEOUT } else { millis }
 }

@@ -35,7 +35,8 @@ pub async fn read(handle: &Handle, get: ClientGet) -> Result<GetResult, RequestE
     }
 }
 
-/// Writes, deletes or touches a key.
+/// Sends a client's write, delete or expiry update (touch) of a key to the local node, and waits for the
+/// result.
 pub async fn write(handle: &Handle, put: ClientPut) -> Result<PutResult, RequestError> {
     match handle.request(ClientRequest::Put(Box::new(put))).await {
         Some(Response::Put(result)) => result.map_err(RequestError::Put),
@@ -51,7 +52,7 @@ pub async fn keys_page(handle: &Handle, keys: ClientListKeys) -> Result<KeysPage
     }
 }
 
-/// Runs a range query on a key group, and returns one page of results.
+/// Runs a range query on a group of keys that share a partition key, and returns one page of results.
 pub async fn range(handle: &Handle, query: RangeQuery) -> Result<RangeResult, RequestError> {
     match handle.request(ClientRequest::Range(Box::new(query))).await {
         Some(Response::Range(result)) => result.map_err(RequestError::Get),

@@ -6,7 +6,8 @@
 
 use gramme_ring::PartitionId;
 
-/// An ordered map whose keys are partitions of a single depth.
+/// An ordered map from partition IDs to values, stored as a table indexed by hash prefix, in which all
+/// partitions have the same size.
 ///
 /// Lookups take O(1) time. Iteration takes time proportional to the number of partitions in the ring.
 #[derive(Debug)]

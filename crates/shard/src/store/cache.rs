@@ -31,7 +31,8 @@ pub(super) struct ObjectCache {
     entries: Entries,
     /// The rows being loaded and their start times, by load ID.
     loads: BTreeMap<u64, (HashedKey, Instant)>,
-    /// The number of operations that are waiting for a load.
+    /// The number of operations that are waiting for their key's row to be read from disk into the object
+    /// cache.
     queued: usize,
     queued_writes: usize,
     queued_bytes: u64,
@@ -64,12 +65,14 @@ impl ObjectCache {
         self.queued
     }
 
-    /// Returns the number and total size in bytes of the queued operations that will each commit a batch.
+    /// Returns the number and total size in bytes of the writes that are waiting for their key's row to be
+    /// read from disk.
     pub(super) const fn queued_writes(&self) -> (usize, u64) {
         (self.queued_writes, self.queued_bytes)
     }
 
-    /// Returns `operation` for immediate execution if the key is cached, and otherwise queues it.
+    /// Returns `operation` for immediate execution if its key is cached, and otherwise queues it until the
+    /// key has been read from disk.
     ///
     /// If the operation was queued, the error holds the ID of the load to start, or `None` if a load is
     /// already in flight.
@@ -125,7 +128,8 @@ impl ObjectCache {
         !self.entries.contains_key(hashed_key)
     }
 
-    /// Returns `true` if a hint's row is being loaded, in which case a hint may be about to be stored.
+    /// Returns `true` if a hinted-handoff row is being read from disk, in which case a hint may be about to
+    /// be stored.
     pub(super) fn is_loading_hints(&self) -> bool {
         self.loads.values().any(|(hashed_key, _)| matches!(hashed_key.namespace, Namespace::Hints(_)))
     }
@@ -137,7 +141,8 @@ impl ObjectCache {
         }
     }
 
-    /// Sets the cached state of a key. A staged state cannot be evicted until [`Self::mark_idle`] is called.
+    /// Sets a key's state in the object cache, and makes the entry evictable unless it holds a write that is
+    /// not yet durable. A staged state cannot be evicted until [`Self::mark_idle`] is called.
     pub(super) fn set(&mut self, hashed_key: &HashedKey, cached: CachedObject) {
         let is_staged = cached.staged.is_some();
         match self.entries.get_mut(hashed_key) {
@@ -157,7 +162,8 @@ impl ObjectCache {
         }
     }
 
-    /// Marks a key as idle once batch `sequence` is durable, unless a later batch is staged.
+    /// Makes a key's object cache entry evictable once write batch `sequence` is durable, unless a later
+    /// write to the key is still pending.
     pub(super) fn mark_idle(&mut self, hashed_key: &HashedKey, sequence: BatchSeq) {
         let Some(CacheEntry::Loaded { cached, idle, is_used }) = self.entries.get_mut(hashed_key) else {
             return;
@@ -172,8 +178,8 @@ impl ObjectCache {
         self.idle.push_back((self.next_idle, hashed_key.clone()));
     }
 
-    /// Evicts idle entries until they total at most `max_bytes` and number at most
-    /// `max_bytes / ENTRY_OVERHEAD_BYTES`.
+    /// Evicts the oldest unused entries from the object cache until its evictable entries fit in `max_bytes`,
+    /// by both size and per-entry overhead.
     ///
     /// This is called at the end of a step, so an object that is loaded during a step stays cached for the
     /// rest of it.

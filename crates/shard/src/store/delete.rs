@@ -23,8 +23,8 @@ use super::{OwnerReport, ShardStore};
 /// The approximate number of keys checked for tombstone GC in one batch.
 const GC_CHECK_BATCH_SIZE: usize = 2_048;
 
-/// A partition's disk ID and change count, which together show whether its stored data has changed. If two
-/// markers are equal, no row changed between them.
+/// A partition's storage identity (disk ID) and change count, which are compared between two times to detect
+/// whether any of its rows changed. If two markers are equal, no row changed between them.
 pub type ChangeMarker = Option<(u64, u64)>;
 
 impl ShardStore {
@@ -88,7 +88,8 @@ impl ShardStore {
         Some(rows)
     }
 
-    /// Drops the local versions that another replica has seen superseded, and notifies `writer`.
+    /// Drops the local versions of a key that another replica reports as overwritten, and notifies `writer`
+    /// once the change is written.
     pub fn drop_superseded(
         &mut self,
         cx: &mut StepContext,
@@ -130,12 +131,14 @@ impl ShardStore {
 
     // Seen-sets and tombstone GC.
 
-    /// Returns a partition's disk ID and seen-set, or `None` if the partition is not readable on this node.
+    /// Returns a partition's storage identity (disk ID) and the set of writes that it has seen, or `None` if
+    /// it is not readable here.
     pub fn seen(&self, partition: PartitionId) -> Option<(u64, &SeenSet)> {
         self.readable(partition).map(|readable| (readable.disk_id(), readable.seen()))
     }
 
-    /// Starts logging a partition's new writes (dots) for [`Self::has_new_dots`].
+    /// Starts recording the IDs (dots) of a partition's new writes, and returns a position from which later
+    /// arrivals can be checked.
     ///
     /// Returns the current position in the log of new dots, or `None` if this node does not own the
     /// partition.
@@ -150,8 +153,8 @@ impl ShardStore {
         }
     }
 
-    /// Returns `true` if any of `dots` arrived after log position `since`, other than in an exchange with
-    /// `peer`.
+    /// Returns `true` if any of the given writes (dots) reached the partition after recording position
+    /// `since`, other than through anti-entropy with `peer`.
     pub fn has_new_dots(&self, partition: PartitionId, since: usize, dots: &SeenSet, peer: NodeId) -> bool {
         self.owned(partition).is_none_or(|owned| owned.has_new_dots(since, dots, peer))
     }
@@ -198,8 +201,8 @@ impl ShardStore {
         self.gc.blockers(hashed_key, object, (local_id, owned.seen()))
     }
 
-    /// Returns a partition's change count, or `None` unless the partition is owned and all staged batches are
-    /// written.
+    /// Returns a partition's count of row changes, or `None` unless this node owns it and all pending write
+    /// batches have reached the commit log.
     pub fn change_count(&self, cx: &StepContext, partition: PartitionId) -> Option<u64> {
         let owned = self.owned(partition)?;
         let (_, is_written) = cx.commits.last(DurabilityLevel::Written);
@@ -217,7 +220,8 @@ impl ShardStore {
         }
     }
 
-    /// Returns a marker that changes whenever a row of the partition changes, including in staged batches.
+    /// Returns a value that changes whenever a row of the partition changes, including by writes that are not
+    /// yet durable.
     pub fn change_marker(&self, partition: PartitionId) -> ChangeMarker {
         self.partitions.get(&partition).map(|entry| (entry.disk_id(), entry.change_count()))
     }
@@ -255,8 +259,8 @@ impl ShardStore {
         }
     }
 
-    /// Returns the partitions that must be scanned because they may have more GC candidates than the
-    /// in-memory queue holds.
+    /// Returns the partitions to scan for more keys to garbage-collect, because the in-memory tombstone GC
+    /// queue may have missed some, and clears their flags.
     pub fn take_gc_overflow(&mut self) -> BTreeSet<PartitionId> {
         self.gc.take_overflow()
     }
@@ -286,8 +290,8 @@ impl ShardStore {
 
     // Expired values.
 
-    /// Removes and returns a partition and a range of its leaves that have values expired by `millis` (Unix
-    /// time in milliseconds).
+    /// Removes from the expiry schedule and returns a partition's range of Merkle leaves that is due for a
+    /// scan at `millis` (Unix time in milliseconds).
     pub fn take_expired(&mut self, millis: u64) -> Option<(PartitionId, u32, u32)> {
         self.expiry_index.take_due(millis)
     }
@@ -365,7 +369,8 @@ impl ShardStore {
         self.stage_or_remove(cx, hashed_key, &old, object);
     }
 
-    /// Stages `object` as the key's new state, or removes the row if the object is empty.
+    /// Submits `object` to storage as a key's new state after garbage collection or expiry, or removes the
+    /// row if the object is empty.
     pub(super) fn stage_or_remove(
         &mut self,
         cx: &mut StepContext,

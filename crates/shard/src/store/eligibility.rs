@@ -23,12 +23,14 @@ impl ShardStore {
         if planted!(CountRecovering) { Ok(()) } else { result }
     }
 
-    /// Returns the reason why this shard's first quorum-ineligible partition is ineligible, if there is one.
+    /// Returns why the first of this shard's partitions that does not count toward quorums is excluded
+    /// (recovering or unverified), if there is one.
     pub const fn first_ineligible(&self) -> Option<Ineligible> {
         self.ineligible_reason
     }
 
-    /// Records why a partition of another shard is not quorum-eligible.
+    /// Records why a partition of another shard on this node does not count toward quorums, or that all of
+    /// them count.
     ///
     /// Hints count toward quorums only if all of the node's partitions do.
     pub const fn set_ineligible_elsewhere(&mut self, reason: Option<Ineligible>) {
@@ -47,7 +49,8 @@ impl ShardStore {
         ineligible.map(|(id, _)| *id)
     }
 
-    /// Returns `true` if all owned partitions have passed the rollback check since the last restart.
+    /// Returns `true` if other owners have confirmed, for every partition that this shard owns, that its data
+    /// was not rolled back before the last restart.
     pub fn all_verified(&self) -> bool {
         self.partitions.values().filter(|entry| entry.is_owned()).all(Partition::is_verified)
     }
@@ -96,8 +99,8 @@ impl ShardStore {
         self.refresh_eligibility(cx);
     }
 
-    /// Marks the unverified partitions for which `is_verified` returns `true` as having passed the rollback
-    /// check.
+    /// Marks the owned partitions that the predicate selects as confirmed not to have been rolled back, which
+    /// is required to count toward quorums.
     pub fn mark_verified(&mut self, cx: &mut StepContext, is_verified: impl Fn(PartitionId) -> bool) {
         for (id, owned) in
             self.partitions.iter_mut().filter(|(_, entry)| entry.is_owned() && !entry.is_verified())

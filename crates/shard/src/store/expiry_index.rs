@@ -12,8 +12,8 @@ use gramme_ring::PartitionId;
 /// The granularity to which expiry scan times are rounded up, in milliseconds.
 const GRANULARITY_MS: u64 = 30_000;
 
-/// The maximum distance between Merkle leaves that are scanned together for expired values. Seeking to a row
-/// costs as much as reading many.
+/// The maximum gap, in Merkle leaves, between due leaves that are combined into one scan for expired values.
+/// Seeking to a row costs as much as reading many.
 const MAX_LEAF_GAP: u32 = 8;
 
 #[derive(Debug, Default)]
@@ -40,7 +40,8 @@ impl ExpiryIndex {
         }
     }
 
-    /// Removes and returns a range of one partition's leaves that are due for a scan at `millis`.
+    /// Removes and returns a range of one partition's Merkle leaves that are due to be scanned for expired
+    /// values at `millis`.
     ///
     /// The range may include a few leaves that are not due.
     pub(super) fn take_due(&mut self, millis: u64) -> Option<(PartitionId, u32, u32)> {
@@ -59,7 +60,8 @@ impl ExpiryIndex {
     }
 }
 
-/// Returns the first multiple of `GRANULARITY_MS` that is greater than `millis`.
+/// Rounds an expiry time in milliseconds up to the next greater multiple of 30 seconds, so that one scan
+/// purges many values.
 const fn round_up(millis: u64) -> u64 {
     (millis / GRANULARITY_MS + 1).saturating_mul(GRANULARITY_MS)
 }

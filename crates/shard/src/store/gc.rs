@@ -31,8 +31,8 @@ const MAX_CANDIDATES: usize = 16_384;
 /// The time that a key is queued before it is checked for tombstone GC, in microseconds.
 const MIN_CANDIDATE_AGE_US: u64 = 3_000_000;
 
-/// The time after which a GC candidate is suspected of waiting for dots that no owner will ever receive, in
-/// microseconds.
+/// How long a key waits for tombstone GC before it is suspected of waiting for writes that no owner will ever
+/// receive, in microseconds.
 const BLOCKED_AFTER_US: u64 = 15_000_000;
 
 /// A key that is queued for tombstone GC.
@@ -44,8 +44,8 @@ struct GcCandidate {
     since: Instant,
 }
 
-/// Another owner's set of seen writes and stable time, used for tombstone GC, as of the last full sync from
-/// it.
+/// Another owner's report for tombstone GC, from the last full sync: the writes it has seen, and the time
+/// before which it had received all writes.
 #[derive(Debug)]
 pub struct OwnerReport {
     pub seen: SeenSet,
@@ -59,7 +59,8 @@ struct PartitionGc {
     /// The partition's other owners, each with its latest report of seen writes for tombstone GC.
     others: BTreeMap<NodeId, Option<OwnerReport>>,
     candidates: BTreeMap<HashedKey, GcCandidate>,
-    /// Whether the partition may have GC candidates that did not fit in the queue.
+    /// Whether the partition may have keys awaiting tombstone GC that are not in the in-memory queue, and so
+    /// must be scanned.
     has_overflow: bool,
 }
 
@@ -86,7 +87,8 @@ impl TombstoneGc {
         Self { partitions, changed: BTreeSet::new(), last: None, count: 0 }
     }
 
-    /// Sets a partition's other owners and discards their reports, which must be received again.
+    /// Sets the other owners that must have seen a partition's writes before tombstone GC, and discards their
+    /// earlier reports of seen writes.
     ///
     /// `others` is `None` if this node no longer owns the partition.
     pub(super) fn set_other_owners(&mut self, partition: PartitionId, others: Option<Vec<NodeId>>) {
@@ -109,13 +111,14 @@ impl TombstoneGc {
         self.count
     }
 
-    /// Returns the partitions that have queued candidates, each with its other owners.
+    /// Returns the partitions that have keys queued for tombstone GC, each with its other owners.
     pub(super) fn pending_partitions(&self) -> impl Iterator<Item = (PartitionId, Vec<NodeId>)> {
         let waiting = self.partitions.iter().filter(|(_, state)| !state.candidates.is_empty());
         waiting.map(|(id, state)| (*id, state.others.keys().copied().collect()))
     }
 
-    /// Adds, updates or removes a key's GC candidate to reflect the key's new state.
+    /// Adds a key to the tombstone GC queue, updates its entry or removes it, according to the key's new
+    /// state.
     pub(super) fn record(&mut self, hashed_key: &HashedKey, object: &Object, now: Now) {
         let Some(state) = self.partitions.get_mut(&hashed_key.partition) else { return };
         if !state.is_candidate(hashed_key, object, now) {
@@ -163,7 +166,8 @@ impl TombstoneGc {
         true
     }
 
-    /// Returns `true` if a key can be collected now and is not already queued. `ours` is the local seen-set.
+    /// Returns `true` if a key's tombstones can be garbage-collected now, because every owner has seen its
+    /// writes, and it is not already queued. `ours` is the local seen-set.
     pub(super) fn can_gc(&self, hashed_key: &HashedKey, object: &Object, ours: &SeenSet, now: Now) -> bool {
         let state = self
             .partitions
@@ -185,8 +189,8 @@ impl TombstoneGc {
         }
     }
 
-    /// Returns the overflowed partitions that should be scanned for more candidates, and clears their
-    /// overflow flags.
+    /// Returns the partitions to scan for more keys to garbage-collect, because the in-memory tombstone GC
+    /// queue may have missed some, and clears their flags.
     ///
     /// A partition is returned if the queue has enough free space, or if none of its keys are queued.
     pub(super) fn take_overflow(&mut self) -> BTreeSet<PartitionId> {
@@ -213,7 +217,8 @@ impl TombstoneGc {
         }
     }
 
-    /// Returns `true` if every owner has seen all dots that `context` covers. `ours` is the local seen-set.
+    /// Returns `true` if every owner of the partition is known to have seen all writes that a key's causal
+    /// `context` covers. `ours` is the local seen-set.
     pub(super) fn is_seen_by_all(&self, partition: PartitionId, ours: &SeenSet, context: &Context) -> bool {
         self.partitions.get(&partition).is_some_and(|state| state.is_seen_by_all(ours, context))
     }
@@ -224,8 +229,8 @@ impl TombstoneGc {
         self.partitions.get(&partition).map_or(0, PartitionGc::stable_before)
     }
 
-    /// Returns the owners that are not known to have seen everything that a key's context covers, or `None`
-    /// if the key has nothing to collect.
+    /// Returns the owners that block a key's tombstone GC because they are not known to have seen all its
+    /// writes, or `None` if nothing is collectable.
     pub(super) fn blockers(
         &self,
         hashed_key: &HashedKey,
@@ -253,7 +258,8 @@ impl TombstoneGc {
         self.changed.insert(partition);
     }
 
-    /// Returns the actors whose dots have blocked tombstone GC of a key for a long time.
+    /// Returns the writer IDs (actors) whose writes some owner has not seen, and that have long blocked
+    /// tombstone GC of a key in the partition.
     ///
     /// These are dots that some owner has not seen, even though all owners have sent their seen-sets.
     pub(super) fn blocking_actors(
@@ -281,8 +287,8 @@ impl TombstoneGc {
             .collect()
     }
 
-    /// Returns the next changed partitions to check, in round-robin order, with about `keys` candidates in
-    /// total.
+    /// Removes and returns the next changed partitions to check for tombstone GC, in round-robin order, with
+    /// about `keys` queued keys in total.
     pub(super) fn take_changed(&mut self, keys: usize) -> Vec<PartitionId> {
         let last = self.last.unwrap_or(PartitionId { prefix: 0, depth: 0 });
         let later = self.changed.range((Bound::Excluded(last), Bound::Unbounded));
@@ -301,7 +307,8 @@ impl TombstoneGc {
         batch
     }
 
-    /// Removes and returns at most `max` of a partition's candidates that are old enough and safe to collect.
+    /// Removes and returns at most `max` of a partition's keys queued for tombstone GC that have waited long
+    /// enough and are safe to collect.
     ///
     /// `is_lww` reports whether a key is in a last-write-wins bucket.
     pub(super) fn take_ready(
@@ -373,7 +380,8 @@ pub(super) fn last_change(hashed_key: &HashedKey, object: &Object, now: Now) -> 
     object.newest_timestamp().millis().max(expired_at(hashed_key, object, now).unwrap_or(0))
 }
 
-/// Returns `true` if an object is worth garbage-collecting.
+/// Returns `true` if an object has a tombstone, a causal context without any versions, or an overlong
+/// context, which garbage collection can remove.
 ///
 /// That is the case if it has a tombstone, has only a context, or has a context that is longer than its
 /// versions and owners account for. Shorter contexts do not grow, and the next put would recreate them.

@@ -32,7 +32,8 @@ use gramme_vclock::{Actor, Dot};
 /// The on-disk record kind for the totals of one target's hints in one sixteenth of the ring.
 pub const HINTS: RecordKind<HintBacklog> = RecordKind::new("hints/", 1);
 
-/// The hint totals, by target node and sixteenth of the ring.
+/// The count, digest sum and size of the stored hinted-handoff writes, by target node and sixteenth of the
+/// ring.
 pub type HintTotals = BTreeMap<(NodeId, u8), HintBacklog>;
 
 /// A finished read of a key's hints: the waiting reader, the key and the merged result.
@@ -58,7 +59,8 @@ struct PendingRead {
 #[derive(Debug, Default)]
 pub(super) struct Hints {
     totals: HintTotals,
-    /// The hint totals by target node.
+    /// The count, digest sum and size of the hinted-handoff writes that this shard holds for each target
+    /// node.
     hint_backlogs: BTreeMap<NodeId, HintBacklog>,
     actors: BTreeMap<PartitionId, FallbackActor>,
     reads: BTreeMap<u64, PendingRead>,
@@ -66,7 +68,7 @@ pub(super) struct Hints {
 }
 
 impl Hints {
-    /// Creates the fallback state from the hint totals stored by the previous run.
+    /// Creates a shard's hinted-handoff bookkeeping from the hint totals that were stored before the restart.
     pub(super) fn new(totals: HintTotals) -> Self {
         let mut hint_backlogs = BTreeMap::<NodeId, HintBacklog>::new();
         for ((target, _), sum) in &totals {
@@ -92,7 +94,8 @@ impl Hints {
         self.actors.entry(partition).and_modify(|fallback| fallback.counter -= 1);
     }
 
-    /// Returns the actor that this node uses as a fallback for `partition`, if it has one.
+    /// Returns the writer ID (actor) that this node uses to coordinate writes to `partition` as a fallback
+    /// for unreachable owners, if it has one.
     pub(super) fn actor(&self, partition: PartitionId) -> Option<Actor> {
         self.actors.get(&partition).map(|fallback| fallback.actor)
     }
@@ -127,7 +130,8 @@ impl Hints {
         Some(self.next_read_id)
     }
 
-    /// Merges one loaded hint into a read, and returns the completed read after the last hint.
+    /// Merges one hint loaded from disk into a fallback's pending read of a key, and returns the completed
+    /// read after the last hint.
     ///
     /// If any hint cannot be loaded, the whole read fails, because its versions must not be treated as
     /// absent.
@@ -159,7 +163,8 @@ impl Hints {
         ))
     }
 
-    /// Updates the hint totals for a changed hint. Returns the row to commit in the same batch.
+    /// Updates the count, digest sum and size of a target node's hints when one hint is added, changed or
+    /// deleted. Returns the row to commit in the same batch.
     pub(super) fn replace(
         &mut self,
         target: NodeId,
@@ -176,8 +181,8 @@ impl Hints {
     }
 }
 
-/// Replaces one hint's contribution to the total for `key`, and returns the new total. Empty totals are
-/// removed.
+/// Replaces one hint's old digest and size with its new ones in a running total of stored hints, and returns
+/// the new total. Empty totals are removed.
 fn replace<T: Ord + Copy>(
     totals: &mut BTreeMap<T, HintBacklog>,
     key: T,

@@ -32,7 +32,8 @@ impl ShardStore {
         self.submit(cx, hashed_key, KeyOp::Merge { incoming: Box::new(incoming), write_options });
     }
 
-    /// Stages the result of a put on a key that was loaded in this step.
+    /// Submits the result of a put that this node coordinates to storage, and notifies the writer once it is
+    /// durable; the key must be cached.
     ///
     /// `new` includes the encoded object, whose bytes are also sent to the other replicas.
     pub fn stage_put(
@@ -179,7 +180,8 @@ impl ShardStore {
         }
     }
 
-    /// Returns an immediate scan time if a new key may have made its key group oversized.
+    /// Returns a time that schedules an immediate scan if a new key may have made its group of keys with the
+    /// same partition key too large.
     ///
     /// Otherwise the scrub could take a day to detect the oversized group.
     fn group_size_check_due(&self, hashed_key: &HashedKey, old: &CachedObject) -> Option<u64> {
@@ -191,8 +193,8 @@ impl ShardStore {
         (keys % max == max / 100 && (keys / max).is_power_of_two()).then_some(0)
     }
 
-    /// Commits a key's new object in one batch with its Merkle leaf and partition delta or, for a hint, with
-    /// the target's hint totals.
+    /// Submits a key's new object to storage in one batch with its Merkle leaf and partition metadata or, for
+    /// a hint, the target's hint totals.
     pub(super) fn stage(
         &mut self,
         cx: &mut StepContext,

@@ -60,19 +60,24 @@ pub struct ShardStore {
     /// The number of hash bits that select a partition. The next `leaf_bits` bits select a Merkle leaf.
     depth: u8,
     leaf_bits: u8,
-    /// The kind of data loss that this data directory has had, if any.
+    /// Whether this data directory has ever lost data, and whether the loss may include Paxos votes that
+    /// still matter.
     data_loss: DataLossState,
-    /// The start time of the newest actor epoch, in microseconds.
+    /// The start time of the newest writer identity (actor epoch) that this shard has created for a
+    /// partition, in microseconds.
     latest_epoch_start_us: u64,
-    /// The reason why this shard's first quorum-ineligible partition is ineligible.
+    /// Why the first of this shard's partitions that does not count toward quorums is excluded (recovering or
+    /// unverified), if there is one.
     ineligible_reason: Option<Ineligible>,
-    /// The reason why a partition of another shard is not quorum-eligible.
+    /// Why a partition of another shard on this node does not count toward quorums (recovering or
+    /// unverified), if there is one.
     ineligible_elsewhere: Option<Ineligible>,
     hints: Hints,
     gc: TombstoneGc,
     expiry_index: ExpiryIndex,
     retired_actors: RetiredActors,
-    /// The actor epoch that this node reports as a fallback during this run.
+    /// The writer ID and start time (actor epoch) that this process reports for partitions that it does not
+    /// own.
     actor_epoch: ActorEpoch,
     /// The total size of all objects in partitions, in bytes. After a split, this includes estimates.
     bytes: i64,
@@ -138,7 +143,8 @@ impl ShardStore {
         self.partitions.get_mut(&partition).filter(|partition| partition.is_owned())
     }
 
-    /// Returns this node's actor epoch and disk ID for `partition`.
+    /// Returns this node's current writer ID and start time (actor epoch) for `partition`, and the random ID
+    /// of its stored data (disk ID).
     pub fn actor_epoch(&self, partition: PartitionId) -> (ActorEpoch, u64) {
         match self.partitions.get(&partition) {
             Some(entry) if entry.is_owned() => (entry.actor_epoch(), entry.disk_id()),
@@ -148,7 +154,8 @@ impl ShardStore {
         }
     }
 
-    /// Returns the other owners' known actor epochs, or `None` if this node does not own `partition`.
+    /// Returns the latest known writer ID and start time (actor epoch) of each other owner, or `None` if this
+    /// node does not own `partition`.
     pub(crate) fn known_actor_epochs(&self, partition: PartitionId) -> Option<Vec<(NodeId, ActorEpoch)>> {
         self.owned(partition).map(Partition::known_epochs)
     }
@@ -190,12 +197,14 @@ impl ShardStore {
         self.hints.hint_backlogs()
     }
 
-    /// Returns `true` if `partition` is owned and its seen-set contains `dot`.
+    /// Returns `true` if this node owns `partition` and has seen the write with the ID `dot`, even if it has
+    /// since been overwritten.
     pub fn has_seen(&self, partition: PartitionId, dot: Dot) -> bool {
         self.owned(partition).is_some_and(|owned| owned.has_seen(dot))
     }
 
-    /// Returns `true` if too many writes are waiting for a load or a commit to accept another.
+    /// Returns `true` if the shard cannot accept another write of this priority, because too many are waiting
+    /// for a disk read or a commit.
     pub fn is_full(&self, cx: &StepContext, priority: Priority) -> bool {
         let (writes, bytes) = self.cache.queued_writes();
         cx.commits.is_full(&cx.limits, priority, writes, bytes)
@@ -246,7 +255,8 @@ impl ShardStore {
         }
     }
 
-    /// Records that the batches up to `written` and `synced` are durable, and resumes their waiters.
+    /// Records which write batches have been written and which have been synced to disk, and resumes the
+    /// operations that were waiting for them.
     pub fn on_committed(&mut self, cx: &mut StepContext, written: BatchSeq, synced: BatchSeq) {
         cx.on_committed(written, synced);
         while let Some(waiter) = cx.commits.next_ready() {
@@ -266,7 +276,8 @@ impl ShardStore {
         }
     }
 
-    /// Ends a step by evicting idle objects that exceed the cache limit.
+    /// Evicts unused objects that exceed the object cache's limit, after the shard has finished handling an
+    /// input.
     pub fn end_step(&mut self, cx: &StepContext) {
         self.cache.evict(cx.limits.cache_bytes);
         let count_all = || {
@@ -348,7 +359,8 @@ impl ShardStore {
         }
     }
 
-    /// Issues a dot for a new write, as an owner or as a fallback.
+    /// Issues the unique ID (dot) for a new write to a partition, as an owner or as a fallback for
+    /// unreachable owners.
     pub fn next_dot(&mut self, cx: &mut StepContext, partition: PartitionId) -> Dot {
         match self.owned_mut(partition) {
             Some(owned) => owned.next_dot(),
@@ -366,7 +378,8 @@ impl ShardStore {
         }
     }
 
-    /// Records another owner's actor epoch, as reported in a reply.
+    /// Records the current writer ID and start time (actor epoch) of another owner of a partition, as
+    /// reported in its reply.
     pub(crate) fn record_actor_epoch(
         &mut self,
         partition: PartitionId,
@@ -492,7 +505,8 @@ impl ShardStore {
     }
 }
 
-/// The destination for the result of reading a key.
+/// The destination for the result of reading a key from the shard's store: a waiting requester, or a read
+/// that merges several hints.
 enum ReadTarget {
     Reader(ReadWaiter),
     /// A read that merges several hints, identified by its ID.

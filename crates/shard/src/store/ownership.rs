@@ -86,12 +86,14 @@ impl ShardStore {
         !matches!(self.data_loss, DataLossState::None)
     }
 
-    /// Records that no lost vote applied to the next layout or a later one, so that this node may vote again.
+    /// Clears the flag that bars this node from Paxos voting on cluster layouts after a data loss, because no
+    /// lost vote can still matter.
     pub const fn resume_voting(&mut self) {
         self.data_loss = DataLossState::Data;
     }
 
-    /// Returns the start time of the newest actor epoch, in microseconds.
+    /// Returns the start time of the newest writer identity (actor epoch) that this shard has created for a
+    /// partition, in microseconds.
     pub const fn latest_epoch_start_us(&self) -> u64 {
         self.latest_epoch_start_us
     }
@@ -154,7 +156,8 @@ impl ShardStore {
         row
     }
 
-    /// Creates an actor epoch that starts later than all earlier ones in this run.
+    /// Creates a new random writer ID and disk ID for a partition, with a start time later than all that this
+    /// shard has issued since startup.
     pub(super) fn next_actor_epoch(&mut self, cx: &mut StepContext) -> NewEpoch {
         self.latest_epoch_start_us = (self.latest_epoch_start_us + 1).max(cx.boot);
         NewEpoch {
@@ -181,7 +184,8 @@ impl ShardStore {
         self.with_role(Role::Dropping).next()
     }
 
-    /// Scans the rows of a partition that is being dropped, once all staged batches are written.
+    /// Scans the rows of a formerly owned partition in order to delete them, once all pending write batches
+    /// have been written.
     ///
     /// The scan therefore reflects late writes and the removal of previously scanned rows.
     pub fn scan_dropped(&mut self, cx: &mut StepContext, partition: PartitionId, after: Option<HashedKey>) {
@@ -235,7 +239,8 @@ impl ShardStore {
         self.refresh_eligibility(cx);
     }
 
-    /// Splits partitions until they match the layout's depth. Returns the rows to store.
+    /// Splits this shard's partitions in half until their count matches that of the cluster layout. Returns
+    /// the rows to store.
     pub(super) fn split(&mut self, cx: &mut StepContext, layout: &Layout) -> Vec<BatchOp> {
         let mut rows = Vec::new();
         if self.depth == layout.depth() {

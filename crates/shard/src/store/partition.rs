@@ -15,8 +15,8 @@ use smallvec::SmallVec;
 
 use super::record::{PartitionDelta, PartitionRecord, Role};
 
-/// The number of deltas after which a partition's full record is rewritten, which bounds the deltas read at
-/// startup.
+/// The number of incremental updates (deltas) after which a partition's full metadata record is rewritten,
+/// which bounds the updates read at startup.
 const DELTAS_PER_RECORD: u32 = 64;
 
 /// The reason why a local replica does not count toward quorums.
@@ -35,12 +35,13 @@ pub struct Partition {
     role: Role,
     actor: Actor,
     started_at_us: u64,
-    /// The number of write IDs (dots) that this replica has issued in its current actor epoch.
+    /// The number of write IDs (dots) that this replica has issued for the partition under its current writer
+    /// ID.
     counter: u64,
     /// A random ID for this replica's stored data. It changes after a data loss or rollback, and is 0 once
     /// all rows are dropped.
     disk_id: u64,
-    /// The number of batches that have changed the partition, across all actor epochs.
+    /// The number of write batches that have changed the partition, which is preserved across restarts.
     change_count: u64,
     seen: SeenSet,
     tree: Tree,
@@ -48,9 +49,11 @@ pub struct Partition {
     /// The total size of all objects, in bytes. After a split, each half has an estimate, which may be
     /// negative. Only their sum is exact.
     bytes: i64,
-    /// The other owners' latest known actor epochs, which are updated from each reply.
+    /// The latest known writer ID and start time (actor epoch) of each of the partition's other owners,
+    /// updated from their replies.
     known_epochs: SmallVec<[(NodeId, ActorEpoch); 2]>,
-    /// The actors being retired, whose writes may not all be stored locally yet.
+    /// The writer IDs (actors) whose new writes the partition rejects, but whose existing writes may not all
+    /// be stored locally yet.
     retiring: BTreeSet<Actor>,
     is_recovering: bool,
     is_verified: bool,
@@ -59,7 +62,8 @@ pub struct Partition {
     dot_log: DotLog,
 }
 
-/// A log of newly seen dots, each with the sending peer if it arrived through anti-entropy.
+/// A log of the IDs (dots) of a partition's newly seen writes, each with the sending peer if it arrived
+/// through anti-entropy.
 #[derive(Clone, Debug, Default)]
 struct DotLog {
     watchers: usize,
@@ -70,18 +74,21 @@ struct DotLog {
 /// the log fills up must be repeated.
 const MAX_DOT_LOG_LEN: usize = 65_536;
 
-/// The parameters for starting a new actor epoch on a partition.
+/// The writer ID, start time and spare disk ID with which a replica starts a new period of issuing write IDs
+/// (actor epoch) for a partition.
 #[derive(Clone, Copy, Debug)]
 pub struct NewEpoch {
     pub actor: Actor,
-    /// The disk ID to use if the partition needs a new one.
+    /// The random ID to assign to the replica's stored data if the partition is new or has lost data.
     pub disk_id: u64,
-    /// The start time in microseconds, which must be later than that of every earlier actor epoch.
+    /// The start time of a replica's new writer identity (actor epoch) in microseconds, which must be later
+    /// than that of every earlier one.
     pub started_at_us: u64,
 }
 
 impl Partition {
-    /// Opens a stored partition and starts a new actor epoch on it.
+    /// Loads a partition's stored metadata at startup, and gives the replica a new writer ID (actor) for its
+    /// future writes.
     pub fn open(
         id: PartitionId,
         stored: &StoredPartition,
@@ -181,7 +188,8 @@ impl Partition {
         self.id
     }
 
-    /// Returns this node's role for the partition.
+    /// Returns whether this node is an owner of the partition, a former owner that still has its data, or is
+    /// deleting it.
     pub const fn role(&self) -> Role {
         self.role
     }
@@ -191,12 +199,14 @@ impl Partition {
         matches!(self.role, Role::Owner)
     }
 
-    /// Sets this node's role for the partition. Returns `true` if the role changed.
+    /// Sets whether this node is an owner of the partition, a former owner that still has its data, or is
+    /// deleting it. Returns `true` if the role changed.
     pub fn set_role(&mut self, role: Role) -> bool {
         std::mem::replace(&mut self.role, role) != role
     }
 
-    /// Marks the partition as being dropped, and returns the record to store.
+    /// Marks a formerly owned partition as being deleted, resets its disk ID and set of seen writes, and
+    /// returns the metadata record to store.
     ///
     /// The seen-set is cleared because the rows will no longer match it. The new `disk_id` makes in-progress
     /// full syncs from this replica fail.
@@ -227,7 +237,8 @@ impl Partition {
         rows
     }
 
-    /// Returns this node's current actor epoch for the partition.
+    /// Returns the writer ID under which this node currently issues writes for the partition, with the time
+    /// that it started using it.
     pub(crate) const fn actor_epoch(&self) -> ActorEpoch {
         ActorEpoch { actor: Some(self.actor), started_at_us: self.started_at_us }
     }
@@ -299,7 +310,8 @@ impl Partition {
         self.seen.contains(dot)
     }
 
-    /// Issues a dot for a new write. The dot is added to the seen-set with the batch that stores the write.
+    /// Issues the unique ID (dot) for a new write, which consists of this replica's writer ID and its next
+    /// counter value. The dot is added to the seen-set with the batch that stores the write.
     pub(crate) const fn next_dot(&mut self) -> Dot {
         self.counter += 1;
         Dot::new(self.actor, self.counter)
@@ -309,7 +321,8 @@ impl Partition {
         self.counter -= 1;
     }
 
-    /// Adds an object's live dots and extra context dots to the seen-set, and returns the newly seen dots.
+    /// Adds the write IDs (dots) of an object's versions, and its context's individually listed dots, to the
+    /// partition's seen writes, and returns the new ones.
     ///
     /// The version vector is never added, because it also covers dots that this replica has not received.
     /// `from` is the peer if the object arrived through anti-entropy.
@@ -363,8 +376,8 @@ impl Partition {
         }
     }
 
-    /// Returns `true` if any of `dots` arrived after log position `since`, other than in an exchange with
-    /// `peer`.
+    /// Returns `true` if any of the given writes (dots) may have reached the partition after recording
+    /// position `since`, other than through anti-entropy with `peer`.
     ///
     /// Also returns `true` if the dot log has overflowed.
     pub(crate) fn has_new_dots(&self, since: usize, dots: &SeenSet, peer: NodeId) -> bool {
@@ -373,7 +386,8 @@ impl Partition {
             || added.any(|(dot, from)| *from != Some(peer) && dots.contains(*dot))
     }
 
-    /// Puts the replica into recovery after a data loss, with a new disk ID and a new actor.
+    /// Puts a partition's replica into recovery after a data loss, with a new ID for its stored data and a
+    /// new writer ID.
     ///
     /// The actor must change because it is unknown which counters the old one has used.
     pub(crate) fn on_data_loss(&mut self, new_epoch: NewEpoch) {
@@ -383,7 +397,8 @@ impl Partition {
         self.is_recovering = true;
     }
 
-    /// Puts the replica into recovery and clears its seen-set after rows were lost.
+    /// Puts a partition's replica into recovery after rows were lost, clearing its set of seen writes and
+    /// assigning a new ID to its stored data.
     ///
     /// It is unknown which versions the rows held, and which of those are still live on other replicas.
     fn on_rows_lost(&mut self, disk_id: u64) {
@@ -401,7 +416,8 @@ impl Partition {
         self.record()
     }
 
-    /// Records another owner's actor epoch if it is newer than the known one.
+    /// Records the writer ID and start time (actor epoch) of another owner of the partition, if it started
+    /// later than the known one.
     pub(crate) fn record_actor_epoch(&mut self, node: NodeId, actor_epoch: ActorEpoch) {
         match self.known_epochs.iter_mut().find(|(other, _)| *other == node) {
             _ if actor_epoch.actor.is_none() => {}
@@ -413,29 +429,32 @@ impl Partition {
         }
     }
 
-    /// Discards the actor epochs of nodes that no longer own the partition.
+    /// Discards the recorded writer identities (actor epochs) of nodes that no longer own the partition.
     pub fn retain_owner_epochs(&mut self, is_owner: impl Fn(NodeId) -> bool) {
         self.known_epochs.retain(|(node, _)| is_owner(*node));
     }
 
-    /// Returns the other owners' latest known actor epochs.
+    /// Returns the latest known writer ID and start time (actor epoch) of each of the partition's other
+    /// owners.
     pub(crate) fn known_epochs(&self) -> Vec<(NodeId, ActorEpoch)> {
         self.known_epochs.to_vec()
     }
 
-    /// Returns `true` if `actor` belongs to the current actor epoch of this node or, as far as is known, of
-    /// another owner.
+    /// Returns `true` if `actor` is the writer ID currently used for the partition by this node or, as far as
+    /// is known, by another owner.
     pub(crate) fn is_current_actor(&self, actor: Actor) -> bool {
         self.actor == actor
             || self.known_epochs.iter().any(|(_, actor_epoch)| actor_epoch.actor == Some(actor))
     }
 
-    /// Returns the actors that are being retired.
+    /// Returns the writer IDs (actors) whose new writes the partition rejects, but whose existing writes may
+    /// not all be stored locally yet.
     pub(crate) fn retiring(&self) -> impl Iterator<Item = Actor> {
         self.retiring.iter().copied()
     }
 
-    /// Returns `true` if a write with `dot` must be rejected because of actor retirement.
+    /// Returns `true` if a write must be rejected because its writer ID (actor) is retired, or is being
+    /// retired and the write is new.
     ///
     /// This is the case if its actor is retired, or is being retired and the write was not accepted before.
     /// All dots of a retired actor count as seen, even those that never arrived, so the write must not be
@@ -502,8 +521,8 @@ impl Partition {
         );
     }
 
-    /// Returns the partition's metadata row for the next batch: usually a delta, and periodically the full
-    /// record.
+    /// Returns the partition metadata to store with the next write batch: usually an incremental update, and
+    /// periodically the full record.
     pub(crate) fn next_row(&mut self, dots: NewDots) -> BatchOp {
         self.check_invariants();
         self.change_count += 1;

@@ -24,15 +24,18 @@ const FORMAT: u8 = 2;
 
 /// The on-disk record kind for the boot time of this node's latest run.
 pub const BOOT: RecordKind<u64> = RecordKind::new("boot", 0);
-/// The maximum number of actor epochs that one run starts through layout changes.
+/// The maximum number of new writer identities (actor epochs) that layout changes create between two restarts
+/// of a node.
 ///
 /// Each starts one microsecond after the previous one. Only the run's boot time is recorded, locally and on
 /// other nodes, so the next run must skip this range.
 pub const MAX_EPOCHS_PER_RUN: u64 = 1 << 20;
 
-/// The on-disk record kind for this data directory's [`DataLossState`].
+/// The on-disk record kind that stores whether this data directory has lost data, and whether Paxos votes may
+/// have been lost with it.
 pub const DATA_LOSS: RecordKind<DataLossState> = RecordKind::new("lost", 1);
-/// The on-disk record kind for the retired actors of a partition that this node does not own.
+/// The on-disk record kind for the retired writer IDs (actors), whose new writes are rejected, of a partition
+/// that this node does not own.
 pub(crate) const RETIRED_ACTORS: RecordKind<Vec<Actor>> = RecordKind::new("closed/", 1);
 
 /// The kind of data loss that a data directory has had, if any.
@@ -42,7 +45,8 @@ pub enum DataLossState {
     None,
     /// Data was lost, possibly including Paxos votes on the next layout.
     DataAndVotes,
-    /// Data was lost, but any votes that were lost with it apply only to finished decisions.
+    /// The node has lost data in the past, but may vote on cluster layouts again because no lost Paxos vote
+    /// can still matter.
     Data,
 }
 
@@ -52,7 +56,8 @@ gramme_base::enums! { DataLossState { None = 0, DataAndVotes = 1, Data = 2 } }
 /// own.
 pub(crate) type RetiredActors = BTreeMap<PartitionId, BTreeSet<Actor>>;
 
-/// Loads the retired actors of non-owned partitions from the stored metadata records.
+/// Loads from the stored metadata the retired writer IDs (actors), whose new writes are rejected, of
+/// partitions that this node does not own.
 pub fn load_retired_actors(meta: &MetaRecords) -> Result<RetiredActors, DecodeError> {
     let all = RETIRED_ACTORS.all(meta)?;
     Ok(all.into_iter().map(|(partition, actors)| (partition, actors.into_iter().collect())).collect())
@@ -63,7 +68,7 @@ pub fn load_retired_actors(meta: &MetaRecords) -> Result<RetiredActors, DecodeEr
 pub enum Role {
     /// This node is an old or new owner of the partition, and accepts its writes.
     Owner,
-    /// A former owner, which keeps its data until the current owners have all of it.
+    /// This node no longer owns the partition, and keeps its data until the current owners have fetched it.
     Former,
     /// This node is a former owner that has handed off the partition's data and is deleting its copy. Its
     /// rows are being deleted and are hidden from other nodes.
@@ -104,7 +109,8 @@ gramme_base::structs! {
     }
 }
 
-/// The changes that one batch makes to a partition's record.
+/// An incremental update to a partition's stored metadata, saved with one write batch: its counters, size and
+/// newly seen write IDs (dots).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PartitionDelta {
     pub(crate) actor: Actor,

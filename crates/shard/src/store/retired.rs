@@ -15,18 +15,21 @@ use gramme_wire::peer::Priority;
 use super::ShardStore;
 use super::record::RETIRED_ACTORS;
 
-/// The number of partitions searched for actors to retire in one call.
+/// The number of partitions searched in one call for unused writer IDs (actors) that block tombstone GC and
+/// should be retired.
 const SEARCH_BATCH_SIZE: usize = 64;
 
 impl ShardStore {
-    /// Returns the subset of `actors` that this node still uses for writes to `partition`.
+    /// Returns the subset of the given writer IDs (`actors`) that this node still uses for writes to
+    /// `partition`.
     pub fn active_actors(&self, partition: PartitionId, actors: &[Actor]) -> Vec<Actor> {
         let entry = self.partitions.get(&partition).and_then(|entry| entry.actor_epoch().actor);
         let ours = [entry, self.hints.actor(partition)];
         actors.iter().copied().filter(|actor| ours.contains(&Some(*actor))).collect()
     }
 
-    /// Durably records that new writes from `actors` must be rejected, and then notifies `writer`.
+    /// Durably records that a partition must reject new writes from the given writer IDs (`actors`), and then
+    /// notifies the requester.
     pub fn retire_actors(
         &mut self,
         cx: &mut StepContext,
@@ -47,7 +50,8 @@ impl ShardStore {
         cx.commit_and_notify(row.into_iter().collect(), DurabilityLevel::Synced, writer);
     }
 
-    /// Returns `true` if a write with `dot` must be rejected because its actor is retired.
+    /// Returns `true` if a write must be rejected because the writer ID (actor) in its `dot` has been retired
+    /// from use for the partition.
     pub(super) fn is_retired(&self, partition: PartitionId, dot: Dot) -> bool {
         match self.owned(partition) {
             Some(owned) => owned.is_retired(dot),
@@ -59,7 +63,8 @@ impl ShardStore {
         }
     }
 
-    /// Finishes retiring `actors`, once all of their writes are stored locally.
+    /// Finishes retiring a partition's unused writer IDs (`actors`) by durably marking all their writes as
+    /// seen, once those are all stored locally.
     pub fn finish_retirement(&mut self, cx: &mut StepContext, partition: PartitionId, actors: &[Actor]) {
         if let Some(owned) = self.owned_mut(partition) {
             owned.finish_retirement(actors);
@@ -69,7 +74,8 @@ impl ShardStore {
         }
     }
 
-    /// Returns the inactive actors that block tombstone GC or are being retired, by partition.
+    /// Searches a batch of partitions for unused writer IDs (actors) that block tombstone GC or are being
+    /// retired, and returns them with where to resume.
     ///
     /// Searches `SEARCH_BATCH_SIZE` partitions starting at `from`, and also returns the partition at which to
     /// continue.
@@ -93,7 +99,8 @@ impl ShardStore {
         (all, self.partitions.iter_from(from).nth(SEARCH_BATCH_SIZE).map(|(id, _)| *id))
     }
 
-    /// Returns the owned partitions that have actors being retired.
+    /// Returns the owned partitions with writer IDs (actors) whose new writes are rejected, but whose
+    /// retirement has not finished.
     pub fn retiring_partitions(&self) -> impl Iterator<Item = PartitionId> {
         let retiring =
             self.partitions.iter().filter(|(_, entry)| entry.is_owned() && entry.retiring().next().is_some());

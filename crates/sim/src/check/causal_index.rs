@@ -9,8 +9,8 @@ pub(super) struct CausalIndex<'a> {
     pub(super) history: &'a History,
     /// For each write, the sorted later writes whose clients had read its value.
     successors: Vec<Vec<WriteId>>,
-    /// For each write, the acknowledged writes that superseded it, directly or transitively. Only the
-    /// earliest is kept for each acknowledgement count.
+    /// For each simulated write, the acknowledged writes that superseded it, directly or transitively. Only
+    /// the earliest is kept for each acknowledgement count.
     overwrites: Vec<Vec<Overwrite>>,
 }
 
@@ -36,7 +36,8 @@ impl<'a> CausalIndex<'a> {
         index
     }
 
-    /// Fills `overwrites` by walking from each acknowledged write to the writes that it superseded.
+    /// Builds the index of the acknowledged writes that superseded each simulated write, directly or
+    /// transitively.
     ///
     /// The earliest write goes first, so each write is visited once per acknowledgement count.
     fn index_overwrites(&mut self) {
@@ -80,8 +81,8 @@ impl<'a> CausalIndex<'a> {
         &self.overwrites[id as usize - 1]
     }
 
-    /// Returns `true` if `id` is in `visible` or was superseded, directly or transitively, by a write in
-    /// `visible`.
+    /// Returns `true` if the write `id` is in `visible`, or was superseded by a visible write or a delete, or
+    /// may have expired by `end`.
     ///
     /// Deletes and expired values are never visible, so a superseding write also counts if it is a delete
     /// that may have happened by `end`, or if it may have expired by then.
@@ -170,7 +171,8 @@ impl<'a> CausalIndex<'a> {
         all_lost.max(synced_lost) as u8
     }
 
-    /// Returns `true` if an owner of the read's key runs, or ran, as two processes.
+    /// Returns `true` if a simulated read may be affected by an owner of its key having run as two processes
+    /// from a copied data directory.
     ///
     /// One process may have discarded the context of a version while the second still has the superseded
     /// version. Other owners, if there are any, repair this later.
@@ -204,8 +206,8 @@ impl<'a> CausalIndex<'a> {
         })
     }
 
-    /// Returns `true` if every majority read must reach a replica that has `id`, even if the owners have
-    /// changed since.
+    /// Returns `true` if every majority read must reach a replica that has the simulated write `id`, even if
+    /// the owners have changed since.
     ///
     /// This requires that more than half of the owners at the time acknowledged the write and still have it.
     pub(super) fn must_overlap_any_quorum(&self, id: WriteId, acks: u8, view: &ReadRecord) -> bool {
@@ -247,7 +249,8 @@ fn may_affect(loss: &DataLoss, write: &WriteRecord) -> bool {
     loss.at >= write.sent && !(is_clone(loss) && is_old)
 }
 
-/// Returns `true` if `loss` was repaired before `read` started.
+/// Returns `true` if a simulated data loss was repaired before `read` started or, for a cloned node, must
+/// have been detected by then.
 ///
 /// If a clone accepted no writes, the original node never detects it, so a fixed delay applies.
 fn is_repaired(loss: &DataLoss, read: &ReadRecord) -> bool {

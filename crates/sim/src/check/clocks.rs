@@ -8,7 +8,8 @@ use super::causal_index::CausalIndex;
 use super::violation::{Invariant, Violation, name, violation};
 use crate::history::{BucketKind, History, ReadRecord, WriteOutcome, WriteRecord};
 
-/// The largest error between two trusted timestamps, plus the longest duration of a write, in microseconds.
+/// The margin in microseconds within which either of two last-write-wins writes may win: the largest clock
+/// error plus the longest write duration.
 const UNCERTAINTY_WINDOW_US: u64 = 14_000_000;
 
 pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {

@@ -8,7 +8,8 @@ use super::causal_index::is_clone;
 use super::violation::{Invariant, Violation};
 use crate::history::ChangeRecord;
 
-/// Returns `true` if a node ran as two processes during both changes.
+/// Returns `true` if a simulated node ran as two processes, from a copied data directory, while both changes
+/// to bucket properties were sent.
 ///
 /// One process may have made the winning change while the second acknowledged the later change.
 fn spans_cloned_node(index: &CausalIndex<'_>, winner: &ChangeRecord, lost: &ChangeRecord) -> bool {

@@ -10,17 +10,21 @@ use crate::history::WriteId;
 pub enum Invariant {
     /// An acknowledged write is lost and was not superseded by a write whose client had read it.
     Durability,
-    /// A read that started after an acknowledgement returned neither that write nor a superseding write.
+    /// A read whose quorum had to overlap that of an earlier acknowledged write returned neither that write
+    /// nor a superseding one.
     Freshness,
-    /// A read returned a superseded value.
+    /// A read returned a value that an acknowledged write had already superseded, although the read had to
+    /// reach a replica with that write.
     Causality,
     /// A read returned a value that was never written or whose write was rejected.
     Integrity,
     /// A read returned two values as siblings although one superseded the other.
     Siblings,
-    /// One dot identified two writes, or one write had two dots.
+    /// The simulator found a version ID (dot) that identified two writes, or a write that was stored under
+    /// two version IDs.
     DotUniqueness,
-    /// A value disappeared or changed without a write.
+    /// A value that a read had returned later disappeared, or the final reads of a key differed, without any
+    /// write to explain it.
     Stability,
     /// Replicas still differ after all faults were healed and all keys were read.
     Convergence,
@@ -28,13 +32,15 @@ pub enum Invariant {
     Bounds,
     /// The cluster makes no progress although no fault prevents it.
     Liveness,
-    /// A node violated the protocol.
+    /// The simulator detected incorrect node behavior during the run, such as an invalid response or a wrong
+    /// CRDT value.
     Protocol,
-    /// The code panicked.
+    /// The code under test panicked during a simulation run.
     Panic,
     /// An acknowledged change to bucket properties was lost.
     Properties,
-    /// In a last-write-wins bucket, a write hides a much later one.
+    /// In a last-write-wins bucket, a read returned an old write instead of an acknowledged write that
+    /// started much later.
     Clocks,
     /// A read missed a version that its session had read or written.
     Sessions,

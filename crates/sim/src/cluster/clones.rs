@@ -20,7 +20,8 @@ impl Cluster {
         self.settings.nodes
     }
 
-    /// Returns the node ID of a process.
+    /// Returns the node ID of a simulated process, which for a cloned process is the ID of the node that it
+    /// was copied from.
     pub(super) const fn id(&self, process: usize) -> NodeId {
         if process == self.settings.nodes { id_of(self.victim) } else { id_of(process) }
     }
@@ -42,7 +43,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the process that `from` is connected to under the node ID `to`.
+    /// Returns the simulated process, original or clone, that the process `from` reaches when it sends to the
+    /// node ID `to`.
     pub(super) fn process_of(&self, from: usize, to: NodeId) -> usize {
         let first = node_of(to);
         let other_process =
@@ -50,19 +52,20 @@ impl Cluster {
         other_process.unwrap_or(first)
     }
 
-    /// Returns `true` if `node` ignores the process `from` because it is connected to that node's second
-    /// process.
+    /// Returns `true` if a simulated node ignores the process `from` because it is connected to another
+    /// process with the same node identity.
     pub(super) fn ignores(&self, node: usize, from: usize) -> bool {
         self.other_process(from).is_some_and(|other_process| self.network.is_connected(node, other_process))
     }
 
-    /// Returns all processes with the same node identity. A new connection to one closes existing connections
-    /// to both.
+    /// Returns a simulated process and, if its node can be cloned, the other process with the same node
+    /// identity. A new connection to one closes existing connections to both.
     pub(super) fn processes(&self, process: usize) -> impl Iterator<Item = usize> + use<> {
         std::iter::once(process).chain(self.other_process(process))
     }
 
-    /// Chooses the process that receives a client's request to `node`.
+    /// Chooses the simulated process that receives a client's request to `node`, at random between the
+    /// original and its clone if there is one.
     pub(super) fn pick_process(&mut self, node: usize) -> usize {
         let has_clone = node == self.victim && self.cloned_node.is_some();
         if has_clone && self.random.clients.random_range(0..2) == 0 { self.members() } else { node }
@@ -98,7 +101,8 @@ impl Cluster {
         self.network.block(b, a);
     }
 
-    /// Ends the `cloned` fault: the original and the clone meet, and one of them stops.
+    /// Ends the simulated fault in which a node runs twice from a copied data directory, keeping one copy at
+    /// random and recording the data loss.
     pub(super) fn end_clone(&mut self) {
         let Some(ClonedNode { since, clone_peers }) = self.cloned_node.take() else { return };
         let (node, clone) = (self.victim, self.members());

@@ -31,7 +31,8 @@ const DRAIN_TIMEOUT_US: u64 = 20_000_000;
 ///
 /// This covers two maximum anti-entropy intervals, because one exchange may be lost.
 pub(super) const CONVERGENCE_TIMEOUT_US: u64 = 150_000_000;
-/// The distinctive node weight used in a plan that must never take effect.
+/// The distinctive node weight in a layout change that the simulator submits on an isolated node and then
+/// discards, to detect whether it takes effect.
 const ABORTED_PLAN_WEIGHT: u32 = 7_777;
 /// The time in which force-removing a lost node must succeed, in microseconds.
 const FORCE_REMOVE_TIMEOUT_US: u64 = 60_000_000;
@@ -60,8 +61,8 @@ impl Cluster {
         }
     }
 
-    /// Checks liveness: heals all nodes except the victim, which keeps a permanent fault, and requires that
-    /// every client can read and write.
+    /// Checks that every simulated client can still read and write after all faults are healed, except a
+    /// permanent one on at most one node.
     pub(super) fn assert_progress(&mut self) {
         self.end_faults((self.settings.replicas > 2).then_some(self.victim));
         self.history.permanent_fault_since = Some(self.now);
@@ -215,7 +216,8 @@ impl Cluster {
         }
     }
 
-    /// Heals all faults that can be healed, waits for requests in flight to complete, and checks convergence.
+    /// Heals all simulated faults that can be healed, waits for in-flight requests, and runs the end-of-run
+    /// checks, including replica convergence.
     pub(super) fn heal_all(&mut self) {
         self.clients.iter_mut().for_each(|client| client.required_ops.clear());
         // Allow only one data loss per run, because a write stored on two owners is legitimately lost with
@@ -246,8 +248,8 @@ impl Cluster {
         self.assert_group_complete();
     }
 
-    /// Checks that a plan that is committed on an isolated node and then discarded does not take effect after
-    /// the node reconnects.
+    /// Checks that a layout change that is submitted on an isolated node and then discarded does not take
+    /// effect after the node reconnects.
     fn abort_isolated_plan(&mut self) {
         let live_nodes = self.live_nodes();
         let Some(&node) = live_nodes.choose(&mut self.random.ring) else { return };
@@ -374,7 +376,8 @@ impl Cluster {
         })
     }
 
-    /// Finds a key for which two owners store different versions.
+    /// Finds a key for which two owners store different versions, and returns a description of the
+    /// difference.
     fn find_divergent_key(&self) -> Option<String> {
         let dots = |node: usize, key: &gramme_object::Key| {
             let stored = self.nodes[node].disk.objects().get(key).cloned().unwrap_or_default();
@@ -501,7 +504,8 @@ impl Cluster {
         }
     }
 
-    /// Checks that each node's Merkle trees match its objects.
+    /// Checks that the Merkle tree leaves on each simulated node's disk match leaves recomputed from its
+    /// stored objects.
     fn compare_trees(&mut self) {
         for node in 0..self.members() {
             let mut built = std::collections::BTreeMap::<_, Leaf>::new();

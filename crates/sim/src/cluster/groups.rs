@@ -84,8 +84,8 @@ impl Cluster {
         }
     }
 
-    /// Checks the last page of the range query and requests the next. Returns `None` if the next page starts
-    /// a new query.
+    /// Checks the previous page of the simulated workload's range query and requests the next, unless a page
+    /// is still pending. Returns `None` if the next page starts a new query.
     fn advance_range_query(&mut self, is_healed: bool) -> Option<()> {
         if self
             .group

@@ -59,7 +59,7 @@ impl Cluster {
         self.stop(node);
     }
 
-    /// Returns the owners of the first partition and the remaining nodes.
+    /// Returns the simulated nodes in two lists: the owners of the first partition, and all other nodes.
     pub(crate) fn owners_and_others(&mut self) -> (Vec<usize>, Vec<usize>) {
         self.refresh_layout();
         let owners: Vec<usize> =

@@ -50,7 +50,8 @@ const MAX_EVENTS_PER_INSTANT: u64 = 1_000_000;
 pub struct Outcome {
     pub history: History,
     pub counts: FaultCounts,
-    /// A hash of every event of the run, as 64 hexadecimal digits.
+    /// A hash of all events in a simulation run, as 64 hexadecimal digits, which identifies the exact
+    /// execution.
     pub trace: String,
     /// The number of client operations that succeeded.
     pub succeeded: u64,
@@ -65,7 +66,8 @@ pub struct Outcome {
 struct Node {
     replica: Option<Replica>,
     disk: Disk,
-    /// The ID of the node's current process. Events for earlier processes are dropped.
+    /// A number that identifies a simulated node's current process and changes whenever the node starts or
+    /// stops. Events for earlier processes are dropped.
     run_id: u64,
     /// The next timer deadline of each shard.
     timers: [Option<u64>; MAX_SHARDS],
@@ -80,11 +82,13 @@ struct Node {
     /// Whether the node owned any keys when its disk was lost.
     has_lost_keys: bool,
     is_recovering: bool,
-    /// Whether the node runs for a while after its next start before it connects to peers.
+    /// Whether a simulated node's connections to its peers are delayed, by up to 5 seconds, after its next
+    /// start.
     starts_alone: bool,
     /// Whether a disk operation of the current process has failed, so that the process must exit.
     has_failed: bool,
-    /// Whether the node starts with `--lost-disk`.
+    /// Whether a simulated node starts with the `--lost-disk` flag, which declares that its disk was replaced
+    /// with an empty one.
     is_new_disk: bool,
     /// Whether the node was removed from the cluster.
     is_removed: bool,
@@ -135,7 +139,7 @@ pub(crate) struct Cluster {
     /// The client requests that nodes have not responded to yet.
     pending_requests: BTreeMap<ClientRequestId, PendingRequest>,
     next_request_id: u64,
-    /// The node that receives the destructive and permanent faults.
+    /// The simulated node chosen to suffer the faults that destroy data or are never healed.
     victim: usize,
     /// The number of client operations that remain to be started.
     ops_left: u64,
@@ -146,26 +150,30 @@ pub(crate) struct Cluster {
     batches_lost: u64,
     recovery: RecoveryStats,
     trace: blake3::Hasher,
-    /// Inputs queued until the current step ends, each with its node and shard.
+    /// The input events that wait for the simulator's current step to finish, each with its target node and
+    /// shard.
     inputs: VecDeque<(usize, usize, Input)>,
     is_stepping: bool,
-    /// The total number of node starts. Each run of a node writes with new actors.
+    /// The total number of times that any node has started during the simulation. Each run of a node writes
+    /// with new actors.
     starts: u64,
     /// The number of events since simulated time last advanced.
     events_this_instant: u64,
-    /// Reads that must fail because they need a recovering node, each with that node and its number of
-    /// recovering partitions.
+    /// The pending test reads that must fail because they need a node that lost data, each with that node and
+    /// its number of recovering partitions.
     probes: BTreeMap<ClientRequestId, (usize, u64)>,
-    /// The bucket property changes in flight, each with its index in the history.
+    /// The bucket property changes that await a response, each with its index in the simulation's recorded
+    /// history.
     changes: BTreeMap<ClientRequestId, usize>,
-    /// The listings in flight, by the request ID of the pending page.
+    /// The simulated key listings in progress, indexed by the request ID of the page that each is waiting
+    /// for.
     listings: BTreeMap<ClientRequestId, Listing>,
     /// The responses to requests that the simulator itself sent.
     responses: BTreeMap<ClientRequestId, Response>,
     sessions: Sessions,
     group: Group,
     crdt_models: Vec<CrdtModel>,
-    /// The send time and request ID of the last read of the expiring CRDT key.
+    /// The send time and request ID of the simulator's last read of the CRDT key that tests expiry.
     timed_read: Option<(u64, ClientRequestId)>,
     /// The peer messages whose delivery a test is holding back in the simulated network.
     held: Vec<Packet>,

@@ -196,7 +196,8 @@ impl Cluster {
         self.block_directions(directions, duration);
     }
 
-    /// Isolates several nodes and reconnects them in a different order.
+    /// Injects a network fault that isolates a random set of nodes at once and reconnects each after its own
+    /// random delay.
     fn swizzle(&mut self) {
         self.counts.record(Fault::Swizzle);
         let mut nodes: Vec<usize> = (0..self.members()).collect();
@@ -264,7 +265,8 @@ impl Cluster {
         self.replace_data(node);
     }
 
-    /// Restarts a node whose data was replaced.
+    /// Stops a simulated node whose disk was wiped or rolled back, records the data loss, and schedules a
+    /// restart.
     fn replace_data(&mut self, node: usize) {
         self.lose_data(node);
         self.start_later(node, 500_000);

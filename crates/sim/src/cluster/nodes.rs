@@ -19,7 +19,8 @@ use crate::settings::{START_TIME_US, Settings, partitioner};
 
 /// The usual maximum delay of an input forwarded between shards, in microseconds.
 const MAX_CROSS_SHARD_DELAY_US: u64 = 300;
-/// The time between two scrubs, in microseconds.
+/// The interval between scrubs (background integrity checks of stored data) on a simulated node, in
+/// microseconds.
 const SCRUB_INTERVAL_US: u64 = 20_000_000;
 
 impl Cluster {
@@ -80,7 +81,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the memory and hint limits for a node.
+    /// Returns a simulated node's resource limits: pending write batches, cache size, hint storage and the
+    /// large-value threshold.
     const fn limits(&self) -> Limits {
         let Settings {
             staged: staged_batches,
@@ -130,7 +132,8 @@ impl Cluster {
         }
     }
 
-    /// Notifies two nodes that their connection is down, unless it works again.
+    /// Notifies two simulated nodes that their connection is down, unless both are running and can reach each
+    /// other again.
     pub(super) fn detect_disconnect(&mut self, a: usize, b: usize) {
         let alive = |node: usize| self.nodes[node].replica.is_some() && self.nodes[node].frozen.is_none();
         if alive(a) && alive(b) && self.network.is_open(a, b) {
@@ -211,7 +214,8 @@ impl Cluster {
         self.input_at(node, shard, input);
     }
 
-    /// Passes an input to a shard, then processes all immediately resulting inputs in order.
+    /// Passes an input event to one shard of a simulated node, or queues it if the node is paused or another
+    /// input is being processed.
     pub(super) fn input_at(&mut self, node: usize, shard: usize, mut input: Input) {
         if planted!(RetrySync) && matches!(input, Input::CommitFailed) {
             return;
@@ -242,7 +246,8 @@ impl Cluster {
         self.stop_exiting_nodes();
     }
 
-    /// Checks that a node never stages more batches than its limit, regardless of disk faults.
+    /// Checks that a simulated node's pending write batches stay within their limit, and tracks changes in
+    /// its recovery state and layout.
     ///
     /// Beyond the limit, a node may stage a few metadata records, one record per partition, and one tombstone
     /// GC batch of the key group's keys.
@@ -385,7 +390,8 @@ impl Cluster {
         }
     }
 
-    /// Handles the result of a disk read.
+    /// Handles a failed read on a simulated disk by counting an injected read error, or by making the node
+    /// exit if a row is corrupt.
     ///
     /// A transient error is only counted. A corrupt row makes the process exit, and the next startup repairs
     /// the disk.

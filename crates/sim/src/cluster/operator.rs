@@ -24,11 +24,12 @@ use crate::history::RuntimeViolation;
 const STATUS_TIMEOUT_US: u64 = 600_000;
 /// The time in which the cluster must become healthy after a node is restarted, in microseconds.
 const HEALTHY_TIMEOUT_US: u64 = 300_000_000;
-/// The time after which the operator accepts a data loss if several nodes are not quorum-eligible, in
-/// microseconds.
+/// How long the simulated operator waits for a healthy cluster before accepting data loss if several nodes
+/// cannot count toward quorums, in microseconds.
 const ACCEPT_LOSS_DELAY_US: u64 = 60_000_000;
 
-/// The disk that a node restarts with.
+/// The disk with which the simulated operator restarts a node: the same disk, an empty one, or an earlier
+/// snapshot.
 #[derive(Clone, Copy)]
 enum RestartDisk {
     Same,
@@ -150,7 +151,8 @@ impl Cluster {
         false
     }
 
-    /// Takes the actions that the cluster status recommends.
+    /// Acts as an operator on the cluster status: forces recovery of a lost consensus majority, or restores
+    /// replication for partitions with a single owner.
     ///
     /// Runs an unsafe recovery of the current layout if too many votes were lost with the disks to form a
     /// majority. Otherwise adds owners to partitions that have only one.
@@ -167,7 +169,8 @@ impl Cluster {
         commands.into_iter().for_each(|command| self.send_and_ignore(node, ClientRequest::Plan(command)));
     }
 
-    /// Accepts the data loss on the node with the most keys if several nodes are not quorum-eligible.
+    /// Tells the node with the most keys among those excluded from quorums to accept its data loss, if more
+    /// than one node is excluded.
     ///
     /// Such nodes have all lost data and wait for each other. This happens if a disk is replaced while a
     /// second disk has undetected corruption.

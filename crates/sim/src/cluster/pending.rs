@@ -54,12 +54,14 @@ pub(super) const SESSIONS_BUCKET: &str = "sessions";
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
     pub(super) count: u64,
-    /// The session in progress: its key, the request in flight, and whether that request is the logout.
+    /// The simulated login session in progress: its key, the request in flight, and whether that request is
+    /// the logout.
     pub(super) current: Option<(Key, ClientRequestId, bool)>,
     pub(super) logged_out: Vec<Key>,
 }
 
-/// The state of the key group workload (see `groups.rs`). Each key is put once and deleted at most once.
+/// The state of the simulated workload that writes, deletes and range-queries keys that share one partition
+/// key. Each key is put once and deleted at most once.
 #[derive(Debug, Default)]
 pub(super) struct Group {
     /// The target number of keys in the key group.
@@ -76,7 +78,8 @@ pub(super) enum WriteState {
     #[default]
     None,
     Maybe,
-    /// The write was acknowledged by the time `at` and returned `context`.
+    /// The simulated write was acknowledged no later than the time `at` and returned the causal context
+    /// `context`.
     Done {
         at: u64,
         is_strict: bool,
@@ -84,7 +87,8 @@ pub(super) enum WriteState {
     },
 }
 
-/// A range query that is paging through the key group.
+/// A simulated client's paginated range query in progress, with the ID and send time of its current page
+/// request.
 #[derive(Debug)]
 pub(super) struct Reader {
     pub(super) request_id: ClientRequestId,

@@ -54,7 +54,8 @@ impl Cluster {
         self.send_and_ignore(node, ClientRequest::Plan(PlanCommand::Commit));
     }
 
-    /// Registers every node that is not yet a member as joined, so that plans can add it.
+    /// Registers every simulated node that is not yet a member as joined, so that later layout changes can
+    /// add it.
     pub(super) fn admit_all(&mut self) {
         let outside = (0..self.members()).filter(|node| !self.layout.is_member(id_of(*node)));
         for node in outside.collect::<Vec<_>>() {
@@ -108,7 +109,8 @@ impl Cluster {
         (0..self.members()).filter(|node| !self.nodes[*node].is_removed).collect()
     }
 
-    /// Returns the partition of `hash` in the initial layout.
+    /// Returns the partition that contains a key hash in the simulation's initial layout, before any
+    /// partition splits.
     pub(super) fn initial_partition(&self, hash: KeyHash) -> PartitionId {
         PartitionId::from_hash(hash, self.settings.depth)
     }
@@ -164,7 +166,8 @@ impl Cluster {
         }
     }
 
-    /// Checks that all nodes have the same layout for each layout ID.
+    /// Records a layout that a simulated node has just adopted, and checks that it equals what other nodes
+    /// had under the same layout ID.
     pub(super) fn check_layout(&mut self, node: usize) {
         if self.split_brain_node == Some(node) {
             return;
@@ -209,8 +212,8 @@ impl Cluster {
         self.record_possible_reads();
     }
 
-    /// Records the replication factor N if it has changed on any node. Stopped nodes count too, because their
-    /// layout is on disk.
+    /// Records the lowest and highest replica count across the nodes' layouts in the simulation history, if
+    /// either has changed. Stopped nodes count too, because their layout is on disk.
     fn record_replica_count(&mut self) {
         let live_nodes = self.nodes.iter().filter(|node| !node.is_removed);
         let layouts = live_nodes.filter_map(|node| self.layouts.get(&node.layout_id));

@@ -16,7 +16,8 @@ use crate::disk::Disk;
 use crate::event::Event;
 use crate::history::RuntimeViolation;
 
-/// The number of layout versions by which the isolated initial member is ahead of the cluster.
+/// The number of layout versions by which a node that forms its own cluster in the split-brain simulation is
+/// ahead of the real cluster.
 const VERSIONS_AHEAD: u64 = 5;
 
 impl Cluster {

@@ -27,7 +27,7 @@ impl PendingRequest {
 }
 
 impl Cluster {
-    /// Starts a client's next operation, if any remain.
+    /// Starts a simulated client's next operation, if any remain.
     pub(super) fn client(&mut self, client: usize) {
         if let Some(&(number, op_kind)) = self.clients[client].required_ops.front() {
             self.start_op(client, number, op_kind);
@@ -151,8 +151,8 @@ impl Cluster {
         request_id
     }
 
-    /// Sends a read that needs all owners of a key. The read must fail, because the owner `node` has just
-    /// lost its data.
+    /// Sends a test read that needs all owners of a key, to check that a recovering node does not count
+    /// toward quorums. The read must fail, because the owner `node` has just lost its data.
     pub(super) fn probe(&mut self, node: usize) {
         if self.has(Fault::RingChange) || self.has(Fault::DiskReplacement) {
             // Owners change in these runs, and only the nodes track the current owners.
@@ -309,8 +309,8 @@ impl Cluster {
         }
     }
 
-    /// Checks that the size of a context depends only on the number of concurrent writers and of node runs
-    /// that have written.
+    /// Checks that the causal context in a response stays within a size bound based on the numbers of node
+    /// starts, siblings and replicas.
     fn check_context(&mut self, request: &ClientRequest, response: &Response) {
         let (key, length, siblings) = match (request, response) {
             (ClientRequest::Get(get), Response::Get(Ok(found))) => {

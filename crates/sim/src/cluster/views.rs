@@ -11,12 +11,13 @@ use gramme_ring::Layout;
 use super::{Cluster, clients, node_of};
 use crate::history::{BucketKind, ReadRecord, WriteId};
 
-/// The number of layout versions after a partition's last change during which its possible reads are
-/// computed.
+/// The number of layout versions after a partition's ownership changes during which the simulator checks
+/// every possible read quorum of that partition.
 const RECENT_LAYOUTS: u64 = 3;
 
 impl Cluster {
-    /// Records the results of all quorum reads that would miss a value stored on another owner.
+    /// Computes every possible quorum read of recently reassigned partitions from the simulated disks, and
+    /// records those that would miss a value on another owner.
     pub(super) fn record_possible_reads(&mut self) {
         let live_nodes = self.nodes.iter().filter(|node| !node.is_removed);
         let layout_ids: std::collections::BTreeSet<_> = live_nodes.map(|node| node.layout_id).collect();

@@ -16,17 +16,18 @@ use super::BACKGROUND_NICE;
 use super::{Engine, EngineError, EngineOp, is_corruption};
 
 const CACHE_BYTES: u64 = 64 << 20;
-/// The number of level-0 runs awaiting compaction above which a write waits.
+/// The number of level-0 sorted runs in the fjall LSM tree above which a write waits for compaction.
 const MAX_PENDING_RUNS: usize = 20;
 /// The maximum time that a checkpoint waits for fjall to compact pending runs.
 const MERGE_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of level-0 runs above which a checkpoint waits when disk space is low. fjall starts compacting
 /// at this number.
 const MAX_PENDING_RUNS_LOW_DISK: usize = 4;
-/// The hard limit on level-0 runs. fjall cannot open a database that has 256 runs.
+/// The number of level-0 sorted runs in the fjall LSM tree at which writes fail. fjall cannot open a database
+/// that has 256 runs.
 const MAX_RUNS: usize = 200;
-/// The maximum number of bytes written by a compaction below the first two levels: fifteen tables from each
-/// level.
+/// The estimated maximum size in bytes of one compaction below the first two levels of the fjall LSM tree:
+/// fifteen tables from each level.
 const MAX_DEEP_MERGE_BYTES: u64 = 2 << 30;
 
 pub(crate) struct FjallEngine {
@@ -59,7 +60,8 @@ impl FjallEngine {
         opened.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// Waits while more than `runs` level-0 runs await compaction, for at most `MERGE_WAIT_TIMEOUT`.
+    /// Blocks while the fjall LSM tree has more than `runs` level-0 sorted runs awaiting compaction, for at
+    /// most 30 seconds.
     ///
     /// Pending runs slow down reads and fill the disk, and fjall applies no backpressure to ingestion.
     fn wait_for_merging(&self, runs: usize) {

@@ -20,7 +20,8 @@ use super::{EngineError, is_corruption};
 /// The content of the `version` file, which marks the format of a fjall storage engine database.
 const VERSION: &[u8] = b"FJL\x03";
 
-/// Returns an error if fjall would lose rows by opening this database.
+/// Checks the files of a fjall database before it is opened, fails if opening would lose rows, and recreates
+/// missing files that hold no data.
 pub(super) fn check(database: &Path) -> Result<(), EngineError> {
     let to_engine_error = |error: io::Error| EngineError {
         engine: "fjall",
@@ -39,7 +40,7 @@ pub(super) fn check(database: &Path) -> Result<(), EngineError> {
     recreate_missing_files(database).map_err(to_engine_error)
 }
 
-/// Verifies a tree's table list against the checksum in the file `current`.
+/// Verifies a fjall LSM tree's list of table files against the checksum in the tree's `current` file.
 ///
 /// fjall itself refuses to open if a listed table is missing.
 fn check_tables(tree: &Path) -> io::Result<()> {

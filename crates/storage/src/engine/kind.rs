@@ -17,7 +17,7 @@ pub enum EngineKind {
     /// The storage engine that is based on the sled 0.34 embedded database.
     #[cfg(feature = "sled")]
     Sled,
-    /// fjall 3, the default engine.
+    /// The default storage engine, which is based on the fjall 3 embedded LSM tree database.
     #[cfg(feature = "fjall")]
     Fjall,
     /// A storage engine that keeps its rows in an in-memory map, without files. The log retains all data.

@@ -18,7 +18,8 @@ pub(crate) use gramme_log::raw::is_corruption;
 
 pub use kind::EngineKind;
 
-/// The nice value of background threads, which clients do not wait for.
+/// The Unix nice value that lowers the CPU priority of the store's background threads, such as those for
+/// checkpoints and compaction.
 pub(crate) const BACKGROUND_NICE: i32 = 10;
 
 /// A write operation on one row of an engine.
@@ -104,7 +105,8 @@ pub trait Engine: Send + Sync + fmt::Debug {
         visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
     ) -> Result<(), EngineError>;
 
-    /// Visits the same rows as [`Self::range`] in descending key order. `from` must be less than `to`.
+    /// Visits the storage engine's rows from `from` (inclusive) to `to` (exclusive) in descending key order,
+    /// until `visit` returns `false`. `from` must be less than `to`.
     ///
     /// # Errors
     ///

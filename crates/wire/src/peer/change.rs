@@ -39,7 +39,8 @@ messages! {
     /// A request for a node's progress with partition transfers.
     pub struct GetProgress {
         pub layout: LayoutId,
-        /// Whether the reply waits for in-flight puts, which may be stored only on the recipient.
+        /// Whether the reply to a transfer progress request must wait for the recipient's in-flight puts,
+        /// whose data may so far be stored only there.
         pub awaits_puts: bool,
     }
 
@@ -49,7 +50,8 @@ messages! {
         pub layout: LayoutId,
         /// The incoming partitions whose data the node has completely and durably received.
         pub complete: Vec<PartitionId>,
-        /// The partitions whose replicas on the node are not quorum-eligible.
+        /// The partitions whose replicas on the node may not count toward quorums, because they are
+        /// recovering or may have been rolled back.
         pub ineligible: Vec<PartitionId>,
         /// Whether the node still holds hints, or data as a former owner.
         pub has_pending_handoff: bool,
@@ -87,7 +89,8 @@ messages! {
         pub header: RequestHeader,
     }
 
-    /// The reply to [`Drain`], sent after the data and the seen-set are durable on the owner.
+    /// A current owner's confirmation that it has durably copied a former owner's data and set of seen writes
+    /// for a partition.
     pub struct DrainReply {
         pub header: ReplyHeader,
     }

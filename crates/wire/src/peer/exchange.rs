@@ -25,8 +25,8 @@ messages! {
         pub is_same: bool,
         /// The Merkle roots of the non-empty shared partitions, if `is_same` is `false`.
         pub roots: Vec<(PartitionId, RangeDigest)>,
-        /// The shared partitions, across the whole ring, whose replicas on the replying node are not
-        /// quorum-eligible.
+        /// The partitions owned by both nodes, across the whole ring, whose replicas on the replying node may
+        /// not count toward quorums.
         pub ineligible: Vec<PartitionId>,
         /// The replica's sets of seen writes (seen-sets) for the requested partitions, as of the Merkle root
         /// comparison. All of them are synced to disk.
@@ -89,12 +89,13 @@ messages! {
         pub through: u64,
         /// The last compared key with the hash `through`, or `None` if all keys with that hash were compared.
         pub last_key: Option<Key>,
-        /// Whether the replica could not read some of these rows or is not quorum-eligible.
+        /// Whether the replica's anti-entropy reply may be incomplete, because it could not read some rows or
+        /// may not count toward quorums.
         pub is_corrupt: bool,
     }
 
-    /// A request that checks whether a member still writes as any of the given actors, or that retires those
-    /// actors.
+    /// A request that asks whether a member still uses any of the given writer IDs (actors), or tells it to
+    /// retire them permanently.
     pub struct RetireActors {
         pub header: RequestHeader,
         pub actors: Vec<Actor>,

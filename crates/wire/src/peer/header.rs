@@ -8,7 +8,8 @@ use crate::message::messages;
 messages! {
     /// The header of every request about a partition.
     pub struct RequestHeader {
-        /// The partition epoch according to the sender.
+        /// The partition's epoch as known to the sender, which is the ID of the cluster layout that last
+        /// changed the partition's assignment.
         pub epoch: LayoutId,
         pub partition: PartitionId,
         /// The current log position of the sender's data directory, which the recipient records. See
@@ -19,22 +20,27 @@ messages! {
     /// The header of every reply about a partition.
     pub struct ReplyHeader {
         pub status: ReplicaStatus,
-        /// The partition epoch according to the replica.
+        /// The partition's epoch as known to the replica, which is the ID of the cluster layout that last
+        /// changed the partition's assignment.
         pub epoch: LayoutId,
-        /// The replica's actor epoch for the partition.
+        /// The replica's current actor epoch for the partition: the period during which it writes under one
+        /// writer ID.
         pub actor_epoch: ActorEpoch,
         /// The replica's disk ID, a random number that changes when data is lost or rolled back.
         pub disk_id: u64,
-        /// The other members' actor epochs that are known to the replica. Set only in the reply to a write.
+        /// The latest actor epoch (a period of writing under one writer ID) that the replica knows for each
+        /// other member. Set only in the reply to a write.
         pub known_epochs: Vec<(NodeId, ActorEpoch)>,
         /// The current log position of the replica's data directory, which the recipient records. See
         /// [`SignedPosition`](crate::peer::SignedPosition).
         pub log_position: LogPosition,
     }
 
-    /// A position in a data directory's commit log, given as a timeline ID and a sequence number.
+    /// A position in a node's commit log, given as a sequence number and the ID of the timeline (the period
+    /// since a node start) that contains it.
     pub struct LogPosition {
-        /// The ID of the data directory's timeline, or 0 until the timeline is persisted.
+        /// The random ID of the period in the data directory's history (timeline) that this log position
+        /// belongs to, or 0 until that ID is persisted.
         pub timeline: u64,
         /// The sequence number up to which the log is synced.
         pub sequence: u64,
@@ -59,7 +65,8 @@ pub enum ReplicaStatus {
     DoneBuffered,
     /// Nothing was written, because the replica has already seen this version superseded.
     Superseded,
-    /// The write was rejected because the version's actor is retired.
+    /// The replica rejected the write because the writer ID (actor) of its version has been permanently
+    /// retired.
     ActorRetired,
     /// The replica is overloaded. Nothing was changed.
     Overloaded,
@@ -67,13 +74,14 @@ pub enum ReplicaStatus {
     Recovering,
     /// The replica rejects writes because its disk is nearly full.
     DiskFull,
-    /// The sender's partition epoch is stale.
+    /// The replica rejected the request because the sender's cluster layout is outdated for this partition.
     StaleEpoch,
     /// The replica does not own the partition.
     NotOwner,
     /// The replica's disk failed.
     DiskError,
-    /// The version's timestamp is too far ahead of the replica's clock.
+    /// The replica rejected the write because its version's timestamp is too far ahead of the replica's
+    /// clock.
     Rejected,
     /// Other members have not yet confirmed that the replica's data was not rolled back.
     Unverified,
@@ -81,7 +89,8 @@ pub enum ReplicaStatus {
     TooLarge,
     /// The fallback has reached its limit of hints for the owner.
     HintsFull,
-    /// A failure from a later version that this version does not recognize.
+    /// A replica failure status that was added in a later software version and that this version does not
+    /// recognize.
     Failed,
 }
 

@@ -52,12 +52,12 @@ struct Line {
     value: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
-    /// A CRDT hash or set. Mutually exclusive with `value`.
+    /// The exported value if it is a CRDT hash or set. Mutually exclusive with `value`.
     #[serde(skip_serializing_if = "Option::is_none")]
     collection: Option<Collection>,
     #[serde(skip_serializing_if = "Option::is_none")]
     content_type: Option<String>,
-    /// Headers other than the content type.
+    /// The HTTP headers stored with an exported value, other than the content type.
     #[serde(skip_serializing_if = "Map::is_empty")]
     headers: Map<String, Value>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -16,7 +16,7 @@ use super::source::Source;
 
 const VERSION: u32 = 1;
 const FILE_NAME: &str = "manifest.json";
-/// The subdirectory of a backup that holds the segment files.
+/// The subdirectory of a backup that holds the data files, one per non-empty partition.
 pub(super) const ROWS_DIR: &str = "rows";
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ pub(super) struct Manifest {
     pub(super) started_at: String,
     pub(super) partitions: u32,
     pub(super) properties: Vec<SavedProperties>,
-    /// The segment files of all non-empty partitions, in partition order.
+    /// The manifest entries for the backup files of all non-empty partitions, in partition order.
     pub(super) segments: Vec<Segment>,
 }
 
@@ -88,7 +88,7 @@ impl Manifest {
         write_private(&directory.join(FILE_NAME), &serde_json::to_vec_pretty(self)?)
     }
 
-    /// Deletes the segment files that this manifest does not list.
+    /// Deletes the partition files in the backup directory that this manifest does not list.
     pub(super) fn remove_unreferenced_files(&self, directory: &Path) -> anyhow::Result<()> {
         let referenced: BTreeSet<&str> = self.segments.iter().map(|segment| segment.file.as_str()).collect();
         let files = match fs::read_dir(directory.join(ROWS_DIR)) {

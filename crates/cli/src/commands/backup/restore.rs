@@ -23,7 +23,7 @@ pub(super) struct Target {
     client: HttpClient,
 }
 
-/// The rows buffered for the next request, and the totals of the requests sent so far.
+/// The rows buffered for the next restore request, and the running totals of earlier requests.
 #[derive(Default)]
 pub(super) struct Batch {
     rows: usize,
@@ -127,7 +127,7 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that every row of a segment file is readable, and returns the number of keys.
+/// Checks that every row in a partition's backup file is readable, and returns the key count.
 fn check(args: &RestoreArgs, segment: &Segment) -> anyhow::Result<u64> {
     let mut rows = segment::open(&args.dir, segment)?.rows;
     Ok(rows.try_fold(0, |count, row| row.map(|_| count + 1))?)

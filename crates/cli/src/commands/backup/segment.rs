@@ -42,7 +42,7 @@ pub(super) struct SegmentReader {
     pub(super) rows: Rows,
 }
 
-/// Verifies the checksum of a segment file and opens it.
+/// Verifies the checksum of a partition's backup file and opens it for reading.
 pub(super) fn open(directory: &Path, segment: &Segment) -> anyhow::Result<SegmentReader> {
     let path = directory.join(ROWS_DIR).join(&segment.file);
     let open = || -> anyhow::Result<SegmentReader> {
@@ -96,7 +96,7 @@ impl<W: Write> SegmentWriter<W> {
         Self { out, hasher, buffer, keys: 0, bytes: 0, now: unix_time().as_millis() as u64 }
     }
 
-    /// Appends a row to the backup segment, unless all its versions are deleted or expired.
+    /// Appends a key to the partition's backup file, unless all its versions are deleted or expired.
     fn add(&mut self, row: &Row, object: Object) -> anyhow::Result<()> {
         if object.visible_at(self.now).has_value() {
             row.write_to(&mut self.buffer);
@@ -184,7 +184,7 @@ impl<W: Write> PartitionBackup<'_, W> {
         now == self.previous_leaves.get(&leaf) && now != Some(&None)
     }
 
-    /// Writes all Merkle leaves in order, reading changed ones from the cluster and the rest from `rows`.
+    /// Writes a partition's backup rows, fetching changed Merkle leaves and reusing unchanged ones.
     fn copy_leaves(&mut self, mut rows: Peekable<Rows>) -> anyhow::Result<()> {
         let mut remaining = self.source.all_leaves().peekable();
         while let Some(leaf) = remaining.next() {

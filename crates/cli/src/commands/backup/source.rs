@@ -23,7 +23,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of attempts for a request while a node is busy or unavailable.
 pub(super) const MAX_ATTEMPTS: u32 = 20;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// The number of attempts before an unresponsive owner is reported as missing.
+/// The number of attempts at a backup request before an unresponsive owner is reported missing.
 const MAX_ATTEMPTS_FOR_ALL_OWNERS: u32 = 10;
 
 pub(super) struct Source {
@@ -87,7 +87,8 @@ impl Source {
         Ok(leaves.into_iter().collect())
     }
 
-    /// Calls `on_row` for each row in a partition or key hash `range`, in order. Returns the bytes read.
+    /// Fetches the rows of a partition or hash `range` from the cluster, calling `on_row` in order. Returns
+    /// the bytes read.
     pub(super) fn rows(
         &self,
         partition: u32,

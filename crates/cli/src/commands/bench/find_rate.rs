@@ -50,7 +50,7 @@ fn parse(text: &str) -> Option<LatencySlo> {
     is_valid.then(|| LatencySlo { text: text.to_owned(), quantile: percentile / 100.0, limit })
 }
 
-/// Finds the highest rate up to `max_rate` that satisfies `meets_slo`, by binary search.
+/// Binary-searches for the highest request rate up to `max_rate` that meets the latency SLO.
 pub(super) fn search(
     max_rate: f64,
     mut meets_slo: impl FnMut(u32) -> anyhow::Result<bool>,

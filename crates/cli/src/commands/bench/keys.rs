@@ -21,7 +21,7 @@ impl Keys {
         (self.worker..self.key_count).step_by(self.workers as usize)
     }
 
-    /// Returns the key sequence for the workload: each key once with `--once`, otherwise endless.
+    /// Returns a benchmark worker's key sequence: each key once with `--once`, otherwise endless.
     pub(super) fn order(self, args: &BenchArgs) -> Box<dyn Iterator<Item = u64> + Send> {
         let Self { worker, workers, key_count } = self;
         let own_count = self.iter().count() as u64;

@@ -32,7 +32,7 @@ use self::worker::{LoadWorker, SharedConfig};
 const MAX_LATENCY_US: u64 = 60_000_000;
 /// The initial period that is not measured, while connections and caches warm up.
 const WARM_UP: Duration = Duration::from_secs(1);
-/// The maximum delay of a scheduled request before it is skipped.
+/// How late a scheduled benchmark request may be before it is skipped.
 const MAX_SEND_DELAY: Duration = Duration::from_secs(1);
 
 fn check_args(args: &BenchArgs) -> anyhow::Result<()> {
@@ -86,7 +86,7 @@ pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
 struct Measurement {
     stats: RequestStats,
     seconds: f64,
-    /// The total CPU time used by all nodes.
+    /// The total CPU time that all nodes used during the benchmark measurement.
     server_cpu: Duration,
 }
 
@@ -96,7 +96,7 @@ struct RequestStats {
     /// The number of successful requests, indexed by the second in which they were scheduled.
     by_second: Vec<u64>,
     errors: u64,
-    /// The number of requests that were skipped because they were overdue (only with `--rate`).
+    /// The number of benchmark requests skipped because they were overdue (only with `--rate`).
     unsent: u64,
 }
 
@@ -159,7 +159,7 @@ async fn measure(
     run_workers(args, cluster, workers).await
 }
 
-/// Writes every key once, so that reads find a value and writes replace one.
+/// Writes every benchmark key once before measuring, so that gets find and puts replace a value.
 async fn prepare(args: &BenchArgs, workers: Vec<LoadWorker>) -> anyhow::Result<Vec<LoadWorker>> {
     let mut writers = Vec::new();
     for (number, mut worker) in (0..).zip(workers) {

@@ -35,7 +35,7 @@ enum SavedContext {
 
 pub(super) struct SharedConfig<'a> {
     pub(super) cluster: &'a ClusterFile,
-    /// The native clients. Empty if the benchmark uses HTTP.
+    /// The benchmark's native-protocol clients, which its workers share. Empty if the benchmark uses HTTP.
     pub(super) clients: Vec<Client>,
     pub(super) bucket: String,
     pub(super) prefix: Arc<str>,
@@ -58,7 +58,7 @@ impl LoadWorker {
         self.write(key).await.map(drop)
     }
 
-    /// Writes a key, replacing this worker's previous write.
+    /// Writes a benchmark key over this worker's previous write, and saves the new causal context.
     pub(super) async fn put(&mut self, key: u64) -> anyhow::Result<()> {
         let saved = self.write(key).await?;
         self.contexts.insert(key, saved);
@@ -93,7 +93,7 @@ impl LoadWorker {
         }
     }
 
-    /// Reads a key. Fails if it does not exist.
+    /// Reads a benchmark key and discards the value. Fails if it does not exist.
     pub(super) async fn get(&mut self, key: u64) -> anyhow::Result<()> {
         let name = self.name(key);
         match &mut self.client {

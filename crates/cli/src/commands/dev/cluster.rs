@@ -22,7 +22,7 @@ use crate::commands::http_client::HttpClient;
 
 /// Timeout for a node to start or exit.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout for a restarted node's rollback check, which takes two seconds if some owners are down.
+/// How long to wait for a restarted node to confirm with peers that its data was not rolled back.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for admin requests. Committing a plan can take ten seconds.
@@ -124,7 +124,7 @@ impl DevCluster {
         self.client(node).and_then(|client| client.admin("GET", "/livez")).is_ok()
     }
 
-    /// Requests that `gramme dev` start the node in `directory`, and waits until the node responds.
+    /// Asks the `gramme dev` process to start the node in `directory`, and waits until it responds.
     pub(super) fn launch(&self, directory: &Path, id: &str) -> anyhow::Result<()> {
         let before = self.find(id).ok().map(|node| node.pid);
         fs::write(directory.with_extension(REQUEST_EXTENSION), "")?;
@@ -152,7 +152,8 @@ impl DevCluster {
         })
     }
 
-    /// Waits briefly until all running nodes have verified their replicas. Returns `true` if they have.
+    /// Waits briefly until all running nodes have confirmed that their data was not rolled back. Returns
+    /// `true` if they have.
     pub(super) fn wait_until_verified(&self) -> bool {
         let unverified = |entry: &NodeEntry| {
             let stats = self.client(entry).and_then(|client| client.get_json::<Stats>("/stats")).ok()?;

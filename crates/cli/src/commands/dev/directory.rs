@@ -6,12 +6,11 @@ use std::path::{Path, PathBuf};
 use anyhow::ensure;
 use rustix::fs::{FlockOperation, flock};
 
-/// The extension of request files: `n3.asked` makes `gramme dev` start n3, or drop it if its directory is
-/// gone. The file is outside the node's directory so that snapshots do not include it.
+/// The extension of the files that ask `gramme dev` to start a node, or to drop a deleted one. The file is
+/// outside the node's directory so that snapshots do not include it.
 pub(crate) const REQUEST_EXTENSION: &str = "asked";
 
-/// The file that holds R and W of a new two-zone cluster until they are set, so an interrupted bootstrap can
-/// resume.
+/// The file that holds a new two-zone dev cluster's R and W until they are applied.
 pub(crate) const QUORUM_FILE: &str = "quorum";
 
 pub(crate) const LOCK_FILE: &str = "LOCK";

@@ -419,8 +419,9 @@ fn print_cluster(path: &Path, running: &[NodeProcess], layout: &Layout) -> anyho
     write_stdout(format!("{}\n\ntry: {try_next}\nready\n", table.trim_fmt()).as_bytes())
 }
 
-/// Handles the request files of `gramme dev start`, `add` and `remove`. Returns `true` if there were any.
-/// Node directories without a request are ignored, because the user may be restoring a snapshot.
+/// Starts or drops dev cluster nodes as requested by `gramme dev start`, `add` and `remove`. Returns `true`
+/// if there were any. Node directories without a request are ignored, because the user may be restoring a
+/// snapshot.
 fn handle_requests(
     directory: &Path,
     running: &mut Vec<NodeProcess>,

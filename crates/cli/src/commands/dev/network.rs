@@ -61,7 +61,7 @@ pub(super) fn heal(directory: Option<&Path>) -> anyhow::Result<()> {
     write_stdout(output.as_bytes())
 }
 
-/// Applies the network partition, and waits until each running member sees exactly its own side as alive.
+/// Applies a simulated network partition, and waits until members see only their side as alive.
 fn apply_and_wait(dev: &DevCluster) -> anyhow::Result<()> {
     dev.network_partition.write(&dev.directory.join(FILE_NAME))?;
     record_change();

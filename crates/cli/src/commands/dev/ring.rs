@@ -31,7 +31,7 @@ use crate::commands::http_client::{HttpClient, HttpRequest, parse_json, record_c
 use crate::commands::join::make_token;
 use crate::commands::{names, plan};
 
-/// The maximum number of attempts to commit a change that conflicts with concurrent changes.
+/// The maximum number of attempts to commit a layout change that conflicts with concurrent ones.
 const MAX_COMMIT_ATTEMPTS: u32 = 100;
 
 pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::Result<()> {
@@ -56,7 +56,7 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::
     write_stdout(format!("{} has received its partitions\n", spec.name).as_bytes())
 }
 
-/// Checks the preconditions of `add` before a node joins, so that a failure leaves no unassigned node behind.
+/// Checks that no unmanaged member is down and the zone is valid before `dev add` joins a node.
 fn check_can_add(dev: &DevCluster, zone: &str) -> anyhow::Result<()> {
     let members = dev.zones()?;
     let alive = dev
@@ -173,7 +173,7 @@ pub(crate) fn start(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()>
     write_stdout(format!("{name} is running again{caveat}\n").as_bytes())
 }
 
-/// Fails if a plan is already staged and stays so, because it would be committed too.
+/// Fails if other layout changes remain staged after a wait, since they would be committed too.
 fn check_no_staged_plan(client: &HttpClient) -> anyhow::Result<()> {
     let is_free = || client.admin("GET", "/admin/plan").is_err().then_some(());
     wait_for("the staged plan", COMMIT_TIMEOUT, is_free).map_err(|_| {
@@ -216,7 +216,7 @@ fn is_applied(client: &HttpClient, change: &Change) -> anyhow::Result<bool> {
     })
 }
 
-/// Waits until all transfers have finished, and prints the progress when it changes.
+/// Waits until all partition transfers have finished, printing the progress when it changes.
 fn wait_until_stable(client: &HttpClient) -> anyhow::Result<()> {
     let mut output = String::new();
     loop {
