@@ -131,7 +131,8 @@ impl ClusterState {
         cx.commit_and_notify(vec![row], DurabilityLevel::Synced, writer);
     }
 
-    /// Marks the user records as complete, after an operator has confirmed that all members lost them.
+    /// Accepts an operator's confirmation that the user accounts are lost on all members, so that this node
+    /// stops waiting for them.
     ///
     /// Does nothing if any member has no recent heartbeat or has different records.
     pub fn accept_lost_users(&mut self, cx: &mut StepContext) {

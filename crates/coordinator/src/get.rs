@@ -47,7 +47,8 @@ type ReadParams = (u32, Option<Box<peer::ReadExtras>>);
 pub(crate) struct Reading {
     get: RequestId,
     pub(crate) query: DotQuery,
-    /// Whether the query fetches omitted values, as opposed to checking whether the versions were superseded.
+    /// Whether this follow-up query of a get fetches large values that replicas omitted from their first
+    /// replies. If `false`, it only checks whether specific versions were superseded.
     is_value_fetch: bool,
 }
 

@@ -58,7 +58,7 @@ pub(crate) async fn check(
     }
 }
 
-/// Returns `true` if authentication is disabled because no user has been created.
+/// Returns `true` if no user has been created yet, so that local clients need no secret.
 pub(crate) fn has_no_users(context: &RequestContext) -> bool {
     context.handle.shared.users().is_some_and(|users| !users.requires_auth())
 }

@@ -117,7 +117,7 @@ fn validate_request(request: &PlanRequest<'_>, members: &[Member]) -> Result<(),
     Ok(())
 }
 
-/// Returns the number of replicas that each member owns in the previous layout.
+/// Returns how many replicas each member owns in the layout that the new plan replaces.
 fn current_replica_counts(previous: Option<&Layout>, members: &[Member]) -> Vec<u64> {
     let mut current = vec![0; members.len()];
     for id in

@@ -32,7 +32,7 @@ pub enum Action {
 /// The final result of a request after all attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestResult {
-    /// The given node responded successfully.
+    /// The given node sent a final response: a result, or an error that a retry cannot fix.
     Success(NodeId),
     /// The request was not executed. The given node was the last to reject it, and its response has the
     /// reason.

@@ -67,7 +67,7 @@ pub enum CredentialError {
     /// A file is not valid PEM, or has the wrong content.
     #[error("the {what} is not valid PEM: {error}")]
     Pem { what: &'static str, error: rustls::pki_types::pem::Error },
-    /// A certificate does not contain a valid identity.
+    /// A certificate is missing, malformed, or not valid for this cluster, role or protocol.
     #[error("the certificate {0}")]
     Certificate(&'static str),
     /// TLS rejects the credentials, for example because key and certificate do not match.
