@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use gramme_api::{ClientRequest, Response};
@@ -186,26 +186,28 @@ impl LocalCluster {
         // A restarted replica becomes eligible only after another owner of its partition has verified it.
         let stopped = self.nodes.len() - self.running().count();
         let can_verify = stopped == 0 || (stopped == 1 && self.nodes.len() >= MAX_REPLICAS);
-        let deadline = Instant::now() + READY_TIMEOUT;
+        let deadline = tokio::time::Instant::now() + READY_TIMEOUT;
         for (node, running) in self.running() {
             let name = &node.config.name;
-            loop {
-                let Some(Response::Status(status)) = running.handle.request(ClientRequest::Status).await
-                else {
-                    return Err(anyhow!("{name} has exited; `stop_node` returns the cause"));
-                };
-                let is_ready = |id| {
-                    let peer = status.nodes.iter().find(|peer| peer.id == id);
-                    peer.is_some_and(|peer| {
-                        peer.state == MemberState::Alive && (peer.is_quorum_eligible || !can_verify)
-                    })
-                };
-                if self.running().all(|(peer, _)| is_ready(peer.id)) {
-                    break;
+            let poll = async {
+                while let Some(Response::Status(status)) = running.handle.request(ClientRequest::Status).await
+                {
+                    let is_ready = |id| {
+                        let peer = status.nodes.iter().find(|peer| peer.id == id);
+                        peer.is_some_and(|peer| {
+                            peer.state == MemberState::Alive && (peer.is_quorum_eligible || !can_verify)
+                        })
+                    };
+                    if self.running().all(|(peer, _)| is_ready(peer.id)) {
+                        return Ok(());
+                    }
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
-                ensure!(Instant::now() < deadline, "{name} was not ready within {READY_TIMEOUT:?}");
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
+                Err(anyhow!("{name} has exited"))
+            };
+            // The deadline also covers the status request, which a stuck node never completes.
+            let result = tokio::time::timeout_at(deadline, poll).await;
+            result.map_err(|_| anyhow!("{name} was not ready within {READY_TIMEOUT:?}"))??;
         }
         Ok(())
     }
