@@ -48,7 +48,8 @@ fn format_write(id: WriteId, write: &WriteRecord) -> String {
             )
         }
     };
-    format!("client {} {description} {id}, having read {:?}: {outcome}", write.client, write.read)
+    let expiry = write.expires.map(|at| format!(" (expires at {})", micros(at))).unwrap_or_default();
+    format!("client {} {description} {id}{expiry}, having read {:?}: {outcome}", write.client, write.read)
 }
 
 fn format_read(read: &ReadRecord) -> String {

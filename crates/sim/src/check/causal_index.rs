@@ -109,7 +109,8 @@ impl<'a> CausalIndex<'a> {
         false
     }
 
-    fn may_have_expired(&self, id: WriteId, end: u64) -> bool {
+    /// Returns `true` if the value of the write `id` may have expired by `end`, given the clock skew.
+    pub(super) fn may_have_expired(&self, id: WriteId, end: u64) -> bool {
         self.write(id).expires.is_some_and(|expires| expires <= end.saturating_add(self.history.skew))
     }
 

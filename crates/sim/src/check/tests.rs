@@ -175,6 +175,10 @@ fn returned_value_must_not_disappear() {
     let mut twice = history(&one, &[], &[1]);
     twice.final_reads.push(ReadRecord { r: 3, ..read(&[], 2_000) });
     assert_eq!(violated(&twice), [Invariant::Stability]);
+    twice.writes[0].expires = Some(3_000);
+    assert_eq!(violated(&twice), [Invariant::Stability], "the value disappeared before its expiry time");
+    twice.writes[0].expires = Some(1_500);
+    assert_eq!(violated(&twice), [], "the value expired between the two final reads");
 }
 
 #[test]
