@@ -287,7 +287,7 @@ fn recovering_partitions(status: &StatusResponse) -> Option<HealthCheck> {
 fn node_problems(node: &MemberStatus) -> Vec<HealthCheck> {
     // A node with a full disk responds late to some requests, so suspect nodes are included.
     let accepts = match node.disk_pressure.filter(|_| node.state != NodeState::Down) {
-        Some(DiskPressure::Low) => Some((CheckCode::DiskLow, "only deletes")),
+        Some(DiskPressure::Low) => Some((CheckCode::DiskLow, "no writes that add data")),
         Some(DiskPressure::Full) => Some((CheckCode::DiskFull, "no writes")),
         _ => None,
     };

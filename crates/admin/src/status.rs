@@ -155,7 +155,7 @@ impl fmt::Display for NodeState {
 pub enum DiskPressure {
     /// The disk pressure level at which a node has enough free space and accepts all writes.
     Normal,
-    /// The disk pressure level at which a node is low on space and accepts only deletes.
+    /// The disk pressure level at which a node is low on space and rejects writes that add data.
     Low,
     /// The disk pressure level at which a node is out of space and accepts no writes.
     Full,

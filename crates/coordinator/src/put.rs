@@ -41,7 +41,7 @@ use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{Ineligible, ShardContext, empty_header, request_header, to_replica_error};
 use gramme_step::{
     CachedObject, ClientRequestId, DurabilityLevel, Instant, LoadFailed, ReplyTo, RequestId, ShardEvent,
-    StepContext, Timer, WriteOptions, WriteWaiter,
+    SpaceUse, StepContext, Timer, WriteOptions, WriteWaiter,
 };
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
@@ -232,6 +232,9 @@ impl Coordinator {
                     put.memory = self.memory.acquire(bytes);
                     PutAction::Wait
                 }
+                Err(PutError::DiskFull) if shares_ownership(local, put.hashed_key.partition) => {
+                    return self.retry_from_start(local, id, Some(PutError::DiskFull));
+                }
                 Err(error) => return self.abandon_put(local.cx, id, error),
             },
             PutEvent::ReplicaResponded(action) => action,
@@ -351,7 +354,7 @@ impl Coordinator {
     pub(crate) fn check_can_write(&self, local: &ShardContext<'_>, put: &peer::Put) -> Result<(), PutError> {
         let ShardContext { cx, cluster, store } = local;
         let has_value = !put.mutation.op.is_delete();
-        if !cx.has_disk_space_for(has_value) {
+        if !cx.has_disk_space_for(SpaceUse::Frees) {
             return Err(PutError::DiskFull);
         }
         // If the disk is more than a second behind, reject the put now with `Overloaded`, so that another
@@ -674,15 +677,15 @@ impl Coordinator {
             let is_finished =
                 self.puts.get(&old).is_none_or(|put| put.fsm.has_responded() && put.receipt.is_none());
             match self.puts.get(&old) {
-                Some(put) if put.write.is_none() && !is_finished => self.retry_from_start(local, old),
+                Some(put) if put.write.is_none() && !is_finished => self.retry_from_start(local, old, None),
                 _ => self.restart_put(local, old, is_finished),
             }
         }
     }
 
     /// Restarts a put that has written nothing from the beginning, because its storage location may have
-    /// changed.
-    fn retry_from_start(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+    /// changed. If this node has a `rejection` for the put, leaves it to another owner.
+    fn retry_from_start(&mut self, local: &mut ShardContext<'_>, id: RequestId, rejection: Option<PutError>) {
         let Some(put) = self.puts.remove(&id) else { return };
         local.cx.timers.cancel(put.deadline, Timer::Put(id));
         let PendingPut {
@@ -695,7 +698,7 @@ impl Coordinator {
         let (key, options) = (hashed_key.key.clone(), PutOptions { timeout_ms, ..options });
         let put = peer::Put { key, mutation, options, read_options };
         let hashed_key = local.cluster.map.hash_key(hashed_key.key);
-        match self.check_can_coordinate(local, &hashed_key, &put) {
+        match rejection.map_or_else(|| self.check_can_coordinate(local, &hashed_key, &put), Err) {
             Ok(()) => self.start_put(local, put_id, hashed_key, put),
             // Let the forwarding node try another owner. If this node forwarded the put, it could loop back
             // to that node, which is waiting for it.
@@ -763,6 +766,12 @@ fn is_amplified(local: &ShardContext<'_>, put: &PendingPut) -> bool {
     put.hashed_key.key.is_crdt() && stored > 2 * request_bytes + (16 << 10)
 }
 
+/// Returns `true` if both this node and another node own the partition.
+fn shares_ownership(local: &ShardContext<'_>, partition: PartitionId) -> bool {
+    local.store.owns(partition)
+        && local.cluster.map.layout().other_owners(partition, local.cx.local_id()).next().is_some()
+}
+
 /// Applies a put's mutation to the newest local state of its key, which must be loaded.
 fn apply_mutation(local: &mut ShardContext<'_>, put: &mut PendingPut) -> Result<CommandOutcome, PutError> {
     let ShardContext { cx, cluster, store } = local;
@@ -774,6 +783,9 @@ fn apply_mutation(local: &mut ShardContext<'_>, put: &mut PendingPut) -> Result<
     if cx.commits.is_over_hard_limit(&cx.limits) {
         return Err(PutError::Overloaded);
     }
+    // If the result does not fit on this node's disk, another owner needs the mutation.
+    let if_low_on_space =
+        (!cx.has_disk_space_for(SpaceUse::Adds)).then(|| (Arc::clone(&object), mutation.clone()));
     let (partition, local_id, is_read) = (put.hashed_key.partition, cx.local_id(), put.current.is_some());
     if let Some(found) = put.current.take().filter(|_| !planted!(TrustLocalReplica)) {
         // A version that was seen locally and is not live was superseded, even if another replica still
@@ -820,6 +832,13 @@ fn apply_mutation(local: &mut ShardContext<'_>, put: &mut PendingPut) -> Result<
             .apply(mutation, policy, time, || new_version)
             .map(|result| CommandOutcome::Changed(result, Vec::new()))
     };
+    if let (Some((old, mutation)), Ok(CommandOutcome::Changed(result, _))) = (if_low_on_space, &outcome)
+        && !cx.has_disk_space_for(SpaceUse::of(&old, &result.state))
+    {
+        store.release_dot(partition);
+        put.mutation = Some(mutation);
+        return Err(PutError::DiskFull);
+    }
     if !matches!(outcome, Ok(CommandOutcome::Changed(..))) {
         store.release_dot(partition);
     }

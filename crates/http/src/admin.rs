@@ -271,7 +271,7 @@ pub(crate) const fn node_state(member_state: MemberState) -> NodeState {
 const fn disk_pressure(pressure: peer::DiskPressure) -> DiskPressure {
     match pressure {
         peer::DiskPressure::Normal => DiskPressure::Normal,
-        peer::DiskPressure::Low => DiskPressure::Low,
+        peer::DiskPressure::Low | peer::DiskPressure::Critical => DiskPressure::Low,
         peer::DiskPressure::Full => DiskPressure::Full,
     }
 }

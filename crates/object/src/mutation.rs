@@ -38,8 +38,7 @@ pub enum WriteOp {
 }
 
 impl WriteOp {
-    /// Returns `true` if the operation leaves a tombstone. Deletes are accepted even when the disk is nearly
-    /// full.
+    /// Returns `true` if the operation leaves a tombstone.
     #[must_use]
     pub fn is_delete(&self) -> bool {
         match self {

@@ -90,6 +90,16 @@ pub(crate) fn may_be_stored(request_error: &RequestError) -> bool {
     }
 }
 
+/// Returns `true` if a put changed nothing because every node that could coordinate it lacked disk space.
+pub(crate) fn is_disk_full(error: &PutError) -> bool {
+    match error {
+        PutError::NoCoordinator(all) => {
+            all.failed.iter().all(|(_, reason)| *reason == ReplicaError::DiskFull)
+        }
+        other => matches!(other, PutError::DiskFull),
+    }
+}
+
 pub(crate) fn from_request_error(request_error: &RequestError) -> Reply {
     let code = |retry_class| match retry_class {
         RetryClass::Overloaded | RetryClass::Retryable => TRY_AGAIN_CODE,
@@ -97,12 +107,7 @@ pub(crate) fn from_request_error(request_error: &RequestError) -> Reply {
         RetryClass::InvalidRequest => "ERR",
     };
     match request_error {
-        RequestError::Put(full @ PutError::DiskFull) => coded("OOM", full),
-        RequestError::Put(full @ PutError::NoCoordinator(all))
-            if all.failed.iter().all(|(_, reason)| *reason == ReplicaError::DiskFull) =>
-        {
-            coded("OOM", full)
-        }
+        RequestError::Put(full) if is_disk_full(full) => coded("OOM", full),
         RequestError::Put(error) => coded(code(error.retry_class()), error),
         RequestError::Get(error) => coded(code(error.retry_class()), error),
         RequestError::ShuttingDown { is_write: true } => {

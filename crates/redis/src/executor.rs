@@ -19,7 +19,9 @@ use gramme_resp::Reply;
 use gramme_runtime::driver::ClientId;
 use gramme_runtime::requests::{self, RequestError};
 
-use crate::error::{Outcome, error, from_request_error, may_be_stored, out_of_memory, reply_out_of_memory};
+use crate::error::{
+    Outcome, error, from_request_error, is_disk_full, may_be_stored, out_of_memory, reply_out_of_memory,
+};
 use crate::plan::{Action, Entry, Fold, Query, Render, STEP_BYTES, Step, as_ok};
 use crate::server::Server;
 
@@ -136,8 +138,12 @@ impl Executor<'_> {
             let outcomes = join_all(wave.iter_mut().map(|batch| self.send(batch)).collect::<Vec<_>>()).await;
             for (batch, outcome) in wave.iter_mut().zip(outcomes) {
                 let own = match outcome {
-                    Err(RequestError::Put(PutError::Rejected(MutationError::TooLarge { .. })))
-                        if batch.multi.is_none() && batch.commands.len() > 1 =>
+                    // A command that adds too much data must not fail the commands that it is grouped with.
+                    Err(RequestError::Put(failed))
+                        if (matches!(failed, PutError::Rejected(MutationError::TooLarge { .. }))
+                            || is_disk_full(&failed))
+                            && batch.multi.is_none()
+                            && batch.commands.len() > 1 =>
                     {
                         self.run_individually(batch).await
                     }

@@ -9,7 +9,8 @@ use gramme_object::{ConflictResolution, DecodeError, Key, Object, StoredObject, 
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_step::{
     CompareScan, DurabilityLevel, IncomingObject, KeyScan, LoadFailed, Now, ObjectSnapshot, RangeReadScan,
-    ReadWaiter, ReplyTo, RequestId, ScanPage, ScanRange, ScanWaiter, Superseded, WriteOptions, WriteWaiter,
+    ReadWaiter, ReplyTo, RequestId, ScanPage, ScanRange, ScanWaiter, SpaceUse, Superseded, WriteOptions,
+    WriteWaiter,
 };
 use gramme_vclock::Actor;
 use gramme_wire::PeerMessage;
@@ -108,7 +109,7 @@ impl ShardContext<'_> {
             return Err(ReplicaStatus::NotOwner);
         }
         let object = Object::decode(stored).map_err(|_| ReplicaStatus::Rejected)?;
-        self.admit_bytes(object.has_value(), Priority::Background)?;
+        self.admit_bytes(Priority::Background)?;
         Ok(object)
     }
 
@@ -157,9 +158,10 @@ impl ShardContext<'_> {
         Ok(())
     }
 
-    /// Checks that there is enough disk space and write capacity for another write.
-    fn admit_bytes(&mut self, has_value: bool, priority: Priority) -> Result<(), ReplicaStatus> {
-        if !self.cx.has_disk_space_for(has_value) {
+    /// Checks that the disk is not full and that there is capacity for another write. The merge checks whether
+    /// there is enough disk space for the write's effect.
+    fn admit_bytes(&mut self, priority: Priority) -> Result<(), ReplicaStatus> {
+        if !self.cx.has_disk_space_for(SpaceUse::Frees) {
             return Err(ReplicaStatus::DiskFull);
         }
         if self.store.is_full(self.cx, priority) || self.store.is_overloaded(self.cx) {
@@ -187,7 +189,7 @@ impl ShardContext<'_> {
         let Some((_, sibling)) = siblings.find(|(dot, _)| *dot == write.dot) else {
             return Err(ReplicaStatus::Rejected);
         };
-        self.admit_bytes(!sibling.is_tombstone(), Priority::Foreground)?;
+        self.admit_bytes(Priority::Foreground)?;
         let millis = self.cluster.clock.now_ms(self.cx.now);
         if sibling.timestamp.exceeds_max_skew(millis) {
             return Err(ReplicaStatus::Rejected);

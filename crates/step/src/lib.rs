@@ -7,6 +7,7 @@ mod ids;
 mod io;
 mod meta;
 mod ops;
+mod space_use;
 mod step_context;
 mod throttle;
 mod timers;
@@ -24,6 +25,7 @@ pub use ops::{
     NewDots, ObjectSnapshot, PAGE_ROWS, RangeReadScan, ReadWaiter, ReplyTo, RowSummary, ScanWaiter,
     StagedUpdate, Superseded, WriteOptions, WriteWaiter, done_status,
 };
+pub use space_use::SpaceUse;
 pub use step_context::{GlobalTask, StepContext, shard_for};
 pub use throttle::{Throttled, ThrottledTasks, adapt};
 pub use timers::{Timer, Timers};

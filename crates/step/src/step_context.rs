@@ -19,6 +19,7 @@ use crate::config::{Config, Limits};
 use crate::ids::{BatchSeq, Instant, RequestId};
 use crate::io::{BatchOp, ClientRequestId, Effect, Input, Now, ShardEvent};
 use crate::ops::{CommitWaiter, Completion, DurabilityLevel, ReplyTo, Superseded, WriteWaiter, done_status};
+use crate::space_use::SpaceUse;
 use crate::timers::{Timer, Timers};
 
 const ID_STRIDE: u64 = MAX_SHARDS as u64;
@@ -252,10 +253,16 @@ impl StepContext {
 
     // Storage.
 
-    /// Returns `true` if there is enough free disk space for a write. Writes without a value are still
-    /// allowed when space is low.
-    pub fn has_disk_space_for(&self, has_value: bool) -> bool {
-        self.disk_pressure == DiskPressure::Normal || self.disk_pressure == DiskPressure::Low && !has_value
+    /// Returns `true` if there is enough free disk space for a write with the given effect.
+    ///
+    /// Before the key is loaded and the effect is known, pass [`SpaceUse::Frees`] to reject what cannot succeed.
+    pub fn has_disk_space_for(&self, space_use: SpaceUse) -> bool {
+        match self.disk_pressure {
+            DiskPressure::Normal => true,
+            DiskPressure::Low => space_use != SpaceUse::Adds,
+            DiskPressure::Critical => space_use == SpaceUse::Frees,
+            DiskPressure::Full => false,
+        }
     }
 
     /// Submits a batch to the disk and returns its sequence number.

@@ -4,6 +4,11 @@
 //! never ahead of the log after a crash. It then writes to the engine, syncs the engine, replaces the
 //! manifest, and deletes segments. After a crash between any two steps, the log still contains everything
 //! that the engine lacks. Replaying batches that the engine already contains is harmless.
+//!
+//! The log and the engine's overwritten rows can occupy the very space that a compaction needs to remove
+//! them. When disk space is short, the checkpointer therefore frees it in order of cost: it deletes replaced
+//! tables, checkpoints early and deletes the whole log, and then compacts. It suspends checkpoints only if a
+//! compaction would not fit even without the log, and checks every second whether it can resume.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,8 +42,10 @@ const THROTTLE_SLEEP_FACTOR: u32 = 2;
 
 /// The delay before retrying a filter rebuild after reading the engine's keys failed.
 const FILTER_BUILD_BACKOFF: Duration = Duration::from_secs(60);
-/// The interval at which a suspended checkpoint checks whether enough disk space is free.
-const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which the checkpointer checks the free disk space, which other processes also change.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum amount of disk space that an early checkpoint or a compaction must be expected to free.
+const MIN_RECLAIM_BYTES: u64 = 1 << 20;
 /// How often to check whether a storage engine that defragmentation replaced still has readers, so that its
 /// files can be deleted.
 const OBSOLETE_ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -74,6 +81,12 @@ pub(crate) struct Checkpointer {
     /// has completed since.
     last_defrag_check: Instant,
     has_checkpoint: bool,
+    last_space_check: Instant,
+    /// The size of the stored objects at the last checkpoint, or 0 if it is unknown. The engine still holds
+    /// the objects that were deleted since.
+    checkpointed_bytes: u64,
+    /// Whether the engine was fully compacted after the last checkpoint.
+    is_shrunk: bool,
     defrag: Option<Defrag>,
     /// The row changes that the current checkpoint collects to write in one bulk operation to the new storage
     /// engine that a defragmentation is filling.
@@ -96,6 +109,9 @@ impl Checkpointer {
             last_checkpoint_attempt,
             last_defrag_check,
             has_checkpoint: false,
+            last_space_check: Instant::now(),
+            checkpointed_bytes: 0,
+            is_shrunk: false,
             defrag: None,
             run: Vec::new(),
             defrag_policy,
@@ -113,13 +129,15 @@ impl Checkpointer {
         loop {
             let is_suspended = self.shared.checkpoints_suspended.load(Ordering::Acquire);
             let interval =
-                if is_suspended { DISK_FULL_RETRY_INTERVAL } else { self.shared.options.checkpoint_interval };
+                if is_suspended { SPACE_CHECK_INTERVAL } else { self.shared.options.checkpoint_interval };
             let is_working = self.defrag.is_some() || self.filter_builder.is_some();
             let wait = match &self.obsolete {
                 _ if is_working && !self.shared.has_failed() => Duration::ZERO,
                 // The replaced engine's last reader will finish soon.
                 Some(_) => OBSOLETE_ENGINE_POLL_INTERVAL,
-                None => interval.saturating_sub(self.last_checkpoint_attempt.elapsed()),
+                None => {
+                    interval.saturating_sub(self.last_checkpoint_attempt.elapsed()).min(SPACE_CHECK_INTERVAL)
+                }
             };
             match requests.recv_timeout(wait) {
                 Ok(CheckpointRequest::Stop) | Err(RecvTimeoutError::Disconnected) => return self.shutdown(),
@@ -129,7 +147,7 @@ impl Checkpointer {
                 Err(RecvTimeoutError::Timeout) if self.last_checkpoint_attempt.elapsed() >= interval => {
                     self.handle_request(CheckpointRequest::IfNeeded);
                 }
-                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Timeout) => self.check_space(),
             }
             self.obsolete = self.obsolete.take().and_then(ObsoleteEngine::remove);
             if !self.shared.has_failed() {
@@ -235,7 +253,13 @@ impl Checkpointer {
         let pending = self.checkpoint_bytes_needed();
         let Some(min_free) = defrag::required_free_bytes(directory, stored, pending, options.min_free_bytes)
         else {
-            return self.cancel_defrag(&"not enough free disk space for a copy of all rows");
+            // Nothing has failed, so do not back off: deletes may free enough space at any time.
+            if !is_too_soon {
+                tracing::warn!(
+                    "defragmentation postponed: not enough free disk space for a copy of all rows"
+                );
+            }
+            return;
         };
         let Some(kind) = other.or_else(|| engine.name().parse().ok()) else { return };
         let reason = if other.is_some() { "as configured" } else { "because it uses too much disk space" };
@@ -253,21 +277,94 @@ impl Checkpointer {
         self.emit(Event::DefragStarted);
     }
 
-    /// Makes the engine drop overwritten rows to free disk space, if they take up enough space to matter.
-    fn shrink(&self) {
-        let (engine, directory) = (self.shared.engine(), &self.shared.directory);
-        let Ok(engine_bytes) = disk_bytes(&directory.engine(self.shared.engine_number())) else { return };
-        let stored = self.shared.stored_bytes.load(Ordering::Relaxed);
-        let copy = stored.saturating_add(stored / 8);
-        if engine_bytes < copy.saturating_add(stored / 8) || directory.is_nearly_full(copy) {
+    /// Frees disk space between regular checkpoints, if space is short.
+    fn check_space(&mut self) {
+        if self.last_space_check.elapsed() < SPACE_CHECK_INTERVAL || self.shared.has_failed() {
             return;
         }
-        tracing::info!(engine_bytes, stored_bytes = stored, "disk space is low; dropping overwritten rows");
-        let shrunk = engine.shrink().and_then(|()| engine.maintain());
-        match shrunk {
-            Ok(needed) => self.shared.merge_bytes.store(needed, Ordering::Relaxed),
-            Err(error) => tracing::warn!(%error, "cannot drop overwritten rows"),
+        self.last_space_check = Instant::now();
+        if self.is_early_checkpoint_due() {
+            self.handle_request(CheckpointRequest::IfNeeded);
+        } else if let Err(error) = self.shrink_if_short() {
+            self.fail(&error);
         }
+    }
+
+    /// Returns `true` if a checkpoint and the following compaction would use up the space that should stay
+    /// free.
+    fn is_short_of_space(&self) -> bool {
+        let needed = self.checkpoint_bytes_needed() + self.shared.merge_bytes.load(Ordering::Relaxed);
+        self.shared.directory.is_nearly_full(needed.saturating_add(self.shared.options.min_free_bytes))
+    }
+
+    /// Returns `true` if space is short, and a checkpoint would free a useful amount of it by deleting the log
+    /// or by passing deletes to the engine.
+    fn is_early_checkpoint_due(&self) -> bool {
+        let deleted =
+            self.checkpointed_bytes.saturating_sub(self.shared.stored_bytes.load(Ordering::Relaxed));
+        // Every checkpoint adds compaction work, so frequent small ones would overload the disk.
+        let minimum = self.shared.options.write_stop_bytes().max(MIN_RECLAIM_BYTES);
+        self.deletable_log_bytes() + deleted > minimum && self.is_short_of_space()
+    }
+
+    /// Returns `true` if there is enough disk space for a checkpoint and for the compaction that it may start.
+    ///
+    /// An engine whose compaction runs out of space stops permanently. The compaction can use the space of the
+    /// log, which the checkpoint deletes.
+    fn has_space_for_checkpoint(&self) -> bool {
+        let merge =
+            self.shared.merge_bytes.load(Ordering::Relaxed).saturating_sub(self.deletable_log_bytes());
+        !self.shared.directory.is_nearly_full(self.checkpoint_bytes_needed() + merge)
+    }
+
+    /// Returns the size of the log that a checkpoint can delete.
+    fn deletable_log_bytes(&self) -> u64 {
+        if self.shared.engine().is_persistent() {
+            self.shared.replay_bytes.load(Ordering::Relaxed)
+        } else {
+            0
+        }
+    }
+
+    /// Returns the size of the stored objects, or 0 if the caller has not reported it yet.
+    fn known_stored_bytes(&self) -> u64 {
+        Some(self.shared.stored_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes < u64::MAX).unwrap_or(0)
+    }
+
+    /// Checks the engine, deletes its obsolete files, and records the space that its next compaction needs.
+    fn maintain(&self) -> Result<(), EngineError> {
+        let live_bytes = copy_bytes(self.shared.stored_bytes.load(Ordering::Relaxed));
+        self.shared.merge_bytes.store(self.shared.engine().maintain(live_bytes)?, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Makes the engine drop overwritten rows, if disk space is short and they take up enough of it to matter.
+    fn shrink_if_short(&mut self) -> Result<(), CheckpointError> {
+        if !self.is_short_of_space() {
+            return Ok(());
+        }
+        // Deleting obsolete files may be enough.
+        self.maintain()?;
+        if self.is_shrunk || !self.is_short_of_space() {
+            return Ok(());
+        }
+        let directory = &self.shared.directory;
+        let Ok(engine_bytes) = disk_bytes(&directory.engine(self.shared.engine_number())) else {
+            return Ok(());
+        };
+        let stored = self.shared.stored_bytes.load(Ordering::Relaxed).max(self.checkpointed_bytes);
+        let copy = copy_bytes(stored);
+        if engine_bytes.saturating_sub(copy) < MIN_RECLAIM_BYTES.max(stored / 8)
+            || directory.is_nearly_full(copy)
+        {
+            return Ok(());
+        }
+        tracing::debug!(engine_bytes, stored_bytes = stored, "disk space is low; dropping overwritten rows");
+        self.is_shrunk = true;
+        if let Err(error) = self.shared.engine().shrink() {
+            tracing::warn!(%error, "cannot drop overwritten rows");
+        }
+        Ok(self.maintain()?)
     }
 
     /// Returns the disk space that the next checkpoint may need, in bytes.
@@ -289,7 +386,7 @@ impl Checkpointer {
         // Delete the old engine later, because commits may be waiting for this checkpoint.
         self.obsolete = Some(ObsoleteEngine { engine: old, path });
         let engine_bytes = disk_bytes(&self.shared.directory.engine(number)).unwrap_or(0);
-        self.defrag_policy.record_success(engine_bytes);
+        self.defrag_policy.record_success(engine_bytes, self.known_stored_bytes());
         self.shared.counters.engine_bytes.store(engine_bytes, Ordering::Relaxed);
         add(&self.shared.counters.defrags, 1);
         tracing::info!(engine_bytes, "defragmented the engine");
@@ -309,47 +406,48 @@ impl Checkpointer {
         {
             return;
         }
-        let (is_dirty, bytes) = {
-            let buffer = self.shared.buffer();
-            (buffer.is_dirty(), buffer.bytes())
-        };
+        if let Err(error) = self.checkpoint_if_possible(matches!(request, CheckpointRequest::IfNeeded)) {
+            self.fail(&error);
+        }
+    }
+
+    /// Runs a checkpoint unless it has nothing to do, or is optional and must wait for disk space.
+    fn checkpoint_if_possible(&mut self, is_optional: bool) -> Result<(), CheckpointError> {
         // An engine whose compactions have stopped must not receive more data, and this is the only check for
         // that.
-        match self.shared.engine().maintain() {
-            Ok(needed) => self.shared.merge_bytes.store(needed, Ordering::Relaxed),
-            Err(error) => return self.fail(&error.into()),
+        self.maintain()?;
+        if !self.has_space_for_checkpoint() {
+            self.shrink_if_short()?;
         }
-        // A store that was opened with corruption must checkpoint to delete its old log.
-        if !is_dirty && self.shared.verified_at.is_none() {
-            return;
-        }
-        // Data written now must be compacted later. Without disk space for the compaction, the engine would
-        // stop permanently.
-        let needed = |this: &Self| 2 * bytes + this.shared.merge_bytes.load(Ordering::Relaxed);
-        if self.shared.directory.is_nearly_full(needed(self)) {
-            self.shrink();
-        }
-        let is_suspended = self.shared.directory.is_nearly_full(needed(self));
+        let is_suspended = !self.has_space_for_checkpoint();
         match (self.shared.checkpoints_suspended.swap(is_suspended, Ordering::AcqRel), is_suspended) {
             (false, true) => {
                 tracing::warn!(
-                    "not enough disk space for compaction; checkpoints are suspended, and writes of \
-                     new values will stall soon"
+                    "not enough disk space for compaction; checkpoints are suspended, and writes that \
+                     add data are rejected"
                 );
             }
             (true, false) => tracing::info!("disk space is available again; checkpoints resumed"),
             _ => {}
         }
+        let (is_dirty, bytes) = {
+            let buffer = self.shared.buffer();
+            (buffer.is_dirty(), buffer.bytes())
+        };
+        // A store that was opened with corruption must checkpoint to delete its old log.
+        if !is_dirty && self.shared.verified_at.is_none() && !self.is_early_checkpoint_due() {
+            return Ok(());
+        }
         // Waiting is safe because the log has all data. However, deletes free no space until they reach the
         // engine, and no writes are accepted while the buffer is full.
         let may_wait =
             bytes < self.shared.options.buffer_bytes || self.shared.directory.is_nearly_full(2 * bytes);
-        if is_suspended && may_wait && matches!(request, CheckpointRequest::IfNeeded) {
-            return;
+        if is_suspended && may_wait && is_optional {
+            return Ok(());
         }
-        if let Err(error) = self.checkpoint(matches!(request, CheckpointRequest::IfNeeded)) {
-            self.fail(&error);
-        }
+        self.checkpoint(is_optional)?;
+        // Do not delay a shutdown, or another caller that is waiting, with a compaction.
+        if is_optional { self.shrink_if_short() } else { Ok(()) }
     }
 
     fn fail(&self, error: &CheckpointError) {
@@ -366,6 +464,11 @@ impl Checkpointer {
 
     fn checkpoint(&mut self, throttled: bool) -> Result<(), CheckpointError> {
         self.emit(Event::CheckpointStarted);
+        if self.shared.engine().is_persistent() && self.is_short_of_space() {
+            // Rotate before freezing the buffer, so that this checkpoint covers all closed segments.
+            self.call_committer(CommitterCommand::Rotate)?;
+        }
+        let stored = self.known_stored_bytes();
         let (frozen, sequence, totals, partitions) = {
             let mut buffer = self.shared.buffer();
             let frozen = buffer.freeze();
@@ -399,7 +502,7 @@ impl Checkpointer {
         let left = self.shared.replay_bytes.load(Ordering::Relaxed);
         self.shared.replay_bytes_left.store(left, Ordering::Relaxed);
         self.shared.buffer().drop_frozen();
-        self.has_checkpoint = true;
+        (self.has_checkpoint, self.is_shrunk, self.checkpointed_bytes) = (true, false, stored);
         add(&self.shared.counters.checkpoints, 1);
         self.emit(Event::CheckpointDone);
         Ok(())
@@ -568,6 +671,11 @@ impl Checkpointer {
     fn emit(&self, emit: Event) {
         (self.shared.hooks.on_event)(emit);
     }
+}
+
+/// Returns an upper bound on the disk space that a compacted copy of `stored` bytes of objects needs.
+const fn copy_bytes(stored: u64) -> u64 {
+    stored.saturating_add(stored / 8)
 }
 
 /// Returns the ID shared by all chunks of one large value, derived from the checkpoint's sequence number and

@@ -21,7 +21,6 @@ use gramme_log::raw::{LogWriter, encode_frame};
 
 use crate::batch::WriteBatch;
 use crate::checkpoint::CheckpointRequest;
-use crate::directory::RESERVE_BYTES;
 use crate::error::CommitError;
 use crate::events::CommitEvent;
 use crate::shared::Shared;
@@ -66,6 +65,9 @@ pub(crate) enum CommitterCommand {
     /// Asks the commit log's writer thread to sync all written batches to disk and then reply. Handled ahead
     /// of queued batches.
     Sync(Sender<()>),
+    /// Starts a new log segment, so that the next checkpoint can delete all earlier batches, then replies.
+    /// Handled ahead of queued batches.
+    Rotate(Sender<()>),
     /// Replies with the first log segment that contains a batch after `sequence`. Handled ahead of queued
     /// batches.
     FirstNeededSegment {
@@ -243,12 +245,17 @@ impl Committer {
         }
     }
 
-    /// Handles a checkpoint's request to sync the commit log, or to find or delete log segments, ahead of any
+    /// Handles a checkpoint's request to sync or rotate the commit log, or to find or delete log segments, ahead of any
     /// queued write batches.
     fn handle_urgent(&mut self, command: CommitterCommand) {
         match command {
             CommitterCommand::Sync(reply) => {
                 self.sync();
+                let _ = reply.send(());
+            }
+            CommitterCommand::Rotate(reply) => {
+                self.sync();
+                self.rotate();
                 let _ = reply.send(());
             }
             CommitterCommand::FirstNeededSegment { sequence, reply } => {
@@ -301,11 +308,18 @@ impl Committer {
         } else {
             (self.shared.hooks.on_commit)(CommitEvent::Written { through: last });
         }
-        let is_long = self.log.open_bytes() > self.shared.options.segment_bytes;
-        if let Some(error) = is_long.then(|| self.log.rotate()).and_then(Result::err)
+        if self.log.open_bytes() > self.shared.options.segment_bytes {
+            self.rotate();
+        }
+    }
+
+    /// Starts a new log segment. If the disk is full, the current segment stays open.
+    fn rotate(&mut self) {
+        if !self.shared.has_failed()
+            && let Err(error) = self.log.rotate()
             && error.kind() != std::io::ErrorKind::StorageFull
         {
-            self.fail(last, last);
+            self.fail(self.written, self.written);
         }
     }
 
@@ -355,7 +369,7 @@ impl Committer {
         (self.disk_checked_at, self.bytes_since_disk_check) = (Some(Instant::now()), 0);
         // Leave the full state only when the reserve file fits too. Otherwise, recreating it would fill the
         // disk again.
-        let reserve = if self.is_full { 2 * RESERVE_BYTES } else { 0 };
+        let reserve = if self.is_full { 2 * self.shared.directory.reserve_bytes() } else { 0 };
         let is_full = self.shared.directory.is_nearly_full(self.shared.options.write_stop_bytes() + reserve);
         match (std::mem::replace(&mut self.is_full, is_full), is_full) {
             (false, true) => {

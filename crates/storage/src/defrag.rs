@@ -192,6 +192,9 @@ pub(crate) struct DefragPolicy {
     /// The engine's size right after the last defragmentation, used as a lower bound on what defragmentation
     /// can achieve.
     bytes_after_last: u64,
+    /// The size of the data at the last defragmentation. The lower bound no longer applies once half of the
+    /// data is deleted.
+    stored_at_last: u64,
     failed_at: Option<Instant>,
 }
 
@@ -200,7 +203,8 @@ impl DefragPolicy {
     /// be defragmented.
     pub(crate) fn is_due(&self, engine_bytes: u64, stored: u64, spare: u64) -> bool {
         let max_bytes = stored.saturating_mul(MAX_SPACE_AMPLIFICATION).saturating_add(spare);
-        !self.is_paused() && engine_bytes > max_bytes && engine_bytes / 2 > self.bytes_after_last
+        let can_shrink = engine_bytes / 2 > self.bytes_after_last || stored < self.stored_at_last / 2;
+        !self.is_paused() && engine_bytes > max_bytes && can_shrink
     }
 
     /// Returns `true` if defragmentation is paused because an attempt failed within the last ten minutes.
@@ -208,8 +212,8 @@ impl DefragPolicy {
         self.failed_at.is_some_and(|failed| failed.elapsed() < RETRY_BACKOFF)
     }
 
-    pub(crate) fn record_success(&mut self, engine_bytes: u64) {
-        *self = Self { bytes_after_last: engine_bytes, failed_at: None };
+    pub(crate) fn record_success(&mut self, engine_bytes: u64, stored: u64) {
+        *self = Self { bytes_after_last: engine_bytes, stored_at_last: stored, failed_at: None };
     }
 
     pub(crate) fn record_failure(&mut self) {
@@ -249,9 +253,10 @@ mod tests {
         let mut policy = DefragPolicy::default();
         assert!(policy.is_due(1_000, 100, 500) && !policy.is_due(800, 100, 500));
         assert!(!policy.is_due(u64::MAX, u64::MAX, 0), "the size of the data is unknown");
-        policy.record_success(600);
+        policy.record_success(600, 100);
         assert!(!policy.is_due(1_000, 100, 500), "the engine cannot get smaller");
         assert!(policy.is_due(1_300, 100, 500));
+        assert!(policy.is_due(1_000, 10, 500), "most of the data was deleted");
         policy.record_failure();
         assert!(!policy.is_due(1_300, 100, 500));
     }

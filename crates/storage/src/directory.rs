@@ -17,9 +17,9 @@ const MAGIC: &[u8; 8] = b"GRMSTORE";
 const VERSION: u32 = 2;
 const ENGINE_DIR: &str = "engine";
 const CORRUPTION_MARKER_FILE: &str = "DAMAGED";
-/// The size of the reserve file, which is deleted when the disk is nearly full so that a final checkpoint can
-/// be written.
-pub(crate) const RESERVE_BYTES: u64 = 16 << 20;
+/// The maximum size of the reserve file, which is deleted when the disk is nearly full so that a final
+/// checkpoint can be written.
+const MAX_RESERVE_BYTES: u64 = 16 << 20;
 
 /// The properties of a store that are fixed when it is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -162,12 +162,17 @@ impl Directory {
         is_nearly_full(&self.path, minimum)
     }
 
+    /// Returns the size of the reserve file, which is smaller on a small file system.
+    pub(crate) fn reserve_bytes(&self) -> u64 {
+        self.disk_space().map_or(MAX_RESERVE_BYTES, |(_, size)| MAX_RESERVE_BYTES.min(size / 32))
+    }
+
     /// Preallocates a reserve file that can be deleted to free space when the disk fills up, unless it is
     /// already allocated. Does nothing if the file system does not support that.
     pub(crate) fn create_reserve(&self) {
         let file = private_options().create(true).truncate(false).open(self.path.join("RESERVE"));
         if let Ok(file) = file {
-            let _ = fallocate(&file, FallocateFlags::empty(), 0, RESERVE_BYTES);
+            let _ = fallocate(&file, FallocateFlags::empty(), 0, self.reserve_bytes());
         }
     }
 

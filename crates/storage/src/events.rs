@@ -69,8 +69,10 @@ impl fmt::Debug for Hooks {
 pub enum DiskPressure {
     /// There is enough free disk space, so all writes are accepted.
     Normal,
-    /// Disk space is low, so only deletes are accepted, because they free space.
+    /// Disk space is low, so only writes that add no data are accepted.
     Low,
+    /// The remaining disk space is reserved for deletes, because overwritten rows cannot be removed.
+    Critical,
     /// The disk is too full for any writes to be accepted.
     Full,
 }

@@ -1,5 +1,6 @@
 //! Configuration options for a store.
 
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -41,8 +42,9 @@ pub struct Options {
     pub segment_bytes: u64,
     /// The disk space to keep free in addition to what a checkpoint needs.
     ///
-    /// Below this amount, the caller should accept no new values, and below half of it, no writes at all
-    /// ([`Store::disk_pressure`](crate::Store::disk_pressure)). Below an eighth, batches are not committed.
+    /// Below this amount, the caller should accept no additional data, below three quarters of it only
+    /// deletes, and below half of it no writes at all ([`Store::disk_pressure`](crate::Store::disk_pressure)).
+    /// Below an eighth, batches are not committed.
     pub min_free_bytes: u64,
     /// The number of bytes by which the storage engine's files may exceed three times the size of the stored
     /// objects before the engine is defragmented.
@@ -65,6 +67,25 @@ impl Options {
             segment_bytes: 32 << 20,
             min_free_bytes: 64 << 20,
             defrag_slack_bytes: 32 << 20,
+        }
+    }
+
+    /// Reduces the sizes in these options to suit the file system that contains `path`.
+    ///
+    /// The default sizes would fill a small disk with log segments and overwritten rows, and leave no space
+    /// for the compaction that removes them. They are unchanged on a file system of 2 GiB or more, or if its
+    /// size is unknown.
+    #[must_use]
+    pub fn fit_to_disk(self, path: &Path) -> Self {
+        let size = gramme_log::raw::disk_space(path).map(|(_, size)| size).filter(|size| *size > 0);
+        let Some(size) = size else { return self };
+        Self {
+            checkpoint_bytes: self.checkpoint_bytes.min(size / 64),
+            buffer_bytes: self.buffer_bytes.min(size / 16),
+            segment_bytes: self.segment_bytes.min(size / 64),
+            min_free_bytes: self.min_free_bytes.min(size / 8),
+            defrag_slack_bytes: self.defrag_slack_bytes.min(size / 16),
+            ..self
         }
     }
 

@@ -402,9 +402,12 @@ impl Store {
         let is_short_of = |bytes: u64| self.shared.directory.is_nearly_full(bytes.saturating_add(needed));
         // While checkpoints are suspended, new writes can only accumulate in the buffer.
         let is_suspended = self.shared.checkpoints_suspended.load(Ordering::Acquire);
-        if is_short_of(minimum / 2) || is_suspended && buffered > self.shared.options.buffer_bytes {
+        let limit = self.shared.options.buffer_bytes;
+        if is_short_of(minimum / 2) || is_suspended && buffered > limit {
             DiskPressure::Full
-        } else if is_short_of(minimum) || is_suspended && 2 * buffered > self.shared.options.buffer_bytes {
+        } else if is_short_of(minimum / 4 * 3) || is_suspended && buffered > limit / 2 {
+            DiskPressure::Critical
+        } else if is_short_of(minimum) || is_suspended {
             DiskPressure::Low
         } else {
             DiskPressure::Normal

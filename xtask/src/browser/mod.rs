@@ -18,11 +18,11 @@ use crate::run::{ChildGuard, build, output, root, text};
 const NPM_PACKAGES: [&str; 2] = ["playwright-core@1.66.1", "axe-core@4.14.1"];
 const BROWSERS: [&str; 4] = ["chromium", "chromium-browser", "google-chrome", "google-chrome-stable"];
 /// A shell script that runs a node on its own tmpfs, and fills that file system after two seconds until only
-/// 30 MB are free.
+/// 28 MB are free.
 const FULL_DISK_SCRIPT: &str = "mkdir -p \"$0/small\" && mount -t tmpfs -o size=256m none \"$0/small\" && \
     cp -a \"$0/data/.\" \"$0/small\" || exit; \
     (sleep 2; free=$(df --output=avail --block-size=1 \"$0/small\" | tail -1); \
-     head -c $((free - 30000000)) /dev/zero > \"$0/small/filler\") & \
+     head -c $((free - 28000000)) /dev/zero > \"$0/small/filler\") & \
     exec \"$1\" node --config \"$0/gramme.toml\" --set data_dir=small";
 
 pub(crate) fn run() -> anyhow::Result<()> {

@@ -34,6 +34,7 @@ mod recipes;
 mod redis;
 mod riak;
 mod ring;
+mod small_disk;
 mod split_brain;
 mod syscalls;
 mod tombstone_gc;
@@ -131,6 +132,7 @@ const TESTS: &[(&str, Test)] = &[
     ("auth", auth::run),
     ("syscalls", syscalls::run),
     ("disks", disks::run),
+    ("small-disk", small_disk::run),
     ("jepsen", jepsen::short),
 ];
 

@@ -10,7 +10,9 @@ use gramme_object::{Key, Object};
 use gramme_quorum::ReplicaPosition;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, repair_durability, request_header};
-use gramme_step::{IncomingObject, Instant, RequestId, ScanRange, ScanWaiter, WriteOptions, WriteWaiter};
+use gramme_step::{
+    IncomingObject, Instant, RequestId, ScanRange, ScanWaiter, SpaceUse, WriteOptions, WriteWaiter,
+};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{CompareRangeReply, Priority, Repair};
 
@@ -152,7 +154,7 @@ impl LeafComparison {
         // Rows that can wait keep the background write queue full, so a row that cannot wait uses the
         // foreground limit.
         let priority = if can_wait { Priority::Background } else { Priority::Foreground };
-        if !cx.has_disk_space_for(object.has_value()) || store.is_full(cx, priority) {
+        if !cx.has_disk_space_for(SpaceUse::Frees) || store.is_full(cx, priority) {
             return false;
         }
         self.merging += 1;

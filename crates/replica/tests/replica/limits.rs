@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use gramme_api::{ClientPut, Response};
 use gramme_object::{Content, Key, Object, Sibling, Timestamp};
-use gramme_quorum::PutError;
+use gramme_quorum::{PutError, ReplicaPosition};
 use gramme_step::{BatchSeq, Input, Limits, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{DiskPressure, Durability, Read, ReplicaStatus};
+use gramme_wire::peer::{DiskPressure, Durability, Hint, Read, Repair, ReplicaStatus, Write};
 
 use crate::harness::*;
 
@@ -114,6 +114,55 @@ fn deletes_are_accepted_while_disk_is_nearly_full() {
     harness.step(Input::DiskPressure(DiskPressure::Full));
     harness.write_from(B, Dot::new(Actor(2), 2), Context::new());
     assert_eq!(harness.pending.len(), 2);
+}
+
+/// Returns the status with which a node under `pressure` answers a write, a read repair and a hint that replace
+/// a value of 1,000 bytes with one of `bytes` bytes.
+fn overwrite_statuses(pressure: DiskPressure, bytes: usize) -> [ReplicaStatus; 3] {
+    let (first, dot) = (Dot::new(Actor(2), 1), Dot::new(Actor(2), 2));
+    let version = |read: &Context, dot: Dot, bytes: usize| {
+        let sibling = crate::peers::value(dot).siblings()[0].1.clone();
+        let content = Some(Content::from_body(&vec![7; bytes]));
+        Object::from_write(read, dot, Sibling { content, ..sibling })
+    };
+    let old = version(&Context::new(), first, 1_000);
+    let new = Bytes::from(version(old.context(), dot, bytes).encode());
+    [0, 1, 2].map(|kind| {
+        let mut harness = harness(3);
+        let (header, position) = (harness.header(), ReplicaPosition::default());
+        let repair = |object| PeerMessage::Repair(Repair { header, key: key(), position, object });
+        harness.step(Input::Message { from: B, id: RequestId(77), message: repair(old.encode().into()) });
+        harness.commit_all();
+        harness.step(Input::DiskPressure(pressure));
+        harness.sent.clear();
+        let (object, durability) = (new.clone(), Durability::Synced);
+        let message = match kind {
+            0 => PeerMessage::Write(Write { header, key: key(), position, durability, dot, object }),
+            1 => repair(object),
+            _ => PeerMessage::Hint(Hint { header, key: key(), object }),
+        };
+        harness.step(Input::Message { from: B, id: RequestId(78), message });
+        harness.commit_all();
+        let status = harness.sent.iter().find_map(|(_, _, message)| match message {
+            PeerMessage::WriteReply(reply) => Some(reply.header.status),
+            PeerMessage::HintReply(reply) => Some(reply.header.status),
+            _ => None,
+        });
+        status.expect("a reply")
+    })
+}
+
+#[test]
+fn replica_that_is_low_on_space_admits_writes_by_their_effect() {
+    for (pressure, bytes, expected) in [
+        (DiskPressure::Low, 1_000, ReplicaStatus::DoneSynced),
+        (DiskPressure::Low, 2_000, ReplicaStatus::DiskFull),
+        (DiskPressure::Critical, 100, ReplicaStatus::DoneSynced),
+        (DiskPressure::Critical, 1_000, ReplicaStatus::DiskFull),
+        (DiskPressure::Full, 100, ReplicaStatus::DiskFull),
+    ] {
+        assert_eq!(overwrite_statuses(pressure, bytes), [expected; 3], "{pressure:?}, {bytes} bytes");
+    }
 }
 
 #[test]

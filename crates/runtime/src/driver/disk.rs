@@ -254,6 +254,7 @@ impl Disk {
         match self.store.disk_pressure() {
             gramme_storage::DiskPressure::Normal => DiskPressure::Normal,
             gramme_storage::DiskPressure::Low => DiskPressure::Low,
+            gramme_storage::DiskPressure::Critical => DiskPressure::Critical,
             gramme_storage::DiskPressure::Full => DiskPressure::Full,
         }
     }

@@ -197,6 +197,9 @@ impl MainWorker {
             match disk_pressure {
                 DiskPressure::Normal => tracing::info!("the disk has enough free space again"),
                 DiskPressure::Low => tracing::warn!(
+                    "disk space is low; this node rejects writes that add data until space is freed"
+                ),
+                DiskPressure::Critical => tracing::warn!(
                     "the disk is nearly full; this node accepts only deletes until space is freed"
                 ),
                 DiskPressure::Full => {

@@ -181,7 +181,7 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
     if !config.is_rescue_mode {
         gramme_config::removal::check(&config.ring_file)?;
     }
-    let opened = open(&config.data_dir, options, &shared)?;
+    let opened = open(&config.data_dir, options.fit_to_disk(&config.data_dir), &shared)?;
     let replica_config = gramme_step::Config {
         node,
         addresses: addresses(config, node, &ring),

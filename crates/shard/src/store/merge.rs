@@ -13,7 +13,7 @@ use gramme_base::planted;
 use gramme_object::{Object, limits};
 use gramme_step::{
     BatchOp, BatchSeq, CachedObject, CommitWaiter, DurabilityLevel, IncomingObject, KeyOp, NewDots,
-    RowSummary, StagedUpdate, StepContext, Superseded, WriteOptions, WriteWaiter, done_status,
+    RowSummary, SpaceUse, StagedUpdate, StepContext, Superseded, WriteOptions, WriteWaiter, done_status,
 };
 use gramme_wire::peer::{Priority, ReplicaStatus};
 
@@ -131,6 +131,9 @@ impl ShardStore {
         if stored.len() as u64 > limits::MAX_STORED_OBJECT_BYTES && stored.len() > old.stored.len() {
             cx.stats.repairs_too_large += 1;
             return cx.notify(writer, ReplicaStatus::TooLarge);
+        }
+        if !is_same && !cx.has_disk_space_for(SpaceUse::of(&old.object, merged.as_ref().unwrap_or(&object))) {
+            return cx.notify(writer, ReplicaStatus::DiskFull);
         }
         let Some(mut new_dots) = self.mark_seen(hashed_key, &object, &writer) else {
             return cx.notify(writer, ReplicaStatus::NotOwner);

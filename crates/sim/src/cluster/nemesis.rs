@@ -97,7 +97,11 @@ impl Cluster {
             Fault::SyncError => self.nodes[node].disk.fails_next_sync = true,
             Fault::DiskFull if is_running => {
                 self.counts.record(fault);
-                let disk_pressure = if duration % 3 == 0 { DiskPressure::Full } else { DiskPressure::Low };
+                let disk_pressure = match duration % 3 {
+                    0 => DiskPressure::Full,
+                    1 => DiskPressure::Critical,
+                    _ => DiskPressure::Low,
+                };
                 self.input(node, Input::DiskPressure(disk_pressure));
                 self.schedule(duration, Event::Heal(Heal::DiskFull(node)));
             }

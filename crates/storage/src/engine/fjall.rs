@@ -60,15 +60,11 @@ impl FjallEngine {
         opened.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// Blocks while the fjall LSM tree has more than `runs` level-0 sorted runs awaiting compaction, for at
-    /// most 30 seconds.
-    ///
-    /// Pending runs slow down reads and fill the disk, and fjall applies no backpressure to ingestion.
-    fn wait_for_merging(&self, runs: usize) {
-        let deadline = Instant::now() + MERGE_WAIT_TIMEOUT;
-        while self.rows.l0_table_count() > runs && Instant::now() < deadline {
-            thread::sleep(Duration::from_millis(10));
-        }
+    /// Waits until no compaction is running and at most `runs` level-0 runs remain, and then deletes the
+    /// replaced tables.
+    fn finish_merging(&self, runs: usize) -> fjall::Result<()> {
+        wait_while(|| self.rows.l0_table_count() > runs || self.db.active_compactions() > 0);
+        self.delete_obsolete_tables()
     }
 
     /// Returns an error if fjall's compaction thread has failed.
@@ -84,13 +80,14 @@ impl FjallEngine {
     /// Returns the disk space that the next compaction may need, in bytes.
     ///
     /// A compaction rewrites rows before it deletes the old tables: either all rows of the first two levels,
-    /// or some rows of deeper levels.
-    fn merge_bytes(&self) -> u64 {
+    /// or some rows of deeper levels. The former includes the newest rows, so it drops overwritten and deleted
+    /// ones and writes at most `live_bytes`.
+    fn merge_bytes(&self, live_bytes: u64) -> u64 {
         let version = self.rows.tree.current_version();
         let levels: Vec<u64> =
             version.iter_levels().filter_map(|level| Some(level.size()).filter(|size| *size > 0)).collect();
         let (first, deeper) = levels.split_at(levels.len().min(2));
-        first.iter().sum::<u64>().max(deeper.iter().sum::<u64>().min(MAX_DEEP_MERGE_BYTES))
+        first.iter().sum::<u64>().min(live_bytes).max(deeper.iter().sum::<u64>().min(MAX_DEEP_MERGE_BYTES))
     }
 
     /// Deletes the tables that compactions have replaced, unless a reader still uses them.
@@ -118,7 +115,8 @@ impl Engine for FjallEngine {
         // The sort is stable, so the last operation on a key wins.
         ops.sort_by(|a, b| a.key().cmp(b.key()));
         catch_panic("write", || {
-            self.wait_for_merging(MAX_PENDING_RUNS);
+            // Pending runs slow down reads and fill the disk, and fjall applies no backpressure to ingestion.
+            wait_while(|| self.rows.l0_table_count() > MAX_PENDING_RUNS);
             if self.rows.l0_table_count() >= MAX_RUNS {
                 return Err(fjall::Error::Poisoned);
             }
@@ -174,20 +172,21 @@ impl Engine for FjallEngine {
         catch_panic("sync", || self.check_merging())
     }
 
-    fn maintain(&self) -> Result<u64, EngineError> {
+    fn maintain(&self, live_bytes: u64) -> Result<u64, EngineError> {
         catch_panic("merge", || {
             self.check_merging()?;
             self.delete_obsolete_tables()?;
-            if is_nearly_full(self.rows.path(), 2 * self.merge_bytes()) {
-                self.wait_for_merging(MAX_PENDING_RUNS_LOW_DISK);
-                self.delete_obsolete_tables()?;
+            if is_nearly_full(self.rows.path(), 2 * self.merge_bytes(u64::MAX)) {
+                self.finish_merging(MAX_PENDING_RUNS_LOW_DISK)?;
             }
-            Ok(self.merge_bytes())
+            Ok(self.merge_bytes(live_bytes))
         })
     }
 
     fn shrink(&self) -> Result<(), EngineError> {
         catch_panic("merge", || {
+            // If this followed a background compaction directly, three copies of the rows would be on disk.
+            self.finish_merging(MAX_PENDING_RUNS_LOW_DISK - 1)?;
             self.rows.major_compact()?;
             self.delete_obsolete_tables()
         })
@@ -195,6 +194,14 @@ impl Engine for FjallEngine {
 
     fn is_persistent(&self) -> bool {
         true
+    }
+}
+
+/// Blocks while `is_merging` returns `true`, for at most [`MERGE_WAIT_TIMEOUT`].
+fn wait_while(is_merging: impl Fn() -> bool) {
+    let deadline = Instant::now() + MERGE_WAIT_TIMEOUT;
+    while is_merging() && Instant::now() < deadline {
+        thread::sleep(Duration::from_millis(10));
     }
 }
 

@@ -128,12 +128,14 @@ pub trait Engine: Send + Sync + fmt::Debug {
     /// Checks the engine's background threads, deletes obsolete files, and returns the disk space that the
     /// next compaction may need.
     ///
-    /// The store calls this before each checkpoint and once a minute.
+    /// `live_bytes` is an upper bound on the size of the rows that remain after the next checkpoint. If disk
+    /// space is short, this waits for running compactions, whose temporary files would distort the free
+    /// space. The store calls this before each checkpoint and at least once a minute.
     ///
     /// # Errors
     ///
     /// Returns [`EngineError`] if a background thread has failed.
-    fn maintain(&self) -> Result<u64, EngineError> {
+    fn maintain(&self, _live_bytes: u64) -> Result<u64, EngineError> {
         Ok(0)
     }
 

@@ -119,8 +119,10 @@ pub enum DiskPressure {
     /// There is enough free disk space, so all writes are accepted.
     #[default]
     Normal,
-    /// Only writes that free disk space are accepted: deletes, and repairs without a value.
+    /// Only writes that add no data are accepted.
     Low,
+    /// Only writes that free disk space are accepted, such as deletes.
+    Critical,
     /// The node's disk is too full for any writes to be accepted.
     Full,
 }
@@ -145,5 +147,5 @@ gramme_base::enums! {
     } | Failed
     Durability { Synced = 1, Buffered = 2 }
     Priority { Foreground = 1, Background = 2 } | Background
-    DiskPressure { Normal = 1, Low = 2, Full = 3 } | Low
+    DiskPressure { Normal = 1, Low = 2, Full = 3, Critical = 4 } | Low
 }

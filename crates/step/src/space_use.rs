@@ -1,0 +1,43 @@
+//! Classifies writes by their effect on disk space, so that a node that is low on space can accept those that
+//! add no data.
+//!
+//! The name of an operation does not determine its effect. An overwrite may add nothing, and the removal of a
+//! field adds the whole hash to a replica that lacks the key. Coordinators and replicas therefore compare a
+//! key's stored state before and after the write.
+
+use gramme_object::Object;
+
+/// The number of bytes by which a key's values may grow in a write that counts as adding no data.
+///
+/// A CRDT value contains metadata, which can grow even if an element is removed.
+const MAX_METADATA_GROWTH_BYTES: usize = 256;
+
+/// The effect of a write on the disk space that a key uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SpaceUse {
+    /// The write leaves no value, or removes at least as many bytes as it stores.
+    Frees,
+    /// The write stores the key again without adding data. It uses space until the old row is compacted.
+    Rewrites,
+    /// The write creates a value or enlarges the key.
+    Adds,
+}
+
+impl SpaceUse {
+    /// Returns the effect of replacing a key's stored state `old` with `new`.
+    pub fn of(old: &Object, new: &Object) -> Self {
+        let (before, after) = (value_bytes(old), value_bytes(new));
+        if !new.has_value() || after < before / 2 {
+            Self::Frees
+        } else if old.has_value() && after <= before + MAX_METADATA_GROWTH_BYTES {
+            Self::Rewrites
+        } else {
+            Self::Adds
+        }
+    }
+}
+
+fn value_bytes(object: &Object) -> usize {
+    let contents = object.siblings().iter().filter_map(|(_, sibling)| sibling.content.as_ref());
+    contents.map(|content| content.as_bytes().len()).sum()
+}
