@@ -122,6 +122,7 @@ fn expiring_soon(status: &StatusResponse) -> Vec<HealthCheck> {
             }
             _ => {}
         }
+        checks.extend(tls_certificate_expiry(node));
         let used = Some(node.disk_used_percent)
             .filter(|used| *used >= DISK_WARNING_PERCENT && node.disk_pressure == Some(DiskPressure::Normal));
         checks.extend(used.map(|used| {
@@ -146,6 +147,25 @@ fn expiring_soon(status: &StatusResponse) -> Vec<HealthCheck> {
 
 fn format_days(seconds: u64) -> String {
     format_duration(Duration::from_secs(if seconds < 86_400 { seconds } else { seconds - seconds % 86_400 }))
+}
+
+/// Reports a certificate in a member's `tls_cert_file` that has expired or expires within a week.
+fn tls_certificate_expiry(node: &MemberStatus) -> Option<HealthCheck> {
+    // Certificate managers commonly renew 30 days before the expiry, which must not cause a warning.
+    const WARNING_SECS: u64 = 7 * 86_400;
+    let (code, state) =
+        match node.tls_certificate_expires_in_s.filter(|remaining| *remaining < WARNING_SECS)? {
+            0 => (CheckCode::CertificateExpired, "has expired".to_owned()),
+            remaining => (CheckCode::CertificateExpiring, format!("expires in {}", format_days(remaining))),
+        };
+    let name = &node.id;
+    Some(HealthCheck::new(
+        code,
+        format!(
+            "the certificate in `tls_cert_file` of {name} {state}. HTTP and Redis clients reject an expired \
+             certificate. Replace the file with a new certificate from its issuer."
+        ),
+    ))
 }
 
 const RENEW_HINT: &str = "Run `gramme certificate renew --config FILE` on the node's machine (add `--token` if the CA key is on \
@@ -558,6 +578,8 @@ mod tests {
             (|node| node.unresponsive = true, CheckCode::NodeUnresponsive, false),
             (|node| node.certificate_expires_in_s = Some(0), CheckCode::CertificateExpired, false),
             (|node| node.certificate_expires_in_s = Some(60), CheckCode::CertificateExpiring, true),
+            (|node| node.tls_certificate_expires_in_s = Some(0), CheckCode::CertificateExpired, false),
+            (|node| node.tls_certificate_expires_in_s = Some(60), CheckCode::CertificateExpiring, true),
             (|node| node.disk_used_percent = 90, CheckCode::DiskFillingUp, true),
         ];
         for (mutate, code, is_healthy) in cases {

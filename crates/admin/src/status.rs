@@ -110,6 +110,10 @@ pub struct MemberStatus {
     /// The time until the certificate expires: 0 if it has expired, and `None` if the expiry is unknown.
     #[serde(deserialize_with = "Option::deserialize")]
     pub certificate_expires_in_s: Option<u64>,
+    /// The time until the certificate in `tls_cert_file` expires: 0 if it has expired, and `None` if clients
+    /// receive the member's own certificate.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub tls_certificate_expires_in_s: Option<u64>,
     pub hints: HintStatus,
     pub exchange: Option<ExchangeStatus>,
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, bail};
 use gramme_ring::NodeId;
-use gramme_transport::{CertificateAuthority, Credentials, Role, TlsServer};
+use gramme_transport::{CertificateAuthority, Credentials, Role, TlsServer, certificate_expiry};
 
 use crate::config::Config;
 use crate::files::{ensure_private, write_private};
@@ -42,13 +42,37 @@ pub fn read(config: &Config) -> anyhow::Result<Credentials> {
 /// Creates the TLS server for HTTPS and Redis clients, which by default uses the node's own certificate.
 pub fn https_server(config: &Config) -> anyhow::Result<TlsServer> {
     let (chain, key) = https_files(config)?;
-    Ok(TlsServer::from_pem(chain.as_bytes(), key.as_bytes())?)
+    let server = TlsServer::from_pem(chain.as_bytes(), key.as_bytes()).with_context(|| unusable(config))?;
+    load_node_certificate(config, &server)?;
+    Ok(server)
 }
 
-/// Reloads the certificate for HTTPS.
+/// Reloads the certificates for HTTPS and Redis clients. An invalid one does not keep the other from loading.
 pub fn reload_https(config: &Config, server: &TlsServer) -> anyhow::Result<()> {
+    let node = load_node_certificate(config, server);
     let (chain, key) = https_files(config)?;
-    Ok(server.replace(chain.as_bytes(), key.as_bytes())?)
+    server.replace(chain.as_bytes(), key.as_bytes()).with_context(|| unusable(config))?;
+    node
+}
+
+/// Loads the certificate that commands with `--config` request, whichever certificate other clients receive.
+fn load_node_certificate(config: &Config, server: &TlsServer) -> anyhow::Result<()> {
+    let (cert, key) = (read_file(&config.cert_file)?, read_file(&config.key_file)?);
+    Ok(server.set_node_certificate(cert.as_bytes(), key.as_bytes())?)
+}
+
+fn unusable(config: &Config) -> String {
+    format!("cannot use {} with the key {}", config.tls_cert_file.display(), config.tls_key_file.display())
+}
+
+/// Returns the expiry of the certificate in `tls_cert_file`, as Unix time in seconds.
+///
+/// Returns `None` if clients receive the node's own certificate or do not use TLS, or if the file is invalid.
+pub fn tls_not_after(config: &Config) -> Option<u64> {
+    if config.tls_cert_file == config.cert_file || !(config.http_tls || config.redis_tls) {
+        return None;
+    }
+    certificate_expiry(&fs::read(&config.tls_cert_file).ok()?).ok()
 }
 
 fn https_files(config: &Config) -> anyhow::Result<(String, String)> {

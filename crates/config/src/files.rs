@@ -18,12 +18,14 @@ pub fn create_private_dir(directory: &Path) -> anyhow::Result<()> {
 }
 
 /// Fails if other users can access the file at `path`, which contains a secret key.
+///
+/// The file's group may read it, because Kubernetes and certificate managers grant access to keys that way.
 pub(crate) fn ensure_private(path: &Path) -> anyhow::Result<()> {
     let metadata = fs::metadata(path).with_context(|| format!("cannot read {}", path.display()))?;
     let mode = metadata.permissions().mode() & 0o777;
     ensure!(
-        mode & 0o077 == 0,
-        "{} is accessible to other users (mode {mode:o}); set its mode to 0600",
+        mode & 0o037 == 0,
+        "{} is accessible to other users (mode {mode:o}); set its mode to 0600, or to 0440 if its group must read it",
         path.display()
     );
     Ok(())

@@ -144,7 +144,7 @@ pub(crate) fn timeout_error() -> HttpError {
 
 fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse {
     let unassigned_nodes = status.joined.iter().map(|&(id, state)| {
-        let NodeInfo { name, http, version, cert_expires_at } = node_info(id, status);
+        let NodeInfo { name, http, version, cert_expires_at, .. } = node_info(id, status);
         UnassignedNode {
             id: id.to_string(),
             name,
@@ -221,7 +221,7 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus) -> MemberStatus {
     // For an unreachable node, report its last known metrics together with their age.
     let last_seen_ago_ms = (node.state != MemberState::Alive)
         .then(|| millis(node.heartbeat_age_us.unwrap_or(node.state_age_us)));
-    let NodeInfo { name, http, version, cert_expires_at } = node_info(node.id, status);
+    let NodeInfo { name, http, version, cert_expires_at, tls_cert_expires_at } = node_info(node.id, status);
     MemberStatus {
         id: node.id.to_string(),
         name,
@@ -245,6 +245,7 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus) -> MemberStatus {
         non_voting: node.lost_acceptor_state,
         clock_skew_ms: node.clock_skew_us.map(millis),
         certificate_expires_in_s: seconds_until(cert_expires_at),
+        tls_certificate_expires_in_s: seconds_until(tls_cert_expires_at),
         hints: HintStatus {
             count: node.hints.summary.count,
             bytes: node.hints.bytes,

@@ -32,7 +32,8 @@ pub use server::Server;
 use session::Session;
 
 const PLAINTEXT_ERROR_REPLY: &[u8] =
-    b"-ERR this port speaks TLS: use rediss:// or --tls, with the certificate that `gramme certificate show-ca` prints\r\n";
+    b"-ERR this port speaks TLS: use rediss:// or --tls; unless tls_cert_file is set, \
+      `gramme certificate show-ca` prints the CA certificate\r\n";
 
 /// Serves the Redis protocol until `stop` resolves, and then waits for in-flight commands.
 pub async fn serve(

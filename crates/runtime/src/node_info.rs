@@ -12,11 +12,13 @@ pub struct NodeInfo {
     /// The address of the node's HTTP API.
     pub http: String,
     pub version: String,
-    /// The earliest expiry of the node's certificates as Unix time in seconds, or 0 if it is unknown.
+    /// The expiry of the node's own certificate as Unix time in seconds, or 0 if it is unknown.
     pub cert_expires_at: u64,
+    /// The expiry of the separate certificate for HTTP and Redis clients, or 0 if there is none.
+    pub tls_cert_expires_at: u64,
 }
 
-structs! { NodeInfo { name: String, http: String, version: String, cert_expires_at: u64 } }
+structs! { NodeInfo { name: String, http: String, version: String, cert_expires_at: u64, tls_cert_expires_at: u64 } }
 
 impl NodeInfo {
     /// Creates the local node's metadata from its configuration and certificates.
@@ -33,7 +35,17 @@ impl NodeInfo {
             http,
             version,
             cert_expires_at: certificates::not_after(config).unwrap_or(0),
+            tls_cert_expires_at: certificates::tls_not_after(config).unwrap_or(0),
         }
+    }
+
+    /// Returns the earliest expiry of the node's certificates as Unix time in seconds, or 0 if it is unknown.
+    pub fn first_cert_expiry(&self) -> u64 {
+        [self.cert_expires_at, self.tls_cert_expires_at]
+            .into_iter()
+            .filter(|time| *time > 0)
+            .min()
+            .unwrap_or(0)
     }
 
     /// Encodes the node information as gossip metadata. Returns empty bytes if it exceeds the metadata size
@@ -60,10 +72,19 @@ mod tests {
     /// Checks the wire encoding that nodes exchange against fixed bytes.
     #[test]
     fn encoding_matches_golden_bytes() {
-        let node_info =
-            NodeInfo { name: "n1".into(), http: "h:1".into(), version: "0.1.0".into(), cert_expires_at: 7 };
+        let node_info = NodeInfo {
+            name: "n1".into(),
+            http: "h:1".into(),
+            version: "0.1.0".into(),
+            cert_expires_at: 7,
+            tls_cert_expires_at: 5,
+        };
         let bytes = node_info.to_metadata();
-        assert_eq!(&bytes[..], b"\x02\0\0\0n1\x03\0\0\0h:1\x05\0\0\x000.1.0\x07\0\0\0\0\0\0\0");
+        assert_eq!(
+            &bytes[..],
+            b"\x02\0\0\0n1\x03\0\0\0h:1\x05\0\0\x000.1.0\x07\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0"
+        );
+        assert_eq!(node_info.first_cert_expiry(), 5);
         let extended = [&bytes[..], b"more"].concat();
         assert_eq!(NodeInfo::from_metadata(extended.into()), node_info);
         assert_eq!(NodeInfo::from_metadata(bytes.slice(..5)), NodeInfo::default());

@@ -118,7 +118,7 @@ impl Server {
         let (join_tx, join_rx) = mpsc::channel(join_server::QUEUE_CAPACITY);
         driver.accept_joins(join_tx)?;
         tokio::spawn(join_server::serve(join_rx, driver.handle.clone(), config.clone()));
-        let expires = certificates::not_after(config).unwrap_or(0);
+        let expires = NodeInfo::from_config(config).first_cert_expiry();
         driver.handle.shared.cert_expires_at.store(expires, Ordering::Relaxed);
         let mut poll_timer = tokio::time::interval(certificates::RELOAD_CHECK_INTERVAL);
         let orphaned = watch_dev_parent(driver.endpoint.clone(), config.quic_addr);
@@ -265,12 +265,14 @@ fn listen(
 fn reload_certificates(config: &Config, driver: &driver::Driver, https: Option<&TlsServer>) {
     driver.reload_certificates(config);
     let (handle, node_info) = (driver.handle.clone(), NodeInfo::from_config(config));
-    handle.shared.cert_expires_at.store(node_info.cert_expires_at, Ordering::Relaxed);
+    handle.shared.cert_expires_at.store(node_info.first_cert_expiry(), Ordering::Relaxed);
     tokio::spawn(async move { handle.request(ClientRequest::SetMetadata(node_info.to_metadata())).await });
     if let Some(https) = https
         && let Err(error) = certificates::reload_https(config, https)
     {
-        tracing::error!("cannot reload the certificate for HTTPS; still using the old one: {error:#}");
+        tracing::error!(
+            "cannot reload a certificate for HTTP and Redis clients; still using the old one: {error:#}"
+        );
     }
 }
 

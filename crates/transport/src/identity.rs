@@ -19,7 +19,7 @@ use crate::pki::{CertificateAuthority, TrustAnchor, node_id_of};
 use crate::settings::Protocol;
 
 /// The TLS server name in every node's certificate. Nodes are distinguished by the certificate's URI.
-pub(crate) const SERVER_NAME: &str = "node.gramme";
+pub const SERVER_NAME: &str = "node.gramme";
 
 /// The identity that a TLS certificate grants to its holder: either a cluster node with its ID, or a client
 /// with its name.
@@ -221,7 +221,7 @@ impl TrustAnchor {
         let mut roots = RootCertStore::empty();
         roots.add(synthetic.der().clone()).map_err(tls)?;
         for root in &mut roots.roots {
-            // The raw Ed25519 key is at the end of the `SubjectPublicKeyInfo`.
+            // The raw key is at the end of the `SubjectPublicKeyInfo`.
             let mut key = root.subject_public_key_info.as_ref().to_vec();
             let at = key.len().saturating_sub(self.key.len());
             key.splice(at.., self.key);
@@ -287,7 +287,7 @@ fn read_certificate(certificate: &CertificateDer<'_>) -> Result<CertIdentity, Cr
 }
 
 /// Returns a certificate's expiry time as Unix time in seconds (RFC 5280, section 4.1).
-fn expiry(certificate: &[u8]) -> ASN1Result<u64> {
+pub(crate) fn expiry(certificate: &[u8]) -> ASN1Result<u64> {
     let missing = || ASN1Error::new(ASN1ErrorKind::Eof);
     let signed = elements(certificate)?;
     let fields = elements(signed.first().ok_or_else(missing)?)?;

@@ -31,7 +31,7 @@ pub use connector::Connector;
 pub use endpoint::Endpoint;
 pub use error::{BindError, ConnectError, SendError};
 pub use frame::{Frame, FrameError, FrameHeader, Kind, MAX_FRAME_BYTES};
-pub use identity::{CredentialError, Credentials, Role};
+pub use identity::{CredentialError, Credentials, Role, SERVER_NAME};
 pub use join::{JoinRequest, send_join_request};
 pub use pki::{CertificateAuthority, IssuedCertificate, NodeKey, PkiError, TrustAnchor, node_id_of};
 pub use pool::{Pool, RequestError};
@@ -39,7 +39,7 @@ pub use rpc::{CallError, RpcClient, ServerMessage};
 pub use runtime_pool::RuntimePool;
 pub use server::{Request, Server};
 pub use settings::Protocol;
-pub use tls::TlsServer;
+pub use tls::{TlsServer, certificate_expiry};
 
 // Re-exported because their types appear in public signatures.
 pub use bytes;

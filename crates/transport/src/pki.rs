@@ -1,4 +1,6 @@
 //! The cluster's built-in certificate authority (CA).
+//!
+//! Keys use ECDSA P-256, because browsers and several TLS libraries do not accept Ed25519 certificates.
 
 use std::time::{Duration, SystemTime};
 
@@ -6,7 +8,7 @@ use gramme_ring::NodeId;
 use rcgen::string::Ia5String;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
-    IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, PublicKeyData, SanType, SerialNumber,
+    IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SerialNumber,
     SignatureAlgorithm, date_time_ymd,
 };
 
@@ -24,15 +26,18 @@ pub struct PkiError(#[from] rcgen::Error);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrustAnchor {
     pub cluster: String,
-    /// The CA's Ed25519 public key.
-    pub key: [u8; 32],
+    /// The CA's P-256 public key, as an uncompressed point.
+    pub key: [u8; 65],
 }
 
 impl TrustAnchor {
     /// Creates a stand-in CA certificate with a throwaway key, into which a joining machine inserts the real
     /// CA's public key to verify nodes.
     pub(crate) fn synthetic_certificate(&self) -> Result<CertifiedIssuer<'static, KeyPair>, PkiError> {
-        Ok(CertifiedIssuer::self_signed(parameters(&self.cluster), KeyPair::generate_for(&PKCS_ED25519)?)?)
+        Ok(CertifiedIssuer::self_signed(
+            parameters(&self.cluster),
+            KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?,
+        )?)
     }
 }
 
@@ -41,22 +46,22 @@ impl TrustAnchor {
 pub struct NodeKey(KeyPair);
 
 impl NodeKey {
-    /// Generates an Ed25519 key pair.
+    /// Generates a P-256 key pair.
     ///
     /// # Errors
     ///
     /// Returns [`PkiError`] if there is no source of randomness.
     pub fn generate() -> Result<Self, PkiError> {
-        Ok(Self(KeyPair::generate_for(&PKCS_ED25519)?))
+        Ok(Self(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?))
     }
 
-    /// Parses a node's Ed25519 key pair from a PEM-encoded PKCS #8 private key.
+    /// Parses a node's P-256 key pair from a PEM-encoded PKCS #8 private key.
     ///
     /// # Errors
     ///
-    /// Returns [`PkiError`] if the text is not an Ed25519 key.
+    /// Returns [`PkiError`] if the text is not a P-256 key.
     pub fn from_pem(pem: &str) -> Result<Self, PkiError> {
-        Ok(Self(KeyPair::from_pkcs8_pem_and_sign_algo(pem, &PKCS_ED25519)?))
+        Ok(Self(KeyPair::from_pkcs8_pem_and_sign_algo(pem, &PKCS_ECDSA_P256_SHA256)?))
     }
 
     /// Returns the private key as PEM.
@@ -65,20 +70,20 @@ impl NodeKey {
         self.0.serialize_pem()
     }
 
-    /// Returns the raw Ed25519 public key.
+    /// Returns the P-256 public key as an uncompressed point.
     #[must_use]
-    pub fn public(&self) -> [u8; 32] {
+    pub fn public(&self) -> [u8; 65] {
         raw(&self.0)
     }
 }
 
-/// Returns the raw 32-byte public key of an Ed25519 key pair.
-fn raw(key: &KeyPair) -> [u8; 32] {
-    key.public_key_raw().first_chunk().copied().unwrap_or_default()
+/// Returns the public key of a P-256 key pair as an uncompressed point.
+fn raw(key: &KeyPair) -> [u8; 65] {
+    key.public_key_raw().first_chunk().copied().unwrap_or([0; 65])
 }
 
 /// A public key without its private key.
-struct PublicKey([u8; 32]);
+struct PublicKey([u8; 65]);
 
 impl PublicKeyData for PublicKey {
     fn der_bytes(&self) -> &[u8] {
@@ -86,7 +91,7 @@ impl PublicKeyData for PublicKey {
     }
 
     fn algorithm(&self) -> &'static SignatureAlgorithm {
-        &PKCS_ED25519
+        &PKCS_ECDSA_P256_SHA256
     }
 }
 
@@ -114,12 +119,13 @@ impl CertificateAuthority {
     ///
     /// Returns [`PkiError`] if the cluster name is not ASCII, or if there is no source of randomness.
     pub fn create(cluster: &str) -> Result<Self, PkiError> {
-        Self::with_key(cluster, KeyPair::generate_for(&PKCS_ED25519)?)
+        Self::with_key(cluster, KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?)
     }
 
     /// Derives a CA from `secret`, and returns the CA certificate and a new node certificate that is valid
     /// for a century.
     pub(crate) fn issue_from_secret(secret: &[u8; 32]) -> Result<(String, IssuedCertificate), PkiError> {
+        // Only QUIC peers see this CA, so it can use Ed25519, for which any 32 bytes are a valid key.
         // The PKCS #8 prefix that wraps an Ed25519 seed (RFC 8410, section 7).
         const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
         let seed = blake3::derive_key("gramme-transport: the key of an authority, version 1", secret);
@@ -188,7 +194,7 @@ impl CertificateAuthority {
     ///
     /// # Errors
     ///
-    /// Returns [`PkiError`] if `key` is not an Ed25519 key, or if a host is not ASCII.
+    /// Returns [`PkiError`] if `key` is not a P-256 key, or if a host is not ASCII.
     pub fn renew_node(&self, key: &str, hosts: &[String]) -> Result<IssuedCertificate, PkiError> {
         let (node, certificate) = self.sign_node_key(NodeKey::from_pem(key)?.public(), hosts)?;
         Ok(IssuedCertificate { certificate, key: key.to_owned(), node: Some(node) })
@@ -200,7 +206,7 @@ impl CertificateAuthority {
     /// # Errors
     ///
     /// Returns [`PkiError`] if the cluster name or a host is not ASCII.
-    pub fn sign_node_key(&self, key: [u8; 32], hosts: &[String]) -> Result<(NodeId, String), PkiError> {
+    pub fn sign_node_key(&self, key: [u8; 65], hosts: &[String]) -> Result<(NodeId, String), PkiError> {
         let key = PublicKey(key);
         let node = node_id_of(&key.subject_public_key_info());
         let name = |host: &str| match host.parse() {
@@ -231,7 +237,7 @@ impl CertificateAuthority {
     ///
     /// Returns [`PkiError`] if the name is not ASCII, or if there is no source of randomness.
     pub fn issue_client_for(&self, name: &str, lifetime: Duration) -> Result<IssuedCertificate, PkiError> {
-        let key = KeyPair::generate_for(&PKCS_ED25519)?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let certificate = self.issue(&key, &Role::Client(name.to_owned()), Vec::new(), lifetime)?;
         Ok(IssuedCertificate { certificate, key: key.serialize_pem(), node: None })
     }

@@ -1,6 +1,9 @@
 //! TLS over TCP, for client interfaces such as HTTP.
 //!
 //! Clients need no certificate here. Authorization is left to the interface.
+//!
+//! A server may present a certificate from any CA, for any host names. Tools on the node's machine know
+//! neither, so they request [`SERVER_NAME`] and receive the node's certificate from the cluster's CA instead.
 
 use std::io;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -8,15 +11,35 @@ use std::sync::{Arc, PoisonError, RwLock};
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::identity::{CredentialError, ring_provider};
+use crate::identity::{CredentialError, SERVER_NAME, expiry, ring_provider};
 
 /// A TLS acceptor whose certificate can be replaced at runtime.
 #[derive(Debug)]
-pub struct TlsServer(RwLock<Arc<ServerConfig>>);
+pub struct TlsServer {
+    config: Arc<ServerConfig>,
+    certificates: Arc<Certificates>,
+}
+
+/// The certificates of a TLS server, from which it selects by the server name that a client requests.
+#[derive(Debug)]
+struct Certificates {
+    default: RwLock<Arc<CertifiedKey>>,
+    node: RwLock<Option<Arc<CertifiedKey>>>,
+}
+
+impl ResolvesServerCert for Certificates {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let node = self.node.read().unwrap_or_else(PoisonError::into_inner).clone();
+        node.filter(|_| hello.server_name() == Some(SERVER_NAME))
+            .or_else(|| Some(Arc::clone(&self.default.read().unwrap_or_else(PoisonError::into_inner))))
+    }
+}
 
 impl TlsServer {
     /// Creates a TLS server from a PEM-encoded certificate chain and private key.
@@ -25,7 +48,15 @@ impl TlsServer {
     ///
     /// Returns a [`CredentialError`] that identifies the invalid input.
     pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Self, CredentialError> {
-        Ok(Self(RwLock::new(configure(chain, key)?)))
+        let default = RwLock::new(certified_key(chain, key)?);
+        let certificates = Arc::new(Certificates { default, node: RwLock::new(None) });
+        let builder = ServerConfig::builder_with_provider(ring_provider().into());
+        let builder = builder
+            .with_safe_default_protocol_versions()
+            .map_err(|error| CredentialError::Tls(error.to_string()))?;
+        let config =
+            builder.with_no_client_auth().with_cert_resolver(Arc::<Certificates>::clone(&certificates));
+        Ok(Self { config: Arc::new(config), certificates })
     }
 
     /// Replaces the TLS server's certificate for new connections.
@@ -35,7 +66,20 @@ impl TlsServer {
     /// Returns a [`CredentialError`] that identifies the invalid input. The current certificate then stays in
     /// use.
     pub fn replace(&self, chain: &[u8], key: &[u8]) -> Result<(), CredentialError> {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = configure(chain, key)?;
+        *self.certificates.default.write().unwrap_or_else(PoisonError::into_inner) =
+            certified_key(chain, key)?;
+        Ok(())
+    }
+
+    /// Sets the certificate that the TLS server presents to clients that request [`SERVER_NAME`].
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CredentialError`] that identifies the invalid input. The current certificate then stays in
+    /// use.
+    pub fn set_node_certificate(&self, chain: &[u8], key: &[u8]) -> Result<(), CredentialError> {
+        *self.certificates.node.write().unwrap_or_else(PoisonError::into_inner) =
+            Some(certified_key(chain, key)?);
         Ok(())
     }
 
@@ -45,19 +89,26 @@ impl TlsServer {
     ///
     /// Returns an error if the client does not use TLS or does not trust the certificate.
     pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> io::Result<TlsStream<S>> {
-        let config = Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner));
-        TlsAcceptor::from(config).accept(stream).await
+        TlsAcceptor::from(Arc::clone(&self.config)).accept(stream).await
     }
 }
 
-fn configure(chain: &[u8], key: &[u8]) -> Result<Arc<ServerConfig>, CredentialError> {
+/// Returns the expiry of the first certificate in a PEM-encoded chain, as Unix time in seconds.
+///
+/// # Errors
+///
+/// Returns a [`CredentialError`] if the chain contains no certificate or the certificate is malformed.
+pub fn certificate_expiry(chain: &[u8]) -> Result<u64, CredentialError> {
+    let first = CertificateDer::from_pem_slice(chain)
+        .map_err(|error| CredentialError::Pem { what: "certificate", error })?;
+    expiry(&first).map_err(|_| CredentialError::Certificate("has no valid expiry time"))
+}
+
+fn certified_key(chain: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, CredentialError> {
     let pem = |what| move |error| CredentialError::Pem { what, error };
     let tls = |error: rustls::Error| CredentialError::Tls(error.to_string());
     let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>();
     let chain = chain.map_err(pem("certificate"))?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(pem("key"))?;
-    let builder = ServerConfig::builder_with_provider(ring_provider().into());
-    let builder = builder.with_safe_default_protocol_versions().map_err(tls)?;
-    let config = builder.with_no_client_auth().with_single_cert(chain, key).map_err(tls)?;
-    Ok(Arc::new(config))
+    CertifiedKey::from_der(chain, key, &ring_provider()).map(Arc::new).map_err(tls)
 }

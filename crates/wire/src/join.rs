@@ -13,8 +13,8 @@ messages! {
     pub struct Join {
         /// The secret from the join token.
         pub secret: [u8; 16],
-        /// The joining node's Ed25519 public key.
-        pub key: [u8; 32],
+        /// The joining node's P-256 public key, as an uncompressed point.
+        pub key: [u8; 65],
         /// The addresses at which the joining node can be reached.
         pub addresses: Vec<String>,
     }

@@ -501,7 +501,7 @@ fn join_messages() -> Vec<JoinMessage> {
         JoinError::Other,
     ];
     let mut messages = vec![
-        JoinMessage::Join(Join { secret: [1; 16], key: [2; 32], addresses: vec!["n:1".into()] }),
+        JoinMessage::Join(Join { secret: [1; 16], key: [2; 65], addresses: vec!["n:1".into()] }),
         JoinMessage::JoinReply(Box::new(joined)),
     ];
     messages.extend(errors.map(JoinMessage::Rejected));

@@ -9,5 +9,9 @@ storage:
 resources:
   requests: { cpu: 500m, memory: 1Gi }
   limits: { memory: 2Gi }
+tls:
+  # A Secret of type kubernetes.io/tls with the certificate for HTTP and Redis clients, for example from cert-manager.
+  # If empty, each node presents its own certificate from the cluster's CA.
+  secretName: ""
 # Node settings as environment variables, such as GRAMME_LOG_LEVEL. See docs/configuration.md.
 settings: {}

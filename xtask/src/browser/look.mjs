@@ -7,7 +7,8 @@ const [executablePath, url, picture, expected, button] = process.argv.slice(2);
 const browser = await chromium.launch({ executablePath, args: ["--disable-quic", "--disable-background-networking"] });
 const failures = [];
 try {
-  const page = await (await browser.newContext({ bypassCSP: true })).newPage();
+  // The browser does not trust the cluster's CA. A handshake with an unsupported key type still fails.
+  const page = await (await browser.newContext({ bypassCSP: true, ignoreHTTPSErrors: true })).newPage();
   page.on("pageerror", (error) => failures.push(String(error)));
   await page.goto(url);
   if (button) await page.getByRole("button", { name: button }).click();

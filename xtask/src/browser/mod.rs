@@ -5,11 +5,13 @@
 //! tests.
 
 use std::fs;
+use std::net::TcpStream;
 use std::process::Command;
 
 use anyhow::Context;
 use serde_json::json;
 
+use crate::cluster::dev::wait_for;
 use crate::cluster::http::JSON;
 use crate::cluster::processes::ProxiedCluster;
 use crate::run::{ChildGuard, build, output, root, text};
@@ -39,24 +41,28 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let mut nodes = ProxiedCluster::start(&gramme, 4)?;
     let first = nodes.http(0);
     first.put("/buckets/fruit/keys/apple", &[], b"red")?.assert_status(204)?;
-    let check_page = |name: &str, query: &str, expected: &str, button: &[&str]| -> anyhow::Result<()> {
+    let check_page = |name: &str, url: &str, expected: &str, button: &[&str]| -> anyhow::Result<()> {
         let (script, picture) = (here.join("look.mjs"), here.join(name));
-        let url = first.address(query);
         output(
             "node",
-            &[&[text(&script)?, browser.trim(), &url, text(&picture)?, expected], button].concat(),
+            &[&[text(&script)?, browser.trim(), url, text(&picture)?, expected], button].concat(),
         )?;
         println!("{name}: {}-*.png", picture.display());
         Ok(())
     };
-    check_page("healthy", "/?key=fruit/apple", "✓ Healthy", &[])?;
+    check_page("healthy", &first.address("/?key=fruit/apple"), "✓ Healthy", &[])?;
+
+    nodes.kill(3)?;
+    nodes.restart(3, &[("GRAMME_HTTP_TLS", "true")])?;
+    wait_for("the node accepts connections", || TcpStream::connect(nodes.address(3)).is_ok())?;
+    check_page("tls", &format!("https://{}/", nodes.address(3)), "✓ Healthy", &[])?;
 
     // Pause transfers so that the console shows partitions in transfer.
     first.send("POST", "/admin/transfers", JSON, br#"{"paused": true}"#)?.assert_status(200)?;
     let node = first.get("/admin/status")?.json()?["nodes"][1]["id"].clone();
     let change = json!({ "changes": [{ "set_weight": { "node": node, "weight": 50 } }] }).to_string();
     first.send("POST", "/admin/plan", JSON, change.as_bytes())?.assert_status(200)?;
-    check_page("transferring", "/", "are being transferred to other nodes", &["Commit"])?;
+    check_page("transferring", &first.address("/"), "are being transferred to other nodes", &["Commit"])?;
     first.send("POST", "/admin/transfers", JSON, br#"{"paused": false}"#)?.assert_status(200)?;
 
     nodes.kill(1)?;
@@ -67,7 +73,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
             .arg(&gramme)
             .spawn()?,
     );
-    check_page("full-disk", "/", "low on disk space", &[])?;
+    check_page("full-disk", &first.address("/"), "low on disk space", &[])?;
     nodes.kill(2)?;
-    check_page("dead-node", "/", "cannot reach", &[])
+    check_page("dead-node", &first.address("/"), "cannot reach", &[])
 }

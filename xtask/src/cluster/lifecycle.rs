@@ -177,7 +177,7 @@ fn permissions(programs: &Programs) -> anyhow::Result<()> {
         ensure!(mode(&node.join(name))? == 0o600, "{name}: {:o}", mode(&node.join(name))?);
     }
     for (name, right, wrong) in
-        [("node.key", 0o600, 0o640), ("cluster.ring", 0o600, 0o604), ("data", 0o700, 0o755)]
+        [("node.key", 0o600, 0o660), ("cluster.ring", 0o600, 0o604), ("data", 0o700, 0o755)]
     {
         let set = |mode| std::fs::set_permissions(node.join(name), std::fs::Permissions::from_mode(mode));
         set(wrong)?;

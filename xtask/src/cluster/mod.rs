@@ -23,6 +23,7 @@ mod lifecycle;
 mod openapi;
 mod operations;
 mod overwrites;
+mod own_certificate;
 mod packages;
 pub(crate) mod ports;
 pub(crate) mod processes;
@@ -130,6 +131,7 @@ const TESTS: &[(&str, Test)] = &[
     ("recovery-docs", operations::losses),
     ("two-sites", operations::two_sites),
     ("auth", auth::run),
+    ("own-certificate", own_certificate::run),
     ("syscalls", syscalls::run),
     ("disks", disks::run),
     ("small-disk", small_disk::run),

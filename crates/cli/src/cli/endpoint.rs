@@ -18,7 +18,7 @@ pub(crate) struct Endpoint {
         value_delimiter = ','
     )]
     pub(crate) nodes: Vec<String>,
-    /// The CA certificate from `gramme certificate show-ca`. Enables TLS
+    /// The CA certificate from `gramme certificate show-ca`, or from the issuer of `tls_cert_file`. Enables TLS
     #[arg(id = "cacert", long = "cacert", global = true, value_name = "FILE", env = "GRAMME_CACERT")]
     pub(crate) cacert: Option<PathBuf>,
     /// The configuration file of a local node to connect to as an admin. Requires read access to the node's

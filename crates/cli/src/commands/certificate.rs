@@ -69,7 +69,11 @@ fn show(config: &Config) -> anyhow::Result<()> {
     let (node, cluster) = (certificates::node_id(config)?, credentials.cluster());
     let is_valid = if not_after > SystemTime::now() { "valid until" } else { "expired on" };
     let not_after = humantime::format_rfc3339_seconds(not_after);
-    write_stdout(format!("{node} in cluster '{cluster}', {is_valid} {not_after}\n").as_bytes())
+    write_stdout(format!("{node} in cluster '{cluster}', {is_valid} {not_after}\n").as_bytes())?;
+    let Some(seconds) = certificates::tls_not_after(config) else { return Ok(()) };
+    let expiry = humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
+    let path = config.tls_cert_file.display();
+    write_stdout(format!("HTTP and Redis clients receive {path} instead, with expiry {expiry}\n").as_bytes())
 }
 
 fn issue_client(config: &Config, name: &str, ttl: Duration, directory: &Path) -> anyhow::Result<()> {

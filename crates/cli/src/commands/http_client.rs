@@ -1,6 +1,6 @@
 //! The HTTP client of the CLI, with failover between nodes.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -13,8 +13,11 @@ use gramme_admin::status::StatusResponse;
 use gramme_config::config::{DEFAULT_CONFIG_FILE, env_configures_node, load};
 use gramme_config::exit::{NOT_FOUND, OUTCOME_UNKNOWN, REJECTED, UNREACHABLE, USAGE, exit_error};
 use gramme_object::limits;
+use gramme_transport::SERVER_NAME;
 use serde::de::DeserializeOwned;
-use ureq::tls::{PemItem, RootCerts, TlsConfig};
+use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
+use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
+use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
 
 use crate::cli::{Endpoint, KeyArgs};
 use crate::commands::cluster_file::ClusterFile;
@@ -23,7 +26,8 @@ use crate::commands::cluster_file::ClusterFile;
 const TIMEOUT_GRACE: Duration = Duration::from_millis(500);
 /// The TCP connect timeout. It is short because a nearby node accepts immediately or not at all.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const RENEW_HINT: &str = " (renew it with `gramme certificate renew --config FILE` on the node's machine)";
+const RENEW_HINT: &str = " (renew it with `gramme certificate renew --config FILE` on the node's machine, or replace \
+     the node's `tls_cert_file` if that is set)";
 /// The timeout for a `/livez` probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The sentinel index that means the HTTP client has not yet chosen a node to try first.
@@ -124,6 +128,23 @@ pub(crate) struct HttpClient {
     agent: ureq::Agent,
 }
 
+/// A resolver that connects to the local node, whichever host a URL names.
+#[derive(Debug)]
+struct LocalNode(SocketAddr);
+
+impl Resolver for LocalNode {
+    fn resolve(
+        &self,
+        _: &ureq::http::Uri,
+        _: &ureq::config::Config,
+        _: NextTimeout,
+    ) -> Result<ResolvedSocketAddrs, ureq::Error> {
+        let mut addresses = self.empty();
+        addresses.push(self.0);
+        Ok(addresses)
+    }
+}
+
 /// The method by which the CLI authenticates its requests.
 enum Auth {
     None,
@@ -155,7 +176,9 @@ impl HttpClient {
     pub(crate) fn new(endpoint: &Endpoint, timeout: Duration) -> anyhow::Result<Self> {
         let own = endpoint.config.clone().or_else(|| local_node_config(endpoint));
         let local_admin = own.as_deref().map(local_admin_endpoint).transpose()?;
-        let (endpoint, key) = local_admin.as_ref().map_or((endpoint, None), |(node, key)| (node, Some(*key)));
+        let given_ca = endpoint.cacert.as_ref();
+        let (endpoint, key) =
+            local_admin.as_ref().map_or((endpoint, None), |(node, key, _)| (node, Some(*key)));
         let addresses = match &endpoint.nodes[..] {
             [] => ClusterFile::last()?.nodes.into_iter().map(|node| node.http).collect(),
             nodes => nodes.iter().map(|node| address(node)).collect::<Result<_, _>>()?,
@@ -178,18 +201,29 @@ impl HttpClient {
             || endpoint.nodes.iter().any(|node| node.starts_with("https://"))
             || matches!(auth, Auth::Bearer(_)) && endpoint.nodes.iter().any(is_exposed);
         let roots = match &endpoint.cacert {
-            Some(path) => load_root_certs(path)?,
+            Some(path) => {
+                let mut roots = load_root_certs(path)?;
+                if let Some(given) = given_ca.filter(|given| *given != path) {
+                    roots.extend(load_root_certs(given)?);
+                }
+                RootCerts::new_with_certs(&roots)
+            }
             None => RootCerts::WebPki,
         };
-        let agent = ureq::Agent::config_builder()
+        let config = ureq::Agent::config_builder()
             .timeout_global(Some(timeout + TIMEOUT_GRACE))
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .http_status_as_error(false)
             .max_redirects(0)
             .proxy(None)
             .tls_config(TlsConfig::builder().root_certs(roots).build())
-            .build()
-            .into();
+            .build();
+        let agent = match &local_admin {
+            Some((_, _, http)) => {
+                ureq::Agent::with_parts(config, DefaultConnector::default(), LocalNode(*http))
+            }
+            None => config.into(),
+        };
         let scheme = if is_encrypted { "https" } else { "http" };
         Ok(Self {
             addresses,
@@ -264,8 +298,20 @@ impl HttpClient {
         Err(exit_error(UNREACHABLE, format!("no node is reachable ({})", errors.join("; "))))
     }
 
+    /// Starts building a request for `path` on the node at `address`.
+    fn request_to(&self, address: &str, path: &str) -> ureq::http::request::Builder {
+        let request = ureq::http::Request::builder();
+        match self.auth {
+            // For this server name, a node presents its own certificate even if `tls_cert_file` is set.
+            Auth::LocalAdmin(_) => {
+                request.uri(format!("{}://{SERVER_NAME}{path}", self.scheme)).header("host", address)
+            }
+            Auth::None | Auth::Bearer(_) => request.uri(format!("{}://{address}{path}", self.scheme)),
+        }
+    }
+
     fn probe(&self, address: &str) -> Result<(), ureq::Error> {
-        let request = ureq::http::Request::get(format!("{}://{address}/livez", self.scheme)).body(())?;
+        let request = self.request_to(address, "/livez").body(())?;
         self.agent
             .run(self.agent.configure_request(request).timeout_global(Some(PROBE_TIMEOUT)).build())
             .map(drop)
@@ -275,7 +321,7 @@ impl HttpClient {
     ///
     /// Both are plain IO errors, which look the same as a connection that broke after the write was sent.
     fn check_connection(&self, address: &str) -> Result<(), ureq::Error> {
-        let is_plain = self.scheme == "http" && address.parse::<std::net::SocketAddr>().is_ok();
+        let is_plain = self.scheme == "http" && address.parse::<SocketAddr>().is_ok();
         if is_plain || self.has_response.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -339,9 +385,7 @@ impl HttpClient {
         authorization: Option<String>,
         http_request: &HttpRequest<'_>,
     ) -> Result<HttpResponse, ureq::Error> {
-        let mut request = ureq::http::Request::builder()
-            .method(http_request.method)
-            .uri(format!("{}://{address}{}", self.scheme, http_request.path));
+        let mut request = self.request_to(address, &http_request.path).method(http_request.method);
         if let Some(authorization) = authorization {
             request = request.header("authorization", authorization);
         }
@@ -368,15 +412,15 @@ fn local_node_config(endpoint: &Endpoint) -> Option<PathBuf> {
         .then(|| DEFAULT_CONFIG_FILE.into())
 }
 
-/// Returns the endpoint and the local admin key of the node with the configuration file at `path`.
-fn local_admin_endpoint(path: &Path) -> anyhow::Result<(Endpoint, LocalAdminKey)> {
+/// Returns the endpoint, local admin key and HTTP address of the node with the configuration file at `path`.
+fn local_admin_endpoint(path: &Path) -> anyhow::Result<(Endpoint, LocalAdminKey, SocketAddr)> {
     let config = load(path)?;
     let mut http = config.http_addr;
     if http.ip().is_unspecified() {
         http.set_ip(Ipv4Addr::LOCALHOST.into());
     }
     let (cacert, key) = (config.http_tls.then(|| config.ca_file.clone()), local_admin_key(&config)?);
-    Ok((Endpoint { nodes: vec![http.to_string()], cacert, config: None }, key))
+    Ok((Endpoint { nodes: vec![http.to_string()], cacert, config: None }, key, http))
 }
 
 /// Returns `true` if the host in `node` is `localhost` or a loopback address.
@@ -385,7 +429,7 @@ fn is_local(node: &str) -> bool {
     host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-fn load_root_certs(path: &Path) -> anyhow::Result<RootCerts> {
+fn load_root_certs(path: &Path) -> anyhow::Result<Vec<Certificate<'static>>> {
     let text = std::fs::read(path)
         .map_err(|error| exit_error(USAGE, format!("--cacert {}: {error}", path.display())))?;
     let found = ureq::tls::parse_pem(&text).filter_map(|item| match item {
@@ -399,7 +443,7 @@ fn load_root_certs(path: &Path) -> anyhow::Result<RootCerts> {
             format!("--cacert {}: the file contains no certificate", path.display()),
         ));
     }
-    Ok(RootCerts::new_with_certs(&found))
+    Ok(found)
 }
 
 /// Validates an endpoint and returns it as `HOST:PORT`, without a scheme or trailing slash.

@@ -1,7 +1,7 @@
 //! The text encoding of a join token.
 //!
 //! ```text
-//! "gramme1-" base64url( cluster | CA public key (32) | secret (16) | addresses | u32 CRC-32 of the preceding bytes )
+//! "gramme1-" base64url( cluster | CA public key (65) | secret (16) | addresses | u32 CRC-32 of the preceding bytes )
 //! ```
 //!
 //! The checksum detects copy-and-paste errors. It does not protect against forgery.
@@ -19,13 +19,13 @@ const PREFIX: &str = "gramme1-";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinToken {
     pub cluster: String,
-    pub key: [u8; 32],
+    pub key: [u8; 65],
     pub secret: [u8; 16],
     /// The addresses of the node that created the join token.
     pub addresses: Vec<String>,
 }
 
-structs! { JoinToken { cluster: String, key: [u8; 32], secret: [u8; 16], addresses: Vec<String> } }
+structs! { JoinToken { cluster: String, key: [u8; 65], secret: [u8; 16], addresses: Vec<String> } }
 
 impl JoinToken {
     pub(crate) fn anchor(&self) -> TrustAnchor {
@@ -65,10 +65,10 @@ mod tests {
     #[test]
     fn encoding_matches_golden_text() {
         let addresses = vec!["n1.example.org:7098".to_owned()];
-        let token = JoinToken { cluster: "shop".to_owned(), key: [1; 32], secret: [2; 16], addresses };
+        let token = JoinToken { cluster: "shop".to_owned(), key: [1; 65], secret: [2; 16], addresses };
         let text = token.to_text();
-        let golden = "gramme1-BAAAAHNob3ABAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQICAgICAgICAgICAgICAgIBAAAAEwAAAG4xLmV4YW1w\
-                      bGUub3JnOjcwOTgYhKgW";
+        let golden = "gramme1-BAAAAHNob3ABAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEB\
+                      AQEBAQEBAQEBAQEBAQEBAQICAgICAgICAgICAgICAgIBAAAAEwAAAG4xLmV4YW1wbGUub3JnOjcwOTgWq3eJ";
         assert_eq!(text, golden);
         assert_eq!(JoinToken::from_text(&format!(" {text}\n")).expect("a valid token"), token);
         for end in 0..text.len() {

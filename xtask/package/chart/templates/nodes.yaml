@@ -24,7 +24,7 @@ spec:
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
-        # The default policy makes the keys group-readable on restart, and the node then rejects them.
+        # The default policy makes the keys group-writable on restart, and the node then rejects them.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
       affinity:
@@ -48,11 +48,17 @@ spec:
             - name: GRAMME_HTTP_ALLOWED_HOSTS
               value: {{ .Release.Name }} {{ .Release.Name }}.$(NAMESPACE) {{ .Release.Name }}.$(NAMESPACE).svc
                 {{ .Release.Name }}.$(NAMESPACE).svc.cluster.local
+            - { name: GRAMME_REDIS_ADDR, value: "0.0.0.0:6379" }
+            {{- if .Values.tls.secretName }}
+            - { name: GRAMME_TLS_CERT_FILE, value: /tls/tls.crt }
+            - { name: GRAMME_TLS_KEY_FILE, value: /tls/tls.key }
+            {{- end }}
             {{- range $name, $value := .Values.settings }}
             - { name: {{ $name }}, value: {{ $value | quote }} }
             {{- end }}
           ports:
             - { name: http, containerPort: 8098 }
+            - { name: redis, containerPort: 6379 }
             - { name: quic, containerPort: 7098, protocol: UDP }
           # Keep serving until the pod has been removed from the Service endpoints.
           lifecycle: { preStop: { sleep: { seconds: 5 } } }
@@ -67,7 +73,15 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: join, mountPath: /join, readOnly: true }
+            {{- if .Values.tls.secretName }}
+            - { name: tls, mountPath: /tls, readOnly: true }
+            {{- end }}
       volumes:
+        {{- with .Values.tls.secretName }}
+        - name: tls
+          # Mode 0440. The node rejects a key with the default mode, which lets all users read it.
+          secret: { secretName: {{ . | quote }}, defaultMode: 288 }
+        {{- end }}
         - name: join
           secret: { secretName: {{ .Release.Name }}-join, optional: true }
   volumeClaimTemplates:

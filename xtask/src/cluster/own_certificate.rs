@@ -1,0 +1,69 @@
+//! Tests a node that presents a certificate from another CA to its clients.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+
+use super::dev::{log_tails, wait_for};
+use super::ports::free_port;
+use super::programs::Programs;
+use crate::run::{ChildGuard, output, succeeds, text};
+
+/// A shell script that creates a CA in the directory `$0`, and a certificate that expires in three days.
+///
+/// The certificate names no address of the node, and its file does not include the CA certificate.
+const ISSUE_SCRIPT: &str = "cd \"$0\" && new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes' && \
+    $new -subj /CN=company -keyout company.key -out company.pem && \
+    $new -subj /CN=store -keyout tls.key -out tls.pem -CA company.pem -CAkey company.key -days 3 \
+    -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:store.example";
+
+pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
+    let temporary = tempfile::tempdir()?;
+    let directory = temporary.path();
+    output("sh", &["-c", ISSUE_SCRIPT, text(directory)?])?;
+    // Kubernetes mounts a Secret with this mode if the pod has an `fsGroup`.
+    fs::set_permissions(directory.join("tls.key"), Permissions::from_mode(0o440))?;
+    let address = || anyhow::Ok(format!("127.0.0.1:{}", free_port()?));
+    let (http, redis, quic) = (address()?, address()?, address()?);
+    let (config, log) = (directory.join("gramme.toml"), directory.join("log"));
+    let settings = format!(
+        "name = 'n1'\nhttp_addr = '{http}'\nredis_addr = '{redis}'\nquic_addr = '{quic}'\nhttp_tls = true\n\
+         redis_tls = true\ntls_cert_file = 'tls.pem'\ntls_key_file = 'tls.key'\n"
+    );
+    fs::write(&config, settings)?;
+    let (program, config) = (text(&programs.gramme)?, text(&config)?);
+    let gramme = |args: &[&str]| output(program, &[args, &["--config", config]].concat());
+    gramme(&["init"])?;
+    let node =
+        Command::new(program).args(["node", "--config", config]).stderr(File::create(&log)?).spawn()?;
+    let _node = ChildGuard(node);
+    wait_for("the node is ready", || gramme(&["status", "--ready"]).is_ok())
+        .with_context(|| log_tails([log.clone()].into_iter()))?;
+
+    let (company, cluster) = (directory.join("company.pem"), directory.join("ca.pem"));
+    gramme(&["user", "add", "ada", "--role", "admin"])?;
+    gramme(&["user", "add", "bob", "--role", "admin", "--cacert", text(&company)?])?;
+    for address in [&http, &redis] {
+        ensure!(is_verified(address, "store.example", &company)?, "{address} does not present tls.pem");
+    }
+    ensure!(
+        is_verified(&http, "node.gramme", &cluster)?,
+        "a browser would reject the node's own certificate"
+    );
+    ensure!(gramme(&["certificate", "show"])?.contains("tls.pem"), "`certificate show` omits tls.pem");
+    wait_for("the status warns that tls.pem expires", || {
+        let status = Command::new(program).args(["status", "--config", config]).output();
+        status.is_ok_and(|status| String::from_utf8_lossy(&status.stdout).contains("tls_cert_file"))
+    })
+}
+
+/// Returns `true` if a client that offers a browser's signature algorithms can verify `address` as `name`.
+fn is_verified(address: &str, name: &str, ca: &Path) -> anyhow::Result<bool> {
+    let connect =
+        ["s_client", "-connect", address, "-servername", name, "-sigalgs", "ECDSA+SHA256:RSA-PSS+SHA256"];
+    let verify = ["-verify_return_error", "-verify_hostname", name, "-CAfile", text(ca)?];
+    Ok(succeeds("openssl", &[&connect[..], &verify].concat()))
+}
