@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context, bail};
+use gramme_log::raw::{sync_parent, write_atomically};
 
 use crate::config::Config;
 
@@ -35,7 +36,7 @@ pub const fn reason(is_force_removed: bool) -> &'static str {
 /// Writes a marker file next to the ring file, recording that the node was removed from its cluster for
 /// `reason`.
 pub fn record(ring: &Path, reason: &str) {
-    if let Err(error) = fs::write(marker_path(ring), reason) {
+    if let Err(error) = write_atomically(&marker_path(ring), reason.as_bytes()) {
         tracing::error!(%error, "cannot record that this node was removed; do not start it again");
     }
 }
@@ -76,7 +77,7 @@ pub(crate) fn archive_files(config: &Config) -> anyhow::Result<Vec<PathBuf>> {
     let mut archived = Vec::new();
     for file in files.into_iter().filter(|file| file.exists()) {
         let aside = with_suffix(file, number);
-        fs::rename(file, &aside).with_context(|| {
+        fs::rename(file, &aside).and_then(|()| sync_parent(&aside)).with_context(|| {
             format!("cannot archive {}; if it is a mount point, mount it elsewhere", file.display())
         })?;
         archived.push(aside);

@@ -82,6 +82,7 @@ impl Directory {
             target.find(|target| !target.exists()).unwrap_or_else(|| self.path.join("damaged-engine"));
         if engine.is_dir() {
             fs::rename(engine, &target)?;
+            sync_directory(&self.path)?;
         }
         Ok(target)
     }
@@ -93,9 +94,13 @@ impl Directory {
         gramme_log::raw::create_private_dir(&target)?;
         for file in fs::read_dir(log)? {
             let file = file?;
-            fs::copy(file.path(), target.join(file.file_name()))?;
+            let copy = target.join(file.file_name());
+            fs::copy(file.path(), &copy)?;
+            File::open(&copy)?.sync_all()?;
         }
-        Ok(())
+        // The caller is about to discard the original.
+        sync_directory(&target)?;
+        sync_directory(&self.path)
     }
 
     /// Reads the corruption marker, a file that records suspected corruption and known data losses in the

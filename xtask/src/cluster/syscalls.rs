@@ -1,7 +1,7 @@
 //! Verifies durability from a node's system call trace.
 //!
 //! Every data file must be synced after its last write, and the commit log must be synced before each
-//! acknowledgment is sent.
+//! acknowledgment is sent. A directory must be synced after a file in it is replaced by a rename.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,8 +11,9 @@ use anyhow::{Context, ensure};
 use rustix::process::Signal;
 
 use super::dev::{DevCluster, send, wait_for};
+use super::ports::free_port;
 use super::programs::Programs;
-use crate::run::require_program;
+use crate::run::{output, require_program};
 
 const PUTS: usize = 40;
 const TRACED: &str =
@@ -52,7 +53,40 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     send(node_pid, Signal::TERM)?;
     strace.wait()?;
     let text = std::fs::read_to_string(&trace)?;
-    check(&text, &node.join("data"), &address)
+    check(&text, &node.join("data"), &address)?;
+    check_renames(programs, &parent.path().canonicalize()?)
+}
+
+/// Checks that `gramme init` syncs the directory after each rename, as it writes a node's keys, certificates and
+/// ring file and the store's manifest.
+fn check_renames(programs: &Programs, directory: &Path) -> anyhow::Result<()> {
+    let (config, trace) = (directory.join("gramme.toml"), directory.join("init-trace"));
+    let port = free_port()?;
+    std::fs::write(&config, format!("http_addr = '127.0.0.1:{port}'\nquic_addr = '127.0.0.1:{port}'\n"))?;
+    let [gramme, config, trace] = [&programs.gramme, &config, &trace].map(|path| path.display().to_string());
+    output("strace", &["-f", "-y", "-e", TRACED, "-o", &trace, &gramme, "init", "--config", &config])?;
+    let text = std::fs::read_to_string(&trace)?;
+    let calls = calls(&text);
+    let mut renamed = Vec::new();
+    for (at, call) in calls.iter().enumerate().filter(|(_, call)| call.name.starts_with("rename")) {
+        // The target is the second quoted argument.
+        let target = Path::new(call.line.split('"').nth(3).unwrap_or_default());
+        let is_sync =
+            |later: &Call<'_>| later.name == "fsync" && Some(Path::new(later.path)) == target.parent();
+        // The sync must precede the next rename, or a sync for another file could hide that it is missing.
+        let mut following = calls[at + 1..].iter().take_while(|later| !later.name.starts_with("rename"));
+        // The engine's own files are its responsibility.
+        let is_ours = !call.line.contains("/engine/");
+        ensure!(!is_ours || following.any(is_sync), "the directory was not synced after {}", call.line);
+        renamed.push(target);
+    }
+    for name in ["node.key", "node.pem", "ca.pem", "cluster.ring", "MANIFEST"] {
+        ensure!(
+            renamed.iter().any(|path| path.ends_with(name)),
+            "{name} was not written by a rename: {renamed:?}"
+        );
+    }
+    Ok(())
 }
 
 fn child_of(parent: u32) -> anyhow::Result<u32> {
