@@ -39,7 +39,8 @@ const HEALTH_CHECK_PREFIXES: [&[u8]; 2] = [b"GET /livez", b"GET /readyz"];
 const PEEK_BYTES: usize = 11;
 const PLAINTEXT_ERROR_RESPONSE: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: text/plain\r\n\r\n\
-    this port speaks HTTPS; unless tls_cert_file is set, `gramme certificate show-ca` prints the certificate for --cacert\n";
+    this port speaks HTTPS; unless tls_cert_file is set, \
+    `gramme certificate show-ca` prints the certificate for --cacert\n";
 
 /// Serves HTTP until `stop` resolves, and then waits for in-flight requests. Serves plaintext if `tls` is
 /// `None`.

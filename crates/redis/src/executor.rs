@@ -157,7 +157,7 @@ impl Executor<'_> {
     }
 
     /// Runs each Redis command of a single-key batch as a separate put, after the combined put exceeded the
-    /// size limit.
+    /// size limit or the free disk space.
     ///
     /// An oversized command must not fail the commands of other callers that share the connection.
     async fn run_individually(&mut self, batch: &mut KeyBatch) -> Vec<Reply> {

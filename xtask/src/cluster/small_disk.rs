@@ -71,7 +71,7 @@ fn writes_that_add_no_data_are_accepted(node: &Node) -> anyhow::Result<()> {
     let mut probes = 0..;
     let mut is_probe_answered = |reply: &str| {
         let command = format!("SET probe-{} v", probes.next().unwrap_or(0_u32));
-        node.assert_replies(&[(&command, reply)]).is_ok()
+        node.assert_replies(&[(command.as_str(), reply)]).is_ok()
     };
     wait_for("the node rejects new keys", || is_probe_answered("-OOM"))?;
     for (command, reply) in [
@@ -85,8 +85,12 @@ fn writes_that_add_no_data_are_accepted(node: &Node) -> anyhow::Result<()> {
         node.assert_replies(&[(command, reply)])?;
     }
     // Pipelined commands on one key are grouped into one put, but must succeed or fail separately.
-    node.assert_replies(&[("HDEL h b", ":1"), (&format!("HSET h d {large}"), "-OOM"), ("HLEN h", ":1")])?;
-    node.assert_replies(&[("DEL a", ":1"), (&format!("SET a {large}"), "-OOM"), ("EXISTS a", ":0")])?;
+    node.assert_replies(&[
+        ("HDEL h b", ":1"),
+        (format!("HSET h d {large}").as_str(), "-OOM"),
+        ("HLEN h", ":1"),
+    ])?;
+    node.assert_replies(&[("DEL a", ":1"), (format!("SET a {large}").as_str(), "-OOM"), ("EXISTS a", ":0")])?;
     fs::remove_file(filler)?;
     wait_for("the node accepts new keys again", || is_probe_answered("+OK"))
 }
