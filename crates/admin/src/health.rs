@@ -570,7 +570,7 @@ mod tests {
 
     #[test]
     fn member_problem_sets_code_and_health() {
-        let cases: [(Mutation, CheckCode, bool); 8] = [
+        let cases: [(Mutation, CheckCode, bool); 10] = [
             (|node| node.split_brain = true, CheckCode::SplitBrain, false),
             (|node| node.disk_pressure = Some(DiskPressure::Low), CheckCode::DiskLow, false),
             (|node| node.disk_pressure = Some(DiskPressure::Full), CheckCode::DiskFull, false),

@@ -130,7 +130,8 @@ fn overwrite_statuses(pressure: DiskPressure, bytes: usize) -> [ReplicaStatus; 3
     [0, 1, 2].map(|kind| {
         let mut harness = harness(3);
         let (header, position) = (harness.header(), ReplicaPosition::default());
-        let repair = |object| PeerMessage::Repair(Repair { header, key: key(), position, object });
+        let repair =
+            |object| PeerMessage::Repair(Repair { header: header.clone(), key: key(), position, object });
         harness.step(Input::Message { from: B, id: RequestId(77), message: repair(old.encode().into()) });
         harness.commit_all();
         harness.step(Input::DiskPressure(pressure));
