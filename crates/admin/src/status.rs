@@ -110,6 +110,10 @@ pub struct MemberStatus {
     /// The time until the certificate expires: 0 if it has expired, and `None` if the expiry is unknown.
     #[serde(deserialize_with = "Option::deserialize")]
     pub certificate_expires_in_s: Option<u64>,
+    /// The time until the certificate in `tls_cert_file` expires: 0 if it has expired, and `None` if clients
+    /// receive the member's own certificate.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub tls_certificate_expires_in_s: Option<u64>,
     pub hints: HintStatus,
     pub exchange: Option<ExchangeStatus>,
 }
@@ -155,7 +159,7 @@ impl fmt::Display for NodeState {
 pub enum DiskPressure {
     /// The disk pressure level at which a node has enough free space and accepts all writes.
     Normal,
-    /// The disk pressure level at which a node is low on space and accepts only deletes.
+    /// The disk pressure level at which a node is low on space and rejects writes that add data.
     Low,
     /// The disk pressure level at which a node is out of space and accepts no writes.
     Full,

@@ -23,6 +23,7 @@ mod lifecycle;
 mod openapi;
 mod operations;
 mod overwrites;
+mod own_certificate;
 mod packages;
 pub(crate) mod ports;
 pub(crate) mod processes;
@@ -34,6 +35,7 @@ mod recipes;
 mod redis;
 mod riak;
 mod ring;
+mod small_disk;
 mod split_brain;
 mod syscalls;
 mod tombstone_gc;
@@ -129,8 +131,10 @@ const TESTS: &[(&str, Test)] = &[
     ("recovery-docs", operations::losses),
     ("two-sites", operations::two_sites),
     ("auth", auth::run),
+    ("own-certificate", own_certificate::run),
     ("syscalls", syscalls::run),
     ("disks", disks::run),
+    ("small-disk", small_disk::run),
     ("jepsen", jepsen::short),
 ];
 
