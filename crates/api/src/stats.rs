@@ -34,6 +34,8 @@ gramme_base::stats! {
             puts_restarted,
             /// Retried puts and deletes that received the result of the original request and were not applied again.
             puts_deduplicated,
+            /// CRDT writes that shared the put of another request, because both were waiting for the same key.
+            puts_combined,
             /// Client requests that were rejected because this node or the key's owners were overloaded.
             requests_overloaded,
             /// Requests from other nodes that were deferred until this node had the sender's layout.

@@ -183,8 +183,20 @@ bugs! {
     CrdtTtlFromClock,
     /// data types: remove or renew without a quorum read
     CrdtSkipQuorumRead,
-    /// data types: recreate an expired key without a quorum read
-    CrdtTrustLocalExpiry,
+    /// data types: increment or add on the coordinator's replica without reading other owners
+    CrdtTrustLocalReplica,
+    /// data types: let a deadline extend a key that had expired before it was set
+    CrdtReviveExpired,
+    /// data types: keep a count that precedes the assignment of its field
+    CrdtKeepOverwrittenCount,
+    /// data types: keep the subtraction of a count that was deleted
+    CrdtUnanchoredDrain,
+    /// data types: forget idle writers while an owner may still have their elements
+    CrdtForgetWriters,
+    /// data types: continue a count after a restart without reading every owner
+    CrdtTakeOverEarly,
+    /// start a forwarded put after the forwarding node has given up on it
+    StartLateForward,
     /// data types: drain a counter by overwriting it
     CrdtOverwriteCounter,
     /// data types: garbage-collect versions individually

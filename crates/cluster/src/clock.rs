@@ -96,6 +96,13 @@ impl ClockMonitor {
         (reported > unreported).then_some(slowest / 1_000)
     }
 
+    /// Returns a lower bound on the current reading of a peer's wall clock, as Unix time in milliseconds, or
+    /// `None` if the peer has not reported its clock.
+    pub fn peer_ms(&self, node: NodeId, now: Now) -> Option<u64> {
+        let latest = self.peers.get(&node)?.last.iter().max()?;
+        Some(now.monotonic.0.checked_add_signed(*latest)? / 1_000)
+    }
+
     /// Returns `true` if a peer has reported its clock since this node started, or if there are no peers.
     pub fn has_samples(&self) -> bool {
         self.is_alone || !self.peers.is_empty() || planted!(TrustClock)

@@ -4,10 +4,21 @@
 //! therefore goes to the next owner only if the previous one definitely did not start it: either the message
 //! was not sent, or the owner's reply reported that it was not started. If the message was sent and no reply
 //! arrives, the client receives an error that the outcome is unknown.
+//!
+//! # Late puts
+//!
+//! After that error, the client may write the key again. If the owner was only paused and then applied the
+//! first put, it would give that put the newest timestamp and undo the second one. A forwarded put therefore
+//! carries a time on the owner's clock after which the owner must not apply it, and this node does not give up
+//! before that time. The time is derived from the owner's heartbeats, so clock skew does not affect it.
+//!
+//! The two nodes also exchange their hybrid logical clocks. The puts that enter through one node are therefore
+//! ordered correctly even if different owners coordinate them.
 
 use gramme_api::HashedKey;
 use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
+use gramme_object::Timestamp;
 use gramme_quorum::{PutError, QuorumNotMet, ReplicaError, ReplicaPosition};
 use gramme_ring::NodeId;
 use gramme_shard::{Ineligible, ShardContext, request_header};
@@ -18,6 +29,10 @@ use gramme_wire::peer::{self, ForwardReply};
 use crate::Coordinator;
 use crate::dedup::{PutId, PutRequester};
 use crate::memory::MemoryPermit;
+
+/// The time within which an owner must apply a forwarded put, in microseconds. An owner that responds too late
+/// gets a second attempt with all the remaining time.
+const START_WINDOW_US: u64 = 1_000_000;
 
 /// An in-flight put that this node has forwarded to an owner.
 #[derive(Debug)]
@@ -30,6 +45,11 @@ pub(crate) struct PendingForward {
     failed: Vec<(NodeId, ReplicaError)>,
     /// The owner that is currently handling the put.
     sent_to: Option<NodeId>,
+    /// The time within which the next owner must apply the put, in microseconds.
+    window_us: u64,
+    /// The time after which `sent_to` no longer applies the put, on this node's monotonic clock and as the
+    /// owner's Unix time in milliseconds.
+    start_by: (Instant, u64),
     deadline: Instant,
     _memory: MemoryPermit,
 }
@@ -67,9 +87,19 @@ impl Coordinator {
         candidates.sort_by_key(|&owner| std::cmp::Reverse(cluster.peers.state(owner)));
         let (id, deadline) = (cx.next_request_id(), cx.deadline_after(put.options.timeout_ms));
         let _memory = self.memory.acquire(put.mutation.size());
-        let (failed, sent_to) = (Vec::new(), None);
-        let forward =
-            PendingForward { hashed_key, put_id, put, candidates, failed, sent_to, deadline, _memory };
+        let (failed, sent_to, window_us, start_by) = (Vec::new(), None, START_WINDOW_US, (deadline, 0));
+        let forward = PendingForward {
+            hashed_key,
+            put_id,
+            put,
+            candidates,
+            failed,
+            sent_to,
+            window_us,
+            start_by,
+            deadline,
+            _memory,
+        };
         self.forwards.insert(id, forward);
         cx.timers.set(deadline, Timer::Forward(id));
         self.forward_to_next(local, id);
@@ -101,9 +131,13 @@ impl Coordinator {
         let mut put = forward.put.clone();
         // The owner gets 90% of the remaining time, so that its reply still arrives before the deadline.
         put.options.timeout_ms = (ttl * 9 / 10_000) as u32;
+        let window_us = forward.window_us.min(ttl);
+        let owner_ms = cluster.clock.peer_ms(owner, cx.now).unwrap_or_else(|| cluster.clock.now_ms(cx.now));
+        forward.start_by = (cx.now.monotonic + window_us, owner_ms + window_us / 1_000);
+        put.options.start_by_ms = Some(forward.start_by.1);
         let PutId { origin, boot, request } = forward.put_id;
         let header = request_header(cluster, forward.hashed_key.partition);
-        let forward = peer::Forward { header, origin, boot, request, put };
+        let forward = peer::Forward { header, origin, boot, request, timestamp: cx.timestamp(), put };
         cx.send(owner, id, ttl, PeerMessage::Forward(Box::new(forward)));
     }
 
@@ -142,7 +176,8 @@ impl Coordinator {
         id: RequestId,
         forward: peer::Forward,
     ) {
-        let peer::Forward { origin, boot, request, put, .. } = forward;
+        let peer::Forward { origin, boot, request, timestamp, put, .. } = forward;
+        observe(local, timestamp);
         let hashed_key = local.cluster.map.hash_key(put.key.clone());
         let requester = PutRequester::Peer(from, id);
         let put_id = PutId { origin, boot, request };
@@ -152,7 +187,7 @@ impl Coordinator {
             return;
         }
         match self.check_can_coordinate(local, &hashed_key, &put) {
-            Ok(()) => self.start_put(local, put_id, hashed_key, put),
+            Ok(()) => self.start_or_queue_put(local, put_id, hashed_key, put),
             Err(error) => self.complete(local.cx, put_id, Err(error)),
         }
     }
@@ -165,8 +200,16 @@ impl Coordinator {
         id: RequestId,
         reply: ForwardReply,
     ) {
-        if self.forwards.get(&id).is_none_or(|forward| forward.sent_to != Some(from)) {
+        observe(local, reply.timestamp);
+        let Some(forward) = self.forwards.get_mut(&id).filter(|forward| forward.sent_to == Some(from)) else {
             return;
+        };
+        // A slow link or a long queue can exceed the window although the owner is healthy.
+        let may_be_late = forward.start_by.0.since(local.cx.now.monotonic) < START_WINDOW_US / 2;
+        if reply.outcome == Err(PutError::Overloaded) && may_be_late && forward.window_us == START_WINDOW_US {
+            forward.window_us = u64::MAX;
+            forward.candidates.push(from);
+            return self.forward_to_next(local, id);
         }
         let not_started = match &reply.outcome {
             Err(PutError::Overloaded) => Some(ReplicaError::Overloaded),
@@ -213,22 +256,28 @@ impl Coordinator {
         }
     }
 
-    fn fail_forward_as_unknown(&mut self, cx: &mut StepContext, id: RequestId, node: NodeId) {
-        cx.stats.puts_forwarded_unknown += 1;
-        self.complete_forward(cx, id, Err(PutError::OutcomeUnknown(node)));
-    }
-
     /// Fails a forwarded put with an unknown outcome when its deadline expires.
-    pub fn on_forward_deadline(&mut self, cx: &mut StepContext, id: RequestId) {
-        if let Some(node) = self.forwards.get(&id).and_then(|forward| forward.sent_to) {
-            self.fail_forward_as_unknown(cx, id, node);
+    pub fn on_forward_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        if let Some(&PendingForward { sent_to: Some(node), start_by: (_, start_by_ms), .. }) =
+            self.forwards.get(&id)
+        {
+            observe(local, Timestamp::from_millis(start_by_ms));
+            local.cx.stats.puts_forwarded_unknown += 1;
+            self.complete_forward(local.cx, id, Err(PutError::OutcomeUnknown(node)));
         }
     }
 
+    /// Moves the deadlines of the puts that were forwarded to `node` to the time after which it no longer
+    /// applies them.
     pub(crate) fn on_forward_peer_down(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
-        let affected = self.forwards.iter().filter(|(_, forward)| forward.sent_to == Some(node));
-        for id in affected.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.fail_forward_as_unknown(local.cx, id, node);
+        for (&id, forward) in self.forwards.iter_mut().filter(|(_, forward)| forward.sent_to == Some(node)) {
+            local.cx.timers.cancel(forward.deadline, Timer::Forward(id));
+            forward.deadline = forward.start_by.0;
+            local.cx.timers.set(forward.deadline, Timer::Forward(id));
         }
     }
+}
+
+fn observe(local: &mut ShardContext<'_>, timestamp: Timestamp) {
+    local.cx.observe_timestamp(timestamp, local.cluster.clock.now_ms(local.cx.now));
 }

@@ -34,7 +34,7 @@ const VALUE_TIMEOUT_US: u64 = 25_000;
 /// session has already read or written.
 const MAX_OBSERVERS: usize = 8;
 /// The maximum number of causal contexts that a client's session may send with one get.
-const MAX_SESSION_CONTEXTS: usize = 64;
+pub(crate) const MAX_SESSION_CONTEXTS: usize = 64;
 const MAX_SESSION_DOTS: usize = 4_096;
 
 /// The parameters of a replica read: the byte size above which values may be omitted (0 for never), and
@@ -77,6 +77,8 @@ pub(crate) enum GetRequester {
     Client(ClientRequestId),
     /// A put that is waiting for a get, because it depends on the key's current value.
     PendingPut(RequestId),
+    /// A put that is waiting for a read from every owner.
+    CompleteRead(RequestId),
     /// A range query that is waiting for a get to return the replicas' rows.
     Range(RequestId),
     /// A range query that is waiting for the get of one key on which the replicas disagree.
@@ -159,6 +161,9 @@ impl Coordinator {
                 return match requester {
                     GetRequester::PendingPut(put) => {
                         self.on_put(local, put, PutEvent::ReadCompleted(Err(error)));
+                    }
+                    GetRequester::CompleteRead(put) => {
+                        self.on_put(local, put, PutEvent::CompleteReadEnded(None))
                     }
                     GetRequester::Range(page) | GetRequester::Item(page) => {
                         self.on_range_event(local, page, Err(error));
@@ -542,6 +547,10 @@ impl Coordinator {
                 self.on_range_event(local, page, event);
             }
             GetRequester::PendingPut(put) => self.on_put(local, put, PutEvent::ReadCompleted(result)),
+            GetRequester::CompleteRead(put) => {
+                let found = result.ok().map(|object| (object, get.fsm.replicas_agree()));
+                self.on_put(local, put, PutEvent::CompleteReadEnded(found));
+            }
             GetRequester::Client(request_id) => {
                 let found = result.and_then(|object| get.to_result(local, object));
                 local.cx.stats.gets_failed += u64::from(found.is_err());
@@ -556,6 +565,10 @@ impl Coordinator {
         self.queries.retain(|_, pending| pending.get != id);
         let ShardContext { cx, cluster, .. } = local;
         cx.timers.cancel(get.deadline, Timer::Get(id));
+        // A CRDT write replicates everything that it has read.
+        if matches!(get.requester, GetRequester::PendingPut(_)) && get.hashed_key.key.is_crdt() {
+            return;
+        }
         for repair in get.fsm.read_repairs() {
             let stored = Bytes::from(repair.object.encode());
             if stored.len() as u64 > limits::MAX_STORED_OBJECT_BYTES {

@@ -25,7 +25,7 @@ use crate::export::PendingExport;
 use crate::forward::PendingForward;
 use crate::get::{PendingGet, Reading};
 use crate::list::PendingList;
-use crate::put::PendingPut;
+use crate::put::{PendingPut, PutQueues};
 use crate::range::PendingRange;
 
 pub use export::{ClientExport, ExportKind, hash_range_in};
@@ -43,6 +43,7 @@ pub struct Coordinator {
     /// versions, by request ID.
     queries: BTreeMap<RequestId, Reading>,
     puts: BTreeMap<RequestId, Box<PendingPut>>,
+    put_queues: PutQueues,
     forwards: BTreeMap<RequestId, PendingForward>,
     lists: BTreeMap<RequestId, PendingList>,
     ranges: BTreeMap<RequestId, PendingRange>,
@@ -66,7 +67,7 @@ impl Coordinator {
     /// late replies.
     pub fn in_flight(&self) -> usize {
         let reads = self.gets.len() + self.lists.len() + self.explains.len() + self.exports.len();
-        reads + self.puts.len() + self.forwards.len()
+        reads + self.puts.len() + self.put_queues.len() + self.forwards.len()
     }
 
     /// Returns `true` if new requests must be rejected because of load.

@@ -6,7 +6,8 @@
 //!
 //! # Admission
 //!
-//! A put that this node cannot coordinate promptly and safely is left to another owner.
+//! A put that this node cannot coordinate promptly and safely is left to another owner. CRDT commands on a
+//! busy key wait for the running put, and are then [combined](combine).
 //!
 //! # Response context
 //!
@@ -23,6 +24,9 @@
 //! ID so that late replies are ignored. A put that has written nothing yet restarts from the beginning,
 //! because even its local storage location may have changed.
 
+mod apply;
+mod combine;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -30,8 +34,8 @@ use gramme_api::{BucketDurability, BucketProperties, ClientPut, HashedKey, PutRe
 use gramme_base::planted;
 use gramme_cluster::{ClusterState, PartitionMap, QuorumSpec};
 use gramme_object::{
-    CommandContext, CommandOutcome, ConflictResolution, Freshness, Key, Mutation, MutationError,
-    MutationResult, NewVersion, Object, Replies, TimeBounds,
+    CommandOutcome, ConflictResolution, Freshness, Key, Mutation, MutationError, MutationResult, Object,
+    Replies, TimeBounds, WriteOp, limits,
 };
 use gramme_quorum::{
     Ack, ActorEpoch, GetError, GetOptions, PutAction, PutError, PutFsm, PutOptions, PutRequirements, Quorum,
@@ -49,6 +53,8 @@ use gramme_wire::peer::{
     self, Durability, ForwardReply, ForwardResult, Priority, ReplicaStatus, ReplyHeader, Write, WriteReply,
 };
 
+use self::apply::{apply_mutation, can_read_completely, is_amplified};
+pub(crate) use self::combine::PutQueues;
 use crate::dedup::{DedupResult, DedupWindow, PutId, PutRequester};
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
 use crate::get::GetRequester;
@@ -62,6 +68,8 @@ const DEDUP_GRACE_US: u64 = 5_000_000;
 const SHORT_CONTEXT_TIMEOUT_US: u64 = 100_000;
 /// How long an awaited disk sync may lag before new puts are rejected, in microseconds.
 const MAX_DISK_LAG_US: u64 = 1_000_000;
+/// How long a put waits for a read from every owner before it continues without it, in milliseconds.
+const COMPLETE_READ_TIMEOUT_MS: u32 = 500;
 /// The time to live of the reply to a forwarded put, in microseconds.
 const REPLY_TTL_US: u64 = 5_000_000;
 /// How many individual versions a writer's causal context may list before a put shortens it.
@@ -73,6 +81,9 @@ pub enum PutEvent {
     Started,
     /// The quorum read of the current value succeeded or failed.
     ReadCompleted(Result<Object, GetError>),
+    /// The read from every owner has ended. On success, contains the merged object and whether all owners had
+    /// the same versions.
+    CompleteReadEnded(Option<(Object, bool)>),
     /// Loading the put's key from local storage succeeded or failed.
     Loaded(Result<(), LoadFailed>),
     /// A replica acknowledged or failed the put's write, which resulted in this quorum action.
@@ -88,6 +99,8 @@ pub(crate) struct PendingPut {
     mutation: Option<Mutation>,
     /// The key's current value as read from R owners, if the put's mutation depends on it.
     current: Option<Object>,
+    /// What the put has learned from a read of every owner.
+    freshness: Freshness,
     properties: BucketProperties,
     /// Whether the put uses a sloppy quorum, in which fallback nodes may replace unreachable owners.
     sloppy: bool,
@@ -127,6 +140,16 @@ impl PendingPut {
             self.fsm.assign_fallback(position, local_id);
         }
         assign_fallbacks_for_unreachable(local, partition, &mut self.fsm, own_position);
+    }
+
+    /// Returns `true` if the put must read the current value before it is applied.
+    ///
+    /// The local replica is never enough, because it may have missed writes while this node was down,
+    /// isolated or merely slower than the other owners.
+    fn must_read(&self) -> bool {
+        self.mutation.as_ref().is_some_and(|mutation| {
+            mutation.depends_on_value() && !(mutation.is_additive() && planted!(CrdtTrustLocalReplica))
+        })
     }
 
     /// Returns `true` if the put's own version is the only live version of the key.
@@ -202,12 +225,19 @@ impl Coordinator {
         // The put may already have been abandoned.
         let Some(put) = self.puts.get_mut(&id) else { return };
         let action = match event {
-            PutEvent::Started if put.mutation.as_ref().is_some_and(Mutation::depends_on_value) => {
+            PutEvent::Started if put.must_read() => {
                 return self.read_for_put(local, id);
             }
             PutEvent::ReadCompleted(Err(error)) => return self.abandon_put(local.cx, id, error.into()),
             PutEvent::Started | PutEvent::ReadCompleted(Ok(_)) => {
                 put.current = if let PutEvent::ReadCompleted(Ok(found)) = event { Some(found) } else { None };
+                return local.store.load_for_put(local.cx, &put.hashed_key, id);
+            }
+            PutEvent::CompleteReadEnded(found) => {
+                put.freshness = Freshness::Partial;
+                if let Some((object, is_unanimous)) = found {
+                    (put.current, put.freshness) = (Some(object), Freshness::Complete { is_unanimous });
+                }
                 return local.store.load_for_put(local.cx, &put.hashed_key, id);
             }
             PutEvent::Loaded(Err(LoadFailed)) => return self.abandon_put(local.cx, id, PutError::Disk),
@@ -217,7 +247,7 @@ impl Coordinator {
                 return self.abandon_put(local.cx, id, PutError::Overloaded);
             }
             PutEvent::Loaded(Ok(())) => match apply_mutation(local, put) {
-                Ok(CommandOutcome::NeedsQuorumRead) => return self.read_for_put(local, id),
+                Ok(CommandOutcome::WantsCompleteRead) => return self.read_completely(local, id),
                 Ok(CommandOutcome::Unchanged(replies)) => {
                     return self.complete_unwritten(
                         local.cx,
@@ -230,6 +260,7 @@ impl Coordinator {
                     // A touch arrives without a value, but now holds the value in memory.
                     let bytes = put.write.as_ref().map_or(0, |prepared| prepared.object.len());
                     put.memory = self.memory.acquire(bytes);
+                    self.put_queues.record_write(put.put_id, bytes);
                     PutAction::Wait
                 }
                 Err(PutError::DiskFull) if shares_ownership(local, put.hashed_key.partition) => {
@@ -279,6 +310,9 @@ impl Coordinator {
             Ok(put) => put,
             Err(error) => return local.cx.reply(request_id, Response::Put(Err(error.into()))),
         };
+        if matches!(&put.mutation.op, WriteOp::Commands(commands) if commands.len() > limits::MAX_COMMANDS) {
+            return local.cx.reply(request_id, Response::Put(Err(MutationError::TooManyCommands.into())));
+        }
         let hashed_key = local.cluster.map.hash_key(put.key.clone());
         if planted!(ForwardDuplicate) && !local.store.owns(hashed_key.partition) {
             let _ = self.register_put(local.cx, put_id, &put, requester);
@@ -293,7 +327,7 @@ impl Coordinator {
             return self.complete(local.cx, put_id, Err(PutError::ReadOnly));
         }
         match self.check_can_coordinate(local, &hashed_key, &put) {
-            Ok(()) => self.start_put(local, put_id, hashed_key, put),
+            Ok(()) => self.start_or_queue_put(local, put_id, hashed_key, put),
             Err(_) => self.start_forward(local, put_id, hashed_key, put),
         }
     }
@@ -420,6 +454,7 @@ impl Coordinator {
             memory: self.memory.acquire(mutation.size()),
             mutation: Some(mutation),
             current: None,
+            freshness: Freshness::Quorum,
             applied_at_ms: 0,
             properties,
             sloppy: options.sloppy.unwrap_or(properties.sloppy),
@@ -462,9 +497,35 @@ impl Coordinator {
     fn read_for_put(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(put) = self.puts.get(&id) else { return };
         let timeout_ms = (put.deadline.since(local.cx.now.monotonic) / 1_000) as u32;
-        let (key, read_options) =
-            (put.hashed_key.key.clone(), GetOptions { timeout_ms, ..put.read_options.clone() });
-        self.start_get(local, GetRequester::PendingPut(id), key, &read_options);
+        let mut options = GetOptions { timeout_ms, ..put.read_options.clone() };
+        // Reading must not make a write that can merge with unobserved ones less available than W requires.
+        if put.mutation.as_ref().is_some_and(Mutation::is_additive) {
+            let (replicas, bucket) = (local.cluster.map.replication_factor(), &put.properties);
+            let smaller = |read: Quorum, bucket_read, write: Quorum, bucket_write| match (
+                read.resolve(replicas, bucket_read),
+                write.resolve(replicas, bucket_write),
+            ) {
+                (Ok(read), Ok(write)) if write < read => Quorum::Count(write),
+                _ => read,
+            };
+            options.r = smaller(options.r, bucket.r, put.options.w, bucket.w);
+            options.pr = smaller(options.pr, bucket.pr, put.options.pw, bucket.pw);
+            options.sloppy = options.sloppy.or(put.options.sloppy);
+        }
+        self.start_get(local, GetRequester::PendingPut(id), put.hashed_key.key.clone(), &options);
+    }
+
+    /// Starts a read from every owner, which lets a put compact the metadata of a CRDT key.
+    fn read_completely(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(put) = self.puts.get(&id) else { return };
+        if !can_read_completely(local, put.hashed_key.partition) {
+            return self.on_put(local, id, PutEvent::CompleteReadEnded(None));
+        }
+        let remaining_ms = (put.deadline.since(local.cx.now.monotonic) / 1_000) as u32;
+        let timeout_ms = COMPLETE_READ_TIMEOUT_MS.min(remaining_ms / 4);
+        let (r, pr, sloppy) = (Quorum::All, Quorum::All, Some(false));
+        let options = GetOptions { r, pr, timeout_ms, sloppy, ..GetOptions::default() };
+        self.start_get(local, GetRequester::CompleteRead(id), put.hashed_key.key.clone(), &options);
     }
 
     /// Handles a replica's reply to a put.
@@ -582,7 +643,7 @@ impl Coordinator {
 
     /// Handles the expiry of a put's deadline.
     pub fn on_put_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(put) = self.puts.get_mut(&id) else { return };
+        let Some(put) = self.puts.get_mut(&id) else { return self.on_queued_put_deadline(local.cx, id) };
         if put.write.is_none() {
             // The key was never loaded, so nothing was written.
             return self.abandon_put(local.cx, id, PutError::Disk);
@@ -629,6 +690,9 @@ impl Coordinator {
         put_id: PutId,
         outcome: Result<ForwardResult, PutError>,
     ) {
+        if self.put_queues.is_running(put_id) {
+            return self.complete_batch(cx, put_id, outcome);
+        }
         let mut requesters = self.dedup.complete(put_id, &outcome);
         let last = requesters.pop();
         requesters.into_iter().for_each(|requester| send_outcome(cx, requester, outcome.clone()));
@@ -695,14 +759,26 @@ impl Coordinator {
             return;
         };
         let timeout_ms = (deadline.since(local.cx.now.monotonic) / 1_000) as u32;
-        let (key, options) = (hashed_key.key.clone(), PutOptions { timeout_ms, ..options });
+        let (key, options) = (hashed_key.key, PutOptions { timeout_ms, ..options });
         let put = peer::Put { key, mutation, options, read_options };
-        let hashed_key = local.cluster.map.hash_key(hashed_key.key);
+        self.start_again(local, put_id, put, rejection);
+    }
+
+    /// Starts a put that was admitted earlier, or leaves it to another owner if this node has a `rejection`
+    /// for it or can no longer coordinate it.
+    fn start_again(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        put_id: PutId,
+        put: peer::Put,
+        rejection: Option<PutError>,
+    ) {
+        let hashed_key = local.cluster.map.hash_key(put.key.clone());
         match rejection.map_or_else(|| self.check_can_coordinate(local, &hashed_key, &put), Err) {
             Ok(()) => self.start_put(local, put_id, hashed_key, put),
             // Let the forwarding node try another owner. If this node forwarded the put, it could loop back
             // to that node, which is waiting for it.
-            Err(error) if put_id.origin != local.cx.local_id().0 => {
+            Err(error) if put_id.origin != local.cx.local_id().0 || self.put_queues.is_combined(put_id) => {
                 self.complete(local.cx, put_id, Err(error));
             }
             Err(_) => self.start_forward(local, put_id, hashed_key, put),
@@ -754,98 +830,10 @@ fn reschedule(cx: &mut StepContext, id: RequestId, put: &mut PendingPut, delay_u
     cx.timers.set(put.deadline, Timer::Put(id));
 }
 
-/// Returns `true` if a small CRDT command would replicate a much larger value.
-///
-/// Such commands can arrive faster than the network can send the resulting writes.
-fn is_amplified(local: &ShardContext<'_>, put: &PendingPut) -> bool {
-    let request_bytes = put.mutation.as_ref().map_or(0, Mutation::size);
-    let siblings =
-        local.store.cached(&put.hashed_key).into_iter().flat_map(|cached| cached.object.siblings().iter());
-    let stored: usize =
-        siblings.filter_map(|(_, sibling)| Some(sibling.content.as_ref()?.as_bytes().len())).sum();
-    put.hashed_key.key.is_crdt() && stored > 2 * request_bytes + (16 << 10)
-}
-
 /// Returns `true` if both this node and another node own the partition.
 fn shares_ownership(local: &ShardContext<'_>, partition: PartitionId) -> bool {
     local.store.owns(partition)
         && local.cluster.map.layout().other_owners(partition, local.cx.local_id()).next().is_some()
-}
-
-/// Applies a put's mutation to the newest local state of its key, which must be loaded.
-fn apply_mutation(local: &mut ShardContext<'_>, put: &mut PendingPut) -> Result<CommandOutcome, PutError> {
-    let ShardContext { cx, cluster, store } = local;
-    let object = store.cached(&put.hashed_key).map(|cached| Arc::clone(&cached.object));
-    let (Some(mut object), Some(mutation)) = (object, put.mutation.take()) else {
-        debug_assert!(false, "put was applied twice, or its key is not loaded");
-        return Err(PutError::Disk);
-    };
-    if cx.commits.is_over_hard_limit(&cx.limits) {
-        return Err(PutError::Overloaded);
-    }
-    // If the result does not fit on this node's disk, another owner needs the mutation.
-    let if_low_on_space =
-        (!cx.has_disk_space_for(SpaceUse::Adds)).then(|| (Arc::clone(&object), mutation.clone()));
-    let (partition, local_id, is_read) = (put.hashed_key.partition, cx.local_id(), put.current.is_some());
-    if let Some(found) = put.current.take().filter(|_| !planted!(TrustLocalReplica)) {
-        // A version that was seen locally and is not live was superseded, even if another replica still
-        // returns it.
-        let is_new = |dot: &_| object.versions().is_live(*dot) || !store.has_seen(partition, *dot);
-        let found = found.filter_versions(is_new);
-        Arc::make_mut(&mut object).merge(&found);
-    }
-    let (time, policy) = (cluster.clock.time(cx.now), put.properties.policy());
-    put.applied_at_ms = time.earliest;
-    cx.observe_timestamp(object.newest_timestamp(), time.now);
-    let new_version = NewVersion {
-        dot: store.next_dot(cx, partition),
-        stamp: cx.next_timestamp(time.now),
-        random: cx.random(),
-    };
-    let outcome = if put.hashed_key.key.is_crdt() {
-        let stable_before_ms =
-            || cluster.stable_before(local_id, partition).min(store.stable_before(partition));
-        let stable_before_ms = if object.versions().is_empty() { stable_before_ms() } else { 0 };
-        let is_in_all_sets = cluster.map.is_in_all_sets(partition, local_id);
-        let freshness = if is_read {
-            Freshness::Quorum
-        } else if is_in_all_sets {
-            Freshness::Local
-        } else {
-            Freshness::Unknown
-        };
-        let outcome = object.apply_commands(
-            &mutation,
-            CommandContext {
-                time,
-                new_version,
-                freshness,
-                stable_before_ms,
-                ttl: policy.ttl,
-                max_collection_bytes: cx.limits.collection_bytes,
-            },
-        );
-        put.mutation = matches!(outcome, Ok(CommandOutcome::NeedsQuorumRead)).then_some(mutation);
-        outcome
-    } else {
-        object
-            .apply(mutation, policy, time, || new_version)
-            .map(|result| CommandOutcome::Changed(result, Vec::new()))
-    };
-    if let (Some((old, mutation)), Ok(CommandOutcome::Changed(result, _))) = (if_low_on_space, &outcome)
-        && !cx.has_disk_space_for(SpaceUse::of(&old, &result.state))
-    {
-        store.release_dot(partition);
-        put.mutation = Some(mutation);
-        return Err(PutError::DiskFull);
-    }
-    if !matches!(outcome, Ok(CommandOutcome::Changed(..))) {
-        store.release_dot(partition);
-    }
-    // Another owner may have a correct clock.
-    outcome.map_err(|rejection| {
-        if rejection == MutationError::ClockSkew { PutError::ClockSkew } else { rejection.into() }
-    })
 }
 
 /// Stores a key's new state locally and sends it to the other replicas.
@@ -959,7 +947,11 @@ fn send_outcome(cx: &mut StepContext, requester: PutRequester, outcome: Result<F
             let status = if outcome.is_ok() { ReplicaStatus::DoneBuffered } else { ReplicaStatus::Rejected };
             // The owner's partition state is reported in replies to reads and writes instead.
             let header = empty_header(status);
-            let message = PeerMessage::ForwardReply(Box::new(ForwardReply { header, outcome }));
+            let message = PeerMessage::ForwardReply(Box::new(ForwardReply {
+                header,
+                timestamp: cx.timestamp(),
+                outcome,
+            }));
             cx.send(node, id, REPLY_TTL_US, message);
         }
     }

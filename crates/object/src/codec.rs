@@ -14,7 +14,7 @@
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 use gramme_vclock::{Actor, Context, Dot, VersionSet};
 
-use crate::crdt_state::CrdtState;
+use crate::crdt_layout::EncodedState;
 use crate::{Content, ContentError, Object, Sibling, Timestamp};
 
 /// The version of the object encoding. No other version exists yet.
@@ -163,7 +163,7 @@ fn decode_sibling(bytes: &Bytes, rest: &mut &[u8]) -> Result<(Dot, Sibling), Dec
     *rest = after;
     let content = match flags & !(FLAG_EXPIRES | FLAG_PAST) {
         0 => Some(Content::from_bytes(bytes.slice_ref(content))?),
-        FLAG_CRDT => Some(CrdtState::validate(Content::from_bytes(bytes.slice_ref(content))?)?),
+        FLAG_CRDT => Some(EncodedState::validate(Content::from_bytes(bytes.slice_ref(content))?)?),
         FLAG_TOMBSTONE if content.is_empty() => None,
         _ => return Err(DecodeError::Malformed),
     };

@@ -3,12 +3,16 @@
 
 use gramme_base::planted;
 
-use crate::command::CommandExecutor;
-use crate::crdt_state::{CrdtState, WriteOrigin};
+use crate::crdt_element::WriteOrigin;
+use crate::crdt_executor::CommandExecutor;
+use crate::crdt_state::CrdtState;
 use crate::{
     Command, ConflictResolution, Mutation, MutationError, MutationResult, NewVersion, Object, Replies,
     Sibling, TimeBounds, Timestamp, WriteOp, limits, write_id,
 };
+
+/// The number of writers in a key's state from which a new writer tries to remove the idle ones.
+const MAX_WRITERS: usize = 16;
 
 /// The coordinator's inputs to a CRDT write: the time, the new version's identity, how current its copy of
 /// the key is, and limits.
@@ -18,6 +22,8 @@ pub struct CommandContext {
     /// The unique ID (dot) and timestamp of the version that a CRDT write creates. Its dot is used only if
     /// the key changes.
     pub new_version: NewVersion,
+    /// The ID of the coordinating node.
+    pub node: u64,
     pub freshness: Freshness,
     /// The time up to which this node has received all writes to the key, in Unix milliseconds. 0 if unknown.
     pub stable_before_ms: u64,
@@ -27,37 +33,40 @@ pub struct CommandContext {
     pub max_collection_bytes: usize,
 }
 
-/// How up to date the coordinator's copy of a key is, which determines whether a CRDT write needs a quorum
-/// read first.
+/// What the coordinator knows about the other replicas of a key, which determines whether a CRDT write may
+/// compact the key's metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    /// The coordinator's copy of the key may lack any write, because the coordinator is a fallback node or is
-    /// still receiving the partition.
-    Unknown,
-    /// The coordinator's local state of the key includes every write, unless one is in flight or a message
-    /// was lost.
-    Local,
-    /// The coordinator's copy of the key includes the result of a quorum read that has just completed.
+    /// The coordinator has not tried to read the key from every owner.
     Quorum,
+    /// The coordinator cannot read the key from every owner.
+    Partial,
+    /// The coordinator has just read the key from every owner, and no other node held data for them. Its copy
+    /// includes every write that was acknowledged before the read.
+    Complete {
+        /// Whether all owners had the same versions as the coordinator has now.
+        is_unanimous: bool,
+    },
 }
 
-/// The result of applying CRDT commands to a key: changed, unchanged, or a quorum read is needed first.
+/// The result of applying CRDT commands to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "the large variant is the common case")]
 pub enum CommandOutcome {
-    /// The CRDT write must first read the key from R owners, because stale local state could affect its
-    /// result. Read the key from R owners and retry the write.
-    NeedsQuorumRead,
+    /// The write could compact the metadata of earlier actors if the key were read from every owner. Apply it
+    /// again with [`Freshness::Complete`] or [`Freshness::Partial`].
+    WantsCompleteRead,
     /// The commands did not change the key.
     Unchanged(Replies),
     Changed(MutationResult, Replies),
 }
 
 impl Object {
-    /// Applies a write to a CRDT key by merging its versions and running the write's commands, or reports
-    /// that a quorum read is needed first.
+    /// Applies a write to a CRDT key by merging its versions and running the write's commands.
     ///
-    /// Puts, deletes and touches are converted to commands.
+    /// Puts, deletes and touches are converted to commands. If the write
+    /// [depends on the current value](Mutation::depends_on_value), the object must include the result of a
+    /// quorum read.
     ///
     /// # Errors
     /// Returns [`MutationError`] if the write is rejected. None of the commands takes effect.
@@ -66,8 +75,15 @@ impl Object {
         mutation: &Mutation,
         command_context: CommandContext,
     ) -> Result<CommandOutcome, MutationError> {
-        let CommandContext { time, new_version, freshness, stable_before_ms, ttl, max_collection_bytes } =
-            command_context;
+        let CommandContext {
+            time,
+            new_version,
+            node,
+            freshness,
+            stable_before_ms,
+            ttl,
+            max_collection_bytes,
+        } = command_context;
         let commands = match &mutation.op {
             WriteOp::Put(content) => &[Command::set(content.clone(), mutation.expiry)],
             WriteOp::Delete => &[Command::Delete],
@@ -79,9 +95,7 @@ impl Object {
         let timestamp =
             if next.exceeds_max_skew(time.now) { new_version.stamp } else { new_version.stamp.max(next) };
         let origin = WriteOrigin { actor: new_version.dot.actor, timestamp };
-        let overwrites = commands
-            .first()
-            .is_some_and(|first| matches!(first, Command::Set { .. }) && !first.depends_on_value());
+        let overwrites = commands.first().is_some_and(Command::overwrites);
         // If no version exists, all older writes were deleted or expired, but another owner may still store
         // them.
         let cleared_at = Timestamp::from_millis(if planted!(CrdtNoClearAfterGc) {
@@ -90,23 +104,25 @@ impl Object {
             stable_before_ms.min(time.now)
         });
         let mut crdt = if overwrites { None } else { self.merged_crdt() }
-            .unwrap_or_else(|| CrdtState::with_cleared_at(cleared_at));
+            .unwrap_or_else(|| CrdtState::cleared(WriteOrigin::first_at(cleared_at)));
         crdt.clamp_timestamps(timestamp);
-        // Another owner may have extended the deadline.
-        let has_expired = crdt.has_expired(timestamp.millis()) && !planted!(CrdtTrustLocalExpiry);
+        let has_too_many_writers = crdt.writers().len() >= MAX_WRITERS
+            && crdt.writers().iter().all(|writer| writer.actor != origin.actor);
+        // A writer without elements is the only record that its elements were removed. It is needed until no
+        // owner can write a version that still has them.
+        if has_too_many_writers
+            && (freshness == Freshness::Complete { is_unanimous: true } || planted!(CrdtForgetWriters))
+        {
+            crdt.remove_idle_writers(|_| true);
+        }
         // With a slow wall clock, a deadline could precede the elements that it should expire.
         let now = if planted!(CrdtTtlFromClock) { time.now } else { timestamp.millis() };
-        let mut executor = CommandExecutor { state: crdt, origin, ttl, now, is_changed: false };
+        let may_take_over = matches!(freshness, Freshness::Complete { .. }) || planted!(CrdtTakeOverEarly);
+        let mut executor =
+            CommandExecutor { node, ttl, may_take_over, ..CommandExecutor::new(crdt, origin, now) };
         let replies: Replies = commands.iter().map(|command| executor.run(command)).collect();
         if mutation.has_expiry_for_commands() && replies.iter().any(Result::is_ok) {
             let _ = executor.run(&Command::expire(mutation.expiry));
-        }
-        let is_behind = mutation.context.as_ref().is_some_and(|read| !self.context().includes(read));
-        let is_blind = freshness == Freshness::Unknown && !overwrites;
-        if freshness != Freshness::Quorum
-            && (has_expired || is_behind || is_blind || replies.iter().any(Result::is_err))
-        {
-            return Ok(CommandOutcome::NeedsQuorumRead);
         }
         if !executor.is_changed {
             return if mutation.op == WriteOp::Touch {
@@ -115,7 +131,10 @@ impl Object {
                 Ok(CommandOutcome::Unchanged(replies))
             };
         }
-        let (content, expires_at_ms) = executor.state.into_version(origin);
+        if freshness == Freshness::Quorum && (has_too_many_writers || executor.wants_takeover) {
+            return Ok(CommandOutcome::WantsCompleteRead);
+        }
+        let (content, expires_at_ms) = executor.into_version();
         let bytes = content.as_ref().map_or(0, |content| content.body().len());
         // Merges can grow a key beyond the limit, and a restore must be able to write such a key back.
         let limit = if commands.first() == Some(&Command::Delete) {
@@ -140,7 +159,7 @@ impl Object {
         Ok(CommandOutcome::Changed(MutationResult { dot: new_version.dot, context, state, delta }, replies))
     }
 
-    /// Checks the preconditions, the command count and the expiry time of a write to a CRDT key before its
+    /// Checks the preconditions and the expiry time of a write to a CRDT key before its
     /// commands run.
     fn check_write(
         &self,
@@ -153,9 +172,6 @@ impl Object {
             mutation.condition.check_write(&visible)?;
         }
         match &mutation.op {
-            WriteOp::Commands(commands) if commands.len() > limits::MAX_COMMANDS => {
-                Err(MutationError::TooManyCommands)
-            }
             WriteOp::Put(_) | WriteOp::Touch
                 if mutation.expiry.expires_at(ttl, time.now).is_some_and(|at| at <= time.now) =>
             {

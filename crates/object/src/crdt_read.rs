@@ -6,7 +6,9 @@
 use gramme_base::planted;
 use gramme_vclock::{Context, VersionSet};
 
-use crate::crdt_state::{CrdtState, Kind, NEVER};
+use crate::crdt_element::{Kind, NEVER};
+use crate::crdt_layout::EncodedState;
+use crate::crdt_state::CrdtState;
 use crate::{Content, Key, Object, Sibling, Timestamp};
 
 /// How long an expired string's bytes are retained if its key cannot be garbage-collected yet, in
@@ -16,8 +18,12 @@ const EXPIRED_VALUE_RETENTION_MS: u64 = 3_600_000;
 impl Object {
     /// Returns the merged CRDT state of all versions, or `None` if there are no versions.
     pub(crate) fn merged_crdt(&self) -> Option<CrdtState> {
-        let states = self.siblings().iter().map(|(dot, sibling)| CrdtState::from_sibling(dot.actor, sibling));
-        states.reduce(|one, other| if planted!(CrdtNoMerge) { other } else { one.merge(other) })
+        let skipped = if planted!(CrdtNoMerge) { self.siblings().len().saturating_sub(1) } else { 0 };
+        CrdtState::merge(self.crdt_versions().skip(skipped).collect())
+    }
+
+    fn crdt_versions(&self) -> impl Iterator<Item = EncodedState> {
+        self.siblings().iter().map(|(dot, sibling)| EncodedState::from_sibling(dot.actor, sibling))
     }
 
     /// Returns `true` if the object has no version, or a single plain (non-CRDT) value or tombstone.
@@ -34,14 +40,17 @@ impl Object {
     /// Returns `None` if the value expires within that interval. The other versions become placeholder
     /// tombstones that delete nothing, because ETags and preconditions need their dots.
     pub(crate) fn crdt_value_at(mut self, earliest: u64, latest: u64) -> Option<Self> {
-        let mut state = self.merged_crdt().unwrap_or_default();
+        let Some(mut state) = self.merged_crdt() else { return Some(self) };
         state.expire(if planted!(ReturnExpired) { 0 } else { earliest });
         let kind = state.kind();
         if kind.is_some() && earliest < latest && state.has_expired(latest) {
             return None;
         }
-        let content =
-            kind.and_then(|kind| if kind == Kind::String { state.string() } else { Some(state.encode()) });
+        let content = kind.and_then(|kind| match (kind, self.siblings()) {
+            (Kind::String, _) => state.string(),
+            (_, [(_, only)]) if state.has_entries_of_one_version() => only.content.clone(),
+            _ => Some(state.encode()),
+        });
         let expires_at_ms = kind.map(|_| state.deadline()).filter(|deadline| *deadline != NEVER);
         let placeholder = Sibling {
             timestamp: Timestamp::default(),
@@ -112,10 +121,11 @@ impl Object {
             return Self::new();
         }
         let mut remaining = self.siblings().to_vec();
-        if remaining.len() > 1 {
-            let merged = self.merged_crdt().unwrap_or_default();
+        if remaining.len() > 1
+            && let Some(cleared_before) = self.crdt_versions().map(|version| version.cleared_before).max()
+        {
             remaining.retain(|(dot, sibling)| {
-                CrdtState::from_sibling(dot.actor, sibling).has_writes_after_clear(&merged)
+                EncodedState::from_sibling(dot.actor, sibling).has_writes_from(cleared_before)
             });
         }
         if remaining.len() > 1 {

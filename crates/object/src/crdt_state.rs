@@ -1,457 +1,492 @@
 //! The CRDT state for strings, counters, hashes and sets (`docs/crdts.md`).
 //!
 //! Two nodes may update one key concurrently. With last-write-wins, an increment or a set member would be
-//! lost. Each version therefore holds the whole value as a map of elements, each with its actor and
-//! timestamp, and concurrent states are merged. A state includes everything that it supersedes, so the store
-//! can replicate, replace or collect a version without inspecting it.
+//! lost. Each version therefore holds the whole value as [elements](crate::crdt_element), each with its actor
+//! and timestamp, and concurrent versions are merged. A version includes everything that it supersedes, so
+//! the store can replicate, replace or collect it without inspecting it.
 //!
 //! The merge is that of an observed-remove set without tombstones (Bieniusa et al., 2012), with timestamps in
-//! place of counters. `cleared_at` is an extension: it lets a delete remove writes that it has not observed,
-//! as a logout requires.
+//! place of counters. `cleared_before` is an extension: it lets a delete remove writes that it has not
+//! observed, as a logout requires.
 //!
-//! ```text
-//! u64 cleared_at | u32 actors | (u64 actor, u64 observed, u32 elements, (key, u64 timestamp, value)*)*
-//! ```
+//! The merge is lazy. [`CrdtState`] keeps the versions [encoded](crate::crdt_layout), merges a field or
+//! member when it is accessed, and holds changes in an overlay. A command on one of n fields therefore takes
+//! O(log n) time, and encoding the result mostly copies bytes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use gramme_base::{Codec, DecodeError, planted};
+use gramme_base::planted;
 use gramme_vclock::Actor;
 
-use crate::{Content, Sibling, Timestamp, Value, limits, parse_integer};
+use crate::crdt_element::{self, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
+use crate::crdt_layout::{EncodedState, Encoder, entry_name, has_writers_below};
+use crate::{Content, Sibling, Timestamp, limits};
 
-/// The expiry time of a key that never expires.
-pub(crate) const NEVER: u64 = u64::MAX;
-/// The maximum number of past writers (actors) that an encoded CRDT state remembers although it no longer
-/// holds any of their data.
-const MAX_IDLE_ACTORS: usize = 32;
-
-/// The mergeable state of a CRDT key: its elements and the causal metadata needed to merge them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// The merged state of a CRDT key, with the changes of the current write.
+#[derive(Clone, Debug)]
 pub(crate) struct CrdtState {
-    /// The timestamp up to which all data in a CRDT value is deleted, including writes that this replica has
-    /// not observed.
-    cleared_at: Timestamp,
-    /// The latest write timestamp that this CRDT state has observed from each writer (actor). Its elements up
-    /// to that timestamp are either stored or removed.
-    observed: BTreeMap<Actor, Timestamp>,
-    /// The elements of a CRDT value, holding the latest one from each writer (actor) for each element key.
-    elements: BTreeMap<(ElementKey, Actor), Element>,
+    /// All writes that precede this one are deleted, including those that this replica has not observed.
+    cleared_before: WriteOrigin,
+    writers: Vec<Writer>,
+    /// The elements of the key itself: its string, counts and deadline.
+    key_elements: Vec<Element>,
+    /// The data type of the entries, if there are any.
+    entry_kind: Kind,
+    /// The concurrent versions whose entries are merged on access. `writers` starts with the writers of the
+    /// first one.
+    versions: Vec<EncodedState>,
+    /// The entries that override those of `versions`. A removed entry has no elements.
+    changes: BTreeMap<Bytes, Vec<Element>>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ElementKey {
-    /// The contents of a string value.
-    Value,
-    /// The CRDT element that holds the sum of one writer's increments to a counter.
-    Count,
-    Field(Bytes),
-    FieldCount(Bytes),
-    Member(Bytes),
-    /// A CRDT element that marks a counter as deleted by subtracting its value, so that a sum of 0 means that
-    /// the key is absent.
-    ///
-    /// The marker's instant is the key's deadline unless a `Deadline` element exists.
-    CounterReset,
-    Deadline,
+/// A hash field or set member in the merged state.
+enum Entry<'a> {
+    /// An entry on which all versions agree, and that can be copied to the merged encoding.
+    Encoded(&'a [u8]),
+    Decoded(&'a [u8], Vec<Element>),
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Element {
-    /// The timestamp of the write that stored this CRDT element. For a count, the timestamp of its first
-    /// increment.
-    timestamp: Timestamp,
-    value: ElementValue,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ElementValue {
-    Empty,
-    Content(Content),
-    Bytes(Bytes),
-    /// The running total of one writer's (actor's) increments to a CRDT counter. Wider than a counter,
-    /// because one actor may keep adding while another subtracts.
-    Total(i128),
-    /// A time stored in a CRDT element, in Unix milliseconds.
-    Instant(u64),
-}
-
-gramme_base::enums! {
-    ElementKey { Value = 0, Count = 1, Field(name) = 2, FieldCount(name) = 3, Member(name) = 4, CounterReset = 5, Deadline = 6 }
-    ElementValue { Empty = 0, Content(content) = 1, Bytes(bytes) = 2, Total(total) = 3, Instant(millis) = 4 }
-}
-gramme_base::structs! { Element { timestamp: Timestamp, value: ElementValue } }
-
-/// The encoded form of a CRDT state: the time of its last delete, then each writer with its latest observed
-/// timestamp and its elements.
-type EncodedState = (Timestamp, Vec<((Actor, Timestamp), Vec<(ElementKey, Element)>)>);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
-    String,
-    Hash,
-    Set,
-}
-
-/// The writer ID (actor) and timestamp of a new CRDT write.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct WriteOrigin {
-    pub(crate) actor: Actor,
-    pub(crate) timestamp: Timestamp,
-}
-
-impl ElementKey {
-    const fn kind(&self) -> Option<Kind> {
-        match self {
-            Self::Value | Self::Count | Self::CounterReset => Some(Kind::String),
-            Self::Field(_) | Self::FieldCount(_) => Some(Kind::Hash),
-            Self::Member(_) => Some(Kind::Set),
-            Self::Deadline => None,
-        }
-    }
-
-    const fn accepts(&self, data: &ElementValue) -> bool {
-        matches!(
-            (self, data),
-            (Self::Value, ElementValue::Content(_))
-                | (Self::Field(_), ElementValue::Bytes(_))
-                | (Self::Count | Self::FieldCount(_), ElementValue::Total(_))
-                | (Self::Member(_), ElementValue::Empty)
-                | (
-                    Self::CounterReset | Self::Deadline,
-                    ElementValue::Instant(..=limits::MAX_EXPIRY_MS | NEVER)
-                )
-        )
-    }
-}
-
-impl CrdtState {
-    /// Creates an empty CRDT state that treats all writes with a timestamp up to `cleared_at` as deleted.
-    pub(crate) fn with_cleared_at(cleared_at: Timestamp) -> Self {
-        Self { cleared_at, ..Self::default() }
-    }
-
-    // Merging.
-
-    /// Merges two concurrent CRDT states.
-    ///
-    /// An element on only one side is kept unless the other side has observed it. An element on both sides is
-    /// taken from the side with the later observed timestamp for its actor.
-    pub(crate) fn merge(mut self, mut other: Self) -> Self {
-        let is_unobserved = |observed: &BTreeMap<Actor, Timestamp>, actor: &Actor, element: &Element| {
-            observed.get(actor).is_none_or(|observed| *observed < element.timestamp)
-                || planted!(CrdtKeepRemoved)
-        };
-        self.elements.retain(|id, ours| match other.elements.remove(id) {
-            Some(theirs) => {
-                if other.observed.get(&id.1) > self.observed.get(&id.1) {
-                    *ours = theirs;
-                }
-                true
-            }
-            None => is_unobserved(&other.observed, &id.1, ours),
-        });
-        let unobserved =
-            other.elements.into_iter().filter(|(id, theirs)| is_unobserved(&self.observed, &id.1, theirs));
-        self.elements.extend(unobserved);
-        for (actor, theirs) in other.observed {
-            let ours = self.observed.entry(actor).or_default();
-            *ours = theirs.max(*ours);
-        }
-        self.cleared_at = self.cleared_at.max(other.cleared_at);
-        self.elements
-            .retain(|_, element| element.timestamp > self.cleared_at || planted!(CrdtDeleteObservedOnly));
-        self
-    }
-
-    /// Removes the CRDT elements that have expired at `now` (in Unix milliseconds). Runs before every read
-    /// and command.
-    pub(crate) fn expire(&mut self, now: u64) {
-        if self.has_expired(now) {
-            // Treat expiry as a delete at the deadline.
-            let end = Timestamp::from_millis(self.deadline()).prev();
-            self.elements
-                .retain(|(name, _), element| *name != ElementKey::Deadline && element.timestamp > end);
-            self.cleared_at =
-                if planted!(CrdtExpireObservedOnly) { self.cleared_at } else { self.cleared_at.max(end) };
-        }
-        // Keep only the newest data type. Several types can coexist only after concurrent writes.
-        let (newest, exists) = (self.newest_kind(), self.kind().is_some() || planted!(CrdtKeepDeadline));
-        self.elements.retain(|(name, _), _| name.kind().map_or(exists, |kind| Some(kind) == newest));
-    }
-
-    /// Returns `true` if this CRDT state has observed a write later than the time at which `other` was
-    /// cleared.
-    pub(crate) fn has_writes_after_clear(&self, other: &Self) -> bool {
-        self.observed.values().any(|observed| *observed > other.cleared_at)
-    }
-
-    // Reading.
-
-    fn elements_for(&self, name: &ElementKey) -> impl Iterator<Item = (Actor, &Element)> + use<'_> {
-        let all = self.elements.range((name.clone(), Actor(0))..=(name.clone(), Actor(u64::MAX)));
-        all.map(|((_, actor), element)| (*actor, element))
-    }
-
-    pub(crate) fn has(&self, name: &ElementKey) -> bool {
-        self.elements_for(name).next().is_some()
-    }
-
-    /// Returns the most recently written value of the CRDT element `name`, such as a hash field, among all
-    /// writers.
-    fn latest_value(&self, name: &ElementKey) -> Option<&ElementValue> {
-        self.elements_for(name)
-            .max_by_key(|(_, element)| element.timestamp)
-            .map(|(_, element)| &element.value)
-    }
-
-    /// Returns the data type (string, hash or set) of the newest element in the CRDT state.
-    fn newest_kind(&self) -> Option<Kind> {
-        let kinds =
-            self.elements.iter().filter_map(|((name, _), element)| Some((element.timestamp, name.kind()?)));
-        kinds.max().map(|(_, kind)| kind)
-    }
-
-    /// Returns a CRDT key's data type (string, hash or set), or `None` if the key is absent. Takes
-    /// O(elements) time.
-    pub(crate) fn kind(&self) -> Option<Kind> {
-        let is_reset = || self.has(&ElementKey::CounterReset) && self.number(None) == Some(0);
-        self.newest_kind().filter(|kind| *kind != Kind::String || !is_reset())
-    }
-
-    /// Returns the latest time that any writer stored in the CRDT element `name`, in Unix milliseconds.
-    pub(crate) fn latest_instant(&self, name: &ElementKey) -> Option<u64> {
-        let instant = |(_, element): (_, &Element)| match element.value {
-            ElementValue::Instant(millis) => Some(millis),
-            _ => None,
-        };
-        self.elements_for(name).filter_map(instant).max()
-    }
-
-    /// Returns the key's expiry time in Unix milliseconds, or `NEVER`.
-    pub(crate) fn deadline(&self) -> u64 {
-        let reset_deadline = || {
-            self.latest_instant(&ElementKey::CounterReset)
-                .filter(|_| self.newest_kind() == Some(Kind::String))
-        };
-        self.latest_instant(&ElementKey::Deadline).or_else(reset_deadline).unwrap_or(NEVER)
-    }
-
-    pub(crate) fn has_expired(&self, now: u64) -> bool {
-        self.deadline() <= now.min(limits::MAX_EXPIRY_MS)
-    }
-
-    /// Returns the time at which all data in a CRDT state has expired, in Unix milliseconds, or 0 if it holds
-    /// no data.
-    pub(crate) fn fully_expires_at(&self) -> Option<u64> {
-        let value_elements = self.elements.iter().filter(|((name, _), _)| name.kind().is_some());
-        let Some(written) = value_elements.map(|(_, element)| element.timestamp.millis()).max() else {
-            return Some(0);
-        };
-        Some(self.deadline()).filter(|deadline| *deadline != NEVER && written < *deadline)
-    }
-
-    /// Returns the integer value of a CRDT counter or hash field, including all writers' increments, or
-    /// `None` if it is not an integer.
-    ///
-    /// Returns 0 if the value is absent, and `None` if it is not an integer.
-    pub(crate) fn number(&self, field: Option<&Bytes>) -> Option<i64> {
-        let [written, count] = value_and_count_keys(field);
-        let written = match self.latest_value(&written) {
-            Some(ElementValue::Content(content)) => parse_integer(&content.body())?,
-            Some(ElementValue::Bytes(bytes)) => parse_integer(bytes)?,
-            _ => 0,
-        };
-        let total =
-            |(_, count): (_, &Element)| if let ElementValue::Total(total) = count.value { total } else { 0 };
-        let sum = self.elements_for(&count).map(total).fold(i128::from(written), i128::saturating_add);
-        Some(sum.clamp(i64::MIN.into(), i64::MAX.into()) as i64)
-    }
-
-    /// Returns the value of a CRDT counter or hash field as decimal text, or `None` if it has no increments
-    /// or is not an integer.
-    fn counter_digits(&self, field: Option<&Bytes>) -> Option<String> {
-        let [_, count] = value_and_count_keys(field);
-        self.has(&count).then(|| self.number(field))?.map(|number| number.to_string())
-    }
-
-    pub(crate) fn string(&self) -> Option<Content> {
-        match (self.kind()?, self.counter_digits(None), self.latest_value(&ElementKey::Value)) {
-            (Kind::String, Some(digits), _) => {
-                Content::new(&[(b"content-type", b"application/json")], digits.as_bytes()).ok()
-            }
-            (Kind::String, None, Some(ElementValue::Content(content))) => Some(content.clone()),
-            _ => None,
-        }
-    }
-
-    fn field(&self, field: &Bytes) -> Option<Bytes> {
-        match (self.counter_digits(Some(field)), self.latest_value(&ElementKey::Field(field.clone()))) {
-            (Some(digits), _) => Some(digits.into()),
-            (None, Some(ElementValue::Bytes(bytes))) => Some(bytes.clone()),
-            _ => None,
-        }
-    }
-
-    fn value(&self) -> Option<Value> {
-        let names = self.elements.keys().filter_map(|(name, _)| match name {
-            ElementKey::Field(name) | ElementKey::FieldCount(name) | ElementKey::Member(name) => Some(name),
-            _ => None,
-        });
-        Some(match self.kind()? {
-            Kind::String => Value::String(self.string()?),
-            Kind::Hash => {
-                Value::Hash(names.filter_map(|name| Some((name.clone(), self.field(name)?))).collect())
-            }
-            Kind::Set => Value::Set(names.cloned().collect()),
-        })
-    }
-
-    // Writing.
-
-    /// Deletes all CRDT elements older than this write, including elements that have not been observed.
-    pub(crate) fn clear(&mut self, origin: WriteOrigin) {
-        *self = Self::with_cleared_at(origin.timestamp.prev());
-    }
-
-    /// Removes the element `name` from the CRDT state, whichever writers (actors) stored it. Returns `true`
-    /// if any existed.
-    pub(crate) fn remove(&mut self, name: &ElementKey) -> bool {
-        let all = (name.clone(), Actor(0))..=(name.clone(), Actor(u64::MAX));
-        self.elements.extract_if(all, |_, _| true).count() > 0
-    }
-
-    /// Sets the CRDT element `name` to `value`, replacing what every writer (actor) stored for it. Returns
-    /// `true` if any existed.
-    pub(crate) fn write(&mut self, name: ElementKey, value: ElementValue, origin: WriteOrigin) -> bool {
-        let existed = self.remove(&name);
-        self.elements.insert((name, origin.actor), Element { timestamp: origin.timestamp, value });
-        existed
-    }
-
-    /// Adds `delta` to the writing actor's share of a CRDT counter.
-    ///
-    /// The count keeps its first timestamp, so that a reset on another node removes the entire count.
-    pub(crate) fn add(&mut self, field: Option<&Bytes>, delta: i128, origin: WriteOrigin) {
-        let [_, count] = value_and_count_keys(field);
-        let first = Element { timestamp: origin.timestamp, value: ElementValue::Total(0) };
-        let count = self.elements.entry((count, origin.actor)).or_insert(first);
-        if let ElementValue::Total(total) = &mut count.value {
-            *total = total.saturating_add(delta);
-        }
-        if planted!(CrdtCounterTimestamp) {
-            count.timestamp = origin.timestamp;
-        }
-    }
-
-    /// Caps all timestamps in a CRDT state at `to`, the timestamp of a new write.
-    ///
-    /// Later timestamps exist only after a clock was set back, and their elements would survive every delete.
-    pub(crate) fn clamp_timestamps(&mut self, to: Timestamp) {
-        self.cleared_at = self.cleared_at.min(to.prev());
-        let timestamps = self.elements.values_mut().map(|element| &mut element.timestamp);
-        timestamps.chain(self.observed.values_mut()).for_each(|timestamp| *timestamp = to.min(*timestamp));
-    }
-
-    // Versions.
-
+impl EncodedState {
     /// Returns the CRDT state of a version. A plain value or tombstone converts to the state that its write
     /// produces.
     pub(crate) fn from_sibling(actor: Actor, sibling: &Sibling) -> Self {
         if let Some(state) = sibling.content.as_ref().and_then(Self::from_content) {
             return state;
         }
-        let (origin, mut state) = (
-            WriteOrigin { actor, timestamp: sibling.timestamp },
-            Self::with_cleared_at(sibling.timestamp.prev()),
-        );
-        state.observed.insert(actor, origin.timestamp);
-        if let Some(content) = &sibling.content {
-            state.write(ElementKey::Value, ElementValue::Content(content.clone()), origin);
-        }
-        if let Some(expires) = sibling.expires_at_ms {
-            state.write(
-                ElementKey::Deadline,
-                ElementValue::Instant(expires.min(limits::MAX_EXPIRY_MS)),
-                origin,
-            );
-        }
-        state
+        let origin = WriteOrigin { timestamp: sibling.timestamp, actor };
+        let deadline = sibling.expires_at_ms.map(|expires_at| ElementValue::Deadline {
+            expires_at: expires_at.min(limits::MAX_EXPIRY_MS),
+            since: origin.timestamp.millis(),
+        });
+        let values = sibling.content.clone().map(ElementValue::String).into_iter().chain(deadline);
+        let writer = Writer { actor, node: 0, observed: origin.timestamp };
+        Self::new(origin, vec![writer], values.map(|value| Element::new(origin, value)).collect())
     }
 
-    /// Converts a CRDT state to the stored content and expiry time of the new version that a write creates.
+    /// Returns `true` if this version includes a write that does not precede `origin`.
+    pub(crate) fn has_writes_from(&self, origin: WriteOrigin) -> bool {
+        self.writers.iter().any(|writer| last_write(writer) >= origin) || planted!(CrdtDeleteObservedOnly)
+    }
+}
+
+impl CrdtState {
+    /// Creates an empty state in which all writes that precede `origin` are deleted.
+    pub(crate) const fn cleared(origin: WriteOrigin) -> Self {
+        Self {
+            cleared_before: origin,
+            writers: Vec::new(),
+            key_elements: Vec::new(),
+            entry_kind: Kind::Hash,
+            versions: Vec::new(),
+            changes: BTreeMap::new(),
+        }
+    }
+
+    // Merging.
+
+    /// Merges concurrent versions, or returns `None` if there are none.
+    ///
+    /// The time does not depend on the number of entries, unless the versions differ in data type.
+    pub(crate) fn merge(mut versions: Vec<EncodedState>) -> Option<Self> {
+        let mut state = Self::cleared(versions.iter().map(|version| version.cleared_before).max()?);
+        versions.retain(|version| version.has_writes_from(state.cleared_before));
+        // All nodes must choose the same order of writers, or their encoded entries would keep differing.
+        versions.sort_by(|one, other| {
+            let actors = |version: &EncodedState| version.writers.iter().map(|writer| writer.actor).collect();
+            let (one, other): (Vec<_>, Vec<_>) = (actors(one), actors(other));
+            (other.len(), other).cmp(&(one.len(), one))
+        });
+        state.writers = versions.first().map(|first| first.writers.clone()).unwrap_or_default();
+        versions
+            .iter()
+            .skip(1)
+            .flat_map(|version| &version.writers)
+            .for_each(|writer| state.observe(*writer));
+        state.versions = versions;
+        state.key_elements = state.merge_elements(|version| version.key_elements.clone());
+        state.expire_lapsed_deadlines();
+        state.keep_newest_kind();
+        Some(state)
+    }
+
+    fn observe(&mut self, writer: Writer) {
+        match self.writers.iter_mut().find(|known| known.actor == writer.actor) {
+            Some(known) => {
+                (known.node, known.observed) =
+                    (known.node.max(writer.node), known.observed.max(writer.observed));
+            }
+            None => self.writers.push(writer),
+        }
+    }
+
+    /// Merges the elements that `select` returns for each version.
+    ///
+    /// An element is kept unless it precedes a delete, or a version has observed it and no longer has it.
+    fn merge_elements(&self, select: impl FnMut(&EncodedState) -> Vec<Element>) -> Vec<Element> {
+        let selected: Vec<Vec<Element>> = self.versions.iter().map(select).collect();
+        let mut merged: Vec<Element> = Vec::new();
+        for element in selected.iter().flatten().filter(|element| !self.is_cleared(element)) {
+            let copies = self.versions.iter().zip(&selected).map(|(version, elements)| {
+                (version, elements.iter().find(|other| other.is_copy_of(element)))
+            });
+            let is_removed = copies.clone().any(|(version, copy)| {
+                copy.is_none() && version.observed(element.origin.actor) >= Some(element.origin.timestamp)
+            });
+            if is_removed && !planted!(CrdtKeepRemoved)
+                || merged.iter().any(|other| other.is_copy_of(element))
+            {
+                continue;
+            }
+            let latest =
+                copies.filter_map(|(version, copy)| Some((version, copy?))).max_by_key(|(version, copy)| {
+                    copy.count().map(|count| (count.generation, version.observed(count.writer), count.writer))
+                });
+            merged.extend(latest.map(|(_, copy)| copy.clone()));
+        }
+        merged
+    }
+
+    fn is_cleared(&self, element: &Element) -> bool {
+        element.anchor < self.cleared_before && !planted!(CrdtDeleteObservedOnly)
+    }
+
+    /// Expires the key at each deadline that had passed before a concurrent deadline was set.
+    ///
+    /// Otherwise a node that has never received the key would revive it by writing with a TTL.
+    fn expire_lapsed_deadlines(&mut self) {
+        let mut periods: Vec<(u64, u64)> = self.deadlines().collect();
+        periods.sort_unstable();
+        let mut alive_until = None;
+        for (since, expires_at) in periods {
+            if let Some(lapsed) = alive_until.filter(|until| *until <= since && !planted!(CrdtReviveExpired))
+            {
+                self.clear_until(lapsed);
+            }
+            alive_until = alive_until.max(Some(expires_at));
+        }
+    }
+
+    /// Keeps only the data type of the newest element. Several types can coexist only after concurrent
+    /// writes.
+    fn keep_newest_kind(&mut self) {
+        let strings = self.key_elements.iter().filter(|element| !element.is_deadline());
+        let mut newest = strings.map(|element| (element.origin, Kind::String)).max();
+        let kinds: BTreeSet<Kind> = self.versions.iter().filter_map(|version| version.kind).collect();
+        if let (Some(&kind), 1, None) = (kinds.first(), kinds.len(), newest) {
+            self.entry_kind = kind;
+            return;
+        }
+        let only = |state: &mut Self, kind| {
+            state
+                .versions
+                .iter_mut()
+                .filter(|version| version.kind != Some(kind))
+                .for_each(EncodedState::clear_entries);
+        };
+        for kind in kinds {
+            let mut candidate = self.clone();
+            only(&mut candidate, kind);
+            newest = newest.max(candidate.newest_entry().map(|origin| (origin, kind)));
+        }
+        let kind = newest.map_or(Kind::String, |(_, kind)| kind);
+        only(self, kind);
+        if kind != Kind::String {
+            self.entry_kind = kind;
+            self.key_elements.retain(Element::is_deadline);
+        }
+    }
+
+    /// Deletes all elements that were written before `millis` (in Unix milliseconds).
+    fn clear_until(&mut self, millis: u64) {
+        let end = WriteOrigin::first_at(Timestamp::from_millis(millis));
+        if planted!(CrdtExpireObservedOnly) {
+            self.decode_all();
+        } else {
+            self.cleared_before = self.cleared_before.max(end);
+        }
+        for elements in self.changes.values_mut().chain([&mut self.key_elements]) {
+            elements.retain(|element| element.anchor >= end);
+        }
+        self.versions.retain(|version| version.has_writes_from(end));
+    }
+
+    /// Removes the elements that have expired at `now` (in Unix milliseconds). Runs before every read and
+    /// command.
+    pub(crate) fn expire(&mut self, now: u64) {
+        let has_expired = self.has_expired(now);
+        if has_expired {
+            self.clear_until(self.deadline());
+        }
+        if has_expired || self.kind().is_none() && !planted!(CrdtKeepDeadline) {
+            self.key_elements.retain(|element| !element.is_deadline());
+        }
+    }
+
+    // Reading.
+
+    /// Returns the elements of a hash field or set member, or those of the key if `name` is `None`.
+    pub(crate) fn elements(&self, name: Option<&[u8]>) -> Vec<Element> {
+        let Some(name) = name else { return self.key_elements.clone() };
+        self.changes.get(name).cloned().unwrap_or_else(|| {
+            let find = |version: &EncodedState| version.find(name).map(|entry| version.elements(entry));
+            let mut elements = self.merge_elements(|version| find(version).unwrap_or_default());
+            crdt_element::remove_overwritten_counts(&mut elements);
+            elements
+        })
+    }
+
+    /// Returns the hash fields or set members in ascending order of name.
+    ///
+    /// If `may_copy` is set, the entries that need no merging are returned without decoding them.
+    fn entries(&self, may_copy: bool) -> impl Iterator<Item = Entry<'_>> {
+        let may_copy = may_copy && self.can_copy_entries();
+        // An encoded entry means the same in all versions if it uses only the writer indexes that they share.
+        let shared_writers = self.versions.iter().filter_map(|version| {
+            version.writers.iter().zip(&self.writers).position(|(theirs, ours)| theirs.actor != ours.actor)
+        });
+        let shared_writers = shared_writers.min();
+        let mut cursors: Vec<_> =
+            self.versions.iter().map(|version| (version, 0, version.entry(0))).collect();
+        let mut changed = self.changes.keys().map(|name| &name[..]).peekable();
+        std::iter::from_fn(move || {
+            loop {
+                let unanimous = cursors.first().and_then(|(_, _, entry)| *entry).filter(|entry| {
+                    may_copy
+                        && cursors[1..].iter().all(|(_, _, other)| *other == Some(*entry))
+                        && changed.peek().is_none_or(|changed| entry_name(entry) < *changed)
+                        && shared_writers.is_none_or(|limit| has_writers_below(entry, limit))
+                });
+                if let Some(entry) = unanimous {
+                    cursors.iter_mut().for_each(advance);
+                    return Some(Entry::Encoded(entry));
+                }
+                let names = cursors.iter().filter_map(|(_, _, entry)| entry.map(entry_name));
+                let name = names.chain(changed.peek().copied()).min()?;
+                cursors
+                    .iter_mut()
+                    .filter(|(_, _, entry)| entry.map(entry_name) == Some(name))
+                    .for_each(advance);
+                changed.next_if_eq(&name);
+                let elements = self.elements(Some(name));
+                if !elements.is_empty() {
+                    return Some(Entry::Decoded(name, elements));
+                }
+            }
+        })
+    }
+
+    fn decoded_entries(&self) -> impl Iterator<Item = (&[u8], Vec<Element>)> {
+        self.entries(false).filter_map(|entry| match entry {
+            Entry::Decoded(name, elements) => Some((name, elements)),
+            Entry::Encoded(_) => None,
+        })
+    }
+
+    /// Returns `true` if every version has entries, and has applied the latest delete to them.
+    fn can_copy_entries(&self) -> bool {
+        let is_current =
+            |version: &EncodedState| version.kind.is_some() && version.cleared_before == self.cleared_before;
+        !self.versions.is_empty() && self.versions.iter().all(is_current)
+    }
+
+    /// Returns the origin of the newest element of any entry. Takes O(n log n) time for n entries.
+    fn newest_entry(&self) -> Option<WriteOrigin> {
+        self.decoded_entries().flat_map(|(_, elements)| elements).map(|element| element.origin).max()
+    }
+
+    /// Returns the key's data type, or `None` if the key is absent.
+    pub(crate) fn kind(&self) -> Option<Kind> {
+        let elements = &self.key_elements;
+        if elements.iter().all(Element::is_deadline) {
+            return self.entries(true).next().map(|_| self.entry_kind);
+        }
+        let is_reset =
+            elements.iter().any(Element::is_counter_reset) && crdt_element::number(elements) == Some(0);
+        (!is_reset).then_some(Kind::String)
+    }
+
+    /// Returns the start time and expiry time of each deadline, in Unix milliseconds.
+    fn deadlines(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.key_elements.iter().filter_map(|element| match element.value {
+            ElementValue::Deadline { expires_at, since } => Some((since, expires_at)),
+            _ => None,
+        })
+    }
+
+    /// Returns the latest expiry time that a command has set, in Unix milliseconds.
+    pub(crate) fn explicit_deadline(&self) -> Option<u64> {
+        self.deadlines().map(|(_, expires_at)| expires_at).max()
+    }
+
+    /// Returns the key's expiry time in Unix milliseconds, or `NEVER`.
+    pub(crate) fn deadline(&self) -> u64 {
+        let resets = self.key_elements.iter().filter_map(|element| match element.value {
+            ElementValue::CounterReset(expires_at) => Some(expires_at),
+            _ => None,
+        });
+        self.explicit_deadline().or_else(|| resets.max()).unwrap_or(NEVER)
+    }
+
+    pub(crate) fn has_expired(&self, now: u64) -> bool {
+        self.deadline() <= now.min(limits::MAX_EXPIRY_MS)
+    }
+
+    /// Returns the time at which all data has expired, in Unix milliseconds, or 0 if there is no data.
+    pub(crate) fn fully_expires_at(&self) -> Option<u64> {
+        let strings = self.key_elements.iter().filter(|element| !element.is_deadline());
+        let newest_string = strings.map(|element| element.origin).max();
+        if newest_string.is_none() && self.entries(true).next().is_none() {
+            return Some(0);
+        }
+        let deadline = Some(self.deadline()).filter(|deadline| *deadline != NEVER)?;
+        let is_earlier = |timestamp: Timestamp| timestamp.millis() < deadline;
+        let has_only_earlier_writes = self.writers.iter().all(|writer| is_earlier(writer.observed))
+            || newest_string
+                .or_else(|| self.newest_entry())
+                .is_some_and(|origin| is_earlier(origin.timestamp));
+        has_only_earlier_writes.then_some(deadline)
+    }
+
+    /// Returns the key's value if it is a string or a counter.
+    pub(crate) fn string(&self) -> Option<Content> {
+        self.kind().filter(|kind| *kind == Kind::String)?;
+        let assigned = crdt_element::assignment(&self.key_elements).map(|element| &element.value);
+        match (crdt_element::counter_digits(&self.key_elements), assigned) {
+            (Some(digits), _) => {
+                Content::new(&[(b"content-type", b"application/json")], digits.as_bytes()).ok()
+            }
+            (None, Some(ElementValue::String(content))) => Some(content.clone()),
+            _ => None,
+        }
+    }
+
+    /// Returns `true` if the entries are exactly those of the only version.
+    pub(crate) fn has_entries_of_one_version(&self) -> bool {
+        self.versions.len() == 1 && self.can_copy_entries() && self.changes.is_empty()
+    }
+
+    pub(crate) fn writers(&self) -> &[Writer] {
+        &self.writers
+    }
+
+    // Writing.
+
+    /// Returns the elements of the key for modification.
+    pub(crate) const fn key_elements_mut(&mut self) -> &mut Vec<Element> {
+        &mut self.key_elements
+    }
+
+    /// Returns the elements of a hash field or set member for modification. The key must be absent or of type
+    /// `kind`.
+    pub(crate) fn entry_mut(&mut self, kind: Kind, name: &Bytes) -> &mut Vec<Element> {
+        // A drained counter reads as absent, but still has elements.
+        self.key_elements.retain(Element::is_deadline);
+        self.entry_kind = kind;
+        let elements = self.elements(Some(name));
+        self.changes.entry(name.clone()).or_insert(elements)
+    }
+
+    /// Sets the key's expiry time in Unix milliseconds, replacing all observed deadlines.
+    pub(crate) fn set_deadline(&mut self, expires_at: u64, origin: WriteOrigin, anchor: WriteOrigin) {
+        let since = self.deadlines().map(|(since, _)| since).fold(origin.timestamp.millis(), u64::min);
+        self.key_elements.retain(|element| !element.is_deadline());
+        self.key_elements.push(Element {
+            origin,
+            anchor,
+            value: ElementValue::Deadline { expires_at, since },
+        });
+    }
+
+    /// Moves all entries into `changes`. Takes O(n log n) time for n entries.
+    fn decode_all(&mut self) {
+        if !self.versions.is_empty() {
+            let entries =
+                self.decoded_entries().map(|(name, elements)| (Bytes::copy_from_slice(name), elements));
+            self.changes = entries.collect();
+            self.versions.clear();
+        }
+    }
+
+    /// Removes the writers to which no element refers, and for which `may_remove` returns `true`.
+    pub(crate) fn remove_idle_writers(&mut self, may_remove: impl Fn(&Writer) -> bool) {
+        if self.writers.iter().any(&may_remove) {
+            self.decode_all();
+            let elements = self.changes.values().flatten().chain(&self.key_elements);
+            let actors =
+                |element: &Element| [Some(element.origin.actor), element.count().map(|count| count.writer)];
+            let used: BTreeSet<Actor> = elements.flat_map(actors).flatten().collect();
+            self.writers.retain(|writer| used.contains(&writer.actor) || !may_remove(writer));
+        }
+    }
+
+    /// Caps all timestamps at `to`, the timestamp of a new write.
+    ///
+    /// Later timestamps exist only after a clock was set back, and their elements would survive every delete.
+    pub(crate) fn clamp_timestamps(&mut self, to: Timestamp) {
+        if self.cleared_before.timestamp < to && self.writers.iter().all(|writer| writer.observed <= to) {
+            return;
+        }
+        self.decode_all();
+        self.cleared_before = self.cleared_before.min(WriteOrigin::first_at(to.prev()));
+        self.writers.iter_mut().for_each(|writer| writer.observed = writer.observed.min(to));
+        for Element { origin, anchor, value } in
+            self.changes.values_mut().flatten().chain(&mut self.key_elements)
+        {
+            // Counts must stay later than the assignments to which they add.
+            let limit = if matches!(value, ElementValue::Count(_)) { to } else { to.prev() };
+            (origin.timestamp, anchor.timestamp) = (origin.timestamp.min(limit), anchor.timestamp.min(limit));
+            if let ElementValue::Deadline { since, .. } = value {
+                *since = to.millis().min(*since);
+            }
+        }
+    }
+
+    // Versions.
+
+    /// Converts the state to the content and expiry time of the version that `writer` creates.
     ///
     /// The content is a plain value if possible. Otherwise it is the encoded state, which expires at
     /// [`Self::fully_expires_at`].
-    pub(crate) fn into_version(mut self, origin: WriteOrigin) -> (Option<Content>, Option<u64>) {
-        self.observed.insert(origin.actor, origin.timestamp);
-        self.observed.retain(|_, observed| *observed > self.cleared_at || planted!(CrdtDeleteObservedOnly));
+    pub(crate) fn into_version(mut self, writer: Writer) -> (Option<Content>, Option<u64>) {
         let is_plain =
-            |(name, _): &(ElementKey, Actor)| matches!(name, ElementKey::Value | ElementKey::Deadline);
-        if self.cleared_at == origin.timestamp.prev()
-            && self.observed.len() == 1
-            && self.elements.keys().all(is_plain)
+            |element: &Element| element.is_deadline() || matches!(element.value, ElementValue::String(_));
+        if self.cleared_before == last_write(&writer)
+            && self.writers.is_empty()
+            && self.changes.values().all(Vec::is_empty)
+            && self.key_elements.iter().all(is_plain)
         {
             return (self.string(), Some(self.deadline()).filter(|deadline| *deadline != NEVER));
+        }
+        self.observe(writer);
+        if !self.can_copy_entries() && !planted!(CrdtDeleteObservedOnly) {
+            let cleared_before = self.cleared_before;
+            self.remove_idle_writers(|writer| last_write(writer) < cleared_before);
         }
         (Some(self.encode()), self.fully_expires_at())
     }
 
+    /// Encodes the merged state. Takes O(n) time for n entries.
     pub(crate) fn encode(&self) -> Content {
-        let mut actors: Vec<_> =
-            self.observed.iter().map(|(actor, observed)| ((*actor, *observed), Vec::new())).collect();
-        for ((name, actor), element) in &self.elements {
-            match actors.binary_search_by_key(actor, |((actor, _), _)| *actor) {
-                Ok(at) => actors[at].1.push((name.clone(), element.clone())),
-                Err(_) => debug_assert!(false, "an element's actor is missing from `observed`"),
+        let capacity = self.versions.iter().map(EncodedState::size).max().unwrap_or_default();
+        let capacity = capacity + 64 * (2 + self.changes.len());
+        let mut encoder = Encoder::new(self.cleared_before, &self.writers, &self.key_elements, capacity);
+        for entry in self.entries(true) {
+            match entry {
+                Entry::Encoded(entry) => encoder.copy_entry(entry),
+                Entry::Decoded(name, elements) => encoder.put_entry(name, &elements),
             }
         }
-        actors.sort_by_key(|((_, observed), elements)| (elements.is_empty(), std::cmp::Reverse(*observed)));
-        actors.truncate(actors.partition_point(|(_, elements)| !elements.is_empty()) + MAX_IDLE_ACTORS);
-        let stored: EncodedState = (self.cleared_at, actors);
-        Content::from_body(&stored.to_bytes()).marked_as_crdt()
-    }
-
-    /// Validates stored content as an encoded CRDT state and marks it as such.
-    pub(crate) fn validate(content: Content) -> Result<Content, DecodeError> {
-        let (_, actors) = EncodedState::decode_exact(content.body())?;
-        let is_valid = actors.iter().all(|((_, observed), elements)| {
-            elements
-                .iter()
-                .all(|(name, Element { timestamp, value })| name.accepts(value) && timestamp <= observed)
-        });
-        if is_valid { Ok(content.marked_as_crdt()) } else { Err(DecodeError::Malformed) }
-    }
-
-    fn from_content(content: &Content) -> Option<Self> {
-        // Only `encode` and `validate` mark content as CRDT state.
-        let (cleared_at, actors) =
-            content.is_crdt().then(|| EncodedState::decode_exact(content.body()))?.ok()?;
-        let observed = actors.iter().map(|(observed, _)| *observed).collect();
-        let elements = actors.into_iter().flat_map(|((actor, _), elements)| {
-            elements.into_iter().map(move |(name, element)| ((name, actor), element))
-        });
-        Some(Self { cleared_at, observed, elements: elements.collect() })
+        encoder.finish(self.entry_kind)
     }
 }
 
-/// Returns the two identifiers under which a CRDT state stores the assigned value and the increments of a
-/// hash field or string.
-pub(crate) fn value_and_count_keys(field: Option<&Bytes>) -> [ElementKey; 2] {
-    field.map_or([ElementKey::Value, ElementKey::Count], |field| {
-        [ElementKey::Field(field.clone()), ElementKey::FieldCount(field.clone())]
-    })
+const fn last_write(writer: &Writer) -> WriteOrigin {
+    WriteOrigin { timestamp: writer.observed, actor: writer.actor }
 }
 
-impl Content {
-    /// Decodes the CRDT string, hash or set from the content that a read of a key returns.
-    ///
-    /// Takes O(n log n) time for n fields or members.
-    #[must_use]
-    pub fn value(&self) -> Value {
-        CrdtState::from_content(self)
-            .and_then(|state| state.value())
-            .unwrap_or_else(|| Value::String(self.clone()))
-    }
+/// Moves a cursor, which consists of a version, an index and the entry at that index, to the next entry.
+fn advance<'a>((version, index, entry): &mut (&'a EncodedState, usize, Option<&'a [u8]>)) {
+    *index += 1;
+    *entry = version.entry(*index);
 }

@@ -2,8 +2,12 @@
 #![forbid(unsafe_code)]
 
 mod codec;
+mod collection;
 mod command;
 mod crdt_apply;
+mod crdt_element;
+mod crdt_executor;
+mod crdt_layout;
 mod crdt_read;
 mod crdt_state;
 mod expiry;
@@ -20,7 +24,8 @@ mod stored;
 mod timestamp;
 
 pub use codec::{DecodeError, FORMAT_VERSION};
-pub use command::{Command, CommandError, Replies, Reply, Value, parse_integer};
+pub use collection::{Collection, Value, ValueView};
+pub use command::{Command, CommandError, Replies, Reply, parse_integer};
 pub use crdt_apply::{CommandContext, CommandOutcome, Freshness};
 pub use expiry::Expiry;
 pub use key::{DEFAULT_TYPE, GROUPED_TYPE, Key, KeyError, REDIS_TYPE};

@@ -103,14 +103,26 @@ impl Mutation {
     pub fn depends_on_value(&self) -> bool {
         match &self.op {
             WriteOp::Commands(commands) => {
-                self.condition.applies_to_write()
-                    || self.has_expiry_for_commands()
-                    || commands.iter().any(Command::depends_on_value)
+                self.condition.applies_to_write() || !commands.first().is_some_and(Command::overwrites)
             }
             WriteOp::Touch => true,
             WriteOp::Delete => self.context.is_none() || self.condition.applies_to_write(),
             WriteOp::Put(_) => self.condition.applies_to_write(),
         }
+    }
+
+    /// Returns `true` if the write only increments counters, sets fields or adds members. Such a write can
+    /// merge with writes that it has not observed, so it need not read more replicas than it writes.
+    #[must_use]
+    pub fn is_additive(&self) -> bool {
+        matches!(&self.op, WriteOp::Commands(commands) if commands.iter().all(Command::is_additive))
+            && self.is_unconditional()
+    }
+
+    /// Returns `true` if the write has no precondition, and sets no expiry after its CRDT commands.
+    #[must_use]
+    pub fn is_unconditional(&self) -> bool {
+        !self.condition.applies_to_write() && !self.has_expiry_for_commands()
     }
 
     /// Returns `true` if the write sets an expiry after its CRDT commands. No expiry is set if all commands

@@ -491,7 +491,8 @@ impl GetFsm {
     }
 
     /// Returns `true` if all replies so far have the same versions.
-    fn replicas_agree(&self) -> bool {
+    #[must_use]
+    pub fn replicas_agree(&self) -> bool {
         let mut objects = self.objects();
         let Some(first) = objects.next() else { return true };
         objects.all(|object| object.versions().dots().eq(first.versions().dots()))

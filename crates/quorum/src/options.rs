@@ -39,6 +39,12 @@ pub struct PutOptions {
     pub sloppy: Option<bool>,
     /// The number of zones in which the write must be acknowledged. 0 or 1 means no requirement.
     pub zones: u8,
+    /// The time from which the coordinator must reject the write instead of applying it, in Unix milliseconds
+    /// on the coordinator's clock.
+    ///
+    /// A sender that waits until then before it reports an unknown outcome ensures that the write cannot be
+    /// ordered after later writes by the same client.
+    pub start_by_ms: Option<u64>,
 }
 
 gramme_base::structs! {
@@ -48,7 +54,7 @@ gramme_base::structs! {
     }
     PutOptions {
         w: Quorum, pw: Quorum, dw: Quorum, timeout_ms: u32, return_body: bool, sloppy: Option<bool>,
-        zones: u8,
+        zones: u8, start_by_ms: Option<u64>,
     }
 }
 
@@ -65,6 +71,15 @@ impl Default for GetOptions {
 impl Default for PutOptions {
     fn default() -> Self {
         let (w, pw, dw) = (Quorum::Default, Quorum::Default, Quorum::Default);
-        Self { w, pw, dw, timeout_ms: DEFAULT_TIMEOUT_MS, return_body: false, sloppy: None, zones: 0 }
+        Self {
+            w,
+            pw,
+            dw,
+            timeout_ms: DEFAULT_TIMEOUT_MS,
+            return_body: false,
+            sloppy: None,
+            zones: 0,
+            start_by_ms: None,
+        }
     }
 }

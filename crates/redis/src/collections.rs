@@ -1,11 +1,9 @@
 //! Redis hash and set commands.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use bytes::Bytes;
-use gramme_object::{Command, CommandError, Key, Value};
+use gramme_object::{Collection, Command, CommandError, Key, ValueView};
 use gramme_resp::Reply;
-use rand::seq::IndexedRandom;
+use rand::RngExt;
 
 use crate::args::Args;
 use crate::error::{Outcome, error, syntax, wrong_type};
@@ -14,52 +12,51 @@ use crate::plan::{Plan, Render, passthrough};
 /// The maximum number of members that `SRANDMEMBER` returns for a negative count, which allows repetition.
 const MAX_RANDOM_MEMBERS: i64 = 1 << 16;
 
-type Hash = BTreeMap<Bytes, Bytes>;
-type Set = BTreeSet<Bytes>;
-
-fn read_hash(key: Key, render: impl FnOnce(&Hash) -> Reply + Send + 'static) -> Plan {
+fn read_hash(key: Key, render: impl FnOnce(&Collection) -> Reply + Send + 'static) -> Plan {
     Plan::read(key, |entry| match entry.map(|entry| &entry.value) {
-        None => Ok(render(&Hash::new())),
-        Some(Value::Hash(hash)) => Ok(render(hash)),
+        None => Ok(render(&Collection::default())),
+        Some(ValueView::Hash(hash)) => Ok(render(hash)),
         Some(_) => Err(wrong_type()),
     })
 }
 
-fn read_set(key: Key, render: impl FnOnce(&Set) -> Reply + Send + 'static) -> Plan {
+fn read_set(key: Key, render: impl FnOnce(&Collection) -> Reply + Send + 'static) -> Plan {
     Plan::read(key, |entry| match entry.map(|entry| &entry.value) {
-        None => Ok(render(&Set::new())),
-        Some(Value::Set(set)) => Ok(render(set)),
+        None => Ok(render(&Collection::default())),
+        Some(ValueView::Set(set)) => Ok(render(set)),
         Some(_) => Err(wrong_type()),
     })
 }
 
 /// Builds the execution plan of a Redis command that reads a hash, whose reply `render` computes from the
 /// hash and the remaining arguments.
-pub(crate) fn query_hash(args: &mut Args<'_>, render: fn(&Hash, &[Bytes]) -> Reply) -> Outcome<Plan> {
+pub(crate) fn query_hash(args: &mut Args<'_>, render: fn(&Collection, &[Bytes]) -> Reply) -> Outcome<Plan> {
     let (key, fields) = (args.key()?, args.rest());
     Ok(read_hash(key, move |hash| render(hash, &fields)))
 }
 
 /// Builds the execution plan of a Redis command that reads a set, whose reply `render` computes from the set
 /// and the remaining arguments.
-pub(crate) fn query_set(args: &mut Args<'_>, render: fn(&Set, &[Bytes]) -> Reply) -> Outcome<Plan> {
+pub(crate) fn query_set(args: &mut Args<'_>, render: fn(&Collection, &[Bytes]) -> Reply) -> Outcome<Plan> {
     let (key, members) = (args.key()?, args.rest());
     Ok(read_set(key, move |set| render(set, &members)))
 }
 
-pub(crate) fn bulks<'a>(all: impl IntoIterator<Item = &'a Bytes>) -> Vec<Reply> {
-    all.into_iter().cloned().map(Reply::BulkString).collect()
+pub(crate) fn bulks(all: impl Iterator<Item = Bytes>) -> Vec<Reply> {
+    all.map(Reply::BulkString).collect()
 }
 
-pub(crate) fn hmget(hash: &Hash, fields: &[Bytes]) -> Reply {
-    Reply::Array(fields.iter().map(|field| hash.get(field).cloned().into()).collect())
+pub(crate) fn hmget(hash: &Collection, fields: &[Bytes]) -> Reply {
+    Reply::Array(fields.iter().map(|field| hash.get(field).into()).collect())
 }
 
-pub(crate) fn hgetall(hash: &Hash, _: &[Bytes]) -> Reply {
-    Reply::Map(bulks(hash.keys()).into_iter().zip(bulks(hash.values())).collect())
+pub(crate) fn hgetall(hash: &Collection, _: &[Bytes]) -> Reply {
+    Reply::Map(
+        hash.fields().map(|(field, value)| (Reply::BulkString(field), Reply::BulkString(value))).collect(),
+    )
 }
 
-pub(crate) fn smismember(set: &Set, members: &[Bytes]) -> Reply {
+pub(crate) fn smismember(set: &Collection, members: &[Bytes]) -> Reply {
     Reply::Array(members.iter().map(|member| set.contains(member).into()).collect())
 }
 
@@ -97,13 +94,13 @@ fn only_page(items: Vec<Reply>) -> Reply {
 pub(crate) fn hscan(args: &mut Args<'_>) -> Outcome<Plan> {
     let (key, pattern) = (args.key()?, args.scan()?.1.pattern);
     Ok(read_hash(key, move |hash| {
-        only_page(bulks(hash.iter().filter(|(field, _)| pattern.matches(field)).flat_map(<[_; 2]>::from)))
+        only_page(bulks(hash.fields().filter(|(field, _)| pattern.matches(field)).flat_map(<[_; 2]>::from)))
     }))
 }
 
 pub(crate) fn sscan(args: &mut Args<'_>) -> Outcome<Plan> {
     let (key, pattern) = (args.key()?, args.scan()?.1.pattern);
-    Ok(read_set(key, move |set| only_page(bulks(set.iter().filter(|member| pattern.matches(member))))))
+    Ok(read_set(key, move |set| only_page(bulks(set.names().filter(|member| pattern.matches(member))))))
 }
 
 pub(crate) fn srandmember(args: &mut Args<'_>) -> Outcome<Plan> {
@@ -118,11 +115,15 @@ pub(crate) fn srandmember(args: &mut Args<'_>) -> Outcome<Plan> {
         )));
     }
     Ok(read_set(key, move |set| {
-        let (members, rng) = (bulks(set), &mut rand::rng());
+        let (len, rng) = (set.len(), &mut rand::rng());
+        let mut any = || set.name_at(rng.random_range(0..len.max(1)));
         match count {
-            None => members.choose(rng).cloned().unwrap_or(Reply::Null),
-            Some(count @ 0..) => Reply::Array(members.sample(rng, count as usize).cloned().collect()),
-            Some(count) => Reply::Array((count..0).filter_map(|_| members.choose(rng).cloned()).collect()),
+            None => any().into(),
+            Some(count @ ..0) => Reply::Array(bulks((count..0).filter_map(|_| any()))),
+            Some(count) => {
+                let indexes = rand::seq::index::sample(rng, len, len.min(count as usize));
+                Reply::Array(bulks(indexes.into_iter().filter_map(|index| set.name_at(index))))
+            }
         }
     }))
 }

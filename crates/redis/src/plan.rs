@@ -3,7 +3,7 @@
 //! Because plans are data, the commands of a pipeline can share gets and puts.
 
 use bytes::Bytes;
-use gramme_object::{Command, CommandError, Key, Value};
+use gramme_object::{Command, CommandError, Key, ValueView};
 use gramme_resp::{Pattern, Reply};
 
 use crate::error::{Outcome, from_command_error};
@@ -59,7 +59,7 @@ pub(crate) enum Action {
 
 /// The value and expiry of an existing key.
 pub(crate) struct Entry {
-    pub(crate) value: Value,
+    pub(crate) value: ValueView,
     /// The key's expiry as Unix time in milliseconds.
     pub(crate) expires: Option<u64>,
     /// The stored size of the value in bytes. A reply that references any part of the value keeps all of it
@@ -149,8 +149,8 @@ pub(crate) fn as_ok(reply: Result<gramme_object::Reply, CommandError>) -> Reply 
 /// Returns the reply to the `TYPE` command.
 pub(crate) fn type_reply(entry: Option<&Entry>) -> Outcome {
     Ok(Reply::SimpleString(entry.map_or("none", |entry| match entry.value {
-        Value::String(_) => "string",
-        Value::Hash(_) => "hash",
-        Value::Set(_) => "set",
+        ValueView::String(_) => "string",
+        ValueView::Hash(_) => "hash",
+        ValueView::Set(_) => "set",
     })))
 }

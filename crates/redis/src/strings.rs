@@ -1,7 +1,7 @@
 //! Redis string and counter commands.
 
 use bytes::Bytes;
-use gramme_object::{Command, Content, Expiry, Value};
+use gramme_object::{Command, Content, Expiry, ValueView};
 use gramme_resp::Reply;
 
 use crate::args::Args;
@@ -12,7 +12,7 @@ use crate::plan::{Action, Entry, Fold, Plan, as_ok, passthrough};
 fn string(entry: Option<&Entry>) -> Outcome<Option<Bytes>> {
     match entry.map(|entry| &entry.value) {
         None => Ok(None),
-        Some(Value::String(content)) => Ok(Some(content.body())),
+        Some(ValueView::String(content)) => Ok(Some(content.body())),
         Some(_) => Err(wrong_type()),
     }
 }

@@ -233,6 +233,11 @@ impl StepContext {
 
     // Timestamps.
 
+    /// Returns the latest timestamp that this shard has issued or observed.
+    pub const fn timestamp(&self) -> Timestamp {
+        self.timestamp
+    }
+
     /// Advances the hybrid logical clock to `timestamp`, unless that is too far ahead of `wall_millis`.
     ///
     /// A timestamp that is too far ahead may arrive through repair and is stored, but does not advance the

@@ -41,6 +41,8 @@ pub enum Timer {
     /// not yet returned it.
     GetValue(RequestId),
     Put(RequestId),
+    /// A timer that starts the next batch of the CRDT commands that are waiting for one key.
+    PutBatch(RequestId),
     Forward(RequestId),
     List(RequestId),
     Explain(RequestId),

@@ -5,7 +5,7 @@ mod exchange;
 mod header;
 
 use bytes::Bytes;
-use gramme_object::{Key, Mutation, Replies, StoredObject};
+use gramme_object::{Key, Mutation, Replies, StoredObject, Timestamp};
 use gramme_quorum::{GetOptions, PutError, PutOptions, Receipt, ReplicaPosition};
 use gramme_ring::{NodeId, PartitionId, change::LayoutId};
 use gramme_vclock::{Context, Dot};
@@ -160,6 +160,8 @@ messages! {
         /// The forwarded put's request number, which is unique within one incarnation of the node where the
         /// put originated.
         pub request: u64,
+        /// The sender's hybrid logical clock. The write gets a later timestamp.
+        pub timestamp: Timestamp,
         pub put: Put,
     }
 
@@ -184,6 +186,8 @@ messages! {
         /// The reply header with the status and partition state reported by the owner that coordinated the
         /// forwarded put.
         pub header: ReplyHeader,
+        /// The coordinator's hybrid logical clock, which is at least the timestamp of the write.
+        pub timestamp: Timestamp,
         pub outcome: Result<ForwardResult, PutError>,
     }
 

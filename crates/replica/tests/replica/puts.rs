@@ -225,7 +225,14 @@ fn owner_coordinates_forwarded_put_once() {
         read_options: GetOptions::default(),
         options: options(),
     };
-    let forward = Forward { header: harness.header(), origin: 2, boot: 1, request: 1, put };
+    let forward = Forward {
+        header: harness.header(),
+        origin: 2,
+        boot: 1,
+        request: 1,
+        timestamp: gramme_object::Timestamp(0),
+        put,
+    };
     let send_forward = |harness: &mut Harness, id| {
         let message = PeerMessage::Forward(Box::new(forward.clone()));
         harness.step(Input::Message { from: B, id, message });

@@ -1,0 +1,115 @@
+//! Applies a put's mutation to the coordinator's replica, merged with the result of the put's read.
+
+use std::sync::Arc;
+
+use gramme_base::planted;
+use gramme_gossip::MemberState;
+use gramme_object::{CommandContext, CommandOutcome, Freshness, Mutation, MutationError, NewVersion};
+use gramme_quorum::PutError;
+use gramme_ring::PartitionId;
+use gramme_shard::ShardContext;
+use gramme_step::SpaceUse;
+
+use super::PendingPut;
+
+/// Returns `true` if a small CRDT command would replicate a much larger value.
+///
+/// Such commands can arrive faster than the network can send the resulting writes.
+pub(super) fn is_amplified(local: &ShardContext<'_>, put: &PendingPut) -> bool {
+    let request_bytes = put.mutation.as_ref().map_or(0, Mutation::size);
+    let siblings =
+        local.store.cached(&put.hashed_key).into_iter().flat_map(|cached| cached.object.siblings().iter());
+    let stored: usize =
+        siblings.filter_map(|(_, sibling)| Some(sibling.content.as_ref()?.as_bytes().len())).sum();
+    put.hashed_key.key.is_crdt() && stored > 2 * request_bytes + (16 << 10)
+}
+
+/// Returns `true` if a read from every owner is likely to succeed, and would include every acknowledged write
+/// of this node's earlier runs.
+///
+/// Fallbacks and former owners could hold such a write as well. They report whether they hold any data for the
+/// owners, and those reports were all received during this run.
+pub(super) fn can_read_completely(local: &ShardContext<'_>, partition: PartitionId) -> bool {
+    let (cluster, local_id) = (local.cluster, local.cx.local_id());
+    let mut others = cluster.map.layout().other_owners(partition, local_id);
+    local.store.owns(partition)
+        && cluster.map.is_stable(partition)
+        && others.all(|owner| cluster.peers.state(owner) == MemberState::Alive)
+        && cluster.hints_drained_since(local_id, partition).is_some()
+        && !local.has_pending_handoff(partition)
+}
+
+/// Applies a put's mutation to the newest local state of its key, which must be loaded.
+///
+/// The put keeps its mutation if it can be applied again, on this node or on another owner.
+pub(super) fn apply_mutation(
+    local: &mut ShardContext<'_>,
+    put: &mut PendingPut,
+) -> Result<CommandOutcome, PutError> {
+    let ShardContext { cx, cluster, store } = local;
+    let stored = store.cached(&put.hashed_key).map(|cached| Arc::clone(&cached.object));
+    let (Some(stored), Some(mutation)) = (stored, put.mutation.take()) else {
+        debug_assert!(false, "put was applied twice, or its key is not loaded");
+        return Err(PutError::Disk);
+    };
+    // The sender may have given up on a late put, and its client may have written the key again.
+    let is_late = put.options.start_by_ms.is_some_and(|limit| limit <= cx.now.wall_clock_us / 1_000);
+    if is_late && !planted!(StartLateForward) || cx.commits.is_over_hard_limit(&cx.limits) {
+        return Err(PutError::Overloaded);
+    }
+    let (partition, local_id) = (put.hashed_key.partition, cx.local_id());
+    let mut object = Arc::clone(&stored);
+    if let Some(found) = put.current.as_ref().filter(|_| !planted!(TrustLocalReplica)) {
+        // A version that was seen locally and is not live was superseded, even if another replica still
+        // returns it.
+        let is_new = |dot: &_| stored.versions().is_live(*dot) || !store.has_seen(partition, *dot);
+        Arc::make_mut(&mut object).merge(&found.filter_versions(is_new));
+        if let Freshness::Complete { is_unanimous } = &mut put.freshness {
+            *is_unanimous &= object.versions().dots().eq(found.versions().dots());
+        }
+    }
+    let (time, policy) = (cluster.clock.time(cx.now), put.properties.policy());
+    put.applied_at_ms = time.earliest;
+    cx.observe_timestamp(object.newest_timestamp(), time.now);
+    let new_version = NewVersion {
+        dot: store.next_dot(cx, partition),
+        stamp: cx.next_timestamp(time.now),
+        random: cx.random(),
+    };
+    let is_low_on_space = !cx.has_disk_space_for(SpaceUse::Adds);
+    let (outcome, mutation) = if put.hashed_key.key.is_crdt() {
+        let stable_before_ms =
+            || cluster.stable_before(local_id, partition).min(store.stable_before(partition));
+        let command_context = CommandContext {
+            time,
+            new_version,
+            node: local_id.0,
+            freshness: put.freshness,
+            stable_before_ms: if object.versions().is_empty() { stable_before_ms() } else { 0 },
+            ttl: policy.ttl,
+            max_collection_bytes: cx.limits.collection_bytes,
+        };
+        (object.apply_commands(&mutation, command_context), Some(mutation))
+    } else {
+        let copy = is_low_on_space.then(|| mutation.clone());
+        let result = object.apply(mutation, policy, time, || new_version);
+        (result.map(|result| CommandOutcome::Changed(result, Vec::new())), copy)
+    };
+    let outcome = match outcome {
+        Ok(CommandOutcome::Changed(result, _))
+            if is_low_on_space && !cx.has_disk_space_for(SpaceUse::of(&stored, &result.state)) =>
+        {
+            Err(PutError::DiskFull)
+        }
+        // Another owner may have a correct clock.
+        Err(MutationError::ClockSkew) => Err(PutError::ClockSkew),
+        outcome => outcome.map_err(PutError::from),
+    };
+    if matches!(outcome, Ok(CommandOutcome::Changed(..))) {
+        put.current = None;
+    } else {
+        store.release_dot(partition);
+        put.mutation = mutation;
+    }
+    outcome
+}

@@ -1,0 +1,264 @@
+//! Combines the CRDT commands that wait for one key into a single put.
+//!
+//! A CRDT write reads, encodes, logs and replicates the key's whole state. If each of many clients did that
+//! separately, one hot key would occupy the shard, the disk and the network. A key therefore runs one *batch*
+//! at a time. Commands that arrive in the meantime wait, and then run back to back as the next batch.
+//!
+//! If a batch fails for a reason that may concern only one of its puts, such as the size limit, nothing has
+//! been written, and each put runs again by itself.
+//!
+//! After a batch that wrote a large value, the next one is delayed in proportion to the time that it took. A
+//! large hot key then gets larger batches, and leaves most of the node's time to other keys.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use gramme_api::HashedKey;
+use gramme_object::{Command, Key, Mutation, WriteOp};
+use gramme_quorum::{GetOptions, PutError, PutOptions};
+use gramme_shard::ShardContext;
+use gramme_step::{Instant, RequestId, StepContext, Timer};
+use gramme_wire::peer::{ForwardResult, Put};
+
+use crate::Coordinator;
+use crate::dedup::PutId;
+use crate::get::MAX_SESSION_CONTEXTS;
+use crate::memory::MemoryPermit;
+
+/// The maximum number of puts in a batch.
+const MAX_BATCH_PUTS: usize = 64;
+/// The total size of commands, in bytes, beyond which a batch accepts no more puts.
+const MAX_BATCH_BYTES: usize = 256 << 10;
+/// The size of a written value, in bytes, from which the next batch is delayed.
+const LARGE_WRITE_BYTES: usize = 64 << 10;
+/// The delay after a large write, as a multiple of its duration.
+const DELAY_FACTOR: u64 = 3;
+const MAX_DELAY_US: u64 = 250_000;
+
+/// The batches and waiting puts of all busy keys.
+#[derive(Debug, Default)]
+pub(crate) struct PutQueues {
+    queues: BTreeMap<Key, Queue>,
+    /// The running batches, by the ID of their first put.
+    running: BTreeMap<PutId, Batch>,
+    /// The keys whose next batch waits for a timer.
+    delayed: BTreeMap<RequestId, Key>,
+    waiting: BTreeMap<RequestId, WaitingPut>,
+}
+
+#[derive(Debug)]
+struct Queue {
+    /// The options that all puts in the queue share.
+    options: (PutOptions, GetOptions),
+    /// The waiting puts in order of arrival, including those that have timed out.
+    ids: VecDeque<RequestId>,
+}
+
+#[derive(Debug)]
+struct Batch {
+    key: Key,
+    started_at: Instant,
+    written_bytes: usize,
+    /// The puts in the batch, or none if it consists of a single put.
+    puts: Vec<WaitingPut>,
+}
+
+#[derive(Debug)]
+struct WaitingPut {
+    put_id: PutId,
+    put: Put,
+    deadline: Instant,
+    /// Whether the put must run by itself, because its previous batch failed.
+    is_separate: bool,
+    _memory: MemoryPermit,
+}
+
+impl PutQueues {
+    /// Returns the number of waiting puts.
+    pub(crate) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// Returns `true` if `put_id` identifies a running batch.
+    pub(super) fn is_running(&self, put_id: PutId) -> bool {
+        self.running.contains_key(&put_id)
+    }
+
+    /// Returns `true` if `put_id` identifies a running batch of several puts.
+    pub(super) fn is_combined(&self, put_id: PutId) -> bool {
+        self.running.get(&put_id).is_some_and(|batch| !batch.puts.is_empty())
+    }
+
+    /// Records the size of the value that a put has written, if the put is a batch.
+    pub(super) fn record_write(&mut self, put_id: PutId, bytes: usize) {
+        if let Some(batch) = self.running.get_mut(&put_id) {
+            batch.written_bytes = bytes;
+        }
+    }
+
+    /// Adds a put to the waiting ones, and returns the ID under which it waits.
+    fn insert(&mut self, cx: &mut StepContext, put: WaitingPut) -> RequestId {
+        let id = cx.next_request_id();
+        cx.timers.set(put.deadline, Timer::Put(id));
+        self.waiting.insert(id, put);
+        id
+    }
+
+    /// Removes the puts of a key's next batch from its queue.
+    fn take_batch(&mut self, cx: &mut StepContext, key: &Key) -> Vec<WaitingPut> {
+        let Some(queue) = self.queues.get_mut(key) else { return Vec::new() };
+        let (mut puts, mut bytes, mut sessions) = (Vec::<WaitingPut>::new(), 0, 0);
+        while let Some(&id) = queue.ids.front() {
+            if let Some(next) = self.waiting.get(&id) {
+                bytes += next.put.mutation.size();
+                sessions += next.put.read_options.session.len();
+                let fits = puts.len() < MAX_BATCH_PUTS
+                    && bytes <= MAX_BATCH_BYTES
+                    && sessions <= MAX_SESSION_CONTEXTS;
+                if puts.first().is_some_and(|first| !fits || !first.can_share_batch(next, cx.now.monotonic)) {
+                    break;
+                }
+                cx.timers.cancel(next.deadline, Timer::Put(id));
+            }
+            puts.extend(self.waiting.remove(&id));
+            queue.ids.pop_front();
+        }
+        puts
+    }
+}
+
+impl WaitingPut {
+    fn can_share_batch(&self, other: &Self, now: Instant) -> bool {
+        // A batch has the earliest deadline of its puts, which must not be much too early for any of them.
+        let (ours, theirs) = (self.deadline.since(now), other.deadline.since(now));
+        !self.is_separate && !other.is_separate && ours.min(theirs) >= ours.max(theirs) / 2
+    }
+}
+
+impl Coordinator {
+    /// Starts a put that this node can coordinate, or queues it if it can join its key's next batch.
+    pub(crate) fn start_or_queue_put(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        put_id: PutId,
+        hashed_key: HashedKey,
+        put: Put,
+    ) {
+        if !is_combinable(&put) || self.is_overloaded(local.cx) {
+            return self.start_put(local, put_id, hashed_key, put);
+        }
+        let (cx, queues, options) = (&mut *local.cx, &mut self.put_queues, shared_options(&put));
+        match queues.queues.get(&put.key) {
+            None => {
+                queues.queues.insert(put.key.clone(), Queue { options, ids: VecDeque::new() });
+                let (key, started_at) = (put.key.clone(), cx.now.monotonic);
+                queues.running.insert(put_id, Batch { key, started_at, written_bytes: 0, puts: Vec::new() });
+                self.start_put(local, put_id, hashed_key, put);
+            }
+            // The running batch may need replicas that this put does not need.
+            Some(queue) if queue.options != options => self.start_put(local, put_id, hashed_key, put),
+            Some(_) => {
+                let (deadline, _memory) =
+                    (cx.deadline_after(put.options.timeout_ms), self.memory.acquire(put.mutation.size()));
+                let id = queues.insert(cx, WaitingPut { put_id, put, deadline, is_separate: false, _memory });
+                queues.queues.get_mut(&hashed_key.key).into_iter().for_each(|queue| queue.ids.push_back(id));
+            }
+        }
+    }
+
+    /// Starts the next batch of the key that was delayed under `id`.
+    pub fn on_put_batch_timer(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(key) = self.put_queues.delayed.remove(&id) else { return };
+        let mut puts = self.put_queues.take_batch(local.cx, &key);
+        let Some(first) = puts.first() else { return drop(self.put_queues.queues.remove(&key)) };
+        let (put_id, started_at) = (first.put_id, local.cx.now.monotonic);
+        let mut put = Put { mutation: Mutation::new(WriteOp::Commands(Vec::new())), ..first.put.clone() };
+        put.mutation.op =
+            WriteOp::Commands(puts.iter().flat_map(|each| commands(&each.put)).cloned().collect());
+        put.read_options.session =
+            puts.iter().flat_map(|each| &each.put.read_options.session).cloned().collect();
+        put.read_options.session.dedup();
+        put.options.start_by_ms = puts.iter().filter_map(|each| each.put.options.start_by_ms).min();
+        let deadline = puts.iter().map(|each| each.deadline).fold(first.deadline, Instant::min);
+        put.options.timeout_ms = (deadline.since(started_at) / 1_000) as u32;
+        local.cx.stats.puts_combined += puts.len() as u64 - 1;
+        if puts.len() == 1 {
+            puts.clear();
+        }
+        self.put_queues.running.insert(put_id, Batch { key, started_at, written_bytes: 0, puts });
+        self.start_again(local, put_id, put, None);
+    }
+
+    /// Fails a put that is still waiting at its deadline.
+    pub(super) fn on_queued_put_deadline(&mut self, cx: &mut StepContext, id: RequestId) {
+        if let Some(waiting) = self.put_queues.waiting.remove(&id) {
+            cx.stats.requests_overloaded += 1;
+            self.complete(cx, waiting.put_id, Err(PutError::Overloaded));
+        }
+    }
+
+    /// Sends each put of a batch its part of the outcome, and schedules the key's next batch.
+    pub(super) fn complete_batch(
+        &mut self,
+        cx: &mut StepContext,
+        put_id: PutId,
+        outcome: Result<ForwardResult, PutError>,
+    ) {
+        let Some(Batch { key, started_at, written_bytes, puts }) = self.put_queues.running.remove(&put_id)
+        else {
+            return;
+        };
+        let mut separated = Vec::new();
+        match outcome {
+            outcome if puts.is_empty() => self.complete(cx, put_id, outcome),
+            Ok(mut result) => {
+                let mut replies = std::mem::take(&mut result.replies).into_iter();
+                for WaitingPut { put_id, put, .. } in puts {
+                    let replies = replies.by_ref().take(commands(&put).len()).collect();
+                    self.complete(cx, put_id, Ok(ForwardResult { replies, ..result.clone() }));
+                }
+            }
+            Err(
+                PutError::Rejected(_)
+                | PutError::Context(_)
+                | PutError::DiskFull
+                | PutError::NoCoordinator(_),
+            ) => {
+                let puts = puts.into_iter().map(|put| WaitingPut { is_separate: true, ..put });
+                separated.extend(puts.map(|put| self.put_queues.insert(cx, put)));
+            }
+            Err(error) => {
+                puts.into_iter().for_each(|each| self.complete(cx, each.put_id, Err(error.clone())))
+            }
+        }
+        let Some(queue) = self.put_queues.queues.get_mut(&key) else { return };
+        separated.into_iter().rev().for_each(|id| queue.ids.push_front(id));
+        if queue.ids.is_empty() {
+            return drop(self.put_queues.queues.remove(&key));
+        }
+        let now = cx.now.monotonic;
+        let delay = if written_bytes < LARGE_WRITE_BYTES { 0 } else { DELAY_FACTOR * now.since(started_at) };
+        let id = cx.next_request_id();
+        cx.timers.set(now + delay.min(MAX_DELAY_US), Timer::PutBatch(id));
+        self.put_queues.delayed.insert(id, key);
+    }
+}
+
+fn commands(put: &Put) -> &[Command] {
+    if let WriteOp::Commands(commands) = &put.mutation.op { commands } else { &[] }
+}
+
+/// Returns `true` if the put consists only of commands that read the key and can follow those of other puts.
+fn is_combinable(put: &Put) -> bool {
+    // A write that starts with a delete may restore a key, and has a higher size limit.
+    put.key.is_crdt()
+        && commands(put).first().is_some_and(|first| *first != Command::Delete)
+        && put.mutation.depends_on_value()
+        && put.mutation.is_unconditional()
+        && !put.options.return_body
+}
+
+/// Returns the options of a put, without those in which the puts of one batch may differ.
+fn shared_options(Put { options, read_options, .. }: &Put) -> (PutOptions, GetOptions) {
+    let write = PutOptions { timeout_ms: 0, start_by_ms: None, ..*options };
+    (write, GetOptions { timeout_ms: 0, session: Vec::new(), ..*read_options })
+}

@@ -1,0 +1,163 @@
+//! The elements of a CRDT value, and the value that a group of elements represents.
+//!
+//! A key has its own elements (a string, its counts and its deadline), and each hash field or set member has
+//! further ones. An element is immutable and is identified by the write that created it. The exception is a
+//! count, whose total its writer updates in place.
+
+use bytes::Bytes;
+use gramme_base::planted;
+use gramme_vclock::Actor;
+
+use crate::{Content, Timestamp, parse_integer};
+
+/// The expiry time of a key that never expires.
+pub(crate) const NEVER: u64 = u64::MAX;
+
+/// The timestamp and actor of a CRDT write. The derived order is a total order of all writes to a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct WriteOrigin {
+    pub(crate) timestamp: Timestamp,
+    pub(crate) actor: Actor,
+}
+
+impl WriteOrigin {
+    /// Returns the position in the order of writes that precedes all writes from `timestamp` on.
+    pub(crate) const fn first_at(timestamp: Timestamp) -> Self {
+        Self { timestamp, actor: Actor(0) }
+    }
+}
+
+/// An actor that has written to a CRDT key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Writer {
+    pub(crate) actor: Actor,
+    /// The ID of the actor's node, or 0 if the actor has written only plain strings, which do not record it.
+    pub(crate) node: u64,
+    /// The timestamp of the actor's latest write that the state includes. The actor's elements up to this
+    /// timestamp are either stored or removed.
+    pub(crate) observed: Timestamp,
+}
+
+/// The data type of a CRDT key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Kind {
+    String,
+    Hash,
+    Set,
+}
+
+/// The smallest part of a CRDT value that is added or removed as a unit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Element {
+    /// The write that created the element.
+    pub(crate) origin: WriteOrigin,
+    /// The write whose deletion also deletes this element. This is `origin`, unless the element was created
+    /// by draining a counter and is meaningless without the amount that it subtracts.
+    pub(crate) anchor: WriteOrigin,
+    pub(crate) value: ElementValue,
+}
+
+/// The contents of a CRDT element.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ElementValue {
+    /// The assigned value of a string.
+    String(Content),
+    /// One writer's share of a counter or of a hash field.
+    Count(Count),
+    /// The assigned value of a hash field.
+    Field(Bytes),
+    /// The presence of a set member.
+    Member,
+    /// A marker that makes a counter read as absent while its sum is 0. It holds the key's expiry time in
+    /// Unix milliseconds, which applies unless a `Deadline` exists.
+    CounterReset(u64),
+    /// The key's expiry time, and the time from which the writer has kept the key alive without interruption.
+    /// Both are in Unix milliseconds.
+    Deadline { expires_at: u64, since: u64 },
+}
+
+/// The running total of one node's increments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Count {
+    /// The only actor that may update the total.
+    pub(crate) writer: Actor,
+    /// The number of times that a newer actor of the same node has taken over the count.
+    pub(crate) generation: u64,
+    /// Wider than a counter, because one node may keep adding while another subtracts.
+    pub(crate) total: i128,
+}
+
+impl Element {
+    pub(crate) const fn new(origin: WriteOrigin, value: ElementValue) -> Self {
+        Self { origin, anchor: origin, value }
+    }
+
+    /// Returns `true` if `other` is a copy of this element, although possibly with a different total.
+    pub(crate) fn is_copy_of(&self, other: &Self) -> bool {
+        (self.origin, self.anchor) == (other.origin, other.anchor)
+            && std::mem::discriminant(&self.value) == std::mem::discriminant(&other.value)
+    }
+
+    pub(crate) const fn count(&self) -> Option<&Count> {
+        if let ElementValue::Count(count) = &self.value { Some(count) } else { None }
+    }
+
+    pub(crate) const fn is_deadline(&self) -> bool {
+        matches!(self.value, ElementValue::Deadline { .. })
+    }
+
+    pub(crate) const fn is_counter_reset(&self) -> bool {
+        matches!(self.value, ElementValue::CounterReset(_))
+    }
+}
+
+/// Returns the latest element that assigns a value to a string or hash field.
+pub(crate) fn assignment(elements: &[Element]) -> Option<&Element> {
+    let assigns =
+        |element: &&Element| matches!(element.value, ElementValue::String(_) | ElementValue::Field(_));
+    elements.iter().filter(assigns).max_by_key(|element| element.origin)
+}
+
+/// Removes the counts of a hash field that started before its latest assignment, including those that the
+/// assignment had not observed.
+pub(crate) fn remove_overwritten_counts(elements: &mut Vec<Element>) {
+    if let Some(assigned) = assignment(elements).map(|element| element.origin)
+        && !planted!(CrdtKeepOverwrittenCount)
+    {
+        elements.retain(|element| element.count().is_none() || element.anchor >= assigned);
+    }
+}
+
+/// Returns the assigned integer of a string or hash field, which is 0 if nothing is assigned, or `None` if
+/// the assigned value is not an integer.
+pub(crate) fn assigned_number(elements: &[Element]) -> Option<i64> {
+    match assignment(elements).map(|element| &element.value) {
+        Some(ElementValue::String(content)) => parse_integer(content.as_body()),
+        Some(ElementValue::Field(bytes)) => parse_integer(bytes),
+        _ => Some(0),
+    }
+}
+
+/// Returns the assigned integer plus all counts, saturated to 64 bits, or `None` if the assigned value is not
+/// an integer.
+pub(crate) fn number(elements: &[Element]) -> Option<i64> {
+    let totals = elements.iter().filter_map(Element::count).map(|count| count.total);
+    let sum = totals.fold(i128::from(assigned_number(elements)?), i128::saturating_add);
+    Some(sum.clamp(i64::MIN.into(), i64::MAX.into()) as i64)
+}
+
+/// Returns the value of a counter or hash field as decimal text, or `None` if it has no counts or is not an
+/// integer.
+pub(crate) fn counter_digits(elements: &[Element]) -> Option<String> {
+    elements.iter().find_map(Element::count)?;
+    number(elements).map(|number| number.to_string())
+}
+
+/// Returns the value of a hash field, or an empty string for a set member.
+pub(crate) fn field_value(elements: &[Element]) -> Bytes {
+    match (counter_digits(elements), assignment(elements).map(|element| &element.value)) {
+        (Some(digits), _) => digits.into(),
+        (None, Some(ElementValue::Field(bytes))) => bytes.clone(),
+        _ => Bytes::new(),
+    }
+}

@@ -1,0 +1,278 @@
+//! Runs CRDT commands against a key's merged state.
+//!
+//! # Counts across restarts
+//!
+//! Each node adds to its own count, so that concurrent increments merge. A restarted node cannot simply
+//! continue its count, because it may have lost increments that other replicas have. A new count after each
+//! restart would make the key grow forever. Instead, the node *takes over* its earlier counts once it has read
+//! the key from every owner, and has thereby seen all acknowledged increments. Until then it uses a new count.
+//!
+//! A takeover keeps the identity of the oldest count. A concurrent delete therefore removes the result too,
+//! and a takeover that is repeated after another crash replaces the first one instead of adding to it.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use gramme_base::planted;
+use gramme_vclock::Actor;
+
+use crate::crdt_element::{self, Count, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
+use crate::crdt_state::CrdtState;
+use crate::{Command, CommandError, Content, Expiry, Reply};
+
+/// How long a CRDT counter that was read and deleted in one command keeps its per-node counts, in
+/// milliseconds. An isolated node may still increment its own.
+const DRAINED_COUNTER_TTL_MS: u64 = 7 * 86_400_000;
+
+/// Applies the commands of one write to a key's CRDT state.
+pub(crate) struct CommandExecutor {
+    pub(crate) state: CrdtState,
+    pub(crate) origin: WriteOrigin,
+    /// The ID of the node that runs the commands.
+    pub(crate) node: u64,
+    /// The bucket's default TTL for new keys, in seconds. 0 means no expiry.
+    pub(crate) ttl: u32,
+    /// The current time from which CRDT commands compute expiry times, in Unix milliseconds.
+    pub(crate) now: u64,
+    /// Whether the state includes all acknowledged writes by this node's earlier actors.
+    pub(crate) may_take_over: bool,
+    /// Whether a command found counts of this node's earlier actors, and could not take them over.
+    pub(crate) wants_takeover: bool,
+    pub(crate) is_changed: bool,
+}
+
+impl CommandExecutor {
+    pub(crate) const fn new(state: CrdtState, origin: WriteOrigin, now: u64) -> Self {
+        let (may_take_over, wants_takeover, is_changed) = (false, false, false);
+        Self { state, origin, node: 0, ttl: 0, now, may_take_over, wants_takeover, is_changed }
+    }
+
+    /// Applies one command. Takes O(log n) time per field or member that it names, if the key has n.
+    pub(crate) fn run(&mut self, command: &Command) -> Result<Reply, CommandError> {
+        // An earlier delete may have left a deadline that applies to concurrent writes.
+        let leftover_deadline = self.state.explicit_deadline().unwrap_or(NEVER);
+        self.state.expire(self.origin.timestamp.millis());
+        let kind = self.state.kind();
+        if kind.zip(command.kind()).is_some_and(|(has, needs)| has != needs) {
+            return Err(CommandError::WrongType);
+        }
+        let (exists, deadline) = (kind.is_some(), kind.map_or(NEVER, |_| self.state.deadline()));
+        let previous = command.returns_string().then(|| self.state.string().map(|content| content.body()));
+        let number = match command {
+            Command::Set { if_exists: Some(wanted), .. } if *wanted != exists => None,
+            Command::Set { content, expiry, return_previous, .. } => {
+                let expires_at = expiry.map_or(deadline, |expiry| self.resolve_expiry(expiry));
+                let is_reset = *return_previous && content.as_body() == b"0" && expires_at > self.now;
+                match is_reset.then(|| self.drain_counter()).flatten() {
+                    Some(_) if expires_at == deadline => {}
+                    Some(anchor) => self.state.set_deadline(expires_at, self.origin, anchor),
+                    None => self.set(content, expires_at),
+                }
+                Some(1)
+            }
+            Command::GetDel | Command::Expire { .. } | Command::GetEx(_) if !exists => None,
+            Command::GetDel if self.delete_counter(deadline) => Some(1),
+            // Delete even if the key is absent locally: it may have been written on an unreachable node.
+            Command::Delete | Command::GetDel => {
+                self.delete(if exists { deadline } else { leftover_deadline });
+                Some(exists.into())
+            }
+            Command::Expire { expiry, if_expires, if_later } => {
+                let expires_at = self.resolve_expiry(*expiry);
+                let holds = if_expires.is_none_or(|wanted| wanted == (deadline != NEVER))
+                    && if_later
+                        .is_none_or(|later| expires_at != deadline && later == (expires_at > deadline));
+                holds.then(|| self.expire(expires_at)).map(|()| 1)
+            }
+            Command::GetEx(expiry) => {
+                self.expire(self.resolve_expiry(*expiry));
+                Some(1)
+            }
+            Command::Increment { field, by } => Some(self.increment(field.as_ref(), *by)?),
+            Command::SetFields(fields) => {
+                Some(count_true(fields, |(field, value)| self.set_field(field, value)))
+            }
+            Command::SetFieldIfAbsent(field, _) if !self.state.elements(Some(field)).is_empty() => None,
+            Command::SetFieldIfAbsent(field, value) => Some(self.set_field(field, value).into()),
+            Command::AddMembers(members) => Some(count_true(members, |member| {
+                !self.replace(Kind::Set, member, Some(ElementValue::Member))
+            })),
+            Command::RemoveFields(names) | Command::RemoveMembers(names) => {
+                kind.map(|kind| count_true(names, |name| self.replace(kind, name, None)))
+            }
+        };
+        let creates_key = !exists && (command.can_grow() || matches!(command, Command::Increment { .. }));
+        if creates_key && self.ttl > 0 {
+            self.expire(self.resolve_expiry(Expiry::BucketDefault));
+        }
+        if number.is_none() && !exists && self.is_changed {
+            self.retain_deadline(leftover_deadline);
+        }
+        self.is_changed |= number.is_some();
+        Ok(previous.map_or(Reply::Number(number.unwrap_or(0)), Reply::String))
+    }
+
+    /// Returns the content and expiry time of the version that the commands have produced.
+    pub(crate) fn into_version(self) -> (Option<Content>, Option<u64>) {
+        let WriteOrigin { timestamp, actor } = self.origin;
+        self.state.into_version(Writer { actor, node: self.node, observed: timestamp })
+    }
+
+    fn resolve_expiry(&self, expiry: Expiry) -> u64 {
+        expiry.expires_at(self.ttl, self.now).unwrap_or(NEVER)
+    }
+
+    fn set(&mut self, content: &Content, expires_at: u64) {
+        self.state = CrdtState::cleared(self.origin);
+        self.state.key_elements_mut().push(Element::new(self.origin, ElementValue::String(content.clone())));
+        if expires_at != NEVER {
+            self.expire(expires_at);
+        }
+    }
+
+    fn delete(&mut self, deadline: u64) {
+        self.state = CrdtState::cleared(self.origin);
+        self.retain_deadline(deadline);
+    }
+
+    /// Keeps a deleted CRDT key's expiry time so that it applies to concurrent writes.
+    ///
+    /// Otherwise a rate limit counter that is reset would never expire.
+    fn retain_deadline(&mut self, deadline: u64) {
+        if (self.now + 1..NEVER).contains(&deadline) && !planted!(CrdtDropDeadline) {
+            self.state.set_deadline(deadline, self.origin, self.origin);
+        }
+    }
+
+    fn expire(&mut self, expires_at: u64) {
+        if expires_at > self.now {
+            self.state.set_deadline(expires_at, self.origin, self.origin);
+        } else {
+            self.delete(self.state.deadline());
+        }
+    }
+
+    /// Replaces all elements of a hash field or set member. Returns `true` if it existed.
+    fn replace(&mut self, kind: Kind, name: &Bytes, value: Option<ElementValue>) -> bool {
+        let elements = value.map(|value| Element::new(self.origin, value)).into_iter().collect();
+        !std::mem::replace(self.state.entry_mut(kind, name), elements).is_empty()
+    }
+
+    /// Sets a hash field. Returns `true` if the field is new.
+    fn set_field(&mut self, field: &Bytes, value: &Bytes) -> bool {
+        !self.replace(Kind::Hash, field, Some(ElementValue::Field(value.clone())))
+    }
+
+    fn increment(&mut self, field: Option<&Bytes>, by: i64) -> Result<i64, CommandError> {
+        let elements = self.state.elements(field.map(|field| &field[..]));
+        let number = crdt_element::number(&elements).ok_or(CommandError::NotAnInteger)?;
+        let sum = number.checked_add(by).ok_or(CommandError::Overflow)?;
+        self.state.key_elements_mut().retain(|element| !element.is_counter_reset());
+        self.take_over_counts(field);
+        self.add(field, by.into(), None);
+        Ok(sum)
+    }
+
+    /// Resets a counter to 0 by subtracting what this node has observed, which preserves concurrent
+    /// increments.
+    ///
+    /// Each amount is subtracted separately and anchored at the write that added it, so that a concurrent
+    /// delete of that write does not leave the counter negative. Returns the latest anchor, or `None` if the
+    /// string is not an integer.
+    fn drain_counter(&mut self) -> Option<WriteOrigin> {
+        let elements = self.state.key_elements_mut();
+        let assigned = crdt_element::assigned_number(elements).filter(|_| !planted!(CrdtOverwriteCounter))?;
+        elements.retain(|element| !element.is_counter_reset());
+        self.take_over_counts(None);
+        let elements = self.state.key_elements_mut();
+        let mut amounts: BTreeMap<WriteOrigin, i128> = crdt_element::assignment(elements)
+            .map(|element| (element.anchor, assigned.into()))
+            .into_iter()
+            .collect();
+        for (anchor, count) in elements.iter().filter_map(|element| Some((element.anchor, element.count()?)))
+        {
+            let amount = amounts.entry(anchor).or_default();
+            *amount = amount.saturating_add(count.total);
+        }
+        let Some((&latest, _)) = amounts.last_key_value() else {
+            self.add(None, 0, None);
+            return Some(self.origin);
+        };
+        for (anchor, amount) in amounts.into_iter().filter(|(_, amount)| *amount != 0) {
+            self.add(None, amount.saturating_neg(), Some(anchor).filter(|_| !planted!(CrdtUnanchoredDrain)));
+        }
+        Some(latest)
+    }
+
+    /// Drains a counter and marks it as absent. Returns `false` if the key is not a counter.
+    fn delete_counter(&mut self, deadline: u64) -> bool {
+        let has_counts = self.state.key_elements_mut().iter().any(|element| element.count().is_some());
+        let Some(anchor) = has_counts.then(|| self.drain_counter()).flatten() else { return false };
+        let (origin, value) = (self.origin, ElementValue::CounterReset(self.now + DRAINED_COUNTER_TTL_MS));
+        let elements = self.state.key_elements_mut();
+        elements.retain(|element| deadline != NEVER || !element.is_deadline());
+        elements.push(Element { origin, anchor, value });
+        true
+    }
+
+    fn counter_mut(&mut self, field: Option<&Bytes>) -> &mut Vec<Element> {
+        match field {
+            Some(field) => self.state.entry_mut(Kind::Hash, field),
+            None => self.state.key_elements_mut(),
+        }
+    }
+
+    /// Adds `delta` to this actor's count with the given anchor, or to the one that is anchored at itself.
+    ///
+    /// The count keeps its origin, so that a reset on another node removes the entire count.
+    fn add(&mut self, field: Option<&Bytes>, delta: i128, anchor: Option<WriteOrigin>) {
+        let origin = self.origin;
+        let elements = self.counter_mut(field);
+        for element in elements.iter_mut() {
+            if let ElementValue::Count(count) = &mut element.value
+                && count.writer == origin.actor
+                && element.anchor == anchor.unwrap_or(element.origin)
+            {
+                count.total = count.total.saturating_add(delta);
+                if planted!(CrdtCounterTimestamp) {
+                    (element.origin, element.anchor) = (origin, origin);
+                }
+                return;
+            }
+        }
+        let value = ElementValue::Count(Count { writer: origin.actor, generation: 0, total: delta });
+        elements.push(Element { origin, anchor: anchor.unwrap_or(origin), value });
+    }
+
+    /// Combines all counts that this node has written to a counter or hash field into the oldest one, if some
+    /// belong to its earlier actors.
+    fn take_over_counts(&mut self, field: Option<&Bytes>) {
+        let (actor, may_take_over) = (self.origin.actor, self.may_take_over);
+        let writers = self.state.writers().iter().filter(|writer| writer.node == self.node);
+        let earlier: Vec<Actor> =
+            writers.map(|writer| writer.actor).filter(|other| *other != actor).collect();
+        let elements = self.counter_mut(field);
+        if !elements.iter().filter_map(Element::count).any(|count| earlier.contains(&count.writer)) {
+            return;
+        }
+        if !may_take_over {
+            self.wants_takeover = true;
+            return;
+        }
+        let is_ours = |count: &Count| count.writer == actor || earlier.contains(&count.writer);
+        let ours: Vec<Element> =
+            elements.extract_if(.., |element| element.count().is_some_and(is_ours)).collect();
+        let mut combined = Count { writer: actor, generation: 0, total: 0 };
+        for count in ours.iter().filter_map(Element::count) {
+            combined.generation = combined.generation.max(count.generation.saturating_add(1));
+            combined.total = combined.total.saturating_add(count.total);
+        }
+        let oldest = ours.into_iter().min_by_key(|element| (element.anchor, element.origin));
+        elements.extend(oldest.map(|oldest| Element { value: ElementValue::Count(combined), ..oldest }));
+    }
+}
+
+/// Calls `change` on each item and returns the number of calls that returned `true`.
+fn count_true<T>(items: &[T], change: impl FnMut(&T) -> bool) -> i64 {
+    items.iter().map(change).map(i64::from).sum()
+}

@@ -1,0 +1,492 @@
+//! The binary encoding of a CRDT state.
+//!
+//! A command usually needs one field of a hash that may have tens of thousands. The fields or members are
+//! therefore stored as *entries* that are sorted by name and indexed by offset. A lookup is a binary search,
+//! and a write copies the entries that it does not change without decoding them.
+//!
+//! ```text
+//! state   = u8 flags | u8 kind | u64 cleared timestamp | u64 cleared actor
+//!           | u32 writers | (u64 actor, u64 node, u64 observed)*
+//!           | element* | entry* | u32 offset of each entry | u32 entries
+//! entry   = bytes name | element+
+//! element = u8 tag | varint writer index | u64 timestamp | with tag bit 7: (u64, u64) anchor | data
+//! bytes   = varint length | u8*
+//! ```
+//!
+//! | Tag | Element | Data |
+//! |---|---|---|
+//! | 0 | string | `bytes` headers and body |
+//! | 1 | count | `varint` writer index, `varint` generation, zigzag `varint` total |
+//! | 2 | field | `bytes` value |
+//! | 3 | member | |
+//! | 4 | counter reset | `u64` expiry time |
+//! | 5 | deadline | `u64` expiry time, `u64` start time |
+//! | 6 | reserved: `Mark`, a name that a patch has changed | |
+//! | 7, 8 | reserved: `Score` and `ScoreCount`, for sorted sets | |
+//!
+//! The kind is that of the entries: 0 if there are none, 1 for a hash and 2 for a set. Kind 3 is reserved for
+//! sorted sets. Flag 1 is reserved for patches, which hold only the changes to a larger version. The decoder
+//! rejects reserved values.
+//!
+//! Fixed-width integers are little-endian, and varints are LEB128. Writers are in order of first use, so that
+//! adding one does not change the indexes in existing entries.
+
+use bytes::{Buf, BufMut, Bytes};
+use gramme_base::DecodeError;
+use gramme_vclock::Actor;
+
+use crate::crdt_element::{Count, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
+use crate::{Content, Timestamp, limits};
+
+const TAG_STRING: u8 = 0;
+const TAG_COUNT: u8 = 1;
+const TAG_FIELD: u8 = 2;
+const TAG_MEMBER: u8 = 3;
+const TAG_COUNTER_RESET: u8 = 4;
+const TAG_DEADLINE: u8 = 5;
+const TAG_HAS_ANCHOR: u8 = 0x80;
+
+const KIND_NONE: u8 = 0;
+const KIND_HASH: u8 = 1;
+const KIND_SET: u8 = 2;
+
+const WRITER_BYTES: usize = 24;
+const OFFSET_BYTES: usize = 4;
+/// The size of the empty header list that precedes the body of a [`Content`].
+const CONTENT_PREFIX_BYTES: usize = 2;
+
+/// The CRDT state of one version, with a decoded header and encoded entries.
+#[derive(Clone, Debug)]
+pub(crate) struct EncodedState {
+    /// All writes that precede this one are deleted.
+    pub(crate) cleared_before: WriteOrigin,
+    pub(crate) writers: Vec<Writer>,
+    /// The elements of the key itself: its string, counts and deadline.
+    pub(crate) key_elements: Vec<Element>,
+    /// The data type of the entries, or `None` if there are none.
+    pub(crate) kind: Option<Kind>,
+    /// The encoded state up to the end of the last entry.
+    data: Bytes,
+    offsets: Bytes,
+}
+
+impl EncodedState {
+    /// Creates a state without entries.
+    pub(crate) fn new(cleared_before: WriteOrigin, writers: Vec<Writer>, key_elements: Vec<Element>) -> Self {
+        Self { cleared_before, writers, key_elements, kind: None, data: Bytes::new(), offsets: Bytes::new() }
+    }
+
+    /// Checks that `content` is a well-formed state, and marks it as CRDT state.
+    ///
+    /// Takes O(n) time for n entries, and allocates nothing per entry.
+    pub(crate) fn validate(content: Content) -> Result<Content, DecodeError> {
+        let state = Self::parse(&content.body()).ok_or(DecodeError::Malformed)?;
+        state.validate_entries().ok_or(DecodeError::Malformed)?;
+        Ok(content.marked_as_crdt())
+    }
+
+    /// Decodes the header of CRDT state in O(writers) time, or returns `None` if `content` is a plain string.
+    pub(crate) fn from_content(content: &Content) -> Option<Self> {
+        // Only `Encoder` and `validate` mark content as CRDT state.
+        content.is_crdt().then(|| Self::parse(&content.body()))?
+    }
+
+    fn parse(body: &Bytes) -> Option<Self> {
+        let (rest, entries) = body.split_last_chunk::<4>()?;
+        let offsets_len = (u32::from_le_bytes(*entries) as usize).checked_mul(OFFSET_BYTES)?;
+        let (data, offsets) = rest.split_at(rest.len().checked_sub(offsets_len)?);
+        let mut input = data.get(..offset(offsets, 0).unwrap_or(data.len()))?;
+        let kind = match (input.try_get_u8().ok()?, input.try_get_u8().ok()?, offsets.is_empty()) {
+            (0, KIND_NONE, true) => None,
+            (0, KIND_HASH, false) => Some(Kind::Hash),
+            (0, KIND_SET, false) => Some(Kind::Set),
+            _ => return None,
+        };
+        let cleared_before = get_origin(&mut input)?;
+        let writers_len = (input.try_get_u32_le().ok()? as usize).checked_mul(WRITER_BYTES)?;
+        let writers = input.split_off(..writers_len)?.chunks_exact(WRITER_BYTES).map(|mut writer| Writer {
+            actor: Actor(writer.get_u64_le()),
+            node: writer.get_u64_le(),
+            observed: Timestamp(writer.get_u64_le()),
+        });
+        let (data, offsets) = (body.slice_ref(data), body.slice_ref(offsets));
+        let mut state = Self {
+            cleared_before,
+            writers: writers.collect(),
+            key_elements: Vec::new(),
+            kind,
+            data,
+            offsets,
+        };
+        while !input.is_empty() {
+            let raw = RawElement::parse(&mut input).filter(|raw| state.is_valid(raw, Kind::String))?;
+            state.key_elements.push(state.resolve(&raw)?);
+        }
+        Some(state)
+    }
+
+    fn validate_entries(&self) -> Option<()> {
+        let mut previous = None;
+        for index in 0..self.len() {
+            let mut input = self.entry(index)?;
+            let name = get_bytes(&mut input)?;
+            if input.is_empty() || previous.replace(name).is_some_and(|previous| previous >= name) {
+                return None;
+            }
+            while !input.is_empty() {
+                let raw = RawElement::parse(&mut input)?;
+                self.is_valid(&raw, self.kind?).then_some(())?;
+            }
+        }
+        Some(())
+    }
+
+    /// Returns `true` if an element's writers exist, and it may appear in a value of type `kind`.
+    fn is_valid(&self, raw: &RawElement<'_>, kind: Kind) -> bool {
+        self.writers.get(raw.writer).is_some_and(|writer| raw.timestamp <= writer.observed)
+            && match raw.value {
+                RawValue::String(_) => kind == Kind::String,
+                RawValue::Count { writer, .. } => kind != Kind::Set && writer < self.writers.len(),
+                RawValue::Field(_) => kind == Kind::Hash,
+                RawValue::Member => kind == Kind::Set,
+                RawValue::CounterReset(expires_at) | RawValue::Deadline { expires_at, .. } => {
+                    kind == Kind::String && (expires_at <= limits::MAX_EXPIRY_MS || expires_at == NEVER)
+                }
+            }
+    }
+
+    fn resolve(&self, raw: &RawElement<'_>) -> Option<Element> {
+        let actor = |index: usize| self.writers.get(index).map(|writer| writer.actor);
+        let value = match raw.value {
+            RawValue::String(bytes) => ElementValue::String(Content::from_bytes(self.share(bytes)).ok()?),
+            RawValue::Count { writer, generation, total } => {
+                ElementValue::Count(Count { writer: actor(writer)?, generation, total })
+            }
+            RawValue::Field(bytes) => ElementValue::Field(self.share(bytes)),
+            RawValue::Member => ElementValue::Member,
+            RawValue::CounterReset(expires_at) => ElementValue::CounterReset(expires_at),
+            RawValue::Deadline { expires_at, since } => ElementValue::Deadline { expires_at, since },
+        };
+        let origin = WriteOrigin { timestamp: raw.timestamp, actor: actor(raw.writer)? };
+        Some(Element { origin, anchor: raw.anchor.unwrap_or(origin), value })
+    }
+
+    /// Returns the number of entries.
+    pub(crate) const fn len(&self) -> usize {
+        self.offsets.len() / OFFSET_BYTES
+    }
+
+    /// Returns the encoded size of the header and the entries in bytes.
+    pub(crate) const fn size(&self) -> usize {
+        self.data.len() + self.offsets.len()
+    }
+
+    /// Returns the encoded entry at `index`.
+    pub(crate) fn entry(&self, index: usize) -> Option<&[u8]> {
+        let end = offset(&self.offsets, index + 1).unwrap_or(self.data.len());
+        self.data.get(offset(&self.offsets, index)?..end)
+    }
+
+    /// Finds the encoded entry with the given name in O(log n) time.
+    pub(crate) fn find(&self, name: &[u8]) -> Option<&[u8]> {
+        let (mut low, mut high) = (0, self.len());
+        while low < high {
+            let middle = usize::midpoint(low, high);
+            let entry = self.entry(middle)?;
+            match entry_name(entry).cmp(name) {
+                std::cmp::Ordering::Less => low = middle + 1,
+                std::cmp::Ordering::Equal => return Some(entry),
+                std::cmp::Ordering::Greater => high = middle,
+            }
+        }
+        None
+    }
+
+    /// Decodes the elements of one of this state's entries.
+    pub(crate) fn elements(&self, entry: &[u8]) -> Vec<Element> {
+        raw_elements(entry).filter_map(|raw| self.resolve(&raw)).collect()
+    }
+
+    /// Converts a part of one of this state's entries to `Bytes` without copying it.
+    pub(crate) fn share(&self, part: &[u8]) -> Bytes {
+        self.data.slice_ref(part)
+    }
+
+    /// Returns the timestamp of the latest write by `actor` that this state includes.
+    pub(crate) fn observed(&self, actor: Actor) -> Option<Timestamp> {
+        self.writers.iter().find(|writer| writer.actor == actor).map(|writer| writer.observed)
+    }
+
+    pub(crate) fn clear_entries(&mut self) {
+        (self.kind, self.data, self.offsets) = (None, Bytes::new(), Bytes::new());
+    }
+}
+
+/// Returns the name of an encoded entry.
+pub(crate) fn entry_name(mut entry: &[u8]) -> &[u8] {
+    get_bytes(&mut entry).unwrap_or_default()
+}
+
+/// Returns `true` if an encoded entry refers only to writer indexes below `limit`.
+pub(crate) fn has_writers_below(entry: &[u8], limit: usize) -> bool {
+    raw_elements(entry).all(|raw| {
+        raw.writer < limit && !matches!(raw.value, RawValue::Count { writer, .. } if writer >= limit)
+    })
+}
+
+fn raw_elements(mut entry: &[u8]) -> impl Iterator<Item = RawElement<'_>> {
+    get_bytes(&mut entry);
+    std::iter::from_fn(move || RawElement::parse(&mut entry))
+}
+
+/// A parsed element that borrows its data and refers to writers by index.
+struct RawElement<'a> {
+    writer: usize,
+    timestamp: Timestamp,
+    anchor: Option<WriteOrigin>,
+    value: RawValue<'a>,
+}
+
+enum RawValue<'a> {
+    String(&'a [u8]),
+    Count { writer: usize, generation: u64, total: i128 },
+    Field(&'a [u8]),
+    Member,
+    CounterReset(u64),
+    Deadline { expires_at: u64, since: u64 },
+}
+
+impl<'a> RawElement<'a> {
+    #[inline]
+    fn parse(input: &mut &'a [u8]) -> Option<Self> {
+        let tag = input.try_get_u8().ok()?;
+        let (writer, timestamp) = (get_varint(input)?, Timestamp(get_u64(input)?));
+        let anchor = if tag & TAG_HAS_ANCHOR == 0 { None } else { Some(get_origin(input)?) };
+        let value = match tag & !TAG_HAS_ANCHOR {
+            TAG_STRING => RawValue::String(get_bytes(input)?),
+            TAG_COUNT => {
+                let (writer, generation, zigzag): (_, _, u128) =
+                    (get_varint(input)?, get_varint(input)?, get_varint(input)?);
+                let total = (zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed();
+                RawValue::Count { writer, generation, total }
+            }
+            TAG_FIELD => RawValue::Field(get_bytes(input)?),
+            TAG_MEMBER => RawValue::Member,
+            TAG_COUNTER_RESET => RawValue::CounterReset(get_u64(input)?),
+            TAG_DEADLINE => RawValue::Deadline { expires_at: get_u64(input)?, since: get_u64(input)? },
+            _ => return None,
+        };
+        Some(Self { writer, timestamp, anchor, value })
+    }
+}
+
+/// A builder of an encoded CRDT state, to which entries must be added in ascending order of name.
+pub(crate) struct Encoder<'a> {
+    writers: &'a [Writer],
+    out: Vec<u8>,
+    offsets: Vec<u8>,
+}
+
+impl<'a> Encoder<'a> {
+    /// Starts a state of about `capacity` bytes. `writers` must include every actor that an element refers
+    /// to.
+    pub(crate) fn new(
+        cleared_before: WriteOrigin,
+        writers: &'a [Writer],
+        key_elements: &[Element],
+        capacity: usize,
+    ) -> Self {
+        let mut out = Vec::with_capacity(capacity);
+        // `finish` fills in the kind.
+        out.put_bytes(0, CONTENT_PREFIX_BYTES + 2);
+        put_origin(&mut out, cleared_before);
+        out.put_u32_le(writers.len() as u32);
+        for writer in writers {
+            [writer.actor.0, writer.node, writer.observed.0]
+                .into_iter()
+                .for_each(|part| out.put_u64_le(part));
+        }
+        let mut encoder = Self { writers, out, offsets: Vec::new() };
+        key_elements.iter().for_each(|element| encoder.put_element(element));
+        encoder
+    }
+
+    /// Appends an encoded entry whose writer indexes are valid for this state.
+    pub(crate) fn copy_entry(&mut self, entry: &[u8]) {
+        self.start_entry();
+        self.out.extend_from_slice(entry);
+    }
+
+    /// Appends an entry, which must have at least one element.
+    pub(crate) fn put_entry(&mut self, name: &[u8], elements: &[Element]) {
+        self.start_entry();
+        put_bytes(&mut self.out, name);
+        elements.iter().for_each(|element| self.put_element(element));
+    }
+
+    fn start_entry(&mut self) {
+        // The cast cannot truncate, because objects are limited to `MAX_STORED_OBJECT_BYTES`.
+        self.offsets.extend_from_slice(&((self.out.len() - CONTENT_PREFIX_BYTES) as u32).to_le_bytes());
+    }
+
+    fn put_element(&mut self, Element { origin, anchor, value }: &Element) {
+        let Self { writers, out, .. } = self;
+        let index = |actor| {
+            let index = writers.iter().position(|writer| writer.actor == actor);
+            debug_assert!(index.is_some(), "an element's actor is missing from the writers");
+            index.unwrap_or_default() as u128
+        };
+        let tag = match value {
+            ElementValue::String(_) => TAG_STRING,
+            ElementValue::Count(_) => TAG_COUNT,
+            ElementValue::Field(_) => TAG_FIELD,
+            ElementValue::Member => TAG_MEMBER,
+            ElementValue::CounterReset(_) => TAG_COUNTER_RESET,
+            ElementValue::Deadline { .. } => TAG_DEADLINE,
+        };
+        out.put_u8(if anchor == origin { tag } else { tag | TAG_HAS_ANCHOR });
+        put_varint(out, index(origin.actor));
+        out.put_u64_le(origin.timestamp.0);
+        if anchor != origin {
+            put_origin(out, *anchor);
+        }
+        match value {
+            ElementValue::String(content) => put_bytes(out, content.as_bytes()),
+            ElementValue::Count(Count { writer, generation, total }) => {
+                put_varint(out, index(*writer));
+                put_varint(out, (*generation).into());
+                put_varint(out, (total << 1 ^ total >> 127).cast_unsigned());
+            }
+            ElementValue::Field(bytes) => put_bytes(out, bytes),
+            ElementValue::Member => {}
+            ElementValue::CounterReset(expires_at) => out.put_u64_le(*expires_at),
+            ElementValue::Deadline { expires_at, since } => {
+                out.put_u64_le(*expires_at);
+                out.put_u64_le(*since);
+            }
+        }
+    }
+
+    /// Completes a state whose entries, if it has any, are of type `kind`.
+    pub(crate) fn finish(self, kind: Kind) -> Content {
+        let Self { mut out, offsets, .. } = self;
+        out[CONTENT_PREFIX_BYTES + 1] = match kind {
+            Kind::Hash if !offsets.is_empty() => KIND_HASH,
+            Kind::Set if !offsets.is_empty() => KIND_SET,
+            _ => KIND_NONE,
+        };
+        out.extend_from_slice(&offsets);
+        out.put_u32_le((offsets.len() / OFFSET_BYTES) as u32);
+        let content = Content::from_bytes(out.into()).unwrap_or_else(|_| unreachable!("it has no headers"));
+        content.marked_as_crdt()
+    }
+}
+
+#[inline]
+fn offset(offsets: &[u8], index: usize) -> Option<usize> {
+    Some(u32::from_le_bytes(*offsets.get(index * OFFSET_BYTES..)?.first_chunk()?) as usize)
+}
+
+#[inline]
+fn get_u64(input: &mut &[u8]) -> Option<u64> {
+    let (bytes, rest) = input.split_first_chunk()?;
+    *input = rest;
+    Some(u64::from_le_bytes(*bytes))
+}
+
+fn get_origin(input: &mut &[u8]) -> Option<WriteOrigin> {
+    Some(WriteOrigin { timestamp: Timestamp(get_u64(input)?), actor: Actor(get_u64(input)?) })
+}
+
+fn put_origin(out: &mut Vec<u8>, origin: WriteOrigin) {
+    out.put_u64_le(origin.timestamp.0);
+    out.put_u64_le(origin.actor.0);
+}
+
+#[inline]
+fn get_varint<T: TryFrom<u128> + From<u8>>(input: &mut &[u8]) -> Option<T> {
+    let first = *input.split_off_first()?;
+    if first < 0x80 {
+        return Some(first.into());
+    }
+    let mut value = u128::from(first & 0x7f);
+    for shift in (7..u128::BITS).step_by(7) {
+        let byte = *input.split_off_first()?;
+        value |= u128::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return value.try_into().ok();
+        }
+    }
+    None
+}
+
+fn put_varint(out: &mut Vec<u8>, mut value: u128) {
+    while value >= 0x80 {
+        out.push(value as u8 | 0x80);
+        value >>= 7;
+    }
+    out.push(value as u8);
+}
+
+#[inline]
+fn get_bytes<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length: usize = get_varint(input)?;
+    input.split_off(..length)
+}
+
+fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_varint(out, bytes.len() as u128);
+    out.extend_from_slice(bytes);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ORIGIN: WriteOrigin = WriteOrigin { timestamp: Timestamp(9), actor: Actor(7) };
+    const WRITERS: [Writer; 1] = [Writer { actor: ORIGIN.actor, node: 1, observed: ORIGIN.timestamp }];
+
+    fn encode(kind: Kind, names: &[&str], value: &ElementValue) -> Vec<u8> {
+        let mut encoder = Encoder::new(ORIGIN, &WRITERS, &[], 0);
+        for name in names {
+            encoder.put_entry(name.as_bytes(), &[Element::new(ORIGIN, value.clone())]);
+        }
+        encoder.finish(kind).as_body().to_vec()
+    }
+
+    fn is_valid(body: &[u8]) -> bool {
+        EncodedState::validate(Content::from_body(body)).is_ok()
+    }
+
+    #[test]
+    fn entries_must_be_sorted_and_match_the_kind() {
+        assert!(is_valid(&encode(Kind::Set, &["", "a", "b"], &ElementValue::Member)));
+        assert!(!is_valid(&encode(Kind::Set, &["b", "a"], &ElementValue::Member)));
+        assert!(!is_valid(&encode(Kind::Set, &["a", "a"], &ElementValue::Member)));
+        assert!(!is_valid(&encode(Kind::Hash, &["a"], &ElementValue::Member)));
+    }
+
+    #[test]
+    fn reserved_flag_kind_and_tags_are_rejected() {
+        let body = encode(Kind::Set, &["a"], &ElementValue::Member);
+        let tag = 22 + WRITER_BYTES + 2;
+        assert_eq!(body[tag], TAG_MEMBER);
+        for (at, reserved) in [(0, 1), (1, 3), (tag, 6), (tag, 7), (tag, 8)] {
+            let mut body = body.clone();
+            body[at] = reserved;
+            assert!(!is_valid(&body), "byte {at} is {reserved}");
+        }
+    }
+
+    #[test]
+    fn extreme_totals_round_trip() {
+        for total in [i128::MIN, -65, -1, 0, 64, i128::MAX] {
+            let count = ElementValue::Count(Count { writer: ORIGIN.actor, generation: u64::MAX, total });
+            let state = EncodedState::parse(&encode(Kind::Hash, &["a"], &count).into()).expect("valid state");
+            assert_eq!(
+                state.elements(state.find(b"a").expect("entry exists")),
+                [Element::new(ORIGIN, count)]
+            );
+        }
+    }
+}
