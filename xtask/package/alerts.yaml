@@ -64,3 +64,10 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} stores more than 500 MB of undelivered hints"
+      - alert: GrammeGcFallingBehind
+        expr: gramme_gc_lag_seconds > 300 and gramme_members_down == 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} removes deleted and expired keys too slowly"

@@ -36,6 +36,8 @@ pub(crate) const DEFAULT_N: u8 = 3;
 const EXPIRY_WARNING_SECS: u64 = 30 * 86_400;
 /// The disk usage at which the `disk-filling-up` warning starts.
 const DISK_WARNING_PERCENT: u8 = 85;
+/// The garbage collection lag at which the `gc-falling-behind` warning starts.
+const GC_LAG_WARNING_MS: u64 = 300_000;
 
 fn large_group(group: &LargeGroup) -> HealthCheck {
     let LargeGroup { bucket, group: name, keys, bytes } = group;
@@ -78,6 +80,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
         checks.insert(0, HealthCheck::new(CheckCode::NotSafeToStop, not_ready_message(status)));
     }
     checks.extend(expiring_soon(status));
+    checks.extend(lagging_gc(status));
     checks.extend(status.large_groups.iter().map(large_group));
     checks.extend(duplicate_names(status));
     checks.extend(transfers(status));
@@ -402,6 +405,21 @@ fn unassigned_nodes(status: &StatusResponse) -> Vec<HealthCheck> {
     status.unassigned_nodes.iter().map(check).collect()
 }
 
+/// Reports garbage collection that is far behind its schedule although no unreachable node blocks it.
+fn lagging_gc(status: &StatusResponse) -> Option<HealthCheck> {
+    let text = || {
+        format!(
+            "garbage collection on this node is {} behind, and at least {} deleted or expired keys still use \
+             disk space. After an outage, wait for anti-entropy to finish. Otherwise reduce the write rate or \
+             add nodes.",
+            format_millis(status.gc_lag_ms),
+            status.gc_keys_pending
+        )
+    };
+    (status.gc_lag_ms >= GC_LAG_WARNING_MS && status.gc_blocked_by.is_empty())
+        .then(|| HealthCheck::new(CheckCode::GcFallingBehind, text()))
+}
+
 /// Reports unreachable nodes that block tombstone GC.
 fn blocked_gc(status: &StatusResponse) -> Option<HealthCheck> {
     let waiting = Some(status.gc_keys_pending).filter(|waiting| *waiting > 0)?;
@@ -497,6 +515,19 @@ mod tests {
 
     fn codes(status: &StatusResponse) -> Vec<CheckCode> {
         status.checks.iter().map(|check| check.code).collect()
+    }
+
+    #[test]
+    fn gc_backlog_is_attributed_to_unreachable_node_or_to_load() {
+        for (gc_lag_ms, gc_blocked_by, expected) in [
+            (GC_LAG_WARNING_MS - 1, vec![], vec![]),
+            (GC_LAG_WARNING_MS, vec![], vec![CheckCode::GcFallingBehind]),
+            (GC_LAG_WARNING_MS, vec!["n3".to_owned()], vec![CheckCode::GcBlocked]),
+        ] {
+            let mut status = StatusResponse { gc_keys_pending: 9, gc_lag_ms, gc_blocked_by, ..three_nodes() };
+            evaluate(&mut status, true);
+            assert_eq!(codes(&status), expected);
+        }
     }
 
     #[test]

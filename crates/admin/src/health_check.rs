@@ -100,6 +100,7 @@ check_codes! {
     CertificateExpiring => Warning,
     DiskFillingUp => Warning,
     SecretExpiring => Warning,
+    GcFallingBehind => Warning,
     LowReplicationFactor => Info,
     LargeKeyGroup => Info,
     DuplicateNodeName => Info,

@@ -53,6 +53,8 @@ pub struct StatusResponse {
     pub recovery_waiting_for: Vec<String>,
     /// A lower bound on the number of keys that are waiting for tombstone GC.
     pub gc_keys_pending: u64,
+    /// The time by which garbage collection on the responding node is behind its schedule.
+    pub gc_lag_ms: u64,
     /// The unreachable nodes that tombstone GC is waiting for.
     pub gc_blocked_by: Vec<String>,
     pub background: BackgroundRate,

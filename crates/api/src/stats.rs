@@ -96,7 +96,7 @@ gramme_base::stats! {
             actors_retired,
             /// Full scrubs that completed on all shards.
             scrubs,
-            /// Rows that scrubs read.
+            /// Rows that scrubs and garbage collection read.
             scrub_rows,
             /// Partitions that were found to be corrupt at startup and had to be restored from other replicas.
             partitions_corrupt,
@@ -126,8 +126,10 @@ gramme_base::stats! {
             hints_pending,
             /// Size of the hints stored on this node that are waiting for delivery.
             hints_pending_bytes,
-            /// Keys queued in memory whose tombstone or obsolete context can be collected once every owner has it.
+            /// Deleted or expired keys and obsolete contexts that are known to be waiting for garbage collection.
             gc_keys_pending,
+            /// Time by which garbage collection is behind its schedule, including waits for other members.
+            gc_lag_us,
             /// Partitions in which actor epochs are being retired.
             partitions_retiring_actors,
             /// Other members that this node suspects to be down.

@@ -181,6 +181,7 @@ fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse {
         partitions_recovering: status.recovering,
         recovery_waiting_for: id_strings(&status.recovery_blocked_by),
         gc_keys_pending: status.gc_pending,
+        gc_lag_ms: status.gc_lag_us / 1_000,
         gc_blocked_by: id_strings(&status.gc_blocked_by),
         background: BackgroundRate {
             bytes_per_second: status.background.0,

@@ -575,6 +575,7 @@ components:
             - certificate-expiring
             - disk-filling-up
             - secret-expiring
+            - gc-falling-behind
             - low-replication-factor
             - large-key-group
             - duplicate-node-name

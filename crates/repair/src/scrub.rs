@@ -4,8 +4,10 @@
 //! Rows that no request reads still need maintenance. Corruption is detected only when a row is read, so
 //! every row must be read periodically. Expired values must release their disk space, and so must keys whose
 //! tombstone or context every owner has seen. Three separate scans would read the same rows, so one scan does
-//! all three jobs. It reads the Merkle leaves that have expired values, the partitions that have more GC
-//! candidates than fit in memory, and periodically everything.
+//! all three jobs. A *pass* reads whole partitions, at startup and then periodically, within the background
+//! rate limit. A *sweep* reads only the Merkle leaves in which garbage is due, and does not verify digests.
+//! Sweeps must keep up with writes, so they neither wait for a pass nor for the rate limit
+//! (`shard/src/store/gc_schedule.rs`).
 //!
 //! # Corruption
 //!
@@ -30,36 +32,25 @@ use gramme_api::{HashedKey, ScrubProgress, digest_of};
 use gramme_merkle::Leaf;
 use gramme_object::{DecodeError, Object, limits};
 use gramme_ring::PartitionId;
-use gramme_shard::{ChangeMarker, ShardContext, ShardStore};
+use gramme_shard::{ChangeMarker, RemainingRows, ShardContext, ShardStore};
 use gramme_step::{
     Effect, Instant, LoadFailed, ScanPage, ScanRange, ScanWaiter, StepContext, Throttled, Timer,
 };
 use gramme_wire::peer::{GroupSize, Priority};
 
-/// The interval between checks for scrub and tombstone GC work, in microseconds.
-const POLL_INTERVAL_US: u64 = 1_000_000;
-/// The shorter interval between tombstone GC batches while many keys are waiting for collection, in
-/// microseconds.
-const BUSY_POLL_INTERVAL_US: u64 = 50_000;
+/// The interval between checks for scrub and tombstone GC work, in milliseconds.
+const POLL_INTERVAL_MS: u64 = 1_000;
+/// The maximum number of concurrent scans for garbage (sweeps). Each page of rows waits for the commit log, so
+/// a single sweep would slow down as the write load rises.
+const MAX_SWEEPS: usize = 4;
 /// The bytes that the scrub charges to its rate limit for each scanned row, in addition to the row's size.
 const ROW_COST_BYTES: u64 = 256;
-/// The bytes that tombstone GC charges to the scrub's rate limit for looking up a single key. The storage
-/// engine reads a whole page for it.
-const LOOKUP_COST_BYTES: u64 = 4_096;
-/// The maximum number of keys looked up in one tombstone GC batch.
-const GC_BATCH_SIZE: usize = 256;
-/// The maximum number of Merkle leaf ranges with expired values that the scrub postpones in one step because
-/// the owners' clocks are unknown.
-const MAX_SKIPPED_LEAVES: usize = 256;
 /// The maximum number of Merkle leaves that the scrub queues for a recheck because their rows did not match
 /// their digest. The next pass finds the rest.
 const MAX_MISMATCHED_LEAVES: usize = 1_024;
 /// The maximum number of times that the scrub rereads a Merkle leaf whose rows mismatch its digest while the
 /// partition keeps changing. The next pass returns to it.
 const MAX_RECHECKS: u8 = 8;
-/// The scrub rescans a Merkle leaf to purge expired values once one in this many of its rows has expired,
-/// instead of after each expiry.
-const EXPIRED_FRACTION_DIVISOR: usize = 8;
 
 /// The maximum number of oversized key groups (keys that share a partition key) that the scrub tracks for the
 /// cluster status.
@@ -82,6 +73,8 @@ struct ScrubPass {
 /// The scrub's position in a range of Merkle leaves of one partition.
 #[derive(Debug)]
 struct ScrubCursor {
+    /// Whether the cursor only collects garbage, without verifying digests or using the rate limit.
+    is_sweep: bool,
     partition: PartitionId,
     /// The Merkle leaf whose rows the scrub is reading. The range ends at `last`.
     leaf: u32,
@@ -94,11 +87,9 @@ struct ScrubCursor {
     /// known.
     slowest_clock_ms: Option<u64>,
     /// The key count and digest sum of the rows that the scrub has read from the current Merkle leaf, or
-    /// `None` if one was undecodable.
+    /// `None` if one was undecodable or this is a sweep.
     sum: Option<Leaf>,
-    rows: usize,
-    /// The next expiry time of each row that the scrub has read and that has one.
-    expiries: Vec<u64>,
+    remaining: RemainingRows,
     /// For the scrub's recheck of a mismatched Merkle leaf, a marker of the partition's modification state at
     /// the start and the number of earlier rechecks. If the marker stays the same, the rows must match the
     /// leaf's digest.
@@ -119,8 +110,9 @@ pub struct Scrub {
     pass: Option<ScrubPass>,
     /// The time at which the next scrub of all the shard's partitions is due.
     next: Instant,
-    cursor: Option<ScrubCursor>,
-    /// The ID of the scrub's current cursor over a partition's rows. Pages for earlier cursors are ignored.
+    /// The open cursors by ID: the sweeps, and at most one other. Pages for other IDs are ignored.
+    cursors: BTreeMap<u64, ScrubCursor>,
+    /// The ID of the most recently opened cursor.
     cursor_id: u64,
     /// The Merkle leaves whose rows did not match their digest during the scrub, with the number of rechecks
     /// so far.
@@ -139,7 +131,7 @@ impl Default for Scrub {
             token_bucket: TokenBucket::new(0),
             pass: None,
             next: Instant(0),
-            cursor: None,
+            cursors: BTreeMap::new(),
             cursor_id: 0,
             mismatched_leaves: BTreeMap::new(),
             is_pass_next: false,
@@ -172,37 +164,26 @@ impl Scrub {
         self.oversized_groups.iter().filter_map(current).filter(is_large).collect()
     }
 
-    /// Runs tombstone GC and continues the scrub as far as the rate limit allows.
+    /// Starts the garbage collection that is due, and continues the scrub as far as the rate limit allows.
     pub fn on_timer(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
         self.token_bucket.refill(now.0);
-        let delay_us = if self.run_gc(local) { BUSY_POLL_INTERVAL_US } else { POLL_INTERVAL_US };
-        local.cx.timers.set(now + delay_us, Timer::Gc);
+        // The timer follows the wall clock, so that all owners start a sweep at the same time.
+        let delay_ms = POLL_INTERVAL_MS - local.cluster.clock.now_ms(local.cx.now) % POLL_INTERVAL_MS;
+        local.cx.timers.set(now + delay_ms * 1_000, Timer::Gc);
+        local.queue_sweeps();
         if self.pass.is_none() {
             self.start_pass(local);
         }
         self.drive(local);
     }
 
-    /// Runs tombstone GC on a batch of the keys queued in memory. Returns `true` if more keys may be queued.
-    fn run_gc(&mut self, local: &mut ShardContext<'_>) -> bool {
-        if !self.can_read(local) {
-            return false;
-        }
-        let ShardContext { cx, cluster, store } = local;
-        let local_id = cx.local_id();
-        let count =
-            store.run_gc(cx, GC_BATCH_SIZE, |hashed_key| cluster.lww_stable_before(local_id, hashed_key));
-        self.token_bucket.consume(LOOKUP_COST_BYTES * count as u64);
-        count == GC_BATCH_SIZE
-    }
-
-    /// Starts a scrub of all partitions if one is due, and otherwise of the partitions whose tombstone GC
-    /// queue overflowed.
+    /// Starts a scrub of all partitions if one is due, and otherwise of the partitions whose garbage is
+    /// unknown.
     fn start_pass(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
         let is_full = now >= self.next;
-        let mut remaining = local.store.take_gc_overflow();
+        let mut remaining = local.store.take_unindexed();
         if is_full {
             remaining.extend(local.store.readable_partitions());
             self.next = now + local.cx.config.scrub_interval_us;
@@ -218,29 +199,45 @@ impl Scrub {
         });
     }
 
-    fn can_read(&self, local: &ShardContext<'_>) -> bool {
-        let ShardContext { cx, store, .. } = local;
-        self.token_bucket.has_tokens() && !store.is_overloaded(cx) && !store.is_full(cx, Priority::Background)
+    fn sweep_count(&self) -> usize {
+        self.cursors.values().filter(|cursor| cursor.is_sweep).count()
     }
 
-    /// Starts reading the scrub's next page of rows, if there is one and the rate limit allows it.
+    fn open(&mut self, cursor: ScrubCursor) {
+        self.cursor_id += 1;
+        self.cursors.insert(self.cursor_id, cursor);
+    }
+
+    /// Opens the cursors that are due, and starts reading their next pages of rows as far as the limits allow.
     fn drive(&mut self, local: &mut ShardContext<'_>) {
-        if self.cursor.as_ref().is_some_and(|cursor| cursor.requested_at_change.is_some())
-            || !self.can_read(local)
-        {
+        if local.store.is_overloaded(local.cx) || local.store.is_full(local.cx, Priority::Background) {
             return;
         }
-        if self.cursor.is_none() {
-            self.cursor_id += 1;
-            self.cursor = self.next_cursor(local);
-        }
-        if let Some(ScrubCursor { partition, leaf, last, after, requested_at_change, .. }) = &mut self.cursor
+        let has_tokens = self.token_bucket.has_tokens();
+        if has_tokens
+            && self.cursors.len() == self.sweep_count()
+            && let Some(cursor) = self.next_cursor(local)
         {
-            *requested_at_change = Some(local.store.change_marker(*partition));
-            let (map, store) = (&local.cluster.map, &mut *local.store);
-            let (first, last) = (map.leaf_range(*partition, *leaf).0, map.leaf_range(*partition, *last).1);
-            let rows = ScanRange::Range { partition: *partition, first, last };
-            store.scan(local.cx, rows, after.clone(), ScanWaiter::Scrub(self.cursor_id));
+            self.open(cursor);
+        }
+        while self.sweep_count() < MAX_SWEEPS
+            && let Some((partition, first, last)) = local.take_sweep()
+        {
+            self.open(ScrubCursor {
+                is_sweep: true,
+                sum: None,
+                ..ScrubCursor::new(local, partition, first, last)
+            });
+        }
+        for (id, cursor) in &mut self.cursors {
+            if cursor.requested_at_change.is_none() && (cursor.is_sweep || has_tokens) {
+                let (partition, map) = (cursor.partition, &local.cluster.map);
+                cursor.requested_at_change = Some(local.store.change_marker(partition));
+                let (first, last) =
+                    (map.leaf_range(partition, cursor.leaf).0, map.leaf_range(partition, cursor.last).1);
+                let rows = ScanRange::Range { partition, first, last };
+                local.store.scan(local.cx, rows, cursor.after.clone(), ScanWaiter::Scrub(*id));
+            }
         }
     }
 
@@ -269,26 +266,11 @@ impl Scrub {
         })
     }
 
-    /// Returns a scrub cursor over a Merkle leaf that did not match its digest, or else over leaves that have
-    /// expired values.
-    fn next_leaf(&mut self, local: &mut ShardContext<'_>) -> Option<ScrubCursor> {
-        if let Some(((partition, leaf), attempts)) = self.mismatched_leaves.pop_first() {
-            let recheck = Some((local.store.change_marker(partition), attempts));
-            return Some(ScrubCursor { recheck, ..ScrubCursor::new(local, partition, leaf, leaf) });
-        }
-        let now = local.cluster.clock.now_ms(local.cx.now);
-        for _ in 0..MAX_SKIPPED_LEAVES {
-            let (partition, first, last) = local.store.take_expired(now)?;
-            let cursor = ScrubCursor::new(local, partition, first, last);
-            match cursor.slowest_clock_ms {
-                Some(_) => return Some(cursor),
-                None if local.store.owns(partition) => {
-                    (first..=last).for_each(|leaf| local.store.schedule_expiry(partition, leaf, now));
-                }
-                None => {}
-            }
-        }
-        None
+    /// Returns a scrub cursor over a Merkle leaf that did not match its digest.
+    fn next_leaf(&mut self, local: &ShardContext<'_>) -> Option<ScrubCursor> {
+        let ((partition, leaf), attempts) = self.mismatched_leaves.pop_first()?;
+        let recheck = Some((local.store.change_marker(partition), attempts));
+        Some(ScrubCursor { recheck, ..ScrubCursor::new(local, partition, leaf, leaf) })
     }
 
     /// Handles a page of rows read from storage for the scrub cursor with ID `number`.
@@ -298,10 +280,16 @@ impl Scrub {
         number: u64,
         result: Result<ScanPage, LoadFailed>,
     ) {
-        let Some(mut cursor) = self.cursor.take_if(|_| number == self.cursor_id) else { return };
-        // The remaining rows are read in the next pass.
-        let Ok(page) = result else { return };
-        self.token_bucket.consume(cost(&page));
+        let Some(mut cursor) = self.cursors.remove(&number) else { return };
+        let Ok(page) = result else {
+            // The remaining rows are verified in the next pass.
+            for leaf in cursor.leaf..=cursor.last {
+                local.store.retry_sweep(local.cx, cursor.partition, leaf);
+            }
+            return;
+        };
+        cursor.slowest_clock_ms = local.slowest_clock(cursor.partition);
+        let mut cost = ROW_COST_BYTES;
         local.cx.stats.scrub_rows += page.rows.len() as u64;
         let is_newest =
             cursor.requested_at_change.take() == Some(local.store.change_marker(cursor.partition));
@@ -310,12 +298,18 @@ impl Scrub {
             while cursor.leaf < leaf {
                 self.finish_leaf(local, &mut cursor);
             }
-            cursor.process_row(local, hashed_key, stored, is_newest);
+            // Garbage is free, so that the rate limit does not slow down its removal after a restart.
+            if !cursor.process_row(local, hashed_key, stored, is_newest) {
+                cost += ROW_COST_BYTES + stored.len() as u64;
+            }
             cursor.measure_group(hashed_key, stored.len() as u64);
+        }
+        if !cursor.is_sweep {
+            self.token_bucket.consume(cost);
         }
         if page.next.is_some() {
             cursor.after = page.next;
-            self.cursor = Some(cursor);
+            self.cursors.insert(number, cursor);
         } else {
             while cursor.leaf <= cursor.last {
                 self.finish_leaf(local, &mut cursor);
@@ -325,8 +319,8 @@ impl Scrub {
         self.drive(local);
     }
 
-    /// Verifies a Merkle leaf that the scrub has fully read against its digest, and schedules its next scan
-    /// for expired values.
+    /// Verifies a Merkle leaf that the scrub has fully read against its digest, and schedules its next
+    /// sweep.
     fn finish_leaf(&mut self, local: &mut ShardContext<'_>, cursor: &mut ScrubCursor) {
         let (partition, number) = (cursor.partition, cursor.leaf);
         let leaf = local.store.leaf(partition, number);
@@ -353,34 +347,24 @@ impl Scrub {
             oversized_groups.map(|group| (local.cluster.map.hash_key(group.key.clone()), group)),
         );
         self.oversized_groups.truncate(MAX_LARGE_GROUPS);
-        cursor.expiries.sort_unstable();
-        let last_index = cursor.expiries.len().checked_sub(1);
-        if let Some(expires) = last_index
-            .map(|last_index| cursor.expiries[last_index.min(cursor.rows / EXPIRED_FRACTION_DIVISOR)])
-        {
-            // The slowest owner's clock reaches the expiry later than the local clock.
-            let now = local.cluster.clock.now_ms(local.cx.now);
-            let lag_ms = now.saturating_sub(cursor.slowest_clock_ms.unwrap_or(now));
-            local.store.schedule_expiry(partition, number, expires.saturating_add(lag_ms));
-        }
-        cursor.start_leaf(number + 1);
+        local.on_leaf_scanned(partition, number, std::mem::take(&mut cursor.remaining));
+        (cursor.leaf, cursor.sum) = (number + 1, (!cursor.is_sweep).then(Leaf::default));
     }
 }
 
 impl ScrubCursor {
     fn new(local: &ShardContext<'_>, partition: PartitionId, leaf: u32, last: u32) -> Self {
         let slowest_clock_ms = local.slowest_clock(partition);
-        let (sum, expiries) = (Some(Leaf::default()), Vec::new());
         Self {
+            is_sweep: false,
             partition,
             leaf,
             last,
             after: None,
             requested_at_change: None,
             slowest_clock_ms,
-            sum,
-            rows: 0,
-            expiries,
+            sum: Some(Leaf::default()),
+            remaining: RemainingRows::default(),
             recheck: None,
             bytes: 0,
             changes: None,
@@ -388,12 +372,7 @@ impl ScrubCursor {
         }
     }
 
-    fn start_leaf(&mut self, leaf: u32) {
-        (self.leaf, self.sum, self.rows) = (leaf, Some(Leaf::default()), 0);
-        self.expiries.clear();
-    }
-
-    /// Verifies a row, purges its expired values, and garbage-collects it if possible.
+    /// Verifies a row, and purges or garbage-collects it if it is due. Returns `true` if it was.
     ///
     /// If `is_newest` is set, the row is current and need not be read again.
     fn process_row(
@@ -402,46 +381,32 @@ impl ScrubCursor {
         hashed_key: &HashedKey,
         stored: &Bytes,
         is_newest: bool,
-    ) {
-        self.rows += 1;
+    ) -> bool {
         self.bytes += stored.len() as u64;
         let object = match Object::decode(stored) {
             Ok(object) => object,
-            // Leave a row that was written by a newer release unchanged.
-            Err(DecodeError::UnsupportedVersion(_)) => return self.sum = None,
-            Err(DecodeError::Checksum | DecodeError::Malformed) => {
+            Err(error) => {
                 self.sum = None;
-                return local.cx.out.push(Effect::Corruption(hashed_key.partition));
+                // Leave a row that was written by a newer release unchanged.
+                if !matches!(error, DecodeError::UnsupportedVersion(_)) {
+                    local.cx.out.push(Effect::Corruption(hashed_key.partition));
+                }
+                return false;
             }
         };
-        let digest = digest_of(&hashed_key.key, &object);
-        if let Some(sum) = &mut self.sum {
-            sum.replace(None, Some(digest));
+        let digest = self.sum.map(|_| digest_of(&hashed_key.key, &object));
+        let key_count =
+            |store: &ShardStore, leaf| store.leaf(hashed_key.partition, leaf).map(|leaf| leaf.count);
+        let (before, newest) = (key_count(local.store, self.leaf), is_newest.then_some(stored));
+        let is_collected =
+            local.collect_scanned(hashed_key, object, newest, self.slowest_clock_ms, &mut self.remaining);
+        // A row that was just removed is no longer part of the leaf's digest.
+        if let Some(sum) = &mut self.sum
+            && key_count(local.store, self.leaf) == before
+        {
+            sum.replace(None, digest);
         }
-        let slowest_clock_ms = self.slowest_clock_ms.unwrap_or(0);
-        let has_expired =
-            object.purgeable_at(&hashed_key.key).is_some_and(|expires| expires <= slowest_clock_ms);
-        if is_newest && (has_expired || local.store.can_gc(local.cx, hashed_key, &object)) {
-            local.store.cache_scanned(hashed_key, &object, stored);
-        }
-        let ShardContext { cx, cluster, store } = local;
-        let local_id = cx.local_id();
-        self.expiries.extend(object.next_purge_at(&hashed_key.key, slowest_clock_ms));
-        if has_expired {
-            let before = store.leaf(hashed_key.partition, self.leaf);
-            store.purge(
-                cx,
-                hashed_key,
-                slowest_clock_ms,
-                cluster.lww_stable_before(local_id, hashed_key).is_some(),
-            );
-            let is_dropped = store.leaf(hashed_key.partition, self.leaf) != before;
-            if let Some(sum) = self.sum.as_mut().filter(|_| is_dropped) {
-                sum.replace(Some(digest), None);
-            }
-        } else {
-            store.gc_scanned(cx, hashed_key, &object, || cluster.lww_stable_before(local_id, hashed_key));
-        }
+        is_collected
     }
 
     /// Adds a scrubbed row to the measured size of its key group (keys that share a partition key), if it
@@ -469,7 +434,7 @@ impl ScrubCursor {
 
 impl Throttled for Scrub {
     fn is_busy(&self) -> bool {
-        self.pass.is_some() || self.cursor.is_some()
+        self.pass.is_some() || self.cursors.len() > self.sweep_count()
     }
 
     fn set_rate(&mut self, cx: &mut StepContext, bytes_per_second: u64) {
@@ -479,9 +444,4 @@ impl Throttled for Scrub {
 
 const fn is_large(group: &GroupSize) -> bool {
     group.keys > limits::LARGE_GROUP_THRESHOLD.0 || group.bytes > limits::LARGE_GROUP_THRESHOLD.1
-}
-
-/// Returns the bytes that the scrub charges to its rate limit for reading a page of rows.
-fn cost(page: &ScanPage) -> u64 {
-    page.rows.iter().map(|(_, stored)| ROW_COST_BYTES + stored.len() as u64).sum::<u64>() + ROW_COST_BYTES
 }

@@ -137,7 +137,8 @@ impl Replica {
         per_shard.iter().for_each(|stats| all.add(stats));
         let slowest = per_shard.iter().map(|stats| stats.disk_latency_p99_us).max();
         let scrubs = per_shard.iter().map(|stats| stats.scrubs).min().unwrap_or_default();
-        Stats { scrubs, disk_latency_p99_us: slowest.unwrap_or_default(), ..all }
+        let gc_lag_us = per_shard.iter().map(|stats| stats.gc_lag_us).max().unwrap_or_default();
+        Stats { scrubs, gc_lag_us, disk_latency_p99_us: slowest.unwrap_or_default(), ..all }
     }
 
     /// Returns this node's ID.

@@ -507,7 +507,7 @@ impl Shard {
         match timer {
             Timer::HandoffRound => handoff.on_round(local),
             Timer::Gc => {
-                anti_entropy.on_retirement_timer(local);
+                anti_entropy.on_gc_timer(local);
                 scrub.on_timer(local);
             }
             Timer::AntiEntropy => anti_entropy.on_timer(local),

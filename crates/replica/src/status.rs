@@ -81,6 +81,7 @@ impl GlobalStep<'_> {
             ),
             scrub: scrubs.reduce(ScrubProgress::merge),
             gc_pending: sum(|shard| shard.cx.stats.gc_keys_pending),
+            gc_lag_us: self.shards().map(|shard| shard.cx.stats.gc_lag_us).max().unwrap_or_default(),
             gc_blocked_by: self.gc_blockers(),
             recovery_blocked_by: cluster.hint_holders(
                 cx.local_id(),
@@ -96,11 +97,13 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// Returns the unreachable owners that are blocking tombstone GC.
+    /// Returns the unreachable members that are blocking tombstone GC.
     fn gc_blockers(&self) -> Vec<NodeId> {
         let owners =
             self.shards().flat_map(|shard| shard.store.gc_partitions()).flat_map(|(_, others)| others);
-        distinct(owners.filter(|owner| self.cluster.peers.state(*owner) != MemberState::Alive))
+        let waits_for_all = self.shards().any(|shard| shard.store.is_lww_gc_blocked());
+        let members = self.cluster.map.others(self.shard.cx.local_id()).filter(|_| waits_for_all);
+        distinct(owners.chain(members).filter(|node| self.cluster.peers.state(*node) != MemberState::Alive))
     }
 
     fn node_status(&self, id: NodeId, partitions: u32) -> NodeStatus {

@@ -9,6 +9,6 @@ pub use serve::{MAX_ACTORS_PER_ROUND, MAX_PARTITIONS_PER_REQUEST, MAX_REPLY_BYTE
 pub use shard_context::{ShardContext, empty_header, repair_durability, request_header, to_replica_error};
 pub use store::{
     BOOT, ChangeMarker, DATA_LOSS, DataLossState, HINTS, HintTotals, Ineligible, MAX_EPOCHS_PER_RUN,
-    NewEpoch, OwnerReport, Partition, RecoveredState, Role, ShardStore, load_hint_totals,
+    NewEpoch, OwnerReport, Partition, RecoveredState, RemainingRows, Role, ShardStore, load_hint_totals,
     load_retired_actors,
 };

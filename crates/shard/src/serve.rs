@@ -1,6 +1,6 @@
 //! Serves the requests that this node receives as a replica, including those from its own coordinator.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use gramme_api::{HashedKey, Namespace, ScanBound, digest_of};
@@ -491,7 +491,12 @@ impl ShardContext<'_> {
                 self.respond_compare_range(scan, ReplicaStatus::NotOwner, ComparisonResult::default());
             }
             Ok(page) => {
-                let comparison = self.compare(scan, &page);
+                let mut comparison = self.compare(scan, &page);
+                let theirs: BTreeSet<&Key> = scan.keys.iter().map(|(key, _)| key).collect();
+                comparison.objects.retain(|(key, stored)| {
+                    let hashed_key = self.cluster.map.hash_key(key.clone());
+                    theirs.contains(key) || !self.collect_if_dead(scan.reply_to.node, &hashed_key, stored)
+                });
                 self.respond_compare_range(scan, ReplicaStatus::DoneSynced, comparison);
             }
             Err(LoadFailed) => {

@@ -149,6 +149,29 @@ fn lww_delete_outlives_hints_on_fallbacks() {
     }
 }
 
+/// Owners collect a deleted key at the same time, so anti-entropy finds nothing to repair.
+#[test]
+fn collection_causes_no_repairs() {
+    const KEYS: u64 = 400;
+    for new in [Scenario::new, Scenario::last_write_wins] {
+        let mut cluster = new(3);
+        for number in 0..KEYS {
+            let (node, key) = (number as usize % 3, format!("key{number}"));
+            let put = cluster.put(node, &key, b"", number);
+            let context = cluster.wait_for_put(put).expect("all nodes are up");
+            let delete = cluster.delete(node, &key, &context);
+            cluster.wait_for_put(delete).expect("all nodes are up");
+            cluster.wait(300_000);
+        }
+        cluster.wait(90_000_000);
+        for node in 0..3 {
+            let stats = cluster.stats(node).expect("the node is running");
+            // An exchange can still find a write that is in transit.
+            assert!(stats.keys == 0 && stats.anti_entropy_keys_repaired <= KEYS / 100, "{stats:?}");
+        }
+    }
+}
+
 /// A delete wins over a concurrent touch on another node, so a session renewal does not undo a logout.
 #[test]
 fn delete_wins_over_concurrent_touch() {

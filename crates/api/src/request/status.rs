@@ -47,7 +47,9 @@ pub struct ClusterStatus {
     pub scrub: Option<ScrubProgress>,
     /// The number of keys that can be garbage-collected once every owner has seen their deletion or update.
     pub gc_pending: u64,
-    /// The owners that block tombstone GC because they are unreachable and cannot report their seen-sets.
+    /// The time by which garbage collection is behind its schedule, in microseconds.
+    pub gc_lag_us: u64,
+    /// The members that block tombstone GC because they are unreachable.
     pub gc_blocked_by: Vec<NodeId>,
     /// The nodes that this node is waiting for before its partitions can finish recovering from data loss.
     ///

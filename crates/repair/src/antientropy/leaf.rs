@@ -118,17 +118,22 @@ impl LeafComparison {
     }
 
     /// Takes the local rows that the peer requested in a Merkle leaf comparison, except rows whose versions
-    /// the peer's own objects already include.
+    /// the peer's own objects already include, and rows that the peer has garbage-collected.
     ///
     /// The rows count toward `merging` until the peer responds.
-    pub(super) fn take_requested(&mut self, reply: &CompareRangeReply) -> Vec<(HashedKey, Bytes)> {
-        let is_known = |(hashed_key, ours): &(HashedKey, Bytes)| {
-            let theirs = reply.objects.iter().find(|(key, _)| *key == hashed_key.key);
-            theirs.is_some_and(|(_, theirs)| includes(theirs, ours))
-        };
-        let rows = std::mem::take(&mut self.rows).into_iter();
-        let requested = rows.filter(|row| reply.missing_keys.contains(&row.0.key) && !is_known(row));
-        let requested: Vec<_> = requested.collect();
+    pub(super) fn take_requested(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        reply: &CompareRangeReply,
+    ) -> Vec<(HashedKey, Bytes)> {
+        let mut requested = std::mem::take(&mut self.rows);
+        requested.retain(|(hashed_key, ours)| {
+            reply.missing_keys.contains(&hashed_key.key)
+                && match reply.objects.iter().find(|(key, _)| *key == hashed_key.key) {
+                    Some((_, theirs)) => !includes(theirs, ours),
+                    None => !local.collect_if_dead(self.peer, hashed_key, ours),
+                }
+        });
         self.merging += requested.len();
         self.bytes += requested.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
         requested

@@ -18,6 +18,7 @@ mod hot_leaves;
 mod leaf;
 mod peer;
 mod recovery;
+mod reports;
 mod retirement;
 mod transfer;
 
@@ -47,6 +48,7 @@ use full_sync::FullSync;
 use leaf::{LeafComparison, RESPONSE_TIMEOUT_US, send_repair};
 use peer::{Exchange, MAX_CONCURRENT_LEAVES, PeerSchedule};
 use recovery::RecoveryProgress;
+use reports::ReportPoll;
 use retirement::ActorRetirement;
 use transfer::{PartitionTransfers, is_new_owner};
 
@@ -189,7 +191,9 @@ impl AntiEntropy {
     pub fn on_heartbeat(&mut self, local: &mut ShardContext<'_>) {
         if local.cx.stats.partitions_recovering > 0 {
             self.recovery.finish_recovery(local);
-        } else if gc_partitions(local).next().is_none() {
+        } else if gc_partitions(local).next().is_none()
+            && self.peers.values().all(|peer| peer.reports.incomplete.is_empty())
+        {
             return;
         }
         let now = local.cx.now.monotonic;
@@ -265,7 +269,9 @@ impl AntiEntropy {
     /// `MAX_FULL_SYNCS_PER_EXCHANGE` entries.
     fn full_sync_targets(&self, local: &ShardContext<'_>, peer: NodeId) -> Vec<PartitionId> {
         let layout = local.cluster.map.layout();
-        let pending_gc = local.store.gc_partitions().map(|(id, _)| id);
+        let incomplete =
+            self.peers.get(&peer).into_iter().flat_map(|peer| peer.reports.incomplete.iter().copied());
+        let pending_gc = local.store.gc_blocked_partitions().map(|(id, _)| id).chain(incomplete);
         let all =
             local.store.recovering_partitions().chain(pending_gc).chain(local.store.retiring_partitions());
         // A new owner has little data yet, so a full sync from it is not useful.
@@ -287,6 +293,9 @@ impl AntiEntropy {
         reply: &RootsReply,
     ) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
+        if peer.reports.on_reply(local, from, id, reply) {
+            return;
+        }
         let Some(exchange) = peer.on_reply(id) else { return };
         local.cx.stats.anti_entropy_compared_bytes += DIGEST_ENTRY_BYTES * (1 + reply.roots.len() as u64);
         let differing = match reply.is_same {
@@ -480,7 +489,7 @@ impl AntiEntropy {
         // Charge for every row read: repairing one key of a key group reads the whole group.
         let compared = comparison.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
         comparison.on_reply(reply);
-        for (hashed_key, stored) in comparison.take_requested(reply) {
+        for (hashed_key, stored) in comparison.take_requested(local, reply) {
             let id = send_repair(local, from, &hashed_key, stored);
             requests.insert(id, (number, Some(hashed_key)));
         }
@@ -598,6 +607,10 @@ impl AntiEntropy {
 
     /// Updates anti-entropy for a new cluster layout that changes the owners of the partitions in `changed`.
     pub fn on_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
+        if !changed.is_empty() {
+            // Reports from before a change of owners are no longer valid.
+            self.peers.values_mut().for_each(|peer| peer.reports = ReportPoll::default());
+        }
         self.recovery.on_layout(changed);
         self.retirement.on_layout(local.cx.now.monotonic, changed);
         self.transfers.on_layout(local.cx.local_id(), local.cluster.map.layout(), changed);
@@ -647,10 +660,18 @@ impl AntiEntropy {
         self.retirement.on_reply(local, from, id, reply);
     }
 
-    /// Handles the timer for retiring writer IDs (actors) that are no longer used, so that tombstone GC can
-    /// proceed.
-    pub fn on_retirement_timer(&mut self, local: &mut ShardContext<'_>) {
+    /// Does the periodic work that tombstone GC depends on: requests the other owners' records of seen writes,
+    /// and retires writer IDs (actors) that are no longer used.
+    pub fn on_gc_timer(&mut self, local: &mut ShardContext<'_>) {
         self.retirement.on_timer(local);
+        let now = local.cx.now.monotonic;
+        if !self.peers.values().any(|peer| peer.reports.is_due(now)) {
+            return;
+        }
+        let partitions = local.store.gc_report_partitions(local.cluster.clock.now_ms(local.cx.now));
+        for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.reports.is_due(now)) {
+            peer.reports.send(local, *id, &partitions);
+        }
     }
 
     /// Records that an anti-entropy exchange started by a peer found no differences in this shard's
@@ -662,13 +683,13 @@ impl AntiEntropy {
     }
 }
 
-/// Returns the partitions that have unused writer IDs (actors) to retire, or that have tombstones to collect
+/// Returns the partitions that have unused writer IDs (actors) to retire, or whose tombstone GC is blocked
 /// while all their owners are alive.
 fn gc_partitions(local: &ShardContext<'_>) -> impl Iterator<Item = PartitionId> {
     let peers = &local.cluster.peers;
     let is_alive = move |node| peers.state(node) == MemberState::Alive;
     let pending_gc =
-        local.store.gc_partitions().filter(move |(_, others)| others.iter().copied().all(is_alive));
+        local.store.gc_blocked_partitions().filter(move |(_, others)| others.iter().copied().all(is_alive));
     pending_gc.map(|(id, _)| id).chain(local.store.retiring_partitions())
 }
 

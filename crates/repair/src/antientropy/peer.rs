@@ -16,6 +16,7 @@ use gramme_wire::peer::{PartitionSeenSet, RangeDigest};
 use super::full_sync::{CompletedSync, FullSync};
 use super::hot_leaves::HotLeaves;
 use super::leaf::{LeafComparison, RESPONSE_TIMEOUT_US};
+use super::reports::ReportPoll;
 
 /// The interval until the next anti-entropy exchange after one that repaired something, in microseconds.
 const MIN_BACKOFF_US: u64 = 1_000_000;
@@ -55,6 +56,7 @@ pub(super) struct PeerSchedule {
     /// of those writes were still in transit.
     pub(super) previous_seen_sets: BTreeMap<PartitionId, PartitionSeenSet>,
     pub(super) hot_leaves: HotLeaves,
+    pub(super) reports: ReportPoll,
 }
 
 /// An anti-entropy exchange that this node initiated.
@@ -94,6 +96,7 @@ impl PeerSchedule {
             full_sync_cursor: None,
             previous_seen_sets: BTreeMap::new(),
             hot_leaves: HotLeaves::default(),
+            reports: ReportPoll::default(),
         }
     }
 
@@ -208,6 +211,7 @@ impl PeerSchedule {
         for (partition, sync) in exchange.full_syncs.extract_if(.., |_, sync| sync.is_complete()) {
             completed.extend(sync.finish(local, peer, partition, &mut self.previous_seen_sets));
             local.store.unwatch(partition);
+            self.reports.incomplete.remove(&partition);
         }
         completed
     }
@@ -215,6 +219,7 @@ impl PeerSchedule {
     /// Cancels all full syncs from this peer, because a local data loss has invalidated them.
     pub(super) fn cancel_full_syncs(&mut self, store: &mut ShardStore) {
         self.previous_seen_sets.clear();
+        self.reports = ReportPoll::default();
         let full_syncs = self.exchange.as_mut().map(|exchange| std::mem::take(&mut exchange.full_syncs));
         full_syncs.iter().flat_map(BTreeMap::keys).for_each(|partition| store.unwatch(*partition));
     }

@@ -85,7 +85,7 @@ impl ActorRetirement {
         let expired: Vec<_> =
             self.rounds.iter().filter(|(_, round)| round.deadline <= now).map(|(id, _)| *id).collect();
         expired.into_iter().for_each(|partition| self.back_off(partition, now));
-        let (blocking, next) = local.store.gc_blocking_actors(now, self.next);
+        let (blocking, next) = local.store.gc_blocking_actors(self.next);
         self.next = next;
         for (partition, actors) in blocking {
             if self.rounds.len() < MAX_CONCURRENT_ROUNDS

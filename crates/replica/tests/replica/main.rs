@@ -5,6 +5,7 @@ mod eligibility;
 mod exchanges;
 mod expiry;
 mod export;
+mod gc_backlog;
 mod handoff;
 mod harness;
 mod health;

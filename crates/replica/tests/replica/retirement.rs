@@ -448,6 +448,8 @@ fn tombstone_gc_reaches_every_partition_despite_many_deletes() {
             let key = keys.next().expect("a key");
             delete(&mut harness, key, lowest, 2 + second * 300 + n);
         }
+        // The storage engine drops deleted rows in the meantime.
+        harness.removed.clear();
         // Discard the occasional messages about these keys, which are irrelevant here.
         harness.sent.retain(|(_, _, message)| matches!(message, PeerMessage::Roots(_)));
         harness.drive(SECOND, |_, _, message| match message {
@@ -472,11 +474,13 @@ fn seen_set_is_not_merged_if_version_arrived_from_other_peer() {
     for is_late in [false, true] {
         let mut harness = harness(3);
         harness.connect();
-        let (tombstone, late, other) = (Dot::new(Actor(2), 1), Dot::new(Actor(9), 1), Dot::new(Actor(9), 2));
-        harness.write_from(B, tombstone, Context::new());
+        let (first, late, other) = (Dot::new(Actor(2), 1), Dot::new(Actor(9), 1), Dot::new(Actor(9), 2));
+        // Recovery makes the next exchange a full sync.
+        harness.lose_data();
+        harness.value_from(B, first);
         harness.commit_all();
         let mut seen = SeenSet::new();
-        [tombstone, late, other].into_iter().for_each(|dot| assert!(seen.insert(dot)));
+        [first, late, other].into_iter().for_each(|dot| assert!(seen.insert(dot)));
         let mut requests = Vec::new();
         while requests.is_empty() {
             harness.now = harness.timer.clamp(harness.now + 1, harness.now + SECOND);

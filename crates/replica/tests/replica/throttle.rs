@@ -13,7 +13,7 @@ use gramme_wire::peer::{
 };
 
 use crate::harness::*;
-use crate::peers::{SECOND, leaf_of, value};
+use crate::peers::{SECOND, leaf_of, put_row, value};
 
 /// Runs `count` local puts, each with a disk latency of `micros`.
 fn puts(harness: &mut Harness, count: u64, micros: u64) {
@@ -170,7 +170,7 @@ fn put_of_foreign_key_is_forwarded_while_own_disk_stalls() {
     );
 }
 
-/// Purging one expired row from a leaf with many rows stays within the background rate limit.
+/// One expired row does not cause an unthrottled scan of a leaf with many rows.
 #[test]
 fn purge_respects_background_rate_within_leaf() {
     let mut harness =
@@ -185,7 +185,7 @@ fn purge_respects_background_rate_within_leaf() {
     let keys: Vec<_> = (0..).map(|n| named(&format!("l{n}"))).filter(is_in_leaf).take(1_000).collect();
     for (number, key) in (0..).zip(&keys) {
         let object = value(Dot::new(Actor(2), 1 + number));
-        harness.objects.insert(key.clone(), object.encode().into());
+        put_row(&mut harness, key, &object, RequestId(9));
     }
     harness.put(1, ClientPut { expiry: Expiry::After(5_000), ..client_put("v") });
     harness.commit_all();

@@ -9,8 +9,8 @@ use gramme_step::{Input, RequestId};
 use gramme_vclock::{Actor, Context, Dot, SeenSet};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    CompareRangeReply, Hint, LeavesReply, PartitionLeaves, RangeDigest, Read, Repair, ReplicaStatus,
-    RetireActors, RetireActorsReply, RootsReply, Write, WriteReply,
+    CompareRange, CompareRangeReply, Hint, LeavesReply, PartitionLeaves, RangeDigest, Read, Repair,
+    ReplicaStatus, RetireActors, RetireActorsReply, RootsReply, Write, WriteReply,
 };
 
 use crate::harness::*;
@@ -106,15 +106,35 @@ fn tombstone_is_collected_only_after_every_owner_has_seen_it() {
 fn tombstone_is_collected_while_other_partitions_move() {
     let DeletedKey { bench: mut harness, tombstone, .. } = deleted_key();
     let both = seen(tombstone.dot);
-    harness.compare_for(2 * SECOND, &[(B, both.clone()), (C, both)]);
+    harness.compare_for(5 * SECOND, &[(B, both.clone()), (C, both)]);
     assert!(harness.has_row(), "the tombstone is not due for collection yet");
     let mut all = harness.replica.layout().partitions();
     let other = all.find(|partition| *partition != harness.partition()).expect("another");
     let moving = harness.layout_with_rotated_owners(other);
     harness.receive_layout(B, moving);
     harness.commit_all();
-    harness.compare_for(10 * SECOND, &[]);
+    harness.compare_for(20 * SECOND, &[]);
     assert!(!harness.has_row());
+}
+
+/// Anti-entropy does not send a collectable tombstone to an owner that has collected it first.
+#[test]
+fn tombstone_collected_by_peer_is_not_repaired() {
+    for is_seen_by_all in [false, true] {
+        let DeletedKey { bench: mut harness, value, tombstone, .. } = deleted_key();
+        let of_c = seen(if is_seen_by_all { tombstone.dot } else { value.dot });
+        harness.compare_for(5 * SECOND, &[(B, seen(tombstone.dot)), (C, of_c)]);
+        assert!(harness.has_row(), "the tombstone is not due for collection yet");
+        let (header, (first, last)) = (harness.header(), harness.partition().range());
+        let range = CompareRange { header, first, last, after: None, last_key: None, keys: Vec::new() };
+        harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::CompareRange(range) });
+        harness.commit_all();
+        let is_sent = harness.sent.iter().find_map(|(_, _, message)| match message {
+            PeerMessage::CompareRangeReply(reply) => Some(!reply.objects.is_empty()),
+            _ => None,
+        });
+        assert_eq!((is_sent, harness.has_row()), (Some(!is_seen_by_all), !is_seen_by_all));
+    }
 }
 
 /// Messages that are delayed past tombstone GC neither resurrect the deleted value nor remove a newer one.

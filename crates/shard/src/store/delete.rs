@@ -20,8 +20,8 @@ use gramme_wire::peer::{Priority, ReplicaStatus};
 use super::gc::last_change;
 use super::{OwnerReport, ShardStore};
 
-/// The approximate number of keys checked for tombstone GC in one batch.
-const GC_CHECK_BATCH_SIZE: usize = 2_048;
+/// How long before a partition's next sweep the other owners' reports are kept up to date, in milliseconds.
+const REPORT_LEAD_MS: u64 = 20_000;
 
 /// A partition's storage identity (disk ID) and change count, which are compared between two times to detect
 /// whether any of its rows changed. If two markers are equal, no row changed between them.
@@ -183,9 +183,51 @@ impl ShardStore {
         self.gc.stable_before(partition)
     }
 
+    /// Records another owner's report of seen writes for tombstone GC, if this node has seen all of them too.
+    ///
+    /// # Errors
+    /// Returns the report if it contains a write that this node has not seen.
+    pub fn try_record_report(
+        &mut self,
+        partition: PartitionId,
+        peer: NodeId,
+        report: OwnerReport,
+    ) -> Result<(), OwnerReport> {
+        if !self.owned(partition).is_some_and(|owned| owned.seen().includes(&report.seen)) {
+            return Err(report);
+        }
+        // A full sync may have delivered a newer report, on which keys were already collected.
+        if report.stable_before_ms >= self.gc.stable_before(partition) {
+            self.gc.record_report(partition, peer, report);
+        }
+        Ok(())
+    }
+
     /// Returns the partitions that have keys waiting for tombstone GC, each with its other owners.
     pub fn gc_partitions(&self) -> impl Iterator<Item = (PartitionId, Vec<NodeId>)> {
-        self.gc.pending_partitions()
+        self.gc.partitions_where(|schedule| schedule.pending() > 0)
+    }
+
+    /// Returns the partitions that have overdue keys that are not yet safe to garbage-collect, each with its
+    /// other owners.
+    pub fn gc_blocked_partitions(&self) -> impl Iterator<Item = (PartitionId, Vec<NodeId>)> {
+        self.gc.partitions_where(|schedule| schedule.blocked().next().is_some())
+    }
+
+    /// Returns `true` if tombstone GC is blocked for a key in a last-write-wins bucket. Such a key waits for all
+    /// members, not only for its owners.
+    pub fn is_lww_gc_blocked(&self) -> bool {
+        self.gc.partitions.values().any(|state| state.schedule.blocked().any(|blocked| blocked.is_lww))
+    }
+
+    /// Returns the partitions for which tombstone GC needs current reports from the other owners at `now`
+    /// (Unix time in milliseconds), in ascending order.
+    pub fn gc_report_partitions(&self, now: u64) -> Vec<PartitionId> {
+        let soon = now.saturating_add(REPORT_LEAD_MS);
+        let all = self.gc.partitions.iter();
+        all.filter(|(_, state)| state.schedule.is_due(soon) || state.schedule.blocked().next().is_some())
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// Returns the owners that are blocking tombstone GC of a key.
@@ -226,86 +268,13 @@ impl ShardStore {
         self.partitions.get(&partition).map(|entry| (entry.disk_id(), entry.change_count()))
     }
 
-    /// Returns `true` if a key can be garbage-collected now and is not already queued for GC.
-    pub fn can_gc(&self, cx: &StepContext, hashed_key: &HashedKey, object: &Object) -> bool {
-        let owned = self.owned(hashed_key.partition);
-        owned.is_some_and(|owned| self.gc.can_gc(hashed_key, object, owned.seen(), cx.now))
+    /// Returns the partitions that must be scanned once to find their existing garbage, such as those that this
+    /// node has started to own. Each is returned only once.
+    pub fn take_unindexed(&mut self) -> BTreeSet<PartitionId> {
+        self.gc.take_unindexed()
     }
 
-    /// Caches a key's newest state, as read by a scan, so that the next operation need not load it.
-    pub fn cache_scanned(&mut self, hashed_key: &HashedKey, object: &Object, stored: &Bytes) {
-        if self.cache.is_absent(hashed_key) {
-            let (object, stored) = (Arc::new(object.clone()), stored.clone());
-            self.cache.set(hashed_key, CachedObject { object, stored, digest: None, staged: None });
-        }
-    }
-
-    /// Garbage-collects a key found by a scan, or queues it until every owner has seen the versions that it
-    /// superseded.
-    ///
-    /// For a last-write-wins bucket, `lww_stable_before` returns the time before which all writes have
-    /// reached an owner, as Unix time in milliseconds.
-    pub fn gc_scanned(
-        &mut self,
-        cx: &mut StepContext,
-        hashed_key: &HashedKey,
-        object: &Object,
-        lww_stable_before: impl Fn() -> Option<u64>,
-    ) {
-        if self.can_gc(cx, hashed_key, object) {
-            self.submit(cx, hashed_key, KeyOp::Gc(lww_stable_before()));
-        } else {
-            self.gc.record_scanned(hashed_key, object, cx.now);
-        }
-    }
-
-    /// Returns the partitions to scan for more keys to garbage-collect, because the in-memory tombstone GC
-    /// queue may have missed some, and clears their flags.
-    pub fn take_gc_overflow(&mut self) -> BTreeSet<PartitionId> {
-        self.gc.take_overflow()
-    }
-
-    /// Checks the keys queued for tombstone GC and submits at most `max` of them for collection. Returns the
-    /// number submitted.
-    pub fn run_gc(
-        &mut self,
-        cx: &mut StepContext,
-        max: usize,
-        lww_stable_before: impl Fn(&HashedKey) -> Option<u64>,
-    ) -> usize {
-        let mut ready = Vec::new();
-        for partition in self.gc.take_changed(GC_CHECK_BATCH_SIZE) {
-            let Some(owned) = self.partitions.get(&partition) else { continue };
-            let max = max - ready.len();
-            let (now, is_lww) =
-                (cx.now.monotonic, |hashed_key: &HashedKey| lww_stable_before(hashed_key).is_some());
-            ready.extend(self.gc.take_ready(partition, owned.seen(), now, max, is_lww));
-        }
-        for hashed_key in &ready {
-            self.submit(cx, hashed_key, KeyOp::Gc(lww_stable_before(hashed_key)));
-        }
-        cx.stats.gc_keys_pending = self.gc.len() as u64;
-        ready.len()
-    }
-
-    // Expired values.
-
-    /// Removes from the expiry schedule and returns a partition's range of Merkle leaves that is due for a
-    /// scan at `millis` (Unix time in milliseconds).
-    pub fn take_expired(&mut self, millis: u64) -> Option<(PartitionId, u32, u32)> {
-        self.expiry_index.take_due(millis)
-    }
-
-    /// Schedules a scan of a Merkle leaf's keys for expired values after `expires_at_ms` (Unix time in
-    /// milliseconds).
-    pub fn schedule_expiry(&mut self, partition: PartitionId, leaf: u32, expires_at_ms: u64) {
-        self.expiry_index.schedule((partition, leaf), expires_at_ms);
-    }
-
-    /// Purges the values of a key that have expired by `millis` (Unix time in milliseconds).
-    pub fn purge(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, millis: u64, is_lww: bool) {
-        self.submit(cx, hashed_key, KeyOp::Purge { millis, is_lww });
-    }
+    // Expired values and tombstones.
 
     /// Purges the expired values of a loaded key.
     ///
@@ -326,15 +295,34 @@ impl ShardStore {
         {
             return;
         }
-        let mut object = (*old.object).clone();
-        let purged = object.purge(millis);
+        let (object, purged) = after_purge(&old.object, millis, is_lww);
         cx.stats.values_expired += purged as u64;
-        let has_ended =
-            object.siblings().iter().all(|(_, sibling)| sibling.is_purged() && sibling.needs_no_tombstone());
-        if has_ended && !is_lww {
-            object = Object::new();
-        }
         self.stage_or_remove(cx, hashed_key, &old, object);
+    }
+
+    /// Returns a key's state after tombstone GC, or `None` if collecting it is not safe yet.
+    ///
+    /// For a last-write-wins bucket, `lww_stable_before` is the time before which all writes have reached an
+    /// owner. Times are Unix times in milliseconds.
+    pub(super) fn after_gc(
+        &self,
+        hashed_key: &HashedKey,
+        object: &Object,
+        lww_stable_before: Option<u64>,
+        now: u64,
+    ) -> Option<Object> {
+        let owned = self.owned(hashed_key.partition)?;
+        if !self.gc.is_seen_by_all(hashed_key.partition, owned.seen(), object.context()) && !planted!(GcEarly)
+        {
+            return None;
+        }
+        match lww_stable_before.map(|millis| millis.min(self.gc.stable_before(hashed_key.partition))) {
+            // An older write may still arrive, and would become visible.
+            Some(millis) if last_change(hashed_key, object, now) > millis => None,
+            Some(millis) if hashed_key.key.is_crdt() => Some(object.gc_crdt(millis)),
+            Some(millis) => Some(object.resolve_lww(millis).after_gc()),
+            None => Some(object.after_gc()),
+        }
     }
 
     pub(super) fn gc_loaded(
@@ -344,23 +332,10 @@ impl ShardStore {
         lww_stable_before: Option<u64>,
     ) {
         let Some(old) = self.cache.cached(hashed_key).cloned() else { return };
-        let Some(owned) = self.owned(hashed_key.partition) else { return };
-        let is_seen_by_all = self.gc.is_seen_by_all(hashed_key.partition, owned.seen(), old.object.context());
-        if !is_seen_by_all && !planted!(GcEarly) {
-            return self.gc.record(hashed_key, &old.object, cx.now);
-        }
-        let lww_stable_before = lww_stable_before
-            .map(|stable_before_ms| stable_before_ms.min(self.gc.stable_before(hashed_key.partition)));
-        if lww_stable_before
-            .is_some_and(|stable_before_ms| last_change(hashed_key, &old.object, cx.now) > stable_before_ms)
-        {
-            // An older write may still arrive, and would become visible.
-            return self.gc.record(hashed_key, &old.object, cx.now);
-        }
-        let object = match lww_stable_before {
-            Some(millis) if hashed_key.key.is_crdt() => old.object.gc_crdt(millis),
-            Some(millis) => old.object.resolve_lww(millis).after_gc(),
-            None => old.object.after_gc(),
+        let now = cx.now.wall_clock_us / 1_000;
+        let Some(object) = self.after_gc(hashed_key, &old.object, lww_stable_before, now) else {
+            let leaf = self.leaf_of(hashed_key);
+            return self.retry_sweep(cx, hashed_key.partition, leaf);
         };
         if object == *old.object {
             return;
@@ -395,7 +370,16 @@ impl ShardStore {
             (old.row_summary(&hashed_key.key), RowSummary::default()),
             NewDots::new(),
         );
-        self.gc.record(hashed_key, &object, cx.now);
+        self.schedule_gc(cx, hashed_key, old, &object, 0);
         self.remove(cx, hashed_key, old, extra_changes.into_iter().flatten().collect());
     }
+}
+
+/// Returns a key's state without the values that have expired by `millis`, and the number of these values.
+pub(super) fn after_purge(object: &Object, millis: u64, is_lww: bool) -> (Object, usize) {
+    let mut object = object.clone();
+    let purged = object.purge(millis);
+    let has_ended =
+        object.siblings().iter().all(|(_, sibling)| sibling.is_purged() && sibling.needs_no_tombstone());
+    (if has_ended && !is_lww { Object::new() } else { object }, purged)
 }

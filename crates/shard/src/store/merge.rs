@@ -180,17 +180,22 @@ impl ShardStore {
         }
     }
 
-    /// Returns a time that schedules an immediate scan if a new key may have made its group of keys with the
-    /// same partition key too large.
+    /// Schedules a scan of a new key's Merkle leaf if the key may have made its group of keys with the same
+    /// partition key too large.
     ///
     /// Otherwise the scrub could take a day to detect the oversized group.
-    fn group_size_check_due(&self, hashed_key: &HashedKey, old: &CachedObject) -> Option<u64> {
-        hashed_key.key.group().filter(|_| old.stored.is_empty())?;
-        let (keys, max) = (
-            self.leaf(hashed_key.partition, self.leaf_of(hashed_key))?.count,
-            limits::LARGE_GROUP_THRESHOLD.0,
-        );
-        (keys % max == max / 100 && (keys / max).is_power_of_two()).then_some(0)
+    fn check_group_size(&mut self, hashed_key: &HashedKey, old: &CachedObject) {
+        if hashed_key.key.group().is_none() || !old.stored.is_empty() {
+            return;
+        }
+        let (leaf, max) = (self.leaf_of(hashed_key), limits::LARGE_GROUP_THRESHOLD.0);
+        let keys = self.leaf(hashed_key.partition, leaf).map_or(0, |leaf| leaf.count);
+        if keys % max == max / 100
+            && (keys / max).is_power_of_two()
+            && let Some(state) = self.gc.partitions.get_mut(&hashed_key.partition)
+        {
+            state.schedule.force(leaf);
+        }
     }
 
     /// Submits a key's new object to storage in one batch with its Merkle leaf and partition metadata or, for
@@ -222,14 +227,8 @@ impl ShardStore {
                     "a live version is missing from the seen-set"
                 );
                 changes.extend(self.replace(cx, hashed_key, entries, new_dots).into_iter().flatten());
-                self.gc.record(hashed_key, &object, cx.now);
-                if let Some(expires_at_ms) = self
-                    .group_size_check_due(hashed_key, old)
-                    .or_else(|| object.next_purge_at(&hashed_key.key, 0))
-                {
-                    self.expiry_index
-                        .schedule((hashed_key.partition, hashed_key.leaf(self.leaf_bits)), expires_at_ms);
-                }
+                self.schedule_gc(cx, hashed_key, old, &object, stored.len());
+                self.check_group_size(hashed_key, old);
             }
         }
         // A state becomes visible only once it reaches the strictest durability among its batches.

@@ -12,14 +12,15 @@ mod by_partition;
 mod cache;
 mod delete;
 mod eligibility;
-mod expiry_index;
 mod gc;
+mod gc_schedule;
 mod hints;
 mod merge;
 mod ownership;
 mod partition;
 mod record;
 mod retired;
+mod sweep;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,12 +41,12 @@ use gramme_wire::peer::{PartitionLeaves, Priority, RangeDigest, ReadReplyExtras,
 
 use by_partition::ByPartition;
 use cache::ObjectCache;
-use expiry_index::ExpiryIndex;
 use gc::TombstoneGc;
 use hints::Hints;
 
 pub use delete::ChangeMarker;
 pub use gc::OwnerReport;
+pub use gc_schedule::RemainingRows;
 pub use hints::{HINTS, HintTotals, load_hint_totals};
 pub(crate) use partition::to_range_digest;
 pub use partition::{Ineligible, NewEpoch, Partition};
@@ -74,7 +75,6 @@ pub struct ShardStore {
     ineligible_elsewhere: Option<Ineligible>,
     hints: Hints,
     gc: TombstoneGc,
-    expiry_index: ExpiryIndex,
     retired_actors: RetiredActors,
     /// The writer ID and start time (actor epoch) that this process reports for partitions that it does not
     /// own.
@@ -117,7 +117,6 @@ impl ShardStore {
             latest_epoch_start_us: actor_epoch.started_at_us,
             ineligible_reason: None,
             ineligible_elsewhere: None,
-            expiry_index: ExpiryIndex::default(),
             hints: Hints::new(hints),
             retired_actors,
             actor_epoch,
@@ -441,11 +440,12 @@ impl ShardStore {
             KeyOp::Coordinate(put) => {
                 cx.completions.push_back(Completion::Loaded { put, result: Err(LoadFailed) });
             }
-            KeyOp::Purge { millis, .. } => {
-                self.schedule_expiry(hashed_key.partition, hashed_key.leaf(self.leaf_bits), millis);
+            KeyOp::Gc(_) | KeyOp::Purge { .. } => {
+                let leaf = self.leaf_of(hashed_key);
+                self.retry_sweep(cx, hashed_key.partition, leaf);
             }
-            // Hinted handoff or the scrub retries the operation.
-            KeyOp::DeleteHint(_) | KeyOp::Gc(_) => {}
+            // Hinted handoff retries the operation.
+            KeyOp::DeleteHint(_) => {}
             // Delete the row without reading it, because no node needs it.
             KeyOp::Drop => self.drop_unreadable(cx, hashed_key),
         }

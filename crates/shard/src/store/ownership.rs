@@ -31,7 +31,6 @@ use gramme_vclock::Actor;
 use gramme_wire::peer::Priority;
 
 use super::ShardStore;
-use super::expiry_index::ExpiryIndex;
 use super::gc::TombstoneGc;
 use super::partition::{NewEpoch, Partition};
 use super::record::{DataLossState, Role};
@@ -262,7 +261,6 @@ impl ShardStore {
             }
         }
         self.gc = TombstoneGc::default();
-        self.expiry_index = ExpiryIndex::default();
         self.hints.clear_actors();
         // Requests that scan a partition restart on its halves.
         self.scans.retain(|_, scanner| matches!(scanner, ScanWaiter::Handoff(..)));

@@ -13,6 +13,7 @@ use gramme_vclock::{Actor, Dot, SeenSet};
 use gramme_wire::peer::RangeDigest;
 use smallvec::SmallVec;
 
+use super::gc_schedule::row_cost;
 use super::record::{PartitionDelta, PartitionRecord, Role};
 
 /// The number of incremental updates (deltas) after which a partition's full metadata record is rewritten,
@@ -263,6 +264,12 @@ impl Partition {
 
     pub(crate) fn leaf(&self, number: u32) -> Leaf {
         self.tree.leaf(number)
+    }
+
+    /// Returns the estimated cost of reading all rows of a Merkle leaf, in units of small rows.
+    pub(super) fn scan_cost(&self, number: u32) -> u64 {
+        let average_bytes = self.bytes.max(0).cast_unsigned() / self.total.count.max(1);
+        self.leaf(number).count.saturating_mul(row_cost(average_bytes))
     }
 
     /// Returns the number of batches that have changed the partition.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gramme_api::LEAF_BITS;
 use gramme_ring::PartitionId;
-use gramme_step::{DurabilityLevel, Instant, StepContext, WriteWaiter};
+use gramme_step::{DurabilityLevel, StepContext, WriteWaiter};
 use gramme_vclock::{Actor, Dot};
 use gramme_wire::peer::Priority;
 
@@ -70,7 +70,6 @@ impl ShardStore {
             owned.finish_retirement(actors);
             let row = owned.record();
             cx.commit(vec![row], DurabilityLevel::Synced, Priority::Background);
-            self.gc.mark_changed(partition);
         }
     }
 
@@ -81,7 +80,6 @@ impl ShardStore {
     /// continue.
     pub fn gc_blocking_actors(
         &self,
-        now: Instant,
         from: Option<PartitionId>,
     ) -> (BTreeMap<PartitionId, BTreeSet<Actor>>, Option<PartitionId>) {
         let mut all: BTreeMap<PartitionId, BTreeSet<Actor>> = BTreeMap::new();
@@ -89,7 +87,7 @@ impl ShardStore {
         for (id, owned) in
             self.partitions.iter_from(from).take(SEARCH_BATCH_SIZE).filter(|(_, entry)| entry.is_owned())
         {
-            let mut actors = self.gc.blocking_actors(*id, owned.seen(), now);
+            let mut actors = self.gc.blocking_actors(*id, owned.seen());
             actors.extend(owned.retiring());
             actors.retain(|actor| !owned.is_current_actor(*actor) && !owned.seen().is_retired(*actor));
             if !actors.is_empty() {

@@ -1,0 +1,121 @@
+//! Tests that garbage collection keeps up with writes, and reports its backlog.
+
+use std::collections::BTreeMap;
+
+use gramme_admission::ThrottleConfig;
+use gramme_api::LWW_TYPE;
+use gramme_object::{Content, GROUPED_TYPE, Key, Object, REDIS_TYPE, Sibling, Timestamp};
+use gramme_quorum::ReplicaPosition;
+use gramme_ring::{NodeId, PartitionId};
+use gramme_step::{Input, RequestId};
+use gramme_vclock::{Actor, Context, Dot};
+use gramme_wire::PeerMessage;
+use gramme_wire::peer::{PartitionSeenSet, RangeDigest, Repair, RequestHeader, RootsReply};
+
+use crate::harness::*;
+use crate::peers::*;
+
+/// Writes dead keys on behalf of node B, and responds to requests for seen-sets.
+#[derive(Default)]
+struct Writer {
+    counters: BTreeMap<PartitionId, u64>,
+}
+
+impl Writer {
+    /// Delivers a value that expires in a second if `expires` is set, and otherwise a tombstone.
+    fn write(&mut self, harness: &mut Harness, key: Key, expires: bool) {
+        let (partition, now) = (harness.partition_of(&key), (WALL_CLOCK_US + harness.now) / 1_000);
+        let counter = self.counters.entry(partition).or_default();
+        *counter += 1;
+        let sibling = Sibling {
+            timestamp: Timestamp::from_millis(now),
+            write_id: 1,
+            expires_at_ms: expires.then_some(now + 1_000),
+            content: expires.then(|| Content::from_body(b"v")),
+            origin: None,
+        };
+        let object =
+            Object::from_write(&Context::new(), Dot::new(Actor(2), *counter), sibling).encode().into();
+        let header = RequestHeader { partition, ..harness.header() };
+        let repair = Repair { header, key, position: ReplicaPosition::default(), object };
+        harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::Repair(repair) });
+        harness.commit_all();
+    }
+
+    /// Advances time while `peers` report that they have seen all writes. Their Merkle roots always differ,
+    /// and they never send their leaves, so no anti-entropy exchange finishes.
+    fn drive(&self, harness: &mut Harness, micros: u64, peers: &[NodeId]) {
+        // The storage engine drops deleted rows in the meantime.
+        harness.removed.clear();
+        harness.drive(micros, |_, to, message| {
+            let PeerMessage::Roots(request) = message else { return None };
+            let seen = |&partition: &PartitionId| {
+                let dots = seen_up_to(Actor(2), self.counters.get(&partition).copied().unwrap_or_default());
+                PartitionSeenSet { partition, disk_id: 0, dots }
+            };
+            let reply = RootsReply {
+                is_same: false,
+                roots: self.counters.keys().map(|id| (*id, RangeDigest { count: 1, sum: 1 })).collect(),
+                ineligible: Vec::new(),
+                seen: request.seen_set_partitions.iter().map(seen).collect(),
+                fenced: LayoutId::new(1, 1),
+            };
+            peers.contains(&to).then_some(PeerMessage::RootsReply(reply))
+        });
+    }
+}
+
+#[test]
+fn collection_keeps_up_despite_throttle_and_stalled_anti_entropy() {
+    const KEYS_PER_SECOND: u64 = 10;
+    for bucket_type in ["default", LWW_TYPE, REDIS_TYPE, GROUPED_TYPE] {
+        for expires in [false, true] {
+            let mut harness =
+                harness_with_throttle(3, ThrottleConfig { min_rate: 1, max_rate: 1, target_p99: 20_000 });
+            harness.connect();
+            let mut writer = Writer::default();
+            for second in 0..150 {
+                for number in 0..KEYS_PER_SECOND {
+                    let key =
+                        Key::new(bucket_type, "0", format!("g/{second}-{number}")).expect("valid parts");
+                    writer.write(&mut harness, key, expires);
+                }
+                writer.drive(&mut harness, SECOND, &[B, C]);
+                let rows = harness.replica.stats().keys;
+                assert!(
+                    rows <= 75 * KEYS_PER_SECOND,
+                    "{bucket_type}, expires {expires}: {rows} rows at {second} s"
+                );
+            }
+            writer.drive(&mut harness, 90 * SECOND, &[B, C]);
+            let stats = harness.replica.stats();
+            assert_eq!((stats.keys, stats.gc_keys_pending), (0, 0), "{bucket_type}, expires {expires}");
+        }
+    }
+}
+
+#[test]
+fn backlog_of_outage_is_reported_and_then_collected() {
+    const KEYS: u64 = 500;
+    for restarts in [false, true] {
+        let mut harness = harness_with_daily_scrub();
+        harness.connect();
+        let mut writer = Writer::default();
+        for number in 0..KEYS {
+            let key = Key::new("default", "b", format!("k{number}")).expect("valid parts");
+            writer.write(&mut harness, key, false);
+        }
+        writer.drive(&mut harness, 200 * SECOND, &[B]);
+        let stats = harness.replica.stats();
+        assert_eq!((stats.keys, stats.gc_keys_pending), (KEYS, KEYS));
+        assert!(stats.gc_lag_us >= 170 * SECOND, "{}", stats.gc_lag_us);
+        assert!(stats.scrub_rows <= 4 * KEYS, "blocked rows are read repeatedly: {}", stats.scrub_rows);
+        if restarts {
+            harness = restarted(&harness, &[]);
+        }
+        harness.connect();
+        writer.drive(&mut harness, 50 * SECOND, &[B, C]);
+        let stats = harness.replica.stats();
+        assert_eq!((stats.keys, stats.gc_keys_pending, stats.gc_lag_us), (0, 0, 0), "restarts: {restarts}");
+    }
+}

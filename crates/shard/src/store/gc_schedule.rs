@@ -1,0 +1,300 @@
+//! Decides when each Merkle leaf is scanned for tombstones and expired values.
+//!
+//! An index of garbage on disk would cost every write an extra row. A queue of keys in memory would limit the
+//! collection rate to its capacity divided by the waiting time. The schedule therefore has one small entry
+//! per leaf, and a scan of the leaf (a *sweep*) finds the keys. Memory depends on the number of leaves, 65,536
+//! by default, and not on the backlog. The scrub at startup rebuilds the entries.
+//!
+//! # All owners collect at the same time
+//!
+//! Removing a row changes the Merkle tree. If owners removed it at different times, anti-entropy would compare
+//! and repair dead keys in the meantime. Each row therefore has a due time that depends only on the row: the
+//! first *slot* of its partition after a fixed delay. Slots are wall-clock times, staggered by partition. The
+//! delay is long enough for all owners to receive the reports that make collection safe. Safety never depends
+//! on these times (`gc.rs`).
+//!
+//! # Writes pay for sweeps
+//!
+//! The load that creates garbage also lowers the background rate limit, so sweeps are not throttled. Instead,
+//! their cost is proportional to the write rate. A leaf of `n` rows starts with a *debt* of `n / 8`. Each
+//! write that leaves present or future garbage repays one unit, and each remaining unit postpones the sweep by
+//! a minute. A leaf is also swept once an eighth of the rows that the last scan kept are due. Large rows count
+//! as several rows. Rows that wait for another owner are not due until that owner's report arrives.
+//!
+//! # Steady state
+//!
+//! Let `w` be the number of keys per second that are deleted or expire on a node.
+//!
+//! - In a last-write-wins or Redis bucket, a dead row stays for 45 to 65 s, so a node stores about `55 w` of
+//!   them: 110,000 at 2,000 per second. In other buckets, it stays for at most 22 s. Among many live rows,
+//!   garbage also accumulates until it is about an eighth of its leaf.
+//! - If most rows are garbage, each is read about three times, by sequential scans. Otherwise a write causes
+//!   about eight row reads. Debt that is repaid by waiting adds at most eight reads per leaf and minute.
+//! - A sweep that is late finds more garbage in the same leaves, so the cost per key falls as the backlog
+//!   grows. Only the disk and the CPU limit the rate.
+
+use std::collections::BTreeMap;
+
+use gramme_base::planted;
+use gramme_ring::PartitionId;
+use gramme_vclock::Context;
+
+/// The interval between a partition's slots, in milliseconds.
+pub(super) const SLOT_MS: u64 = 10_000;
+/// The interval between the slots for rows that wait for a time to pass, in milliseconds. Using every second
+/// slot halves the number of times that such rows are read before they are due.
+const LONG_SLOT_MS: u64 = 2 * SLOT_MS;
+/// The time in which all owners normally learn that the others have seen a write, in milliseconds.
+const GC_DELAY_MS: u64 = 10_000;
+/// The time in which all owners normally learn that no older write can still arrive, in milliseconds. This is
+/// the 30 s that `ClusterState::stable_before` subtracts, plus the age of heartbeats and reports.
+const LWW_GC_DELAY_MS: u64 = 45_000;
+/// The time in which the clocks of all owners normally pass an expiry time, in milliseconds.
+const PURGE_DELAY_MS: u64 = 2_000;
+
+/// The number of row reads that one write pays for.
+const ROWS_PER_WRITE: u64 = 8;
+/// The time by which each unit of a leaf's debt postpones its sweep, in milliseconds.
+const DELAY_PER_DEBT_MS: u64 = 60_000;
+/// The number of bytes that cost as much to read as one more row.
+const BYTES_PER_ROW: u64 = 16 << 10;
+/// The maximum cost of the leaves that a sweep reads only to reach the next due leaf, in rows. Seeking to a
+/// row costs as much as reading many.
+const MAX_GAP_ROWS: u64 = 32;
+/// The cost at which a sweep includes no further leaves, in rows, so that several sweeps can share a large
+/// partition.
+const MAX_SWEEP_ROWS: u64 = 512;
+
+const NEVER: u64 = u64::MAX;
+
+/// Returns the first slot of `partition` after `millis`, for slots that are `interval_ms` apart.
+pub(super) fn slot_after(partition: PartitionId, millis: u64, interval_ms: u64) -> u64 {
+    let phase = u64::from(partition.prefix) * 1_000 % interval_ms;
+    (millis.saturating_sub(phase) / interval_ms + 1).saturating_mul(interval_ms).saturating_add(phase)
+}
+
+/// Returns the time at which all owners garbage-collect a key that last changed at `changed_ms`.
+pub(super) fn gc_due(partition: PartitionId, changed_ms: u64, is_lww: bool) -> u64 {
+    let (delay_ms, interval_ms) = match is_lww {
+        // The delay would hide these bugs from all but the longest simulated faults.
+        _ if planted!(GcEarly) || planted!(GcLwwEarly) => (0, SLOT_MS),
+        true => (LWW_GC_DELAY_MS, LONG_SLOT_MS),
+        false => (GC_DELAY_MS, SLOT_MS),
+    };
+    slot_after(partition, changed_ms.saturating_add(delay_ms), interval_ms)
+}
+
+/// Returns the time at which all owners purge a value that expires at `expires_ms`, if the slowest owner's
+/// clock is `lag_ms` behind.
+pub(super) fn purge_due(partition: PartitionId, expires_ms: u64, lag_ms: u64) -> u64 {
+    slot_after(partition, expires_ms.saturating_add(lag_ms.max(PURGE_DELAY_MS)), LONG_SLOT_MS)
+}
+
+/// Returns the cost of reading a row of `bytes` bytes, in units of small rows.
+pub(super) const fn row_cost(bytes: u64) -> u64 {
+    1 + bytes / BYTES_PER_ROW
+}
+
+/// The condition that a leaf's due rows are waiting for.
+///
+/// It is that of the newest such row. Once that row can be collected, the older ones usually can too.
+#[derive(Debug)]
+pub(super) struct Blocked {
+    pub(super) context: Context,
+    /// The time of the row's last write or expiry, as Unix time in milliseconds.
+    pub(super) changed_ms: u64,
+    pub(super) is_lww: bool,
+    /// The time since which the oldest row has been waiting, as Unix time in milliseconds.
+    pub(super) since_ms: u64,
+}
+
+/// The rows that a scan has left in one Merkle leaf, summarized to schedule the leaf's next garbage
+/// collection.
+#[derive(Debug, Default)]
+pub struct RemainingRows {
+    pub(super) rows: u64,
+    /// The number of rows that are waiting for tombstone GC.
+    pub(super) pending: u64,
+    /// The due time of each row that has one.
+    pub(super) due: Vec<u64>,
+    pub(super) blocked: Option<Blocked>,
+}
+
+impl RemainingRows {
+    /// Records a row that is due but cannot be collected yet.
+    pub(super) fn add_blocked(&mut self, row: Blocked) {
+        let since_ms = self.blocked.as_ref().map_or(row.since_ms, |other| other.since_ms.min(row.since_ms));
+        let newest = self.blocked.take().filter(|other| other.changed_ms > row.changed_ms).unwrap_or(row);
+        self.blocked = Some(Blocked { since_ms, ..newest });
+    }
+}
+
+#[derive(Debug)]
+struct LeafEntry {
+    /// The earliest due time of any row.
+    first_ms: u64,
+    /// The time at which the leaf is swept regardless of its debt.
+    latest_ms: u64,
+    debt: u64,
+    /// The number of rows that are waiting for tombstone GC. Writes during a scan can make it inexact until
+    /// the next scan.
+    pending: u64,
+    blocked: Option<Box<Blocked>>,
+}
+
+impl LeafEntry {
+    const IDLE: Self = Self { first_ms: NEVER, latest_ms: NEVER, debt: 0, pending: 0, blocked: None };
+
+    fn due_ms(&self) -> u64 {
+        self.first_ms.saturating_add(self.debt.saturating_mul(DELAY_PER_DEBT_MS)).min(self.latest_ms)
+    }
+
+    fn schedule(&mut self, due_ms: u64, leaf_cost: u64, payment: u64) {
+        if self.first_ms == NEVER {
+            self.debt = leaf_cost / ROWS_PER_WRITE;
+        }
+        // An earlier time is kept, because its row may have been written while the leaf was being scanned.
+        (self.first_ms, self.debt) = (self.first_ms.min(due_ms), self.debt.saturating_sub(payment));
+    }
+}
+
+/// The sweep schedule of one partition's Merkle leaves. All times are Unix times in milliseconds, and costs
+/// are in units of [`row_cost`].
+#[derive(Debug, Default)]
+pub(super) struct GcSchedule {
+    leaves: BTreeMap<u32, LeafEntry>,
+    pending: u64,
+}
+
+impl GcSchedule {
+    fn entry(&mut self, leaf: u32) -> &mut LeafEntry {
+        self.leaves.entry(leaf).or_insert(LeafEntry::IDLE)
+    }
+
+    /// Returns the number of rows that are waiting for tombstone GC.
+    pub(super) const fn pending(&self) -> u64 {
+        self.pending
+    }
+
+    /// Returns the condition that each blocked leaf is waiting for.
+    pub(super) fn blocked(&self) -> impl Iterator<Item = &Blocked> {
+        self.leaves.values().filter_map(|entry| entry.blocked.as_deref())
+    }
+
+    /// Returns `true` if a leaf must be swept by `millis`.
+    pub(super) fn is_due(&self, millis: u64) -> bool {
+        self.leaves.values().any(|entry| entry.due_ms() <= millis)
+    }
+
+    /// Records that a row of `leaf` is due at `due_ms`, and repays `payment` units of the leaf's debt.
+    pub(super) fn schedule(&mut self, leaf: u32, due_ms: u64, leaf_cost: u64, payment: u64) {
+        self.entry(leaf).schedule(due_ms, leaf_cost, payment);
+    }
+
+    /// Schedules a sweep of `leaf` in the next slot, regardless of its cost.
+    pub(super) fn force(&mut self, leaf: u32) {
+        self.entry(leaf).latest_ms = 0;
+    }
+
+    /// Records that a row of `leaf` has started or stopped waiting for tombstone GC.
+    pub(super) fn count(&mut self, leaf: u32, is_pending: bool) {
+        if is_pending {
+            self.entry(leaf).pending += 1;
+            self.pending += 1;
+        } else if let Some(entry) = self.leaves.get_mut(&leaf).filter(|entry| entry.pending > 0) {
+            entry.pending -= 1;
+            self.pending -= 1;
+        }
+    }
+
+    /// Schedules the blocked leaves whose condition `is_met`. Their waiting rows pay for the sweep.
+    pub(super) fn unblock(&mut self, now: u64, is_met: impl Fn(&Blocked) -> bool, cost: impl Fn(u32) -> u64) {
+        for (leaf, entry) in &mut self.leaves {
+            if entry.blocked.take_if(|blocked| is_met(blocked)).is_some() {
+                let payment = entry.pending;
+                entry.schedule(now, cost(*leaf), payment);
+            }
+        }
+    }
+
+    /// Removes from the schedule and returns the next range of due leaves that starts at `from` or later.
+    ///
+    /// The range may include small leaves that are not due.
+    pub(super) fn take_due(&mut self, from: u32, now: u64, cost: impl Fn(u32) -> u64) -> Option<(u32, u32)> {
+        let mut due =
+            self.leaves.range(from..).filter(|(_, entry)| entry.due_ms() <= now).map(|(leaf, _)| *leaf);
+        let first = due.next()?;
+        let (mut last, mut total) = (first, cost(first));
+        for leaf in due {
+            let gap: u64 = (last + 1..leaf).map(&cost).sum();
+            if gap > MAX_GAP_ROWS || total >= MAX_SWEEP_ROWS {
+                break;
+            }
+            (last, total) = (leaf, total + gap + cost(leaf));
+        }
+        for (_, entry) in self.leaves.range_mut(first..=last) {
+            (entry.first_ms, entry.latest_ms) = (NEVER, NEVER);
+        }
+        Some((first, last))
+    }
+
+    /// Schedules the next sweep of a leaf that has been scanned completely.
+    pub(super) fn on_scanned(&mut self, leaf: u32, remaining: RemainingRows, leaf_cost: u64, now: u64) {
+        let RemainingRows { rows, pending, mut due, blocked } = remaining;
+        let mut entry = self.leaves.remove(&leaf).unwrap_or(LeafEntry::IDLE);
+        self.pending = self.pending - entry.pending + pending;
+        entry.pending = pending;
+        // A row that has just arrived from another node may have been due for a long time.
+        let noticed_ms = entry.blocked.as_ref().map_or(now, |before| before.since_ms);
+        entry.blocked = blocked
+            .map(|blocked| Box::new(Blocked { since_ms: blocked.since_ms.max(noticed_ms), ..blocked }));
+        due.sort_unstable();
+        if let Some(first_ms) = due.first() {
+            entry.schedule(*first_ms, leaf_cost, 0);
+        }
+        if let Some(latest_ms) = due.get((rows / ROWS_PER_WRITE) as usize) {
+            entry.latest_ms = entry.latest_ms.min(*latest_ms);
+        }
+        if entry.due_ms() != NEVER || entry.blocked.is_some() {
+            self.leaves.insert(leaf, entry);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn row_written_during_sweep_stays_scheduled() {
+        let mut schedule = GcSchedule::default();
+        schedule.schedule(7, 1_000, 1, 1);
+        assert_eq!(schedule.take_due(0, 1_000, |_| 1), Some((7, 7)));
+        schedule.schedule(7, 2_000, 1, 1);
+        // The sweep finishes, having seen only a value that expires in a year.
+        let remaining = RemainingRows { rows: 1, due: vec![365 * 86_400_000], ..RemainingRows::default() };
+        schedule.on_scanned(7, remaining, 1, 1_000);
+        assert_eq!(schedule.take_due(0, 2_000, |_| 1), Some((7, 7)));
+        schedule.on_scanned(7, RemainingRows::default(), 0, 2_000);
+        assert!(schedule.leaves.is_empty());
+    }
+
+    #[test]
+    fn large_leaf_is_swept_after_enough_writes_or_time() {
+        let mut schedule = GcSchedule::default();
+        schedule.schedule(7, 1_000, 100 * ROWS_PER_WRITE, 1);
+        assert!(!schedule.is_due(99 * DELAY_PER_DEBT_MS) && schedule.is_due(100 * DELAY_PER_DEBT_MS));
+        (0..99).for_each(|_| schedule.schedule(7, 5_000, 100 * ROWS_PER_WRITE, 1));
+        assert!(schedule.is_due(1_000));
+    }
+
+    #[test]
+    fn sweep_skips_large_leaves_that_are_not_due() {
+        let mut schedule = GcSchedule::default();
+        [1, 20, 40].into_iter().for_each(|leaf| schedule.force(leaf));
+        let cost = |leaf| if leaf == 30 { 1_000 } else { 1 };
+        assert_eq!(schedule.take_due(0, 0, cost), Some((1, 20)));
+        assert_eq!(schedule.take_due(21, 0, cost), Some((40, 40)));
+        assert_eq!(schedule.take_due(0, 0, cost), None);
+    }
+}

@@ -1,0 +1,240 @@
+//! Finds and removes garbage: schedules each written row, starts the sweeps that are due, and decides what
+//! happens to each scanned row.
+//!
+//! `gc_schedule.rs` decides when a row is collected, and `gc.rs` decides whether that is safe.
+
+use bytes::Bytes;
+use gramme_api::HashedKey;
+use gramme_object::Object;
+use gramme_ring::{NodeId, PartitionId};
+use gramme_step::{CachedObject, KeyOp, StepContext};
+
+use super::ShardStore;
+use super::delete::after_purge;
+use super::gc::{has_garbage, last_change};
+use super::gc_schedule::{Blocked, RemainingRows, SLOT_MS, gc_due, purge_due, row_cost, slot_after};
+use crate::ShardContext;
+
+/// The delay before a leaf is swept again after a failure, in milliseconds.
+const RETRY_DELAY_MS: u64 = 30_000;
+
+impl ShardStore {
+    /// Updates the sweep schedule for a row that changes from `old` to `new`, which has `bytes` bytes.
+    pub(super) fn schedule_gc(
+        &mut self,
+        cx: &StepContext,
+        hashed_key: &HashedKey,
+        old: &CachedObject,
+        new: &Object,
+        bytes: usize,
+    ) {
+        let HashedKey { partition, key, .. } = hashed_key;
+        let Some(state) = self.gc.partitions.get_mut(partition) else { return };
+        let is_pending = has_garbage(new, state.other_owners());
+        if is_pending != has_garbage(&old.object, state.other_owners()) {
+            state.schedule.count(hashed_key.leaf(self.leaf_bits), is_pending);
+        }
+        let written_ms = || new.newest_timestamp().millis();
+        let changed_ms = if is_pending {
+            Some(written_ms().min(cx.now.wall_clock_us / 1_000))
+        } else if key.is_crdt() && !new.is_empty() {
+            new.fully_expires_at().map(|end| end.max(written_ms()))
+        } else {
+            None
+        };
+        // The bucket's properties are unknown here. If it is last-write-wins, the sweep postpones the row.
+        let gc = changed_ms.map(|changed_ms| gc_due(*partition, changed_ms, key.is_crdt()));
+        let purge = new.purgeable_at(key).map(|expires_ms| purge_due(*partition, expires_ms, 0));
+        if let Some(due_ms) = gc.into_iter().chain(purge).min() {
+            let payment = row_cost(bytes.max(old.stored.len()) as u64);
+            self.schedule_leaf(*partition, hashed_key.leaf(self.leaf_bits), due_ms, payment);
+        }
+    }
+
+    fn schedule_leaf(&mut self, partition: PartitionId, leaf: u32, due_ms: u64, payment: u64) {
+        if let Some(owned) = self.partitions.get(&partition)
+            && let Some(state) = self.gc.partitions.get_mut(&partition)
+        {
+            state.schedule.schedule(leaf, due_ms, owned.scan_cost(leaf), payment);
+        }
+    }
+
+    /// Schedules another scan of a Merkle leaf whose garbage could not be read or removed.
+    pub fn retry_sweep(&mut self, cx: &StepContext, partition: PartitionId, leaf: u32) {
+        self.schedule_leaf(partition, leaf, cx.now.wall_clock_us / 1_000 + RETRY_DELAY_MS, 0);
+    }
+
+    /// Caches a key's newest state, as read by a scan, so that the next operation need not load it.
+    fn cache_scanned(&mut self, hashed_key: &HashedKey, object: Object, stored: &Bytes) {
+        if self.cache.is_absent(hashed_key) {
+            let cached =
+                CachedObject { object: object.into(), stored: stored.clone(), digest: None, staged: None };
+            self.cache.set(hashed_key, cached);
+        }
+    }
+}
+
+impl ShardContext<'_> {
+    /// Queues the partitions in which garbage has become due for collection, and updates the backlog metrics.
+    pub fn queue_sweeps(&mut self) {
+        let Self { cx, cluster, store } = self;
+        let (local_id, now) = (cx.local_id(), cluster.clock.now_ms(cx.now));
+        let ShardStore { gc, partitions, .. } = &mut **store;
+        let (mut pending, mut lag_ms) = (0_u64, 0_u64);
+        for (&id, state) in gc.partitions.iter_mut() {
+            let slot_ms = slot_after(id, now, SLOT_MS);
+            if std::mem::replace(&mut state.next_slot_ms, slot_ms) != slot_ms
+                && let Some(owned) = partitions.get(&id)
+            {
+                state.unblock(owned, now, || cluster.stable_before(local_id, id));
+                if state.next_leaf.is_none() && state.schedule.is_due(now) {
+                    state.next_leaf = Some(0);
+                    gc.queue.push_back((id, cx.now.monotonic));
+                }
+            }
+            pending += state.schedule.pending();
+            lag_ms = lag_ms.max(state.blocked_since_ms.map_or(0, |since_ms| now.saturating_sub(since_ms)));
+        }
+        let queued_us = gc.queue.front().map_or(0, |(_, since)| cx.now.monotonic.since(*since));
+        (cx.stats.gc_keys_pending, cx.stats.gc_lag_us) =
+            (pending, queued_us.max(lag_ms.saturating_mul(1_000)));
+    }
+
+    /// Returns the next partition and range of Merkle leaves to scan for garbage.
+    ///
+    /// The caller must pass each leaf to [`Self::on_leaf_scanned`] or [`ShardStore::retry_sweep`].
+    pub fn take_sweep(&mut self) -> Option<(PartitionId, u32, u32)> {
+        let now = self.cluster.clock.now_ms(self.cx.now);
+        while let Some(&(id, _)) = self.store.gc.queue.front() {
+            // Nothing can be purged until the owners' clocks are known.
+            let has_clocks = self.store.owns(id) && self.slowest_clock(id).is_some();
+            let ShardStore { gc, partitions, .. } = &mut *self.store;
+            if let Some(state) = gc.partitions.get_mut(&id)
+                && let Some(from) = state.next_leaf.take()
+                && let Some(owned) = partitions.get(&id).filter(|_| has_clocks)
+                && let Some((first, last)) = state.schedule.take_due(from, now, |leaf| owned.scan_cost(leaf))
+            {
+                state.next_leaf = Some(last + 1);
+                return Some((id, first, last));
+            }
+            gc.queue.pop_front();
+        }
+        None
+    }
+
+    /// Garbage-collects or purges a scanned row if it is due and that is safe, and returns `true` if so.
+    /// Otherwise adds the row to `remaining`.
+    ///
+    /// `newest` is the encoded row, if it cannot have changed since it was read. `slowest_clock_ms` is the
+    /// result of [`Self::slowest_clock`].
+    pub fn collect_scanned(
+        &mut self,
+        hashed_key: &HashedKey,
+        object: Object,
+        newest: Option<&Bytes>,
+        slowest_clock_ms: Option<u64>,
+        remaining: &mut RemainingRows,
+    ) -> bool {
+        let Some(operation) = self.due_operation(hashed_key, &object, slowest_clock_ms, remaining) else {
+            remaining.rows += 1;
+            return false;
+        };
+        if let Some(stored) = newest {
+            self.store.cache_scanned(hashed_key, object, stored);
+        }
+        self.store.submit(self.cx, hashed_key, operation);
+        true
+    }
+
+    /// Returns the operation that removes a row's garbage now, or records in `remaining` what the row is
+    /// waiting for. The operation schedules the row again if it leaves anything to collect.
+    fn due_operation(
+        &self,
+        hashed_key: &HashedKey,
+        object: &Object,
+        slowest_clock_ms: Option<u64>,
+        remaining: &mut RemainingRows,
+    ) -> Option<KeyOp> {
+        let HashedKey { partition, key, .. } = hashed_key;
+        let state = self.store.gc.partitions.get(partition)?;
+        let now = self.cluster.clock.now_ms(self.cx.now);
+        let lww_stable_before = || self.cluster.lww_stable_before(self.cx.local_id(), hashed_key);
+        let end = if key.is_crdt() && !object.is_empty() { object.fully_expires_at() } else { None };
+        let mut gc = end.filter(|end| *end > now).map(|end| gc_due(*partition, end, true));
+        let mut is_pending = false;
+        if has_garbage(object, state.other_owners()) || end.is_some_and(|end| end <= now) {
+            let (stable_before, changed_ms) = (lww_stable_before(), last_change(hashed_key, object, now));
+            let is_lww = stable_before.is_some();
+            // A timestamp from a wrong clock must not delay collection where timestamps have no meaning.
+            let is_ignored = !is_lww && object.newest_timestamp().exceeds_max_skew(now);
+            let due_ms = if is_ignored { now } else { gc_due(*partition, changed_ms, is_lww) };
+            if due_ms > now {
+                (gc, is_pending) = (Some(due_ms), true);
+            } else if let Some(after) = self.store.after_gc(hashed_key, object, stable_before, now) {
+                if after != *object {
+                    return Some(KeyOp::Gc(stable_before));
+                }
+            } else {
+                let context = object.context().clone();
+                remaining.add_blocked(Blocked { context, changed_ms, is_lww, since_ms: due_ms });
+                is_pending = true;
+            }
+        }
+        let mut purge = None;
+        if let Some(expires_ms) = object.purgeable_at(key) {
+            if let Some(millis) = slowest_clock_ms.filter(|millis| expires_ms <= *millis)
+                && purge_due(*partition, expires_ms, 0) <= now
+            {
+                return Some(KeyOp::Purge { millis, is_lww: lww_stable_before().is_some() });
+            }
+            purge =
+                Some(purge_due(*partition, expires_ms, now.saturating_sub(slowest_clock_ms.unwrap_or(now))));
+        }
+        remaining.pending += u64::from(is_pending);
+        remaining.due.extend(gc.into_iter().chain(purge).min());
+        None
+    }
+
+    /// Schedules the next garbage collection of a Merkle leaf, after all its rows were passed to
+    /// [`Self::collect_scanned`].
+    pub fn on_leaf_scanned(&mut self, partition: PartitionId, leaf: u32, remaining: RemainingRows) {
+        let now = self.cluster.clock.now_ms(self.cx.now);
+        if let Some(owned) = self.store.partitions.get(&partition)
+            && let Some(state) = self.store.gc.partitions.get_mut(&partition)
+        {
+            state.schedule.on_scanned(leaf, remaining, owned.scan_cost(leaf), now);
+        }
+    }
+
+    /// Removes a row that `peer` does not have, if garbage collection may remove all of it now. Returns `true`
+    /// if so.
+    ///
+    /// The peer has collected such a row first, so anti-entropy must not send it back.
+    pub fn collect_if_dead(&mut self, peer: NodeId, hashed_key: &HashedKey, stored: &Bytes) -> bool {
+        // A recovering peer may have lost the row instead, which makes its earlier reports invalid.
+        if !self.store.owns(hashed_key.partition)
+            || !self.cluster.peers.is_quorum_eligible(peer, self.cx.now.monotonic)
+            || self.store.cached(hashed_key).is_some_and(|cached| cached.stored != *stored)
+        {
+            return false;
+        }
+        let Ok(object) = Object::decode(stored) else { return false };
+        let now = self.cluster.clock.now_ms(self.cx.now);
+        let stable_before = self.cluster.lww_stable_before(self.cx.local_id(), hashed_key);
+        let is_lww = stable_before.is_some();
+        let is_purged = |millis: &u64| {
+            object.purgeable_at(&hashed_key.key).is_some_and(|expires_ms| expires_ms <= *millis)
+                && after_purge(&object, *millis, is_lww).0.is_empty()
+        };
+        let after = self.store.after_gc(hashed_key, &object, stable_before, now);
+        let operation = if after.is_some_and(|after| after.is_empty()) {
+            KeyOp::Gc(stable_before)
+        } else if let Some(millis) = self.slowest_clock(hashed_key.partition).filter(is_purged) {
+            KeyOp::Purge { millis, is_lww }
+        } else {
+            return false;
+        };
+        self.store.submit(self.cx, hashed_key, operation);
+        true
+    }
+}
