@@ -19,6 +19,7 @@ mod no_std;
 mod package;
 mod run;
 mod sim;
+mod soak;
 mod test;
 
 use clap::{Parser, Subcommand};
@@ -43,6 +44,8 @@ enum Command {
     /// Run end-to-end tests against real node processes, with fault injection
     Cluster(cluster::Args),
     Sim(sim::Args),
+    /// Check that stored rows and disk usage level off under a steady load of deleted and expiring keys
+    Soak(soak::Args),
     /// Benchmark a three-node cluster and print the tables for docs/benchmarks.md
     Bench(bench::Args),
     /// Fuzz every decoder (needs a C++ compiler)
@@ -69,6 +72,7 @@ fn main() -> anyhow::Result<()> {
         Command::Layers => layers::run(),
         Command::Cluster(args) => cluster::run(&args),
         Command::Sim(args) => sim::run(&args),
+        Command::Soak(args) => soak::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::Fuzz(args) => fuzz::run(&args),
         Command::Browser => browser::run(),

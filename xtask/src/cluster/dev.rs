@@ -1,6 +1,7 @@
 //! A test harness for a `gramme dev` cluster whose nodes can be killed, stopped and restarted.
 
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -289,4 +290,17 @@ pub(crate) fn wait_for(description: &str, mut condition: impl FnMut() -> bool) -
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
+}
+
+/// Returns the disk space allocated to all files under `directory`, in bytes.
+///
+/// File lengths would be misleading because fjall's journal is a large sparse file. Files that are deleted
+/// during the scan are ignored.
+pub(crate) fn disk_usage(directory: &Path) -> u64 {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let size = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path()),
+        metadata => metadata.map_or(0, |metadata| metadata.blocks() * 512),
+    };
+    entries.map(size).sum()
 }

@@ -1,7 +1,5 @@
 //! Detects memory and disk leaks in long runs by tracking usage under a steady load of expiring values.
 
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -11,7 +9,7 @@ use anyhow::ensure;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::cluster::dev::rss_bytes;
+use crate::cluster::dev::{disk_usage, rss_bytes};
 use crate::cluster::http::HttpClient;
 use crate::cluster::processes::ProxiedCluster;
 
@@ -74,17 +72,4 @@ impl Growth {
         );
         Ok(text)
     }
-}
-
-/// Returns the disk space allocated to all files under `directory`, in bytes.
-///
-/// File lengths would be misleading because fjall's journal is a large sparse file. Files that are deleted
-/// during the scan are ignored.
-fn disk_usage(directory: &Path) -> u64 {
-    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let size = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path()),
-        metadata => metadata.map_or(0, |metadata| metadata.blocks() * 512),
-    };
-    entries.map(size).sum()
 }
