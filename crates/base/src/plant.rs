@@ -165,6 +165,8 @@ bugs! {
     EndPageAtHash,
     /// return a key group's range query from one owner only
     RangeFromOneOwner,
+    /// list the keys of a partition from one owner only
+    ListFromOneOwner,
     /// data types: keep an element that the other replica has removed
     CrdtKeepRemoved,
     /// data types: let a delete remove only the writes that it has observed

@@ -80,7 +80,7 @@ pub(crate) enum Command {
     Delete(DeleteArgs),
     /// List the keys of a bucket, one per line
     ///
-    /// Scans all data in the cluster; the result is unordered and weakly consistent. If --prefix selects one
+    /// Reads a quorum of every partition, or fails; the result is unordered. If --prefix selects one
     /// key group, runs an ordered range query instead. Keys that are not printable text or contain `%` are
     /// percent-encoded.
     Keys(KeysArgs),

@@ -143,6 +143,17 @@ impl Buckets {
         Some(patch.map_or(properties, |patch| patch.apply_to(&properties)))
     }
 
+    /// Returns the properties of a bucket type, and those of each of its buckets that overrides any.
+    ///
+    /// The iterator is empty if the type does not exist.
+    pub fn all_of_type(&self, bucket_type: &str) -> impl Iterator<Item = BucketProperties> {
+        self.types.get(bucket_type).into_iter().flat_map(|type_entry| {
+            let properties = type_entry.properties();
+            let patches = type_entry.buckets.values().filter_map(MetadataRecord::patch);
+            patches.map(move |patch| patch.apply_to(&properties)).chain([properties])
+        })
+    }
+
     /// Returns the effective properties of a bucket or bucket type, or `None` if the type does not exist.
     pub fn for_scope(&self, scope: &Scope) -> Option<BucketProperties> {
         match &scope.bucket {

@@ -81,6 +81,8 @@ pub(crate) enum GetRequester {
     Range(RequestId),
     /// A range query that is waiting for the get of one key on which the replicas disagree.
     Item(RequestId),
+    /// A key listing that is waiting for the get of one key on which the replicas disagree.
+    Listing(RequestId),
 }
 
 /// An in-flight get coordinated by this node.
@@ -163,6 +165,7 @@ impl Coordinator {
                     GetRequester::Range(page) | GetRequester::Item(page) => {
                         self.on_range_event(local, page, Err(error));
                     }
+                    GetRequester::Listing(list) => self.on_listed_key(local, list, Err(error)),
                     GetRequester::Client(request_id) => local.cx.reply(request_id, Response::Get(Err(error))),
                 };
             }
@@ -540,6 +543,11 @@ impl Coordinator {
                     .and_then(|object| get.to_result(local, object))
                     .map(|found| RangeEvent::Item(get.hashed_key.key.clone(), found));
                 self.on_range_event(local, page, event);
+            }
+            GetRequester::Listing(list) => {
+                let key = &get.hashed_key.key;
+                let listed = result.map(|object| local.is_listed(key, object).then(|| key.clone()));
+                self.on_listed_key(local, list, listed);
             }
             GetRequester::PendingPut(put) => self.on_put(local, put, PutEvent::ReadCompleted(result)),
             GetRequester::Client(request_id) => {

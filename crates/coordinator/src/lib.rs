@@ -117,7 +117,7 @@ impl Coordinator {
         let queries = self.queries.iter().filter(|(_, pending)| pending.query.node == node);
         let gets = self.gets.iter().filter(|(_, get)| get.fsm.is_pending(node));
         let puts = self.puts.iter().filter(|(_, put)| put.write.is_some() && put.fsm.is_pending(node));
-        let lists = self.lists.iter().filter(|(_, list)| list.sent_to == Some(node));
+        let lists = self.lists.iter().filter(|(_, list)| list.waiting.contains(&node));
         let exports = self.exports.iter().filter(|(_, export)| export.waiting.contains(&node));
         let ids = gets.map(|(id, _)| id).chain(puts.map(|(id, _)| id)).chain(lists.map(|(id, _)| id));
         ids.chain(exports.map(|(id, _)| id)).chain(queries.map(|(id, _)| id)).copied().collect()
@@ -129,7 +129,7 @@ impl Coordinator {
         self.update_partitions(local.cluster.map.layout());
         self.on_get_layout(local, changed);
         self.on_put_layout(local, changed);
-        self.on_list_layout(local, changed);
+        self.restart_lists(local);
         self.on_export_layout(local);
     }
 
@@ -149,5 +149,6 @@ impl Coordinator {
     pub fn exclude_own_replies(&mut self, local: &mut ShardContext<'_>) {
         self.exclude_own_reads(local);
         self.exclude_own_acks(local);
+        self.restart_lists(local);
     }
 }

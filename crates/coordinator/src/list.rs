@@ -1,50 +1,153 @@
-//! Lists the keys of a bucket or bucket type, one partition and one page of rows at a time.
+//! Lists the keys of a bucket or bucket type from a quorum of each partition's owners, one page at a time.
 //!
-//! One owner is queried per partition: this node if possible, or else a live owner. A listing is therefore
-//! weakly consistent: it reflects a single replica, and concurrent writes may or may not appear. It is also
-//! expensive, because every row is read. It needs memory for only one page on each side.
+//! One replica is not enough: it may lack acknowledged writes, and a flush would then report success without
+//! deleting them. One quorum read per partition is too expensive, because a listing would take a thousand round
+//! trips even if the cluster is empty. A page is therefore one request to each member, for all hashes from the
+//! cursor to the end of this shard. Each member reports the rows of its partitions until it reaches the row
+//! limit (`shard/src/list.rs`). The page ends where the shortest reply ends, and is complete once every
+//! partition in it has replies from R quorum-eligible owners.
 //!
-//! Each page is requested under a new request ID, which becomes the listing's ID. With one ID for all pages,
-//! a late or duplicate reply would be mistaken for the next page, and keys would appear twice.
+//! A key on which these owners agree is decided from their replies. Any other key is read with a get, which
+//! merges the versions, checks whether they were superseded, and performs read repair. The union of the
+//! replicas' keys would be wrong, because it includes keys that a stale replica has not yet seen deleted.
+//!
+//! Fallbacks never count, because they cannot tell which keys they lack. R is at least a majority.
 
-use bytes::Bytes;
-use gramme_api::{ClientListKeys, Cursor, HashedKey, KeysPage, Response};
-use gramme_cluster::ClusterState;
-use gramme_gossip::MemberState;
+use std::collections::{BTreeMap, BTreeSet};
+
+use gramme_api::{BucketProperties, ClientListKeys, Cursor, HashedKey, KeysPage, Response, ScanBound};
+use gramme_base::planted;
+use gramme_cluster::{ClusterState, QuorumSpec};
 use gramme_object::Key;
-use gramme_quorum::{GetError, QuorumNotMet, ReplicaError};
+use gramme_quorum::{GetError, GetOptions, Quorum, QuorumNotMet, ReplicaError, ReplicaSet};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
-use gramme_step::{ClientRequestId, Instant, PAGE_ROWS, RequestId, StepContext, Timer};
+use gramme_step::{ClientRequestId, Instant, RequestId, StepContext, Timer};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{ListKeys, ListKeysReply, ReplicaStatus};
+use gramme_wire::peer::{ListKeys, ListKeysReply, ListedRow, ReplicaStatus};
 
 use crate::Coordinator;
+use crate::get::GetRequester;
+use crate::memory::MemoryPermit;
 
-/// The number of scanned rows after which a key listing returns a page, however few keys matched.
-const MAX_ROWS_PER_RESPONSE: usize = 8 * PAGE_ROWS;
+/// The maximum number of keys in one page of a listing that are read individually, which bounds the page's
+/// latency.
+const MAX_DIVERGENT_KEYS: usize = 256;
+/// The maximum number of concurrent gets for one page of a listing.
+const MAX_CONCURRENT_GETS: usize = 16;
 
 /// An in-flight request for one page of a key listing.
 #[derive(Debug)]
 pub(crate) struct PendingList {
     request_id: ClientRequestId,
-    bucket_type: String,
-    bucket: Option<Bytes>,
-    /// The position from which the key listing continues.
-    cursor: Cursor,
-    /// The owners of the current partition that the key listing has not tried, in reverse order.
-    candidates: Vec<NodeId>,
-    pub(crate) sent_to: Option<NodeId>,
-    failed: Vec<(NodeId, ReplicaError)>,
+    request: ClientListKeys,
+    r: Quorum,
+    /// The members that have not replied. Empty once the page has its quorums.
+    pub(crate) waiting: BTreeSet<NodeId>,
+    replies: BTreeMap<NodeId, Result<ListKeysReply, ReplicaError>>,
+    /// The end of the page, up to which all successful replies are complete.
+    through: ScanBound,
+    /// The first partition of the page that is not known to have a quorum.
+    unchecked: PartitionId,
+    /// The keys that are known to have a value.
     keys: Vec<Key>,
-    rows: usize,
+    /// The keys on which the replicas disagree, and whose gets have not started.
+    divergent: Vec<Key>,
+    /// The number of gets in flight.
+    reading: usize,
     deadline: Instant,
+    memory: MemoryPermit,
 }
 
 impl PendingList {
-    fn partition(&self, cluster: &ClusterState) -> PartitionId {
-        cluster.map.layout().partition_of(self.cursor.hash)
+    fn owners(&self, cluster: &ClusterState, partition: PartitionId) -> ReplicaSet {
+        let owners = cluster.map.read_sets(partition, QuorumSpec::new(self.r, Quorum::Majority)).current;
+        if planted!(ListFromOneOwner) { ReplicaSet { required: 1, ..owners } } else { owners }
     }
+
+    /// Returns whether the reply of `owner` counts toward the quorum of `partition`, or `None` if it has not
+    /// replied.
+    fn outcome(&self, owner: NodeId, partition: PartitionId) -> Option<Result<(), ReplicaError>> {
+        Some(self.replies.get(&owner)?.as_ref().map_err(|failure| *failure).and_then(|reply| {
+            let found = reply.unavailable.binary_search_by_key(&partition.prefix, |(other, _)| other.prefix);
+            found.ok().and_then(|at| to_replica_error(reply.unavailable[at].1)).map_or(Ok(()), Err)
+        }))
+    }
+
+    /// Returns the `owners` whose replies count toward the quorum of `partition`.
+    fn responded(&self, owners: &[NodeId], partition: PartitionId) -> impl Iterator<Item = NodeId> {
+        owners.iter().copied().filter(move |owner| self.outcome(*owner, partition) == Some(Ok(())))
+    }
+
+    /// Returns `true` if every partition of the page has a quorum, or an error if one can no longer reach it.
+    fn has_quorums(&mut self, cluster: &ClusterState) -> Result<bool, QuorumNotMet> {
+        let last = cluster.map.layout().partition_of(KeyHash(self.through.hash));
+        while self.unchecked.prefix <= last.prefix {
+            let partition = self.unchecked;
+            let ReplicaSet { owners, required } = self.owners(cluster, partition);
+            let missing = usize::from(required).saturating_sub(self.responded(&owners, partition).count());
+            if missing > 0 {
+                if owners.iter().filter(|owner| self.waiting.contains(*owner)).count() >= missing {
+                    return Ok(false);
+                }
+                let failure = |owner: &NodeId| Some((*owner, self.outcome(*owner, partition)?.err()?));
+                let failed = owners.iter().filter_map(failure).collect();
+                let responded = self.responded(&owners, partition).collect();
+                return Err(QuorumNotMet { required, responded, failed });
+            }
+            self.unchecked.prefix += 1;
+        }
+        Ok(true)
+    }
+
+    /// Compares the rows of each partition's quorum, and sorts their keys into `keys` and `divergent`.
+    fn compare(&mut self, cluster: &ClusterState) {
+        let mut rows: Vec<(HashedKey, NodeId, &ListedRow)> = Vec::new();
+        for (node, reply) in &self.replies {
+            let own = reply.iter().flat_map(|reply| &reply.rows);
+            rows.extend(own.map(|row| (cluster.map.hash_key(row.key.clone()), *node, row)));
+        }
+        rows.retain(|(hashed_key, ..)| self.through.covers(hashed_key));
+        rows.sort_by(|one, other| one.0.cmp(&other.0));
+        'page: for rows in rows.chunk_by(|one, other| one.0.partition == other.0.partition) {
+            let partition = rows[0].0.partition;
+            let ReplicaSet { owners, required } = self.owners(cluster, partition);
+            let quorum: Vec<NodeId> = self.responded(&owners, partition).take(required.into()).collect();
+            for rows in rows.chunk_by(|one, other| one.0 == other.0) {
+                let counted =
+                    || rows.iter().filter(|(_, node, _)| quorum.contains(node)).map(|(.., row)| *row);
+                let Some(first) = counted().next() else { continue };
+                let is_same = first.digest.is_some() && counted().all(|row| row == first);
+                // An owner that lacks a value may have missed it, or may have collected its tombstone.
+                if !is_same || first.has_value && counted().count() < quorum.len() {
+                    self.divergent.push(first.key.clone());
+                } else if first.has_value {
+                    self.keys.push(first.key.clone());
+                }
+                if self.divergent.len() == MAX_DIVERGENT_KEYS {
+                    self.through = ScanBound::at(&rows[0].0);
+                    break 'page;
+                }
+            }
+        }
+        self.waiting.clear();
+        self.replies.clear();
+    }
+}
+
+/// Returns the read quorum of a listing: the largest R or PR of the listed buckets, and at least a majority.
+///
+/// Returns `None` if the bucket type does not exist.
+fn read_quorum(cluster: &ClusterState, request: &ClientListKeys) -> Option<Quorum> {
+    let replicas = cluster.map.replication_factor();
+    let count = |quorum: Quorum| quorum.resolve(replicas, Quorum::Majority).unwrap_or(replicas);
+    let owners = |properties: BucketProperties| count(properties.r).max(count(properties.pr));
+    let largest = match &request.bucket {
+        Some(bucket) => cluster.buckets.get(&request.bucket_type, bucket).map(owners),
+        None => cluster.buckets.all_of_type(&request.bucket_type).map(owners).max(),
+    }?;
+    // Unlike a count, a majority adapts to the old owners of a partition while N changes.
+    Some(if largest > count(Quorum::Majority) { Quorum::Count(largest) } else { Quorum::Majority })
 }
 
 impl Coordinator {
@@ -55,97 +158,72 @@ impl Coordinator {
         request_id: ClientRequestId,
         request: ClientListKeys,
     ) {
+        if self.is_overloaded(local.cx) {
+            local.cx.stats.requests_overloaded += 1;
+            return local.cx.reply(request_id, Response::ListKeys(Err(GetError::Overloaded)));
+        }
+        let deadline = local.cx.deadline_after(request.timeout_ms);
+        self.request_rows(local, request_id, request, deadline);
+    }
+
+    /// Requests the rows for a page of a listing from all members, under a new request ID.
+    fn request_rows(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        request_id: ClientRequestId,
+        request: ClientListKeys,
+        deadline: Instant,
+    ) {
         let ShardContext { cx, cluster, .. } = local;
-        let ClientListKeys { bucket_type, bucket, after, timeout_ms } = request;
-        if cluster.buckets.get(&bucket_type, b"").is_none() {
-            return cx.reply(request_id, Response::ListKeys(Err(GetError::UnknownType(bucket_type))));
+        let Some(r) = read_quorum(cluster, &request) else {
+            return cx.reply(request_id, Response::ListKeys(Err(GetError::UnknownType(request.bucket_type))));
+        };
+        let Cursor { hash, after } = request.after.clone().unwrap_or(Cursor::at(KeyHash(0)));
+        // The page ends with this shard, because its gets must run on the shard of their keys.
+        let (partition, last) = (cluster.map.layout().partition_of(hash), cx.shard_range.range().1);
+        let message = ListKeys {
+            header: request_header(cluster, partition),
+            layout: cluster.map.layout().id(),
+            bucket_type: request.bucket_type.clone(),
+            bucket: request.bucket.clone(),
+            first: hash.0,
+            last,
+            after,
+            limit: request.limit,
+        };
+        let waiting: BTreeSet<NodeId> = cluster.map.members().iter().map(|member| member.id).collect();
+        let (id, ttl) = (cx.next_request_id(), deadline.since(cx.now.monotonic));
+        for member in &waiting {
+            cx.send(*member, id, ttl, PeerMessage::ListKeys(message.clone()));
         }
-        if self.is_overloaded(cx) {
-            cx.stats.requests_overloaded += 1;
-            return cx.reply(request_id, Response::ListKeys(Err(GetError::Overloaded)));
-        }
-        let cursor = after.unwrap_or(Cursor::at(KeyHash(0)));
-        let (id, deadline) = (cx.next_request_id(), cx.deadline_after(timeout_ms));
-        let (candidates, failed, keys) = (Vec::new(), Vec::new(), Vec::new());
+        cx.timers.set(deadline, Timer::List(id));
         let list = PendingList {
             request_id,
-            bucket_type,
-            bucket,
-            cursor,
-            candidates,
-            sent_to: None,
-            failed,
-            keys,
-            rows: 0,
+            request,
+            r,
+            waiting,
+            replies: BTreeMap::new(),
+            through: ScanBound::end_of(last),
+            unchecked: partition,
+            keys: Vec::new(),
+            divergent: Vec::new(),
+            reading: 0,
             deadline,
+            memory: self.memory.acquire(0),
         };
         self.lists.insert(id, list);
-        cx.timers.set(deadline, Timer::List(id));
-        self.list_partition(local, id);
     }
 
-    /// Starts listing the keys of the current partition at its most suitable owner, preferring this node and
-    /// then live owners.
-    fn list_partition(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(list) = self.lists.get_mut(&id) else { return };
-        let partition = list.partition(local.cluster);
-        let local_id = local.cx.local_id();
-        let mut owners: Vec<NodeId> = local.cluster.map.read_owners(partition).collect();
-        let is_eligible = local.store.check_eligible(partition).is_ok();
-        owners.sort_by_key(|&owner| match local.cluster.peers.state(owner) {
-            _ if owner == local_id && is_eligible => 4,
-            MemberState::Alive if owner != local_id => 3,
-            _ if owner == local_id => 2,
-            MemberState::Suspect => 1,
-            MemberState::Alive | MemberState::Down => 0,
-        });
-        list.candidates = owners;
-        list.failed.clear();
-        self.list_next(local, id);
-    }
-
-    /// Redirects key listings to the new owners of the partitions in `changed`.
-    pub(crate) fn on_list_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
-        let is_changed = |list: &PendingList| changed.binary_search(&list.partition(local.cluster)).is_ok();
-        let lists = self.lists.iter().filter(|(_, list)| is_changed(list));
-        for id in lists.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.list_partition(local, id);
+    /// Restarts the listings that are waiting for replies, because the replies so far may no longer count.
+    pub(crate) fn restart_lists(&mut self, local: &mut ShardContext<'_>) {
+        let waiting: Vec<_> = self.lists.extract_if(.., |_, list| !list.waiting.is_empty()).collect();
+        for (id, list) in waiting {
+            local.cx.timers.cancel(list.deadline, Timer::List(id));
+            self.request_rows(local, list.request_id, list.request, list.deadline);
         }
     }
 
-    /// Requests a page of keys from the next candidate owner.
-    fn list_next(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(list) = self.lists.get_mut(&id) else { return };
-        let Some(owner) = list.candidates.pop() else {
-            let not_met = QuorumNotMet { required: 1, responded: Vec::new(), failed: list.failed.clone() };
-            return self.complete_list(local.cx, id, Err(GetError::Unavailable(not_met)));
-        };
-        list.sent_to = Some(owner);
-        self.list_page(local, id);
-    }
-
-    fn list_page(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(list) = self.lists.remove(&id) else { return };
-        let ShardContext { cx, cluster, .. } = local;
-        let (id, before) = (cx.next_request_id(), id);
-        cx.timers.cancel(list.deadline, Timer::List(before));
-        cx.timers.set(list.deadline, Timer::List(id));
-        let list = &*self.lists.entry(id).or_insert(list);
-        let (partition, first, after) =
-            (list.partition(cluster), list.cursor.hash.0, list.cursor.after.clone());
-        let Some(owner) = list.sent_to else { return };
-        let header = request_header(cluster, partition);
-        let (bucket_type, bucket) = (list.bucket_type.clone(), list.bucket.clone());
-        let ttl = list.deadline.since(cx.now.monotonic);
-        cx.send(
-            owner,
-            id,
-            ttl,
-            PeerMessage::ListKeys(ListKeys { header, bucket_type, bucket, first, after }),
-        );
-    }
-
-    /// Handles an owner's page of keys for a listing.
+    /// Handles a member's rows for a page of a listing.
     pub fn on_list_keys_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -153,47 +231,25 @@ impl Coordinator {
         id: RequestId,
         reply: ListKeysReply,
     ) {
-        let Some(list) = self.lists.get_mut(&id).filter(|list| list.sent_to == Some(from)) else { return };
-        let has_newer_layout = local.observe_epoch(from, list.partition(local.cluster), &reply.header);
-        if has_newer_layout && reply.header.status == ReplicaStatus::StaleEpoch {
-            // The page is requested again once this node has the newer layout.
-            return;
+        let Some(list) = self.lists.get_mut(&id).filter(|list| list.waiting.contains(&from)) else { return };
+        if reply.header.status == ReplicaStatus::StaleEpoch
+            && reply.header.epoch > local.cluster.map.layout().id()
+        {
+            // The listing restarts once this node has the newer layout.
+            return local.cluster.layouts.schedule_request(local.cx, from);
         }
         if let Some(failure) = to_replica_error(reply.header.status) {
             return self.on_list_failure(local, id, from, failure);
         }
-        list.keys.extend(reply.keys);
-        list.rows += PAGE_ROWS;
-        let next = reply.next.map(|key| local.cluster.map.hash_key(key));
-        self.on_page(local, id, next);
-    }
-
-    /// Advances a key listing after a page of keys has arrived from an owner. `next` is the key to resume
-    /// after, or `None` at the end of the partition.
-    fn on_page(&mut self, local: &mut ShardContext<'_>, id: RequestId, next: Option<HashedKey>) {
-        let Some(list) = self.lists.get_mut(&id) else { return };
-        let has_more = next.is_some();
-        let next_partition =
-            || Some(Cursor::at(KeyHash(list.partition(local.cluster).range().1.checked_add(1)?)));
-        let Some(next) =
-            next.map(|HashedKey { hash, key, .. }| Cursor { hash, after: Some(key) }).or_else(next_partition)
-        else {
-            let keys = std::mem::take(&mut list.keys);
-            return self.complete_list(local.cx, id, Ok(KeysPage { keys, next: None }));
-        };
-        list.cursor = next;
-        // The next page may belong to another shard.
-        if !local.cx.contains(list.partition(local.cluster))
-            || list.rows >= MAX_ROWS_PER_RESPONSE
-            || list.keys.len() >= PAGE_ROWS
-        {
-            let (keys, next) = (std::mem::take(&mut list.keys), Some(list.cursor.clone()));
-            return self.complete_list(local.cx, id, Ok(KeysPage { keys, next }));
+        let bytes = reply.rows.iter().map(|row| size_of::<ListedRow>() + row.key.as_bytes().len()).sum();
+        if !list.memory.try_grow(bytes, local.cx.limits.in_flight_bytes) {
+            return self.on_list_failure(local, id, from, ReplicaError::Overloaded);
         }
-        match has_more {
-            true => self.list_page(local, id),
-            false => self.list_partition(local, id),
-        }
+        list.through =
+            ScanBound { hash: reply.through, key: reply.last_key.clone() }.min(list.through.clone());
+        list.waiting.remove(&from);
+        list.replies.insert(from, Ok(reply));
+        self.check_quorums(local, id);
     }
 
     pub(crate) fn on_list_failure(
@@ -203,27 +259,75 @@ impl Coordinator {
         node: NodeId,
         failure: ReplicaError,
     ) {
-        if let Some(list) = self.lists.get_mut(&id).filter(|list| list.sent_to == Some(node)) {
-            list.failed.push((node, failure));
-            // Another owner may have different rows, but in the same order, so it continues from the same
-            // key.
-            self.list_next(local, id);
+        if let Some(list) = self.lists.get_mut(&id)
+            && list.waiting.remove(&node)
+        {
+            list.replies.insert(node, Err(failure));
+            self.check_quorums(local, id);
+        }
+    }
+
+    fn check_quorums(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(list) = self.lists.get_mut(&id) else { return };
+        match list.has_quorums(local.cluster) {
+            Ok(false) => {}
+            Ok(true) => {
+                list.compare(local.cluster);
+                self.read_divergent(local, id);
+            }
+            Err(not_met) => self.complete_list(local.cx, id, Some(GetError::Unavailable(not_met))),
+        }
+    }
+
+    /// Starts gets for the keys of a page on which the replicas disagree, or responds if none remain.
+    fn read_divergent(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        while let Some(list) = self.lists.get_mut(&id).filter(|list| list.reading < MAX_CONCURRENT_GETS) {
+            let Some(key) = list.divergent.pop() else {
+                if list.reading == 0 {
+                    self.complete_list(local.cx, id, None);
+                }
+                return;
+            };
+            list.reading += 1;
+            let timeout_ms = (list.deadline.since(local.cx.now.monotonic) / 1_000) as u32;
+            let options = GetOptions { r: list.r, sloppy: Some(false), timeout_ms, ..GetOptions::default() };
+            self.start_get(local, GetRequester::Listing(id), key, &options);
+        }
+    }
+
+    /// Handles the outcome of a listing's get, which is the key if it has a value.
+    pub(crate) fn on_listed_key(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        id: RequestId,
+        result: Result<Option<Key>, GetError>,
+    ) {
+        let Some(list) = self.lists.get_mut(&id) else { return };
+        match result {
+            Ok(key) => {
+                list.keys.extend(key);
+                list.reading -= 1;
+                self.read_divergent(local, id);
+            }
+            Err(error) => self.complete_list(local.cx, id, Some(error)),
         }
     }
 
     /// Fails a key listing whose deadline has expired.
-    pub fn on_list_deadline(&mut self, cx: &mut StepContext, id: RequestId) {
-        if let Some(list) = self.lists.get(&id) {
-            let failed = list.sent_to.map(|node| (node, ReplicaError::Timeout)).into_iter().collect();
-            let not_met = QuorumNotMet { required: 1, responded: Vec::new(), failed };
-            self.complete_list(cx, id, Err(GetError::Unavailable(not_met)));
-        }
+    pub fn on_list_deadline(&mut self, cx: &mut StepContext, cluster: &ClusterState, id: RequestId) {
+        // A listing that is not waiting for rows fails with its gets, whose deadlines are no later.
+        let Some(list) = self.lists.get_mut(&id).filter(|list| !list.waiting.is_empty()) else { return };
+        let unresponsive = std::mem::take(&mut list.waiting);
+        list.replies.extend(unresponsive.into_iter().map(|node| (node, Err(ReplicaError::Timeout))));
+        let not_met = list.has_quorums(cluster).err().unwrap_or_default();
+        self.complete_list(cx, id, Some(GetError::Unavailable(not_met)));
     }
 
-    fn complete_list(&mut self, cx: &mut StepContext, id: RequestId, result: Result<KeysPage, GetError>) {
-        if let Some(list) = self.lists.remove(&id) {
-            cx.timers.cancel(list.deadline, Timer::List(id));
-            cx.reply(list.request_id, Response::ListKeys(result));
-        }
+    fn complete_list(&mut self, cx: &mut StepContext, id: RequestId, error: Option<GetError>) {
+        let Some(list) = self.lists.remove(&id) else { return };
+        cx.timers.cancel(list.deadline, Timer::List(id));
+        let next = list.through.next(u64::MAX).map(|(hash, after)| Cursor { hash: KeyHash(hash), after });
+        let page = KeysPage { keys: list.keys, next };
+        cx.reply(list.request_id, Response::ListKeys(error.map_or(Ok(page), Err)));
     }
 }

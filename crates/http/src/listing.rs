@@ -1,8 +1,8 @@
 //! Key listings, bucket listings and range queries.
 //!
-//! A listing is expensive, because it reads every row of every partition. It is also weakly consistent,
-//! because each partition is read from only one owner. The keys of a single key group are the exception: they
-//! are read in order from R replicas.
+//! A listing reads a quorum of each partition's owners, or fails. It is expensive, because a bucket's keys are
+//! spread over all partitions and interleaved with those of other buckets. The keys of a single key group are the
+//! exception: they are stored together and read in order.
 
 use std::collections::BTreeSet;
 
@@ -25,16 +25,15 @@ use serde_json::json;
 
 use crate::error::HttpError;
 use crate::item::Item;
-use crate::memory::{self, MemoryPermit};
+use crate::memory;
 use crate::params::Params;
 use crate::path::BucketName;
 
 /// The maximum number of buckets in a listing. Bucket names are kept in memory until the listing is complete.
 const MAX_BUCKETS: usize = 100_000;
 
-/// The memory reserved for the in-flight pages of one key listing, in bytes: up to three pages of 1,000 names
-/// of 2 KiB each.
-const PAGE_BUFFER_BYTES: usize = 6 << 20;
+/// The number of rows that each replica reads for one page of a listing.
+const PAGE_ROWS: u32 = 1_000;
 
 /// The default number of keys per page of a range query.
 const DEFAULT_LIMIT: u32 = 100;
@@ -63,7 +62,6 @@ pub(crate) async fn keys(handle: &Handle, bucket: &BucketName, parts: &Parts) ->
         }
     };
     Key::new(&bucket.bucket_type, &bucket.bucket, b"-")?;
-    let permit = acquire_listing(handle)?;
     let (bucket_type, name) = (bucket.bucket_type.clone(), Some(bucket.bucket.clone().into()));
     let source = match range_query(bucket, &Params { limit: Some(limits::MAX_PAGE_KEYS), ..params.clone() }) {
         _ if params.limit.is_some() => {
@@ -78,25 +76,22 @@ pub(crate) async fn keys(handle: &Handle, bucket: &BucketName, parts: &Parts) ->
             bucket_type,
             bucket: name,
             after: None,
+            limit: PAGE_ROWS,
             timeout_ms: params.get.timeout_ms,
         }),
     };
+    let (handle, mut writer) = (handle.clone(), ListingWriter::new(is_stream));
     // Read the first page before responding, so that an error can still set the status.
-    let (mut keys, mut next) = source.read(handle).await?;
+    let (mut chunk, mut next) = source.read_chunk(&handle, &params.prefix, &mut writer).await?;
     // One page is buffered in this channel, one is in the connection, and one is being read.
     let (mut sender, body) = Channel::<Bytes, std::io::Error>::new(1);
-    let handle = handle.clone();
     tokio::spawn(async move {
-        let _permit = permit;
-        let mut writer = ListingWriter::new(is_stream);
         loop {
-            keys.retain(|key| key.key().starts_with(&params.prefix));
-            let chunk = writer.chunk(&keys, next.is_none());
             // Skip empty chunks, which would end the body.
             let is_sent = chunk.is_empty() || sender.send_data(chunk).await.is_ok();
             let Some(source) = next.filter(|_| is_sent) else { return };
-            match source.read(&handle).await {
-                Ok(more) => (keys, next) = more,
+            match source.read_chunk(&handle, &params.prefix, &mut writer).await {
+                Ok(more) => (chunk, next) = more,
                 Err(_) => return abort_body(sender),
             }
         }
@@ -111,6 +106,18 @@ enum Source {
 }
 
 impl Source {
+    /// Reads a page and encodes its keys that start with `prefix`. Returns the chunk and the next request.
+    async fn read_chunk(
+        self,
+        handle: &Handle,
+        prefix: &[u8],
+        writer: &mut ListingWriter,
+    ) -> Result<(Bytes, Option<Self>), HttpError> {
+        let (mut keys, next) = self.read(handle).await?;
+        keys.retain(|key| key.key().starts_with(prefix));
+        Ok((memory::track_chunk(handle, writer.chunk(&keys, next.is_none()))?, next))
+    }
+
     async fn read(self, handle: &Handle) -> Result<(Vec<Key>, Option<Self>), RequestError> {
         match self {
             Self::All(query) => {
@@ -162,14 +169,6 @@ async fn page(handle: &Handle, query: RangeQuery) -> Result<Response, HttpError>
     // Serializing strings and lists cannot fail.
     let body = serde_json::to_vec(&range_response).unwrap_or_default().into_boxed_slice();
     memory::track_response(handle, json_response(Bytes::from(body).into()), 0).await
-}
-
-/// Reserves one of the limited slots for concurrent key or bucket listings, and memory for the listing's
-/// pages.
-fn acquire_listing(handle: &Handle) -> Result<(MemoryPermit, MemoryPermit), HttpError> {
-    let slot = handle.shared.listing_pool.try_acquire(handle.client_id.clone(), 1);
-    let slot = slot.ok_or_else(|| HttpError::busy("too many key listings are in progress".to_owned()))?;
-    Ok((slot, memory::acquire(handle, PAGE_BUFFER_BYTES)?))
 }
 
 /// Aborts the connection, so that the client notices that the listing is incomplete.
@@ -233,10 +232,10 @@ pub(crate) async fn buckets(
         let message = "listing buckets reads all data; confirm with ?buckets=true";
         return Err(HttpError::bad_request("bad-parameter", message));
     }
-    let (_slot, mut permit) = acquire_listing(handle)?;
+    let mut permit = memory::acquire(handle, 0)?;
     let (mut names, mut size) = (BTreeSet::new(), 0);
     let (bucket_type, timeout_ms) = (bucket_type.to_owned(), params.get.timeout_ms);
-    let mut keys = ClientListKeys { bucket_type, bucket: None, after: None, timeout_ms };
+    let mut keys = ClientListKeys { bucket_type, bucket: None, after: None, limit: PAGE_ROWS, timeout_ms };
     loop {
         let page = requests::keys_page(handle, keys.clone()).await?;
         for key in &page.keys {

@@ -65,6 +65,11 @@ pub(crate) async fn track_response(
     Ok(attach(response, acquire_if_large(handle, length.max(bytes))?).await)
 }
 
+/// Counts one chunk of a streamed response against the memory limit until it is sent.
+pub(crate) fn track_chunk(handle: &Handle, bytes: Bytes) -> Result<Bytes, HttpError> {
+    Ok(Bytes::from_owner(AccountedBytes { _permit: acquire(handle, bytes.len())?, bytes }))
+}
+
 /// Attaches a memory permit to a response, so that the permit is held until the response is sent.
 pub(crate) async fn attach(response: Response, permit: Option<MemoryPermit>) -> Response {
     let Some(permit) = permit else { return response };

@@ -7,6 +7,7 @@
 
 use std::io;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use gramme_admission::Permit;
@@ -33,6 +34,9 @@ const REQUEST_OVERHEAD_BYTES: usize = 8 << 20;
 /// The maximum number of pipelined Redis requests in one batch, and the maximum number of reads among them,
 /// whose replies may be large.
 const BATCH_LIMITS: (usize, usize) = (128, 32);
+/// The time that a listing continues after the end of the client's input. Tools such as `nc` close their side
+/// of the connection and still expect the reply.
+const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
 
 pub(crate) struct Connection {
     session: Session,
@@ -96,7 +100,7 @@ impl Connection {
                 self.connection_permit.mark_used();
             }
             self.parse_requests();
-            let (out, _permits) = self.run_batch().await;
+            let (out, _permits) = self.run_batch(&mut stream).await;
             if std::mem::take(&mut self.session.has_auth_failure) {
                 tokio::select! {
                     () = tokio::time::sleep(AUTH_FAILURE_DELAY) => {}
@@ -241,7 +245,7 @@ impl Connection {
 
     /// Runs the connection's current batch of Redis commands, and returns the encoded replies with their
     /// memory permits.
-    async fn run_batch(&mut self) -> (Vec<u8>, Vec<Permit<ClientId>>) {
+    async fn run_batch(&mut self, stream: &mut Box<dyn Stream>) -> (Vec<u8>, Vec<Permit<ClientId>>) {
         // A client retries a whole pipeline, and the pipeline's other batches may contain writes.
         let has_more = !self.input.is_empty() || self.parser.memory() > 0;
         let has_written = std::mem::replace(&mut self.had_more, has_more) || has_more;
@@ -268,7 +272,8 @@ impl Connection {
                     Plan::Done(reply) => reply,
                     Plan::Steps(_, fold) => fold.apply(done.by_ref().take(count).collect()),
                     Plan::Barrier(barrier) => {
-                        Box::pin(executor.run_barrier(*barrier)).await.unwrap_or_else(|failed| failed)
+                        let gone = client_gone(stream, &mut self.input);
+                        Box::pin(executor.run_barrier(*barrier, gone)).await.unwrap_or_else(|failed| failed)
                     }
                 };
                 replies.push((reply, *version));
@@ -318,4 +323,15 @@ impl Connection {
         }
         fits
     }
+}
+
+/// Completes shortly after the client has closed the connection. Buffers further requests in the spare capacity
+/// of `input`, and never completes once that is used up.
+async fn client_gone(stream: &mut Box<dyn Stream>, input: &mut BytesMut) {
+    while input.len() < input.capacity() {
+        if !matches!(stream.read_buf(input).await, Ok(1..)) {
+            return tokio::time::sleep(HALF_CLOSE_GRACE).await;
+        }
+    }
+    std::future::pending::<()>().await;
 }

@@ -59,6 +59,13 @@ pub(crate) fn reply_out_of_memory() -> Reply {
     coded(UNAVAILABLE_CODE, "the write was applied, but the node has no memory for its reply")
 }
 
+pub(crate) fn abandoned() -> Reply {
+    coded(
+        UNAVAILABLE_CODE,
+        "the command was stopped because the client closed its side of the connection; a flush may have deleted some keys",
+    )
+}
+
 /// Changes a `TRYAGAIN` error to `UNAVAILABLE`, so that the client does not retry a pipeline in which another
 /// write may be stored.
 pub(crate) fn forbid_retry(reply: &mut Reply) {

@@ -1,61 +1,99 @@
 //! Redis commands that iterate over a whole database, such as `SCAN`, `KEYS` and `FLUSHDB`.
 //!
-//! Like HTTP listings, they read every row from one owner of each partition.
+//! Like HTTP listings, they read a quorum of each partition's owners, or fail.
 //!
-//! Rows are sorted by key hash, so a scan cursor is a hash. Its lowest bit is dropped, because some clients
-//! parse the cursor as a signed integer. A cursor needs no server-side state, and remains valid on every node
-//! and after any layout change.
+//! Rows are sorted by key hash, so a scan cursor is the upper 53 bits of a hash. Some clients store the cursor
+//! in a double, which would round a larger number and skip keys. A cursor needs no server-side state, and remains
+//! valid on every node and after any layout change.
 
-use gramme_admission::Permit;
-use gramme_api::{ClientListKeys, Cursor};
+use gramme_api::{ClientListKeys, Cursor, MAX_SHARDS};
 use gramme_object::{Command, Key, REDIS_TYPE};
 use gramme_quorum::DEFAULT_TIMEOUT_MS;
 use gramme_resp::{Pattern, Reply};
 use gramme_ring::{KeyHash, Partitioner};
-use gramme_runtime::driver::ClientId;
+use gramme_runtime::driver::Handle;
 use gramme_runtime::requests;
 
-use crate::error::{Outcome, error, from_request_error, out_of_memory, try_again};
+use crate::error::{Outcome, abandoned, error, from_request_error, out_of_memory};
 use crate::executor::Executor;
 use crate::plan;
 use crate::plan::{Action, BarrierCommand, ScanOptions, Step};
 
-/// The maximum number of keys that one Redis `SCAN` call aims to return, and the maximum number of internal
-/// listing pages that it reads.
-const SCAN_LIMITS: (usize, usize) = (1_000, 256);
+/// The number of low hash bits that a `SCAN` cursor omits.
+const CURSOR_SHIFT: u32 = u64::BITS - f64::MANTISSA_DIGITS;
+/// The minimum number of rows that each replica reads for a page of a `SCAN`.
+const MIN_PAGE_ROWS: usize = 100;
+/// The maximum number of rows that each replica reads for a page, and of keys that one `SCAN` aims to return.
+const MAX_PAGE_ROWS: usize = 1_000;
+/// The maximum number of pages that one `SCAN` reads. An empty database needs one page per shard.
+const MAX_SCAN_PAGES: usize = MAX_SHARDS as usize + 4;
 
-/// The state of a Redis key listing in progress: its bucket, its cursor, and its slot among the allowed
-/// concurrent listings.
+/// A key listing in progress.
 struct Pages {
+    handle: Handle,
+    /// The database to list, or `None` for all buckets of the Redis type.
     bucket: Option<&'static str>,
     /// The cursor for the next page, or `None` after the last page.
     next: Option<Cursor>,
-    _permit: Permit<ClientId>,
+    /// The number of rows that each replica reads for the next page.
+    limit: usize,
+}
+
+impl Pages {
+    /// Reads the next page of keys. Returns `None` after the last page.
+    async fn read(&mut self) -> Outcome<Option<Vec<Key>>> {
+        let after @ Some(_) = self.next.take() else { return Ok(None) };
+        let request = ClientListKeys {
+            bucket_type: REDIS_TYPE.to_owned(),
+            bucket: self.bucket.map(Into::into),
+            after,
+            limit: self.limit as u32,
+            timeout_ms: DEFAULT_TIMEOUT_MS,
+        };
+        let page =
+            requests::keys_page(&self.handle, request).await.map_err(|failed| from_request_error(&failed))?;
+        self.next = page.next;
+        Ok(Some(page.keys))
+    }
 }
 
 impl Executor<'_> {
-    pub(crate) async fn run_barrier(&mut self, barrier: BarrierCommand) -> Outcome {
+    /// Runs a command that waits for all earlier commands. A listing stops when `client_gone` completes.
+    pub(crate) async fn run_barrier(
+        &mut self,
+        barrier: BarrierCommand,
+        client_gone: impl Future<Output = ()>,
+    ) -> Outcome {
+        let is_listing = !matches!(barrier, BarrierCommand::Rename(..));
+        tokio::select! {
+            biased;
+            outcome = self.run_to_completion(barrier) => outcome,
+            () = client_gone, if is_listing => Err(abandoned()),
+        }
+    }
+
+    async fn run_to_completion(&mut self, barrier: BarrierCommand) -> Outcome {
         match barrier {
             BarrierCommand::Rename(old, new) => self.rename(old, new).await,
             BarrierCommand::Scan { bucket, cursor, options } => self.scan(bucket, cursor, options).await,
             BarrierCommand::Keys(bucket, pattern) => {
-                let (mut pages, mut names) = (self.list(Some(bucket), 0)?, Vec::new());
-                while let Some(keys) = self.page(&mut pages).await? {
+                let (mut pages, mut names) = (self.list(Some(bucket)), Vec::new());
+                while let Some(keys) = pages.read().await? {
                     names
                         .extend(self.names(&keys, &pattern).ok_or_else(|| error("too many keys: use SCAN"))?);
                 }
                 Ok(Reply::Array(names))
             }
             BarrierCommand::DbSize(bucket) => {
-                let (mut pages, mut count) = (self.list(Some(bucket), 0)?, 0);
-                while let Some(keys) = self.page(&mut pages).await? {
+                let (mut pages, mut count) = (self.list(Some(bucket)), 0);
+                while let Some(keys) = pages.read().await? {
                     count += keys.len();
                 }
                 Ok(count.into())
             }
             BarrierCommand::Flush(buckets) => {
-                let mut pages = self.list(None, 0)?;
-                while let Some(mut keys) = self.page(&mut pages).await? {
+                let mut pages = self.list(if let [bucket] = buckets { Some(*bucket) } else { None });
+                while let Some(mut keys) = pages.read().await? {
                     keys.retain(|key| buckets.iter().any(|bucket| bucket.as_bytes() == key.bucket()));
                     self.write_all(keys.into_iter().map(|key| (key, Command::Delete)).collect()).await?;
                 }
@@ -65,12 +103,18 @@ impl Executor<'_> {
     }
 
     async fn scan(&mut self, bucket: &'static str, cursor: u64, options: ScanOptions) -> Outcome {
-        let (mut pages, mut keys, mut read) = (self.list(Some(bucket), cursor << 1)?, Vec::new(), 0);
-        let reached = |pages: &Pages| pages.next.as_ref().map(|next| next.hash.0 >> 1);
-        while (reached(&pages) == Some(cursor)
-            || keys.len() < options.count.min(SCAN_LIMITS.0) && read < SCAN_LIMITS.1)
-            && let Some(page) = self.page(&mut pages).await?
+        let first = cursor.checked_mul(1 << CURSOR_SHIFT).ok_or_else(|| error("invalid cursor"))?;
+        let (next, count) = (Some(Cursor::at(KeyHash(first))), options.count.min(MAX_PAGE_ROWS));
+        let mut pages = Pages { next, limit: count.max(MIN_PAGE_ROWS), ..self.list(Some(bucket)) };
+        let (mut keys, mut read) = (Vec::new(), 0);
+        let reached = |pages: &Pages| pages.next.as_ref().map(|next| next.hash.0 >> CURSOR_SHIFT);
+        while (reached(&pages) == Some(cursor) || keys.len() < count && read < MAX_SCAN_PAGES)
+            && let Some(page) = pages.read().await?
         {
+            if page.is_empty() {
+                // Skip deleted keys and those of other databases in larger steps.
+                pages.limit = (2 * pages.limit).min(MAX_PAGE_ROWS);
+            }
             keys.extend(page);
             read += 1;
         }
@@ -78,7 +122,8 @@ impl Executor<'_> {
         let (next, partitioner) =
             (reached(&pages), Partitioner::new(self.server.handle.shared.ring.placement_key));
         keys.retain(|key| {
-            Some(partitioner.hash(key.partition_key()).0 >> 1) != next && options.pattern.matches(key.key())
+            Some(partitioner.hash(key.partition_key()).0 >> CURSOR_SHIFT) != next
+                && options.pattern.matches(key.key())
         });
         if let Some(wanted) = options.type_filter {
             keys = self.filter_by_type(keys, &wanted).await?;
@@ -98,25 +143,10 @@ impl Executor<'_> {
         matching.collect()
     }
 
-    fn list(&self, bucket: Option<&'static str>, first: u64) -> Outcome<Pages> {
-        let permit = self.server.handle.shared.listing_pool.try_acquire(self.client_id.clone(), 1);
-        let _permit = permit.ok_or_else(|| try_again("too many key listings are in progress"))?;
-        Ok(Pages { bucket, next: Some(Cursor::at(KeyHash(first))), _permit })
-    }
-
-    async fn page(&self, pages: &mut Pages) -> Outcome<Option<Vec<Key>>> {
-        let after @ Some(_) = pages.next.take() else { return Ok(None) };
-        let request = ClientListKeys {
-            bucket_type: REDIS_TYPE.to_owned(),
-            bucket: pages.bucket.map(Into::into),
-            after,
-            timeout_ms: DEFAULT_TIMEOUT_MS,
-        };
-        let page = requests::keys_page(&self.server.handle, request)
-            .await
-            .map_err(|failed| from_request_error(&failed))?;
-        pages.next = page.next;
-        Ok(Some(page.keys))
+    /// Starts a listing of one database, or of all databases if `bucket` is `None`.
+    fn list(&self, bucket: Option<&'static str>) -> Pages {
+        let handle = self.server.handle.for_client(self.client_id.clone());
+        Pages { handle, bucket, next: Some(Cursor::at(KeyHash(0))), limit: MAX_PAGE_ROWS }
     }
 
     /// Returns the names of the keys that match `pattern`, or `None` if there is no memory for the reply.

@@ -231,7 +231,10 @@ impl Shard {
     ) -> Option<PeerMessage> {
         // A request from an older epoch is rejected, and the rejection carries the local epoch.
         let is_newer = |header: &RequestHeader| header.epoch > cluster.map.epoch(header.partition);
-        if !message.request_header().is_some_and(is_newer) {
+        // A listing covers many partitions, any of which may have changed.
+        let is_newer_listing =
+            matches!(&message, PeerMessage::ListKeys(keys) if keys.layout > cluster.map.layout().id());
+        if !is_newer_listing && !message.request_header().is_some_and(is_newer) {
             return Some(message);
         }
         cluster.layouts.schedule_request(&mut self.cx, from);
@@ -363,7 +366,7 @@ impl Shard {
         let Self { cx, store, handoff, anti_entropy, cleanup, scrub, .. } = self;
         let local = &mut ShardContext { cx, cluster, store };
         match scanner {
-            ScanWaiter::ListKeys(scan) => local.respond_list_keys(&scan, result),
+            ScanWaiter::ListKeys(scan) => local.on_list_page(scan, result),
             ScanWaiter::RangeRead(scan) => local.on_range_read_page(scan, result),
             ScanWaiter::Handoff(pass, target) => handoff.on_page(local, pass, target, result),
             ScanWaiter::Scrub(scan_id) => scrub.on_page(local, scan_id, result),
@@ -519,7 +522,7 @@ impl Shard {
             Timer::Forward(id) => coordinator.on_forward_deadline(local.cx, id),
             Timer::Explain(id) => coordinator.on_explain_deadline(local, id),
             Timer::Export(id) => coordinator.on_export_timer(local, id),
-            Timer::List(id) => coordinator.on_list_deadline(local.cx, id),
+            Timer::List(id) => coordinator.on_list_deadline(local.cx, cluster, id),
             Timer::Heartbeat
             | Timer::Throttle
             | Timer::VerifyDeadline

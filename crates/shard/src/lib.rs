@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod list;
 mod serve;
 mod shard_context;
 mod store;

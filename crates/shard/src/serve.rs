@@ -4,19 +4,18 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use gramme_api::{HashedKey, Namespace, ScanBound, digest_of};
-use gramme_cluster::ClusterState;
-use gramme_object::{ConflictResolution, DecodeError, Key, Object, StoredObject, TimeBounds, limits};
+use gramme_object::{DecodeError, Key, Object, StoredObject, limits};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_step::{
-    CompareScan, DurabilityLevel, IncomingObject, KeyScan, LoadFailed, Now, ObjectSnapshot, RangeReadScan,
-    ReadWaiter, ReplyTo, RequestId, ScanPage, ScanRange, ScanWaiter, Superseded, WriteOptions, WriteWaiter,
+    CompareScan, DurabilityLevel, IncomingObject, LoadFailed, ObjectSnapshot, RangeReadScan, ReadWaiter,
+    ReplyTo, RequestId, ScanPage, ScanRange, ScanWaiter, Superseded, WriteOptions, WriteWaiter,
 };
 use gramme_vclock::Actor;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    CompareRange, CompareRangeReply, DrainReply, Durability, Hint, HintReply, KeyRange, ListKeys,
-    ListKeysReply, Priority, RangeDigest, RangeRows, Read, ReadReply, ReadReplyExtras, Repair, ReplicaStatus,
-    ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Write, WriteReply,
+    CompareRange, CompareRangeReply, DrainReply, Durability, Hint, HintReply, KeyRange, Priority,
+    RangeDigest, RangeRows, Read, ReadReply, ReadReplyExtras, Repair, ReplicaStatus, ReplyHeader,
+    RequestHeader, RetireActors, RetireActorsReply, Write, WriteReply,
 };
 
 use crate::shard_context::{
@@ -359,71 +358,6 @@ impl ShardContext<'_> {
             PeerMessage::ReadReply(ReadReply { header, object: StoredObject::default(), extras }),
         );
     }
-}
-
-/// Handlers for key listing requests.
-impl ShardContext<'_> {
-    /// Handles a coordinator's request for a page of a partition's keys.
-    pub fn on_list_keys(&mut self, from: NodeId, id: RequestId, keys: ListKeys) {
-        let ListKeys { header, bucket_type, bucket, first, after } = keys;
-        let partition = header.partition;
-        let scan = KeyScan { reply_to: ReplyTo { node: from, id }, partition, bucket_type, bucket };
-        let after = after.map(|key| self.cluster.map.hash_key(key));
-        let is_known = self.store.owns(partition) && after.iter().all(|after| after.partition == partition);
-        let rejection = match self.admit_partition(&header) {
-            Err(status) => Some(status),
-            Ok(()) if !is_known => Some(ReplicaStatus::NotOwner),
-            Ok(()) => self.store.is_overloaded(self.cx).then_some(ReplicaStatus::Overloaded),
-        };
-        if let Some(status) = rejection {
-            return self.send_keys(&scan, status, Vec::new(), None);
-        }
-        let (min, last) = partition.range();
-        let rows = ScanRange::Range { partition, first: first.clamp(min, last), last };
-        self.store.scan(self.cx, rows, after, ScanWaiter::ListKeys(Box::new(scan)));
-    }
-
-    /// Sends the reply to a key listing request once its rows have been read.
-    pub fn respond_list_keys(&mut self, scan: &KeyScan, result: Result<ScanPage, LoadFailed>) {
-        let (status, keys, next) = match result {
-            // The partition may have been dropped during the scan.
-            Ok(_) if !self.store.owns(scan.partition) => (ReplicaStatus::NotOwner, Vec::new(), None),
-            Ok(page) => {
-                let keys = matching_keys(self.cluster, self.cx.now, &page, scan);
-                let next = page.next.map(|hashed_key| hashed_key.key);
-                (status_if_eligible(self.store, scan.partition, ReplicaStatus::DoneSynced), keys, next)
-            }
-            Err(LoadFailed) => (ReplicaStatus::DiskError, Vec::new(), None),
-        };
-        self.send_keys(scan, status, keys, next);
-    }
-
-    fn send_keys(&mut self, scan: &KeyScan, status: ReplicaStatus, keys: Vec<Key>, next: Option<Key>) {
-        let header = reply_header(self.cluster, self.store, scan.partition, status);
-        self.cx.respond(scan.reply_to, PeerMessage::ListKeysReply(ListKeysReply { header, keys, next }));
-    }
-}
-
-/// Returns the keys in `page` that match the listing's bucket filter and currently have a value.
-fn matching_keys(cluster: &ClusterState, now: Now, page: &ScanPage, scan: &KeyScan) -> Vec<Key> {
-    // If the time is uncertain, treat keys as not yet expired.
-    let (millis, _) = cluster.clock.range(now);
-    let is_match = |key: &Key| {
-        key.bucket_type() == scan.bucket_type
-            && scan.bucket.as_ref().is_none_or(|bucket| key.bucket() == &bucket[..])
-    };
-    let has_value = |key: &Key, stored: &Bytes| {
-        let allow_mult = cluster.properties(key).is_none_or(|properties| properties.allow_mult);
-        let visible = Object::decode(stored).ok().and_then(|object| {
-            object.visible(ConflictResolution::for_key(key, allow_mult), TimeBounds::exact(millis))
-        });
-        // A corrupt object is listed as having a value. Reading the key reports the corruption.
-        visible.is_none_or(|visible| visible.has_value())
-    };
-    let rows = page.rows.iter().filter(|(hashed_key, _)| is_match(&hashed_key.key));
-    rows.filter(|(hashed_key, stored)| has_value(&hashed_key.key, stored))
-        .map(|(hashed_key, _)| hashed_key.key.clone())
-        .collect()
 }
 
 /// Handlers for anti-entropy comparisons. No state is kept between requests.

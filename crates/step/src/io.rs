@@ -127,7 +127,8 @@ pub enum ScanRange {
     /// A scan of the rows in one key group (keys that share a partition key) whose keys start with `prefix`,
     /// optionally in reverse order.
     Group { prefix: Box<HashedKey>, is_reversed: bool },
-    /// The rows of a partition in an inclusive hash range.
+    /// The rows in an inclusive hash range, which lies within `partition`: a partition or a shard's range of the
+    /// ring.
     Range {
         partition: PartitionId,
         /// The first key hash of the range to scan, inclusive.

@@ -11,8 +11,8 @@ use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_vclock::{Context, Dot};
 use gramme_wire::peer::{
-    KeyRange, Priority, Progress, RangeRows, ReadExtras, ReadReplyExtras, ReplicaStatus, RequestHeader,
-    RootsReply,
+    KeyRange, ListKeys, ListedRow, Priority, Progress, RangeRows, ReadExtras, ReadReplyExtras, ReplicaStatus,
+    RequestHeader, RootsReply,
 };
 use smallvec::SmallVec;
 
@@ -176,7 +176,7 @@ pub enum WriteWaiter {
     None,
 }
 
-/// The number of rows in one page of a key listing.
+/// The maximum number of rows that a replica reads for one page of a key listing.
 pub const PAGE_ROWS: usize = 1_000;
 /// The number of rows per page for scans other than key listings and range reads.
 pub(crate) const SCAN_BATCH_ROWS: usize = 128;
@@ -206,10 +206,18 @@ pub enum ScanWaiter {
 #[derive(Clone, Debug)]
 pub struct KeyScan {
     pub reply_to: ReplyTo,
-    pub partition: PartitionId,
-    pub bucket_type: String,
-    /// The bucket to list, or `None` for all buckets of the type.
-    pub bucket: Option<Bytes>,
+    pub request: ListKeys,
+    /// The key after which the page starts.
+    pub after: Option<HashedKey>,
+    /// The inclusive range of hashes that is being scanned.
+    pub hashes: (u64, u64),
+    /// The partitions that are being scanned, each with its change count at the start of the scan.
+    pub partitions: Vec<(PartitionId, u64)>,
+    /// The number of rows that may still be read for the page.
+    pub rows_left: u64,
+    pub rows: Vec<ListedRow>,
+    /// The owned partitions for which the reply does not count toward a quorum, each with the reason.
+    pub unavailable: Vec<(PartitionId, ReplicaStatus)>,
 }
 
 /// A coordinator's pending request for a range of keys within one key group (keys that share a partition
@@ -336,7 +344,7 @@ impl ScanWaiter {
     /// Returns the maximum number of rows per page for this scan.
     pub const fn row_limit(&self) -> usize {
         match self {
-            Self::ListKeys(_) => PAGE_ROWS,
+            Self::ListKeys(scan) => scan.rows_left as usize,
             Self::RangeRead(scan) => scan.key_range.limit as usize,
             _ => SCAN_BATCH_ROWS,
         }

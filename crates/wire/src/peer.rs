@@ -303,27 +303,49 @@ messages! {
         pub tiebreaker: u64,
     }
 
-    /// A request to an owner for one page of a partition's keys.
+    /// A request for one page of a bucket's rows in a range of hashes, from all partitions that the recipient
+    /// owns.
     pub struct ListKeys {
-        /// The request header, which also identifies the partition to list.
+        /// The request header for the partition that contains the hash `first`.
         pub header: RequestHeader,
+        /// The ID of the sender's layout. The request is stale if a partition in the range has changed since.
+        pub layout: LayoutId,
         /// The bucket type whose keys are listed.
         pub bucket_type: String,
         /// If set, restricts the listing to this bucket.
         pub bucket: Option<Bytes>,
         /// The smallest key hash to list.
         pub first: u64,
-        /// If set, resumes the listing after this key, in hash order.
+        /// The largest key hash to list.
+        pub last: u64,
+        /// If set, resumes the listing after this key, whose hash is `first`.
         pub after: Option<Key>,
+        /// The maximum number of rows to read, including those of other buckets.
+        pub limit: u32,
+    }
+
+    /// A replica's summary of one row for a key listing.
+    pub struct ListedRow {
+        pub key: Key,
+        /// The digest of the row's versions, or `None` if the row is corrupt or not durable yet.
+        pub digest: Option<u128>,
+        /// Whether the row has a value that is neither deleted nor expired.
+        pub has_value: bool,
     }
 
     /// The reply to [`ListKeys`].
     pub struct ListKeysReply {
+        /// The reply header, whose epoch is the ID of the replica's layout.
         pub header: ReplyHeader,
-        /// The keys in this page that have a value.
-        pub keys: Vec<Key>,
-        /// The key after which the next page starts, or `None` if this is the last page.
-        pub next: Option<Key>,
+        /// The rows that have versions, including deleted and expired keys.
+        pub rows: Vec<ListedRow>,
+        /// The owned partitions for which this reply does not count toward a quorum, in ascending order, each
+        /// with the reason.
+        pub unavailable: Vec<(PartitionId, ReplicaStatus)>,
+        /// The hash up to which the rows are complete.
+        pub through: u64,
+        /// If set, the rows with the hash `through` are complete only up to this key.
+        pub last_key: Option<Key>,
     }
 
     /// A notification that another process used the recipient's node identity and was rejected. That process

@@ -17,7 +17,7 @@ pub struct ClientGet {
     pub options: GetOptions,
 }
 
-/// A client request to list one page of keys.
+/// A client request to list one page of keys from a quorum of their owners.
 #[derive(Clone, Debug)]
 pub struct ClientListKeys {
     pub bucket_type: String,
@@ -25,6 +25,8 @@ pub struct ClientListKeys {
     pub bucket: Option<Bytes>,
     /// The cursor returned with the previous page, or `None` for the first page.
     pub after: Option<Cursor>,
+    /// The maximum number of rows that each replica reads for the page. Replicas read at most 1,000.
+    pub limit: u32,
     /// The request timeout in milliseconds.
     pub timeout_ms: u32,
 }

@@ -1,6 +1,6 @@
 //! Tests for expiring values: visibility to readers, purging, and convergence of replicas.
 
-use gramme_api::{ClientPut, ClientRequest, GetResult, LWW_TYPE, Response};
+use gramme_api::{ClientPut, GetResult, LWW_TYPE, Response};
 use gramme_object::{Content, Expiry, Key, MutationError, Object, Sibling, Timestamp, WriteOp, write_id};
 use gramme_quorum::{GetError, PutError};
 use gramme_step::{ClientRequestId, Input, RequestId, StoredState};
@@ -338,12 +338,13 @@ fn listing_includes_keys_with_uncertain_expiry() {
     alone.step(Input::Timer);
     alone.commit_all();
     alone.replies.clear();
-    let (bucket_type, bucket) = ("default".to_owned(), Some(bytes::Bytes::from_static(b"b")));
-    let request =
-        ClientRequest::ListKeys(ClientListKeys { bucket_type, bucket, after: None, timeout_ms: 1_000 });
-    alone.step(Input::Client { request_id: ClientRequestId(3), request });
-    let Response::ListKeys(page) = alone.take_response() else { panic!("a page") };
-    assert!(page.as_ref().is_ok_and(|page| page.keys.contains(&key())), "{page:?}");
+    alone.list("default", Some("b"), None);
+    // The owners disagree on whether the key has expired, so this node reads it and decides.
+    harness.skew = 3_600_000_000;
+    (0..3).for_each(|_| harness.receive_heartbeat(B, None, WALL_CLOCK_US + 3_600_000_000));
+    (0..3).for_each(|_| harness.receive_heartbeat(C, None, WALL_CLOCK_US + 3_600_000_000));
+    alone.serve_reads_from(&mut harness);
+    assert_eq!(alone.take_page().keys, [key()]);
 }
 
 #[test]

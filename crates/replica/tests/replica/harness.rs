@@ -340,7 +340,7 @@ impl Harness {
         });
         let is_in_range = |hashed_key: &HashedKey| {
             let is_after = after.is_none_or(|after| hashed_key > after);
-            hashed_key.partition == partition && hashes.contains(&hashed_key.hash.0) && is_after
+            partition.contains(hashed_key.hash) && hashes.contains(&hashed_key.hash.0) && is_after
         };
         let mut rows: Vec<_> = rows.filter(|(hashed_key, _)| is_in_range(hashed_key)).collect();
         rows.sort_by(|(one, _), (other, _)| one.cmp(other));

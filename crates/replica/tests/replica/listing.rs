@@ -1,44 +1,82 @@
-//! Tests for key listing: pagination, failover between owners, and filtering.
+//! Tests for key listings: quorums, merging, pagination, and the work that a page takes.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use gramme_api::{ClientPut, ClientRequest, Cursor, KeysPage, Response};
-use gramme_object::{Key, WriteOp};
-use gramme_quorum::{GetError, ReplicaError};
+use gramme_object::Key;
+use gramme_quorum::{GetError, QuorumNotMet, ReplicaError, ReplicaPosition};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{ClientRequestId, Input, RequestId};
+use gramme_vclock::{Actor, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{ListKeys, ListKeysReply, ReplicaStatus};
+use gramme_wire::peer::{ListKeys, ListKeysReply, Repair, ReplicaStatus, ReplyHeader, RequestHeader};
 
 use crate::harness::*;
+use crate::peers::value;
+
+/// The number of rows that a replica reads for one page in these tests.
+const LIMIT: u32 = 50;
 
 impl Harness {
-    fn list(&mut self, bucket: Option<&str>, after: Option<Cursor>) {
-        let bucket = bucket.map(|bucket| Bytes::copy_from_slice(bucket.as_bytes()));
+    /// Requests a page of a listing.
+    pub(crate) fn list(&mut self, bucket_type: &str, bucket: Option<&str>, after: Option<Cursor>) {
         let request = ClientRequest::ListKeys(ClientListKeys {
-            bucket_type: "default".to_owned(),
-            bucket,
+            bucket_type: bucket_type.to_owned(),
+            bucket: bucket.map(|bucket| Bytes::copy_from_slice(bucket.as_bytes())),
             after,
+            limit: LIMIT,
             timeout_ms: 1_000,
         });
         self.step(Input::Client { request_id: ClientRequestId(50), request });
     }
 
-    /// Returns all pages of a listing that this node can serve locally, with one request per page.
-    fn list_all(&mut self, bucket: Option<&str>) -> Vec<KeysPage> {
-        let mut pages: Vec<KeysPage> = Vec::new();
-        loop {
-            self.list(bucket, pages.last().and_then(|page| page.next.clone()));
-            let Response::ListKeys(Ok(page)) = self.take_response() else { panic!("no page") };
-            let is_last = page.next.is_none();
-            pages.push(page);
-            if is_last {
-                return pages;
+    /// Lets `peer` respond as node B to this node's listing requests and reads. Node C never responds.
+    pub(crate) fn serve_reads_from(&mut self, peer: &mut Self) {
+        while !self.sent.is_empty() {
+            for (to, id, message) in std::mem::take(&mut self.sent) {
+                if to == B && matches!(message, PeerMessage::ListKeys(_) | PeerMessage::Read(_)) {
+                    peer.step(Input::Message { from: B, id, message });
+                }
+            }
+            // A scan waits for pending batches.
+            self.commit_all();
+            peer.commit_all();
+            for (_, id, message) in std::mem::take(&mut peer.sent) {
+                if matches!(message, PeerMessage::ListKeysReply(_) | PeerMessage::ReadReply(_)) {
+                    self.step(Input::Message { from: B, id, message });
+                }
             }
         }
     }
 
+    /// Returns all pages of a listing of the default bucket type, with `peer` as node B.
+    fn list_all(&mut self, peer: &mut Self, bucket: Option<&str>) -> Vec<KeysPage> {
+        let mut pages: Vec<KeysPage> = Vec::new();
+        while pages.last().is_none_or(|page| page.next.is_some()) {
+            self.list("default", bucket, pages.last().and_then(|page| page.next.clone()));
+            self.serve_reads_from(peer);
+            pages.push(self.take_page());
+        }
+        pages
+    }
+
+    pub(crate) fn take_page(&mut self) -> KeysPage {
+        match self.take_response() {
+            Response::ListKeys(Ok(page)) => page,
+            other => panic!("expected a page: {other:?}"),
+        }
+    }
+
+    fn take_listing_failure(&mut self) -> QuorumNotMet {
+        match self.take_response() {
+            Response::ListKeys(Err(GetError::Unavailable(not_met))) => not_met,
+            other => panic!("expected an unavailable listing: {other:?}"),
+        }
+    }
+
     /// Drains the sent messages and returns the listing requests among them.
-    fn take_list_requests(&mut self) -> Vec<(NodeId, RequestId, ListKeys)> {
+    pub(crate) fn take_list_requests(&mut self) -> Vec<(NodeId, RequestId, ListKeys)> {
         let sent = std::mem::take(&mut self.sent);
         let requests = sent.into_iter().filter_map(|(to, id, message)| match message {
             PeerMessage::ListKeys(keys) => Some((to, id, keys)),
@@ -47,102 +85,104 @@ impl Harness {
         requests.collect()
     }
 
-    fn reply_keys(
+    /// Delivers a reply to a listing request from a peer that has no rows.
+    pub(crate) fn reply_without_rows(
         &mut self,
         from: NodeId,
         id: RequestId,
-        status: ReplicaStatus,
-        keys: Vec<Key>,
-        next: Option<Key>,
+        header: ReplyHeader,
+        unavailable: Vec<(PartitionId, ReplicaStatus)>,
     ) {
-        let reply = ListKeysReply { header: header(status), keys, next };
+        let reply =
+            ListKeysReply { header, rows: Vec::new(), unavailable, through: u64::MAX, last_key: None };
         self.step(Input::Message { from, id, message: PeerMessage::ListKeysReply(reply) });
     }
 
-    fn key_in(&self, partition: PartitionId) -> Key {
-        let partition_of = |key: &Key| self.replica.layout().partition_of(PARTITIONER.hash(key.as_bytes()));
-        keys_of("b", 1_000)
-            .into_iter()
-            .find(|key| partition_of(key) == partition)
-            .expect("a key in the partition")
-    }
-
-    /// Starts a listing and returns its first request to a remote owner.
-    fn first_list_request(&mut self) -> (NodeId, RequestId, ListKeys) {
-        self.list(Some("b"), None);
-        let mut requests = self.take_list_requests();
-        assert_eq!(requests.len(), 1, "one owner at a time");
-        requests.remove(0)
+    /// Stores rows through read repair.
+    fn store_rows(&mut self, rows: impl IntoIterator<Item = (Key, Bytes)>) {
+        for (key, object) in rows {
+            let header = RequestHeader { partition: self.partition_of(&key), ..self.header() };
+            let repair = Repair { header, key, position: ReplicaPosition::default(), object };
+            self.step(Input::Message { from: B, id: RequestId(78), message: PeerMessage::Repair(repair) });
+            self.commit_all();
+        }
+        self.sent.clear();
     }
 }
 
-/// Returns a connected node in a five-node cluster, which owns only some partitions.
-fn five_node_harness() -> Harness {
-    let mut harness = harness(5);
-    (2..=5).for_each(|node| harness.step(Input::PeerUp(NodeId(node))));
-    harness.sent.clear();
+fn connected(nodes: u64) -> Harness {
+    let mut harness = harness(nodes);
+    harness.connect();
     harness
 }
 
-fn names(pages: &[KeysPage]) -> Vec<String> {
-    let keys = pages.iter().flat_map(|page| &page.keys);
-    let mut names: Vec<_> = keys.map(|key| String::from_utf8_lossy(key.as_bytes()).into_owned()).collect();
-    names.sort();
-    names
+/// Returns `count` keys of `bucket` with values, which `actor` wrote.
+fn rows_of(bucket: &str, actor: u64, count: u64) -> Vec<(Key, Bytes)> {
+    let row = |number: u64| {
+        let key = Key::new("default", bucket, format!("k{number}")).expect("valid parts");
+        (key, Bytes::from(value(Dot::new(Actor(actor), number)).encode()))
+    };
+    (1..=count).map(row).collect()
 }
 
-fn keys_of(bucket: &str, count: usize) -> Vec<Key> {
-    (0..count).map(|number| Key::new("default", bucket, format!("k{number}")).expect("valid parts")).collect()
+/// Returns a tombstone for each of the rows that `rows_of` returned for `actor`.
+fn deletes_of(rows: &[(Key, Bytes)], actor: u64) -> Vec<(Key, Bytes)> {
+    let delete = |((key, _), number): (&(Key, Bytes), u64)| {
+        let old = value(Dot::new(Actor(actor), number));
+        (key.clone(), tombstone(Dot::new(Actor(actor + 100), number), old.context()))
+    };
+    rows.iter().zip(1..).map(delete).collect()
 }
 
-fn store(harness: &mut Harness, keys: &[Key]) {
-    for key in keys {
-        harness.put(1, ClientPut { key: key.clone(), ..client_put("v") });
-        harness.commit_all();
-    }
-    harness.replies.clear();
+/// Asserts that `pages` have exactly the keys of `rows`, each once.
+#[track_caller]
+fn assert_listed(pages: &[KeysPage], rows: &[(Key, Bytes)]) {
+    let mut listed: Vec<&Key> = pages.iter().flat_map(|page| &page.keys).collect();
+    let mut expected: Vec<&Key> = rows.iter().map(|(key, _)| key).collect();
+    listed.sort();
+    expected.sort();
+    assert_eq!(listed, expected);
 }
 
 #[test]
 fn listing_returns_only_keys_of_requested_bucket_or_type() {
-    let mut harness = harness(3);
-    let (ours, others) = (keys_of("b", 40), keys_of("c", 7));
-    store(&mut harness, &ours);
-    store(&mut harness, &others);
-    assert_eq!(names(&harness.list_all(Some("b"))).len(), 40);
-    assert_eq!(names(&harness.list_all(Some("c"))).len(), 7);
-    assert_eq!(names(&harness.list_all(Some("d"))), Vec::<String>::new());
-    let mut all = names(&harness.list_all(None));
-    assert_eq!(all.len(), 47);
-    all.dedup();
-    assert_eq!(all.len(), 47, "each key is listed once");
-    let request = ClientRequest::ListKeys(ClientListKeys {
-        bucket_type: "none".to_owned(),
-        bucket: None,
-        after: None,
-        timeout_ms: 1_000,
-    });
-    harness.step(Input::Client { request_id: ClientRequestId(50), request });
-    assert!(matches!(harness.take_response(), Response::ListKeys(Err(GetError::UnknownType(_)))));
+    let (mut local, mut peer) = (connected(3), connected(3));
+    let (ours, others) = (rows_of("b", 7, 200), rows_of("c", 8, 7));
+    let all = [ours.clone(), others.clone()].concat();
+    local.store_rows(all.clone());
+    peer.store_rows(all.clone());
+    let pages = local.list_all(&mut peer, Some("b"));
+    assert_listed(&pages, &ours);
+    assert!(pages.iter().all(|page| page.keys.len() <= LIMIT as usize), "the page size is bounded");
+    assert_listed(&local.list_all(&mut peer, Some("c")), &others);
+    assert_listed(&local.list_all(&mut peer, None), &all);
+    local.list("none", None, None);
+    assert!(matches!(local.take_response(), Response::ListKeys(Err(GetError::UnknownType(_)))));
+}
+
+/// A node that missed writes and deletes, for example during a restart, lists what the quorum has.
+#[test]
+fn stale_node_lists_missed_writes_and_omits_missed_deletes() {
+    let (mut local, mut peer) = (connected(3), connected(3));
+    let (missed, deleted) = (rows_of("b", 7, 60), rows_of("c", 8, 20));
+    local.store_rows(deleted.clone());
+    peer.store_rows([missed.clone(), deleted.clone(), deletes_of(&deleted, 8)].concat());
+    assert_listed(&local.list_all(&mut peer, None), &missed);
 }
 
 #[test]
-fn deleted_key_is_not_listed() {
-    let mut harness = harness(3);
-    store(&mut harness, &[key()]);
-    assert_eq!(names(&harness.list_all(Some("b"))).len(), 1);
-    harness.get(2);
-    let Response::Get(Ok(found)) = harness.take_response() else { panic!("no value") };
-    harness.put(3, ClientPut { change: WriteOp::Delete, context: Some(found.context), ..client_put("") });
-    harness.commit_all();
-    harness.replies.clear();
-    assert_eq!(names(&harness.list_all(Some("b"))), Vec::<String>::new());
+fn deleted_keys_are_not_listed() {
+    let (mut local, mut peer) = (connected(3), connected(3));
+    let rows = rows_of("b", 7, 20);
+    local.store_rows([rows.clone(), deletes_of(&rows, 7)].concat());
+    peer.store_rows([rows.clone(), deletes_of(&rows[..10], 7)].concat());
+    assert_listed(&local.list_all(&mut peer, Some("b")), &[]);
 }
 
 /// A last-write-wins key whose winner is a delete is not listed, although its row still has older values.
 #[test]
 fn last_write_wins_delete_hides_older_values_from_listing() {
-    let mut harness = harness(3);
+    let mut harness = harness(1);
     let key = Key::new("lww", "b", "k").expect("valid parts");
     harness.put(1, ClientPut { key: key.clone(), ..client_put("v") });
     harness.commit_all();
@@ -150,131 +190,93 @@ fn last_write_wins_delete_hides_older_values_from_listing() {
     harness.put(2, client_delete(key));
     harness.commit_all();
     harness.replies.clear();
-    let request = ClientRequest::ListKeys(ClientListKeys {
-        bucket_type: "lww".to_owned(),
-        bucket: None,
-        after: None,
-        timeout_ms: 1_000,
-    });
-    harness.step(Input::Client { request_id: ClientRequestId(50), request });
-    let Response::ListKeys(Ok(page)) = harness.take_response() else { panic!("no page") };
-    assert_eq!(page.keys, Vec::new());
+    harness.list("lww", None, None);
+    harness.commit_all();
+    assert_eq!(harness.take_page(), KeysPage { keys: Vec::new(), next: None });
 }
 
-/// A listing that scans more rows than one page allows continues on the next page, even if few rows match.
 #[test]
-fn long_listing_is_split_into_pages() {
-    let mut harness = harness(3);
-    let (few, many) = (keys_of("b", 3), keys_of("c", 9_000));
-    store(&mut harness, &few);
-    for key in &many {
-        harness.objects.insert(key.clone(), harness.objects[&few[0]].clone());
+fn listing_on_isolated_node_fails() {
+    let mut local = connected(3);
+    local.list("default", Some("b"), None);
+    for (to, id, _) in local.take_list_requests() {
+        assert!(local.replies.is_empty(), "the local replica is not a quorum");
+        local.step(Input::Undelivered { to, id, busy: false });
     }
-    let pages = harness.list_all(Some("b"));
-    assert!(pages.len() > 1, "9,000 rows exceed the scan limit of one page");
-    assert_eq!(names(&pages).len(), 3);
-    let pages = harness.list_all(Some("c"));
-    assert!(pages.iter().all(|page| page.keys.len() < 2_000), "the page size is bounded");
-    let mut names = names(&pages);
-    names.dedup();
-    assert_eq!(names.len(), 9_000, "each key is listed once");
+    let not_met = local.take_listing_failure();
+    assert_eq!((not_met.required, not_met.responded, not_met.failed.len()), (2, vec![LOCAL_ID], 2));
 }
 
 #[test]
-fn listing_tries_next_owner_after_failure() {
-    type FailureInjector = fn(&mut Harness, NodeId, RequestId);
-    let failure_modes: [FailureInjector; 3] = [
-        |harness, from, id| harness.reply_keys(from, id, ReplicaStatus::Recovering, Vec::new(), None),
-        |harness, from, _| harness.step(Input::PeerDown(from)),
-        |harness, from, id| harness.step(Input::Undelivered { to: from, id, busy: false }),
-    ];
-    for fails in failure_modes {
-        let mut harness = five_node_harness();
-        let (first, id, keys) = harness.first_list_request();
-        fails(&mut harness, first, id);
-        let (second, next, retry) = harness.take_list_requests().pop().expect("a request to another owner");
-        assert_ne!(first, second);
-        assert_ne!(id, next, "a late reply from the first owner must not match the second request");
-        assert_eq!((keys.header.partition, keys.after), (retry.header.partition, retry.after));
-        assert!(harness.replies.is_empty());
+fn ineligible_replica_and_duplicate_reply_do_not_count_toward_listing() {
+    let mut local = connected(3);
+    local.list("default", Some("b"), None);
+    let id = local.last_id("ListKeys");
+    let recovering = vec![(PartitionId { prefix: 5, depth: 3 }, ReplicaStatus::Recovering)];
+    local.reply_without_rows(B, id, header(ReplicaStatus::DoneSynced), recovering);
+    local.reply_without_rows(B, id, header(ReplicaStatus::DoneSynced), Vec::new());
+    assert!(local.replies.is_empty(), "{:?}", local.replies);
+    local.now += 1_000_000;
+    local.step(Input::Timer);
+    let failed = BTreeSet::from_iter(local.take_listing_failure().failed);
+    assert_eq!(failed, BTreeSet::from([(B, ReplicaError::Recovering), (C, ReplicaError::Timeout)]));
+}
+
+#[test]
+fn unverified_replica_reports_its_partitions_as_unavailable() {
+    let mut local = connected(3);
+    let mut peer = start_harness(3, Default::default(), LIMITS);
+    local.list("default", Some("b"), None);
+    local.serve_reads_from(&mut peer);
+    local.step(Input::PeerDown(C));
+    assert!(local.take_listing_failure().failed.contains(&(B, ReplicaError::Unverified)));
+}
+
+#[test]
+fn empty_bucket_takes_one_request_per_peer_and_no_scan() {
+    let mut local = connected(5);
+    let owned = rows_of("c", 7, 100).into_iter().filter(|(key, _)| local.owners_of(key).contains(&LOCAL_ID));
+    let owned: Vec<_> = owned.collect();
+    local.store_rows(owned);
+    local.range_scans = 0;
+    local.list("default", Some("b"), None);
+    let requests = local.take_list_requests();
+    assert_eq!(requests.len(), 4);
+    for (to, id, _) in requests {
+        local.reply_without_rows(to, id, header(ReplicaStatus::DoneSynced), Vec::new());
     }
-}
-
-/// After a failure, the next owner continues from the last returned key and skips nothing.
-#[test]
-fn next_owner_continues_listing_from_last_key() {
-    let mut harness = five_node_harness();
-    let (first, id, keys) = harness.first_list_request();
-    let found = harness.key_in(keys.header.partition);
-    harness.reply_keys(first, id, ReplicaStatus::DoneSynced, vec![found.clone()], Some(found.clone()));
-    let (same, id, next) = harness.take_list_requests().pop().expect("the next page");
-    assert_eq!((same, next.after.as_ref()), (first, Some(&found)));
-    harness.reply_keys(first, id, ReplicaStatus::DiskError, Vec::new(), None);
-    let (second, _, retry) = harness.take_list_requests().pop().expect("a request to another owner");
-    assert_ne!(second, first);
-    assert_eq!((retry.header.partition, retry.after), (keys.header.partition, Some(found)));
+    assert_eq!(local.take_page(), KeysPage { keys: Vec::new(), next: None });
+    assert_eq!((local.range_scans, local.take_list_requests().len()), (0, 0));
 }
 
 #[test]
-fn listing_fails_when_all_owners_failed() {
-    let mut harness = five_node_harness();
-    let (mut owner, mut id, _) = harness.first_list_request();
-    for _ in 0..2 {
-        harness.reply_keys(owner, id, ReplicaStatus::DiskError, Vec::new(), None);
-        (owner, id, _) = harness.take_list_requests().pop().expect("a request to another owner");
+fn restarted_node_reads_other_buckets_only_once() {
+    let (mut before, mut peer, rows) = (connected(3), connected(3), rows_of("c", 7, 30));
+    before.store_rows(rows.clone());
+    peer.store_rows(rows.clone());
+    let mut local = start_harness(3, before.disk.clone(), LIMITS);
+    local.objects = before.objects.clone();
+    local.verify_startup();
+    local.connect();
+    for must_scan in [true, false] {
+        local.range_scans = 0;
+        assert_listed(&local.list_all(&mut peer, Some("b")), &[]);
+        assert_eq!(local.range_scans > 0, must_scan);
     }
-    harness.reply_keys(owner, id, ReplicaStatus::DiskError, Vec::new(), None);
-    let Response::ListKeys(Err(GetError::Unavailable(not_met))) = harness.take_response() else {
-        panic!("the listing should fail as unavailable")
-    };
-    assert_eq!(not_met.failed.len(), 3, "{not_met:?}");
+    assert_listed(&local.list_all(&mut peer, Some("c")), &rows);
 }
 
+/// A listing request is stale if any partition in its range has changed, not only the first.
 #[test]
-fn duplicate_page_is_ignored() {
-    let mut harness = five_node_harness();
-    let (owner, id, keys) = harness.first_list_request();
-    let found = harness.key_in(keys.header.partition);
-    for _ in 0..2 {
-        harness.reply_keys(owner, id, ReplicaStatus::DoneSynced, vec![found.clone()], Some(found.clone()));
-    }
-    let requests = harness.take_list_requests();
-    let [(_, second, next)] = &requests[..] else { panic!("expected one page request: {requests:?}") };
-    assert_eq!(next.after.as_ref(), Some(&found));
-    assert_ne!(*second, id);
-}
-
-#[test]
-fn listing_timeout_names_unresponsive_owner() {
-    let mut harness = five_node_harness();
-    let (owner, ..) = harness.first_list_request();
-    harness.now += 1_000_000;
-    harness.step(Input::Timer);
-    let Response::ListKeys(Err(GetError::Unavailable(not_met))) = harness.take_response() else {
-        panic!("the listing should fail as unavailable")
-    };
-    assert_eq!(not_met.failed, [(owner, ReplicaError::Timeout)]);
-}
-
-#[test]
-fn node_lists_only_owned_partitions() {
-    let mut harness = five_node_harness();
-    let foreign = harness.foreign_key();
-    let mut header = harness.header();
-    header.partition = harness.replica.layout().partition_of(PARTITIONER.hash(foreign.as_bytes()));
-    let keys = ListKeys { first: 0, header, bucket_type: "default".to_owned(), bucket: None, after: None };
-    harness.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::ListKeys(keys.clone()) });
-    let reply = |harness: &mut Harness| match std::mem::take(&mut harness.sent).pop() {
-        Some((B, RequestId(7), PeerMessage::ListKeysReply(reply))) => reply,
-        other => panic!("{other:?}"),
-    };
-    assert_eq!(reply(&mut harness).header.status, ReplicaStatus::NotOwner);
-    let mut ours = keys;
-    ours.header.partition = harness.owned_partition();
-    harness.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::ListKeys(ours.clone()) });
-    assert_eq!(reply(&mut harness).header.status, ReplicaStatus::DoneSynced);
-    // A cursor from a different partition is rejected.
-    ours.after = Some(foreign);
-    harness.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::ListKeys(ours) });
-    assert_eq!(reply(&mut harness).header.status, ReplicaStatus::NotOwner);
+fn replica_rejects_listing_from_older_layout() {
+    let mut local = connected(3);
+    local.list("default", Some("b"), None);
+    let (_, id, request) = local.take_list_requests().remove(0);
+    let mut peer = connected(3);
+    let next = peer.layout_with_rotated_owners(PartitionId { prefix: 5, depth: 3 });
+    peer.receive_layout(C, next);
+    peer.sent.clear();
+    peer.step(Input::Message { from: B, id, message: PeerMessage::ListKeys(request) });
+    let Some((.., PeerMessage::ListKeysReply(reply))) = peer.sent.pop() else { panic!("no reply") };
+    assert_eq!((reply.header.status, reply.header.epoch), (ReplicaStatus::StaleEpoch, LayoutId::new(1, 2)));
 }

@@ -9,8 +9,8 @@ use gramme_step::{ClientRequestId, Effect, Input, Instant, Now, RequestId};
 use gramme_vclock::{Actor, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    Durability, Leaves, ListKeysReply, NewLayout, PartitionLeaves, RangeDigest, ReplicaStatus, ReplyHeader,
-    RequestHeader, Write, WriteReply,
+    Durability, Leaves, NewLayout, PartitionLeaves, RangeDigest, ReplicaStatus, ReplyHeader, RequestHeader,
+    Write, WriteReply,
 };
 
 use crate::harness::*;
@@ -163,25 +163,16 @@ fn actor_epoch_of_one_half_does_not_apply_to_other_half() {
 fn listing_continues_in_halves_after_split() {
     let mut harness = harness(8);
     harness.connect();
-    let (bucket_type, bucket, after, timeout_ms) = ("default".to_owned(), None, None, 1_000);
-    let request = ClientRequest::ListKeys(ClientListKeys { bucket_type, bucket, after, timeout_ms });
-    harness.step(Input::Client { request_id: ClientRequestId(1), request });
-    let take_list_request = |harness: &mut Harness| {
-        let keys =
-            std::mem::take(&mut harness.sent).into_iter().find_map(|(to, id, message)| match message {
-                PeerMessage::ListKeys(keys) => Some((to, id, keys.header.partition)),
-                _ => None,
-            });
-        keys.expect("a listing request")
-    };
-    let (from, id, parent) = take_list_request(&mut harness);
+    harness.list("default", None, None);
+    let (from, id, parent) = harness.take_list_requests().remove(0);
     let header = ReplyHeader { epoch: LayoutId::new(1, 2), ..header(ReplicaStatus::StaleEpoch) };
-    let reply = PeerMessage::ListKeysReply(ListKeysReply { header, keys: Vec::new(), next: None });
-    harness.step(Input::Message { from, id, message: reply });
+    harness.reply_without_rows(from, id, header, Vec::new());
     assert!(harness.replies.is_empty(), "{:?}", harness.replies);
     let next = split(&harness);
     harness.receive_layout(from, next);
-    assert_eq!(take_list_request(&mut harness).2, parent.split()[0]);
+    let (_, new_id, half) = harness.take_list_requests().remove(0);
+    assert_eq!(half.header.partition, parent.header.partition.split()[0]);
+    assert_ne!(new_id, id, "a late reply must not count for the new request");
 }
 
 /// A node that adopted a split is removed if an unsafe recovery discards the split, whether or not the node

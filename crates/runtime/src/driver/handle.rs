@@ -13,6 +13,7 @@ use gramme_wire::client::RingReply;
 use tokio::sync::mpsc;
 
 use super::disk::Commits;
+use super::listing_pool::ListingPool;
 use super::peers::PeerSnapshot;
 use super::request_queue::{self, QueuedRequest};
 use crate::access::Authorizer;
@@ -39,8 +40,8 @@ pub struct Shared {
     pub open_connections: Arc<ConnectionCounts>,
     /// The memory pool for in-flight HTTP and Redis requests and responses.
     pub memory_pool: Arc<FairPool<ClientId>>,
-    /// The permits that limit the number of concurrent key listings.
-    pub listing_pool: Arc<FairPool<ClientId>>,
+    /// The permits that limit the number of listing pages that are read concurrently.
+    pub(crate) listing_pool: ListingPool,
     /// The expiry of the node's certificate as Unix time in seconds.
     pub cert_expires_at: AtomicU64,
     /// The time at which the threads that serve clients last reported that they are responsive.
@@ -83,7 +84,7 @@ impl Shared {
             stopping: AtomicBool::new(false),
             open_connections: Arc::default(),
             memory_pool: FairPool::new(memory_limit),
-            listing_pool: FairPool::new(MAX_CONCURRENT_LISTINGS),
+            listing_pool: ListingPool::new(),
             cert_expires_at: AtomicU64::new(0),
             last_served_at: Mutex::new(std::time::Instant::now()),
             commits: Arc::default(),
@@ -177,8 +178,6 @@ impl Shared {
     }
 }
 
-/// The maximum number of concurrent key listings. Each listing reads all data.
-const MAX_CONCURRENT_LISTINGS: u64 = 16;
 /// How long the node counts as ready to serve requests after its event loop (driver) last reported readiness.
 /// The driver renews it several times per second.
 const READY_TTL: Duration = Duration::from_secs(3);

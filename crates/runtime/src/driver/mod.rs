@@ -7,6 +7,7 @@
 mod disk;
 mod frames;
 mod handle;
+mod listing_pool;
 mod main_worker;
 mod pause_detector;
 mod peers;

@@ -20,6 +20,7 @@ mod ownership;
 mod partition;
 mod record;
 mod retired;
+mod summary;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,6 +52,7 @@ pub(crate) use partition::to_range_digest;
 pub use partition::{Ineligible, NewEpoch, Partition};
 pub(crate) use record::RetiredActors;
 pub use record::{BOOT, DATA_LOSS, DataLossState, MAX_EPOCHS_PER_RUN, Role, load_retired_actors};
+pub(crate) use summary::BucketFilter;
 
 /// The data of one shard: its partitions, hints, object cache and tombstone GC state.
 #[derive(Debug)]
@@ -135,7 +137,7 @@ impl ShardStore {
         self.owned(partition).is_some()
     }
 
-    fn owned(&self, partition: PartitionId) -> Option<&Partition> {
+    pub(crate) fn owned(&self, partition: PartitionId) -> Option<&Partition> {
         self.partitions.get(&partition).filter(|partition| partition.is_owned())
     }
 

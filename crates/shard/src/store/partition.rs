@@ -14,6 +14,7 @@ use gramme_wire::peer::RangeDigest;
 use smallvec::SmallVec;
 
 use super::record::{PartitionDelta, PartitionRecord, Role};
+use super::summary::BucketSummary;
 
 /// The number of incremental updates (deltas) after which a partition's full metadata record is rewritten,
 /// which bounds the updates read at startup.
@@ -45,6 +46,8 @@ pub struct Partition {
     change_count: u64,
     seen: SeenSet,
     tree: Tree,
+    /// The buckets that may have rows in each Merkle leaf.
+    pub(crate) buckets: BucketSummary,
     total: Leaf,
     /// The total size of all objects, in bytes. After a split, each half has an estimate, which may be
     /// negative. Only their sum is exact.
@@ -147,6 +150,7 @@ impl Partition {
             started_at_us: new_epoch[at].started_at_us.max(self.started_at_us + 1),
             counter: if planted!(ShareEpochAfterSplit) { self.counter } else { 0 },
             total: tree.total(0, 0),
+            buckets: BucketSummary::new(&tree),
             tree,
             bytes: bytes[at],
             dot_log: DotLog::default(),
@@ -172,6 +176,7 @@ impl Partition {
             disk_id: record.disk_id,
             change_count: record.change_count,
             seen: record.seen,
+            buckets: BucketSummary::new(&tree),
             tree,
             total,
             bytes: record.bytes.cast_signed(),
@@ -490,6 +495,7 @@ impl Partition {
     ) -> BatchOp {
         let below = hashed_key.hash.0 << self.id.depth;
         let number = self.tree.replace(below, old.digest, new.digest);
+        self.buckets.record(number, self.tree.leaf(number).count, &hashed_key.key);
         self.total.replace(old.digest, new.digest);
         self.bytes += new.bytes.cast_signed() - old.bytes.cast_signed();
         self.leaf_row(number, self.tree.leaf(number))

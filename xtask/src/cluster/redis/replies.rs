@@ -96,7 +96,7 @@ fn pipelines(dev: &DevCluster) -> anyhow::Result<()> {
     client.expect(&"INCR n\n".repeat(1_000), &(1..=1_000).map(|sum| format!(":{sum}|")).collect::<String>())
 }
 
-/// Checks that a `SCAN` cursor is valid on every node, and that a scan returns each key exactly once.
+/// Checks that a `SCAN` cursor fits in 53 bits and is valid on every node, and that a scan returns each key exactly once.
 fn scans(dev: &DevCluster) -> anyhow::Result<()> {
     let all = br#"{"props": {"w": "all"}}"#;
     dev.http(0)
@@ -114,6 +114,7 @@ fn scans(dev: &DevCluster) -> anyhow::Result<()> {
             "SCAN returned a key twice"
         );
         reply.split('|').nth(3).context("the reply has no cursor")?.clone_into(&mut cursor);
+        ensure!(cursor.parse::<u64>()? < 1 << 53, "the cursor {cursor} does not fit in a double");
         if cursor == "0" {
             ensure!(seen.len() == 500 && page > 3, "{} keys in {page} pages", seen.len());
             break;

@@ -1,0 +1,150 @@
+//! An in-memory summary of the buckets that have rows in each Merkle leaf, which lets listings skip leaves.
+//!
+//! Rows are sorted by key hash, so the keys of all buckets are interleaved. Without a summary, listing an
+//! empty bucket would read every row of every other bucket. Each leaf therefore has a 64-bit Bloom filter with
+//! one bit for the type and one for the bucket of each row. The filter has no false negatives.
+//!
+//! A write sets its key's bits. The bits are cleared when the leaf becomes empty, and recomputed whenever a
+//! listing reads the whole leaf. The summary is not stored: after a restart or a split, each non-empty leaf
+//! matches every bucket until a listing has read it.
+
+use std::ops::RangeInclusive;
+
+use gramme_api::leaf_range;
+use gramme_merkle::{Tree, leaf_of};
+use gramme_object::Key;
+use gramme_ring::PartitionId;
+use gramme_step::ScanPage;
+
+use super::ShardStore;
+
+/// The number of filter bits for bucket names. The remaining bits are for bucket types.
+const BUCKET_BITS: u32 = 53;
+
+/// The filter bits that stand for one bucket, or for all buckets of a type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct BucketFilter(u64);
+
+impl BucketFilter {
+    /// Creates the filter for a bucket, or for the whole bucket type if `bucket` is `None`.
+    pub(crate) fn new(bucket_type: &str, bucket: Option<&[u8]>) -> Self {
+        // The multiplier is chosen so that no two Redis databases or built-in types share a bit.
+        let hash = |name: &[u8]| {
+            name.iter().fold(0_u32, |hash, byte| hash.wrapping_mul(37).wrapping_add(u32::from(*byte)))
+        };
+        let type_bit = 1_u64 << (BUCKET_BITS + hash(bucket_type.as_bytes()) % (u64::BITS - BUCKET_BITS));
+        Self(type_bit | bucket.map_or(0, |bucket| 1_u64 << (hash(bucket) % BUCKET_BITS)))
+    }
+
+    fn of(key: &Key) -> Self {
+        Self::new(key.bucket_type(), Some(key.bucket()))
+    }
+
+    const fn matches(self, bits: u64) -> bool {
+        bits & self.0 == self.0
+    }
+}
+
+/// The buckets that may have rows in each Merkle leaf of one partition.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BucketSummary {
+    /// The filter bits of each leaf. Leaves beyond the end are empty.
+    leaves: Vec<u64>,
+    /// The union of the bits of all leaves.
+    all: u64,
+}
+
+impl BucketSummary {
+    /// Creates a summary in which each non-empty leaf of `tree` matches every bucket.
+    pub(super) fn new(tree: &Tree) -> Self {
+        let mut summary = Self::default();
+        for leaf in (0..1_u32 << tree.bits()).filter(|leaf| tree.leaf(*leaf).count > 0) {
+            summary.add(leaf, u64::MAX);
+        }
+        summary
+    }
+
+    /// Returns `true` if any leaf may have a row that matches `filter`.
+    pub(crate) const fn may_contain(&self, filter: BucketFilter) -> bool {
+        filter.matches(self.all)
+    }
+
+    /// Returns `true` if `leaf` may have a row that matches `filter`.
+    pub(crate) fn leaf_may_contain(&self, leaf: u32, filter: BucketFilter) -> bool {
+        self.leaves.get(leaf as usize).is_some_and(|bits| filter.matches(*bits))
+    }
+
+    /// Records that the row of `key` in `leaf` has changed, and that the leaf now has `count` keys.
+    pub(super) fn record(&mut self, leaf: u32, count: u64, key: &Key) {
+        match count {
+            0 => self.clear(std::iter::once(leaf)),
+            _ => self.add(leaf, BucketFilter::of(key).0),
+        }
+    }
+
+    fn add(&mut self, leaf: u32, bits: u64) {
+        let at = leaf as usize;
+        self.leaves.resize(self.leaves.len().max(at + 1), 0);
+        self.leaves[at] |= bits;
+        self.all |= bits;
+    }
+
+    fn clear(&mut self, leaves: impl Iterator<Item = u32>) {
+        for leaf in leaves {
+            if let Some(bits) = self.leaves.get_mut(leaf as usize) {
+                *bits = 0;
+            }
+        }
+        self.all = self.leaves.iter().fold(0, |all, bits| all | bits);
+    }
+}
+
+impl ShardStore {
+    /// Recomputes the bucket summary of the leaves of `partition` that lie entirely within `hashes`, from a
+    /// page that has all rows in that range.
+    ///
+    /// Does nothing unless the partition still has the `change_count` that it had when the scan started,
+    /// because the page may lack later writes.
+    pub(crate) fn refresh_summary(
+        &mut self,
+        partition: PartitionId,
+        change_count: u64,
+        hashes: &RangeInclusive<u64>,
+        page: &ScanPage,
+    ) {
+        let bits = self.leaf_bits;
+        let Some(owned) = self.owned_mut(partition).filter(|owned| owned.change_count() == change_count)
+        else {
+            return;
+        };
+        owned.buckets.clear((0..1_u32 << bits).filter(|leaf| {
+            let (first, last) = leaf_range(partition, bits, *leaf);
+            hashes.contains(&first) && hashes.contains(&last)
+        }));
+        let start = page.rows.partition_point(|(row, _)| row.hash.0 < partition.range().0);
+        for (row, _) in page.rows[start..].iter().take_while(|(row, _)| partition.contains(row.hash)) {
+            let leaf = leaf_of(row.hash.0 << partition.depth, bits);
+            if owned.leaf(leaf).count > 0 {
+                owned.buckets.add(leaf, BucketFilter::of(&row.key).0);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use gramme_api::{DEFAULT_TYPE, LWW_TYPE};
+    use gramme_object::{GROUPED_TYPE, REDIS_TYPE};
+
+    use super::*;
+
+    #[test]
+    fn redis_databases_and_built_in_types_have_distinct_bits() {
+        let database = |number: u8| BucketFilter::new(REDIS_TYPE, Some(number.to_string().as_bytes())).0;
+        assert_eq!((0..16).map(database).collect::<BTreeSet<_>>().len(), 16);
+        let types = [DEFAULT_TYPE, LWW_TYPE, GROUPED_TYPE, REDIS_TYPE];
+        assert_eq!(BTreeSet::from(types.map(|name| BucketFilter::new(name, None).0)).len(), 4);
+    }
+}
