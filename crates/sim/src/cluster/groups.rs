@@ -3,8 +3,11 @@
 //! A page covers the keys from the end of the previous page to its own cursor. It must return every existing
 //! key in that range, in order and with its value, and no other key. A key that exists throughout a query is
 //! therefore returned exactly once.
+//!
+//! The group's bucket is also listed, and flushed by deleting the listed keys, as `FLUSHDB` does.
 
-use gramme_api::{ClientPut, ClientRequest, RangeResult, Response};
+use bytes::Bytes;
+use gramme_api::{ClientPut, ClientRequest, RangeResult, Response, Scope};
 use gramme_object::{Content, GROUPED_TYPE, Key};
 use gramme_quorum::{GetOptions, PutOptions, RetryClass};
 use gramme_wire::client::RangeQuery;
@@ -13,19 +16,30 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::Cluster;
-use super::pending::{Reader, WriteState};
+use super::pending::{Listing, Reader, WriteState};
 use crate::clients::TIMEOUT_MS;
 use crate::fault::Fault;
 use crate::history::RuntimeViolation;
 
+const BUCKET: &str = "orders";
+
+/// Returns the bucket that contains the key group.
+pub(super) fn group_scope() -> Scope {
+    Scope { bucket_type: GROUPED_TYPE.to_owned(), bucket: Some(Bytes::from_static(BUCKET.as_bytes())) }
+}
+
 fn key_of(name: impl std::fmt::Display) -> Key {
-    Key::new(GROUPED_TYPE, "orders", format!("ann/{name}")).unwrap_or_else(|_| unreachable!("a valid key"))
+    Key::new(GROUPED_TYPE, BUCKET, format!("ann/{name}")).unwrap_or_else(|_| unreachable!("a valid key"))
 }
 
 impl Cluster {
     /// Occasionally writes to the simulated workload's key group, or requests a page of a range query on it.
     /// Large key groups are slow to simulate, so they are rare.
     pub(super) fn maybe_access_group(&mut self) {
+        if let Some(key) = self.group.to_flush.pop() {
+            self.record_group_writes();
+            self.write_in_group(key, true);
+        }
         let rng = &mut self.random.groups;
         if self.group.size == 0 {
             self.group.size = match rng.random_range(0..200) {
@@ -38,20 +52,23 @@ impl Cluster {
         if is_write || rng.random_range(0..64) == 0 {
             self.record_group_writes();
             if is_write {
-                self.write_in_group()
+                let key = key_of(self.random.groups.random_range(0..self.group.size));
+                self.write_in_group(key, false)
             } else {
                 self.advance_range_query(false)
             };
         }
     }
 
-    fn write_in_group(&mut self) -> Option<()> {
+    /// Puts a key that was never put, or deletes a key whose put was acknowledged. A flush only deletes.
+    fn write_in_group(&mut self, key: Key, is_flush: bool) -> Option<()> {
         let (live_nodes, rng) = (self.live_nodes(), &mut self.random.groups);
-        let key = key_of(rng.random_range(0..self.group.size));
         let (node, changes) = (*live_nodes.choose(rng)?, self.group.keys.entry(key.clone()).or_default());
         let (put, which) = match changes {
-            [WriteState::None, _] => (ClientPut::new(key.clone(), Some(Content::from_body(key.key()))), 0),
-            [WriteState::Done { context, .. }, WriteState::None] if rng.random() => {
+            [WriteState::None, _] if !is_flush => {
+                (ClientPut::new(key.clone(), Some(Content::from_body(key.key()))), 0)
+            }
+            [WriteState::Done { context, .. }, WriteState::None] if is_flush || rng.random() => {
                 (ClientPut { context: Some(context.clone()), ..ClientPut::new(key.clone(), None) }, 1)
             }
             _ => return None,
@@ -141,10 +158,10 @@ impl Cluster {
         {
             return Some(format!("the page has {} keys", page.items.len()));
         }
-        // Strict quorums overlap unless data is lost.
-        let overlaps =
-            options.sloppy == Some(false) && !self.settings.faults.iter().any(Fault::is_destructive);
-        let is_known = |change: &WriteState| matches!(change, WriteState::Done { at, is_strict, .. } if is_healed || overlaps && *is_strict && at <= sent);
+        let is_known = |change: &WriteState| {
+            is_healed && matches!(change, WriteState::Done { .. })
+                || options.sloppy == Some(false) && self.must_observe(change, *sent)
+        };
         let is_covered = |key: &Key| {
             key.key().starts_with(prefix.key())
                 && key_range.after.as_ref().is_none_or(|after| key_range.order(key, after).is_gt())
@@ -164,6 +181,32 @@ impl Cluster {
             }
         }
         items.next().map(|(key, _)| format!("{key} is out of order"))
+    }
+
+    /// Returns `true` if a read from a majority of owners that started at the time `sent` must observe `change`.
+    fn must_observe(&self, change: &WriteState, sent: u64) -> bool {
+        // Strict quorums overlap unless data is lost.
+        matches!(change, WriteState::Done { at, is_strict: true, .. } if *at <= sent)
+            && !self.settings.faults.iter().any(Fault::is_destructive)
+    }
+
+    /// Checks a complete listing of the key group's bucket, and occasionally flushes the listed keys.
+    pub(super) fn on_group_listed(&mut self, listing: Listing) {
+        let wrong = self.group.keys.iter().find(|(key, [put, delete])| match listing.keys.contains(*key) {
+            true => self.must_observe(delete, listing.sent),
+            false => self.must_observe(put, listing.sent) && *delete == WriteState::None,
+        });
+        if let Some((key, changes)) = wrong {
+            let description = format!(
+                "a listing that started at {} on node {} is wrong about {key} after {changes:?}",
+                listing.sent, listing.node
+            );
+            return self.record_violation(RuntimeViolation::Protocol(description));
+        }
+        // A deleted key is never put again, so an early flush would leave few keys for range queries.
+        if 2 * self.ops_left < self.settings.operations && self.random.listings.random_range(0..2) == 0 {
+            self.group.to_flush = listing.keys.into_iter().collect();
+        }
     }
 
     /// Checks that a range query over the whole key group completes and returns the expected keys.

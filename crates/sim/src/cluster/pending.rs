@@ -37,6 +37,8 @@ pub(super) struct Listing {
     pub(super) keys: BTreeSet<Key>,
     /// Whether this is a final listing, which runs after all faults are healed and must be complete.
     pub(super) is_last: bool,
+    /// The time at which the listing started.
+    pub(super) sent: u64,
 }
 
 /// A running process that was started from a copy of a node's data directory.
@@ -70,6 +72,8 @@ pub(super) struct Group {
     /// The writes in flight, each with its key and either 0 for the put or 1 for the delete.
     pub(super) writes: BTreeMap<ClientRequestId, (Key, usize)>,
     pub(super) reader: Option<Reader>,
+    /// The keys that a flush has listed and not yet deleted.
+    pub(super) to_flush: Vec<Key>,
 }
 
 /// The state of the put or the delete of one key in the key group.
