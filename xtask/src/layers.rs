@@ -18,7 +18,7 @@ const LAYERS: [&[&str]; 15] = [
     &["wire"],
     &["api", "transport"],
     &["step", "client", "config"],
-    &["cluster", "admin"],
+    &["cluster", "admin", "bench"],
     &["shard", "cli"],
     &["coordinator", "repair"],
     &["replica"],
@@ -50,13 +50,14 @@ const EXCLUSIVE_DEPENDENCIES: [(&str, &str); 7] = [
 ];
 
 /// The only crates that may depend on one of [`IO_DEPENDENCIES`]. All others are sans-IO.
-const IO_CRATES: [&str; 13] = [
+const IO_CRATES: [&str; 14] = [
     "log",
     "storage",
     "transport",
     "client",
     "config",
     "admin",
+    "bench",
     "cli",
     "runtime",
     "sim",

@@ -4,15 +4,14 @@
 //! never overloaded. With `--rate`, requests follow a fixed schedule, and latency is measured from the
 //! scheduled time.
 
-mod find_rate;
 mod keys;
-mod worker;
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use gramme_bench::{ErrorCounts, LoadWorker, SharedConfig, search_rate};
 use gramme_client::{Client, Config};
 use gramme_config::exit::{UNREACHABLE, USAGE, exit_error};
 use gramme_object::limits;
@@ -25,9 +24,7 @@ use crate::commands::cluster_file::ClusterFile;
 use crate::commands::get::write_stdout;
 use crate::commands::http_client::{HttpClient, HttpRequest};
 
-pub(crate) use self::find_rate::LatencySlo;
 use self::keys::Keys;
-use self::worker::{LoadWorker, SharedConfig};
 
 const MAX_LATENCY_US: u64 = 60_000_000;
 /// The initial period that is not measured, while connections and caches warm up.
@@ -68,12 +65,12 @@ pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
     eprintln!("{}", format_summary(&peak)?);
     let mut best = None;
     let peak = peak.stats.latencies.len() as f64 / peak.seconds;
-    let rate = find_rate::search(peak, |rate| {
+    let rate = search_rate(peak, |rate| {
         let measurement = measure(&BenchArgs { rate: Some(rate), ..args.clone() })?;
         eprintln!("at {rate}: {}", format_summary(&measurement)?);
         let RequestStats { latencies, errors, unsent, .. } = &measurement.stats;
         let latency = Duration::from_micros(latencies.value_at_quantile(slo.quantile));
-        let meets_slo = latency < slo.limit && *errors == 0 && *unsent == 0;
+        let meets_slo = latency < slo.limit && errors.total() == 0 && *unsent == 0;
         best = if meets_slo { Some(measurement) } else { best.take() };
         Ok(meets_slo)
     })?;
@@ -95,7 +92,7 @@ struct RequestStats {
     latencies: Histogram<u64>,
     /// The number of successful requests, indexed by the second in which they were scheduled.
     by_second: Vec<u64>,
-    errors: u64,
+    errors: ErrorCounts,
     /// The number of benchmark requests skipped because they were overdue (only with `--rate`).
     unsent: u64,
 }
@@ -103,7 +100,7 @@ struct RequestStats {
 impl RequestStats {
     fn new() -> anyhow::Result<Self> {
         let latencies = Histogram::new_with_bounds(1, MAX_LATENCY_US, 3)?;
-        Ok(Self { latencies, by_second: Vec::new(), errors: 0, unsent: 0 })
+        Ok(Self { latencies, by_second: Vec::new(), errors: ErrorCounts::default(), unsent: 0 })
     }
 
     fn record(&mut self, second: usize, latency: Duration) {
@@ -118,7 +115,7 @@ impl RequestStats {
         self.latencies.add(other.latencies)?;
         self.by_second.resize(self.by_second.len().max(other.by_second.len()), 0);
         self.by_second.iter_mut().zip(other.by_second).for_each(|(all, more)| *all += more);
-        self.errors += other.errors;
+        self.errors.merge(other.errors);
         self.unsent += other.unsent;
         Ok(())
     }
@@ -147,7 +144,8 @@ async fn measure(
     // A random prefix avoids collisions with the keys of earlier runs.
     let prefix = args.prefix.clone().unwrap_or_else(|| format!("{:016x}", rand::random::<u64>()));
     let prefix = Arc::from(prefix);
-    let common = SharedConfig { cluster, clients, bucket, prefix, value_size: args.value_size };
+    let http_addresses = cluster.nodes.iter().map(|node| node.http.clone()).collect();
+    let common = SharedConfig { http_addresses, clients, bucket, prefix, value_size: args.value_size };
     let mut workers = Vec::new();
     for number in 0..u64::from(args.concurrency) {
         workers.push(LoadWorker::connect(&common, number).await?);
@@ -265,7 +263,7 @@ async fn drive(
         let Some(since) = started_at.checked_duration_since(start) else { continue };
         match result {
             Ok(()) => all.record(since.as_secs() as usize, started_at.elapsed()),
-            Err(_) => all.errors += 1,
+            Err(error) => all.errors.record(&error),
         }
     }
     Ok(all)
@@ -303,7 +301,7 @@ struct BenchSummary {
 fn summarize(measurement: &Measurement) -> anyhow::Result<BenchSummary> {
     let latencies = &measurement.stats.latencies;
     let operations = latencies.len();
-    ensure!(operations > 0, "no operation succeeded; {} failed", measurement.stats.errors);
+    ensure!(operations > 0, "no operation succeeded; {}", measurement.stats.errors);
     let at = |quantile| latencies.value_at_quantile(quantile);
     let cpu_us_per_op = measurement.server_cpu.as_micros() as f64 / operations as f64;
     let per_second = operations as f64 / measurement.seconds;
@@ -315,8 +313,8 @@ fn format_summary(measurement: &Measurement) -> anyhow::Result<String> {
     let RequestStats { latencies, errors, unsent, .. } = &measurement.stats;
     Ok(format!(
         "{per_second:.0} operations/s; latency p50 {p50} µs, p99 {p99} µs, p99.9 {p999} µs; \
-         {cpu_us_per_op:.0} µs of CPU time per operation over all nodes; {} operations, {errors} \
-         errors, {unsent} not sent",
+         {cpu_us_per_op:.0} µs of CPU time per operation over all nodes; {} operations, {errors}, \
+         {unsent} not sent",
         latencies.len()
     ))
 }
@@ -329,8 +327,8 @@ fn report(args: &BenchArgs, measurement: &Measurement) -> anyhow::Result<()> {
     let RequestStats { latencies, by_second, errors, unsent } = &measurement.stats;
     let json = json!({
         "operations_per_second": per_second, "mean_us": latencies.mean(), "p50_us": p50, "p99_us": p99, "p999_us": p999,
-        "server_cpu_us_per_operation": cpu_us_per_op, "operations": latencies.len(), "errors": errors,
-        "unsent": unsent, "by_second": by_second,
+        "server_cpu_us_per_operation": cpu_us_per_op, "operations": latencies.len(), "errors": errors.total(),
+        "errors_by_code": errors.by_code(), "unsent": unsent, "by_second": by_second,
     });
     write_stdout(format!("{json}\n").as_bytes())
 }

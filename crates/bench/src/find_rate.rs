@@ -13,10 +13,10 @@ const PRECISION: f64 = 0.05;
 
 /// A latency objective: an upper limit for one quantile.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct LatencySlo {
+pub struct LatencySlo {
     text: String,
-    pub(super) quantile: f64,
-    pub(super) limit: Duration,
+    pub quantile: f64,
+    pub limit: Duration,
 }
 
 impl FromStr for LatencySlo {
@@ -51,7 +51,7 @@ fn parse(text: &str) -> Option<LatencySlo> {
 }
 
 /// Binary-searches for the highest request rate up to `max_rate` that meets the latency SLO.
-pub(super) fn search(
+pub fn search_rate(
     max_rate: f64,
     mut meets_slo: impl FnMut(u32) -> anyhow::Result<bool>,
 ) -> anyhow::Result<u32> {
@@ -83,9 +83,9 @@ mod tests {
     #[test]
     fn search_finds_highest_rate_meeting_slo() {
         for limit in [30, 7_000, 9_900] {
-            let rate = search(10_000.0, |rate| Ok(rate <= limit)).expect("a rate");
+            let rate = search_rate(10_000.0, |rate| Ok(rate <= limit)).expect("a rate");
             assert!(rate <= limit && f64::from(rate) > 0.94 * f64::from(limit), "{rate} of {limit}");
         }
-        assert!(search(10_000.0, |_| Ok(false)).is_err());
+        assert!(search_rate(10_000.0, |_| Ok(false)).is_err());
     }
 }

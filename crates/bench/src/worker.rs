@@ -12,9 +12,10 @@ use hyper::{Request, Response, header};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-use crate::commands::cluster_file::ClusterFile;
+use crate::errors::ResponseError;
 
-pub(super) struct LoadWorker {
+/// A benchmark worker, which sends one request at a time over HTTP or the native protocol.
+pub struct LoadWorker {
     client: BenchClient,
     bucket: String,
     prefix: Arc<str>,
@@ -33,33 +34,35 @@ enum SavedContext {
     Http(String),
 }
 
-pub(super) struct SharedConfig<'a> {
-    pub(super) cluster: &'a ClusterFile,
+/// The settings and clients that all workers of a benchmark share.
+pub struct SharedConfig {
+    pub http_addresses: Vec<String>,
     /// The benchmark's native-protocol clients, which its workers share. Empty if the benchmark uses HTTP.
-    pub(super) clients: Vec<Client>,
-    pub(super) bucket: String,
-    pub(super) prefix: Arc<str>,
-    pub(super) value_size: usize,
+    pub clients: Vec<Client>,
+    pub bucket: String,
+    pub prefix: Arc<str>,
+    pub value_size: usize,
 }
 
 impl LoadWorker {
-    pub(super) async fn connect(shared: &SharedConfig<'_>, number: u64) -> anyhow::Result<Self> {
-        let SharedConfig { cluster, clients, bucket, prefix, value_size } = shared;
+    /// Creates the benchmark worker with the given number, which selects its client or node.
+    pub async fn connect(shared: &SharedConfig, number: u64) -> anyhow::Result<Self> {
+        let SharedConfig { http_addresses, clients, bucket, prefix, value_size } = shared;
         let bench_client = match clients.iter().cycle().nth(number as usize) {
             Some(client) => BenchClient::Native(client.clone()),
-            None => connect_http(cluster, number).await?,
+            None => connect_http(&http_addresses[number as usize % http_addresses.len()]).await?,
         };
         let (bucket, prefix) = (bucket.clone(), Arc::clone(prefix));
         Ok(Self { client: bench_client, bucket, prefix, value_size: *value_size, contexts: BTreeMap::new() })
     }
 
     /// Writes a new benchmark key, and does not keep its causal context.
-    pub(super) async fn insert(&mut self, key: u64) -> anyhow::Result<()> {
+    pub async fn insert(&mut self, key: u64) -> anyhow::Result<()> {
         self.write(key).await.map(drop)
     }
 
     /// Writes a benchmark key over this worker's previous write, and saves the new causal context.
-    pub(super) async fn put(&mut self, key: u64) -> anyhow::Result<()> {
+    pub async fn put(&mut self, key: u64) -> anyhow::Result<()> {
         let saved = self.write(key).await?;
         self.contexts.insert(key, saved);
         Ok(())
@@ -85,7 +88,7 @@ impl LoadWorker {
                     request = request.header("x-gramme-context", context);
                 }
                 let response = send(sender, request.body(Full::new(value.into()))?).await?;
-                ensure!(response.status() == 204, "HTTP {}", response.status());
+                check_status(&response, 204)?;
                 let context =
                     response.headers().get("x-gramme-context").context("the response has no context")?;
                 Ok(SavedContext::Http(context.to_str()?.to_owned()))
@@ -94,18 +97,18 @@ impl LoadWorker {
     }
 
     /// Reads a benchmark key and discards the value. Fails if it does not exist.
-    pub(super) async fn get(&mut self, key: u64) -> anyhow::Result<()> {
+    pub async fn get(&mut self, key: u64) -> anyhow::Result<()> {
         let name = self.name(key);
         match &mut self.client {
             BenchClient::Native(client) => {
                 let read = client.bucket(&self.bucket).get(name.as_str()).await?;
-                ensure!(read.values().next().is_some(), "{name} was not found");
+                ensure!(read.values().next().is_some(), ResponseError("not-found".to_owned()));
             }
             BenchClient::Http { sender, host } => {
                 let path = format!("/buckets/{}/keys/{name}", self.bucket);
                 let request = Request::get(path).header(header::HOST, &*host).body(Full::default())?;
                 let response = send(sender, request).await?;
-                ensure!(response.status() == 200, "HTTP {} for {name}", response.status());
+                check_status(&response, 200)?;
             }
         }
         Ok(())
@@ -116,16 +119,25 @@ impl LoadWorker {
     }
 }
 
-async fn connect_http(cluster: &ClusterFile, number: u64) -> anyhow::Result<BenchClient> {
-    let node = &cluster.nodes[number as usize % cluster.nodes.len()];
-    let stream = TcpStream::connect(&node.http).await?;
+/// Returns the response's error code, or its status if it has none, unless the status is `expected`.
+fn check_status(response: &Response<Bytes>, expected: u16) -> Result<(), ResponseError> {
+    let status = response.status().as_u16();
+    if status == expected {
+        return Ok(());
+    }
+    let body: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
+    Err(ResponseError(body["error"].as_str().map_or_else(|| format!("http-{status}"), str::to_owned)))
+}
+
+async fn connect_http(address: &str) -> anyhow::Result<BenchClient> {
+    let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(async move {
         // If the connection fails, the requests on it fail too.
         let _ = connection.await;
     });
-    Ok(BenchClient::Http { sender, host: node.http.clone() })
+    Ok(BenchClient::Http { sender, host: address.to_owned() })
 }
 
 async fn send(
