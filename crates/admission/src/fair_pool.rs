@@ -1,20 +1,25 @@
-//! A resource pool with per-client limits, for memory or connections.
+//! A resource pool that is divided fairly among clients once it becomes scarce.
+//!
+//! A fixed share per client would cap the most common deployment, in which one application is the only
+//! client. Without any share, one client could lock out all others. The pool therefore ignores who asks until
+//! only a quarter is left, and keeps that quarter for clients that hold little.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
 
-/// A pool of a shared resource that limits each client to a fair share.
+/// A pool of a shared resource that limits each client to a fair share when the resource is scarce.
 ///
-/// A client may hold at most a third of the amount that remains free after its reservation. The first client
-/// can therefore get a quarter of the total, later clients get less, and some capacity always remains for
-/// clients that hold nothing. As an exception, an unused pool grants a reservation of any size.
+/// Any client may use the first three quarters of the pool. Beyond that, a client may hold at most a third of
+/// the amount that remains free after its reservation, so some capacity always remains for clients that hold
+/// nothing. As an exception, an unused pool grants a reservation of any size.
 ///
 /// ```
 /// use gramme_admission::FairPool;
 /// let pool = FairPool::new(1_000);
-/// let large = pool.try_acquire("one", 250).expect("a quarter");
+/// let large = pool.try_acquire("one", 750).expect("three quarters");
 /// assert!(pool.try_acquire("one", 1).is_none());
-/// assert!(pool.try_acquire("another", 100).is_some());
+/// assert!(pool.try_acquire("another", 50).is_some());
 /// drop(large);
 /// assert!(pool.try_acquire("one", 1).is_some());
 /// ```
@@ -24,17 +29,74 @@ pub struct FairPool<H> {
     usage: Mutex<Usage<H>>,
 }
 
+/// The amount that a waiting task needs, followed by a sequence number. Smaller amounts are granted first.
+type Ticket = (u64, u64);
+
 #[derive(Debug)]
 struct Usage<H> {
     total: u64,
     by_client: BTreeMap<H, u64>,
+    /// The tasks that wait for a reservation, by client. No queue is empty.
+    waiting: BTreeMap<H, BTreeMap<Ticket, Waker>>,
+    last_sequence: u64,
+}
+
+impl<H: Ord + Clone> Usage<H> {
+    fn used_by(&self, client: &H) -> u64 {
+        self.by_client.get(client).copied().unwrap_or(0)
+    }
+
+    /// Charges `amount` to `client` if a pool of size `capacity` allows it.
+    fn try_charge(&mut self, capacity: u64, client: &H, amount: u64) -> bool {
+        let used = self.used_by(client).saturating_add(amount);
+        let free = capacity.checked_sub(self.total.saturating_add(amount));
+        // In a small pool, one reservation may exceed the capacity. Allow it only if the pool is unused.
+        let fits =
+            self.total == 0 || free.is_some_and(|free| free >= capacity / 4 || used <= (free / 3).max(1));
+        if fits && amount > 0 {
+            self.total += amount;
+            self.by_client.insert(client.clone(), used);
+        }
+        fits
+    }
+
+    /// Returns `amount` to the pool, and grants the waiting reservations that now fit.
+    fn release(&mut self, capacity: u64, client: &H, amount: u64) -> Vec<Waker> {
+        self.total -= amount;
+        if let Some(used) = self.by_client.get_mut(client) {
+            *used -= amount;
+            if *used == 0 {
+                self.by_client.remove(client);
+            }
+        }
+        let (mut waiting, mut granted) = (std::mem::take(&mut self.waiting), Vec::new());
+        // Take turns, so that one client's queue does not receive everything.
+        loop {
+            let before = granted.len();
+            waiting.retain(|client, queue| {
+                if let Some(first) = queue.first_entry()
+                    && self.try_charge(capacity, client, first.key().0)
+                {
+                    granted.push(first.remove());
+                }
+                !queue.is_empty()
+            });
+            if granted.len() == before {
+                break;
+            }
+        }
+        self.waiting = waiting;
+        granted
+    }
 }
 
 impl<H: Ord + Clone> FairPool<H> {
-    /// Creates a resource pool with a capacity of `total` that limits each client to a fair share.
+    /// Creates a resource pool with a capacity of `total`.
     #[must_use]
     pub fn new(total: u64) -> Arc<Self> {
-        Arc::new(Self { total, usage: Mutex::new(Usage { total: 0, by_client: BTreeMap::new() }) })
+        let usage =
+            Usage { total: 0, by_client: BTreeMap::new(), waiting: BTreeMap::new(), last_sequence: 0 };
+        Arc::new(Self { total, usage: Mutex::new(usage) })
     }
 
     /// Returns the capacity of the pool.
@@ -43,99 +105,156 @@ impl<H: Ord + Clone> FairPool<H> {
         self.total
     }
 
-    /// Tries to reserve `amount` of the shared pool for `client`, within the client's fair share. Returns
-    /// `None` if that would exceed the client's fair share.
+    /// Tries to reserve `amount` of the shared pool for `client`. Returns `None` if that would exceed the
+    /// capacity or the client's fair share.
     ///
     /// Takes O(log n) time in the number of clients.
     #[must_use]
     pub fn try_acquire(self: &Arc<Self>, client: H, amount: u64) -> Option<Permit<H>> {
-        let mut permit = Permit { pool: Arc::clone(self), client, amount: 0 };
-        permit.try_grow(amount).then_some(permit)
+        let fits = self.usage().try_charge(self.total, &client, amount);
+        fits.then(|| Permit { pool: Arc::clone(self), client, amount, ticket: None })
     }
 
-    fn fits(&self, usage: &Usage<H>, used: u64, additional: u64) -> bool {
-        // In a small pool, one reservation may exceed a quarter of the capacity, or even the capacity. Allow
-        // it only if the pool is unused.
-        let is_pool_unused = usage.total == 0;
-        let free = self.total.checked_sub(usage.total.saturating_add(additional));
-        is_pool_unused || free.is_some_and(|free| used + additional <= (free / 3).max(1))
+    /// Waits until `amount` of the shared pool can be reserved for `client`. Dropping the future cancels the
+    /// reservation.
+    ///
+    /// A client's smaller reservations are granted first, so a large one can wait indefinitely. Tasks that
+    /// wait while they hold a permit can deadlock.
+    pub async fn acquire(self: &Arc<Self>, client: H, amount: u64) -> Permit<H> {
+        let mut permit = Permit { pool: Arc::clone(self), client, amount: 0, ticket: None };
+        std::future::poll_fn(|cx| {
+            let mut usage = self.usage();
+            if let Some(ticket) = &permit.ticket {
+                let queued = usage.waiting.get_mut(&permit.client).and_then(|queue| queue.get_mut(ticket));
+                let Some(waker) = queued else { return Poll::Ready(()) };
+                waker.clone_from(cx.waker());
+                return Poll::Pending;
+            }
+            permit.amount = amount;
+            if usage.try_charge(self.total, &permit.client, amount) {
+                return Poll::Ready(());
+            }
+            usage.last_sequence += 1;
+            let ticket = (amount, usage.last_sequence);
+            usage.waiting.entry(permit.client.clone()).or_default().insert(ticket, cx.waker().clone());
+            permit.ticket = Some(ticket);
+            Poll::Pending
+        })
+        .await;
+        permit.ticket = None;
+        permit
+    }
+
+    fn usage(&self) -> MutexGuard<'_, Usage<H>> {
+        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// One client's reservation of memory or connections in a shared pool, released when it is dropped.
+/// One client's reservation in a shared pool, released when it is dropped.
 #[derive(Debug)]
-pub struct Permit<H: Ord> {
+pub struct Permit<H: Ord + Clone> {
     pool: Arc<FairPool<H>>,
     client: H,
     amount: u64,
+    /// The permit's position in the queue while a task waits for it. `amount` is not charged until the ticket
+    /// has left the queue.
+    ticket: Option<Ticket>,
 }
 
 impl<H: Ord + Clone> Permit<H> {
+    /// Returns the reserved amount.
+    #[must_use]
+    pub const fn amount(&self) -> u64 {
+        self.amount
+    }
+
     /// Tries to grow this permit's reservation in the shared pool by `additional`. Returns `false` if that
-    /// would exceed the client's fair share.
+    /// would exceed the capacity or the client's fair share.
     ///
     /// Call this method before you allocate.
     #[must_use]
     pub fn try_grow(&mut self, additional: u64) -> bool {
-        let mut usage = self.pool.usage.lock().unwrap_or_else(PoisonError::into_inner);
-        let used = usage.by_client.get(&self.client).copied().unwrap_or(0);
-        let fits = self.pool.fits(&usage, used, additional);
-        if fits && additional > 0 {
-            usage.total += additional;
-            usage.by_client.insert(self.client.clone(), used + additional);
+        let fits = additional == 0 || self.pool.usage().try_charge(self.pool.total, &self.client, additional);
+        if fits {
             self.amount += additional;
         }
         fits
     }
 
+    /// Waits until this permit's reservation has grown by `additional`, as [`FairPool::acquire`] does.
+    pub async fn grow(&mut self, additional: u64) {
+        let mut more = self.pool.acquire(self.client.clone(), additional).await;
+        self.amount += std::mem::take(&mut more.amount);
+    }
+
     /// Shrinks or grows this permit's reservation in the shared pool to `amount`.
     ///
-    /// Returns `false` and leaves the reservation unchanged if growing would exceed the client's fair share.
+    /// Returns `false` and leaves the reservation unchanged if it cannot grow.
     #[must_use]
     pub fn resize(&mut self, amount: u64) -> bool {
-        let mut usage = self.pool.usage.lock().unwrap_or_else(PoisonError::into_inner);
-        let used_by_other_permits = usage.by_client.get(&self.client).copied().unwrap_or(0) - self.amount;
-        usage.total -= self.amount;
-        let fits = amount <= self.amount || self.pool.fits(&usage, used_by_other_permits, amount);
-        self.amount = if fits { amount } else { self.amount };
-        usage.total += self.amount;
-        usage.by_client.insert(self.client.clone(), used_by_other_permits + self.amount);
-        fits
+        if amount >= self.amount {
+            return self.try_grow(amount - self.amount);
+        }
+        self.release(self.amount - amount);
+        true
+    }
+
+    fn release(&mut self, amount: u64) {
+        self.amount -= amount;
+        let granted = self.pool.usage().release(self.pool.total, &self.client, amount);
+        granted.into_iter().for_each(Waker::wake);
     }
 }
 
-impl<H: Ord> Drop for Permit<H> {
+impl<H: Ord + Clone> Drop for Permit<H> {
     fn drop(&mut self) {
-        let mut usage = self.pool.usage.lock().unwrap_or_else(PoisonError::into_inner);
-        usage.total -= self.amount;
-        if let Some(used) = usage.by_client.get_mut(&self.client) {
-            *used -= self.amount;
-            if *used == 0 {
-                usage.by_client.remove(&self.client);
+        if let Some(ticket) = self.ticket {
+            let mut usage = self.pool.usage();
+            if let Some(queue) = usage.waiting.get_mut(&self.client)
+                && queue.remove(&ticket).is_some()
+            {
+                if queue.is_empty() {
+                    usage.waiting.remove(&self.client);
+                }
+                return;
             }
+        }
+        if self.amount > 0 {
+            self.release(self.amount);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::pin::{Pin, pin};
+    use std::task::Context;
+
     use super::*;
 
+    fn poll<T>(future: Pin<&mut impl Future<Output = T>>) -> Poll<T> {
+        future.poll(&mut Context::from_waker(Waker::noop()))
+    }
+
+    fn is_unused(pool: &FairPool<u8>) -> bool {
+        let usage = pool.usage();
+        usage.total == 0 && usage.by_client.is_empty() && usage.waiting.is_empty()
+    }
+
     #[test]
-    fn each_client_gets_nonzero_share_of_at_most_one_quarter() {
+    fn fair_share_applies_only_to_last_quarter() {
         let pool = FairPool::new(10_000);
         let mut permits = Vec::new();
         let mut used = BTreeMap::new();
-        for client in 0..20 {
+        for client in 0..12 {
             while let Some(permit) = pool.try_acquire(client, 10) {
                 permits.push(permit);
                 *used.entry(client).or_insert(0) += 10;
             }
         }
-        assert!(used.values().all(|used| (10..=2_500).contains(used)) && used.len() == 20, "{used:?}");
+        assert!(used[&0] == 7_500 && used.len() == 12, "{used:?}");
         permits.clear();
-        let usage = pool.usage.lock().expect("the lock is not poisoned");
-        assert!(usage.total == 0 && usage.by_client.is_empty());
+        assert!(is_unused(&pool));
     }
 
     #[test]
@@ -144,5 +263,30 @@ mod tests {
         let mut large = pool.try_acquire(1, 90).expect("the pool is unused");
         assert!(!large.try_grow(1) && pool.try_acquire(2, 9).is_none() && pool.try_acquire(2, 1).is_some());
         assert!(pool.try_acquire(1, 101).is_none());
+    }
+
+    #[test]
+    fn smaller_waiting_reservation_is_granted_first() {
+        let pool = FairPool::new(100);
+        let mut held = pool.try_acquire(1, 75).expect("the pool is unused");
+        let (mut large, mut small) = (pin!(pool.acquire(1, 50)), pin!(pool.acquire(1, 10)));
+        assert!(poll(large.as_mut()).is_pending() && poll(small.as_mut()).is_pending());
+        assert!(held.resize(60));
+        assert!(poll(large.as_mut()).is_pending() && poll(small.as_mut()).is_ready());
+        drop(held);
+        assert!(poll(large.as_mut()).is_ready());
+        assert!(is_unused(&pool));
+    }
+
+    #[test]
+    fn canceled_reservation_is_released_whether_or_not_it_was_granted() {
+        let pool = FairPool::new(100);
+        let held = pool.try_acquire(1, 75);
+        let mut waiting = [50, 60].map(|amount| Box::pin(pool.acquire(1, amount)));
+        assert!(waiting.iter_mut().all(|future| poll(future.as_mut()).is_pending()));
+        drop(held);
+        let [granted, queued] = waiting;
+        drop((queued, granted));
+        assert!(is_unused(&pool));
     }
 }

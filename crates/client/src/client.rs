@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gramme_object::Key;
-use gramme_quorum::RetryClass;
+use gramme_quorum::{GetError, RetryClass};
 use gramme_ring::{Layout, NodeId, Partitioner};
 use gramme_router::{Action, AttemptResult, Operation, RequestResult, RequestState, Router};
-use gramme_transport::{CallError, CredentialError, Credentials, Role, RpcClient};
+use gramme_transport::{CallError, CredentialError, Credentials, Role, RpcClient, SendError};
 use gramme_wire::ClientMessage;
 use gramme_wire::client::{GetRing, RingReply};
 use serde_json::Value;
@@ -28,6 +28,9 @@ use crate::error::{ConnectError, Error};
 
 /// The time that the client waits beyond the node's timeout, so that the node's response can still arrive.
 const TIMEOUT_GRACE: Duration = Duration::from_millis(250);
+/// The initial and the maximum delay before a request starts over because the nodes or connections were busy.
+const MIN_BUSY_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_BUSY_BACKOFF: Duration = Duration::from_millis(500);
 /// The maximum number of seed nodes that are contacted concurrently.
 const MAX_CONCURRENT_SEEDS: usize = 16;
 
@@ -217,6 +220,10 @@ impl Client {
 
     /// Sends a request to the replicas of `key` in routing order, trying further nodes when that is safe, and
     /// returns the reply.
+    ///
+    /// Many concurrent requests for large values fill the send buffers in either direction. A read, or a write
+    /// that was not sent, then starts over until its timeout. A rejected write does not, because a node
+    /// remembers its outcome.
     pub(crate) async fn request(
         &self,
         operation: Operation,
@@ -232,6 +239,7 @@ impl Client {
         let mut call = RequestState::new(operation, self.route(key));
         let mut in_flight: Vec<PendingAttempt<'_>> = Vec::with_capacity(2);
         let (mut last_error, mut replies) = ("the cluster has no nodes".to_owned(), Vec::new());
+        let (mut was_busy, mut backoff) = (false, MIN_BUSY_BACKOFF);
         let result = loop {
             // Release the lock before waiting.
             let action = call.next(&mut self.state().router, self.now());
@@ -244,7 +252,8 @@ impl Client {
                         wake_at.map_or(deadline, |at| self.inner.started_at + Duration::from_micros(at));
                     tokio::select! {
                         response = next_response(&mut in_flight) => {
-                            let NodeResponse { node, outcome, reply } = response;
+                            let NodeResponse { node, outcome, is_busy, reply } = response;
+                            was_busy |= is_busy;
                             match reply {
                                 Ok(reply) => replies.push((node, reply)),
                                 Err(reason) => last_error = reason,
@@ -258,7 +267,19 @@ impl Client {
                         }
                     }
                 }
-                Action::Done(result) => break result,
+                Action::Done(result) => {
+                    let may_restart = matches!(
+                        (result, operation),
+                        (RequestResult::Unreachable, _) | (RequestResult::Rejected(_), Operation::Read)
+                    );
+                    if !was_busy || !may_restart || Instant::now() + backoff + TIMEOUT_GRACE >= deadline {
+                        break result;
+                    }
+                    tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
+                    (was_busy, backoff) = (false, MAX_BUSY_BACKOFF.min(2 * backoff));
+                    call = RequestState::new(operation, self.route(key));
+                    replies.clear();
+                }
             }
         };
         let reply_index = |node| replies.iter().rposition(|(from, _)| *from == node);
@@ -289,7 +310,14 @@ impl Client {
         let connected = tokio::time::timeout(timeout, self.inner.connections.rpc_client(node)).await;
         let rpc = match connected.unwrap_or_else(|_| Err("timed out while connecting".to_owned())) {
             Ok(rpc) => rpc,
-            Err(reason) => return NodeResponse { node, outcome: AttemptResult::NotSent, reply: Err(reason) },
+            Err(reason) => {
+                return NodeResponse {
+                    node,
+                    outcome: AttemptResult::NotSent,
+                    is_busy: false,
+                    reply: Err(reason),
+                };
+            }
         };
         let sent_at = Instant::now();
         let timeout = deadline.saturating_duration_since(sent_at);
@@ -297,14 +325,16 @@ impl Client {
             Ok((method, body)) => {
                 let latency_us = sent_at.elapsed().as_micros() as u64;
                 let outcome = classify_error(method, &body).unwrap_or(AttemptResult::Success(latency_us));
-                NodeResponse { node, outcome, reply: Ok((method, body)) }
+                let is_busy = outcome == AttemptResult::Overloaded;
+                NodeResponse { node, outcome, is_busy, reply: Ok((method, body)) }
             }
             Err(error) => {
                 let outcome = match error {
                     CallError::NotSent(_) => AttemptResult::NotSent,
                     CallError::Unknown => AttemptResult::Unknown,
                 };
-                NodeResponse { node, outcome, reply: Err(error.to_string()) }
+                let is_busy = error == CallError::NotSent(SendError::Busy);
+                NodeResponse { node, outcome, is_busy, reply: Err(error.to_string()) }
             }
         }
     }
@@ -396,6 +426,8 @@ const TOPOLOGY_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 struct NodeResponse {
     node: NodeId,
     outcome: AttemptResult,
+    /// Whether the attempt failed because a node was overloaded or a send buffer was full.
+    is_busy: bool,
     reply: Result<(u16, Bytes), String>,
 }
 
@@ -431,9 +463,11 @@ fn classify_error(method: u16, body: &Bytes) -> Option<AttemptResult> {
     if body.len() > MAX_ERROR_REPLY_BYTES {
         return None;
     }
+    let of_read =
+        |error: GetError| if error.is_overload() { RetryClass::Overloaded } else { error.retry_class() };
     let retry_class = match ClientMessage::decode(method, body.clone()).ok()? {
-        ClientMessage::GetReply(reply) => reply.outcome.err()?.retry_class(),
-        ClientMessage::RangeQueryReply(reply) => reply.outcome.err()?.retry_class(),
+        ClientMessage::GetReply(reply) => of_read(reply.outcome.err()?),
+        ClientMessage::RangeQueryReply(reply) => of_read(reply.outcome.err()?),
         ClientMessage::PutReply(reply) => reply.outcome.err()?.retry_class(),
         // The node runs an older version. Nothing was changed, and another node may support the request.
         ClientMessage::Unsupported(_) => return Some(AttemptResult::Failed),

@@ -41,6 +41,8 @@ pub struct Config {
     pub log_format: LogFormat,
     pub max_value_bytes: usize,
     pub max_concurrent_requests: usize,
+    /// The maximum number of HTTP and Redis connections, and separately of native connections.
+    pub max_connections: usize,
     /// The number of worker threads.
     pub worker_threads: u8,
     pub background: ThrottleConfig,
@@ -82,7 +84,7 @@ const fn setting(name: &'static str, default: &'static str) -> Setting {
     Setting { name, default }
 }
 
-const SETTINGS: [Setting; 29] = [
+const SETTINGS: [Setting; 30] = [
     setting("name", ""),
     setting("data_dir", "data"),
     setting("http_addr", "127.0.0.1:8098"),
@@ -99,6 +101,7 @@ const SETTINGS: [Setting; 29] = [
     setting("log_format", "text"),
     setting("max_value_bytes", "1048576"),
     setting("max_concurrent_requests", "4096"),
+    setting("max_connections", "10000"),
     setting("worker_threads", ""),
     setting("background_max_mib_per_sec", "64"),
     setting("disk_latency_target_ms", "20"),
@@ -258,6 +261,7 @@ impl ConfigReader {
             self.parse("max_value_bytes", |value| number(value, 1, limits::MAX_VALUE_BYTES));
         let max_concurrent_requests =
             self.parse("max_concurrent_requests", |value| number(value, 1, 1_000_000));
+        let max_connections = self.parse("max_connections", |value| number(value, 1, 1_000_000));
         let worker_threads = self.parse("worker_threads", parse_worker_threads);
         let background_max_mib_per_sec =
             self.parse("background_max_mib_per_sec", |value| number(value, 1, 1 << 14));
@@ -288,6 +292,7 @@ impl ConfigReader {
             log_format: log_format?,
             max_value_bytes: max_value_bytes?,
             max_concurrent_requests: max_concurrent_requests?,
+            max_connections: max_connections?,
             worker_threads: worker_threads?,
             background: ThrottleConfig {
                 max_rate: (background_max_mib_per_sec? as u64) << 20,

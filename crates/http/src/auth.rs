@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use gramme_api::{Role, hash_secret};
 use gramme_config::config::AUDIT_TARGET;
 use gramme_runtime::access::{AUTH_FAILURE_DELAY, AuthError, Authorizer, Permission};
+use gramme_runtime::driver::ClientId;
 use hyper::http::request::Parts;
 use hyper::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 
@@ -43,6 +44,9 @@ pub(crate) async fn check(
     let (method, path, peer) = (&parts.method, parts.uri.path(), context.peer);
     match allowed {
         Ok(user) => {
+            if permission != Permission::Nothing {
+                count_connection(context, user.as_deref())?;
+            }
             if permission == Permission::Cluster(Role::Admin)
                 && !matches!(*method, Method::GET | Method::HEAD)
             {
@@ -55,6 +59,24 @@ pub(crate) async fn check(
             tokio::time::sleep(AUTH_FAILURE_DELAY).await;
             Err(auth_error.into())
         }
+    }
+}
+
+/// Counts the connection of an authorized request toward the connection limit. Returns a 503 error if the
+/// limit is reached.
+fn count_connection(
+    RequestContext { handle, .. }: &RequestContext,
+    user: Option<&str>,
+) -> Result<(), HttpError> {
+    let Some(connection) = handle.connection.as_ref().filter(|connection| !connection.is_authenticated())
+    else {
+        return Ok(());
+    };
+    let client = user.map_or_else(|| handle.client_id.clone(), |user| ClientId::User(user.into()));
+    let connections = &handle.shared.connections;
+    match connections.authenticate(connection, &client) {
+        true => Ok(()),
+        false => Err(HttpError::too_many_connections(connections.limit())),
     }
 }
 

@@ -8,7 +8,6 @@ use gramme_admin::backup::{DigestsResponse, RejectedKey, RestoreResponse, SavedP
 use gramme_admin::rows::{LAST_HASH_HEADER, MISSING_REPLICAS_HEADER, NEXT_AFTER_HEADER, Row};
 use gramme_admin::sanitize::encode_segment;
 use gramme_api::{ClientRequest, PropertiesPatch, Response as NodeResponse, Scope};
-use gramme_config::time::unix_time;
 use gramme_object::{Key, limits};
 use gramme_ring::{MAX_DEPTH, NodeId, PartitionId};
 use gramme_runtime::driver::Handle;
@@ -112,7 +111,7 @@ pub(crate) async fn restore(handle: &Handle, parts: &Parts, body: Body) -> Resul
     let (body, _permit) =
         PendingBody::new(&parts.headers, body).read(handle, MAX_BODY_BYTES, Vec::new()).await?;
     let rows = Row::read_all(&body).map_err(|error| HttpError::bad_request("bad-body", error.to_string()))?;
-    let now = unix_time();
+    let now = handle.shared.clock.unix_time();
     let restored = requests::restore(handle, rows, &read_options, now.as_millis() as u64).await?;
     let mut rejected = Vec::new();
     for (key, failed) in restored.failed {

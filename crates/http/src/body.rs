@@ -10,12 +10,14 @@ use axum_core::body::Body;
 use axum_core::response::{IntoResponse, Response};
 use bytes::Bytes;
 use gramme_runtime::driver::Handle;
+use gramme_runtime::interfaces::reservation::Reservation;
+use gramme_runtime::metrics::Rejection;
 use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use hyper::http::{HeaderMap, StatusCode, header};
 
 use crate::error::HttpError;
-use crate::memory::{self, MemoryPermit, UNTRACKED_BYTES};
+use crate::memory::{self, UNTRACKED_BYTES};
 
 /// The maximum number of bytes of a rejected body that are read and discarded.
 const MAX_DRAIN_BYTES: u64 = 128 << 20;
@@ -67,16 +69,16 @@ impl PendingBody {
 
     /// Reads an HTTP request body of at most `limit` bytes and appends it to `prefix`.
     ///
-    /// The body counts against the memory limit until the returned permit is dropped.
+    /// The body counts against the memory limit until the returned reservation is dropped.
     pub(crate) async fn read(
         self,
         handle: &Handle,
         limit: usize,
         prefix: Vec<u8>,
-    ) -> Result<(Bytes, Option<MemoryPermit>), HttpError> {
+    ) -> Result<(Bytes, Reservation), HttpError> {
         let size_hint = self.body.size_hint().lower();
         if size_hint > limit as u64 {
-            return Err(self.reject(HttpError::too_large(limit)).await);
+            return Err(self.reject(too_large(handle, limit)).await);
         }
         read(self.body, handle, limit, size_hint as usize, prefix).await
     }
@@ -88,27 +90,24 @@ async fn read(
     limit: usize,
     size_hint: usize,
     prefix: Vec<u8>,
-) -> Result<(Bytes, Option<MemoryPermit>), HttpError> {
-    let (start, mut bytes, mut permit) = (prefix.len(), prefix, None::<MemoryPermit>);
+) -> Result<(Bytes, Reservation), HttpError> {
+    let (start, mut bytes, mut permit) = (prefix.len(), prefix, memory::reservation(handle));
     let read = async {
         // Reserve the full declared length up front, in case the client sends the body slowly.
-        if size_hint > UNTRACKED_BYTES {
-            permit = Some(memory::acquire(handle, size_hint)?);
-        }
+        permit.resize(size_hint).await?;
+        permit.begin_transfer();
         bytes.reserve_exact(size_hint);
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|_| bad_body("the request body ended early"))?;
             let Ok(data) = frame.into_data() else { continue };
             if bytes.len() - start + data.len() > limit {
-                return Err(HttpError::too_large(limit));
+                return Err(too_large(handle, limit));
             }
             if bytes.len() + data.len() > bytes.capacity() {
                 // The body has an unknown length, so double the buffer.
                 let more = bytes.capacity().max(data.len());
-                let acquired = permit.as_mut().is_some_and(|permit| permit.try_grow(more as u64));
-                if !acquired && bytes.len() + more > UNTRACKED_BYTES {
-                    drop(permit.replace(memory::acquire(handle, bytes.capacity() + more)?));
-                }
+                permit.resize(bytes.capacity() + more).await?;
+                permit.begin_transfer();
                 bytes.reserve_exact(more);
             }
             bytes.extend_from_slice(&data);
@@ -123,7 +122,16 @@ async fn read(
         drain_body(body).await;
         return Err(error);
     }
+    permit.end_transfer();
     Ok((bytes.into(), permit))
+}
+
+/// Counts a body that exceeds `limit`, and returns its error.
+fn too_large(handle: &Handle, limit: usize) -> HttpError {
+    handle.shared.rejections.record(Rejection::TooLarge, &handle.client_id);
+    let setting = if limit == handle.shared.max_value_bytes { " (max_value_bytes)" } else { "" };
+    let message = format!("the body exceeds the limit of {limit} bytes{setting}; nothing was changed");
+    HttpError::too_large(limit as u64, message)
 }
 
 fn bad_body(message: &str) -> HttpError {

@@ -79,10 +79,20 @@ impl HttpError {
         Self::new(StatusCode::NOT_FOUND, "not-found", message)
     }
 
-    pub(crate) fn too_large(limit: usize) -> Self {
-        let message = format!("the value is larger than the limit of {limit} bytes");
+    pub(crate) fn too_large(limit: u64, message: String) -> Self {
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, "value-too-large", message)
+            .with_detail(ErrorDetail::with_limit(limit))
+    }
+
+    /// Creates the error that closes a connection because the connection limit is reached.
+    pub(crate) fn too_many_connections(limit: usize) -> Self {
+        let message = format!(
+            "the node has reached its limit of {limit} connections (max_connections); nothing was changed. \
+             Retry later or on another node"
+        );
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, "too-many-connections", message)
             .with_detail(ErrorDetail::with_limit(limit as u64))
+            .with_header(header::CONNECTION, HeaderValue::from_static("close"))
     }
 
     pub(crate) fn precondition(message: &str) -> Self {
@@ -205,7 +215,8 @@ impl From<PutError> for HttpError {
             | PutError::Content => Self::bad_request(code, message),
             PutError::Rejected(mutation_error) => from_mutation_error(mutation_error, code, message),
             PutError::ReadOnly => Self::new(StatusCode::FORBIDDEN, code, message),
-            PutError::ValueTooLarge { limit } => Self::too_large(limit as usize),
+            PutError::ValueTooLarge { limit } => Self::too_large(limit, message),
+            PutError::ReadFailed(read) => Self { message, ..Self::from(read) },
             PutError::Unavailable(not_met) => unavailable().with_detail(quorum_detail(&not_met, true)),
             PutError::OutcomeUnknown(node) => unavailable().with_detail(ErrorDetail {
                 coordinator: Some(node.to_string()),

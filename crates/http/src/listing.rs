@@ -10,22 +10,24 @@ use axum_core::body::Body;
 use axum_core::response::Response;
 use bytes::Bytes;
 use gramme_admin::sanitize::encode_segment;
+use gramme_admission::Permit;
 use gramme_api::ClientListKeys;
 use gramme_object::{GROUPED_TYPE, Key, limits};
 use gramme_quorum::GetError;
-use gramme_runtime::driver::Handle;
+use gramme_runtime::driver::{ClientId, Handle};
+use gramme_runtime::interfaces::reservation::Reservation;
 use gramme_runtime::requests::{self, RequestError};
 use gramme_wire::client::RangeQuery;
 use gramme_wire::peer::KeyRange;
 use http_body_util::channel::{Channel, Sender};
 use hyper::http::request::Parts;
-use hyper::http::{HeaderValue, StatusCode, Version, header};
+use hyper::http::{HeaderValue, Version, header};
 use serde::Serialize;
 use serde_json::json;
 
 use crate::error::HttpError;
 use crate::item::Item;
-use crate::memory::{self, MemoryPermit};
+use crate::memory;
 use crate::params::Params;
 use crate::path::BucketName;
 
@@ -63,7 +65,7 @@ pub(crate) async fn keys(handle: &Handle, bucket: &BucketName, parts: &Parts) ->
         }
     };
     Key::new(&bucket.bucket_type, &bucket.bucket, b"-")?;
-    let permit = acquire_listing(handle)?;
+    let permit = acquire_listing(handle).await?;
     let (bucket_type, name) = (bucket.bucket_type.clone(), Some(bucket.bucket.clone().into()));
     let source = match range_query(bucket, &Params { limit: Some(limits::MAX_PAGE_KEYS), ..params.clone() }) {
         _ if params.limit.is_some() => {
@@ -148,6 +150,12 @@ fn range_query(bucket: &BucketName, params: &Params) -> Result<RangeQuery, HttpE
 
 /// Runs a range query, and responds with one JSON page of keys with their values and causal contexts.
 async fn page(handle: &Handle, query: RangeQuery) -> Result<Response, HttpError> {
+    let (body, permit) =
+        memory::read_reserved(handle, || render_page(handle, query.clone()), Bytes::len).await?;
+    Ok(memory::attach(json_response(body.into()), permit).await)
+}
+
+async fn render_page(handle: &Handle, query: RangeQuery) -> Result<Bytes, HttpError> {
     #[derive(Serialize)]
     struct RangeResponse<'a> {
         items: Vec<Item<'a>>,
@@ -161,15 +169,15 @@ async fn page(handle: &Handle, query: RangeQuery) -> Result<Response, HttpError>
         RangeResponse { items: items.collect(), next: page.next.as_ref().map(|key| text(key.key())) };
     // Serializing strings and lists cannot fail.
     let body = serde_json::to_vec(&range_response).unwrap_or_default().into_boxed_slice();
-    memory::track_response(handle, json_response(Bytes::from(body).into()), 0).await
+    Ok(Bytes::from(body))
 }
 
 /// Reserves one of the limited slots for concurrent key or bucket listings, and memory for the listing's
 /// pages.
-fn acquire_listing(handle: &Handle) -> Result<(MemoryPermit, MemoryPermit), HttpError> {
+async fn acquire_listing(handle: &Handle) -> Result<(Permit<ClientId>, Reservation), HttpError> {
     let slot = handle.shared.listing_pool.try_acquire(handle.client_id.clone(), 1);
     let slot = slot.ok_or_else(|| HttpError::busy("too many key listings are in progress".to_owned()))?;
-    Ok((slot, memory::acquire(handle, PAGE_BUFFER_BYTES)?))
+    Ok((slot, memory::acquire(handle, PAGE_BUFFER_BYTES).await?))
 }
 
 /// Aborts the connection, so that the client notices that the listing is incomplete.
@@ -233,7 +241,7 @@ pub(crate) async fn buckets(
         let message = "listing buckets reads all data; confirm with ?buckets=true";
         return Err(HttpError::bad_request("bad-parameter", message));
     }
-    let (_slot, mut permit) = acquire_listing(handle)?;
+    let (_slot, mut permit) = acquire_listing(handle).await?;
     let (mut names, mut size) = (BTreeSet::new(), 0);
     let (bucket_type, timeout_ms) = (bucket_type.to_owned(), params.get.timeout_ms);
     let mut keys = ClientListKeys { bucket_type, bucket: None, after: None, timeout_ms };
@@ -241,19 +249,19 @@ pub(crate) async fn buckets(
         let page = requests::keys_page(handle, keys.clone()).await?;
         for key in &page.keys {
             if names.insert(key.bucket().to_vec()) {
-                size += key.bucket().len() as u64;
+                size += key.bucket().len();
             }
         }
         // The names are copied twice while the response is built.
-        if !permit.try_grow(3 * std::mem::take(&mut size)) {
-            return Err(HttpError::busy(
-                "the bucket names exceed the memory limit for one client".to_owned(),
-            ));
+        let (bytes, max_bytes) = (3 * size, handle.shared.memory.max_request_bytes());
+        if names.len() > MAX_BUCKETS || bytes > max_bytes {
+            let message = format!(
+                "a listing is limited to {MAX_BUCKETS} buckets and to {} bytes of names",
+                max_bytes / 3
+            );
+            return Err(HttpError::bad_request("too-many-buckets", message));
         }
-        if names.len() > MAX_BUCKETS {
-            let message = format!("there are more than {MAX_BUCKETS} buckets");
-            return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "too-many-buckets", message));
-        }
+        permit.resize(PAGE_BUFFER_BYTES + bytes).await?;
         keys.after = page.next;
         if keys.after.is_none() {
             break;
@@ -261,7 +269,7 @@ pub(crate) async fn buckets(
     }
     let names: Vec<_> = names.iter().map(|name| text(name)).collect();
     let response = json_response(Body::from(json!({ "buckets": names }).to_string()));
-    Ok(memory::attach(response, Some(permit)).await)
+    Ok(memory::attach(response, permit).await)
 }
 
 fn json_response(body: Body) -> Response {

@@ -1,15 +1,17 @@
 //! Memory accounting for in-flight request bodies and responses.
 //!
 //! A body is counted until its request completes, and a response until it is sent. The number of connections
-//! is limited, but 4,000 clients that slowly send or read large values could still exhaust memory. All
-//! clients therefore share a [`gramme_admission::FairPool`], in which no user or address gets more than a
-//! quarter. Requests beyond that limit are rejected with a response that is too small to need a permit. The
-//! pool counts allocated bytes, not received bytes.
+//! is limited, but thousands of clients that slowly send or read large values could still exhaust memory. All
+//! clients therefore reserve memory from [`gramme_runtime::interfaces::reservation`], and wait if there is
+//! none. A request that waits too long is rejected with a response that is too small to need a reservation.
+//! Reservations count allocated bytes, not received bytes.
 
 use axum_core::body::Body;
 use axum_core::response::Response;
 use bytes::Bytes;
-use gramme_runtime::driver::{ClientId, Handle};
+use gramme_runtime::driver::Handle;
+use gramme_runtime::interfaces::reservation::{MemoryTimeout, Reservation};
+use gramme_runtime::metrics::Rejection;
 use http_body_util::BodyExt;
 use hyper::body::Body as _;
 
@@ -20,11 +22,9 @@ use crate::error::HttpError;
 /// Even the maximum number of connections cannot exhaust memory at this size.
 pub(crate) const UNTRACKED_BYTES: usize = 8 << 10;
 
-pub(crate) type MemoryPermit = gramme_admission::Permit<ClientId>;
-
 struct AccountedBytes {
     bytes: Bytes,
-    _permit: MemoryPermit,
+    _reservation: Reservation,
 }
 
 impl AsRef<[u8]> for AccountedBytes {
@@ -33,27 +33,52 @@ impl AsRef<[u8]> for AccountedBytes {
     }
 }
 
-/// Reserves `bytes` of memory for the requesting client, or returns a 429 error if that exceeds its share.
-pub(crate) fn acquire(handle: &Handle, bytes: usize) -> Result<MemoryPermit, HttpError> {
-    let pool = &handle.shared.memory_pool;
-    pool.try_acquire(handle.client_id.clone(), bytes as u64).ok_or_else(|| {
-        let (bytes, all) = (bytes >> 10, pool.total() >> 20);
-        HttpError::busy(format!(
-            "the request needs {bytes} KiB, but too much of the {all} MiB of memory for in-flight \
-             requests is in use; each client is limited to a quarter"
-        ))
-    })
+impl From<MemoryTimeout> for HttpError {
+    fn from(timeout: MemoryTimeout) -> Self {
+        Self::busy(timeout.to_string())
+    }
 }
 
-/// Reserves `bytes` of memory for the requesting HTTP client, unless the amount is too small to count against
-/// the memory limit.
+/// Creates an empty memory reservation for the requesting client.
+pub(crate) fn reservation(handle: &Handle) -> Reservation {
+    handle.shared.memory.reservation(handle.client_id.clone(), handle.connection.clone(), UNTRACKED_BYTES)
+}
+
+/// Reserves `bytes` of memory for the requesting client. Returns a 429 error if the wait for it times out.
+pub(crate) async fn acquire(handle: &Handle, bytes: usize) -> Result<Reservation, HttpError> {
+    let mut reservation = reservation(handle);
+    reservation.resize(bytes).await?;
+    Ok(reservation)
+}
+
+/// Calls `read`, and reserves `size` bytes for its result.
 ///
-/// Call this function before rendering the objects that a read returned.
-pub(crate) fn acquire_if_large(handle: &Handle, bytes: usize) -> Result<Option<MemoryPermit>, HttpError> {
-    if bytes <= UNTRACKED_BYTES { Ok(None) } else { acquire(handle, bytes).map(Some) }
+/// If there is no memory, drops the result, waits for the memory and calls `read` again.
+pub(crate) async fn read_reserved<T, E, F>(
+    handle: &Handle,
+    read: impl Fn() -> F,
+    size: fn(&T) -> usize,
+) -> Result<(T, Reservation), HttpError>
+where
+    F: Future<Output = Result<T, E>>,
+    HttpError: From<E>,
+{
+    let mut reservation = reservation(handle);
+    loop {
+        let value = read().await?;
+        let bytes = size(&value);
+        if reservation.try_resize(bytes) {
+            return Ok((value, reservation));
+        }
+        drop(value);
+        if let Err(timeout) = reservation.resize(bytes).await {
+            return Err(HttpError::busy(timeout.to_string()));
+        }
+    }
 }
 
-/// Counts a response against the memory limit until it is sent.
+/// Counts a response that cannot be produced again against the memory limit until it is sent. Returns a 429
+/// error if there is no memory.
 ///
 /// `bytes` is the size of the objects whose buffers the response may keep alive.
 pub(crate) async fn track_response(
@@ -61,15 +86,23 @@ pub(crate) async fn track_response(
     response: Response,
     bytes: usize,
 ) -> Result<Response, HttpError> {
-    let length = response.body().size_hint().exact().unwrap_or(0) as usize;
-    Ok(attach(response, acquire_if_large(handle, length.max(bytes))?).await)
+    let (length, mut reservation) = (response.body().size_hint().exact().unwrap_or(0), reservation(handle));
+    if !reservation.try_resize(bytes.max(length as usize)) {
+        handle.shared.rejections.record(Rejection::Memory, &handle.client_id);
+        return Err(HttpError::busy("the node has no memory for the response; try again later".to_owned()));
+    }
+    Ok(attach(response, reservation).await)
 }
 
-/// Attaches a memory permit to a response, so that the permit is held until the response is sent.
-pub(crate) async fn attach(response: Response, permit: Option<MemoryPermit>) -> Response {
-    let Some(permit) = permit else { return response };
+/// Attaches a memory reservation to a response, so that it is held until the response is sent.
+pub(crate) async fn attach(response: Response, mut reservation: Reservation) -> Response {
+    if reservation.bytes() <= UNTRACKED_BYTES {
+        return response;
+    }
     let (parts, body) = response.into_parts();
     // The body is already in memory as a single buffer.
     let bytes = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
-    Response::from_parts(parts, Body::from(Bytes::from_owner(AccountedBytes { bytes, _permit: permit })))
+    reservation.begin_transfer();
+    let bytes = Bytes::from_owner(AccountedBytes { bytes, _reservation: reservation });
+    Response::from_parts(parts, Body::from(bytes))
 }

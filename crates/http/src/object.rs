@@ -5,8 +5,7 @@ use std::time::UNIX_EPOCH;
 use axum_core::body::Body;
 use axum_core::response::Response;
 use bytes::Bytes;
-use gramme_api::{ClientGet, ClientPut, PutResult};
-use gramme_config::time::unix_time;
+use gramme_api::{ClientGet, ClientPut, GetResult, PutResult};
 use gramme_object::{
     Content, Expiry, GROUPED_TYPE, Key, Object, Precondition, WriteOp, object_etag, version_etag,
 };
@@ -33,7 +32,10 @@ pub(crate) async fn get(handle: &Handle, name: &ObjectName, parts: &Parts) -> Re
     let params = Params::parse(&parts.uri)?;
     let precondition = precondition(&parts.headers)?;
     let options = GetOptions { session: session(&parts.headers)?, ..params.get };
-    let found = requests::read(handle, ClientGet::new(key_of(name)?, options)).await?;
+    let key = key_of(name)?;
+    let read = || requests::read(handle, ClientGet::new(key.clone(), options.clone()));
+    let (found, permit) =
+        memory::read_reserved(handle, read, |found: &GetResult| size(&found.object)).await?;
     let visible = match &params.vtag {
         Some(vtag) => &found.object.filter_versions(|dot| version_etag(*dot) == *vtag),
         None => &found.object,
@@ -47,7 +49,6 @@ pub(crate) async fn get(handle: &Handle, name: &ObjectName, parts: &Parts) -> Re
         }
         return Ok(response);
     }
-    let permit = memory::acquire_if_large(handle, size(&found.object))?;
     let response = render::object(
         &found.object,
         &found.context,
@@ -120,7 +121,7 @@ pub(crate) async fn post(
     let generated = match bucket.bucket_type == GROUPED_TYPE {
         true => format!(
             "{}-{:016x}",
-            humantime::format_rfc3339_micros(UNIX_EPOCH + unix_time()),
+            humantime::format_rfc3339_micros(UNIX_EPOCH + handle.shared.clock.unix_time()),
             rand::random::<u64>()
         ),
         false => format!("{:032x}", rand::random::<u128>()),

@@ -79,13 +79,11 @@ pub(crate) async fn post(
     parts: &Parts,
     body: Body,
 ) -> Result<Response, HttpError> {
-    let (body, _) = PendingBody::new(&parts.headers, body)
+    let (body, mut permit) = PendingBody::new(&parts.headers, body)
         .read(handle, handle.shared.max_value_bytes, Vec::new())
         .await?;
-    let (request, _permit) = (
-        WriteRequest::parse(name, parts)?,
-        memory::acquire_if_large(handle, PARSE_MEMORY_FACTOR * body.len())?,
-    );
+    let request = WriteRequest::parse(name, parts)?;
+    permit.resize(PARSE_MEMORY_FACTOR * body.len()).await?;
     let parsed = serde_json::from_slice(&body).map_err(Into::into).and_then(Operations::commands);
     let parsed = parsed
         .map_err(|error| HttpError::bad_request("bad-operation", format!("{error}; PUT writes a string")))?;

@@ -116,8 +116,9 @@ async fn serve_connection(
 ) {
     let AcceptedConnection { stream, peer, permit, is_health_check } = accepted;
     let is_local = stream.local_addr().is_ok_and(|own| sockets::is_local(peer, own.ip()));
-    let handle =
+    let mut handle =
         context.handle.for_client(ClientId::Address(client_network(peer))).with_interface(Interface::Http);
+    handle.connection = Some(Arc::clone(permit.activity()));
     let context = Arc::new(RequestContext { handle, peer, is_local, ..context });
     let permit = Arc::new(permit);
     let task_permit = Arc::clone(&permit);
@@ -144,8 +145,10 @@ fn connection(
     keep_alive: bool,
 ) -> impl GracefulConnection<Error = hyper::Error> {
     let read_permit = Arc::clone(&permit);
-    let stream = InspectReader::new(stream, move |_| read_permit.mark_used());
-    let mut stream = TimeoutStream::new(InspectWriter::new(stream, move |_| permit.mark_used()));
+    let stream =
+        InspectReader::new(stream, move |bytes: &[u8]| read_permit.activity().record_io(bytes.len()));
+    let stream = InspectWriter::new(stream, move |bytes: &[u8]| permit.activity().record_io(bytes.len()));
+    let mut stream = TimeoutStream::new(stream);
     stream.set_write_timeout(Some(WRITE_TIMEOUT));
     let stream = Box::pin(stream);
     let mut builder = http1::Builder::new();

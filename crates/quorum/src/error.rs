@@ -234,7 +234,7 @@ pub enum PutError {
     )]
     ReadQuorumNotMet(QuorumNotMet),
     /// The value exceeds the node's size limit. Nothing was changed.
-    #[error("the value exceeds the limit of {limit} bytes")]
+    #[error("the value exceeds the limit of {limit} bytes (max_value_bytes); nothing was changed")]
     ValueTooLarge { limit: u64 },
     /// Too few replicas acknowledged the write. It may still be stored and become visible later.
     #[error(
@@ -272,6 +272,10 @@ pub enum PutError {
         "the bucket is read-only; nothing was changed. Set its `read_only` property to false to allow writes"
     )]
     ReadOnly,
+    /// The write depends on the current value, and reading that value failed for a reason that no other
+    /// variant describes. Nothing was changed.
+    #[error("the write depends on the current value, which could not be read: {0}; nothing was changed")]
+    ReadFailed(GetError),
     /// The node returned an error that this version does not recognize. The write may still be stored.
     #[error(
         "the node returned an error that this version does not recognize; the write may still be stored \
@@ -324,6 +328,7 @@ gramme_base::enums! {
         Content = 13,
         ClockSkew = 14,
         ReadOnly = 15,
+        ReadFailed(error) = 16,
         Other = 255,
     } | Other
 }
@@ -341,6 +346,16 @@ impl ContextError {
 }
 
 impl GetError {
+    /// Returns `true` if the read failed only because this node or the replicas were overloaded, so that it is
+    /// likely to succeed a moment later.
+    #[must_use]
+    pub fn is_overload(&self) -> bool {
+        if let Self::Unavailable(QuorumNotMet { failed, .. }) = self {
+            return !failed.is_empty() && failed.iter().all(|(_, error)| *error == ReplicaError::Overloaded);
+        }
+        *self == Self::Overloaded
+    }
+
     /// Returns the error's retry category, which indicates whether another node may succeed.
     #[must_use]
     pub const fn retry_class(&self) -> RetryClass {
@@ -381,10 +396,10 @@ impl From<GetError> for PutError {
             GetError::Context(error) => Self::Context(error),
             GetError::Unavailable(not_met) => Self::ReadQuorumNotMet(not_met),
             GetError::ClockSkew => Self::ClockSkew,
-            GetError::SessionNotSatisfied
-            | GetError::Overloaded
-            | GetError::InvalidRange
-            | GetError::Other => Self::Overloaded,
+            GetError::Overloaded => Self::Overloaded,
+            GetError::SessionNotSatisfied | GetError::InvalidRange | GetError::Other => {
+                Self::ReadFailed(error)
+            }
         }
     }
 }
@@ -401,6 +416,7 @@ impl PutError {
             | Self::DiskFull
             | Self::Disk
             | Self::ClockSkew => RetryClass::Retryable,
+            Self::ReadFailed(error) => error.retry_class(),
             Self::Unavailable(_) | Self::OutcomeUnknown(_) | Self::Other => RetryClass::Indeterminate,
             Self::InvalidQuorum(_)
             | Self::UnknownType(_)
@@ -444,7 +460,23 @@ impl PutError {
             Self::Disk => "disk-error",
             Self::ClockSkew => "clock-skew",
             Self::ReadOnly => "read-only",
+            Self::ReadFailed(error) => error.code(),
             Self::Other => "failed",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_read_of_put_keeps_its_code_and_retry_class() {
+        for read in
+            [GetError::SessionNotSatisfied, GetError::InvalidRange, GetError::Other, GetError::Overloaded]
+        {
+            let put = PutError::from(read.clone());
+            assert_eq!((put.code(), put.retry_class()), (read.code(), read.retry_class()));
         }
     }
 }

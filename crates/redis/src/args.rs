@@ -4,9 +4,10 @@ use bytes::Bytes;
 use gramme_object::{Key, REDIS_TYPE, limits, parse_integer};
 use gramme_resp::{Pattern, Reply};
 
-use crate::error::{Outcome, arity, error, escape_truncated, not_an_integer, syntax};
+use crate::error::{Outcome, arity, error, escape_truncated, not_an_integer, syntax, too_large};
 use crate::plan::{Action, Fold, Plan, ScanOptions, Step};
 use crate::session::Session;
+use crate::unsupported::{count_unsupported, unsupported};
 
 pub(crate) struct Args<'a> {
     pub(crate) session: &'a mut Session,
@@ -40,8 +41,16 @@ impl Args<'_> {
     }
 
     pub(crate) fn key(&mut self) -> Outcome<Key> {
-        let key = Key::new(REDIS_TYPE, self.session.bucket(), self.bytes()?);
-        key.map_err(|_| error(format_args!("a key must have 1 to {} bytes", limits::MAX_NAME_BYTES)))
+        let name = self.bytes()?;
+        let is_empty = name.is_empty();
+        let key = Key::new(REDIS_TYPE, self.session.bucket(), name);
+        key.map_err(|_| match is_empty {
+            true => unsupported(self.session, "empty-key", "a key must have at least 1 byte"),
+            false => {
+                let text = format!("a key must have 1 to {} bytes", limits::MAX_NAME_BYTES);
+                too_large(&self.session.server, &self.session.peer.ip(), text)
+            }
+        })
     }
 
     pub(crate) fn pattern(&mut self) -> Outcome<Pattern> {
@@ -78,6 +87,9 @@ impl Args<'_> {
                         .ok_or_else(syntax)?;
                 }
                 "type" if self.name == "scan" => options.type_filter = Some(self.bytes()?),
+                "novalues" if self.name == "hscan" => {
+                    return Err(unsupported(self.session, "hscan|novalues", "use HKEYS"));
+                }
                 _ => return Err(syntax()),
             }
         }
@@ -92,11 +104,15 @@ impl Args<'_> {
             false if word.lower == "help" => {
                 Reply::VerbatimString(format!("Subcommands: {}", known.join(", ").to_uppercase()))
             }
-            false => error(format_args!(
-                "unknown subcommand '{}'. Try {} HELP.",
-                word.original,
-                self.name.to_uppercase()
-            )),
+            false => {
+                count_unsupported(self.session, &format!("{}|{}", self.name, word.lower), false);
+                // Clients recognize this error by its text.
+                error(format_args!(
+                    "unknown subcommand '{}'. Try {} HELP.",
+                    word.original,
+                    self.name.to_uppercase()
+                ))
+            }
         }
     }
 }

@@ -8,7 +8,7 @@ use gramme_resp::Reply;
 use rand::seq::IndexedRandom;
 
 use crate::args::Args;
-use crate::error::{Outcome, error, syntax, wrong_type};
+use crate::error::{Outcome, error, syntax, too_large, wrong_type};
 use crate::plan::{Plan, Render, passthrough};
 
 /// The maximum number of members that `SRANDMEMBER` returns for a negative count, which allows repetition.
@@ -17,16 +17,16 @@ const MAX_RANDOM_MEMBERS: i64 = 1 << 16;
 type Hash = BTreeMap<Bytes, Bytes>;
 type Set = BTreeSet<Bytes>;
 
-fn read_hash(key: Key, render: impl FnOnce(&Hash) -> Reply + Send + 'static) -> Plan {
-    Plan::read(key, |entry| match entry.map(|entry| &entry.value) {
+fn read_hash(key: Key, render: impl Fn(&Hash) -> Reply + Send + 'static) -> Plan {
+    Plan::read(key, move |entry| match entry.map(|entry| &entry.value) {
         None => Ok(render(&Hash::new())),
         Some(Value::Hash(hash)) => Ok(render(hash)),
         Some(_) => Err(wrong_type()),
     })
 }
 
-fn read_set(key: Key, render: impl FnOnce(&Set) -> Reply + Send + 'static) -> Plan {
-    Plan::read(key, |entry| match entry.map(|entry| &entry.value) {
+fn read_set(key: Key, render: impl Fn(&Set) -> Reply + Send + 'static) -> Plan {
+    Plan::read(key, move |entry| match entry.map(|entry| &entry.value) {
         None => Ok(render(&Set::new())),
         Some(Value::Set(set)) => Ok(render(set)),
         Some(_) => Err(wrong_type()),
@@ -113,9 +113,8 @@ pub(crate) fn srandmember(args: &mut Args<'_>) -> Outcome<Plan> {
         _ => return Err(syntax()),
     };
     if count.is_some_and(|count| count < -MAX_RANDOM_MEMBERS) {
-        return Err(error(format_args!(
-            "value is out of range: at most {MAX_RANDOM_MEMBERS} members can be returned"
-        )));
+        let text = format!("value is out of range: at most {MAX_RANDOM_MEMBERS} members can be returned");
+        return Err(too_large(&args.session.server, &args.session.peer.ip(), text));
     }
     Ok(read_set(key, move |set| {
         let (members, rng) = (bulks(set), &mut rand::rng());

@@ -3,20 +3,26 @@
 //! Clients automatically retry a command after `TRYAGAIN`, so that prefix is used only for commands that
 //! changed nothing. A write that may be stored fails with `UNAVAILABLE`, which no client retries. Otherwise,
 //! an increment could be applied twice.
+//!
+//! phpredis returns `false` instead of throwing for `ERR` and a few other prefixes. An application does not
+//! expect that from a command that Redis would accept, so such commands fail with prefixes of their own.
 
 use std::fmt::Display;
 
 use gramme_config::config::AUDIT_TARGET;
-use gramme_object::CommandError;
+use gramme_object::{CommandError, MutationError};
 use gramme_quorum::{PutError, ReplicaError, RetryClass};
 use gramme_resp::Reply;
 use gramme_runtime::access::AuthError;
+use gramme_runtime::metrics::Rejection;
 use gramme_runtime::requests::RequestError;
 
+use crate::server::Server;
 use crate::session::Session;
 
 const TRY_AGAIN_CODE: &str = "TRYAGAIN";
 const UNAVAILABLE_CODE: &str = "UNAVAILABLE";
+const TOO_LARGE_CODE: &str = "TOOLARGE";
 
 /// The result of parsing or running a Redis command, whose error is a Redis error reply.
 pub(crate) type Outcome<T = Reply> = Result<T, Reply>;
@@ -50,9 +56,30 @@ pub(crate) fn try_again(text: impl Display) -> Reply {
 }
 
 pub(crate) fn out_of_memory() -> Reply {
-    try_again(
-        "too much of the node's memory for requests and replies is in use; send smaller requests or pipelines",
-    )
+    try_again("the node's memory for requests and replies is in use; try again later")
+}
+
+/// Counts a request of `client` that exceeds a size limit, and returns its permanent error.
+pub(crate) fn too_large(server: &Server, client: &dyn Display, text: impl Display) -> Reply {
+    server.handle.shared.rejections.record(Rejection::TooLarge, client);
+    coded(TOO_LARGE_CODE, text)
+}
+
+/// Returns a permanent error if `bytes` exceeds the memory that one connection may use.
+pub(crate) fn check_memory_limit(server: &Server, client: &dyn Display, bytes: usize) -> Outcome<()> {
+    if bytes <= server.handle.shared.memory.max_request_bytes() {
+        return Ok(());
+    }
+    Err(exceeds_memory_limit(server, client))
+}
+
+pub(crate) fn exceeds_memory_limit(server: &Server, client: &dyn Display) -> Reply {
+    let limit = server.handle.shared.memory.max_request_bytes();
+    let text = format!(
+        "a command, transaction or pipeline and its replies must fit in {limit} bytes, a limit that follows \
+         from the node's memory and max_value_bytes (docs/limits.md); split it into smaller ones"
+    );
+    too_large(server, client, text)
 }
 
 pub(crate) fn reply_out_of_memory() -> Reply {
@@ -94,7 +121,7 @@ pub(crate) fn from_request_error(request_error: &RequestError) -> Reply {
     let code = |retry_class| match retry_class {
         RetryClass::Overloaded | RetryClass::Retryable => TRY_AGAIN_CODE,
         RetryClass::Indeterminate => UNAVAILABLE_CODE,
-        RetryClass::InvalidRequest => "ERR",
+        RetryClass::InvalidRequest => "REJECTED",
     };
     match request_error {
         RequestError::Put(full @ PutError::DiskFull) => coded("OOM", full),
@@ -102,6 +129,9 @@ pub(crate) fn from_request_error(request_error: &RequestError) -> Reply {
             if all.failed.iter().all(|(_, reason)| *reason == ReplicaError::DiskFull) =>
         {
             coded("OOM", full)
+        }
+        RequestError::Put(large @ PutError::Rejected(MutationError::TooLarge { .. })) => {
+            coded(TOO_LARGE_CODE, large)
         }
         RequestError::Put(error) => coded(code(error.retry_class()), error),
         RequestError::Get(error) => coded(code(error.retry_class()), error),

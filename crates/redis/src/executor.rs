@@ -7,25 +7,29 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use gramme_admission::Permit;
 use gramme_api::{ClientGet, ClientPut};
 use gramme_object::{Command, Expiry, Key, MutationError, WriteOp, limits};
 use gramme_quorum::{GetError, GetOptions, PutError, RetryClass};
 use gramme_resp::Reply;
 use gramme_runtime::driver::ClientId;
+use gramme_runtime::interfaces::reservation::Reservation;
+use gramme_runtime::metrics::Rejection;
 use gramme_runtime::requests::{self, RequestError};
 
-use crate::error::{Outcome, error, from_request_error, may_be_stored, out_of_memory, reply_out_of_memory};
+use crate::error::{
+    Outcome, check_memory_limit, error, from_request_error, may_be_stored, reply_out_of_memory, try_again,
+};
 use crate::plan::{Action, Entry, Fold, Query, Render, STEP_BYTES, Step, as_ok};
 use crate::server::Server;
 
 /// The number of recent writes that a connection tracks to provide read-your-writes, regardless of R and W.
 const MAX_RECENT_WRITES: usize = 64;
-/// The maximum number of retries of a write on an overloaded node. With linear backoff, the retries take
+/// The maximum number of retries of a read or write on an overloaded node. With linear backoff, the retries take
 /// three seconds in total.
 const MAX_BUSY_RETRIES: u32 = 16;
 const BUSY_BACKOFF_STEP: Duration = Duration::from_millis(22);
@@ -42,8 +46,10 @@ pub(crate) struct Executor<'a> {
     pub(crate) server: &'a Server,
     pub(crate) client_id: ClientId,
     pub(crate) recent_writes: &'a mut RecentWrites,
-    /// The memory reservations held for large replies to a batch of Redis commands.
-    pub(crate) permits: Vec<Permit<ClientId>>,
+    /// The connection's memory reservation, which the concurrent gets and puts grow for their large replies.
+    pub(crate) memory: Mutex<&'a mut Reservation>,
+    /// The error of the first reply that got no memory. Later replies fail with it instead of waiting again.
+    pub(crate) memory_error: Option<Reply>,
     /// Whether any write in the pipeline may be stored.
     pub(crate) has_written: bool,
 }
@@ -62,12 +68,13 @@ struct KeyBatch {
     renders: Vec<Render>,
 }
 
-/// The replies, memory reservations and causal context produced by running a batch of Redis operations on one
+/// The replies and causal context produced by running a batch of Redis operations on one
 /// key.
 #[derive(Default)]
 struct KeyBatchResult {
     replies: Vec<Reply>,
-    permits: Vec<Permit<ClientId>>,
+    /// The size of the next reply, if it got no memory. Its query and all later ones remain in the batch.
+    missing_bytes: Option<usize>,
     /// The causal context returned by the put that ran a batch of Redis commands on one key. Empty if nothing
     /// was written.
     context: Bytes,
@@ -132,14 +139,30 @@ impl Executor<'_> {
                 .partition_point(|batch| batch.round == round)
                 .min(self.server.max_permits_per_connection);
             let (wave, later) = rest.split_at_mut(count);
-            let _permits = self.server.permits.acquire_many(count as u32).await;
+            // A write cannot run again if its reply gets no memory, so wait for the memory first. After a
+            // timeout, the reply may still fit because most values are small.
+            let values =
+                wave.iter().filter(|batch| batch.commands.iter().any(Command::returns_string)).count();
+            if values > 0 && self.memory_error.is_none() {
+                let shared = &self.server.handle.shared;
+                let bytes = (values * (shared.max_value_bytes + STEP_BYTES))
+                    .min(shared.memory.max_request_bytes() / 2);
+                self.memory_error = self.reservation().prepare(bytes).await.err().map(try_again);
+            }
+            let permits = self.server.permits.acquire_many(count as u32).await;
             let outcomes = join_all(wave.iter_mut().map(|batch| self.send(batch)).collect::<Vec<_>>()).await;
+            // Other connections must be able to run while this one waits for memory.
+            drop(permits);
             for (batch, outcome) in wave.iter_mut().zip(outcomes) {
                 let own = match outcome {
                     Err(RequestError::Put(PutError::Rejected(MutationError::TooLarge { .. })))
                         if batch.multi.is_none() && batch.commands.len() > 1 =>
                     {
                         self.run_individually(batch).await
+                    }
+                    Ok(partial) if partial.missing_bytes.is_some() => {
+                        let outcome = Box::pin(self.finish_reads(batch, partial)).await;
+                        self.record_outcome(batch, outcome)
                     }
                     outcome => self.record_outcome(batch, outcome),
                 };
@@ -169,9 +192,16 @@ impl Executor<'_> {
 
     /// Renames a key by writing `new` and then deleting `old`.
     pub(crate) async fn rename(&mut self, old: Key, new: Key) -> Outcome {
-        let entry = self.read(&old).await.map_err(|failed| self.fail(&old, &failed))?;
-        let Entry { value, expires, bytes } = entry.ok_or_else(|| error("no such key"))?;
-        let _permit = self.acquire_memory(bytes).ok_or_else(out_of_memory)?;
+        let Entry { value, expires, .. } = loop {
+            let entry = self.read(&old).await.map_err(|failed| self.fail(&old, &failed))?;
+            let entry = entry.ok_or_else(|| error("no such key"))?;
+            let bytes = entry.bytes;
+            if self.try_reserve(bytes) {
+                break entry;
+            }
+            drop(entry);
+            self.wait_for_memory(bytes).await?;
+        };
         if old != new {
             let commands = Command::replace(value, expires.map_or(Expiry::Never, Expiry::At));
             self.write_all(commands.into_iter().map(|command| (new.clone(), command)).collect()).await?;
@@ -193,10 +223,60 @@ impl Executor<'_> {
         }
     }
 
-    /// Reserves memory for a reply. Returns `None` if that would exceed the limit.
-    pub(crate) fn acquire_memory(&self, bytes: usize) -> Option<Permit<ClientId>> {
-        let bytes = Some(bytes as u64).filter(|bytes| *bytes <= self.server.max_permit_bytes)?;
-        self.server.handle.shared.memory_pool.try_acquire(self.client_id.clone(), bytes)
+    fn reservation(&mut self) -> &mut Reservation {
+        self.memory.get_mut().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reserves memory for a reply until it is sent. Returns `false` if there is none, or if the connection
+    /// would exceed its limit.
+    fn try_reserve(&self, bytes: usize) -> bool {
+        // The plan of each step includes the memory for a small reply.
+        if bytes <= STEP_BYTES / 2 {
+            return true;
+        }
+        let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        memory.bytes() + bytes <= self.server.handle.shared.memory.max_request_bytes()
+            && memory.try_grow(bytes)
+    }
+
+    /// Waits until `try_reserve` is certain to succeed for `bytes`.
+    async fn wait_for_memory(&mut self, bytes: usize) -> Outcome<()> {
+        if self.memory_error.is_none() {
+            let total = self.reservation().bytes() + bytes;
+            self.memory_error = check_memory_limit(self.server, &self.client_id, total).err();
+        }
+        if self.memory_error.is_none() {
+            self.memory_error = self.reservation().prepare(bytes).await.err().map(try_again);
+        }
+        self.memory_error.clone().map_or(Ok(()), Err)
+    }
+
+    /// Reserves memory for a reply until it is sent, and waits if there is none.
+    pub(crate) async fn reserve_memory(&mut self, bytes: usize) -> Outcome<()> {
+        while !self.try_reserve(bytes) {
+            self.wait_for_memory(bytes).await?;
+        }
+        Ok(())
+    }
+
+    /// Answers the queries of a batch whose replies got no memory, by waiting for it and reading the key again.
+    ///
+    /// Keeping the value during the wait would use the memory that is missing.
+    async fn finish_reads(
+        &mut self,
+        batch: &mut KeyBatch,
+        mut result: KeyBatchResult,
+    ) -> Result<KeyBatchResult, RequestError> {
+        while let Some(bytes) = result.missing_bytes {
+            if let Err(reply) = self.wait_for_memory(bytes).await {
+                result.replies.resize(batch.positions.len(), reply);
+                break;
+            }
+            let rest = self.send(batch).await?;
+            result.replies.extend(rest.replies);
+            result.missing_bytes = rest.missing_bytes;
+        }
+        Ok(result)
     }
 
     /// Sends the get or put for a batch of Redis operations on one key, and reserves memory for the replies
@@ -205,42 +285,38 @@ impl Executor<'_> {
         let mut result = KeyBatchResult::default();
         if batch.commands.is_empty() {
             let entry = self.read(&batch.key).await?;
-            let count = if entry.is_some() { &self.server.hits } else { &self.server.misses };
-            count.fetch_add(batch.queries.len() as u64, Ordering::Relaxed);
             let bytes = entry.as_ref().map_or(0, |entry| entry.bytes);
-            for query in batch.queries.drain(..) {
-                let (Ok(reply) | Err(reply)) = query(entry.as_ref());
+            // The replies of a batch share the same buffer, so count it only once.
+            let mut uncounted = bytes;
+            while result.replies.len() < batch.queries.len() {
+                let (Ok(reply) | Err(reply)) = batch.queries[result.replies.len()](entry.as_ref());
                 let has_bytes =
                     matches!(reply, Reply::BulkString(_) | Reply::Array(_) | Reply::Map(_) | Reply::Set(_));
-                // The replies of a batch share the same buffer, so count it only once.
-                let retained = if has_bytes && result.permits.is_empty() { bytes } else { 0 };
-                self.push_reply(&mut result, reply, retained, out_of_memory);
+                let size = reply.size().max(if has_bytes { std::mem::take(&mut uncounted) } else { 0 });
+                if !self.try_reserve(size) {
+                    result.missing_bytes = Some(size);
+                    break;
+                }
+                result.replies.push(reply);
                 if bytes > YIELD_THRESHOLD_BYTES {
                     tokio::task::yield_now().await;
                 }
             }
+            batch.queries.drain(..result.replies.len());
+            let count = if entry.is_some() { &self.server.hits } else { &self.server.misses };
+            count.fetch_add(result.replies.len() as u64, Ordering::Relaxed);
             return Ok(result);
         }
         let stored = self.write(&batch.key, &batch.commands).await?;
         for (render, reply) in batch.renders.iter().zip(stored.replies) {
-            self.push_reply(&mut result, render(reply), 0, reply_out_of_memory);
+            let mut reply = render(reply);
+            if !self.try_reserve(reply.size()) {
+                self.server.handle.shared.rejections.record(Rejection::Memory, &self.client_id);
+                reply = reply_out_of_memory();
+            }
+            result.replies.push(reply);
         }
         Ok(KeyBatchResult { context: stored.context, ..result })
-    }
-
-    /// Appends a Redis reply and reserves memory for it or the `retained` bytes it references, or appends the
-    /// `fallback` error if there is no memory.
-    fn push_reply(
-        &self,
-        result: &mut KeyBatchResult,
-        reply: Reply,
-        retained: usize,
-        fallback: fn() -> Reply,
-    ) {
-        let bytes = reply.size().max(retained);
-        let fits = bytes <= STEP_BYTES / 2
-            || self.acquire_memory(bytes).map(|permit| result.permits.push(permit)).is_some();
-        result.replies.push(if fits { reply } else { fallback() });
     }
 
     /// Applies `commands` to a key with one put, retrying while the node is overloaded.
@@ -270,8 +346,7 @@ impl Executor<'_> {
     }
 
     async fn read(&self, key: &Key) -> Result<Option<Entry>, RequestError> {
-        let found =
-            requests::read(&self.server.handle, ClientGet::new(key.clone(), self.read_options(key))).await?;
+        let found = self.get(key).await?;
         Ok(found.object.siblings().iter().find_map(|(_, sibling)| {
             let content = sibling.content.as_ref()?;
             Some(Entry {
@@ -280,6 +355,20 @@ impl Executor<'_> {
                 bytes: content.as_bytes().len(),
             })
         }))
+    }
+
+    /// Reads a key with one get, retrying while the node or the replicas are overloaded.
+    async fn get(&self, key: &Key) -> Result<gramme_api::GetResult, RequestError> {
+        let mut tries = 1..=MAX_BUSY_RETRIES;
+        loop {
+            let get = ClientGet::new(key.clone(), self.read_options(key));
+            match (requests::read(&self.server.handle, get).await, tries.next()) {
+                (Err(RequestError::Get(error)), Some(nth)) if error.is_overload() => {
+                    Box::pin(tokio::time::sleep(BUSY_BACKOFF_STEP * nth)).await;
+                }
+                (outcome, _) => return outcome,
+            }
+        }
     }
 
     fn read_options(&self, key: &Key) -> GetOptions {
@@ -297,11 +386,10 @@ impl Executor<'_> {
         batch: &KeyBatch,
         outcome: Result<KeyBatchResult, RequestError>,
     ) -> Vec<Reply> {
-        let KeyBatchResult { replies, permits, context } = match outcome {
+        let KeyBatchResult { replies, context, .. } = match outcome {
             Ok(result) => result,
             Err(failed) => return vec![self.fail(&batch.key, &failed); batch.positions.len()],
         };
-        self.permits.extend(permits);
         if !context.is_empty() {
             self.has_written = true;
             if self.recent_writes.len() == MAX_RECENT_WRITES {

@@ -129,9 +129,11 @@ pub(crate) fn discard(args: &mut Args<'_>) -> Outcome<Plan> {
 pub(crate) fn watch(args: &mut Args<'_>) -> Outcome<Plan> {
     Err(match args.session.state.multi {
         Some(_) => error("WATCH inside MULTI is not allowed"),
-        None => {
-            unsupported("watch", "no node can exclude concurrent writes. Use INCR, HSET or SADD, which merge")
-        }
+        None => unsupported(
+            args.session,
+            "watch",
+            "no node can exclude concurrent writes. Use INCR, HSET or SADD, which merge",
+        ),
     })
 }
 
@@ -141,7 +143,7 @@ pub(crate) fn subscribe(args: &mut Args<'_>, is_subscribe: bool) -> Outcome<Plan
     if args.arguments.len() > 0
         || channel.as_ref().is_some_and(|name| !name.ends_with(STACKEXCHANGE_CHANNEL.as_bytes()))
     {
-        return Err(unsupported(args.name, PUBSUB_REASON));
+        return Err(unsupported(args.session, args.name, PUBSUB_REASON));
     }
     args.session.state.is_subscribed = is_subscribe;
     Ok(Reply::Push(vec![Reply::bulk(args.name), channel.into(), is_subscribe.into()]).into())

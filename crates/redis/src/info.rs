@@ -5,13 +5,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use gramme_config::time::unix_time;
 use gramme_resp::{Pattern, Reply};
+use gramme_runtime::metrics::Rejection;
 
 use crate::args::Args;
 use crate::error::{Outcome, error, syntax};
 use crate::plan::Plan;
 use crate::session::Session;
+use crate::unsupported::unsupported;
 
 /// The Redis version that the server reports and whose replies it imitates.
 pub(crate) const VERSION: &str = "7.2.0";
@@ -26,7 +27,7 @@ pub(crate) fn info(args: &mut Args<'_>) -> Outcome<Plan> {
 }
 
 /// Returns the name of each `INFO` section with its space-separated fields.
-fn sections(Session { server, local_addr, .. }: &Session) -> [(&'static str, String); 8] {
+fn sections(Session { server, local_addr, .. }: &Session) -> [(&'static str, String); 9] {
     let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
     let [connections, commands, hits, misses] =
         [&server.connections, &server.commands, &server.hits, &server.misses].map(load);
@@ -38,6 +39,10 @@ fn sections(Session { server, local_addr, .. }: &Session) -> [(&'static str, Str
     let members = server.handle.shared.members();
     // The listener also holds a reference to the server.
     let clients = Arc::strong_count(server) - 1;
+    let max_clients = server.handle.shared.connections.limit();
+    let [rejected, evicted, slow] = [Rejection::MaxConnections, Rejection::Evicted, Rejection::SlowClient]
+        .map(|reason| server.handle.shared.rejections.count(reason));
+    let evicted = evicted + slow;
     [
         (
             "Server",
@@ -46,7 +51,7 @@ fn sections(Session { server, local_addr, .. }: &Session) -> [(&'static str, Str
                  process_id:{process}"
             ),
         ),
-        ("Clients", format!("connected_clients:{clients} blocked_clients:0")),
+        ("Clients", format!("connected_clients:{clients} maxclients:{max_clients} blocked_clients:0")),
         (
             "Memory",
             format!(
@@ -58,10 +63,11 @@ fn sections(Session { server, local_addr, .. }: &Session) -> [(&'static str, Str
             "Stats",
             format!(
                 "total_connections_received:{connections} total_commands_processed:{commands} keyspace_hits:{hits} \
-                 keyspace_misses:{misses} evicted_keys:0"
+                 keyspace_misses:{misses} evicted_keys:0 rejected_connections:{rejected} evicted_clients:{evicted}"
             ),
         ),
         ("Replication", "role:master connected_slaves:0".to_owned()),
+        ("Unsupported", server.unsupported.info_fields()),
         ("Cluster", "cluster_enabled:0".to_owned()),
         (
             "Gramme",
@@ -74,17 +80,19 @@ pub(crate) fn config(args: &mut Args<'_>) -> Outcome<Plan> {
     let word = args.word().ok_or_else(syntax)?;
     match (&*word.lower, args.arguments.len()) {
         ("get", 1..=64) => {}
-        ("set", _) => return Err(error("CONFIG SET is not supported: see gramme.toml")),
+        ("set", _) => return Err(unsupported(args.session, "config|set", "settings are in gramme.toml")),
         _ => return Err(args.bad_subcommand(&word, &["get"])),
     }
     let patterns = args.arguments.by_ref().map(|pattern| Pattern::new(pattern.to_ascii_lowercase().into()));
     let patterns: Vec<Pattern> = patterns.collect::<Result<_, _>>().map_err(error)?;
     let max_bulk_len = args.session.server.handle.shared.max_value_bytes.to_string();
+    let max_clients = args.session.server.handle.shared.connections.limit().to_string();
     let all = [
         ("save", ""),
         ("appendonly", "yes"),
         ("timeout", "0"),
         ("databases", "16"),
+        ("maxclients", &max_clients),
         ("maxmemory", "0"),
         ("maxmemory-policy", "noeviction"),
         ("replica-read-only", "no"),
@@ -97,8 +105,8 @@ pub(crate) fn config(args: &mut Args<'_>) -> Outcome<Plan> {
         .into())
 }
 
-pub(crate) fn time(_: &mut Args<'_>) -> Outcome<Plan> {
-    let now = unix_time();
+pub(crate) fn time(args: &mut Args<'_>) -> Outcome<Plan> {
+    let now = args.session.server.handle.shared.clock.unix_time();
     Ok(Reply::Array(
         [now.as_secs(), now.subsec_micros().into()].map(|part| Reply::bulk(part.to_string())).into(),
     )

@@ -2,10 +2,10 @@
 
 use gramme_api::Role;
 use gramme_config::config::AUDIT_TARGET;
-use gramme_config::time::unix_time;
 use gramme_object::{Command, Expiry};
 use gramme_resp::Reply;
 use gramme_runtime::access::Permission;
+use gramme_runtime::clock::ClusterClock;
 
 use crate::args::Args;
 use crate::error::{Outcome, error, from_auth_error, syntax};
@@ -32,15 +32,16 @@ impl ExpiryUnit {
     }
 
     /// Returns the time that a Redis expiry argument is relative to, as Unix time in milliseconds.
-    fn origin(self) -> i64 {
-        if self.is_absolute { 0 } else { unix_time().as_millis() as i64 }
+    fn origin(self, clock: &ClusterClock) -> i64 {
+        if self.is_absolute { 0 } else { clock.unix_time().as_millis() as i64 }
     }
 }
 
 /// Parses an expiry argument in `unit`, which must be at least `min` milliseconds.
 pub(crate) fn expiry(args: &mut Args<'_>, unit: ExpiryUnit, min: i64) -> Outcome<Expiry> {
     let millis = args.integer()?.checked_mul(unit.millis);
-    let millis = millis.filter(|millis| *millis >= min && millis.checked_add(unit.origin()).is_some());
+    let origin = unit.origin(&args.session.server.handle.shared.clock);
+    let millis = millis.filter(|millis| *millis >= min && millis.checked_add(origin).is_some());
     let millis =
         millis.ok_or_else(|| error(format_args!("invalid expire time in '{}' command", args.name)))?;
     Ok(if unit.is_absolute { Expiry::At } else { Expiry::After }(millis.max(0) as u64))
@@ -77,10 +78,11 @@ pub(crate) fn persist(args: &mut Args<'_>) -> Outcome<Plan> {
 }
 
 pub(crate) fn ttl(args: &mut Args<'_>, unit: ExpiryUnit) -> Outcome<Plan> {
+    let clock = args.session.server.handle.shared.clock.clone();
     let rounded =
-        move |expires: u64| ((expires as i64 - unit.origin()).max(0) + unit.millis / 2) / unit.millis;
+        move |expires: u64| ((expires as i64 - unit.origin(&clock)).max(0) + unit.millis / 2) / unit.millis;
     Ok(Plan::read(args.key()?, move |entry| {
-        Ok(Reply::Integer(entry.map_or(-2, |entry| entry.expires.map_or(-1, rounded))))
+        Ok(Reply::Integer(entry.map_or(-2, |entry| entry.expires.map_or(-1, &rounded))))
     }))
 }
 

@@ -15,7 +15,7 @@ use gramme_ring::{KeyHash, Partitioner};
 use gramme_runtime::driver::ClientId;
 use gramme_runtime::requests;
 
-use crate::error::{Outcome, error, from_request_error, out_of_memory, try_again};
+use crate::error::{Outcome, from_request_error, try_again};
 use crate::executor::Executor;
 use crate::plan;
 use crate::plan::{Action, BarrierCommand, ScanOptions, Step};
@@ -41,8 +41,7 @@ impl Executor<'_> {
             BarrierCommand::Keys(bucket, pattern) => {
                 let (mut pages, mut names) = (self.list(Some(bucket), 0)?, Vec::new());
                 while let Some(keys) = self.page(&mut pages).await? {
-                    names
-                        .extend(self.names(&keys, &pattern).ok_or_else(|| error("too many keys: use SCAN"))?);
+                    names.extend(self.names(&keys, &pattern).await?);
                 }
                 Ok(Reply::Array(names))
             }
@@ -83,7 +82,7 @@ impl Executor<'_> {
         if let Some(wanted) = options.type_filter {
             keys = self.filter_by_type(keys, &wanted).await?;
         }
-        let names = self.names(&keys, &Pattern::ANY).ok_or_else(out_of_memory)?;
+        let names = self.names(&keys, &Pattern::ANY).await?;
         Ok(Reply::Array(vec![Reply::bulk(next.unwrap_or(0).to_string()), Reply::Array(names)]))
     }
 
@@ -119,11 +118,12 @@ impl Executor<'_> {
         Ok(Some(page.keys))
     }
 
-    /// Returns the names of the keys that match `pattern`, or `None` if there is no memory for the reply.
-    fn names(&mut self, keys: &[Key], pattern: &Pattern) -> Option<Vec<Reply>> {
+    /// Returns the names of the keys that match `pattern`, and reserves memory for them.
+    async fn names(&mut self, keys: &[Key], pattern: &Pattern) -> Outcome<Vec<Reply>> {
         let names = keys.iter().map(Key::key).filter(|name| pattern.matches(name));
         let names: Vec<Reply> = names.map(|name| Reply::bulk(name.to_vec())).collect();
-        self.permits.push(self.acquire_memory(names.iter().map(Reply::size).sum())?);
-        Some(names)
+        let bytes = names.iter().map(Reply::size).sum();
+        self.reserve_memory(bytes).await?;
+        Ok(names)
     }
 }

@@ -67,7 +67,8 @@ pub(crate) struct Entry {
     pub(crate) bytes: usize,
 }
 
-pub(crate) type Query = Box<dyn FnOnce(Option<&Entry>) -> Outcome + Send>;
+/// A function that computes the reply to a read. It runs again if there was no memory for the reply.
+pub(crate) type Query = Box<dyn Fn(Option<&Entry>) -> Outcome + Send>;
 pub(crate) type Render = fn(Result<gramme_object::Reply, CommandError>) -> Reply;
 
 #[derive(Clone, Copy)]
@@ -78,7 +79,7 @@ pub(crate) enum Fold {
 }
 
 impl Plan {
-    pub(crate) fn read(key: Key, query: impl FnOnce(Option<&Entry>) -> Outcome + Send + 'static) -> Self {
+    pub(crate) fn read(key: Key, query: impl Fn(Option<&Entry>) -> Outcome + Send + 'static) -> Self {
         Self::Steps(vec![Step::new(key, Action::Read(Box::new(query)))], Fold::First)
     }
 

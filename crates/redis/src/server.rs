@@ -8,6 +8,8 @@ use gramme_runtime::driver::Handle;
 use gramme_runtime::metrics::Interface;
 use tokio::sync::Semaphore;
 
+use crate::unsupported::UnsupportedCounts;
+
 /// The node handle, limits and statistics shared by all Redis connections of a node.
 pub struct Server {
     pub(crate) handle: Handle,
@@ -18,9 +20,7 @@ pub struct Server {
     pub(crate) permits: Semaphore,
     /// The maximum number of gets and puts that one Redis connection runs concurrently.
     pub(crate) max_permits_per_connection: usize,
-    /// The maximum size of one memory reservation by a Redis connection, in bytes, needed because an unused
-    /// memory pool grants any amount.
-    pub(crate) max_permit_bytes: u64,
+    pub(crate) unsupported: UnsupportedCounts,
     pub(crate) started_at: Instant,
     pub(crate) run_id: u128,
     /// The number of connections accepted since the server started.
@@ -36,11 +36,11 @@ impl Server {
     pub fn new(handle: Handle, config: &Config) -> Self {
         let permits = config.max_concurrent_requests.div_ceil(4);
         Self {
-            max_permit_bytes: (handle.shared.memory_pool.total() / 4).max(4 * config.max_value_bytes as u64),
             handle: handle.with_interface(Interface::Redis),
             is_insecure: config.insecure_redis,
             permits: Semaphore::new(permits),
             max_permits_per_connection: permits.div_ceil(8).min(128),
+            unsupported: UnsupportedCounts::default(),
             started_at: Instant::now(),
             run_id: rand::random(),
             connections: AtomicU64::new(0),

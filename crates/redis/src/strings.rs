@@ -8,6 +8,7 @@ use crate::args::Args;
 use crate::error::{Outcome, error, syntax, wrong_type};
 use crate::keys::{ExpiryUnit, expiry};
 use crate::plan::{Action, Entry, Fold, Plan, as_ok, passthrough};
+use crate::unsupported::unsupported;
 
 fn string(entry: Option<&Entry>) -> Outcome<Option<Bytes>> {
     match entry.map(|entry| &entry.value) {
@@ -56,6 +57,10 @@ pub(crate) fn set(args: &mut Args<'_>) -> Outcome<Plan> {
             ("keepttl", _) if new_expiry == Some(Expiry::BucketDefault) => new_expiry = None,
             (_, Some(unit)) if new_expiry == Some(Expiry::BucketDefault) => {
                 new_expiry = Some(expiry(args, unit, 1)?);
+            }
+            ("ifeq" | "ifne" | "ifdeq" | "ifdne", _) => {
+                let name = format!("set|{}", word.lower);
+                return Err(unsupported(args.session, &name, "no node can exclude concurrent writes"));
             }
             _ => return Err(syntax()),
         }

@@ -129,9 +129,10 @@ impl CommandSpec {
         COMMANDS.iter().find(|spec| spec.0.as_bytes().eq_ignore_ascii_case(name))
     }
 
-    /// Looks up the command of a request, and checks its arity.
-    fn lookup(words: &[Bytes]) -> Outcome<&'static Self> {
-        let spec = Self::by_name(&words[0]).ok_or_else(|| unknown_command(words))?;
+    /// Looks up the command of a request, and checks its arity. `unknown` returns the error for a command that
+    /// is not in the table.
+    fn lookup(words: &[Bytes], unknown: impl FnOnce() -> Reply) -> Outcome<&'static Self> {
+        let spec = Self::by_name(&words[0]).ok_or_else(unknown)?;
         let min_words = usize::from(spec.1.unsigned_abs());
         if words.len() == min_words || spec.1 < 0 && words.len() > min_words {
             Ok(spec)
@@ -142,7 +143,8 @@ impl CommandSpec {
 
     /// Looks up the command of a request, and checks its arity and the session's permission to run it.
     pub(crate) fn lookup_authorized(session: &mut Session, words: &[Bytes]) -> Outcome<&'static Self> {
-        let (spec, bucket) = (Self::lookup(words)?, Some(session.bucket().as_bytes()));
+        let spec = Self::lookup(words, || unknown_command(session, words))?;
+        let bucket = Some(session.bucket().as_bytes());
         let permission = match spec.2 {
             Public => return Ok(spec),
             Authenticated => Permission::Cluster(Role::Read),
@@ -204,13 +206,15 @@ fn command(args: &mut Args<'_>) -> Outcome<Plan> {
         ("count", 0) => COMMANDS.len().into(),
         ("list", 0) => Reply::Array(COMMANDS.iter().map(|spec| Reply::bulk(spec.0)).collect()),
         ("docs", _) => Reply::Map(Vec::new()),
-        ("getkeys", 1..) => match CommandSpec::lookup(&words)?.flag_and_keys().1 {
-            NONE => error("The command has no key arguments"),
-            [_, last, step] => {
-                let last = usize::try_from(last).unwrap_or(words.len() - 1);
-                Reply::Array(bulks(words[1..=last].iter().step_by(step as usize)))
+        ("getkeys", 1..) => {
+            match CommandSpec::lookup(&words, || error("Invalid command specified"))?.flag_and_keys().1 {
+                NONE => error("The command has no key arguments"),
+                [_, last, step] => {
+                    let last = usize::try_from(last).unwrap_or(words.len() - 1);
+                    Reply::Array(bulks(words[1..=last].iter().step_by(step as usize)))
+                }
             }
-        },
+        }
         _ => args.bad_subcommand(&word.ok_or_else(syntax)?, &["info", "count", "list", "docs", "getkeys"]),
     }))
 }

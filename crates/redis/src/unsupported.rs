@@ -1,20 +1,32 @@
 //! Errors for Redis commands that Gramme does not support.
 //!
-//! Each error gives the reason, so that users do not search for a setting that enables the command.
+//! Each error gives the reason, so that users do not search for a setting that enables the command. Some
+//! applications ignore errors, so the node also counts each command by name and logs its first use.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use gramme_api::Role;
 use gramme_resp::Reply;
+use gramme_runtime::access::Permission;
 
 use crate::error::{coded, error, escape_truncated};
+use crate::session::Session;
+
+/// The number of counted names beyond which unknown commands are counted as `other`.
+const MAX_COUNTED_NAMES: usize = 128;
+/// The maximum length of an unknown command's name that is counted separately, in bytes.
+const MAX_COUNTED_NAME_BYTES: usize = 32;
 
 pub(crate) const PUBSUB_REASON: &str = "nodes replicate keys, but do not relay messages";
 
-const UNSUPPORTED_COMMANDS: [(&str, &str); 8] = [
+const UNSUPPORTED_COMMANDS: [(&str, &str); 10] = [
     (
         "lists and streams need a total order, and there is no leader to define one",
         "blmove blmpop blpop brpop brpoplpush lindex linsert llen lmove lmpop lpop lpos lpush lpushx lrange lrem lset ltrim rpop \
          rpoplpush rpush rpushx sort sort_ro xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup \
-         xrevrange xsetid xtrim",
+         xrevrange xsetid xtrim xackdel xdelex",
     ),
     (
         "the only CRDT types are strings, counters, hashes and sets",
@@ -22,19 +34,25 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 8] = [
          georadiusbymember geosearch geosearchstore getbit pfadd pfcount pfmerge zadd zcard zcount zdiff zdiffstore zincrby zinter \
          zintercard zinterstore zlexcount zmpop zmscore zpopmax zpopmin zrandmember zrange zrangebylex zrangebyscore zrangestore \
          zrank zrem zremrangebylex zremrangebyrank zremrangebyscore zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan \
-         zscore zunion zunionstore",
+         zscore zunion zunionstore georadius_ro georadiusbymember_ro pfdebug pfselftest",
     ),
     (
         "scripts assume that there are no concurrent writes, which no node can guarantee",
-        "eval eval_ro fcall fcall_ro function script",
+        "eval eval_ro evalsha evalsha_ro fcall fcall_ro function script",
     ),
     (
         "concurrent execution on two nodes could silently lose or duplicate data",
-        "append copy hincrbyfloat incrbyfloat move msetnx renamenx sdiffstore setbit setrange sinterstore smove spop sunionstore swapdb",
+        "append copy delex delifeq hgetdel hincrbyfloat incrbyfloat move msetnx renamenx sdiffstore setbit setrange \
+         sinterstore smove spop sunionstore swapdb",
     ),
     (
+        "only a whole key can expire",
+        "hexpire hexpireat hexpiretime hgetex hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl",
+    ),
+    ("use one SET for each key", "msetex"),
+    (
         "read the keys and compute the result in the application",
-        "hrandfield lcs randomkey sdiff sinter sintercard sunion",
+        "digest hrandfield lcs randomkey sdiff sinter sintercard sunion",
     ),
     (PUBSUB_REASON, "psubscribe publish pubsub punsubscribe spublish ssubscribe sunsubscribe"),
     (
@@ -44,30 +62,101 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 8] = [
     (
         "use the `gramme` command to administer the cluster",
         "acl bgrewriteaof bgsave debug dump failover lastsave latency memory migrate module monitor object psync replconf \
-         replicaof restore save shutdown slaveof slowlog sync",
+         lolwut replicaof restore restore-asking save shutdown slaveof slowlog sync",
     ),
 ];
 
-pub(crate) fn unsupported(name: &str, reason: &str) -> Reply {
-    error(format_args!("'{name}' is not supported by Gramme: {reason} (docs/redis-clients.md)"))
+/// The number of calls of each unsupported or unknown command.
+#[derive(Default)]
+pub(crate) struct UnsupportedCounts(Mutex<BTreeMap<String, u64>>);
+
+impl UnsupportedCounts {
+    /// Counts a call. Returns the name under which it was counted, and whether it was the first such call.
+    ///
+    /// Unless `is_known` is set, a client chose the name. Such names must not be able to break the format of
+    /// the metrics or to create any number of time series.
+    fn record(&self, name: &str, is_known: bool) -> (String, bool) {
+        let mut counts = self.lock();
+        let is_plain = (1..=MAX_COUNTED_NAME_BYTES).contains(&name.len())
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-|".contains(&byte));
+        let is_separate =
+            is_known || is_plain && (counts.len() < MAX_COUNTED_NAMES || counts.contains_key(name));
+        let name = if is_separate { name } else { "other" };
+        let count = counts.entry(name.to_owned()).or_default();
+        *count += 1;
+        (name.to_owned(), *count == 1)
+    }
+
+    /// Returns the space-separated fields of the `INFO` section.
+    pub(crate) fn info_fields(&self) -> String {
+        let counts = self.lock();
+        let total = format!("total_unsupported_commands:{}", counts.values().sum::<u64>());
+        counts
+            .iter()
+            .fold(total, |fields, (name, calls)| format!("{fields} unsupported_{name}:calls={calls}"))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
-/// Returns the error reply for an unknown or unsupported command.
-pub(crate) fn unknown_command(words: &[Bytes]) -> Reply {
+/// Counts a call of an unsupported command, and logs it if it is the first. `is_known` is `false` if the name
+/// can be any text.
+pub(crate) fn count_unsupported(session: &Session, name: &str, is_known: bool) {
+    // Otherwise, a port scanner could use up the names.
+    if session.authorize(Permission::Cluster(Role::Read)).is_err() {
+        return;
+    }
+    let (command, is_first) = session.server.unsupported.record(name, is_known);
+    if is_first {
+        let (peer, user) = (session.peer, session.user());
+        tracing::warn!(%command, %peer, user, "a client sent an unsupported Redis command; later calls are only counted");
+    }
+    session.server.handle.shared.metrics.record_unsupported_command(command);
+}
+
+/// Counts a call of an unsupported command, and returns its error. `name` may include a subcommand or an option
+/// after a `|`.
+pub(crate) fn unsupported(session: &Session, name: &str, reason: &str) -> Reply {
+    count_unsupported(session, name, true);
+    coded(
+        "UNSUPPORTED",
+        format_args!("'{name}' is not supported by Gramme: {reason} (docs/redis-clients.md)"),
+    )
+}
+
+/// Counts a call of an unknown or unsupported command, and returns its error.
+pub(crate) fn unknown_command(session: &Session, words: &[Bytes]) -> Reply {
     let original = escape_truncated(&words[0]).to_string();
     let name = original.to_ascii_lowercase();
     let known = UNSUPPORTED_COMMANDS.iter().find(|(_, names)| names.split(' ').any(|known| known == name));
-    match (&*name, known) {
-        (_, Some((reason, _))) => unsupported(&name, reason),
-        // Clients recognize these two errors by their text.
-        ("cluster" | "readonly" | "readwrite" | "asking", _) => {
-            error("This instance has cluster support disabled")
+    if let Some((reason, _)) = known {
+        return unsupported(session, &name, reason);
+    }
+    count_unsupported(session, &name, false);
+    // Clients recognize these two errors by their text.
+    if matches!(&*name, "cluster" | "readonly" | "readwrite" | "asking") {
+        return error("This instance has cluster support disabled");
+    }
+    let first: String =
+        words[1..].iter().take(8).map(|word| format!("'{}' ", escape_truncated(word))).collect();
+    error(format_args!("unknown command '{original}', with args beginning with: {first}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counted_names_are_bounded_and_plain() {
+        let counts = UnsupportedCounts::default();
+        assert_eq!(counts.record("a\"b", false), ("other".to_owned(), true));
+        for number in 0..1_000 {
+            counts.record(&format!("c{number}"), false);
         }
-        ("evalsha" | "evalsha_ro", _) => coded("NOSCRIPT", "No matching script. Please use EVAL."),
-        _ => {
-            let first: String =
-                words[1..].iter().take(8).map(|word| format!("'{}' ", escape_truncated(word))).collect();
-            error(format_args!("unknown command '{original}', with args beginning with: {first}"))
-        }
+        assert_eq!(counts.lock().len(), MAX_COUNTED_NAMES);
+        assert_eq!(counts.record("c0", false), ("c0".to_owned(), false));
+        assert_eq!(counts.record("eval", true), ("eval".to_owned(), true));
     }
 }

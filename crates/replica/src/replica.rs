@@ -140,6 +140,13 @@ impl Replica {
         Stats { scrubs, disk_latency_p99_us: slowest.unwrap_or_default(), ..all }
     }
 
+    /// Returns the number of milliseconds to add to this node's clock to get the cluster's time. This is 0
+    /// unless the clock is skewed against most other nodes.
+    #[must_use]
+    pub fn clock_correction_ms(&self, now: Now) -> i64 {
+        self.read().cluster.clock.now_ms(now).wrapping_sub(now.wall_clock_us / 1_000).cast_signed()
+    }
+
     /// Returns this node's ID.
     #[must_use]
     pub const fn id(&self) -> NodeId {

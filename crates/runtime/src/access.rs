@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use gramme_api::{Role, User, Users};
-use gramme_config::time::unix_time;
+
+use crate::clock::ClusterClock;
 
 /// The delay before a denied request receives its error, which slows down guessing of secrets and flooding of
 /// the log.
@@ -60,12 +61,13 @@ pub enum AuthError {
 pub struct Authorizer {
     by_digest: HashMap<[u8; 32], (String, User)>,
     is_auth_enabled: bool,
+    clock: ClusterClock,
 }
 
 impl Authorizer {
-    pub(crate) fn new(Users { users, auth_enabled: is_auth_enabled }: Users) -> Self {
+    pub(crate) fn new(Users { users, auth_enabled: is_auth_enabled }: Users, clock: ClusterClock) -> Self {
         let by_digest = users.into_iter().map(|(name, entry)| (entry.secret_hash, (name, entry))).collect();
-        Self { by_digest, is_auth_enabled }
+        Self { by_digest, is_auth_enabled, clock }
     }
 
     /// Checks that the secret with the [hash](gramme_api::hash_secret) `digest` grants `permission`.
@@ -85,7 +87,8 @@ impl Authorizer {
         }
         // The timing of a lookup by hash reveals nothing about the secret.
         let digest = digest.ok_or(AuthError::NoSecret)?;
-        let is_valid = |entry: &User| entry.expires_at == 0 || unix_time().as_secs() < entry.expires_at;
+        let is_valid =
+            |entry: &User| entry.expires_at == 0 || self.clock.unix_time().as_secs() < entry.expires_at;
         let (user, entry) = self
             .by_digest
             .get(&digest)
@@ -106,7 +109,7 @@ impl Authorizer {
 
     /// Returns the number of seconds until the next expiry of a valid user secret, if any.
     pub fn next_expiry_secs(&self) -> Option<u64> {
-        let now = unix_time().as_secs();
+        let now = self.clock.unix_time().as_secs();
         self.by_digest
             .values()
             .filter_map(|(_, entry)| entry.expires_at.checked_sub(now))
@@ -148,6 +151,18 @@ mod tests {
     }
 
     #[test]
+    fn secret_expires_by_cluster_time() {
+        let clock = ClusterClock::default();
+        let user = make_user("s", Role::Read, &[], clock.unix_time().as_secs() + 3_600);
+        let users = Users { users: [("app".to_owned(), user)].into(), auth_enabled: true };
+        let users = Authorizer::new(users, clock.clone());
+        let authorize = || users.authorize(Some(hash_secret("s")), Permission::Cluster(Role::Read), true);
+        assert_eq!(authorize(), Ok(Some("app")));
+        clock.set_correction_ms(7_200_000);
+        assert_eq!(authorize(), Err(AuthError::WrongSecret));
+    }
+
+    #[test]
     fn user_is_limited_to_role_and_buckets() {
         let entries = [
             ("root", make_user("r", Role::Admin, &[], 0)),
@@ -155,7 +170,7 @@ mod tests {
             ("old", make_user("o", Role::Admin, &[], 1)),
         ];
         let users = entries.map(|(name, entry)| (name.to_owned(), entry)).into();
-        let users = Authorizer::new(Users { users, auth_enabled: true });
+        let users = Authorizer::new(Users { users, auth_enabled: true }, ClusterClock::default());
         let authorize =
             |secret: Option<&str>, permission| users.authorize(secret.map(hash_secret), permission, true);
         assert_eq!(authorize(Some("r"), Permission::Cluster(Role::Admin)), Ok(Some("root")));

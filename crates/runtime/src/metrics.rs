@@ -2,10 +2,12 @@
 
 mod interface;
 mod process;
+mod rejections;
 mod render;
 mod requests;
 
 pub use interface::{ConnectionCounts, Interface};
 pub use process::resident_bytes;
+pub use rejections::{Rejection, Rejections};
 pub use render::{CONTENT_TYPE, render, to_json};
 pub use requests::{Metrics, Operation};

@@ -15,10 +15,11 @@ use gramme_config::files::{create_private_dir, write_private};
 use gramme_config::joining::client;
 use gramme_config::network_partition::{DEV_PARENT_ENV, NetworkPartition};
 use gramme_runtime::driver::{self, ExitReason};
-use gramme_runtime::interfaces::connections::{Connections, max_connections, raise_fd_limit};
+use gramme_runtime::interfaces::connections::raise_fd_limit;
 use gramme_runtime::interfaces::sockets;
 use gramme_runtime::interfaces::threads::ClientThreads;
 use gramme_runtime::join_server;
+use gramme_runtime::metrics::Rejection;
 use gramme_runtime::node_info::NodeInfo;
 use gramme_storage::{EngineError, OpenError, Options, Store};
 use gramme_transport::{Endpoint, TlsServer};
@@ -136,6 +137,8 @@ impl Server {
                 _ = poll_timer.tick() => {
                     let shared = Arc::clone(&driver.handle.shared);
                     shared.history.record(Instant::now(), &shared.stats().replica);
+                    let rejected = driver.endpoint.take_rejected_clients();
+                    shared.rejections.record_many(Rejection::MaxConnections, rejected, &"native");
                     // This thread only accepts connections, so check that the client threads are responsive
                     // too.
                     let threads = Arc::clone(&threads);
@@ -235,9 +238,8 @@ fn listen(
 ) -> anyhow::Result<JoinSet<()>> {
     let (listener, mut serving) = (sockets::bind("http_addr", config.http_addr)?, JoinSet::new());
     let (handle, shared) = (driver.handle.clone(), &driver.handle.shared);
-    let connections =
-        Connections::new(max_connections(shared.memory_pool.total()), Arc::clone(&shared.open_connections));
-    let clients = (connections, Arc::clone(threads));
+    driver.endpoint.set_max_clients(shared.connections.limit());
+    let clients = (Arc::clone(&shared.connections), Arc::clone(threads));
     let stopped = |mut stop: watch::Receiver<()>| async move { stop.changed().await.unwrap_or(()) };
     if let Some(address) = config.redis_addr {
         let (listener, tls) =

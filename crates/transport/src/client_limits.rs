@@ -7,6 +7,7 @@
 //! always fits ([`crate::send_buffer`]).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -43,7 +44,11 @@ fn kibibytes(bytes: usize) -> u32 {
 /// The connection and memory limits shared by all client connections of an endpoint.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientLimits {
+    /// One permit is taken for each open connection. The limit is `max_connections`, which can change.
     connections: Arc<Semaphore>,
+    pub(crate) max_connections: Arc<AtomicUsize>,
+    /// The number of rejected connections that have not been reported yet.
+    pub(crate) rejected: Arc<AtomicU64>,
     /// The memory pool for frames that are queued for sending.
     pub(crate) send_memory: ByteSemaphore,
     /// The memory pool for large frames that are being received.
@@ -52,9 +57,10 @@ pub(crate) struct ClientLimits {
 
 impl ClientLimits {
     pub(crate) fn new() -> Self {
-        let connections = Arc::new(Semaphore::new(MAX_CLIENTS));
         Self {
-            connections,
+            connections: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
+            max_connections: Arc::new(AtomicUsize::new(MAX_CLIENTS)),
+            rejected: Arc::default(),
             send_memory: ByteSemaphore::new(CLIENT_SEND_MEMORY_BYTES),
             recv_memory: ByteSemaphore::new(CLIENT_RECV_MEMORY_BYTES),
         }
@@ -62,6 +68,27 @@ impl ClientLimits {
 
     /// Acquires a permit for one more client connection. Returns `None` if the connection limit is reached.
     pub(crate) fn try_acquire_connection(&self) -> Option<BytePermit> {
-        Arc::clone(&self.connections).try_acquire_owned().ok()
+        let permit = Arc::clone(&self.connections).try_acquire_owned().ok()?;
+        let open = Semaphore::MAX_PERMITS - self.connections.available_permits();
+        if open > self.max_connections.load(Ordering::Relaxed) {
+            self.rejected.fetch_add(1, Ordering::Relaxed);
+            return None;
+        }
+        Some(permit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_beyond_limit_are_rejected_and_counted() {
+        let limits = ClientLimits::new();
+        limits.max_connections.store(3, Ordering::Relaxed);
+        let mut permits: Vec<_> = std::iter::from_fn(|| limits.try_acquire_connection()).collect();
+        assert_eq!((permits.len(), limits.rejected.load(Ordering::Relaxed)), (3, 1));
+        permits.truncate(2);
+        assert!(limits.try_acquire_connection().is_some());
     }
 }

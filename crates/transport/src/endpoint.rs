@@ -173,6 +173,19 @@ impl Endpoint {
         Ok(())
     }
 
+    /// Sets the maximum number of client connections, which is 10,000 by default. Existing connections are not
+    /// affected.
+    pub fn set_max_clients(&self, max: usize) {
+        self.client_limits.max_connections.store(max, Ordering::Relaxed);
+    }
+
+    /// Returns the number of client connections that were rejected because of the connection limit since the
+    /// previous call.
+    #[must_use]
+    pub fn take_rejected_clients(&self) -> u64 {
+        self.client_limits.rejected.swap(0, Ordering::Relaxed)
+    }
+
     /// Drops all outgoing datagrams to `addresses`, to simulate a network partition. Replaces the previous
     /// list.
     pub fn block(&self, addresses: Vec<SocketAddr>) {
@@ -376,9 +389,9 @@ async fn accept_connection(
     }
     let client_limits = &endpoint.client_limits;
     let Some(permit) = client_limits.try_acquire_connection() else {
-        const FULL: &str = "too many clients are connected to this node";
-        quic.close(CLOSED, FULL.as_bytes());
-        return Err(ConnectError::Failed(FULL.to_owned()));
+        quic.close(CLOSED, b"too many clients are connected to this node");
+        // The rejection is counted. Logging each one would flood the log.
+        return Ok(());
     };
     let max_frame = endpoint.max_client_frame;
     let connection = establish(quic, Side::Acceptor, peer, max_frame, Some(client_limits), sink).await?;

@@ -79,8 +79,8 @@ pub(crate) const RECV_BUFFER_BYTES: usize = crate::frame::MAX_FRAME_BYTES + (4 <
 /// `CLIENT_RECV_MEMORY_BYTES` limits the large frames received from them.
 pub(crate) const CLIENT_SEND_MEMORY_BYTES: usize = 256 << 20;
 pub(crate) const CLIENT_RECV_MEMORY_BYTES: usize = 256 << 20;
-/// The maximum number of client connections per node.
-pub(crate) const MAX_CLIENTS: usize = 4_096;
+/// The default maximum number of client connections per node.
+pub(crate) const MAX_CLIENTS: usize = 10_000;
 /// The maximum number of incoming connections waiting to be accepted.
 pub(crate) const MAX_INCOMING: usize = 256;
 pub(crate) const MAX_HANDSHAKES_PER_IP: usize = 1_024;

@@ -99,6 +99,7 @@ const TESTS: &[(&str, Test)] = &[
     ("riak", riak::run),
     ("redis-replies", redis::replies::run),
     ("redis-limits", redis::limits::run),
+    ("one-client", redis::limits::one_client),
     ("redis-network-partitions", redis::network_partitions::run),
     ("redis-own-writes", redis::network_partitions::own_writes),
     ("data-types", operations::data_types),

@@ -5,7 +5,6 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::dev::{DevCluster, wait_for};
 use super::http::HttpClient;
@@ -15,7 +14,10 @@ use super::programs::Programs;
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+    dev.kill(2)?;
+    dev.restart_with(2, &["--set", "max_connections=100"])?;
+    dev.wait_until_ready()?;
     let address = dev.node(0)["http"].as_str().context("the node has no HTTP address")?.to_owned();
     let non_reading = std::thread::spawn({
         let (http, address) =
@@ -149,11 +151,9 @@ fn non_reading_client_is_disconnected(http: &HttpClient, address: &str) -> anyho
 ///
 /// The evicted connection has sent an incomplete request.
 fn idle_connections_are_evicted(http: &HttpClient, address: &str) -> anyhow::Result<()> {
-    let files = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files })?;
     let mut half = RawConnection::open(address)?;
     half.send(b"GET /ping HT")?;
-    let idle = (0..4_100).map(|_| TcpStream::connect(address)).collect::<Result<Vec<_>, _>>()?;
+    let idle = (0..300).map(|_| TcpStream::connect(address)).collect::<Result<Vec<_>, _>>()?;
     http.get("/livez")?.assert_status(200)?;
     http.get("/metrics")?.assert_status(200)?;
     let ended = half.0.read(&mut [0]);

@@ -12,6 +12,7 @@ use gramme_wire::{ClientMessage, PeerMessage, WireError, client};
 
 use super::worker::{ControlEvent, Requester, Worker, WorkerMessage};
 use crate::interfaces::native::{self, NativeRequest};
+use crate::metrics::Rejection;
 
 impl Worker {
     /// Sends a message to a peer. Returns an `Undelivered` input for the replica if a request cannot be sent.
@@ -115,7 +116,7 @@ impl Worker {
             Kind::Request => match ClientMessage::decode(method, body) {
                 Ok(message) => self.on_client_message(connection, id, message),
                 Err(WireError::Method(method)) => {
-                    reply(connection, id, &ClientMessage::Unsupported(client::Unsupported { method }));
+                    self.reply(connection, id, &ClientMessage::Unsupported(client::Unsupported { method }));
                 }
                 Err(error) => {
                     tracing::warn!(client = ?connection.role(), %error, "undecodable message; closing the connection");
@@ -143,7 +144,10 @@ impl Worker {
                 // If the reply cannot be sent, the client retries.
                 let _ = try_reply(connection, id, &ClientMessage::RingReply(ring));
             }
-            Some(NativeRequest::Rejected(response)) => self.respond_native(connection, id, response),
+            Some(NativeRequest::TooLarge(response)) => {
+                self.shared.rejections.record(Rejection::TooLarge, &connection.remote_address());
+                self.respond_native(connection, id, response);
+            }
             None => connection.close("a reply without a request"),
         }
     }
@@ -151,7 +155,19 @@ impl Worker {
     pub(super) fn respond_native(&self, connection: &Connection, id: u64, response: Response) {
         let Some(message) = native::to_reply(self.peer_snapshot.layout.version(), response) else { return };
         if let Err(SendError::Busy | SendError::TooLarge) = try_reply(connection, id, &message) {
-            reply(connection, id, &native::without_value(message));
+            self.shared.rejections.record(Rejection::Memory, &connection.remote_address());
+            self.reply(connection, id, &native::without_value(message));
+        }
+    }
+
+    /// Sends a small reply to a native client, or closes the connection if the reply does not fit.
+    ///
+    /// A small reply always fits unless the client has stopped reading. Closing the connection signals that no
+    /// response will arrive.
+    fn reply(&self, connection: &Connection, id: u64, message: &ClientMessage) {
+        if let Err(SendError::Busy | SendError::TooLarge) = try_reply(connection, id, message) {
+            self.shared.rejections.record(Rejection::SlowClient, &connection.remote_address());
+            connection.close("the client is not reading replies");
         }
     }
 }
@@ -167,16 +183,6 @@ const fn transport_priority(wire_priority: Priority) -> gramme_transport::Priori
 fn is_expired(frame: &Frame, waited: Duration) -> bool {
     let ttl = Duration::from_micros(u64::from(frame.ttl));
     frame.kind == Kind::Request && frame.ttl > 0 && waited > ttl
-}
-
-/// Sends a small reply to a native client, or closes the connection if the reply does not fit.
-///
-/// A small reply always fits unless the client has stopped reading. Closing the connection signals that no
-/// response will arrive.
-fn reply(connection: &Connection, id: u64, message: &ClientMessage) {
-    if let Err(SendError::Busy | SendError::TooLarge) = try_reply(connection, id, message) {
-        connection.close("the client is not reading replies");
-    }
 }
 
 fn try_reply(connection: &Connection, id: u64, message: &ClientMessage) -> Result<(), SendError> {

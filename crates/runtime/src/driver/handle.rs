@@ -1,6 +1,7 @@
 //! The request handle and shared state through which other threads access the driver.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,8 +17,11 @@ use super::disk::Commits;
 use super::peers::PeerSnapshot;
 use super::request_queue::{self, QueuedRequest};
 use crate::access::Authorizer;
+use crate::clock::ClusterClock;
 use crate::history::History;
-use crate::metrics::{ConnectionCounts, Interface, Metrics};
+use crate::interfaces::connections::{Activity, Connections};
+use crate::interfaces::reservation::ClientMemory;
+use crate::metrics::{ConnectionCounts, Interface, Metrics, Rejections};
 
 /// The identity to which a client's request memory and key listings are charged: the user if authenticated,
 /// otherwise the IP address.
@@ -27,18 +31,31 @@ pub enum ClientId {
     User(Arc<str>),
 }
 
+impl fmt::Display for ClientId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Address(address) => write!(f, "{address}"),
+            Self::User(name) => f.write_str(name),
+        }
+    }
+}
+
 /// The node state that the driver, which runs the replica's event loops, shares with other threads.
 pub struct Shared {
     pub ring: RingReply,
-    pub(crate) metrics: Metrics,
+    pub metrics: Metrics,
+    pub rejections: Arc<Rejections>,
+    pub clock: ClusterClock,
     pub max_value_bytes: usize,
     /// Whether the node is running in rescue mode, in which it keeps running although it was force-removed
     /// from its cluster.
     pub is_rescue_mode: bool,
     pub stopping: AtomicBool,
     pub open_connections: Arc<ConnectionCounts>,
-    /// The memory pool for in-flight HTTP and Redis requests and responses.
-    pub memory_pool: Arc<FairPool<ClientId>>,
+    /// The open HTTP and Redis connections.
+    pub connections: Arc<Connections>,
+    /// The memory for in-flight HTTP and Redis requests and responses.
+    pub memory: Arc<ClientMemory>,
     /// The permits that limit the number of concurrent key listings.
     pub listing_pool: Arc<FairPool<ClientId>>,
     /// The expiry of the node's certificate as Unix time in seconds.
@@ -71,18 +88,30 @@ impl Shared {
         ring: RingReply,
         max_value_bytes: usize,
         memory_limit: u64,
+        max_connections: usize,
         is_rescue_mode: bool,
     ) -> Self {
         let layout = Arc::new(ring.layout.clone());
         let snapshot = PeerSnapshot { layout, nodes: BTreeMap::new(), addresses: ring.addresses.clone() };
+        let (counts, rejections) = (Arc::new(ConnectionCounts::default()), Arc::new(Rejections::default()));
+        let connections = Connections::new(max_connections, Arc::clone(&counts), Arc::clone(&rejections));
+        let memory = ClientMemory::new(
+            memory_limit,
+            max_value_bytes,
+            Arc::clone(&connections),
+            Arc::clone(&rejections),
+        );
         Self {
             ring,
             metrics: Metrics::default(),
+            rejections,
+            clock: ClusterClock::default(),
             max_value_bytes,
             is_rescue_mode,
             stopping: AtomicBool::new(false),
-            open_connections: Arc::default(),
-            memory_pool: FairPool::new(memory_limit),
+            open_connections: counts,
+            connections,
+            memory,
             listing_pool: FairPool::new(MAX_CONCURRENT_LISTINGS),
             cert_expires_at: AtomicU64::new(0),
             last_served_at: Mutex::new(std::time::Instant::now()),
@@ -203,6 +232,8 @@ pub struct Handle {
     pub shared: Arc<Shared>,
     /// The client on whose behalf requests are sent.
     pub client_id: ClientId,
+    /// The HTTP connection on which the requests arrive, if any.
+    pub connection: Option<Arc<Activity>>,
     /// The client protocol under which this handle's requests are counted in the metrics (the `interface`
     /// label). `None` for the node's own requests, whose duration is not recorded.
     interface: Option<Interface>,
@@ -210,7 +241,13 @@ pub struct Handle {
 
 impl Handle {
     pub(super) fn new(queues: RequestQueues, shared: Arc<Shared>) -> Self {
-        Self { queues, shared, client_id: ClientId::Address(Ipv4Addr::LOCALHOST.into()), interface: None }
+        Self {
+            queues,
+            shared,
+            client_id: ClientId::Address(Ipv4Addr::LOCALHOST.into()),
+            connection: None,
+            interface: None,
+        }
     }
 
     /// Returns this request handle with its requests labeled in the metrics by the given client protocol,

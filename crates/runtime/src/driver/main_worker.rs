@@ -225,6 +225,8 @@ impl MainWorker {
                 false => tracing::info!("all partitions count toward quorums again"),
             }
         }
+        let now = self.worker.now(Instant::now());
+        self.worker.shared.clock.set_correction_ms(self.worker.replica.clock_correction_ms(now));
         let is_skewed = stats.clock_skew_us > 0;
         if std::mem::replace(&mut self.has_clock_skew, is_skewed) != is_skewed {
             let seconds = stats.clock_skew_us / 1_000_000;

@@ -39,6 +39,7 @@ use super::readers::ReaderPool;
 use super::reconnect::{ConnectionManager, Target};
 use super::ring_file_writer::RingFileWriter;
 use super::worker::{ControlEvent, Inbox, Sources, WallClock, Worker, WorkerMessage};
+use crate::interfaces::connections::max_connections;
 use crate::memory::{self, MemoryBudget};
 use crate::node_info::NodeInfo;
 use crate::startup_wait;
@@ -161,9 +162,16 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
     let RingFile { ring, signing_keys } = file;
     let credentials = certificates::read(config)?;
     let node = node_id_from_cert(config, &credentials, &ring)?;
-    let budget = MemoryBudget::from_available(env.memory_bytes.unwrap_or_else(memory::available));
-    let shared =
-        Arc::new(Shared::new(ring.clone(), config.max_value_bytes, budget.http, config.is_rescue_mode));
+    let memory_bytes = env.memory_bytes.unwrap_or_else(memory::available);
+    let budget = MemoryBudget::from_available(memory_bytes);
+    let connections = max_connections(config.max_connections, memory_bytes);
+    let shared = Arc::new(Shared::new(
+        ring.clone(),
+        config.max_value_bytes,
+        budget.http,
+        connections,
+        config.is_rescue_mode,
+    ));
     let has_replicas = ring.layout.replication_factor() > 1;
     let initial_depth = Some(ring.layout.depth() - ring.layout.splits());
     // A row in the format of a later version is not corrupt.

@@ -11,6 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use gramme_api::{ClientRequest, Response};
+use gramme_object::MutationError;
+use gramme_quorum::PutError;
 use gramme_replica::Replica;
 use gramme_step::{BatchSeq, ClientRequestId, Effect, Input, Now};
 use gramme_transport::{Connection, ConnectionEvent, RecvPermit};
@@ -26,7 +28,7 @@ use super::readers::{ReadHandle, ReadJob};
 use super::request_queue::{QueuedRequest, Reply};
 use super::watchdog::{StepLabel, Watchdog};
 use crate::access::Authorizer;
-use crate::metrics::{Interface, Operation};
+use crate::metrics::{Interface, Operation, Rejection};
 
 /// The maximum number of events received from a queue in one batch.
 const RECV_BATCH_SIZE: usize = 256;
@@ -339,7 +341,7 @@ impl Worker {
         }
     }
 
-    fn now(&self, now: Instant) -> Now {
+    pub(super) fn now(&self, now: Instant) -> Now {
         Now {
             monotonic: gramme_step::Instant((now - self.started_at).as_micros() as u64),
             wall_clock_us: (self.wall_clock)(),
@@ -413,7 +415,7 @@ impl Worker {
             Effect::Fatal(reason) => self.control_events.push_back(ControlEvent::Fatal(reason)),
             // Apply this directly, because any thread may step shard 0 and an older state must not overwrite
             // a newer one.
-            Effect::Users(users) => self.shared.set_users(Authorizer::new(users)),
+            Effect::Users(users) => self.shared.set_users(Authorizer::new(users, self.shared.clock.clone())),
             Effect::Addresses { .. } | Effect::Removed { .. } | Effect::SplitBrain => {
                 self.send_to(0, WorkerMessage::Control(ControlEvent::Effect(effect)));
             }
@@ -452,6 +454,9 @@ impl ShardIoState {
         };
         if let Some(interface) = interface {
             shared.metrics.observe(interface, operation, &response, started_at.elapsed());
+            if matches!(response, Response::Put(Err(PutError::Rejected(MutationError::TooLarge { .. })))) {
+                shared.rejections.record(Rejection::TooLarge, &interface.name());
+            }
         }
         match requester {
             Requester::Local(reply) => {

@@ -1,27 +1,39 @@
-//! Limits the number of open client connections by evicting idle ones.
+//! Limits the number of open HTTP and Redis connections, and closes connections that block others.
 //!
-//! A plain limit would let the first client lock out all later clients, including health checks. A new
-//! connection is therefore always accepted. If its address then has more than a quarter of the limit, the
-//! longest-idle connection from that address is closed. Otherwise, if the limit is exceeded, the longest-idle
-//! connection of the address with the most connections is closed.
+//! Behind a load balancer, all clients have one address and often one user, so no share applies below the
+//! limit. A connection counts toward the limit once it has *authenticated*, which means that it has been
+//! authorized to use the cluster. If the limit is reached, a connection is rejected at that point, unless
+//! another client has more connections and loses one instead.
+//!
+//! A new connection is always accepted, so that health checks work and a rejected client receives an error.
+//! Unauthenticated connections can use the free part of the limit and a few spare slots. Beyond that they
+//! evict each other, and never an authenticated connection.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
-use crate::metrics::{ConnectionCounts, Interface};
+use crate::driver::ClientId;
+use crate::metrics::{ConnectionCounts, Interface, Rejection, Rejections};
 
-/// The maximum number of connections that clients may keep open.
-pub(crate) const MAX_CONNECTIONS: usize = 4_096;
 /// The size of a connection's read buffer. The headers of a request must fit in it.
 pub const READ_BUFFER_BYTES: usize = 64 << 10;
+/// The memory that a connection may use without a reservation, in bytes.
+pub const CONNECTION_BYTES: usize = 64 << 10;
+/// The number of unauthenticated connections that may be open in addition to the limit.
+const SPARE_CONNECTIONS: usize = 64;
 /// The number of file descriptors reserved for the store, peer connections and the log.
 const RESERVED_FDS: u64 = 512;
+/// The time after which a transfer that has made no progress is slow, in microseconds. Each transferred byte
+/// adds a microsecond, which corresponds to 1 MB/s.
+const TRANSFER_GRACE_US: u64 = 1_000_000;
+/// The minimum interval between two searches for slow transfers, in microseconds.
+pub(super) const SLOW_CHECK_INTERVAL_US: u64 = 100_000;
 
 /// Returns the address to which per-client limits apply: an IPv4 address unchanged, or the /64 prefix of an
 /// IPv6 address.
@@ -41,94 +53,244 @@ pub fn raise_fd_limit() {
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
 }
 
-/// Returns the client connection limit that the available file descriptors and `memory_limit` allow.
+/// Returns the `configured` connection limit, or logs and returns a lower one if there are too few file
+/// descriptors or the connections could use more than a quarter of `memory_bytes`.
 ///
 /// Some descriptors are reserved, because the process would exit if the store could not open a file.
-pub fn max_connections(memory_limit: u64) -> usize {
-    let files =
-        getrlimit(Resource::Nofile).current.map_or(u64::MAX, |files| files.saturating_sub(RESERVED_FDS));
-    MAX_CONNECTIONS.min(files.min(memory_limit / (2 * READ_BUFFER_BYTES as u64)).max(64) as usize)
+pub(crate) fn max_connections(configured: usize, memory_bytes: u64) -> usize {
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let by_files = files.saturating_sub(RESERVED_FDS + SPARE_CONNECTIONS as u64);
+    let by_memory = memory_bytes / 4 / CONNECTION_BYTES as u64;
+    let limit = (configured as u64).min(by_files.min(by_memory).max(64)) as usize;
+    if limit < configured {
+        let remedy = if by_files < by_memory {
+            "raise the hard limit on open files (`ulimit -Hn`)"
+        } else {
+            "give the node more memory"
+        };
+        tracing::warn!("lowered max_connections from {configured} to {limit}; to allow more, {remedy}");
+    }
+    limit
 }
 
-/// The registry of open HTTP and Redis connections, which enforces the connection limit by eviction.
+/// The registry of open HTTP and Redis connections, which enforces the connection limit.
 #[derive(Debug)]
 pub struct Connections {
     limit: usize,
     /// The counts of open client connections per protocol, which the `open_connections` metric reports.
     counts: Arc<ConnectionCounts>,
+    rejections: Arc<Rejections>,
     started_at: Instant,
+    /// The earliest time of the next search for slow transfers, in microseconds since `started_at`.
+    next_slow_check_us: AtomicU64,
     open: Mutex<OpenConnections>,
 }
 
 #[derive(Debug, Default)]
 struct OpenConnections {
     last_id: u64,
-    /// The open connections by ID.
-    by_id: BTreeMap<u64, Connection>,
-    /// The number of open connections from each address.
-    count_by_peer: BTreeMap<IpAddr, usize>,
+    unauthenticated: ConnectionSet,
+    authenticated: ConnectionSet,
 }
 
-#[derive(Debug)]
-struct Connection {
-    peer: IpAddr,
-    /// The time of the client connection's last read or write, in microseconds since the node started
-    /// serving.
-    last_used_us: Arc<AtomicU64>,
-    evict: Arc<Notify>,
+/// A set of connections that are grouped by client.
+#[derive(Debug, Default)]
+struct ConnectionSet {
+    client_by_id: BTreeMap<u64, ClientId>,
+    by_client: BTreeMap<ClientId, BTreeMap<u64, Arc<Activity>>>,
+}
+
+impl ConnectionSet {
+    fn len(&self) -> usize {
+        self.client_by_id.len()
+    }
+
+    fn insert(&mut self, client: ClientId, activity: Arc<Activity>) {
+        self.client_by_id.insert(activity.id, client.clone());
+        self.by_client.entry(client).or_default().insert(activity.id, activity);
+    }
+
+    fn remove(&mut self, id: u64) -> Option<Arc<Activity>> {
+        let client = self.client_by_id.remove(&id)?;
+        let own = self.by_client.get_mut(&client)?;
+        let removed = own.remove(&id);
+        if own.is_empty() {
+            self.by_client.remove(&client);
+        }
+        removed
+    }
+
+    /// Removes the longest-idle connection of the client with the most connections, if that client has more
+    /// than `threshold`. Takes time linear in the number of connections.
+    fn remove_idlest(&mut self, threshold: usize) -> Option<Arc<Activity>> {
+        let heaviest =
+            self.by_client.values().max_by_key(|own| own.len()).filter(|own| own.len() > threshold)?;
+        let id = heaviest.values().min_by_key(|activity| activity.last_used_us.load(Ordering::Relaxed))?.id;
+        self.remove(id)
+    }
 }
 
 impl Connections {
-    /// Creates an empty registry that allows at most `limit` connections and reports them to `counts`.
-    pub fn new(limit: usize, counts: Arc<ConnectionCounts>) -> Arc<Self> {
-        Arc::new(Self { limit, counts, started_at: Instant::now(), open: Mutex::default() })
+    /// Creates an empty registry that allows `limit` authenticated connections.
+    pub(crate) fn new(limit: usize, counts: Arc<ConnectionCounts>, rejections: Arc<Rejections>) -> Arc<Self> {
+        Arc::new(Self {
+            limit,
+            counts,
+            rejections,
+            started_at: Instant::now(),
+            next_slow_check_us: AtomicU64::new(0),
+            open: Mutex::default(),
+        })
     }
 
-    /// Admits a new client connection, and evicts a longest-idle connection if the per-address or total
-    /// connection limit is reached.
-    ///
-    /// Eviction takes time linear in the number of connections.
+    /// Returns the maximum number of authenticated connections.
+    pub const fn limit(&self) -> usize {
+        self.limit
+    }
+
+    /// Registers a new, unauthenticated connection. Evicts another unauthenticated connection if too many
+    /// connections are open.
     pub fn admit(self: &Arc<Self>, peer: IpAddr, interface: Interface) -> ConnectionPermit {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let own = open.count_by_peer.get(&peer).copied().unwrap_or(0);
-        let heaviest = open.count_by_peer.iter().max_by_key(|(_, count)| **count).map(|(peer, _)| *peer);
-        let evict_from = if own >= (self.limit / 4).max(1) {
-            Some(peer)
-        } else {
-            heaviest.filter(|_| open.by_id.len() >= self.limit)
-        };
-        if let Some(evict_from) = evict_from {
-            let others = open.by_id.iter().filter(|(_, other)| other.peer == evict_from);
-            let idlest = others.min_by_key(|(_, other)| other.last_used_us.load(Ordering::Relaxed));
-            if let Some(id) = idlest.map(|(id, _)| *id) {
-                open.remove(id).into_iter().for_each(|closed| closed.evict.notify_one());
+        let mut open = self.lock();
+        let is_full = open.authenticated.len() + open.unauthenticated.len() >= self.limit + SPARE_CONNECTIONS;
+        let evicted = if is_full { open.unauthenticated.remove_idlest(0) } else { None };
+        open.last_id += 1;
+        let activity = Arc::new(Activity {
+            id: open.last_id,
+            peer,
+            started_at: self.started_at,
+            last_used_us: AtomicU64::new(0),
+            is_authenticated: AtomicBool::new(false),
+            transfers: AtomicU64::new(0),
+            slow_at_us: AtomicU64::new(0),
+            evict: Notify::new(),
+        });
+        activity.record_io(0);
+        open.unauthenticated.insert(ClientId::Address(peer), Arc::clone(&activity));
+        drop(open);
+        self.evict(evicted, Rejection::Evicted);
+        self.counts.record_open(interface);
+        ConnectionPermit { connections: Arc::clone(self), interface, activity }
+    }
+
+    /// Counts a connection toward the limit, because `client` has been authorized on it. Does nothing if it is
+    /// already counted.
+    ///
+    /// Returns `false` if the limit is reached. The caller must then send an error and close the connection.
+    #[must_use]
+    pub fn authenticate(&self, activity: &Activity, client: &ClientId) -> bool {
+        if activity.is_authenticated() {
+            return true;
+        }
+        let mut open = self.lock();
+        // Otherwise, the connection has been evicted and is about to close.
+        if !open.unauthenticated.client_by_id.contains_key(&activity.id) {
+            return false;
+        }
+        let mut evicted = None;
+        if open.authenticated.len() >= self.limit {
+            let own = open.authenticated.by_client.get(client).map_or(0, BTreeMap::len);
+            evicted = open.authenticated.remove_idlest(own + 1);
+            if evicted.is_none() {
+                drop(open);
+                self.rejections.record(Rejection::MaxConnections, &ClientId::Address(activity.peer));
+                return false;
             }
         }
-        let (evict, last_used_us) = (Arc::new(Notify::new()), Arc::new(AtomicU64::new(0)));
-        open.last_id += 1;
-        let id = open.last_id;
-        *open.count_by_peer.entry(peer).or_default() += 1;
-        open.by_id.insert(
-            id,
-            Connection { peer, last_used_us: Arc::clone(&last_used_us), evict: Arc::clone(&evict) },
-        );
-        self.counts.record_open(interface);
-        let permit = ConnectionPermit { connections: Arc::clone(self), id, interface, last_used_us, evict };
-        permit.mark_used();
-        permit
+        if let Some(moved) = open.unauthenticated.remove(activity.id) {
+            open.authenticated.insert(client.clone(), moved);
+        }
+        drop(open);
+        activity.is_authenticated.store(true, Ordering::Relaxed);
+        self.evict(evicted, Rejection::Evicted);
+        true
+    }
+
+    /// Evicts the connections whose [`Transfer`] is slow. Does nothing if it was called very recently.
+    pub(super) fn evict_slow(&self) {
+        let now = self.started_at.elapsed().as_micros() as u64;
+        if now < self.next_slow_check_us.load(Ordering::Relaxed) {
+            return;
+        }
+        self.next_slow_check_us.store(now + SLOW_CHECK_INTERVAL_US, Ordering::Relaxed);
+        let mut evicted = Vec::new();
+        let mut guard = self.lock();
+        let open = &mut *guard;
+        for set in [&mut open.authenticated, &mut open.unauthenticated] {
+            let all = set.by_client.values().flat_map(BTreeMap::values);
+            let slow: Vec<u64> = all.filter(|activity| activity.is_slow(now)).map(|slow| slow.id).collect();
+            evicted.extend(slow.into_iter().filter_map(|id| set.remove(id)));
+        }
+        drop(guard);
+        self.evict(evicted, Rejection::SlowClient);
+    }
+
+    fn evict(&self, evicted: impl IntoIterator<Item = Arc<Activity>>, reason: Rejection) {
+        for activity in evicted {
+            activity.evict.notify_one();
+            self.rejections.record(reason, &ClientId::Address(activity.peer));
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, OpenConnections> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl OpenConnections {
-    fn remove(&mut self, id: u64) -> Option<Connection> {
-        let removed = self.by_id.remove(&id)?;
-        if let Some(count) = self.count_by_peer.get_mut(&removed.peer) {
-            *count -= 1;
-            if *count == 0 {
-                self.count_by_peer.remove(&removed.peer);
-            }
-        }
-        Some(removed)
+/// The state of one client connection that determines whether it is evicted.
+#[derive(Debug)]
+pub struct Activity {
+    id: u64,
+    peer: IpAddr,
+    /// The origin of the times in this struct.
+    started_at: Instant,
+    /// The time of the last read or write, in microseconds.
+    last_used_us: AtomicU64,
+    is_authenticated: AtomicBool,
+    /// The number of [`Transfer`] guards.
+    transfers: AtomicU64,
+    /// The time at which the current transfer becomes slow, in microseconds.
+    slow_at_us: AtomicU64,
+    evict: Notify,
+}
+
+impl Activity {
+    /// Records that `bytes` were sent or received, which resets the connection's idle time.
+    pub fn record_io(&self, bytes: usize) {
+        self.last_used_us.store(self.now_us(), Ordering::Relaxed);
+        self.slow_at_us.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Returns `true` if the connection counts toward the connection limit.
+    pub fn is_authenticated(&self) -> bool {
+        self.is_authenticated.load(Ordering::Relaxed)
+    }
+
+    /// Records that reserved memory cannot be released until the client has sent or received more data.
+    pub(super) fn begin_transfer(self: &Arc<Self>) -> Transfer {
+        self.slow_at_us.store(self.now_us() + TRANSFER_GRACE_US, Ordering::Relaxed);
+        self.transfers.fetch_add(1, Ordering::Release);
+        Transfer(Arc::clone(self))
+    }
+
+    fn is_slow(&self, now_us: u64) -> bool {
+        self.transfers.load(Ordering::Acquire) > 0 && now_us >= self.slow_at_us.load(Ordering::Relaxed)
+    }
+
+    fn now_us(&self) -> u64 {
+        self.started_at.elapsed().as_micros() as u64
+    }
+}
+
+/// A guard for the time during which a connection holds reserved memory and waits for its client.
+///
+/// If the client is slow while other requests wait for memory, the connection is evicted.
+#[derive(Debug)]
+pub(super) struct Transfer(Arc<Activity>);
+
+impl Drop for Transfer {
+    fn drop(&mut self) {
+        self.0.transfers.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -136,28 +298,27 @@ impl OpenConnections {
 #[derive(Debug)]
 pub struct ConnectionPermit {
     connections: Arc<Connections>,
-    id: u64,
     interface: Interface,
-    last_used_us: Arc<AtomicU64>,
-    evict: Arc<Notify>,
+    activity: Arc<Activity>,
 }
 
 impl ConnectionPermit {
-    /// Records that data was sent or received, which resets the connection's idle time.
-    pub fn mark_used(&self) {
-        self.last_used_us.store(self.connections.started_at.elapsed().as_micros() as u64, Ordering::Relaxed);
+    /// Returns the state that determines whether the connection is evicted.
+    pub const fn activity(&self) -> &Arc<Activity> {
+        &self.activity
     }
 
     /// Waits until the connection is evicted in favor of another connection.
     pub async fn evicted(&self) {
-        self.evict.notified().await;
+        self.activity.evict.notified().await;
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut open = self.connections.open.lock().unwrap_or_else(PoisonError::into_inner);
-        open.remove(self.id);
+        let mut open = self.connections.lock();
+        open.authenticated.remove(self.activity.id);
+        open.unauthenticated.remove(self.activity.id);
         self.connections.counts.record_close(self.interface);
     }
 }
@@ -166,6 +327,8 @@ impl Drop for ConnectionPermit {
 mod tests {
     use std::net::Ipv4Addr;
 
+    use futures_util::FutureExt;
+
     use super::*;
 
     fn peer(last: u8) -> IpAddr {
@@ -173,33 +336,43 @@ mod tests {
     }
 
     fn is_evicted(permit: &ConnectionPermit) -> bool {
-        let mut context = std::task::Context::from_waker(std::task::Waker::noop());
-        std::pin::pin!(permit.evicted()).poll(&mut context).is_ready()
+        permit.evicted().now_or_never().is_some()
+    }
+
+    fn log_in(connections: &Arc<Connections>, user: &str) -> Option<ConnectionPermit> {
+        let permit = connections.admit(peer(1), Interface::Redis);
+        connections.authenticate(permit.activity(), &ClientId::User(user.into())).then_some(permit)
     }
 
     #[test]
-    fn connection_limit_evicts_idlest_of_heaviest_address() {
-        let connections = Connections::new(16, Arc::default());
-        let count = || connections.open.lock().expect("not poisoned").by_id.len();
-        let heavy: Vec<ConnectionPermit> =
-            (0..5).map(|_| connections.admit(peer(1), Interface::Http)).collect();
-        assert_eq!(heavy.iter().map(is_evicted).collect::<Vec<_>>(), [true, false, false, false, false]);
-        heavy[1].mark_used();
-        let sixth = connections.admit(peer(1), Interface::Http);
-        assert!(!is_evicted(&heavy[1]) && is_evicted(&heavy[2]) && !is_evicted(&sixth));
-        let others: Vec<ConnectionPermit> =
-            (2..14).map(|last| connections.admit(peer(last), Interface::Http)).collect();
-        assert_eq!(count(), 16);
-        let last = connections.admit(peer(99), Interface::Http);
-        assert!(is_evicted(&heavy[3]) && !others.iter().chain([&last]).any(is_evicted));
-        drop((heavy, sixth, others, last));
-        assert_eq!(count(), 0);
+    fn one_user_can_use_all_connections_until_another_needs_some() {
+        let rejections = Arc::new(Rejections::default());
+        let connections = Connections::new(16, Arc::default(), Arc::clone(&rejections));
+        let first: Vec<_> = std::iter::from_fn(|| log_in(&connections, "first")).collect();
+        assert!(first.len() == 16 && !first.iter().any(is_evicted));
+        assert_eq!(rejections.count(Rejection::MaxConnections), 1);
+        let second: Vec<_> = std::iter::from_fn(|| log_in(&connections, "second")).collect();
+        assert_eq!((second.len(), first.iter().filter(|permit| is_evicted(permit)).count()), (8, 8));
+    }
+
+    #[test]
+    fn unauthenticated_connections_evict_only_those_of_heaviest_address() {
+        let connections = Connections::new(16, Arc::default(), Arc::default());
+        let users: Vec<_> = std::iter::from_fn(|| log_in(&connections, "user")).collect();
+        let probe = connections.admit(peer(2), Interface::Http);
+        let flood: Vec<_> =
+            (0..SPARE_CONNECTIONS + 9).map(|_| connections.admit(peer(1), Interface::Http)).collect();
+        assert!(!users.iter().chain([&probe]).any(is_evicted));
+        assert!(flood[..10].iter().all(is_evicted) && !flood[10..].iter().any(is_evicted));
+        drop((users, probe, flood));
+        let open = connections.lock();
+        assert!(open.authenticated.by_client.is_empty() && open.unauthenticated.by_client.is_empty());
     }
 
     #[test]
     fn open_connections_are_counted_by_interface() {
         let counts = Arc::new(ConnectionCounts::default());
-        let connections = Connections::new(16, Arc::clone(&counts));
+        let connections = Connections::new(16, Arc::clone(&counts), Arc::default());
         let permits = [Interface::Http, Interface::Redis, Interface::Redis]
             .map(|interface| connections.admit(peer(1), interface));
         assert_eq!(counts.snapshot(), [1, 2, 0]);

@@ -1,6 +1,7 @@
-//! The native protocol, and the sockets, threads and connection limits that HTTP and Redis share.
+//! The native protocol, and the sockets, threads and limits that HTTP and Redis share.
 
 pub mod connections;
 pub(crate) mod native;
+pub mod reservation;
 pub mod sockets;
 pub mod threads;

@@ -15,8 +15,8 @@ pub(crate) enum NativeRequest {
     Request(ClientRequest),
     /// A request for the cluster layout and node addresses.
     Ring,
-    /// A request that was rejected before it reached the replica, with the response to send.
-    Rejected(Response),
+    /// A put whose value exceeds the size limit, with the response to send.
+    TooLarge(Response),
 }
 
 /// Converts a native client's message to a request. Returns `None` for replies, which clients must not send.
@@ -39,7 +39,7 @@ pub(crate) fn parse_request(message: ClientMessage, max_value: usize) -> Option<
             };
             if largest > max_value {
                 let error = PutError::ValueTooLarge { limit: max_value as u64 };
-                return Some(NativeRequest::Rejected(Response::Put(Err(error))));
+                return Some(NativeRequest::TooLarge(Response::Put(Err(error))));
             }
             NativeRequest::Request(ClientRequest::Put(Box::new(ClientPut {
                 // The context is empty if the client has not read the key. A delete then supersedes nothing.

@@ -5,13 +5,17 @@ use std::time::Duration;
 
 use anyhow::Context;
 use gramme_transport::TlsServer;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use super::connections::MAX_CONNECTIONS;
 use crate::driver::Shared;
 use crate::startup_wait::cannot_listen;
 
+/// The number of connections that may wait to be accepted. The kernel may apply a lower limit.
+const LISTEN_BACKLOG: u32 = 16_384;
+/// The idle time after which TCP checks that the client's machine is still reachable, as in Redis.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
 /// The timeout for a client's TLS handshake.
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for writing to a client that does not read its response.
@@ -35,7 +39,7 @@ pub fn bind(setting: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
         let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;
-        socket.listen(MAX_CONNECTIONS as u32)
+        socket.listen(LISTEN_BACKLOG)
     };
     listen().with_context(|| cannot_listen(setting, address))
 }
@@ -85,6 +89,8 @@ pub async fn open(
     let mut stream = TcpStream::from_std(stream).ok()?;
     // Disable Nagle's algorithm, which would delay small responses. A failure only makes them slower.
     let _ = stream.set_nodelay(true);
+    // Without keepalive, the connections of a machine that has crashed would count toward the limit forever.
+    let _ = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME));
     let Some(tls) = tls else { return Some(Box::new(stream)) };
     let handshake = async {
         let mut first = [0];

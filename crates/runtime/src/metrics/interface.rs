@@ -16,7 +16,7 @@ pub enum Interface {
 
 impl Interface {
     /// Returns the client protocol's name, as used in the `interface` metric label.
-    pub(super) const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Http => "http",
             Self::Redis => "redis",

@@ -13,7 +13,7 @@ use prometheus_client::registry::Registry;
 use serde_json::{Map, Value};
 
 use super::process::Process;
-use super::{Interface, Metrics};
+use super::{Interface, Metrics, Rejection};
 use crate::driver::Shared;
 
 /// The content type of [`render`]'s text.
@@ -21,6 +21,8 @@ pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; cha
 
 /// The suffix of fields that hold microseconds. They are exported in seconds.
 const MICROSECONDS_SUFFIX: &str = "_us";
+
+const REASONS: [&str; 5] = Rejection::NAMES;
 
 /// Returns all metrics in the OpenMetrics text format.
 pub fn render(shared: &Shared) -> Result<String, fmt::Error> {
@@ -38,7 +40,10 @@ pub fn to_json(shared: &Shared) -> Value {
 gramme_base::stats! {
     /// The metrics of a node that belong to neither its replica nor its store.
     pub struct ProcessStats {
-        counters {}
+        counters {
+            /// Client connections and requests that were rejected or closed because of a limit, by reason.
+            client_rejections { reason: [REASONS[0], REASONS[1], REASONS[2], REASONS[3], REASONS[4]] },
+        }
         gauges {
             /// Always 1. The label is the version of Gramme that this node runs.
             build_info { version: [env!("CARGO_PKG_VERSION")] },
@@ -57,6 +62,7 @@ gramme_base::stats! {
 fn all_metrics(shared: &Shared) -> Vec<Metric> {
     let snapshot = shared.stats();
     let process = ProcessStats {
+        client_rejections: shared.rejections.snapshot(),
         build_info: [1],
         open_connections: shared.open_connections.snapshot(),
         certificate_expiry_timestamp_seconds: shared.cert_expires_at.load(Ordering::Relaxed),
@@ -166,6 +172,7 @@ mod tests {
         let requests = Metrics::default();
         requests.observe(Interface::Redis, Operation::other, &Response::Accepted, Duration::from_millis(1));
         requests.record_stall("timer".to_owned());
+        requests.record_unsupported_command("eval".to_owned());
         encode_text(&requests, sample_metrics()).expect("the metrics are encoded")
     }
 

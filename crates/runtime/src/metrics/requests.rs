@@ -72,20 +72,30 @@ struct StallLabels {
     cause: String,
 }
 
-/// The Prometheus metrics for client request latency and event loop stalls, which are measured outside the
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct CommandLabels {
+    command: String,
+}
+
+/// The Prometheus metrics for client requests and event loop stalls, which are measured outside the
 /// replica's state machine.
 pub struct Metrics {
     /// The latency of client requests, from when the node received them until it responded.
     latency: Family<Labels, Histogram, fn() -> Histogram>,
     /// The number of event loop stalls, by cause.
     stalls: Family<StallLabels, Counter>,
+    unsupported_commands: Family<CommandLabels, Counter>,
 }
 
 impl Default for Metrics {
     fn default() -> Self {
         // 50 µs to 26 s.
         let histogram: fn() -> Histogram = || Histogram::new(exponential_buckets(0.000_05, 2.0, 20));
-        Self { latency: Family::new_with_constructor(histogram), stalls: Family::default() }
+        Self {
+            latency: Family::new_with_constructor(histogram),
+            stalls: Family::default(),
+            unsupported_commands: Family::default(),
+        }
     }
 }
 
@@ -102,6 +112,18 @@ impl Metrics {
             "Steps that blocked a worker thread for at least 5 milliseconds, by cause",
             self.stalls.clone(),
         );
+        registry.register(
+            "redis_unsupported_commands",
+            "Redis commands that were rejected because they are unsupported or unknown, by name",
+            self.unsupported_commands.clone(),
+        );
+    }
+
+    /// Counts a call of an unsupported Redis command.
+    ///
+    /// The caller must limit the number of different names, and pass only names that need no escaping.
+    pub fn record_unsupported_command(&self, command: String) {
+        self.unsupported_commands.get_or_create(&CommandLabels { command }).inc();
     }
 
     /// Records a stall of a worker's event loop.

@@ -7,13 +7,14 @@ use std::net::TcpStream;
 use anyhow::{Context, ensure};
 
 use super::raw::RawClient;
-use crate::cluster::dev::DevCluster;
+use crate::cluster::dev::{DevCluster, wait_for};
 use crate::cluster::programs::Programs;
 use crate::run::{output, text};
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     sizes(&dev)?;
+    unsupported_commands(&dev)?;
     let mut client = users(programs, &dev)?;
     // `TRYAGAIN` is allowed only if nothing was changed, so that a retry is safe.
     (1..3).try_for_each(|at| dev.kill(at))?;
@@ -23,26 +24,114 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     client.expect("GET k\nINCR n", "-UNAVAILABLE ")
 }
 
+/// Tests that one client can use a whole node, and that it receives an error beyond that.
+pub(crate) fn one_client(programs: &Programs) -> anyhow::Result<()> {
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 1)?;
+    slow_readers(&dev)?;
+    concurrent_native_reads(programs, &dev)?;
+    dev.kill(0)?;
+    dev.restart_with(0, &["--set", "max_connections=20"])?;
+    dev.wait_until_ready()?;
+    let mut pool = Vec::new();
+    let rejection = loop {
+        let mut client = RawClient::connect(dev.redis(0))?;
+        match client.query("PING")? {
+            reply if reply == "+PONG|" && pool.len() < 20 => pool.push(client),
+            reply => break reply,
+        }
+    };
+    ensure!(rejection == "-ERR max number of clients reached|", "{rejection}");
+    // The test's HTTP connections may also count toward the limit.
+    ensure!(pool.len() > 15, "only {} connections were accepted", pool.len());
+    let unauthenticated =
+        (0..100).map(|_| TcpStream::connect(dev.redis(0))).collect::<Result<Vec<_>, _>>()?;
+    wait_for("unauthenticated connections are evicted", || {
+        pool[0].query("INFO stats").is_ok_and(|info| !info.contains("evicted_clients:0|"))
+    })?;
+    drop(unauthenticated);
+    pool.iter_mut()
+        .try_for_each(|client| client.expect("CONFIG GET maxclients", "*2|$10|maxclients|$2|20|"))?;
+    ensure!(pool[0].query("INFO stats")?.contains("|rejected_connections:1|"));
+    // An HTTP connection that closed late may have freed a slot.
+    for _ in 0..5 {
+        pool.push(RawClient::connect(dev.redis(0))?);
+        pool.last_mut().context("the pool is empty")?.query("PING")?;
+    }
+    dev.http(0).get("/livez")?.assert_status(200)?;
+    dev.http(0).get("/buckets/b/keys/k")?.assert_error(503, "too-many-connections").map(drop)
+}
+
+/// Checks that connections that do not read their replies do not fail the same client's other requests.
+fn slow_readers(dev: &DevCluster) -> anyhow::Result<()> {
+    let mut client = RawClient::connect(dev.redis(0))?;
+    client.expect(&format!("SET large {}", "x".repeat(1_000_000)), "+OK|")?;
+    let mut stuck = Vec::new();
+    for _ in 0..12 {
+        let mut reader = RawClient::connect(dev.redis(0))?;
+        reader.send(&"GET large\n".repeat(32))?;
+        ensure!(reader.reply()?.starts_with("$1000000|"), "a pipelined read failed");
+        stuck.push(reader);
+    }
+    client.expect(&format!("MGET{}", " large".repeat(70)), "*70|$1000000|")?;
+    client.expect(&format!("MGET{}", " large".repeat(200)), "-TOOLARGE ")?;
+    dev.http(0).get("/types/redis/buckets/0/keys/large")?.assert_status(200)?;
+    ensure!(dev.http(0).stat("client_rejections_total/too_large")? == 1);
+    Ok(())
+}
+
+/// Checks that native reads succeed even if their replies together exceed the connection's send buffer.
+fn concurrent_native_reads(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
+    let cluster = dev.cluster_json();
+    let common =
+        ["bench", "--once", "--keys=600", "--value-size=50000", "--prefix=p", "--cluster", text(&cluster)?];
+    for workload in [["--workload=insert", "--concurrency=16"], ["--workload=get", "--concurrency=600"]] {
+        let summary = output(text(&programs.gramme)?, &[&common[..], &workload[..]].concat())?;
+        ensure!(summary.contains(" 0 errors"), "{summary}");
+    }
+    Ok(())
+}
+
+/// Checks that unsupported commands have their own error code, and are counted and logged.
+fn unsupported_commands(dev: &DevCluster) -> anyhow::Result<()> {
+    let mut client = RawClient::connect(dev.redis(0))?;
+    for command in
+        ["EVAL x 0", "EVAL y 0", "EVALSHA x 0", "CONFIG SET a b", "SET k v IFEQ w", "HTTL h FIELDS 1 f"]
+    {
+        client.expect(command, "-UNSUPPORTED ")?;
+    }
+    client.expect("JSON.GET k", "-ERR unknown command")?;
+    let info = client.query("INFO unsupported")?;
+    ensure!(
+        info.contains("|unsupported_eval:calls=2|") && info.contains("|unsupported_json.get:calls=1|"),
+        "{info}"
+    );
+    ensure!(dev.http(0).metric(r#"gramme_redis_unsupported_commands_total{command="eval"}"#)? >= 2.0);
+    let log = dev.node_dir(0).join("node.log");
+    wait_for("the first use of each command is logged", || {
+        std::fs::read_to_string(&log).is_ok_and(|log| log.matches("unsupported Redis command").count() == 6)
+    })
+}
+
 fn sizes(dev: &DevCluster) -> anyhow::Result<()> {
     let (mut client, half) = (RawClient::connect(dev.redis(0))?, "x".repeat(1 << 19));
     client.expect(
         &format!("SET k {half}{half}x\nPING"),
-        "-ERR a value must have at most 1048576 bytes|+PONG|",
+        "-TOOLARGE a value must have at most 1048576 bytes (max_value_bytes)|+PONG|",
     )?;
     client.expect(
         &format!("SET {half:.1025} v\nSET k {half}{half}"),
-        "-ERR a key must have 1 to 1024 bytes|+OK|",
+        "-TOOLARGE a key must have 1 to 1024 bytes|+OK|",
     )?;
     client.expect(&format!("HSET h f {half}"), ":1|")?;
     client.expect(
         &format!("HSET h g {half}"),
-        "-ERR the hash or set would exceed the limit of 1048576 bytes",
+        "-TOOLARGE the hash or set would exceed the limit of 1048576 bytes",
     )?;
-    client.expect(&format!("HMGET h{}", " f".repeat(1_000)), "-TRYAGAIN ")?;
+    client.expect(&format!("HMGET h{}", " f".repeat(1_000)), "-TOOLARGE ")?;
     // Only the oversized write fails, together with the rest of its MULTI, regardless of how many writes
     // precede it.
     client.expect(&format!("HSET t f {}", "x".repeat(1_047_288)), ":1|")?;
-    client.expect(&format!("HSET t a 1\nHSET t g {half:.2000}"), ":1|-ERR ")?;
+    client.expect(&format!("HSET t a 1\nHSET t g {half:.2000}"), ":1|-TOOLARGE ")?;
     client.query(&format!("{}MULTI\nHSET t b 1\nHSET t g {half:.2000}\nEXEC", "HSET t a 1\n".repeat(63)))?;
     client.expect("HEXISTS t b", ":0|")?;
     for pipeline in [

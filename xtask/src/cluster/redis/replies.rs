@@ -26,7 +26,7 @@ const DIFFERENT_REPLIES: [(&str, &str); 16] = [
     ("COMMAND DOCS", "0|"),
     ("COMMAND INFO get", "|+readonly|:1|:1|:1|"),
     ("TIME", "*2|$10|"),
-    ("EVAL ", UNSUPPORTED),
+    ("EVAL", UNSUPPORTED),
     ("SCRIPT", UNSUPPORTED),
     ("SUBSCRIBE", UNSUPPORTED),
     ("PSUBSCRIBE", UNSUPPORTED),

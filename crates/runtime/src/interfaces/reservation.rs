@@ -1,0 +1,277 @@
+//! Reserves memory for the requests and responses of HTTP and Redis clients.
+//!
+//! A request waits if there is no memory for it. Two rules ensure that it does not wait for long:
+//!
+//! - Requests that grow, such as an `MGET`, could fill the pool while each waits for more. One request at a
+//!   time may therefore *overflow*, which means that it continues outside the pool. Requests queue for that
+//!   in order, so none starves.
+//! - A client that sends or reads slowly holds its memory for a long time. While a request waits, such
+//!   clients are disconnected.
+//!
+//! A caller must drop the data for which it has no reservation before it waits, and read it again afterward.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use gramme_admission::{FairPool, Permit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::connections::{Activity, Connections, SLOW_CHECK_INTERVAL_US, Transfer};
+use crate::driver::ClientId;
+use crate::metrics::{Rejection, Rejections};
+
+/// The maximum time for which a request waits for memory.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The memory for the in-flight requests and responses of all HTTP and Redis clients.
+#[derive(Debug)]
+pub struct ClientMemory {
+    pool: Arc<FairPool<ClientId>>,
+    /// The single permit to use memory outside the pool.
+    overflow: Arc<Semaphore>,
+    max_request_bytes: usize,
+    connections: Arc<Connections>,
+    rejections: Arc<Rejections>,
+}
+
+impl ClientMemory {
+    pub(crate) fn new(
+        pool_bytes: u64,
+        max_value_bytes: usize,
+        connections: Arc<Connections>,
+        rejections: Arc<Rejections>,
+    ) -> Arc<Self> {
+        let (pool, overflow) = (FairPool::new(pool_bytes), Arc::new(Semaphore::new(1)));
+        let max_request_bytes = (pool_bytes as usize / 2).max(4 * max_value_bytes);
+        Arc::new(Self { pool, overflow, max_request_bytes, connections, rejections })
+    }
+
+    /// Returns the memory limit in bytes for a request whose size has no other limit, such as an `MGET`.
+    pub const fn max_request_bytes(&self) -> usize {
+        self.max_request_bytes
+    }
+
+    /// Creates an empty reservation for `client`, whose first `untracked_bytes` are always granted.
+    ///
+    /// `connection` is the connection to close if the client is slow.
+    pub fn reservation(
+        self: &Arc<Self>,
+        client: ClientId,
+        connection: Option<Arc<Activity>>,
+        untracked_bytes: usize,
+    ) -> Reservation {
+        Reservation {
+            memory: Arc::clone(self),
+            client,
+            connection,
+            untracked_bytes,
+            bytes: 0,
+            permit: None,
+            overflow: None,
+            transfer: None,
+        }
+    }
+}
+
+/// Error returned if a request has waited too long for memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("timed out waiting for the node's memory for requests and responses; try again later")]
+pub struct MemoryTimeout;
+
+/// The memory reserved for one request or connection, released when it is dropped.
+///
+/// The caller must limit the size. A task must not wait for one reservation while it holds another.
+#[derive(Debug)]
+pub struct Reservation {
+    memory: Arc<ClientMemory>,
+    client: ClientId,
+    connection: Option<Arc<Activity>>,
+    untracked_bytes: usize,
+    bytes: usize,
+    permit: Option<Permit<ClientId>>,
+    overflow: Option<OwnedSemaphorePermit>,
+    transfer: Option<Transfer>,
+}
+
+impl Reservation {
+    /// Returns the number of bytes in use.
+    pub const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Sets the client that is charged the next time that this reservation starts to use the pool.
+    pub fn set_client(&mut self, client: ClientId) {
+        self.client = client;
+    }
+
+    /// Shrinks or grows the reservation to `bytes`. Returns `false` and leaves it unchanged if there is no
+    /// memory.
+    #[must_use]
+    pub fn try_resize(&mut self, bytes: usize) -> bool {
+        let tracked = self.tracked(bytes);
+        if tracked == 0 {
+            (self.permit, self.overflow, self.transfer) = (None, None, None);
+        } else if self.try_resize_permit(tracked) {
+            self.overflow = None;
+        } else if self.overflow.is_none() {
+            let Ok(overflow) = Arc::clone(&self.memory.overflow).try_acquire_owned() else {
+                self.memory.connections.evict_slow();
+                return false;
+            };
+            self.overflow = Some(overflow);
+        }
+        self.bytes = bytes;
+        true
+    }
+
+    /// Grows the reservation by `additional` bytes, using memory from [`prepare`](Self::prepare) first. Returns
+    /// `false` and leaves it unchanged if there is no memory.
+    #[must_use]
+    pub fn try_grow(&mut self, additional: usize) -> bool {
+        let bytes = self.bytes + additional;
+        if self.overflow.is_none() && self.tracked(bytes) > self.permit.as_ref().map_or(0, Permit::amount) {
+            return self.try_resize(bytes);
+        }
+        self.bytes = bytes;
+        true
+    }
+
+    /// Shrinks or grows the reservation to `bytes`, and waits if there is no memory.
+    pub async fn resize(&mut self, bytes: usize) -> Result<(), MemoryTimeout> {
+        if self.try_resize(bytes) { Ok(()) } else { Box::pin(self.wait(bytes)).await }
+    }
+
+    /// Waits until a call to [`try_grow`](Self::try_grow) with `additional` bytes is certain to succeed.
+    pub async fn prepare(&mut self, additional: usize) -> Result<(), MemoryTimeout> {
+        let bytes = self.bytes;
+        self.resize(bytes + additional).await?;
+        self.bytes = bytes;
+        Ok(())
+    }
+
+    /// Releases the memory from [`prepare`](Self::prepare) that has not been used.
+    pub fn shrink_to_fit(&mut self) {
+        // The memory in use is already reserved, so this cannot fail.
+        let _ = self.try_resize(self.bytes);
+    }
+
+    /// Records that the memory cannot be released until the client has sent or received more data. If the
+    /// client is slow while other requests wait for memory, its connection is closed.
+    ///
+    /// Does nothing if a transfer is already in progress, or if the reservation does not use shared memory.
+    pub fn begin_transfer(&mut self) {
+        if self.transfer.is_none() && (self.permit.is_some() || self.overflow.is_some()) {
+            self.transfer = self.connection.as_ref().map(Activity::begin_transfer);
+        }
+    }
+
+    /// Records that the node no longer waits for the client.
+    pub fn end_transfer(&mut self) {
+        self.transfer = None;
+    }
+
+    const fn tracked(&self, bytes: usize) -> u64 {
+        bytes.saturating_sub(self.untracked_bytes) as u64
+    }
+
+    fn try_resize_permit(&mut self, amount: u64) -> bool {
+        if let Some(permit) = &mut self.permit {
+            return permit.resize(amount);
+        }
+        self.permit = self.memory.pool.try_acquire(self.client.clone(), amount);
+        self.permit.is_some()
+    }
+
+    async fn wait(&mut self, bytes: usize) -> Result<(), MemoryTimeout> {
+        // The client is not the cause of this delay.
+        self.end_transfer();
+        let tracked = self.tracked(bytes);
+        let (memory, client, permit) = (&self.memory, &self.client, &mut self.permit);
+        let from_pool = async move {
+            if let Some(held) = permit.as_mut() {
+                held.grow(tracked - held.amount()).await;
+            } else {
+                *permit = Some(memory.pool.acquire(client.clone(), tracked).await);
+            }
+        };
+        let evict_slow = async {
+            loop {
+                tokio::time::sleep(Duration::from_micros(SLOW_CHECK_INTERVAL_US)).await;
+                memory.connections.evict_slow();
+            }
+        };
+        let overflow = tokio::select! {
+            biased;
+            () = from_pool => None,
+            Ok(overflow) = Arc::clone(&memory.overflow).acquire_owned() => Some(overflow),
+            _ = tokio::time::timeout(WAIT_TIMEOUT, evict_slow) => {
+                memory.rejections.record(Rejection::Memory, client);
+                return Err(MemoryTimeout);
+            }
+        };
+        (self.overflow, self.bytes) = (overflow, bytes);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use futures_util::future::join_all;
+
+    use super::*;
+    use crate::metrics::Interface;
+
+    fn memory() -> Arc<ClientMemory> {
+        let rejections = Arc::new(Rejections::default());
+        let connections = Connections::new(1_000, Arc::default(), Arc::clone(&rejections));
+        ClientMemory::new(1_000, 1, connections, rejections)
+    }
+
+    fn user() -> ClientId {
+        ClientId::User("app".into())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn growing_requests_do_not_deadlock() {
+        let memory = memory();
+        let requests = (0..20).map(|_| {
+            let mut reservation = memory.reservation(user(), None, 0);
+            async move {
+                for step in 1..=50 {
+                    reservation.resize(10 * step).await.expect("one request can always continue");
+                    tokio::task::yield_now().await;
+                }
+            }
+        });
+        join_all(requests).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_readers_are_evicted_only_for_waiting_requests() {
+        let memory = memory();
+        for _ in 0..700 {
+            let connection = memory.connections.admit(Ipv4Addr::LOCALHOST.into(), Interface::Redis);
+            let mut reservation = memory.reservation(user(), Some(Arc::clone(connection.activity())), 0);
+            tokio::spawn(async move {
+                reservation.resize(5).await.expect("earlier readers are evicted");
+                reservation.begin_transfer();
+                connection.evicted().await;
+            });
+        }
+        tokio::time::sleep(2 * WAIT_TIMEOUT).await;
+        assert!(memory.rejections.count(Rejection::SlowClient) < 700);
+        assert_eq!(memory.reservation(user(), None, 0).resize(700).await, Ok(()));
+        assert_eq!(memory.rejections.count(Rejection::Memory), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_for_memory_is_bounded() {
+        let memory = memory();
+        let [mut pooled, mut overflowing, mut late] = [(); 3].map(|()| memory.reservation(user(), None, 10));
+        assert!(pooled.try_resize(760) && overflowing.try_resize(500) && late.try_resize(10));
+        assert_eq!(late.resize(11).await, Err(MemoryTimeout));
+        assert_eq!(memory.rejections.count(Rejection::Memory), 1);
+    }
+}

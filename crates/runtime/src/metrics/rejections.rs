@@ -1,0 +1,85 @@
+//! Counts and logs the connections and requests that the node rejects because of a limit.
+//!
+//! Applications often hide such errors, so the node must report them. A flood of rejections must not flood
+//! the log, so each reason is logged at most once per interval.
+
+use std::fmt::Display;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// The minimum interval between two log messages for the same reason.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The reason that the node rejected a client's connection or request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rejection {
+    /// A new connection was rejected, because the connection limit is reached.
+    MaxConnections,
+    /// An idle connection was closed in favor of a new one.
+    Evicted,
+    /// A connection was closed, because its client sent or read too slowly.
+    SlowClient,
+    /// A request or its response did not get memory.
+    Memory,
+    /// A value, request or response exceeded a size limit.
+    TooLarge,
+}
+
+impl Rejection {
+    /// The values of the `reason` label, in the order of the variants.
+    pub(super) const NAMES: [&'static str; 5] =
+        ["max_connections", "evicted", "slow_client", "memory", "too_large"];
+
+    const fn message(self) -> &'static str {
+        match self {
+            Self::MaxConnections => "rejected a connection, because max_connections is reached",
+            Self::Evicted => "closed an idle connection, because max_connections is reached",
+            Self::SlowClient => "closed the connection of a client that sends or reads too slowly",
+            Self::Memory => "rejected a request, because the memory for requests and responses is in use",
+            Self::TooLarge => "rejected a request that exceeds a size limit such as max_value_bytes",
+        }
+    }
+}
+
+/// The number of rejected connections and requests for each [`Rejection`].
+#[derive(Debug, Default)]
+pub struct Rejections(Mutex<[Tally; 5]>);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Tally {
+    count: u64,
+    logged_at: Option<Instant>,
+}
+
+impl Rejections {
+    /// Counts one rejection of `client`, and logs it unless the same reason was logged recently.
+    pub fn record(&self, reason: Rejection, client: &dyn Display) {
+        self.record_many(reason, 1, client);
+    }
+
+    /// Counts `count` rejections of `client`, and logs them unless the same reason was logged recently.
+    pub fn record_many(&self, reason: Rejection, count: u64, client: &dyn Display) {
+        let mut tallies = self.lock();
+        let tally = &mut tallies[reason as usize];
+        tally.count += count;
+        if count > 0 && tally.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            tally.logged_at = Some(Instant::now());
+            let total = tally.count;
+            drop(tallies);
+            tracing::warn!(%client, total, "{}", reason.message());
+        }
+    }
+
+    /// Returns the number of rejections for `reason` since the node started.
+    pub fn count(&self, reason: Rejection) -> u64 {
+        self.snapshot()[reason as usize]
+    }
+
+    pub(super) fn snapshot(&self) -> [u64; 5] {
+        self.lock().map(|tally| tally.count)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, [Tally; 5]> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
