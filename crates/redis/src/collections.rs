@@ -6,22 +6,22 @@ use gramme_resp::Reply;
 use rand::RngExt;
 
 use crate::args::Args;
-use crate::error::{Outcome, error, syntax, wrong_type};
+use crate::error::{Outcome, error, syntax, too_large, wrong_type};
 use crate::plan::{Plan, Render, passthrough};
 
 /// The maximum number of members that `SRANDMEMBER` returns for a negative count, which allows repetition.
 const MAX_RANDOM_MEMBERS: i64 = 1 << 16;
 
-fn read_hash(key: Key, render: impl FnOnce(&Collection) -> Reply + Send + 'static) -> Plan {
-    Plan::read(key, |entry| match entry.map(|entry| &entry.value) {
+fn read_hash(key: Key, render: impl Fn(&Collection) -> Reply + Send + 'static) -> Plan {
+    Plan::read(key, move |entry| match entry.map(|entry| &entry.value) {
         None => Ok(render(&Collection::default())),
         Some(ValueView::Hash(hash)) => Ok(render(hash)),
         Some(_) => Err(wrong_type()),
     })
 }
 
-fn read_set(key: Key, render: impl FnOnce(&Collection) -> Reply + Send + 'static) -> Plan {
-    Plan::read(key, |entry| match entry.map(|entry| &entry.value) {
+fn read_set(key: Key, render: impl Fn(&Collection) -> Reply + Send + 'static) -> Plan {
+    Plan::read(key, move |entry| match entry.map(|entry| &entry.value) {
         None => Ok(render(&Collection::default())),
         Some(ValueView::Set(set)) => Ok(render(set)),
         Some(_) => Err(wrong_type()),
@@ -110,9 +110,8 @@ pub(crate) fn srandmember(args: &mut Args<'_>) -> Outcome<Plan> {
         _ => return Err(syntax()),
     };
     if count.is_some_and(|count| count < -MAX_RANDOM_MEMBERS) {
-        return Err(error(format_args!(
-            "value is out of range: at most {MAX_RANDOM_MEMBERS} members can be returned"
-        )));
+        let text = format!("value is out of range: at most {MAX_RANDOM_MEMBERS} members can be returned");
+        return Err(too_large(&args.session.server, &args.session.peer.ip(), text));
     }
     Ok(read_set(key, move |set| {
         let (len, rng) = (set.len(), &mut rand::rng());

@@ -53,7 +53,7 @@ pub async fn keys_page(handle: &Handle, keys: ClientListKeys) -> Result<KeysPage
     let timeout = Duration::from_millis(keys.timeout_ms.into());
     let permit = tokio::time::timeout(timeout, handle.shared.listing_pool.acquire(&handle.client_id)).await;
     let Ok(Some(_permit)) = permit else {
-        tracing::warn!(client = ?handle.client_id, "a key listing was rejected because too many are waiting");
+        handle.shared.rejections.record(crate::metrics::Rejection::Listings, &handle.client_id);
         return Err(RequestError::Get(GetError::Overloaded));
     };
     match handle.request(ClientRequest::ListKeys(keys)).await {
