@@ -13,7 +13,7 @@ use gramme_admin::sanitize::encode_segment;
 use gramme_api::ClientListKeys;
 use gramme_object::{GROUPED_TYPE, Key, limits};
 use gramme_quorum::GetError;
-use gramme_runtime::driver::{ClientId, Handle};
+use gramme_runtime::driver::Handle;
 use gramme_runtime::requests::{self, RequestError};
 use gramme_wire::client::RangeQuery;
 use gramme_wire::peer::KeyRange;

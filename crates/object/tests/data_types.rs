@@ -1,41 +1,53 @@
 //! Tests of CRDT counters, hashes and sets that run without a node.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use gramme_object::{
     Command, CommandContext, CommandError, CommandOutcome, ConflictResolution, Content, Expiry, Freshness,
     Mutation, MutationError, NewVersion, Object, Replies, TimeBounds, Timestamp, Value, WriteOp,
 };
 use gramme_vclock::{Actor, Dot};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
 /// Three replicas of one key with a shared clock.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Replicas {
     objects: [Object; 3],
     now: u64,
     writes: u64,
+    /// The number of times that each replica's node has restarted.
+    restarts: [u64; 3],
+    freshness: Option<Freshness>,
+    /// The bucket's default TTL in seconds.
+    ttl: u32,
+    /// Whether all writes within a millisecond get the same timestamp, unless one observes the other.
+    has_ties: bool,
 }
 
 impl Replicas {
     fn run(&mut self, at: usize, commands: &[Command]) -> Result<Replies, MutationError> {
         self.writes += 1;
         let (dot, timestamp) = (
-            Dot::new(Actor(at as u64), self.writes),
-            Timestamp(Timestamp::from_millis(self.now).0 + self.writes),
+            Dot::new(Actor(at as u64 + 3 * self.restarts[at]), self.writes),
+            Timestamp(Timestamp::from_millis(self.now).0 + if self.has_ties { 0 } else { self.writes }),
         );
         let (time, new_version) =
             (TimeBounds::exact(self.now), NewVersion { dot, stamp: timestamp, random: 0 });
         let command_context = CommandContext {
             time,
             new_version,
-            freshness: Freshness::Quorum,
+            node: at as u64,
+            freshness: self.freshness.unwrap_or(Freshness::Partial),
             stable_before_ms: 0,
-            ttl: 0,
+            ttl: self.ttl,
             max_collection_bytes: 1_000,
         };
         match self.objects[at]
             .apply_commands(&Mutation::new(WriteOp::Commands(commands.to_vec())), command_context)?
         {
-            CommandOutcome::NeedsQuorumRead => panic!("requested a quorum read although the state is fresh"),
+            CommandOutcome::WantsCompleteRead => panic!("only `Freshness::Quorum` allows another read"),
             CommandOutcome::Unchanged(replies) => Ok(replies),
             CommandOutcome::Changed(result, replies) => {
                 self.objects[at] = Object::decode(&result.state.encode().into()).expect("decode object");
@@ -78,6 +90,17 @@ fn command(step: &str) -> Command {
     match step.split(' ').collect::<Vec<_>>()[..] {
         ["set", value] => Command::set(content(value), Expiry::Never),
         ["set", value, millis] => Command::set(content(value), after(millis)),
+        ["setnx", value] => Command::Set {
+            content: content(value),
+            expiry: Some(Expiry::Never),
+            if_exists: Some(false),
+            return_previous: false,
+        },
+        ["setkeepttl", value] => {
+            Command::Set { content: content(value), expiry: None, if_exists: None, return_previous: false }
+        }
+        ["getex", millis] => Command::GetEx(after(millis)),
+        ["hsetnx", field, value] => Command::SetFieldIfAbsent(named("f", field), named("", value)),
         ["getset0"] => Command::Set {
             content: content("0"),
             expiry: Some(Expiry::Never),
@@ -98,11 +121,25 @@ fn command(step: &str) -> Command {
 }
 
 fn play(steps: &str) -> Replicas {
-    let mut replicas = Replicas { now: 100, ..Replicas::default() };
+    play_on(Replicas { now: 100, ..Replicas::default() }, steps)
+}
+
+/// Runs comma-separated steps, each of which starts with the number of a replica.
+fn play_on(mut replicas: Replicas, steps: &str) -> Replicas {
     for (at, step) in steps.split(',').filter_map(|step| step.split_once(' ')) {
         let number = |word: &str| word.parse::<usize>().expect("parse number");
         match step.split_once(' ') {
             Some(("wait", millis)) => replicas.now += number(millis) as u64,
+            Some(("restart", _)) => replicas.restarts[number(at)] += 1,
+            // Runs a command after a read from every replica.
+            Some(("complete", step)) => {
+                let merged = replicas.merged();
+                let is_unanimous = replicas.objects.iter().all(|object| *object == merged);
+                (replicas.objects[number(at)], replicas.freshness) =
+                    (merged, Some(Freshness::Complete { is_unanimous }));
+                replicas.run(number(at), &[command(step)]).expect("write is within the limits");
+                replicas.freshness = None;
+            }
             Some(("merge", from)) => {
                 let other = replicas.objects[number(from)].clone();
                 replicas.objects[number(at)].merge(&other);
@@ -173,4 +210,138 @@ fn key_is_writable_and_expires_after_clock_rollback() {
     replicas.now = 200;
     replicas.run(1, &[command("incr 0"), command("expire 9")]).expect("write succeeds");
     assert_eq!([200, 209].map(|now| render_visible(&replicas.merged(), now)), ["value=7 ~=209", ""]);
+}
+
+#[test]
+fn write_with_ttl_does_not_revive_key_that_it_has_not_observed() {
+    let replicas = Replicas { now: 100, ttl: 1, ..Replicas::default() };
+    for (steps, expected) in [
+        ("0 hset 1 ann,0 wait 1000,1 hset 2 dark", "f2=dark"),
+        ("0 incr 0,0 wait 1000,1 incr 0", "value=1"),
+        ("0 hset 1 ann,0 wait 999,1 hset 2 dark,0 wait 1", "f1=ann f2=dark"),
+    ] {
+        let replicas = play_on(replicas.clone(), steps);
+        for object in [replicas.merged(), replicas.merged().gc_crdt(replicas.now)] {
+            assert_eq!(render_visible(&object, replicas.now), expected, "{steps}");
+        }
+    }
+}
+
+fn stored_bytes(replicas: &Replicas) -> usize {
+    let merged = replicas.merged();
+    merged
+        .versions()
+        .values()
+        .flat_map(|sibling| &sibling.content)
+        .map(|content| content.as_body().len())
+        .sum()
+}
+
+#[test]
+fn counts_and_writers_do_not_accumulate_across_restarts() {
+    let round: String = (0..3)
+        .map(|at| format!("{at} restart now,{at} complete incr 1,{at} complete incr 2,"))
+        .map(|steps| steps + "0 merge 1,0 merge 2,1 merge 0,2 merge 0,")
+        .collect();
+    let [early, late] = [10, 100].map(|rounds| play(&round.repeat(rounds)));
+    assert_eq!(render_visible(&late.merged(), 100), "f1=300 f2=300");
+    assert!(stored_bytes(&early).max(stored_bytes(&late)) < 600);
+}
+
+#[test]
+fn takeover_of_counts_merges_with_concurrent_writes() {
+    // Replica 0 has two counts, from before and after a restart.
+    let start = play("0 incr 1,0 restart now,0 incr 1,0 hset 2 x,1 merge 0,2 merge 0,0 restart now");
+    let taken_over = play_on(start.clone(), "0 complete incr 1");
+    for (concurrent, expected) in
+        [("1 incr 1", "f1=4 f2=x"), ("1 hdel 1", "f2=x"), ("1 hset 1 0", "f1=0 f2=x")]
+    {
+        assert_eq!(render_visible(&play_on(taken_over.clone(), concurrent).merged(), 100), expected);
+    }
+    // The node crashes, loses the takeover and repeats it. The first one then arrives at another replica.
+    let mut repeated = Replicas { objects: start.objects, ..taken_over.clone() };
+    repeated = play_on(repeated, "0 restart now,0 complete incr 1,0 incr 1");
+    repeated.objects[1].merge(&taken_over.objects[0]);
+    assert_eq!(render_visible(&repeated.merged(), 100), "f1=4 f2=x");
+}
+
+#[test]
+fn removed_member_stays_removed_while_a_replica_is_behind() {
+    let crash_loop = "0 restart now,0 complete sadd 1,1 merge 0,".repeat(20);
+    let replicas = play(&format!("0 sadd 1,0 sadd 2,1 merge 0,2 merge 0,0 srem 2,{crash_loop}2 sadd 3"));
+    assert_eq!(render_visible(&replicas.merged(), 100), "m1=0 m3=0");
+}
+
+const COMMANDS: [&str; 25] = [
+    "set 5",
+    "set 0",
+    "set x",
+    "set 7 300",
+    "setnx 8",
+    "setkeepttl 9",
+    "getset0",
+    "del",
+    "getdel",
+    "incr 0",
+    "expire 200",
+    "expire 700",
+    "getex 400",
+    "persist",
+    "hset 1 3",
+    "hset 1 x",
+    "hset 2 4",
+    "hsetnx 1 6",
+    "hdel 1",
+    "hdel 2",
+    "incr 1",
+    "incr 2",
+    "sadd 1",
+    "sadd 2",
+    "srem 1",
+];
+
+/// Returns `true` if `docs/crdts.md` lists the two commands as a pair whose merge can differ from both orders.
+fn is_documented_exception(_one: &str, _other: &str) -> bool {
+    false
+}
+
+/// Runs every pair of commands concurrently on every state that up to two commands produce, and on random
+/// states with longer histories.
+#[test]
+fn concurrent_commands_merge_to_one_of_their_orders() {
+    let mut histories = vec![String::new()];
+    for first in COMMANDS {
+        histories.extend(COMMANDS.map(|second| format!("0 {first},2 merge 0,2 {second}")));
+    }
+    let mut rng = StdRng::seed_from_u64(1);
+    histories.extend((0..400).map(|_| {
+        let step = |_| {
+            let (at, command) = (rng.random_range(0..3), COMMANDS[rng.random_range(0..COMMANDS.len())]);
+            format!("{at} merge 0,{at} merge 1,{at} merge 2,{at} {command},")
+        };
+        (0..6).map(step).collect()
+    }));
+    let mut mismatches = BTreeMap::new();
+    for (history, has_ties) in histories.iter().zip([false, true].into_iter().cycle()) {
+        let mut start = play(history);
+        (start.objects, start.now, start.has_ties) = ([(); 3].map(|()| start.merged()), 101, has_ties);
+        let result = |steps: String| {
+            let merged = play_on(start.clone(), &steps).merged();
+            [101, 10 * 86_400_000].map(|now| render_visible(&merged, now))
+        };
+        for (one, other) in COMMANDS.into_iter().flat_map(|one| COMMANDS.map(|other| (one, other))) {
+            let merged = result(format!("0 {one},1 {other}"));
+            let orders =
+                [format!("0 {one},1 merge 0,1 {other}"), format!("1 {other},0 merge 1,0 {one}")].map(result);
+            if !orders.contains(&merged) && !is_documented_exception(one, other) {
+                let example = || format!("after {history}: {merged:?} is none of {orders:?}");
+                mismatches.entry((one.min(other), one.max(other))).or_insert_with(example);
+            }
+        }
+    }
+    assert!(
+        mismatches.is_empty(),
+        "{}",
+        mismatches.iter().map(|each| format!("{each:?}\n")).collect::<String>()
+    );
 }

@@ -22,7 +22,8 @@ use gramme_runtime::metrics::Rejection;
 use gramme_runtime::requests::{self, RequestError};
 
 use crate::error::{
-    Outcome, check_memory_limit, error, from_request_error, is_disk_full, may_be_stored, reply_out_of_memory, try_again,
+    Outcome, check_memory_limit, error, from_request_error, is_disk_full, may_be_stored, reply_out_of_memory,
+    try_again,
 };
 use crate::plan::{Action, Entry, Fold, Query, Render, STEP_BYTES, Step, as_ok};
 use crate::server::Server;

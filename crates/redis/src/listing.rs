@@ -14,7 +14,7 @@ use gramme_ring::{KeyHash, Partitioner};
 use gramme_runtime::driver::Handle;
 use gramme_runtime::requests;
 
-use crate::error::{Outcome, abandoned, from_request_error};
+use crate::error::{Outcome, abandoned, error, from_request_error};
 use crate::executor::Executor;
 use crate::plan;
 use crate::plan::{Action, BarrierCommand, ScanOptions, Step};

@@ -211,7 +211,7 @@ fn command(args: &mut Args<'_>) -> Outcome<Plan> {
                 NONE => error("The command has no key arguments"),
                 [_, last, step] => {
                     let last = usize::try_from(last).unwrap_or(words.len() - 1);
-                    Reply::Array(bulks(words[1..=last].iter().step_by(step as usize)))
+                    Reply::Array(bulks(words[1..=last].iter().step_by(step as usize).cloned()))
                 }
             }
         }

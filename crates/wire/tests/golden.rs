@@ -105,7 +105,16 @@ fn get_options() -> GetOptions {
 
 const fn put_options() -> PutOptions {
     let (w, pw, dw) = (Quorum::Count(2), Quorum::Default, Quorum::All);
-    PutOptions { w, pw, dw, timeout_ms: 5_000, return_body: true, sloppy: None, zones: 2 }
+    PutOptions {
+        w,
+        pw,
+        dw,
+        timeout_ms: 5_000,
+        return_body: true,
+        sloppy: None,
+        zones: 2,
+        start_by_ms: Some(7),
+    }
 }
 
 fn put() -> Put {
@@ -164,6 +173,7 @@ fn peer_messages() -> Vec<PeerMessage> {
     let forward_reply = |outcome| {
         PeerMessage::ForwardReply(Box::new(ForwardReply {
             header: reply(ReplicaStatus::DoneBuffered),
+            timestamp: gramme_object::Timestamp(8),
             outcome,
         }))
     };
@@ -243,6 +253,7 @@ fn peer_messages() -> Vec<PeerMessage> {
         }),
         PeerMessage::Forward(Box::new(Forward {
             header: header(),
+            timestamp: gramme_object::Timestamp(8),
             origin: 4,
             boot: 5,
             request: 6,

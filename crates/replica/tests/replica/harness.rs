@@ -364,15 +364,6 @@ impl Harness {
         }
     }
 
-    /// Returns a partition that this node owns.
-    pub(crate) fn owned_partition(&self) -> PartitionId {
-        let layout = self.replica.layout();
-        let all = (0..1 << layout.depth()).map(|prefix| PartitionId { prefix, depth: layout.depth() });
-        all.into_iter()
-            .find(|&id| layout.read_owners(id).any(|owner| owner == LOCAL_ID))
-            .expect("an owned partition")
-    }
-
     /// Makes all pending batches durable.
     pub(crate) fn commit_all(&mut self) {
         for change in std::mem::take(&mut self.pending).into_iter().inspect(|_| self.committed += 1).flatten()

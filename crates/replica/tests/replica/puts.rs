@@ -33,7 +33,11 @@ fn duplicate_put_is_not_forwarded_twice() {
         panic!("forwarded to two owners: {:?}", harness.sent)
     };
     let outcome = Err(PutError::Overloaded);
-    let reply = ForwardReply { header: header(ReplicaStatus::Rejected), outcome };
+    let reply = ForwardReply {
+        timestamp: gramme_object::Timestamp(0),
+        header: header(ReplicaStatus::Rejected),
+        outcome,
+    };
     harness.sent.clear();
     harness.step(Input::Message { from: owner, id, message: PeerMessage::ForwardReply(Box::new(reply)) });
     assert_eq!(forwarded(&harness).len(), 1, "the put is forwarded once to the next owner");
@@ -138,7 +142,11 @@ fn put_is_forwarded_to_owners_sequentially() {
     // next owner. Then the connection to the third owner fails.
     harness.step(Input::Undelivered { to: first[0].0, id: first[0].1, busy: false });
     let second = forwarded(&mut harness);
-    let busy = ForwardReply { header: header(ReplicaStatus::Overloaded), outcome: Err(PutError::Overloaded) };
+    let busy = ForwardReply {
+        timestamp: gramme_object::Timestamp(0),
+        header: header(ReplicaStatus::Overloaded),
+        outcome: Err(PutError::Overloaded),
+    };
     let message = PeerMessage::ForwardReply(Box::new(busy));
     harness.step(Input::Message { from: second[0].0, id: second[0].1, message });
     let third = forwarded(&mut harness);

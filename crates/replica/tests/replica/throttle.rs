@@ -82,7 +82,11 @@ fn puts_are_forwarded_while_own_disk_stalls() {
             .find_map(|(to, id, message)| (message.name() == "Forward").then_some((to, id)))
             .expect("a forward to another owner");
         let header = header(ReplicaStatus::Rejected);
-        let reply = ForwardReply { header, outcome: Err(PutError::Overloaded) };
+        let reply = ForwardReply {
+            timestamp: gramme_object::Timestamp(0),
+            header,
+            outcome: Err(PutError::Overloaded),
+        };
         harness.step(Input::Message { from: to, id, message: PeerMessage::ForwardReply(Box::new(reply)) });
     }
     assert!(matches!(harness.take_response(), Response::Put(Err(PutError::Overloaded))));

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use gramme_admission::FairPool;
 use gramme_api::{ClientRequest, Response};
 use gramme_replica::Replica;
 use gramme_wire::client::RingReply;

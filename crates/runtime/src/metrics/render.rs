@@ -22,7 +22,7 @@ pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; cha
 /// The suffix of fields that hold microseconds. They are exported in seconds.
 const MICROSECONDS_SUFFIX: &str = "_us";
 
-const REASONS: [&str; 5] = Rejection::NAMES;
+const REASONS: [&str; 6] = Rejection::NAMES;
 
 /// Returns all metrics in the OpenMetrics text format.
 pub fn render(shared: &Shared) -> Result<String, fmt::Error> {

@@ -20,8 +20,8 @@ mod ownership;
 mod partition;
 mod record;
 mod retired;
-mod sweep;
 mod summary;
+mod sweep;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
