@@ -10,7 +10,8 @@
 //! After that error, the client may write the key again. If the owner was only paused and then applied the
 //! first put, it would give that put the newest timestamp and undo the second one. A forwarded put therefore
 //! carries a time on the owner's clock after which the owner must not apply it, and this node does not give up
-//! before that time. The time is derived from the owner's heartbeats, so clock skew does not affect it.
+//! before that time. The time is derived from the owner's heartbeats, so clock skew does not affect it. It is
+//! never later than the limit that a native client has set for the same reason.
 //!
 //! The two nodes also exchange their hybrid logical clocks. The puts that enter through one node are therefore
 //! ordered correctly even if different owners coordinate them.
@@ -39,6 +40,7 @@ const START_WINDOW_US: u64 = 1_000_000;
 pub(crate) struct PendingForward {
     pub(crate) hashed_key: HashedKey,
     put_id: PutId,
+    /// The put as this node received it. Its `start_by_ms` refers to this node's clock.
     put: peer::Put,
     /// The owners to which the put has not been forwarded yet, in reverse order.
     candidates: Vec<NodeId>,
@@ -107,6 +109,13 @@ impl Coordinator {
 
     fn forward_to_next(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(forward) = self.forwards.get_mut(&id) else { return };
+        let client_window_us =
+            forward.put.options.start_by_ms.map_or(u64::MAX, |limit| {
+                limit.saturating_mul(1_000).saturating_sub(local.cx.now.wall_clock_us)
+            });
+        if client_window_us == 0 {
+            return self.complete_forward(local.cx, id, Err(PutError::Overloaded));
+        }
         let Some(owner) = forward.candidates.pop() else {
             if self.can_act_as_fallback(local, id) {
                 return self.coordinate_as_fallback(local, id);
@@ -131,11 +140,15 @@ impl Coordinator {
         let mut put = forward.put.clone();
         // The owner gets 90% of the remaining time, so that its reply still arrives before the deadline.
         put.options.timeout_ms = (ttl * 9 / 10_000) as u32;
-        let window_us = forward.window_us.min(ttl);
+        let window_us = forward.window_us.min(ttl).min(client_window_us);
         let owner_ms = cluster.clock.peer_ms(owner, cx.now).unwrap_or_else(|| cluster.clock.now_ms(cx.now));
         forward.start_by = (cx.now.monotonic + window_us, owner_ms + window_us / 1_000);
         put.options.start_by_ms = Some(forward.start_by.1);
-        let PutId { origin, boot, request } = forward.put_id;
+        // The owner would treat a second attempt with the same ID as a duplicate, and repeat its rejection.
+        let PutId { origin, boot, request } = match forward.window_us {
+            START_WINDOW_US => forward.put_id,
+            _ => PutId { origin: cx.local_id().0, boot: cx.boot, request: id.0 },
+        };
         let header = request_header(cluster, forward.hashed_key.partition);
         let forward = peer::Forward { header, origin, boot, request, timestamp: cx.timestamp(), put };
         cx.send(owner, id, ttl, PeerMessage::Forward(Box::new(forward)));
@@ -207,9 +220,7 @@ impl Coordinator {
         // A slow link or a long queue can exceed the window although the owner is healthy.
         let may_be_late = forward.start_by.0.since(local.cx.now.monotonic) < START_WINDOW_US / 2;
         if reply.outcome == Err(PutError::Overloaded) && may_be_late && forward.window_us == START_WINDOW_US {
-            forward.window_us = u64::MAX;
-            forward.candidates.push(from);
-            return self.forward_to_next(local, id);
+            return self.forward_again(local, id, from);
         }
         let not_started = match &reply.outcome {
             Err(PutError::Overloaded) => Some(ReplicaError::Overloaded),
@@ -225,6 +236,20 @@ impl Coordinator {
             (Some(failure), _) => self.on_forward_not_started(local, id, from, failure),
             (None, outcome) => self.complete_forward(local.cx, id, outcome),
         }
+    }
+
+    /// Forwards a put with all its remaining time to an owner that received the first attempt too late.
+    ///
+    /// The attempt has a new request ID, so that a reply to the first one is not mistaken for its outcome.
+    fn forward_again(&mut self, local: &mut ShardContext<'_>, old: RequestId, owner: NodeId) {
+        let Some(mut forward) = self.forwards.remove(&old) else { return };
+        let id = local.cx.next_request_id();
+        local.cx.timers.cancel(forward.deadline, Timer::Forward(old));
+        local.cx.timers.set(forward.deadline, Timer::Forward(id));
+        forward.window_us = u64::MAX;
+        forward.candidates.push(owner);
+        self.forwards.insert(id, forward);
+        self.forward_to_next(local, id);
     }
 
     /// Forwards a put to the next owner after `node` definitely did not start it.

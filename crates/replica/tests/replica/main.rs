@@ -22,6 +22,7 @@ mod retirement;
 mod scrub;
 mod splitting;
 mod stale_timelines;
+mod start_limits;
 mod throttle;
 mod tombstone_gc;
 mod unsafe_recovery;
