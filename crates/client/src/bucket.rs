@@ -378,7 +378,8 @@ impl IntoFuture for Get {
 
 /// A write request, which is sent when it is awaited.
 ///
-/// A failed write may still be stored; see [`Error::is_outcome_unknown`].
+/// A failed write may still be stored; see [`Error::is_outcome_unknown`]. If the future is dropped before it
+/// completes, a node may start the write until its timeout expires, and thereby overwrite a later write.
 #[must_use = "the write is not sent until it is awaited"]
 pub struct Put<'a> {
     bucket: Bucket,

@@ -1,6 +1,8 @@
 //! The client and its configuration. Routes each request to a node, and retries on another node if that is
 //! safe.
 
+mod put;
+
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,13 +17,14 @@ use gramme_object::Key;
 use gramme_quorum::{GetError, RetryClass};
 use gramme_ring::{Layout, NodeId, Partitioner};
 use gramme_router::{Action, AttemptResult, Operation, RequestResult, RequestState, Router};
-use gramme_transport::{CallError, CredentialError, Credentials, Role, RpcClient, SendError};
+use gramme_transport::{CallError, CredentialError, Credentials, Role, RpcClient, SendError, ServerMessage};
 use gramme_wire::ClientMessage;
 use gramme_wire::client::{GetRing, RingReply};
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use self::put::NodeClocks;
 use crate::bucket::Bucket;
 use crate::connections::Connections;
 use crate::error::{ConnectError, Error};
@@ -122,6 +125,7 @@ pub struct Client {
 struct Inner {
     connections: Arc<Connections>,
     state: Mutex<State>,
+    clocks: NodeClocks,
     timeout: Duration,
     /// The random ID of this client, which is part of the unique ID of each put. Together with a sequence
     /// number, it uniquely identifies a put.
@@ -160,6 +164,7 @@ impl Client {
         let inner = Inner {
             connections,
             state: Mutex::new(state),
+            clocks: NodeClocks::default(),
             timeout: config.timeout,
             origin: rand::random(),
             next_put_id: AtomicU64::new(0),
@@ -232,9 +237,6 @@ impl Client {
         timeout: Duration,
     ) -> Result<ClientMessage, Error> {
         self.refresh_topology();
-        let mut body = Vec::new();
-        message.encode(&mut body);
-        let (method, body) = (message.method(), Bytes::from(body));
         let deadline = Instant::now() + timeout + TIMEOUT_GRACE;
         let mut call = RequestState::new(operation, self.route(key));
         let mut in_flight: Vec<PendingAttempt<'_>> = Vec::with_capacity(2);
@@ -245,7 +247,7 @@ impl Client {
             let action = call.next(&mut self.state().router, self.now());
             match action {
                 Action::Send(node) => {
-                    in_flight.push(Box::pin(self.send_to_node(node, method, body.clone(), deadline)));
+                    in_flight.push(Box::pin(self.send_to_node(node, message, deadline)));
                 }
                 Action::Wait { deadline: wake_at } => {
                     let wake_at =
@@ -305,7 +307,7 @@ impl Client {
         }
     }
 
-    async fn send_to_node(&self, node: NodeId, method: u16, body: Bytes, deadline: Instant) -> NodeResponse {
+    async fn send_to_node(&self, node: NodeId, message: &ClientMessage, deadline: Instant) -> NodeResponse {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let connected = tokio::time::timeout(timeout, self.inner.connections.rpc_client(node)).await;
         let rpc = match connected.unwrap_or_else(|_| Err("timed out while connecting".to_owned())) {
@@ -319,11 +321,13 @@ impl Client {
                 };
             }
         };
-        let sent_at = Instant::now();
-        let timeout = deadline.saturating_duration_since(sent_at);
-        match rpc.call(method, body, timeout).await {
-            Ok((method, body)) => {
-                let latency_us = sent_at.elapsed().as_micros() as u64;
+        let result = match message {
+            ClientMessage::Put(put) => self.send_put(&rpc, put, deadline).await,
+            _ => call_node(&rpc, message, deadline).await,
+        };
+        match result {
+            Ok(((method, body), latency)) => {
+                let latency_us = latency.as_micros() as u64;
                 let outcome = classify_error(method, &body).unwrap_or(AttemptResult::Success(latency_us));
                 let is_busy = outcome == AttemptResult::Overloaded;
                 NodeResponse { node, outcome, is_busy, reply: Ok((method, body)) }
@@ -432,6 +436,19 @@ struct NodeResponse {
 }
 
 type PendingAttempt<'a> = Pin<Box<dyn Future<Output = NodeResponse> + Send + 'a>>;
+
+/// Sends a request on a connection, and returns the reply and its latency.
+async fn call_node(
+    rpc: &RpcClient,
+    message: &ClientMessage,
+    deadline: Instant,
+) -> Result<(ServerMessage, Duration), CallError> {
+    let mut body = Vec::new();
+    message.encode(&mut body);
+    let sent_at = Instant::now();
+    let reply = rpc.call(message.method(), body.into(), deadline.saturating_duration_since(sent_at)).await?;
+    Ok((reply, sent_at.elapsed()))
+}
 
 /// Waits for the first of a request's in-flight attempts on different nodes to complete. Never resolves if
 /// `in_flight` is empty.

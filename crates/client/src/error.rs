@@ -31,7 +31,8 @@ pub enum Error {
     /// A read was sent, but timed out.
     #[error("the read timed out")]
     TimedOut,
-    /// A write was sent, but no response arrived in time. The write may still be stored, now or later.
+    /// A write was sent, but no response arrived in time. The write may be stored and become visible
+    /// later, but no node starts it after this error is returned.
     #[error("no response arrived in time; the write may still be stored and become visible later")]
     OutcomeUnknown,
     /// The cluster could not serve the read.

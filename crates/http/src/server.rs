@@ -125,7 +125,9 @@ async fn serve_connection(
     let task_permit = Arc::clone(&permit);
     // Use a separate task, so that eviction is not polled for each request. Dropping the set aborts the task.
     let mut task = JoinSet::from_iter([async move {
-        if let Some(stream) = sockets::open(stream, tls.as_deref(), PLAINTEXT_ERROR_RESPONSE).await {
+        let pause_signal = Arc::clone(&context.handle.shared.pause_signal);
+        let opened = sockets::open(stream, tls.as_deref(), PLAINTEXT_ERROR_RESPONSE, pause_signal).await;
+        if let Some(stream) = opened {
             // An error means that the client aborted the connection.
             let _ = watcher.watch(connection(stream, context, task_permit, !is_health_check)).await;
         }

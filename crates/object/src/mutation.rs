@@ -38,6 +38,16 @@ pub enum WriteOp {
 }
 
 impl WriteOp {
+    /// Returns the size of the value or commands, in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Put(content) => content.as_bytes().len(),
+            Self::Commands(commands) => commands.iter().map(Command::size).sum(),
+            Self::Delete | Self::Touch => 0,
+        }
+    }
+
     /// Returns `true` if the operation leaves a tombstone.
     #[must_use]
     pub fn is_delete(&self) -> bool {
@@ -134,11 +144,7 @@ impl Mutation {
     /// Returns the size of the write's value or commands, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
-        match &self.op {
-            WriteOp::Put(content) => content.as_bytes().len(),
-            WriteOp::Commands(commands) => commands.iter().map(Command::size).sum(),
-            WriteOp::Delete | WriteOp::Touch => 0,
-        }
+        self.op.size()
     }
 }
 

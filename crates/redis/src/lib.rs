@@ -52,9 +52,11 @@ pub async fn serve(
             let permit = connections.admit(client_network(peer.ip()), Interface::Redis);
             let session = Session::new(&server, peer, local_addr);
             let (tls, stopping) = (tls.clone(), stopping.subscribe());
+            let pause_signal = Arc::clone(&server.handle.shared.pause_signal);
             threads.next().spawn(async move {
+                let open = sockets::open(stream, tls.as_deref(), PLAINTEXT_ERROR_REPLY, pause_signal);
                 let stream = tokio::select! {
-                    stream = sockets::open(stream, tls.as_deref(), PLAINTEXT_ERROR_REPLY) => stream?,
+                    stream = open => stream?,
                     () = permit.evicted() => return None,
                 };
                 // An error means that the client aborted the connection.

@@ -106,6 +106,15 @@ messages! {
         pub outcome: Result<PutResult, PutError>,
     }
 
+    /// A request for the node's wall clock, from which a client derives [`PutOptions::start_by_ms`].
+    pub struct GetTime {}
+
+    /// The reply to [`GetTime`].
+    pub struct TimeReply {
+        /// The node's wall clock without any correction for skew, as Unix time in milliseconds.
+        pub wall_clock_ms: u64,
+    }
+
     /// The reply to a message type that the node does not support because it runs an earlier version.
     pub struct Unsupported {
         /// The method number of the unsupported message.
@@ -125,5 +134,7 @@ message_enum! {
         Unsupported(Unsupported) = 7,
         RangeQuery(RangeQuery) = 8,
         RangeQueryReply(RangeQueryReply) = 9,
+        GetTime(GetTime) = 10,
+        TimeReply(TimeReply) = 11,
     }
 }

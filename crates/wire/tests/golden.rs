@@ -16,8 +16,8 @@ use gramme_ring::{
 };
 use gramme_vclock::{Actor, Context, Dot, SeenSet};
 use gramme_wire::client::{
-    Get, GetReply, GetResult, GetRing, Put as ClientPut, PutReply, PutResult, RangeQuery, RangeQueryReply,
-    RangeResult, RingReply, Unsupported as ClientUnsupported,
+    Get, GetReply, GetResult, GetRing, GetTime, Put as ClientPut, PutReply, PutResult, RangeQuery,
+    RangeQueryReply, RangeResult, RingReply, TimeReply, Unsupported as ClientUnsupported,
 };
 use gramme_wire::join::{Join, JoinError, JoinReply};
 use gramme_wire::peer::{
@@ -490,6 +490,8 @@ fn client_messages() -> Vec<ClientMessage> {
             }),
         }),
         ClientMessage::Unsupported(ClientUnsupported { method: 99 }),
+        ClientMessage::GetTime(GetTime {}),
+        ClientMessage::TimeReply(TimeReply { wall_clock_ms: 1_700_000_000_000 }),
     ];
     messages.extend(put_errors().into_iter().map(|error| put_reply(Err(error))));
     messages

@@ -144,6 +144,10 @@ impl Worker {
                 // If the reply cannot be sent, the client retries.
                 let _ = try_reply(connection, id, &ClientMessage::RingReply(ring));
             }
+            Some(NativeRequest::Time) => {
+                let time = client::TimeReply { wall_clock_ms: (self.wall_clock)() / 1_000 };
+                self.reply(connection, id, &ClientMessage::TimeReply(time));
+            }
             Some(NativeRequest::TooLarge(response)) => {
                 self.shared.rejections.record(Rejection::TooLarge, &connection.remote_address());
                 self.respond_native(connection, id, response);

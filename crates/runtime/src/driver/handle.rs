@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 
 use super::disk::Commits;
 use super::listing_pool::ListingPool;
+use super::pause_detector::PauseSignal;
 use super::peers::PeerSnapshot;
 use super::request_queue::{self, QueuedRequest};
 use crate::access::Authorizer;
@@ -51,6 +52,7 @@ pub struct Shared {
     /// from its cluster.
     pub is_rescue_mode: bool,
     pub stopping: AtomicBool,
+    pub pause_signal: Arc<PauseSignal>,
     pub open_connections: Arc<ConnectionCounts>,
     /// The open HTTP and Redis connections.
     pub connections: Arc<Connections>,
@@ -109,6 +111,7 @@ impl Shared {
             max_value_bytes,
             is_rescue_mode,
             stopping: AtomicBool::new(false),
+            pause_signal: Arc::new(PauseSignal::new(tokio::time::Instant::now())),
             open_connections: counts,
             connections,
             memory,

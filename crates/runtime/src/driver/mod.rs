@@ -23,5 +23,6 @@ mod worker;
 
 pub use handle::{ClientId, Handle, Shared, StatsSnapshot};
 pub use main_worker::ExitReason;
+pub use pause_detector::PauseSignal;
 pub(crate) use request_queue::run_request_queue;
 pub use start::{Driver, start};

@@ -4,6 +4,7 @@
 //! reestablished a moment later. Until then every request would be rejected, so the first requests for keys
 //! are deferred instead.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -41,6 +42,34 @@ impl PauseDetector {
         let deferral = if is_ready { DISCONNECT_DETECTION_DELAY } else { MAX_REQUEST_DEFERRAL };
         self.resumed_at = self.resumed_at.filter(|resumed_at| now - *resumed_at < deferral);
         self.resumed_at.is_some()
+    }
+}
+
+/// Tells the threads that serve clients whether the process has just resumed from a pause.
+///
+/// Those threads may resume before the event loop does. The event loop therefore does not announce a pause,
+/// but keeps renewing a lease that expires during one.
+#[derive(Debug)]
+pub struct PauseSignal {
+    created_at: Instant,
+    /// The time at which the lease expires, in milliseconds since `created_at`.
+    expires_at_ms: AtomicU64,
+}
+
+impl PauseSignal {
+    pub(crate) const fn new(now: Instant) -> Self {
+        Self { created_at: now, expires_at_ms: AtomicU64::new(u64::MAX) }
+    }
+
+    /// Records that the event loop is running, and is not deferring requests.
+    pub(crate) fn renew(&self, now: Instant) {
+        let expires_at = now + PAUSE_THRESHOLD - self.created_at;
+        self.expires_at_ms.store(expires_at.as_millis() as u64, Ordering::Relaxed);
+    }
+
+    /// Returns `true` from the end of a pause until the event loop stops deferring requests.
+    pub(crate) fn is_resuming(&self) -> bool {
+        self.created_at.elapsed().as_millis() as u64 > self.expires_at_ms.load(Ordering::Relaxed)
     }
 }
 

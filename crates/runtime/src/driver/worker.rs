@@ -218,7 +218,11 @@ impl Worker {
         self.shared.refresh(&mut self.snapshot_version, &mut self.peer_snapshot);
         events.drain(..).for_each(|event| self.on_connection_event(event));
         messages.drain(..).for_each(|messages| self.dispatch(self.index, messages));
-        let should_defer = self.pause_detector.tick(Instant::now(), self.shared.is_ready());
+        let now = Instant::now();
+        let should_defer = self.pause_detector.tick(now, self.shared.is_ready());
+        if self.index == 0 && !should_defer {
+            self.shared.pause_signal.renew(now);
+        }
         let is_due = |queued: &mut QueuedRequest| {
             !should_defer
                 || !matches!(

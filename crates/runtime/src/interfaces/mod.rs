@@ -1,5 +1,6 @@
 //! The native protocol, and the sockets, threads and limits that HTTP and Redis share.
 
+mod client_socket;
 pub mod connections;
 pub(crate) mod native;
 pub mod reservation;

@@ -15,6 +15,8 @@ pub(crate) enum NativeRequest {
     Request(ClientRequest),
     /// A request for the cluster layout and node addresses.
     Ring,
+    /// A request for the node's wall clock.
+    Time,
     /// A put whose value exceeds the size limit, with the response to send.
     TooLarge(Response),
 }
@@ -23,6 +25,7 @@ pub(crate) enum NativeRequest {
 pub(crate) fn parse_request(message: ClientMessage, max_value: usize) -> Option<NativeRequest> {
     Some(match message {
         ClientMessage::GetRing(_) => NativeRequest::Ring,
+        ClientMessage::GetTime(_) => NativeRequest::Time,
         ClientMessage::Get(client::Get { key, options }) => {
             let options = GetOptions { timeout_ms: clamp_timeout(options.timeout_ms), ..options };
             NativeRequest::Request(ClientRequest::Get(ClientGet::new(key, options)))
@@ -55,6 +58,7 @@ pub(crate) fn parse_request(message: ClientMessage, max_value: usize) -> Option<
         | ClientMessage::GetReply(_)
         | ClientMessage::RangeQueryReply(_)
         | ClientMessage::PutReply(_)
+        | ClientMessage::TimeReply(_)
         | ClientMessage::Unsupported(_) => return None,
     })
 }

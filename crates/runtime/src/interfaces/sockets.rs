@@ -1,6 +1,7 @@
 //! TCP listeners and TLS handshakes for HTTP and Redis clients.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -9,7 +10,8 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use crate::driver::Shared;
+use super::client_socket::ClientSocket;
+use crate::driver::{PauseSignal, Shared};
 use crate::startup_wait::cannot_listen;
 
 /// The number of connections that may wait to be accepted. The kernel may apply a lower limit.
@@ -85,20 +87,21 @@ pub async fn open(
     stream: std::net::TcpStream,
     tls: Option<&TlsServer>,
     plaintext_error: &[u8],
+    pause_signal: Arc<PauseSignal>,
 ) -> Option<Box<dyn Stream>> {
     let mut stream = TcpStream::from_std(stream).ok()?;
     // Disable Nagle's algorithm, which would delay small responses. A failure only makes them slower.
     let _ = stream.set_nodelay(true);
     // Without keepalive, the connections of a machine that has crashed would count toward the limit forever.
     let _ = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME));
-    let Some(tls) = tls else { return Some(Box::new(stream)) };
+    let Some(tls) = tls else { return Some(Box::new(ClientSocket::new(stream, pause_signal))) };
     let handshake = async {
         let mut first = [0];
         if stream.peek(&mut first).await.ok()? == 1 && first != [TLS_HANDSHAKE_BYTE] {
             let _ = stream.write_all(plaintext_error).await;
             return None;
         }
-        tls.accept(stream).await.ok()
+        tls.accept(ClientSocket::new(stream, pause_signal)).await.ok()
     };
     let stream = tokio::time::timeout(TLS_HANDSHAKE_TIMEOUT, handshake).await.ok()??;
     Some(Box::new(stream))
