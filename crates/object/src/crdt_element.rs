@@ -21,7 +21,8 @@ pub(crate) struct WriteOrigin {
 }
 
 impl WriteOrigin {
-    /// Returns the position in the order of writes that precedes all writes from `timestamp` on.
+    /// Returns the position in the order of writes that precedes all writes from `timestamp` on. Its actor is
+    /// 0, which distinguishes an expiry from a delete.
     pub(crate) const fn first_at(timestamp: Timestamp) -> Self {
         Self { timestamp, actor: Actor(0) }
     }

@@ -106,7 +106,7 @@ impl CrdtState {
         state.versions = versions;
         state.key_elements = state.merge_elements(|version| version.key_elements.clone());
         state.expire_lapsed_deadlines();
-        state.keep_newest_kind();
+        state.keep_oldest_kind();
         Some(state)
     }
 
@@ -148,7 +148,12 @@ impl CrdtState {
     }
 
     fn is_cleared(&self, element: &Element) -> bool {
-        element.anchor < self.cleared_before && !planted!(CrdtDeleteObservedOnly)
+        // If one node lets the key expire while another has extended it, the later deadline must still end
+        // what the other node writes afterward.
+        let WriteOrigin { timestamp, actor } = self.cleared_before;
+        let is_extension = matches!(element.value, ElementValue::Deadline { expires_at, .. }
+            if actor == Actor(0) && timestamp.millis() < expires_at && expires_at != NEVER);
+        element.anchor < self.cleared_before && !is_extension && !planted!(CrdtDeleteObservedOnly)
     }
 
     /// Expires the key at each deadline that had passed before a concurrent deadline was set.
@@ -167,30 +172,31 @@ impl CrdtState {
         }
     }
 
-    /// Keeps only the data type of the newest element. Several types can coexist only after concurrent
-    /// writes.
-    fn keep_newest_kind(&mut self) {
-        let strings = self.key_elements.iter().filter(|element| !element.is_deadline());
-        let mut newest = strings.map(|element| (element.origin, Kind::String)).max();
+    /// Keeps only the data type of the oldest element, because later commands of other types would have failed
+    /// if they had observed it. Several types can coexist only after concurrent writes.
+    fn keep_oldest_kind(&mut self) {
         let kinds: BTreeSet<Kind> = self.versions.iter().filter_map(|version| version.kind).collect();
-        if let (Some(&kind), 1, None) = (kinds.first(), kinds.len(), newest) {
-            self.entry_kind = kind;
+        if kinds.len() + usize::from(self.has_string_elements()) <= 1 {
+            self.entry_kind = kinds.first().copied().unwrap_or(self.entry_kind);
             return;
         }
-        let only = |state: &mut Self, kind| {
-            state
-                .versions
-                .iter_mut()
-                .filter(|version| version.kind != Some(kind))
-                .for_each(EncodedState::clear_entries);
+        // A value that has expired must not displace one that was written afterward.
+        if self.writers.iter().any(|writer| self.has_expired(writer.observed.millis())) {
+            self.clear_until(self.deadline());
+        }
+        let keep_entries = |state: &mut Self, kind| {
+            let others = state.versions.iter_mut().filter(|version| version.kind != Some(kind));
+            others.for_each(EncodedState::clear_entries);
         };
+        let strings = self.key_elements.iter().filter(|element| !element.is_deadline() && !self.is_drained());
+        let mut oldest = strings.map(|element| (element.origin, Kind::String)).min();
         for kind in kinds {
             let mut candidate = self.clone();
-            only(&mut candidate, kind);
-            newest = newest.max(candidate.newest_entry().map(|origin| (origin, kind)));
+            keep_entries(&mut candidate, kind);
+            oldest = oldest.into_iter().chain(candidate.entry_origins().map(|origin| (origin, kind))).min();
         }
-        let kind = newest.map_or(Kind::String, |(_, kind)| kind);
-        only(self, kind);
+        let kind = oldest.map_or(Kind::String, |(_, kind)| kind);
+        keep_entries(self, kind);
         if kind != Kind::String {
             self.entry_kind = kind;
             self.key_elements.retain(Element::is_deadline);
@@ -290,20 +296,28 @@ impl CrdtState {
         !self.versions.is_empty() && self.versions.iter().all(is_current)
     }
 
-    /// Returns the origin of the newest element of any entry. Takes O(n log n) time for n entries.
-    fn newest_entry(&self) -> Option<WriteOrigin> {
-        self.decoded_entries().flat_map(|(_, elements)| elements).map(|element| element.origin).max()
+    /// Returns the origins of the elements of all entries. Takes O(n log n) time for n entries.
+    fn entry_origins(&self) -> impl Iterator<Item = WriteOrigin> {
+        self.decoded_entries().flat_map(|(_, elements)| elements).map(|element| element.origin)
+    }
+
+    fn has_string_elements(&self) -> bool {
+        !self.key_elements.iter().all(Element::is_deadline)
+    }
+
+    /// Returns `true` if the key is a counter that was deleted by subtracting its value.
+    fn is_drained(&self) -> bool {
+        self.key_elements.iter().any(Element::is_counter_reset)
+            && crdt_element::number(&self.key_elements) == Some(0)
     }
 
     /// Returns the key's data type, or `None` if the key is absent.
     pub(crate) fn kind(&self) -> Option<Kind> {
-        let elements = &self.key_elements;
-        if elements.iter().all(Element::is_deadline) {
-            return self.entries(true).next().map(|_| self.entry_kind);
+        if self.has_string_elements() {
+            (!self.is_drained()).then_some(Kind::String)
+        } else {
+            self.entries(true).next().map(|_| self.entry_kind)
         }
-        let is_reset =
-            elements.iter().any(Element::is_counter_reset) && crdt_element::number(elements) == Some(0);
-        (!is_reset).then_some(Kind::String)
     }
 
     /// Returns the start time and expiry time of each deadline, in Unix milliseconds.
@@ -343,7 +357,7 @@ impl CrdtState {
         let is_earlier = |timestamp: Timestamp| timestamp.millis() < deadline;
         let has_only_earlier_writes = self.writers.iter().all(|writer| is_earlier(writer.observed))
             || newest_string
-                .or_else(|| self.newest_entry())
+                .or_else(|| self.entry_origins().max())
                 .is_some_and(|origin| is_earlier(origin.timestamp));
         has_only_earlier_writes.then_some(deadline)
     }

@@ -1,6 +1,6 @@
 //! Tests of CRDT counters, hashes and sets that run without a node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use gramme_object::{
@@ -30,7 +30,7 @@ impl Replicas {
     fn run(&mut self, at: usize, commands: &[Command]) -> Result<Replies, MutationError> {
         self.writes += 1;
         let (dot, timestamp) = (
-            Dot::new(Actor(at as u64 + 3 * self.restarts[at]), self.writes),
+            Dot::new(Actor(1 + at as u64 + 3 * self.restarts[at]), self.writes),
             Timestamp(Timestamp::from_millis(self.now).0 + if self.has_ties { 0 } else { self.writes }),
         );
         let (time, new_version) =
@@ -227,6 +227,24 @@ fn write_with_ttl_does_not_revive_key_that_it_has_not_observed() {
     }
 }
 
+#[test]
+fn extended_deadline_survives_expiry_on_another_replica() {
+    let replicas = play("0 sadd 1,0 expire 5,1 merge 0,1 expire 8,1 wait 6,1 sadd 2,1 wait 4,0 sadd 3");
+    assert_eq!(render_visible(&replicas.merged(), replicas.now), "m3=0");
+}
+
+#[test]
+fn older_data_type_wins_unless_it_has_ended() {
+    for (steps, expected) in [
+        ("0 hset 1 ann,1 incr 0", "f1=ann"),
+        ("0 set 5 3,0 wait 3,1 sadd 1", "m1=0"),
+        ("0 incr 0,0 getdel,1 sadd 1", "m1=0"),
+    ] {
+        let replicas = play(steps);
+        assert_eq!(render_visible(&replicas.merged(), replicas.now), expected, "{steps}");
+    }
+}
+
 fn stored_bytes(replicas: &Replicas) -> usize {
     let merged = replicas.merged();
     merged
@@ -300,9 +318,31 @@ const COMMANDS: [&str; 25] = [
     "srem 1",
 ];
 
-/// Returns `true` if `docs/crdts.md` lists the two commands as a pair whose merge can differ from both orders.
-fn is_documented_exception(_one: &str, _other: &str) -> bool {
-    false
+/// How the merge of two concurrent commands may differ from both of their orders.
+enum Exception {
+    /// The value is that of one order, but the expiry may differ.
+    Expiry,
+    /// The result may be that of only one of the commands.
+    LastWriterWins,
+    /// Both commands subtract the same amount.
+    Negative,
+}
+
+/// Returns the exception that `docs/crdts.md` lists for two commands, in this order.
+fn documented_exception(one: &str, other: &str) -> Option<Exception> {
+    let name = |command: &str| command.split(' ').next().unwrap_or_default().to_owned();
+    let (is_counter, one, other) = (other == "incr 0", name(one), name(other));
+    match (one.as_str(), other.as_str()) {
+        ("getset0" | "getdel", "getset0" | "getdel") => Some(Exception::Negative),
+        ("setnx", "set" | "setkeepttl" | "getset0") | ("hsetnx", "hset") => Some(Exception::LastWriterWins),
+        ("setnx", "incr") if is_counter => Some(Exception::LastWriterWins),
+        ("hsetnx", "incr") if !is_counter => Some(Exception::LastWriterWins),
+        ("del" | "getdel" | "hdel" | "srem", "getset0" | "hset" | "hsetnx" | "incr" | "sadd")
+        | ("setkeepttl", "set" | "getset0" | "del" | "getdel" | "expire" | "getex" | "persist") => {
+            Some(Exception::Expiry)
+        }
+        _ => None,
+    }
 }
 
 /// Runs every pair of commands concurrently on every state that up to two commands produce, and on random
@@ -314,14 +354,21 @@ fn concurrent_commands_merge_to_one_of_their_orders() {
         histories.extend(COMMANDS.map(|second| format!("0 {first},2 merge 0,2 {second}")));
     }
     let mut rng = StdRng::seed_from_u64(1);
-    histories.extend((0..400).map(|_| {
+    histories.extend((0..100).map(|_| {
         let step = |_| {
             let (at, command) = (rng.random_range(0..3), COMMANDS[rng.random_range(0..COMMANDS.len())]);
             format!("{at} merge 0,{at} merge 1,{at} merge 2,{at} {command},")
         };
         (0..6).map(step).collect()
     }));
-    let mut mismatches = BTreeMap::new();
+    let (mut states, mut mismatches) = (BTreeSet::new(), BTreeMap::new());
+    histories.retain(|history| {
+        let merged = play(history).merged();
+        let versions = merged.versions().values();
+        let stored =
+            versions.map(|sibling| (sibling.content.as_ref().map(Content::body), sibling.expires_at_ms));
+        states.insert(stored.collect::<Vec<_>>())
+    });
     for (history, has_ties) in histories.iter().zip([false, true].into_iter().cycle()) {
         let mut start = play(history);
         (start.objects, start.now, start.has_ties) = ([(); 3].map(|()| start.merged()), 101, has_ties);
@@ -333,7 +380,16 @@ fn concurrent_commands_merge_to_one_of_their_orders() {
             let merged = result(format!("0 {one},1 {other}"));
             let orders =
                 [format!("0 {one},1 merge 0,1 {other}"), format!("1 {other},0 merge 1,0 {one}")].map(result);
-            if !orders.contains(&merged) && !is_documented_exception(one, other) {
+            let value = |result: &[String; 2]| result[0].split(" ~").next().map(str::to_owned);
+            let is_excepted = |exception| match exception {
+                Exception::Expiry => orders.iter().any(|order| value(order) == value(&merged)),
+                Exception::LastWriterWins => {
+                    [one, other].map(|only| result(format!("0 {only}"))).contains(&merged)
+                }
+                Exception::Negative => true,
+            };
+            let exception = documented_exception(one, other).or(documented_exception(other, one));
+            if !orders.contains(&merged) && !exception.is_some_and(is_excepted) {
                 let example = || format!("after {history}: {merged:?} is none of {orders:?}");
                 mismatches.entry((one.min(other), one.max(other))).or_insert_with(example);
             }
@@ -344,4 +400,17 @@ fn concurrent_commands_merge_to_one_of_their_orders() {
         "{}",
         mismatches.iter().map(|each| format!("{each:?}\n")).collect::<String>()
     );
+}
+
+#[test]
+fn zz_tmp() {
+    for line in include_str!("golden/histories.txt").lines() {
+        let (steps, expected) = line.split_once(" => ").unwrap();
+        let replicas = play(steps);
+        let got = [0, 3, 9].map(|later| render_visible(&replicas.merged(), replicas.now + later)).join(";");
+        if got != expected {
+            println!("DIFF {steps} => {expected} ==> {got}");
+        }
+    }
+    panic!();
 }

@@ -147,7 +147,7 @@ fn start_with_config(config: Config, recovered: StoredState) -> Harness {
     let nodes = config.layout.members().len() as u64;
     let mut effects = Vec::new();
     let now = Now { monotonic: Instant(0), wall_clock_us: WALL_CLOCK_US };
-    let seed = [9 + recovered.position as u8; 32];
+    let seed = [(9 + recovered.position) as u8; 32];
     let replica =
         Replica::start(config, recovered.clone(), seed, now, &mut effects).expect("the replica should start");
     let mut harness = Harness {

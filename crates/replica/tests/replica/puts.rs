@@ -156,6 +156,9 @@ fn put_is_forwarded_to_owners_sequentially() {
     all.sort_unstable();
     assert_eq!(targets[..], all[..]);
     harness.step(Input::PeerDown(third[0].0));
+    assert!(harness.replies.is_empty(), "the owner may still start the put");
+    harness.now += 1_000_000;
+    harness.step(Input::Timer);
     assert_eq!(forwarded(&mut harness), []);
     let Response::Put(Err(PutError::OutcomeUnknown(node))) = harness.take_response() else {
         panic!("the outcome should be unknown")
