@@ -148,7 +148,9 @@ impl PendingPut {
     /// isolated or merely slower than the other owners.
     fn must_read(&self) -> bool {
         self.mutation.as_ref().is_some_and(|mutation| {
-            mutation.depends_on_value() && !(mutation.is_additive() && planted!(CrdtTrustLocalReplica))
+            mutation.depends_on_value()
+                && !(planted!(CrdtTrustLocalReplica) && mutation.is_additive())
+                && !(planted!(CrdtSkipQuorumRead) && self.hashed_key.key.is_crdt() && !mutation.is_additive())
         })
     }
 

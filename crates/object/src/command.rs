@@ -4,7 +4,6 @@
 //! returned. Only a command that overwrites the whole key skips the read.
 
 use bytes::Bytes;
-use gramme_base::planted;
 use gramme_vclock::Actor;
 
 use crate::crdt_element::{Kind, WriteOrigin};
@@ -159,9 +158,8 @@ impl Command {
 
     /// Returns `true` if the command only adds to the key, so that it can merge with writes that it has not
     /// observed.
-    pub(crate) fn is_additive(&self) -> bool {
+    pub(crate) const fn is_additive(&self) -> bool {
         matches!(self, Self::Increment { .. } | Self::SetFields(_) | Self::AddMembers(_))
-            || planted!(CrdtSkipQuorumRead)
     }
 
     /// Returns `true` if the command can make a hash or set larger.
