@@ -2,7 +2,8 @@
 //! afterward.
 //!
 //! The model is independent of the CRDT implementation. Command number i adds 4^i to a counter, or the member
-//! i to a set. The final value therefore shows whether each command was lost or applied twice.
+//! i to a set. The final value therefore shows whether each command was lost or applied twice, and the
+//! reply to an increment shows which earlier increments its coordinator had observed.
 
 use bytes::Bytes;
 use gramme_object::{Command, Content, Expiry, Reply, Value, parse_integer};
@@ -17,6 +18,8 @@ use crate::settings::START_TIME_US;
 pub(crate) const MAX_COMMANDS: usize = 30;
 /// The TTL that each simulated CRDT command sets on the key that tests expiry, in microseconds.
 const TTL_US: u64 = 1_500_000;
+/// The name of the hash field that simulated clients increment.
+const COUNTER_FIELD: &[u8] = b"count";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Workload {
@@ -30,6 +33,26 @@ pub(crate) enum Workload {
     Cart,
     /// A CRDT workload on a set whose expiry is renewed with each added member.
     Timed,
+    /// A CRDT workload on the hash that a node writes during a crash loop. The first command sets a field, the
+    /// second removes it, and all others increment another field.
+    CrashLoop,
+}
+
+impl Workload {
+    /// The workloads whose commands are sent to random nodes at random times.
+    pub(crate) const RANDOM: [Self; 7] =
+        [Self::Counter, Self::Collected, Self::CountingField, Self::Set, Self::Hash, Self::Cart, Self::Timed];
+}
+
+/// The read and write quorums of a simulated command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Consistency {
+    /// One replica, so that both sides of a network partition accept writes.
+    One,
+    /// A majority of replicas, which may include fallbacks.
+    Sloppy,
+    /// A majority of owners.
+    Strict,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +79,7 @@ pub(crate) struct Entry {
     op: ModelOp,
     sent: u64,
     pub(crate) request_id: ClientRequestId,
+    pub(crate) consistency: Consistency,
     pub(crate) outcome: OpOutcome,
 }
 
@@ -73,22 +97,31 @@ fn digits(bytes: Option<&Bytes>) -> i64 {
     bytes.map_or(0, |bytes| parse_integer(bytes).unwrap_or(-1))
 }
 
+/// Returns the command that adds `by` to the hash field that simulated clients count in.
+pub(crate) fn increment_field(by: i64) -> Command {
+    Command::Increment { field: Some(Bytes::from_static(COUNTER_FIELD)), by }
+}
+
+/// Returns the value of the hash field that simulated clients count in, or 0 if it is absent.
+pub(crate) fn counted_field(value: &Value) -> i64 {
+    if let Value::Hash(fields) = value { digits(fields.get(COUNTER_FIELD)) } else { 0 }
+}
+
 impl CrdtModel {
+    /// Returns an empty model for each workload, in the order in which the workloads are declared.
     pub(crate) fn all() -> Vec<Self> {
-        let all = [
-            Workload::Counter,
-            Workload::Collected,
-            Workload::CountingField,
-            Workload::Set,
-            Workload::Hash,
-            Workload::Cart,
-            Workload::Timed,
-        ];
-        all.map(|workload| Self { workload, entries: Vec::new() }).into()
+        let all = Workload::RANDOM.into_iter().chain([Workload::CrashLoop]);
+        all.map(|workload| Self { workload, entries: Vec::new() }).collect()
     }
 
     /// Randomly chooses the next CRDT write, records it in the simulator's model, and returns its commands.
-    pub(crate) fn next(&mut self, now: u64, request_id: ClientRequestId, rng: &mut Rng) -> Vec<Command> {
+    pub(crate) fn next(
+        &mut self,
+        now: u64,
+        request_id: ClientRequestId,
+        consistency: Consistency,
+        rng: &mut Rng,
+    ) -> Vec<Command> {
         let number = self.entries.len();
         let op = match (self.workload, rng.random_range(0..12)) {
             (Workload::Collected, 0) => ModelOp::Collect,
@@ -96,16 +129,19 @@ impl CrdtModel {
             (Workload::Set | Workload::Hash, 0..4) if number > 0 => {
                 ModelOp::Remove(rng.random_range(0..number))
             }
+            (Workload::CrashLoop, _) if number == 1 => ModelOp::Remove(0),
             _ => ModelOp::Add,
         };
-        self.entries.push(Entry { op, sent: now, request_id, outcome: OpOutcome::Unknown });
+        self.entries.push(Entry { op, sent: now, request_id, consistency, outcome: OpOutcome::Unknown });
         let by = 1 << (2 * number);
         let command = match (op, self.workload) {
             (ModelOp::Add, Workload::Counter | Workload::Collected) => Command::Increment { field: None, by },
-            (ModelOp::Add, Workload::CountingField) => Command::Increment { field: Some(name(0)), by },
-            (ModelOp::Add, Workload::Hash) => Command::SetFields(vec![(name(number), name(0))]),
+            (ModelOp::Add, _) if self.sets_field(number) => Command::SetFields(vec![(name(number), name(0))]),
+            (ModelOp::Add, Workload::CountingField | Workload::CrashLoop) => increment_field(by),
             (ModelOp::Add, _) => Command::AddMembers(vec![name(number)]),
-            (ModelOp::Remove(other), Workload::Hash) => Command::RemoveFields(vec![name(other)]),
+            (ModelOp::Remove(other), Workload::Hash | Workload::CrashLoop) => {
+                Command::RemoveFields(vec![name(other)])
+            }
             (ModelOp::Remove(other), _) => Command::RemoveMembers(vec![name(other)]),
             (ModelOp::Collect, _) => Command::Set {
                 content: Content::from_body(b"0"),
@@ -118,6 +154,31 @@ impl CrdtModel {
         let deadline = (self.workload == Workload::Timed)
             .then_some(Command::expire(Expiry::At((START_TIME_US + now + TTL_US) / 1_000)));
         std::iter::once(command).chain(deadline).collect()
+    }
+
+    /// Returns `true` if the command `number` adds to the key by setting a hash field.
+    fn sets_field(&self, number: usize) -> bool {
+        self.workload == Workload::Hash || self.workload == Workload::CrashLoop && number == 0
+    }
+
+    /// Finds an increment with strict quorums whose reply omits an increment that a majority of owners had
+    /// acknowledged before it was sent. Returns the numbers of both commands.
+    pub(crate) fn first_stale_reply(&self) -> Option<(usize, usize)> {
+        if !matches!(self.workload, Workload::Counter | Workload::CountingField | Workload::CrashLoop) {
+            return None;
+        }
+        let increments = self.entries.iter().enumerate().filter_map(|(number, entry)| {
+            let OpOutcome::Done(at, Reply::Number(sum)) = entry.outcome else { return None };
+            let is_increment = entry.op == ModelOp::Add && !self.sets_field(number);
+            (is_increment && entry.consistency == Consistency::Strict)
+                .then_some((number, entry.sent, at, sum))
+        });
+        increments.clone().find_map(|(later, sent, _, sum)| {
+            let mut acknowledged =
+                increments.clone().filter(|&(number, _, at, _)| number < later && at <= sent);
+            let (omitted, ..) = acknowledged.find(|&(number, ..)| (sum >> (2 * number)) & 3 != 1)?;
+            Some((later, omitted))
+        })
     }
 
     /// Returns `true` if the simulated CRDT key with a TTL may not have expired at `now`, given clocks up to
@@ -133,8 +194,7 @@ impl CrdtModel {
     pub(crate) fn first_mismatch(&self, value: Option<&Value>, skew: u64) -> Option<usize> {
         let mut sum = match value {
             Some(Value::String(content)) => digits(Some(&content.body())),
-            Some(Value::Hash(fields)) => digits(fields.get(&name(0))),
-            _ => 0,
+            other => other.map_or(0, counted_field),
         };
         for collect in self.entries.iter().filter(|entry| entry.op == ModelOp::Collect) {
             match &collect.outcome {
@@ -144,9 +204,9 @@ impl CrdtModel {
                 _ => return None,
             }
         }
-        let times = |number: usize| match (self.workload, value) {
-            (Workload::Hash, Some(Value::Hash(fields))) => fields.contains_key(&name(number)).into(),
-            (_, Some(Value::Set(members))) => members.contains(&name(number)).into(),
+        let times = |number: usize| match value {
+            Some(Value::Hash(fields)) if self.sets_field(number) => fields.contains_key(&name(number)).into(),
+            Some(Value::Set(members)) => members.contains(&name(number)).into(),
             _ => sum >> (2 * number) & 3,
         };
         (0..=MAX_COMMANDS).find(|number| !self.allowed(*number, skew).contains(&times(*number)))

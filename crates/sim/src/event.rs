@@ -64,6 +64,12 @@ pub(crate) enum Event {
         client: usize,
         operation: ClientRequestId,
     },
+    /// The client of the given register takes its next step.
+    Register(usize),
+    /// The client of the given expiring counter takes its next step.
+    ExpiringCounter(usize),
+    /// The crash loop takes its next step.
+    CrashLoop,
     /// A fault is injected.
     InjectFault(Fault),
     /// A fault is healed.

@@ -58,6 +58,9 @@ faults! {
     Crash = "crash",
     /// A process crashes and is not restarted for a long time.
     LongOutage = "long-outage",
+    /// A process restarts many times in quick succession and writes after each start, usually while another
+    /// owner is isolated.
+    CrashLoop = "crash-loop",
     /// One machine loses power.
     PowerLoss = "power-loss",
     /// All machines lose power at the same instant.

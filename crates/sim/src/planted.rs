@@ -18,6 +18,9 @@ const KNOWN_MISSES: [Bug; 7] = [
     Bug::CarryAcks,
 ];
 
+/// The planted CRDT bugs that random runs must detect, even if a scripted history also does.
+const RANDOM_ONLY: [Bug; 2] = [Bug::CrdtTrustLocalReplica, Bug::CrdtForgetWriters];
+
 /// Runs simulations with each deliberately planted bug whose description contains `only`, and prints a
 /// Markdown table of how each was detected.
 ///
@@ -40,6 +43,7 @@ pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
         plant(bug);
         let is_caught_by_script = match bug {
             Bug::OneSource => check_premature_transfer().is_some(),
+            _ if RANDOM_ONLY.contains(&bug) => false,
             _ => {
                 bug.description().contains("data types")
                     && std::panic::catch_unwind(check_scripted_histories)

@@ -20,8 +20,8 @@
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response, Stats};
-use gramme_object::{Content, Expiry, Key, WriteOp};
-use gramme_quorum::{GetOptions, PutOptions, Quorum};
+use gramme_object::{Command, Content, Expiry, Key, REDIS_TYPE, Replies, WriteOp};
+use gramme_quorum::{GetOptions, PutError, PutOptions, Quorum};
 use gramme_step::ClientRequestId;
 
 use crate::clients::{self, TIMEOUT_MS};
@@ -61,6 +61,15 @@ impl Scenario {
     #[must_use]
     pub fn last_write_wins(nodes: usize) -> Self {
         Self::with_type("lww", nodes)
+    }
+
+    /// Starts a simulated test cluster of `nodes` nodes whose keys are CRDTs.
+    ///
+    /// # Panics
+    /// Panics if `nodes` is less than 3.
+    #[must_use]
+    pub fn crdts(nodes: usize) -> Self {
+        Self::with_type(REDIS_TYPE, nodes)
     }
 
     fn with_type(bucket_type: &'static str, nodes: usize) -> Self {
@@ -119,6 +128,24 @@ impl Scenario {
         self.cluster.send_request(node, ClientRequest::Put(Box::new(ClientPut { options, ..put })))
     }
 
+    /// Starts a put that runs `command` on a CRDT key through `node`, with majority quorums.
+    /// [`Self::wait_for_replies`] returns the result.
+    pub fn command(&mut self, node: usize, key: &str, command: Command, timeout_ms: u32) -> ClientRequestId {
+        let (change, options) =
+            (WriteOp::Commands(vec![command]), PutOptions { timeout_ms, ..PutOptions::default() });
+        let put = ClientPut { change, options, ..ClientPut::new(self.key(key), None) };
+        self.cluster.send_request(node, ClientRequest::Put(Box::new(put)))
+    }
+
+    /// Waits for the response to a put of CRDT commands. Returns their replies or the put's error, or `None` if
+    /// no response arrives.
+    pub fn wait_for_replies(&mut self, request_id: ClientRequestId) -> Option<Result<Replies, PutError>> {
+        match self.wait_for_response(request_id)? {
+            Response::Put(result) => Some(result.map(|stored| stored.replies)),
+            _ => None,
+        }
+    }
+
     /// Starts a get through `node` with read quorum `r`. [`Self::wait_for_get`] returns the result.
     pub fn get(&mut self, node: usize, key: &str, r: u8) -> ClientRequestId {
         let options = GetOptions { r: Quorum::Count(r), timeout_ms: TIMEOUT_MS, ..GetOptions::default() };
@@ -170,6 +197,12 @@ impl Scenario {
     /// Delivers all held messages and removes all hold rules. Returns the number of messages delivered.
     pub fn release(&mut self) -> usize {
         self.cluster.release()
+    }
+
+    /// Pauses a node's process for `micros` microseconds. Its peers close their connections within three
+    /// seconds, but it still receives their earlier messages when it resumes.
+    pub fn pause(&mut self, node: usize, micros: u64) {
+        self.cluster.freeze(node, micros);
     }
 
     /// Crashes a node's process. Written data is preserved.

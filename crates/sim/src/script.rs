@@ -14,6 +14,7 @@ use crate::scenario::Scenario;
 
 const LINES: &str =
     concat!(include_str!("../histories/network-partitions.txt"), include_str!("../histories/rules.txt"));
+const BUCKET: &str = "0";
 const SECOND: u64 = 1_000_000;
 
 /// Runs all scripted tests of Redis commands on CRDT keys against simulated clusters. Returns a description
@@ -28,17 +29,24 @@ pub fn check_scripted_histories() -> Option<String> {
 /// is side B, together with node 2.
 fn play(line: &str) -> Result<(), String> {
     let (mut nodes, mut before) = (Scenario::new(3), "first");
-    let key = Key::new(REDIS_TYPE, "0", "k").map_err(|error| error.to_string())?;
+    let key = Key::new(REDIS_TYPE, BUCKET, "k").map_err(|error| error.to_string())?;
     for (side, step) in line.split(" | ").filter_map(|step| step.split_once(": ")) {
         let phase = if matches!(side, "A" | "B") { "cut" } else { side };
         if std::mem::replace(&mut before, phase) != phase {
             set_up_network(&mut nodes, phase, &key);
         }
-        let (node, quorum) = (usize::from(matches!(side, "B" | "other")), if side == "A" { 1 } else { 2 });
+        let node = usize::from(matches!(side, "B" | "other"));
+        let quorum = if matches!(side, "A" | "forgetful") { 1 } else { 2 };
         let words: Vec<&str> = step.split(' ').collect();
         match words[..] {
             ["wait", seconds] => nodes.wait(number(seconds) * SECOND),
             ["slow", seconds] => nodes.cluster.set_clock(node, -((number(seconds) * SECOND) as i64)),
+            ["ttl", seconds] => {
+                if !nodes.cluster.set_bucket_ttl(BUCKET, number(seconds) as u32) {
+                    return Err(format!("{step} failed"));
+                }
+            }
+            ["restart"] => restart(&mut nodes, node),
             [read, _, how @ ("=" | ">"), ..] => {
                 let expected = if how == ">" { "some".to_owned() } else { words[3..].join(" ") };
                 let visible = [0, 1, 2]
@@ -58,11 +66,22 @@ fn play(line: &str) -> Result<(), String> {
                 };
                 let request_id = nodes.cluster.send_request(node, ClientRequest::Put(Box::new(put)));
                 nodes.wait_for_put(request_id).ok_or_else(|| format!("{step} failed"))?;
+                if side == "crash" {
+                    restart(&mut nodes, node);
+                }
             }
         }
         nodes.wait(SECOND / 5);
     }
     Ok(())
+}
+
+/// Crashes a node and starts it with a healthy disk, then waits until it has heard from its peers.
+fn restart(nodes: &mut Scenario, node: usize) {
+    nodes.crash(node);
+    nodes.cluster.set_disk_delay(node, 0);
+    nodes.start(node);
+    nodes.wait(2 * SECOND);
 }
 
 /// Partitions or heals the simulated network, and controls replica repair, as the next phase of a scripted
@@ -72,6 +91,11 @@ fn set_up_network(nodes: &mut Scenario, side: &str, key: &Key) {
     match side {
         "cut" => return nodes.cluster.isolate(0),
         "first" | "other" => return,
+        "crash" => {
+            // The other two owners acknowledge the write long before this disk has stored it.
+            nodes.cluster.set_disk_delay(0, SECOND / 5);
+            return (0..3).for_each(|from| stop_exchanges(nodes, from));
+        }
         "soon" => (0..3).for_each(|from| stop_exchanges(nodes, from)),
         "forgetful" => (1..3).for_each(|from| stop_exchanges(nodes, from)),
         _ => drop(nodes.release()),
@@ -91,6 +115,8 @@ fn set_up_network(nodes: &mut Scenario, side: &str, key: &Key) {
             nodes.cluster.step();
         }
         stop_exchanges(nodes, 0);
+        // A read of the other replicas would let the next write supersede the collected versions.
+        (1..3).for_each(|to| nodes.hold("Read", 0, to));
     }
 }
 
@@ -125,6 +151,7 @@ fn command(words: &[&str]) -> Option<Command> {
         ["DEL", _] => Command::Delete,
         ["GETDEL", _] => Command::GetDel,
         ["INCR", _] => Command::Increment { field: None, by: 1 },
+        ["HINCRBY", _, field, by] => Command::Increment { field: Some(bytes(field)), by: number(by) as i64 },
         ["EXPIRE", _, seconds] => Command::expire(after(seconds)),
         ["PERSIST", _] => Command::expire(Expiry::Never),
         ["HSET", _, field, value] => Command::SetFields(vec![(bytes(field), bytes(value))]),

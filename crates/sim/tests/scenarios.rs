@@ -1,6 +1,15 @@
 //! Tests that reproduce specific interleavings of messages and faults.
 
+use gramme_object::{Command, MutationError, Replies, Reply, limits};
+use gramme_quorum::PutError;
 use gramme_sim::Scenario;
+
+const INCREMENT: Command = Command::Increment { field: None, by: 1 };
+
+/// Returns the result of a put whose only command replied with `number`.
+fn replied(number: i64) -> Option<Result<Replies, PutError>> {
+    Some(Ok(vec![Ok(Reply::Number(number))]))
+}
 
 /// A write that arrives after its coordinator has crashed becomes a sibling, and does not affect reads and
 /// writes made in between.
@@ -239,4 +248,94 @@ fn touch_succeeds_after_concurrent_touches() {
 #[test]
 fn transfer_does_not_complete_from_single_old_owner() {
     assert_eq!(gramme_sim::check_premature_transfer(), None);
+}
+
+/// Commands that wait for one key run as a single put, each exactly once and in order of arrival.
+#[test]
+fn combined_puts_reply_in_order() {
+    let mut cluster = Scenario::crdts(3);
+    let puts: Vec<_> = (0..20).map(|_| cluster.command(0, "key", INCREMENT, 1_000)).collect();
+    for (number, put) in (1..).zip(puts) {
+        assert_eq!(cluster.wait_for_replies(put), replied(number));
+    }
+    // The first put starts immediately, and the other 19 form one batch.
+    assert_eq!(cluster.stats(0).expect("the node is running").puts_combined, 18);
+    let put = cluster.command(1, "key", INCREMENT, 1_000);
+    assert_eq!(cluster.wait_for_replies(put), replied(21));
+}
+
+/// A command that would exceed the size limit fails alone, although it was combined with others.
+#[test]
+fn oversized_command_does_not_fail_its_batch() {
+    let set =
+        |field: &'static str, bytes: usize| Command::SetFields(vec![(field.into(), vec![0; bytes].into())]);
+    let mut cluster = Scenario::crdts(3);
+    let fill = cluster.command(0, "key", set("fill", limits::DEFAULT_MAX_VALUE_BYTES - 50_000), 1_000);
+    assert_eq!(cluster.wait_for_replies(fill), replied(1));
+    let [running, before, oversized, after] =
+        [("running", 1), ("before", 1), ("oversized", 100_000), ("after", 1)]
+            .map(|(field, bytes)| cluster.command(0, "key", set(field, bytes), 2_000));
+    // Each reply reports a new field, so the failed batch has written nothing.
+    for put in [running, before, after] {
+        assert_eq!(cluster.wait_for_replies(put), replied(1));
+    }
+    let result = cluster.wait_for_replies(oversized);
+    assert!(matches!(result, Some(Err(PutError::Rejected(MutationError::TooLarge { .. })))), "{result:?}");
+    assert_eq!(cluster.stats(0).expect("the node is running").puts_combined, 2);
+}
+
+/// A put whose deadline passes while it waits for its key is reported as not started, and never runs.
+#[test]
+fn queued_put_times_out_as_not_started() {
+    let mut cluster = Scenario::crdts(3);
+    cluster.hold("Write", 0, 1);
+    cluster.hold("Write", 0, 2);
+    let running = cluster.command(0, "key", INCREMENT, 2_000);
+    let queued = cluster.command(0, "key", INCREMENT, 200);
+    assert_eq!(cluster.wait_for_replies(queued), Some(Err(PutError::Overloaded)));
+    cluster.release();
+    assert_eq!(cluster.wait_for_replies(running), replied(1));
+    let put = cluster.command(0, "key", INCREMENT, 1_000);
+    assert_eq!(cluster.wait_for_replies(put), replied(2));
+}
+
+/// A forwarded put that waits in a paused owner does not undo the put or delete that its client sends next.
+#[test]
+fn late_forwarded_put_does_not_undo_next_write() {
+    for new in [Scenario::crdts, Scenario::last_write_wins] {
+        for next in [Some(2), None] {
+            let mut cluster = new(5);
+            let (owners, others) = cluster.owners_and_others();
+            cluster.pause(owners[0], 4_000_000);
+            let late = cluster.put(others[0], "key", b"", 1);
+            let result = cluster.wait_for_replies(late);
+            assert!(matches!(result, Some(Err(PutError::OutcomeUnknown(_)))), "{result:?}");
+            // Wait until the owner counts as down, so that the next write goes to another one.
+            cluster.wait(2_100_000);
+            let write = match next {
+                Some(value) => cluster.put(others[0], "key", b"", value),
+                None => cluster.delete(others[0], "key", b""),
+            };
+            cluster.wait_for_put(write).expect("two owners are running");
+            cluster.wait(3_000_000);
+            let read = cluster.get(others[0], "key", 3);
+            assert_eq!(cluster.wait_for_get(read).expect("all nodes are up").0, Vec::from_iter(next));
+        }
+    }
+}
+
+/// An owner that receives a forwarded put too late to start it gets a second attempt, and applies it once.
+#[test]
+fn second_attempt_of_slow_forward_succeeds() {
+    let mut cluster = Scenario::crdts(5);
+    let (owners, others) = cluster.owners_and_others();
+    cluster.hold("Forward", others[0], owners[0]);
+    let put = cluster.command(others[0], "key", INCREMENT, 3_000);
+    cluster.wait(1_200_000);
+    assert_eq!(cluster.release(), 1);
+    // Only the first owner can complete the put.
+    owners[1..].iter().for_each(|owner| cluster.hold("Forward", others[0], *owner));
+    assert_eq!(cluster.wait_for_replies(put), replied(1));
+    let put = cluster.command(owners[1], "key", INCREMENT, 1_000);
+    assert_eq!(cluster.wait_for_replies(put), replied(2));
 }

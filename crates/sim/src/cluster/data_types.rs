@@ -2,7 +2,7 @@
 //! faults are injected.
 
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
-use gramme_object::{Key, REDIS_TYPE, WriteOp};
+use gramme_object::{Content, Key, Object, REDIS_TYPE, WriteOp};
 use gramme_quorum::{GetOptions, PutOptions, Quorum, Receipt, RetryClass};
 use gramme_step::ClientRequestId;
 use rand::RngExt;
@@ -11,12 +11,34 @@ use rand::seq::IndexedRandom;
 use super::Cluster;
 use super::pending::Requester;
 use crate::clients::TIMEOUT_MS;
-use crate::crdt_model::{CrdtModel, MAX_COMMANDS, OpOutcome, Workload};
+use crate::crdt_model::{Consistency, CrdtModel, MAX_COMMANDS, OpOutcome, Workload};
 use crate::fault::Fault;
 use crate::history::RuntimeViolation;
 
-fn key_of(workload: Workload) -> Key {
+pub(super) fn key_of(workload: Workload) -> Key {
     Key::new(REDIS_TYPE, "0", format!("{workload:?}")).unwrap_or_else(|_| unreachable!("a valid key"))
+}
+
+/// Returns a request that applies `change` to `key` with the given quorums.
+pub(super) fn write_request(
+    key: Key,
+    change: WriteOp,
+    consistency: Consistency,
+    timeout_ms: u32,
+) -> ClientRequest {
+    let (quorum, primaries, sloppy) = match consistency {
+        Consistency::One => (Quorum::Count(1), Quorum::Default, None),
+        Consistency::Sloppy => (Quorum::Majority, Quorum::Default, None),
+        Consistency::Strict => (Quorum::Majority, Quorum::Majority, Some(false)),
+    };
+    let options = PutOptions { w: quorum, pw: primaries, sloppy, timeout_ms, ..PutOptions::default() };
+    let read_options = GetOptions { r: quorum, pr: primaries, sloppy, ..GetOptions::default() };
+    ClientRequest::Put(Box::new(ClientPut { change, options, read_options, ..ClientPut::new(key, None) }))
+}
+
+/// Returns the value in the result of a read of a CRDT or last-write-wins key.
+pub(super) fn content_of(object: &Object) -> Option<&Content> {
+    object.versions().values().find_map(|sibling| sibling.content.as_ref())
 }
 
 impl Cluster {
@@ -26,41 +48,83 @@ impl Cluster {
             return;
         }
         self.record_outcomes();
-        let at = self.random.crdts.random_range(0..self.crdt_models.len());
-        for _ in 0..(MAX_COMMANDS - self.crdt_models[at].entries.len()).min(2) {
-            let (live_nodes, request_id, rng) =
-                (self.live_nodes(), self.new_request_id(), &mut self.random.crdts);
-            let Some(&node) = live_nodes.choose(rng) else { return };
-            let change = WriteOp::Commands(self.crdt_models[at].next(self.now, request_id, rng));
-            // With a quorum of one, both sides of a network partition accept writes.
-            let quorum = if rng.random() { Quorum::Count(1) } else { Quorum::Majority };
-            let options = PutOptions { w: quorum, timeout_ms: TIMEOUT_MS, ..PutOptions::default() };
-            let read_options = GetOptions { r: quorum, ..GetOptions::default() };
-            let put = ClientPut {
-                change,
-                options,
-                read_options,
-                ..ClientPut::new(key_of(self.crdt_models[at].workload), None)
-            };
-            self.submit(Requester::Driver, node, request_id, ClientRequest::Put(Box::new(put)));
+        let workload = Workload::RANDOM[self.random.crdts.random_range(0..Workload::RANDOM.len())];
+        for _ in 0..(MAX_COMMANDS - self.crdt_models[workload as usize].entries.len()).min(2) {
+            let Some(&node) = self.live_nodes().choose(&mut self.random.crdts) else { return };
+            let consistency = self.random_consistency();
+            self.send_crdt_command(workload, node, consistency, TIMEOUT_MS);
         }
-        self.timed_read = self.read_crdt(Workload::Timed).map(|request_id| (self.now, request_id));
+        self.timed_read = self.start_read(key_of(Workload::Timed)).map(|request_id| (self.now, request_id));
     }
 
-    fn read_crdt(&mut self, workload: Workload) -> Option<ClientRequestId> {
+    pub(super) fn random_consistency(&mut self) -> Consistency {
+        match self.random.crdts.random_range(0..5) {
+            0 | 1 => Consistency::One,
+            2 => Consistency::Sloppy,
+            _ => Consistency::Strict,
+        }
+    }
+
+    /// Sends the next command of a workload through `node`.
+    pub(super) fn send_crdt_command(
+        &mut self,
+        workload: Workload,
+        node: usize,
+        consistency: Consistency,
+        timeout_ms: u32,
+    ) -> ClientRequestId {
+        let request_id = self.new_request_id();
+        let commands = self.crdt_models[workload as usize].next(
+            self.now,
+            request_id,
+            consistency,
+            &mut self.random.crdts,
+        );
+        let request = write_request(key_of(workload), WriteOp::Commands(commands), consistency, timeout_ms);
+        self.submit(Requester::Driver, node, request_id, request);
+        request_id
+    }
+
+    /// Starts a read of `key` through a random node.
+    pub(super) fn start_read(&mut self, key: Key) -> Option<ClientRequestId> {
         let node = *self.live_nodes().choose(&mut self.random.crdts)?;
         let options = GetOptions { timeout_ms: TIMEOUT_MS, ..GetOptions::default() };
-        Some(self.send_request(node, ClientRequest::Get(ClientGet::new(key_of(workload), options))))
+        Some(self.send_request(node, ClientRequest::Get(ClientGet::new(key, options))))
+    }
+
+    /// Runs the cluster until a request has ended, and returns its response.
+    pub(super) fn wait_for(&mut self, request_id: ClientRequestId) -> Option<Response> {
+        let deadline = self.now + 2_000 * u64::from(TIMEOUT_MS);
+        while self.pending_requests.contains_key(&request_id) && self.now < deadline && self.step() {}
+        self.responses.remove(&request_id)
+    }
+
+    /// Reads `key` after all faults are healed. Records a violation if the read fails.
+    pub(super) fn read_healed(&mut self, key: &Key) -> Option<Object> {
+        match self.start_read(key.clone()).and_then(|request_id| self.wait_for(request_id)) {
+            Some(Response::Get(Ok(found))) => Some(found.object),
+            other => {
+                self.record_violation(RuntimeViolation::NoProgress(format!(
+                    "cannot read {key} although all faults are healed: {other:?}"
+                )));
+                None
+            }
+        }
+    }
+
+    /// Returns `true` if the run's faults may destroy synced data while clients work.
+    pub(super) fn has_destructive_faults(&self) -> bool {
+        self.settings.faults.iter().any(Fault::is_destructive)
     }
 
     /// Returns `true` if a write with this receipt must survive the run's faults, which destroy the data of
     /// at most one node.
     pub(super) fn survives_faults(&self, receipt: Receipt) -> bool {
-        let loses = self.settings.faults.iter().any(Fault::is_destructive) || self.has(Fault::NodeLost);
+        let loses = self.has_destructive_faults() || self.has(Fault::NodeLost);
         !loses || receipt.primaries > 1 && self.settings.replicas > 2
     }
 
-    fn record_outcomes(&mut self) {
+    pub(super) fn record_outcomes(&mut self) {
         let mut models = std::mem::take(&mut self.crdt_models);
         for entry in models.iter_mut().flat_map(|model| &mut model.entries) {
             match self.responses.remove(&entry.request_id) {
@@ -92,21 +156,21 @@ impl Cluster {
         self.crdt_models = models;
     }
 
-    /// Checks that no CRDT command was lost or applied twice.
+    /// Checks that no CRDT command was lost or applied twice, and that strict quorums observed earlier
+    /// commands.
     pub(super) fn assert_crdt_values(&mut self) {
         self.record_outcomes();
         for model @ CrdtModel { workload, .. } in &std::mem::take(&mut self.crdt_models) {
-            let request_id = self.read_crdt(*workload);
-            self.run_until(self.now + 500_000);
-            let Some(Response::Get(Ok(found))) =
-                request_id.and_then(|request_id| self.responses.remove(&request_id))
-            else {
-                return self.record_violation(RuntimeViolation::NoProgress(format!(
-                    "cannot read {workload:?} although all faults are healed"
+            // Strict quorums overlap unless data is lost.
+            if let Some((later, omitted)) =
+                model.first_stale_reply().filter(|_| !self.has_destructive_faults())
+            {
+                self.record_violation(RuntimeViolation::Protocol(format!(
+                    "the reply to command {later} omits the acknowledged command {omitted} of {model:?}"
                 )));
-            };
-            let value =
-                found.object.versions().values().find_map(|sibling| Some(sibling.content.as_ref()?.value()));
+            }
+            let Some(object) = self.read_healed(&key_of(*workload)) else { return };
+            let value = content_of(&object).map(Content::value);
             if let Some(number) = model.first_mismatch(value.as_ref(), self.history.skew) {
                 let entry = model.entries.get(number);
                 self.record_violation(RuntimeViolation::Protocol(format!(

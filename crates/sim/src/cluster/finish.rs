@@ -137,7 +137,9 @@ impl Cluster {
     fn end_faults(&mut self, except: Option<usize>) {
         self.ops_left = 0;
         self.end_clone();
-        self.queue.retain(|event| !matches!(event, Event::InjectFault(_) | Event::Heal(_)));
+        self.queue.retain(|event| {
+            !matches!(event, Event::InjectFault(_) | Event::Heal(_) | Event::ExpiringCounter(_))
+        });
         self.network.heal_all(except);
         for node in (0..self.members()).filter(|node| Some(*node) != except) {
             let disk = &mut self.nodes[node].disk;
@@ -244,6 +246,8 @@ impl Cluster {
         self.run_until(self.now + DRAIN_TIMEOUT_US);
         self.assert_converged();
         self.assert_logged_out();
+        self.assert_registers();
+        self.assert_counts_compacted();
         self.assert_crdt_values();
         self.assert_group_complete();
     }

@@ -18,7 +18,6 @@ use rand::seq::IndexedRandom;
 use super::Cluster;
 use super::pending::{Listing, Reader, WriteState};
 use crate::clients::TIMEOUT_MS;
-use crate::fault::Fault;
 use crate::history::RuntimeViolation;
 
 const BUCKET: &str = "orders";
@@ -187,7 +186,7 @@ impl Cluster {
     fn must_observe(&self, change: &WriteState, sent: u64) -> bool {
         // Strict quorums overlap unless data is lost.
         matches!(change, WriteState::Done { at, is_strict: true, .. } if *at <= sent)
-            && !self.settings.faults.iter().any(Fault::is_destructive)
+            && !self.has_destructive_faults()
     }
 
     /// Checks a complete listing of the key group's bucket, and occasionally flushes the listed keys.

@@ -40,6 +40,11 @@ impl Cluster {
         self.nodes[node].clock_offset = offset;
     }
 
+    /// Sets the additional time that each operation on a node's disk takes, in microseconds.
+    pub(crate) fn set_disk_delay(&mut self, node: usize, micros: u64) {
+        self.nodes[node].disk.delay_us = micros;
+    }
+
     pub(crate) fn lose_power_now(&mut self, node: usize) {
         self.nodes[node].disk.lose_power(&mut self.random.disk);
         self.stop(node);

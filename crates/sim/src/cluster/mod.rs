@@ -6,6 +6,7 @@
 //! replicas, and the replicas are compared.
 
 mod clones;
+mod crash_loop;
 mod data_types;
 mod finish;
 mod groups;
@@ -16,6 +17,7 @@ mod nodes;
 mod operator;
 mod pending;
 mod ring;
+mod sequential;
 mod sessions;
 mod split_brain;
 mod traffic;
@@ -30,7 +32,9 @@ use gramme_ring::{Layout, Member, NodeId, PlanRequest, plan};
 use gramme_router::Router;
 use gramme_step::{ClientRequestId, Input};
 
-use self::pending::{ClonedNode, Group, Listing, PendingRequest, Sessions};
+use self::pending::{
+    ClonedNode, CrashLoop, ExpiringCounter, Group, Listing, PendingRequest, Register, Sessions,
+};
 use crate::clients::{self, Client, NamedKey};
 use crate::crdt_model::CrdtModel;
 use crate::disk::Disk;
@@ -116,6 +120,7 @@ struct Rngs {
     shards: Rng,
     groups: Rng,
     crdts: Rng,
+    sequential: Rng,
 }
 
 pub(crate) struct Cluster {
@@ -172,6 +177,10 @@ pub(crate) struct Cluster {
     responses: BTreeMap<ClientRequestId, Response>,
     sessions: Sessions,
     group: Group,
+    registers: Vec<Register>,
+    expiring_counters: Vec<ExpiringCounter>,
+    crash_loop: Option<CrashLoop>,
+    /// The models of the CRDT keys, indexed by workload.
     crdt_models: Vec<CrdtModel>,
     /// The send time and request ID of the simulator's last read of the CRDT key that tests expiry.
     timed_read: Option<(u64, ClientRequestId)>,
@@ -235,6 +244,7 @@ impl Cluster {
             shards: fork(seed, "lanes"),
             groups: fork(seed, "groups"),
             crdts: fork(seed, "ledgers"),
+            sequential: fork(seed, "sequential"),
         };
         let (keys, records) = name_keys(settings.keys, &layout, &mut random.clients);
         let router = Router::new(layout.clone());
@@ -278,6 +288,9 @@ impl Cluster {
             responses: BTreeMap::new(),
             sessions: Sessions::default(),
             group: Group::default(),
+            registers: Vec::new(),
+            expiring_counters: Vec::new(),
+            crash_loop: None,
             crdt_models: CrdtModel::all(),
             timed_read: None,
             held: Vec::new(),
@@ -341,6 +354,9 @@ impl Cluster {
             }
             Event::Hedge { client, operation } => self.advance_op(client, operation),
             Event::ClientTimeout { client, operation } => self.on_client_timeout(client, operation),
+            Event::Register(number) => self.advance_register(number),
+            Event::ExpiringCounter(number) => self.advance_expiring_counter(number),
+            Event::CrashLoop => self.advance_crash_loop(),
             Event::InjectFault(fault) => self.inject(fault),
             Event::Heal(heal) => self.heal(heal),
             Event::Start(node) => self.start(node),

@@ -17,8 +17,10 @@ use crate::history::{BucketKind, ChangeRecord, DataLoss, KeyRecord};
 const DETECTION_DELAY_US: std::ops::Range<u64> = 200_000..3_000_000;
 
 impl Cluster {
-    /// Runs the workload while injecting faults, until all client operations have started.
+    /// Runs the workload while injecting faults, until all client operations have started, and the crash loop and
+    /// the writes to registers have ended.
     pub(super) fn inject_faults(&mut self) {
+        self.start_expiring_counters();
         self.ops_left = self.settings.operations;
         for client in 0..self.clients.len() {
             let after = self.random.clients.random_range(0..10_000);
@@ -27,7 +29,13 @@ impl Cluster {
         for fault in self.settings.faults.iter() {
             self.schedule_fault(fault);
         }
-        while self.ops_left > 0 && self.step() {}
+        while self.has_work_left() && self.step() {}
+    }
+
+    fn has_work_left(&self) -> bool {
+        self.ops_left > 0
+            || self.crash_loop.is_some_and(|state| !state.is_over)
+            || self.registers.iter().any(|register| !register.is_over)
     }
 
     /// Schedules the next injection of `fault`. Does nothing for faults that are not injected at discrete
@@ -45,13 +53,13 @@ impl Cluster {
             Fault::BitFlip | Fault::PropertyChange | Fault::Overload => 100_000..2_000_000,
             Fault::RingChange => 300_000..6_000_000,
             // Injected once per run.
-            Fault::DiskLost | Fault::RolledBack | Fault::Cloned => 100_000..1_500_000,
+            Fault::DiskLost | Fault::RolledBack | Fault::Cloned | Fault::CrashLoop => 100_000..1_500_000,
             _ => return,
         };
         let after = self.random.nemesis.random_range(range);
         // Faults that occur only once, or only have an effect if they occur often, have the same frequency in
         // all runs.
-        let is_frequent = fault.is_destructive() || fault == Fault::RingChange;
+        let is_frequent = fault.is_destructive() || matches!(fault, Fault::RingChange | Fault::CrashLoop);
         let interval_factor = if is_frequent { 1 } else { self.settings.fault_interval_factor };
         self.schedule(after * interval_factor, Event::InjectFault(fault));
     }
@@ -63,6 +71,7 @@ impl Cluster {
         match fault {
             Fault::Crash if is_running => self.crash(node, fault, 3_000_000),
             Fault::LongOutage if is_running => self.crash(node, fault, 30_000_000),
+            Fault::CrashLoop => return self.start_crash_loop(),
             Fault::PowerLoss if is_running => self.lose_power(node, Fault::PowerLoss),
             Fault::ClusterPowerLoss => {
                 self.counts.record(fault);
@@ -118,6 +127,7 @@ impl Cluster {
             Fault::RingChange if is_running => self.change_ring(node),
             _ => {}
         }
+        self.maybe_start_register(fault, node);
         self.schedule_fault(fault);
     }
 
@@ -155,6 +165,12 @@ impl Cluster {
         if fault == Fault::PowerLoss {
             self.counts.record(fault);
         }
+        self.cut_power(node);
+        self.start_later(node, 1_500_000);
+    }
+
+    /// Stops a node as a power failure would, and records that its unsynced data may be lost.
+    pub(super) fn cut_power(&mut self, node: usize) {
         let lost = self.nodes[node].disk.lose_power(&mut self.random.disk);
         self.batches_lost += lost as u64;
         self.stop(node);
@@ -166,7 +182,6 @@ impl Cluster {
             synced: false,
             repaired_at: None,
         });
-        self.start_later(node, 1_500_000);
     }
 
     /// Drops a connection on one side only, as after a premature timeout. The peer notices when the next
@@ -224,7 +239,11 @@ impl Cluster {
         self.schedule(duration, Event::Heal(Heal::NetworkPartition(directions)));
     }
 
-    fn freeze(&mut self, node: usize, duration: u64) {
+    /// Pauses a node's process for `duration` microseconds.
+    ///
+    /// Messages wait for the process however long that takes, as they do in a socket's buffer, and their time to
+    /// live starts when it resumes.
+    pub(crate) fn freeze(&mut self, node: usize, duration: u64) {
         self.counts.record(Fault::Freeze);
         self.nodes[node].frozen = Some(VecDeque::new());
         for other in (0..self.members()).filter(|other| *other != node) {

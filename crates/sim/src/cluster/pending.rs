@@ -1,5 +1,5 @@
-//! Bookkeeping for work in progress: client requests, listings, sessions, key group operations and a cloned
-//! node.
+//! Bookkeeping for work in progress: client requests, listings, sessions, key group operations, sequential
+//! clients, a crash loop and a cloned node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,6 +47,59 @@ pub(super) struct ClonedNode {
     pub(super) since: u64,
     /// The nodes that are connected to the clone instead of the original.
     pub(super) clone_peers: Vec<usize>,
+}
+
+/// The state of the `crash-loop` fault (see `crash_loop.rs`).
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CrashLoop {
+    /// The owner that restarts.
+    pub(super) node: usize,
+    /// The owner that is isolated during the restarts, if any.
+    pub(super) isolated: Option<usize>,
+    /// Whether each restart also loses the node's unsynced batches.
+    pub(super) loses_power: bool,
+    /// The last command, until the loop has noticed its end.
+    pub(super) pending: Option<ClientRequestId>,
+    pub(super) is_over: bool,
+}
+
+/// The bucket used by the register workload.
+pub(super) const REGISTERS_BUCKET: &str = "registers";
+
+/// A key that one client sets and deletes through one node (see `sequential.rs`).
+#[derive(Debug)]
+pub(super) struct Register {
+    pub(super) key: Key,
+    pub(super) node: usize,
+    pub(super) timeout_ms: u32,
+    /// Whether each write so far was a delete. The other writes store their index as the value.
+    pub(super) deletes: Vec<bool>,
+    /// The index of the last acknowledged write.
+    pub(super) acknowledged: Option<usize>,
+    /// The last write, until the client has noticed its end.
+    pub(super) pending: Option<ClientRequestId>,
+    pub(super) is_over: bool,
+}
+
+/// A counter that expires between any two increments (see `sequential.rs`).
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ExpiringCounter {
+    /// The amount of the last increment, which is greater than all earlier amounts.
+    pub(super) amount: i64,
+    pub(super) step: ExpiringStep,
+}
+
+/// What the client of an expiring counter is waiting for.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ExpiringStep {
+    /// The expiry of the counter.
+    Waiting,
+    Writing(ClientRequestId),
+    /// The read that follows an increment, which may or may not have been acknowledged.
+    Reading {
+        request_id: ClientRequestId,
+        is_acknowledged: bool,
+    },
 }
 
 /// The bucket used by the login session workload.

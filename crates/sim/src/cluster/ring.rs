@@ -1,6 +1,7 @@
 //! Random membership and ownership changes, and checks that nodes agree on layouts.
 
 use gramme_api::{ClientRequest, PlanChange, PlanCommand};
+use gramme_object::Key;
 use gramme_replica::Replica;
 use gramme_ring::change::Assignment;
 use gramme_ring::{KeyHash, Layout, Member, NodeId, PartitionId};
@@ -120,6 +121,13 @@ impl Cluster {
         self.layout.read_owners(self.layout.partition_of(self.keys[key].hash)).map(node_of).collect()
     }
 
+    /// Returns the owners of any key in the latest layout, in replica index order.
+    pub(super) fn owners_of(&mut self, key: &Key) -> Vec<usize> {
+        self.refresh_layout();
+        let partition = self.layout.partition_of(partitioner().hash(key.partition_key()));
+        self.layout.read_owners(partition).map(node_of).collect()
+    }
+
     /// Finds an unfinished transfer, a node without the latest layout, or data of a partition that its node
     /// no longer owns.
     pub(super) fn find_incomplete_transfer(&self) -> Option<RuntimeViolation> {
@@ -144,7 +152,7 @@ impl Cluster {
             )));
         }
         let foreign = |node: usize| {
-            let partition = |key: &gramme_object::Key| -> PartitionId {
+            let partition = |key: &Key| -> PartitionId {
                 self.layout.partition_of(partitioner().hash(key.partition_key()))
             };
             let mut keys = self.nodes[node].disk.objects().keys();

@@ -68,7 +68,7 @@ impl Cluster {
 
     /// Checks that every session with an acknowledged logout is still deleted.
     pub(super) fn assert_logged_out(&mut self) {
-        if self.settings.faults.iter().any(crate::fault::Fault::is_destructive) {
+        if self.has_destructive_faults() {
             // A second data loss may legitimately destroy an acknowledged delete.
             return;
         }
