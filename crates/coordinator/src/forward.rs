@@ -52,6 +52,8 @@ pub(crate) struct PendingForward {
     /// The time after which `sent_to` no longer applies the put, on this node's monotonic clock and as the
     /// owner's Unix time in milliseconds.
     start_by: (Instant, u64),
+    /// The time at which the outcome is reported as unknown: `deadline`, or `start_by` if `sent_to` is down.
+    gives_up_at: Instant,
     deadline: Instant,
     _memory: MemoryPermit,
 }
@@ -99,6 +101,7 @@ impl Coordinator {
             sent_to,
             window_us,
             start_by,
+            gives_up_at: deadline,
             deadline,
             _memory,
         };
@@ -135,7 +138,7 @@ impl Coordinator {
             return self.complete_forward(local.cx, id, Err(PutError::NoCoordinator(not_met)));
         };
         let ShardContext { cx, cluster, .. } = local;
-        forward.sent_to = Some(owner);
+        (forward.sent_to, forward.gives_up_at) = (Some(owner), forward.deadline);
         let ttl = forward.deadline.since(cx.now.monotonic);
         let mut put = forward.put.clone();
         // The owner gets 90% of the remaining time, so that its reply still arrives before the deadline.
@@ -283,8 +286,9 @@ impl Coordinator {
 
     /// Fails a forwarded put with an unknown outcome when its deadline expires.
     pub fn on_forward_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        if let Some(&PendingForward { sent_to: Some(node), start_by: (_, start_by_ms), .. }) =
+        if let Some(&PendingForward { sent_to: Some(node), start_by: (_, start_by_ms), gives_up_at, .. }) =
             self.forwards.get(&id)
+            && gives_up_at <= local.cx.now.monotonic
         {
             observe(local, Timestamp::from_millis(start_by_ms));
             local.cx.stats.puts_forwarded_unknown += 1;
@@ -292,13 +296,11 @@ impl Coordinator {
         }
     }
 
-    /// Moves the deadlines of the puts that were forwarded to `node` to the time after which it no longer
-    /// applies them.
+    /// Gives up on each put that was forwarded to `node` as soon as that node can no longer apply it.
     pub(crate) fn on_forward_peer_down(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
         for (&id, forward) in self.forwards.iter_mut().filter(|(_, forward)| forward.sent_to == Some(node)) {
-            local.cx.timers.cancel(forward.deadline, Timer::Forward(id));
-            forward.deadline = forward.start_by.0;
-            local.cx.timers.set(forward.deadline, Timer::Forward(id));
+            forward.gives_up_at = forward.start_by.0;
+            local.cx.timers.set(forward.gives_up_at, Timer::Forward(id));
         }
     }
 }

@@ -401,16 +401,3 @@ fn concurrent_commands_merge_to_one_of_their_orders() {
         mismatches.iter().map(|each| format!("{each:?}\n")).collect::<String>()
     );
 }
-
-#[test]
-fn zz_tmp() {
-    for line in include_str!("golden/histories.txt").lines() {
-        let (steps, expected) = line.split_once(" => ").unwrap();
-        let replicas = play(steps);
-        let got = [0, 3, 9].map(|later| render_visible(&replicas.merged(), replicas.now + later)).join(";");
-        if got != expected {
-            println!("DIFF {steps} => {expected} ==> {got}");
-        }
-    }
-    panic!();
-}

@@ -217,12 +217,7 @@ impl Coordinator {
                     self.complete(cx, put_id, Ok(ForwardResult { replies, ..result.clone() }));
                 }
             }
-            Err(
-                PutError::Rejected(_)
-                | PutError::Context(_)
-                | PutError::DiskFull
-                | PutError::NoCoordinator(_),
-            ) => {
+            Err(error) if may_concern_one_put(&error, &puts, cx.now.wall_clock_us / 1_000) => {
                 let puts = puts.into_iter().map(|put| WaitingPut { is_separate: true, ..put });
                 separated.extend(puts.map(|put| self.put_queues.insert(cx, put)));
             }
@@ -240,6 +235,15 @@ impl Coordinator {
         let id = cx.next_request_id();
         cx.timers.set(now + delay.min(MAX_DELAY_US), Timer::PutBatch(id));
         self.put_queues.delayed.insert(id, key);
+    }
+}
+
+/// Returns `true` if a batch wrote nothing, and some of its puts may succeed by themselves.
+fn may_concern_one_put(error: &PutError, puts: &[WaitingPut], now_ms: u64) -> bool {
+    match error {
+        PutError::Overloaded => puts.iter().filter_map(|each| each.put.options.start_by_ms).any(|limit| limit <= now_ms),
+        PutError::Rejected(_) | PutError::Context(_) | PutError::DiskFull | PutError::NoCoordinator(_) => true,
+        _ => false,
     }
 }
 
