@@ -19,7 +19,7 @@ use gramme_wire::peer::{self, KeyRange, Read, ReadReply, Repair, ReplicaStatus, 
 
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
 use crate::memory::MemoryPermit;
-use crate::put::PutEvent;
+use crate::put::{CurrentValue, PutEvent};
 use crate::range::{RangeEvent, ReplicaRows, rows_bytes};
 use crate::{Coordinator, LINGER_US};
 
@@ -554,9 +554,12 @@ impl Coordinator {
                 let listed = result.map(|object| local.is_listed(key, object).then(|| key.clone()));
                 self.on_listed_key(local, list, listed);
             }
-            GetRequester::PendingPut(put) => self.on_put(local, put, PutEvent::ReadCompleted(result)),
+            GetRequester::PendingPut(put) => {
+                let found = result.map(|object| CurrentValue::new(object, &get.fsm));
+                self.on_put(local, put, PutEvent::ReadCompleted(found));
+            }
             GetRequester::CompleteRead(put) => {
-                let found = result.ok().map(|object| (object, get.fsm.replicas_agree()));
+                let found = result.ok().map(|object| CurrentValue::new(object, &get.fsm));
                 self.on_put(local, put, PutEvent::CompleteReadEnded(found));
             }
             GetRequester::Client(request_id) => {

@@ -30,7 +30,7 @@ use crate::range::PendingRange;
 
 pub use export::{ClientExport, ExportKind, hash_range_in};
 pub use memory::RequestMemory;
-pub use put::PutEvent;
+pub use put::{CurrentValue, PutEvent};
 
 /// The time that a request waits for late replies after reaching its quorum, in microseconds.
 const LINGER_US: u64 = 2_000_000;

@@ -53,6 +53,7 @@ use gramme_wire::peer::{
     self, Durability, ForwardReply, ForwardResult, Priority, ReplicaStatus, ReplyHeader, Write, WriteReply,
 };
 
+pub use self::apply::CurrentValue;
 use self::apply::{apply_mutation, can_read_completely, is_amplified};
 pub(crate) use self::combine::PutQueues;
 use crate::dedup::{DedupResult, DedupWindow, PutId, PutRequester};
@@ -80,10 +81,9 @@ pub enum PutEvent {
     /// The put has started.
     Started,
     /// The quorum read of the current value succeeded or failed.
-    ReadCompleted(Result<Object, GetError>),
-    /// The read from every owner has ended. On success, contains the merged object and whether all owners had
-    /// the same versions.
-    CompleteReadEnded(Option<(Object, bool)>),
+    ReadCompleted(Result<CurrentValue, GetError>),
+    /// The read from every owner succeeded, or failed if there is no result.
+    CompleteReadEnded(Option<CurrentValue>),
     /// Loading the put's key from local storage succeeded or failed.
     Loaded(Result<(), LoadFailed>),
     /// A replica acknowledged or failed the put's write, which resulted in this quorum action.
@@ -98,7 +98,7 @@ pub(crate) struct PendingPut {
     /// The change that the put requests to the key, until it is applied.
     mutation: Option<Mutation>,
     /// The key's current value as read from R owners, if the put's mutation depends on it.
-    current: Option<Object>,
+    current: Option<CurrentValue>,
     /// What the put has learned from a read of every owner.
     freshness: Freshness,
     properties: BucketProperties,
@@ -231,15 +231,17 @@ impl Coordinator {
                 return self.read_for_put(local, id);
             }
             PutEvent::ReadCompleted(Err(error)) => return self.abandon_put(local.cx, id, error.into()),
-            PutEvent::Started | PutEvent::ReadCompleted(Ok(_)) => {
-                put.current = if let PutEvent::ReadCompleted(Ok(found)) = event { Some(found) } else { None };
+            PutEvent::Started => return local.store.load_for_put(local.cx, &put.hashed_key, id),
+            PutEvent::ReadCompleted(Ok(found)) => {
+                put.current = Some(found);
                 return local.store.load_for_put(local.cx, &put.hashed_key, id);
             }
             PutEvent::CompleteReadEnded(found) => {
-                put.freshness = Freshness::Partial;
-                if let Some((object, is_unanimous)) = found {
-                    (put.current, put.freshness) = (Some(object), Freshness::Complete { is_unanimous });
-                }
+                // `apply_mutation` determines whether the owners are unanimous.
+                put.freshness = found
+                    .as_ref()
+                    .map_or(Freshness::Partial, |_| Freshness::Complete { is_unanimous: false });
+                put.current = found.or(put.current.take());
                 return local.store.load_for_put(local.cx, &put.hashed_key, id);
             }
             PutEvent::Loaded(Err(LoadFailed)) => return self.abandon_put(local.cx, id, PutError::Disk),

@@ -25,6 +25,9 @@ pub struct CommandContext {
     /// The ID of the coordinating node.
     pub node: u64,
     pub freshness: Freshness,
+    /// Whether W replicas are known to store the coordinator's versions of the key. If not, they are written
+    /// again even if no command changes them.
+    pub is_replicated: bool,
     /// The time up to which this node has received all writes to the key, in Unix milliseconds. 0 if unknown.
     pub stable_before_ms: u64,
     /// The bucket's default TTL for new keys, in seconds. 0 means no expiry.
@@ -80,6 +83,7 @@ impl Object {
             new_version,
             node,
             freshness,
+            is_replicated,
             stable_before_ms,
             ttl,
             max_collection_bytes,
@@ -118,8 +122,19 @@ impl Object {
         // With a slow wall clock, a deadline could precede the elements that it should expire.
         let now = if planted!(CrdtTtlFromClock) { time.now } else { timestamp.millis() };
         let may_take_over = matches!(freshness, Freshness::Complete { .. }) || planted!(CrdtTakeOverEarly);
-        let mut executor =
-            CommandExecutor { node, ttl, may_take_over, ..CommandExecutor::new(crdt, origin, now) };
+        // A retried removal may find the result of its failed first attempt, which must then be replicated.
+        // Writing an expired key would make its expiry final, although another owner may have extended it.
+        let is_changed = !is_replicated
+            && !self.versions().is_empty()
+            && !crdt.has_expired(timestamp.millis())
+            && mutation.op != WriteOp::Touch;
+        let mut executor = CommandExecutor {
+            node,
+            ttl,
+            may_take_over,
+            is_changed,
+            ..CommandExecutor::new(crdt, origin, now)
+        };
         let replies: Replies = commands.iter().map(|command| executor.run(command)).collect();
         if mutation.has_expiry_for_commands() && replies.iter().any(Result::is_ok) {
             let _ = executor.run(&Command::expire(mutation.expiry));

@@ -61,6 +61,7 @@ impl CommandExecutor {
         let number = match command {
             Command::Set { if_exists: Some(wanted), .. } if *wanted != exists => None,
             Command::Set { content, expiry, return_previous, .. } => {
+                let expiry = expiry.or((!exists).then_some(Expiry::BucketDefault));
                 let expires_at = expiry.map_or(deadline, |expiry| self.resolve_expiry(expiry));
                 let is_reset = *return_previous && content.as_body() == b"0" && expires_at > self.now;
                 match is_reset.then(|| self.drain_counter()).flatten() {
@@ -70,6 +71,7 @@ impl CommandExecutor {
                 }
                 Some(1)
             }
+            // `GetDel` of an absent key must not delete the first increments on another node.
             Command::GetDel | Command::Expire { .. } | Command::GetEx(_) if !exists => None,
             Command::GetDel if self.delete_counter(deadline) => Some(1),
             // Delete even if the key is absent locally: it may have been written on an unreachable node.

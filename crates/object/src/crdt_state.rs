@@ -316,7 +316,9 @@ impl CrdtState {
         if self.has_string_elements() {
             (!self.is_drained()).then_some(Kind::String)
         } else {
-            self.entries(true).next().map(|_| self.entry_kind)
+            // Checking the changes first avoids merging every entry that this write has removed.
+            let has_entries = self.changes.values().any(|elements| !elements.is_empty());
+            (has_entries || self.entries(true).next().is_some()).then_some(self.entry_kind)
         }
     }
 

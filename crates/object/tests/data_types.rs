@@ -40,6 +40,7 @@ impl Replicas {
             new_version,
             node: at as u64,
             freshness: self.freshness.unwrap_or(Freshness::Partial),
+            is_replicated: true,
             stable_before_ms: 0,
             ttl: self.ttl,
             max_collection_bytes: 1_000,
@@ -243,6 +244,12 @@ fn older_data_type_wins_unless_it_has_ended() {
         let replicas = play(steps);
         assert_eq!(render_visible(&replicas.merged(), replicas.now), expected, "{steps}");
     }
+}
+
+#[test]
+fn set_that_keeps_ttl_of_absent_key_uses_bucket_ttl() {
+    let replicas = play_on(Replicas { now: 100, ttl: 1, ..Replicas::default() }, "0 setkeepttl 5");
+    assert_eq!([1_099, 1_100].map(|now| render_visible(&replicas.merged(), now)), ["value=5", ""]);
 }
 
 fn stored_bytes(replicas: &Replicas) -> usize {

@@ -4,13 +4,27 @@ use std::sync::Arc;
 
 use gramme_base::planted;
 use gramme_gossip::MemberState;
-use gramme_object::{CommandContext, CommandOutcome, Freshness, Mutation, MutationError, NewVersion};
-use gramme_quorum::PutError;
+use gramme_object::{CommandContext, CommandOutcome, Freshness, Mutation, MutationError, NewVersion, Object};
+use gramme_quorum::{GetFsm, PutError};
 use gramme_ring::PartitionId;
 use gramme_shard::ShardContext;
 use gramme_step::SpaceUse;
 
 use super::PendingPut;
+
+/// The result of the read that precedes a put.
+#[derive(Debug)]
+pub struct CurrentValue {
+    object: Object,
+    /// The number of owners that responded if all replies had the same versions, and 0 otherwise.
+    agreeing_owners: u8,
+}
+
+impl CurrentValue {
+    pub(crate) fn new(object: Object, get: &GetFsm) -> Self {
+        Self { object, agreeing_owners: if get.replicas_agree() { get.owners_responded() } else { 0 } }
+    }
+}
 
 /// Returns `true` if a small CRDT command would replicate a much larger value.
 ///
@@ -58,15 +72,21 @@ pub(super) fn apply_mutation(
         return Err(PutError::Overloaded);
     }
     let (partition, local_id) = (put.hashed_key.partition, cx.local_id());
-    let mut object = Arc::clone(&stored);
-    if let Some(found) = put.current.as_ref().filter(|_| !planted!(TrustLocalReplica)) {
+    // The number of owners that are known to store exactly the versions of `object`.
+    let (mut object, mut copies) = (Arc::clone(&stored), 0);
+    if let Some(CurrentValue { object: found, agreeing_owners }) =
+        put.current.as_ref().filter(|_| !planted!(TrustLocalReplica))
+    {
         // A version that was seen locally and is not live was superseded, even if another replica still
         // returns it.
         let is_new = |dot: &_| stored.versions().is_live(*dot) || !store.has_seen(partition, *dot);
         Arc::make_mut(&mut object).merge(&found.filter_versions(is_new));
-        if let Freshness::Complete { is_unanimous } = &mut put.freshness {
-            *is_unanimous &= object.versions().dots().eq(found.versions().dots());
+        if object.versions().dots().eq(found.versions().dots()) {
+            copies = *agreeing_owners;
         }
+    }
+    if let Freshness::Complete { is_unanimous } = &mut put.freshness {
+        *is_unanimous = copies > 0;
     }
     let (time, policy) = (cluster.clock.time(cx.now), put.properties.policy());
     put.applied_at_ms = time.earliest;
@@ -80,11 +100,13 @@ pub(super) fn apply_mutation(
     let (outcome, mutation) = if put.hashed_key.key.is_crdt() {
         let stable_before_ms =
             || cluster.stable_before(local_id, partition).min(store.stable_before(partition));
+        let w = put.options.w.resolve(cluster.map.replication_factor(), put.properties.w);
         let command_context = CommandContext {
             time,
             new_version,
             node: local_id.0,
             freshness: put.freshness,
+            is_replicated: w.is_ok_and(|w| w <= copies.max(1)),
             stable_before_ms: if object.versions().is_empty() { stable_before_ms() } else { 0 },
             ttl: policy.ttl,
             max_collection_bytes: cx.limits.collection_bytes,

@@ -241,8 +241,12 @@ impl Coordinator {
 /// Returns `true` if a batch wrote nothing, and some of its puts may succeed by themselves.
 fn may_concern_one_put(error: &PutError, puts: &[WaitingPut], now_ms: u64) -> bool {
     match error {
-        PutError::Overloaded => puts.iter().filter_map(|each| each.put.options.start_by_ms).any(|limit| limit <= now_ms),
-        PutError::Rejected(_) | PutError::Context(_) | PutError::DiskFull | PutError::NoCoordinator(_) => true,
+        PutError::Overloaded => {
+            puts.iter().filter_map(|each| each.put.options.start_by_ms).any(|limit| limit <= now_ms)
+        }
+        PutError::Rejected(_) | PutError::Context(_) | PutError::DiskFull | PutError::NoCoordinator(_) => {
+            true
+        }
         _ => false,
     }
 }

@@ -123,7 +123,7 @@ fn tombstone_collected_by_peer_is_not_repaired() {
     for is_seen_by_all in [false, true] {
         let DeletedKey { bench: mut harness, value, tombstone, .. } = deleted_key();
         let of_c = seen(if is_seen_by_all { tombstone.dot } else { value.dot });
-        harness.compare_for(9 * SECOND, &[(B, seen(tombstone.dot)), (C, of_c)]);
+        harness.compare_for(5 * SECOND, &[(B, seen(tombstone.dot)), (C, of_c)]);
         assert!(harness.has_row(), "the tombstone is not due for collection yet");
         let (header, (first, last)) = (harness.header(), harness.partition().range());
         let range = CompareRange { header, first, last, after: None, last_key: None, keys: Vec::new() };

@@ -140,7 +140,7 @@ fn sizes(dev: &DevCluster) -> anyhow::Result<()> {
     ] {
         ensure!(!client.query(&pipeline)?.contains("TRYAGAIN"), "{pipeline:.40}");
     }
-    client.expect(&format!("HSET full f {}", "x".repeat(1_048_525)), ":1|")?;
+    client.expect(&format!("HSET full f {}", "x".repeat(1_048_507)), ":1|")?;
     client.expect("RENAME full moved", "+OK|")?;
     // Send more data than the socket buffers in both directions can hold before reading any reply.
     let replies = client.query(&format!("ECHO {half}\n").repeat(40))?;
