@@ -284,6 +284,24 @@ fn oversized_command_does_not_fail_its_batch() {
     assert_eq!(cluster.stats(0).expect("the node is running").puts_combined, 2);
 }
 
+/// The retry of a removal finds nothing to remove on its coordinator, and must still reach W replicas.
+#[test]
+fn retried_removal_is_replicated_before_it_is_acknowledged() {
+    let remove = || Command::RemoveMembers(vec!["eve".into()]);
+    let mut cluster = Scenario::crdts(3);
+    let put = cluster.command(0, "key", Command::AddMembers(vec!["eve".into()]), 1_000);
+    assert_eq!(cluster.wait_for_replies(put), replied(1));
+    cluster.wait(100_000);
+    for (name, from, to) in [("Write", 0, 1), ("Write", 0, 2), ("Roots", 0, 1), ("Roots", 0, 2), ("Roots", 1, 0), ("Roots", 2, 0)] {
+        cluster.hold(name, from, to);
+    }
+    for attempt in 0..2 {
+        let put = cluster.command(0, "key", remove(), 200);
+        let result = cluster.wait_for_replies(put);
+        assert!(matches!(result, Some(Err(PutError::Unavailable(_)))), "attempt {attempt}: {result:?}");
+    }
+}
+
 /// A put whose deadline passes while it waits for its key is reported as not started, and never runs.
 #[test]
 fn queued_put_times_out_as_not_started() {
