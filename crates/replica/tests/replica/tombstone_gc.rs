@@ -125,6 +125,8 @@ fn tombstone_collected_by_peer_is_not_repaired() {
         let of_c = seen(if is_seen_by_all { tombstone.dot } else { value.dot });
         harness.compare_for(5 * SECOND, &[(B, seen(tombstone.dot)), (C, of_c)]);
         assert!(harness.has_row(), "the tombstone is not due for collection yet");
+        // The peers do not answer gossip probes, so they are suspect by now.
+        harness.connect();
         let (header, (first, last)) = (harness.header(), harness.partition().range());
         let range = CompareRange { header, first, last, after: None, last_key: None, keys: Vec::new() };
         harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::CompareRange(range) });
