@@ -9,6 +9,9 @@
 //! them. When disk space is short, the checkpointer therefore frees it in order of cost: it deletes replaced
 //! tables, checkpoints early and deletes the whole log, and then compacts. It suspends checkpoints only if a
 //! compaction would not fit even without the log, and checks every second whether it can resume.
+//!
+//! A compaction that does not fit cannot be made to fit by overwrites. The store therefore stops accepting more
+//! data while there is still headroom for the overwritten rows that accumulate between two compactions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -287,14 +290,31 @@ impl Checkpointer {
             self.handle_request(CheckpointRequest::IfNeeded);
         } else if let Err(error) = self.shrink_if_short() {
             self.fail(&error);
+        } else {
+            self.record_headroom();
         }
+    }
+
+    /// Returns the space for the overwritten rows that accumulate between two compactions, in bytes.
+    ///
+    /// The engine compacts after four checkpoints, and [`Self::shrink_if_short`] compacts a small engine sooner.
+    fn headroom_bytes(&self) -> u64 {
+        let merge = self.shared.merge_bytes.load(Ordering::Relaxed);
+        (merge / 4 * 3).min(self.shared.options.buffer_bytes.saturating_mul(4))
+    }
+
+    /// Records whether more data would leave too little space to keep compacting overwritten rows.
+    fn record_headroom(&self) {
+        let has_headroom = self.has_space_to_compact(self.checkpoint_bytes_needed() + self.headroom_bytes());
+        self.shared.lacks_headroom.store(!has_headroom, Ordering::Release);
     }
 
     /// Returns `true` if a checkpoint and the following compaction would use up the space that should stay
     /// free.
     fn is_short_of_space(&self) -> bool {
         let needed = self.checkpoint_bytes_needed() + self.shared.merge_bytes.load(Ordering::Relaxed);
-        self.shared.directory.is_nearly_full(needed.saturating_add(self.shared.options.min_free_bytes))
+        let spare = self.shared.options.min_free_bytes.max(self.headroom_bytes());
+        self.shared.directory.is_nearly_full(needed.saturating_add(spare))
     }
 
     /// Returns `true` if space is short, and a checkpoint would free a useful amount of it by deleting the log
@@ -308,13 +328,36 @@ impl Checkpointer {
     }
 
     /// Returns `true` if there is enough disk space for a checkpoint and for the compaction that it may start.
+    fn has_space_for_checkpoint(&self) -> bool {
+        self.has_space_to_compact(self.checkpoint_bytes_needed())
+    }
+
+    /// Returns `true` if the next compaction fits after `bytes` more bytes have been written.
     ///
     /// An engine whose compaction runs out of space stops permanently. The compaction can use the space of the
     /// log, which the checkpoint deletes.
-    fn has_space_for_checkpoint(&self) -> bool {
+    fn has_space_to_compact(&self, bytes: u64) -> bool {
         let merge =
             self.shared.merge_bytes.load(Ordering::Relaxed).saturating_sub(self.deletable_log_bytes());
-        !self.shared.directory.is_nearly_full(self.checkpoint_bytes_needed() + merge)
+        !self.shared.directory.is_nearly_full(bytes + merge)
+    }
+
+    /// Returns `true` if a checkpoint of `bytes` buffered bytes should run although checkpoints are suspended.
+    ///
+    /// Waiting is safe because the log has all data, but a growing buffer or log makes the store reject
+    /// overwrites. The checkpoint runs shortly before that, unless it starts a compaction that does not fit.
+    fn overrides_suspension(&self, bytes: u64) -> bool {
+        let (options, directory) = (&self.shared.options, &self.shared.directory);
+        if directory.is_nearly_full(2 * bytes) {
+            return false;
+        }
+        let is_urgent = bytes > options.buffer_bytes / 8 * 3
+            || directory.is_nearly_full(options.min_free_bytes.saturating_add(2 * bytes))
+                && self.is_early_checkpoint_due();
+        let fits = || !self.shared.engine().may_start_merge(bytes) || self.has_space_to_compact(bytes);
+        // A full buffer stops deletes too, and they free no space until they reach the engine. The size of the
+        // compaction is an upper bound, so trying it is the only way out.
+        bytes >= options.buffer_bytes || is_urgent && fits()
     }
 
     /// Returns the size of the log that a checkpoint can delete.
@@ -354,7 +397,9 @@ impl Checkpointer {
         };
         let stored = self.shared.stored_bytes.load(Ordering::Relaxed).max(self.checkpointed_bytes);
         let copy = copy_bytes(stored);
-        if engine_bytes.saturating_sub(copy) < MIN_RECLAIM_BYTES.max(stored / 8)
+        // A small gain is worth a compaction if the alternative is to suspend checkpoints.
+        let min_gain = if self.has_space_for_checkpoint() { stored / 8 } else { 0 };
+        if engine_bytes.saturating_sub(copy) < MIN_RECLAIM_BYTES.max(min_gain)
             || directory.is_nearly_full(copy)
         {
             return Ok(());
@@ -419,6 +464,7 @@ impl Checkpointer {
         if !self.has_space_for_checkpoint() {
             self.shrink_if_short()?;
         }
+        self.record_headroom();
         let is_suspended = !self.has_space_for_checkpoint();
         match (self.shared.checkpoints_suspended.swap(is_suspended, Ordering::AcqRel), is_suspended) {
             (false, true) => {
@@ -438,11 +484,7 @@ impl Checkpointer {
         if !is_dirty && self.shared.verified_at.is_none() && !self.is_early_checkpoint_due() {
             return Ok(());
         }
-        // Waiting is safe because the log has all data. However, deletes free no space until they reach the
-        // engine, and no writes are accepted while the buffer is full.
-        let may_wait =
-            bytes < self.shared.options.buffer_bytes || self.shared.directory.is_nearly_full(2 * bytes);
-        if is_suspended && may_wait && is_optional {
+        if is_suspended && is_optional && !self.overrides_suspension(bytes) {
             return Ok(());
         }
         self.checkpoint(is_optional)?;

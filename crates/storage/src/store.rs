@@ -407,7 +407,7 @@ impl Store {
             DiskPressure::Full
         } else if is_short_of(minimum / 4 * 3) || is_suspended && buffered > limit / 2 {
             DiskPressure::Critical
-        } else if is_short_of(minimum) || is_suspended {
+        } else if is_short_of(minimum) || is_suspended || self.shared.lacks_headroom.load(Ordering::Acquire) {
             DiskPressure::Low
         } else {
             DiskPressure::Normal

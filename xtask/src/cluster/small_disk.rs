@@ -34,7 +34,9 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
         return Ok(());
     }
     let node = Node::start(programs, "fjall", 64)?;
-    overwrites_are_never_rejected(&node).with_context(|| node.log_tail())?;
+    overwrites_are_never_rejected(&node)
+        .and_then(|()| overwrites_continue_after_filling(&node))
+        .with_context(|| node.log_tail())?;
     drop(node);
     for engine in ["fjall", "sled"] {
         let node = Node::start(programs, engine, 256)?;
@@ -48,6 +50,13 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 /// Repeatedly overwrites values that fill a quarter of the disk.
 fn overwrites_are_never_rejected(node: &Node) -> anyhow::Result<()> {
     (0..6 * 160).try_for_each(|number| node.put(number % 160))
+}
+
+/// Adds values until the node rejects one, and then overwrites more bytes than the disk holds.
+fn overwrites_continue_after_filling(node: &Node) -> anyhow::Result<()> {
+    let count = (160..1_000).find(|number| node.put(*number).is_err()).context("no value was rejected")?;
+    (0..1_000)
+        .try_for_each(|number| wait_for("the node accepts an overwrite", || node.put(number % count).is_ok()))
 }
 
 fn log_is_deleted_to_free_space(node: &Node) -> anyhow::Result<()> {

@@ -29,6 +29,8 @@ const MAX_RUNS: usize = 200;
 /// The estimated maximum size in bytes of one compaction below the first two levels of the fjall LSM tree:
 /// fifteen tables from each level.
 const MAX_DEEP_MERGE_BYTES: u64 = 2 << 30;
+/// A lower bound on the number of bytes that a write puts in one table before it starts another.
+const MIN_FULL_TABLE_BYTES: u64 = 32 << 20;
 
 pub(crate) struct FjallEngine {
     rows: Keyspace,
@@ -181,6 +183,14 @@ impl Engine for FjallEngine {
             }
             Ok(self.merge_bytes(live_bytes))
         })
+    }
+
+    fn may_start_merge(&self, bytes: u64) -> bool {
+        let version = self.rows.tree.current_version();
+        let deeper_levels = version.iter_levels().skip(1).filter(|level| level.size() > 0).count();
+        let tables = self.rows.l0_table_count() as u64 + 1 + bytes / MIN_FULL_TABLE_BYTES;
+        // Any write can continue the compactions between deeper levels.
+        tables >= MAX_PENDING_RUNS_LOW_DISK as u64 || deeper_levels > 1
     }
 
     fn shrink(&self) -> Result<(), EngineError> {

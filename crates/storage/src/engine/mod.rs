@@ -150,6 +150,11 @@ pub trait Engine: Send + Sync + fmt::Debug {
         Ok(())
     }
 
+    /// Returns `true` if writing this number of bytes may start a compaction.
+    fn may_start_merge(&self, _bytes: u64) -> bool {
+        false
+    }
+
     /// Returns `true` if rows survive a process exit. Otherwise the log is never truncated and is replayed in
     /// full.
     fn is_persistent(&self) -> bool;
