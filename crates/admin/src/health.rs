@@ -38,6 +38,8 @@ const EXPIRY_WARNING_SECS: u64 = 30 * 86_400;
 const DISK_WARNING_PERCENT: u8 = 85;
 /// The garbage collection lag at which the `gc-falling-behind` warning starts.
 const GC_LAG_WARNING_MS: u64 = 300_000;
+/// The garbage collection lag from which members that are low on disk space are reported as its cause.
+const GC_LAG_LOW_DISK_MS: u64 = 10_000;
 
 fn large_group(group: &LargeGroup) -> HealthCheck {
     let LargeGroup { bucket, group: name, keys, bytes } = group;
@@ -425,7 +427,7 @@ fn unassigned_nodes(status: &StatusResponse) -> Vec<HealthCheck> {
     status.unassigned_nodes.iter().map(check).collect()
 }
 
-/// Reports garbage collection that is far behind its schedule although no unreachable node blocks it.
+/// Reports garbage collection that is far behind its schedule although no member blocks it.
 fn lagging_gc(status: &StatusResponse) -> Option<HealthCheck> {
     let text = || {
         format!(
@@ -436,17 +438,29 @@ fn lagging_gc(status: &StatusResponse) -> Option<HealthCheck> {
             status.gc_keys_pending
         )
     };
-    (status.gc_lag_ms >= GC_LAG_WARNING_MS && status.gc_blocked_by.is_empty())
+    (status.gc_lag_ms >= GC_LAG_WARNING_MS && blocked_gc(status).is_none())
         .then(|| HealthCheck::new(CheckCode::GcFallingBehind, text()))
 }
 
-/// Reports unreachable nodes that block tombstone GC.
+/// Reports members that block tombstone GC because they are unreachable or low on disk space.
 fn blocked_gc(status: &StatusResponse) -> Option<HealthCheck> {
     let waiting = Some(status.gc_keys_pending).filter(|waiting| *waiting > 0)?;
-    let blocked = status.gc_blocked_by.join(", ");
+    let mut conditions = Vec::new();
+    if !status.gc_blocked_by.is_empty() {
+        conditions.push(format!("{} can be reached", status.gc_blocked_by.join(", ")));
+    }
+    let low: Vec<&str> = status
+        .nodes
+        .iter()
+        .filter(|node| matches!(node.disk_pressure, Some(DiskPressure::Low | DiskPressure::Full)))
+        .map(|node| node.name.as_str())
+        .collect();
+    if !low.is_empty() && status.gc_lag_ms >= GC_LAG_LOW_DISK_MS {
+        conditions.push(format!("disk space is freed on {}", low.join(", ")));
+    }
     let text =
-        || format!("tombstone GC for at least {waiting} keys is blocked until {blocked} can be reached.");
-    (!blocked.is_empty()).then(|| HealthCheck::new(CheckCode::GcBlocked, text()))
+        || format!("tombstone GC for at least {waiting} keys is blocked until {}.", conditions.join(" and "));
+    (!conditions.is_empty()).then(|| HealthCheck::new(CheckCode::GcBlocked, text()))
 }
 
 /// Reports background work that is throttled to less than half of its configured rate.
@@ -548,6 +562,16 @@ mod tests {
             evaluate(&mut status, true);
             assert_eq!(codes(&status), expected);
         }
+    }
+
+    #[test]
+    fn gc_backlog_is_attributed_to_member_that_is_low_on_disk() {
+        let mut status = StatusResponse { gc_keys_pending: 9, gc_lag_ms: GC_LAG_WARNING_MS, ..three_nodes() };
+        status.nodes[2].disk_pressure = Some(DiskPressure::Low);
+        evaluate(&mut status, true);
+        assert_eq!(codes(&status), [CheckCode::DiskLow, CheckCode::GcBlocked]);
+        let cause = format!("disk space is freed on {}", status.nodes[2].name);
+        assert!(format!("{:?}", status.checks[1]).contains(&cause), "{status:?}");
     }
 
     #[test]

@@ -128,9 +128,9 @@ gramme_base::stats! {
             hints_pending,
             /// Size of the hints stored on this node that are waiting for delivery.
             hints_pending_bytes,
-            /// Deleted or expired keys and obsolete contexts that are known to be waiting for garbage collection.
+            /// Tombstones and obsolete contexts that wait for garbage collection, plus other dead keys once scanned.
             gc_keys_pending,
-            /// Time by which garbage collection is behind its schedule, including waits for other members.
+            /// Longest time that a due scan for garbage has been queued, or a scanned key has waited for other members.
             gc_lag_us,
             /// Partitions in which actor epochs are being retired.
             partitions_retiring_actors,

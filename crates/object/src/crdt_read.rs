@@ -80,7 +80,7 @@ impl Object {
     /// Returns the time from which the bytes of a key's next expiring value may be dropped from storage, in
     /// Unix milliseconds.
     ///
-    /// A CRDT key is purged only if its single version is a plain string.
+    /// A CRDT key is purged only if its single version is a plain string, unless an owner is low on disk space.
     #[must_use]
     pub fn purgeable_at(&self, key: &Key) -> Option<u64> {
         let expires = self.next_expiry()?;

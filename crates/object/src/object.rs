@@ -231,11 +231,13 @@ impl Object {
 /// Returns the sort key that decides which of two differing copies of the same version a merge keeps. The
 /// greater sibling wins.
 ///
-/// A purged sibling wins over an unpurged one. Otherwise a dot identifies exactly one value, but if that
+/// A purged sibling wins over an unpurged one, unless that is a CRDT state: the replica that purged it may have
+/// missed a concurrent write that extends its expiry. Otherwise a dot identifies exactly one value, but if that
 /// invariant is violated, all replicas still choose the same value.
 fn conflict_order(sibling: &Sibling) -> impl Ord + '_ {
     let content = sibling.content.as_ref().map(Content::as_bytes);
-    (sibling.is_purged(), sibling.expires_at_ms, sibling.timestamp, sibling.write_id, content)
+    let is_crdt = sibling.content.as_ref().is_some_and(Content::is_crdt);
+    (is_crdt, sibling.is_purged(), sibling.expires_at_ms, sibling.timestamp, sibling.write_id, content)
 }
 
 /// Returns the input to a key's Merkle digest: the IDs (dots) and expiry times of its current versions,
@@ -254,4 +256,32 @@ pub fn clock_bytes(object: &Object) -> impl Deref<Target = [u8]> {
         }
     }
     bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use gramme_vclock::Actor;
+
+    use super::*;
+
+    #[test]
+    fn merge_restores_only_purged_crdt_state() {
+        let plain = Content::from_body(b"v");
+        for (content, is_restored) in [(plain.clone().marked_as_crdt(), true), (plain, false)] {
+            let sibling = Sibling {
+                timestamp: Timestamp::default(),
+                write_id: 1,
+                expires_at_ms: Some(5),
+                content: Some(content),
+                origin: None,
+            };
+            let whole = Object::from_write(&Context::new(), Dot::new(Actor(1), 1), sibling);
+            let mut purged = whole.clone();
+            assert_eq!(purged.purge(5), 1);
+            for (mut ours, theirs) in [(whole.clone(), &purged), (purged.clone(), &whole)] {
+                ours.merge(theirs);
+                assert_eq!(ours.has_value(), is_restored);
+            }
+        }
+    }
 }

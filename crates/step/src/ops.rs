@@ -309,6 +309,8 @@ pub enum KeyOp {
     /// Purge the values that have expired by `millis` (Unix time in milliseconds). `is_lww` is set for a
     /// last-write-wins bucket.
     Purge { millis: u64, is_lww: bool },
+    /// Purge the value of a CRDT key whose only version has expired by this Unix time in milliseconds.
+    PurgeCrdt(u64),
     /// Deletes the key's row because this node is discarding its copy of the key's partition.
     Drop,
 }
@@ -323,6 +325,7 @@ impl KeyOp {
             | Self::DropSuperseded(..)
             | Self::Gc(_)
             | Self::Purge { .. }
+            | Self::PurgeCrdt(_)
             | Self::Drop => false,
         }
     }
@@ -334,7 +337,9 @@ impl KeyOp {
         match self {
             Self::Merge { incoming, .. } => incoming.stored.len() as u64,
             Self::DeleteHint(stored) => stored.len() as u64,
-            Self::DropSuperseded(..) | Self::Gc(_) | Self::Purge { .. } | Self::Drop => 1,
+            Self::DropSuperseded(..) | Self::Gc(_) | Self::Purge { .. } | Self::PurgeCrdt(_) | Self::Drop => {
+                1
+            }
             Self::Read(_) | Self::ReadHint(_) | Self::Coordinate(_) => 0,
         }
     }

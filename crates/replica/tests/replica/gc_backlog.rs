@@ -10,7 +10,7 @@ use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{Input, RequestId};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{PartitionSeenSet, RangeDigest, Repair, RequestHeader, RootsReply};
+use gramme_wire::peer::{DiskPressure, PartitionSeenSet, RangeDigest, Repair, RequestHeader, RootsReply};
 
 use crate::harness::*;
 use crate::peers::*;
@@ -91,6 +91,24 @@ fn collection_keeps_up_despite_throttle_and_stalled_anti_entropy() {
             let stats = harness.replica.stats();
             assert_eq!((stats.keys, stats.gc_keys_pending), (0, 0), "{bucket_type}, expires {expires}");
         }
+    }
+}
+
+#[test]
+fn blocked_expired_value_is_purged_only_when_disk_is_low() {
+    // The clock of B either agrees, or is so far behind that B may still extend the expiry.
+    for (lag, expected) in [(0, 1), (600 * SECOND, 0)] {
+        let mut harness = harness_with_daily_scrub();
+        harness.lag = lag;
+        harness.connect();
+        let mut writer = Writer::default();
+        writer.write(&mut harness, Key::new(REDIS_TYPE, "0", "k").expect("valid parts"), true);
+        writer.drive(&mut harness, 100 * SECOND, &[B]);
+        assert_eq!(harness.replica.stats().values_expired, 0);
+        harness.step(Input::DiskPressure(DiskPressure::Low));
+        writer.drive(&mut harness, 30 * SECOND, &[B]);
+        let stats = harness.replica.stats();
+        assert_eq!((stats.values_expired, stats.keys), (expected, 1), "the tombstone must stay; lag {lag}");
     }
 }
 

@@ -17,7 +17,7 @@ use gramme_step::{
 use gramme_vclock::{Dot, SeenSet};
 use gramme_wire::peer::{Priority, ReplicaStatus};
 
-use super::gc::last_change;
+use super::gc::{is_single_expired_value, last_change};
 use super::{OwnerReport, ShardStore};
 
 /// How long before a partition's next sweep the other owners' reports are kept up to date, in milliseconds.
@@ -298,6 +298,16 @@ impl ShardStore {
         let (object, purged) = after_purge(&old.object, millis, is_lww);
         cx.stats.values_expired += purged as u64;
         self.stage_or_remove(cx, hashed_key, &old, object);
+    }
+
+    /// Purges the value of a loaded CRDT key, if it has a single version that has expired by `millis`.
+    pub(super) fn purge_crdt_loaded(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, millis: u64) {
+        let Some(old) = self.cache.cached(hashed_key).cloned() else { return };
+        if self.owns(hashed_key.partition) && is_single_expired_value(&old.object, millis) {
+            let (object, purged) = after_purge(&old.object, millis, true);
+            cx.stats.values_expired += purged as u64;
+            self.stage_or_remove(cx, hashed_key, &old, object);
+        }
     }
 
     /// Returns a key's state after tombstone GC, or `None` if collecting it is not safe yet.

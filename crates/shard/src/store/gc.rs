@@ -165,14 +165,33 @@ impl PartitionGc {
         self.others.len()
     }
 
-    /// Schedules the leaves whose blocked rows can now be collected.
+    /// Returns `true` if another owner of the partition matches `predicate`.
+    pub(super) fn has_other_owner(&self, predicate: impl Fn(NodeId) -> bool) -> bool {
+        self.others.keys().copied().any(predicate)
+    }
+
+    /// Returns the time before which all writes that reached the other owners are also stored locally, as Unix
+    /// time in milliseconds.
+    pub(super) fn stable_before(&self) -> u64 {
+        stable_before(&self.others)
+    }
+
+    /// Schedules the leaves whose blocked rows can now be collected or purged.
     ///
-    /// `delivered_before` returns the time before which every write has reached an owner.
-    pub(super) fn unblock(&mut self, owned: &Partition, now: u64, delivered_before: impl Fn() -> u64) {
+    /// `delivered_before` returns the time before which every write has reached an owner. Values that expired
+    /// by `purge_before` can be purged.
+    pub(super) fn unblock(
+        &mut self,
+        owned: &Partition,
+        now: u64,
+        delivered_before: impl Fn() -> u64,
+        purge_before: Option<u64>,
+    ) {
         let others = &self.others;
         let is_met = |blocked: &Blocked| {
             is_seen_by_all(others, owned.seen(), &blocked.context)
                 && (!blocked.is_lww || blocked.changed_ms <= stable_before(others).min(delivered_before()))
+                || blocked.expired_ms.zip(purge_before).is_some_and(|(expired, before)| expired <= before)
         };
         self.schedule.unblock(now, is_met, |leaf| owned.scan_cost(leaf));
         self.blocked_since_ms = self.schedule.blocked().map(|blocked| blocked.since_ms).min();
@@ -198,6 +217,12 @@ fn stable_before(others: &Reports) -> u64 {
 pub(super) fn last_change(hashed_key: &HashedKey, object: &Object, now: u64) -> u64 {
     let end = if hashed_key.key.is_crdt() { object.fully_expires_at() } else { None };
     object.newest_timestamp().millis().max(end.filter(|end| *end <= now).unwrap_or(0))
+}
+
+/// Returns `true` if an object's only version has a value that has expired by `millis` (Unix time in
+/// milliseconds).
+pub(super) fn is_single_expired_value(object: &Object, millis: u64) -> bool {
+    object.siblings().len() == 1 && object.next_expiry().is_some_and(|expires_ms| expires_ms <= millis)
 }
 
 /// Returns `true` if an object has a tombstone, a causal context without any versions, or an overlong

@@ -106,6 +106,9 @@ pub(super) struct Blocked {
     pub(super) is_lww: bool,
     /// The time since which the oldest row has been waiting, as Unix time in milliseconds.
     pub(super) since_ms: u64,
+    /// The earliest `changed_ms` of the rows whose expired CRDT value can be purged if an owner is low on disk
+    /// space.
+    pub(super) expired_ms: Option<u64>,
 }
 
 /// The rows that a scan has left in one Merkle leaf, summarized to schedule the leaf's next garbage
@@ -124,8 +127,9 @@ impl RemainingRows {
     /// Records a row that is due but cannot be collected yet.
     pub(super) fn add_blocked(&mut self, row: Blocked) {
         let since_ms = self.blocked.as_ref().map_or(row.since_ms, |other| other.since_ms.min(row.since_ms));
+        let expired_ms = self.blocked.iter().filter_map(|other| other.expired_ms).chain(row.expired_ms).min();
         let newest = self.blocked.take().filter(|other| other.changed_ms > row.changed_ms).unwrap_or(row);
-        self.blocked = Some(Blocked { since_ms, ..newest });
+        self.blocked = Some(Blocked { since_ms, expired_ms, ..newest });
     }
 }
 

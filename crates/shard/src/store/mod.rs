@@ -422,6 +422,7 @@ impl ShardStore {
             KeyOp::DropSuperseded(dots, writer) => self.drop_superseded_loaded(cx, hashed_key, &dots, writer),
             KeyOp::Gc(by_clock) => self.gc_loaded(cx, hashed_key, by_clock),
             KeyOp::Purge { millis, is_lww } => self.purge_loaded(cx, hashed_key, millis, is_lww),
+            KeyOp::PurgeCrdt(millis) => self.purge_crdt_loaded(cx, hashed_key, millis),
             KeyOp::Drop => self.drop_loaded(cx, hashed_key),
         }
     }
@@ -442,7 +443,7 @@ impl ShardStore {
             KeyOp::Coordinate(put) => {
                 cx.completions.push_back(Completion::Loaded { put, result: Err(LoadFailed) });
             }
-            KeyOp::Gc(_) | KeyOp::Purge { .. } => {
+            KeyOp::Gc(_) | KeyOp::Purge { .. } | KeyOp::PurgeCrdt(_) => {
                 let leaf = self.leaf_of(hashed_key);
                 self.retry_sweep(cx, hashed_key.partition, leaf);
             }

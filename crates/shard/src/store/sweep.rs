@@ -5,13 +5,15 @@
 
 use bytes::Bytes;
 use gramme_api::HashedKey;
+use gramme_cluster::ClusterState;
 use gramme_object::Object;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{CachedObject, KeyOp, StepContext};
+use gramme_wire::peer::DiskPressure;
 
 use super::ShardStore;
 use super::delete::after_purge;
-use super::gc::{has_garbage, last_change};
+use super::gc::{PartitionGc, has_garbage, is_single_expired_value, last_change};
 use super::gc_schedule::{Blocked, RemainingRows, SLOT_MS, gc_due, purge_due, row_cost, slot_after};
 use crate::ShardContext;
 
@@ -74,6 +76,30 @@ impl ShardStore {
     }
 }
 
+/// Returns the time by which a CRDT value must have expired to be purged while its key's GC is blocked, as Unix
+/// time in milliseconds. Returns `None` unless an owner of the partition is low on disk space.
+///
+/// Such an owner rejects writes, so it never sees everything that later contexts cover. That blocks GC on all
+/// owners, and expiry could never free the space that would end the condition.
+fn early_purge_before(
+    cx: &StepContext,
+    cluster: &ClusterState,
+    partition: PartitionId,
+    state: &PartitionGc,
+) -> Option<u64> {
+    // Until this time passes the expiry, an unreachable member may hold a write that extends it.
+    let delivered_before = || cluster.stable_before(cx.local_id(), partition);
+    if cx.disk_pressure != DiskPressure::Normal {
+        // This node may have rejected such a write. An owner that accepted it keeps the value, and a merge
+        // restores it here.
+        return Some(delivered_before());
+    }
+    let is_low = |node: NodeId| {
+        cluster.peers.heartbeat(node).is_some_and(|heartbeat| heartbeat.disk_pressure != DiskPressure::Normal)
+    };
+    state.has_other_owner(is_low).then(|| delivered_before().min(state.stable_before()))
+}
+
 impl ShardContext<'_> {
     /// Queues the partitions in which garbage has become due for collection, and updates the backlog metrics.
     pub fn queue_sweeps(&mut self) {
@@ -86,7 +112,8 @@ impl ShardContext<'_> {
             if std::mem::replace(&mut state.next_slot_ms, slot_ms) != slot_ms
                 && let Some(owned) = partitions.get(&id)
             {
-                state.unblock(owned, now, || cluster.stable_before(local_id, id));
+                let purge_before = early_purge_before(cx, cluster, id, state);
+                state.unblock(owned, now, || cluster.stable_before(local_id, id), purge_before);
                 if state.next_leaf.is_none() && state.schedule.is_due(now) {
                     state.next_leaf = Some(0);
                     gc.queue.push_back((id, cx.now.monotonic));
@@ -175,8 +202,16 @@ impl ShardContext<'_> {
                     return Some(KeyOp::Gc(stable_before));
                 }
             } else {
+                let expired_ms =
+                    (key.is_crdt() && is_lww && is_single_expired_value(object, now)).then_some(changed_ms);
+                if expired_ms.is_some()
+                    && let Some(millis) = early_purge_before(self.cx, self.cluster, *partition, state)
+                    && changed_ms <= millis
+                {
+                    return Some(KeyOp::PurgeCrdt(millis.min(now)));
+                }
                 let context = object.context().clone();
-                remaining.add_blocked(Blocked { context, changed_ms, is_lww, since_ms: due_ms });
+                remaining.add_blocked(Blocked { context, changed_ms, is_lww, since_ms: due_ms, expired_ms });
                 is_pending = true;
             }
         }
