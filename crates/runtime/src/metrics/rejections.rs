@@ -10,43 +10,49 @@ use std::time::{Duration, Instant};
 /// The minimum interval between two log messages for the same reason.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The reason that the node rejected a client's connection or request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rejection {
-    /// A new connection was rejected, because the connection limit is reached.
-    MaxConnections,
-    /// An idle connection was closed in favor of a new one.
-    Evicted,
-    /// A connection was closed, because its client sent or read too slowly.
-    SlowClient,
-    /// A request or its response did not get memory.
-    Memory,
-    /// A value, request or response exceeded a size limit.
-    TooLarge,
-    /// A page of a key listing did not get its turn in time.
-    Listings,
+/// Declares [`Rejection`] and its tables from one list, so that they cannot disagree.
+macro_rules! rejections {
+    ($($(#[$doc:meta])* $variant:ident($name:literal, $message:literal),)+) => {
+        /// The reason that the node rejected a client's connection or request.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Rejection {
+            $($(#[$doc])* $variant,)+
+        }
+
+        impl Rejection {
+            const COUNT: usize = [$($name),+].len();
+            #[cfg(test)]
+            const ALL: [Self; Self::COUNT] = [$(Self::$variant),+];
+            /// The values of the `reason` label, in the order of the variants.
+            pub(super) const NAMES: [&'static str; Self::COUNT] = [$($name),+];
+
+            const fn message(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $message,)+
+                }
+            }
+        }
+    };
 }
 
-impl Rejection {
-    /// The values of the `reason` label, in the order of the variants.
-    pub(super) const NAMES: [&'static str; 6] =
-        ["max_connections", "evicted", "slow_client", "memory", "too_large", "listings"];
-
-    const fn message(self) -> &'static str {
-        match self {
-            Self::MaxConnections => "rejected a connection, because max_connections is reached",
-            Self::Evicted => "closed an idle connection, because max_connections is reached",
-            Self::Listings => "rejected a key listing, because too many are waiting",
-            Self::SlowClient => "closed the connection of a client that sends or reads too slowly",
-            Self::Memory => "rejected a request, because the memory for requests and responses is in use",
-            Self::TooLarge => "rejected a request that exceeds a size limit such as max_value_bytes",
-        }
-    }
+rejections! {
+    /// A new connection was rejected, because the connection limit is reached.
+    MaxConnections("max_connections", "rejected a connection, because max_connections is reached"),
+    /// An idle connection was closed in favor of a new one.
+    Evicted("evicted", "closed an idle connection, because max_connections is reached"),
+    /// A connection was closed, because its client sent or read too slowly.
+    SlowClient("slow_client", "closed the connection of a client that sends or reads too slowly"),
+    /// A request or its response did not get memory.
+    Memory("memory", "rejected a request, because the memory for requests and responses is in use"),
+    /// A value, request or response exceeded a size limit.
+    TooLarge("too_large", "rejected a request that exceeds a size limit such as max_value_bytes"),
+    /// A page of a key listing did not get its turn in time.
+    Listings("listings", "rejected a key listing, because too many are waiting"),
 }
 
 /// The number of rejected connections and requests for each [`Rejection`].
 #[derive(Debug, Default)]
-pub struct Rejections(Mutex<[Tally; 5]>);
+pub struct Rejections(Mutex<[Tally; Rejection::COUNT]>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Tally {
@@ -78,11 +84,25 @@ impl Rejections {
         self.snapshot()[reason as usize]
     }
 
-    pub(super) fn snapshot(&self) -> [u64; 5] {
+    pub(super) fn snapshot(&self) -> [u64; Rejection::COUNT] {
         self.lock().map(|tally| tally.count)
     }
 
-    fn lock(&self) -> MutexGuard<'_, [Tally; 5]> {
+    fn lock(&self) -> MutexGuard<'_, [Tally; Rejection::COUNT]> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_reason_is_counted_separately() {
+        let rejections = Rejections::default();
+        for reason in Rejection::ALL {
+            rejections.record(reason, &"client");
+        }
+        assert_eq!(rejections.snapshot(), Rejection::ALL.map(|_| 1));
     }
 }

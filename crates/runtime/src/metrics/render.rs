@@ -22,7 +22,8 @@ pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; cha
 /// The suffix of fields that hold microseconds. They are exported in seconds.
 const MICROSECONDS_SUFFIX: &str = "_us";
 
-const REASONS: [&str; 6] = Rejection::NAMES;
+/// The labels of `client_rejections`. `all_metrics` does not compile unless `ProcessStats` lists all of them.
+const REASONS: [&str; Rejection::NAMES.len()] = Rejection::NAMES;
 
 /// Returns all metrics in the OpenMetrics text format.
 pub fn render(shared: &Shared) -> Result<String, fmt::Error> {
@@ -42,7 +43,7 @@ gramme_base::stats! {
     pub struct ProcessStats {
         counters {
             /// Client connections and requests that were rejected or closed because of a limit, by reason.
-            client_rejections { reason: [REASONS[0], REASONS[1], REASONS[2], REASONS[3], REASONS[4]] },
+            client_rejections { reason: [REASONS[0], REASONS[1], REASONS[2], REASONS[3], REASONS[4], REASONS[5]] },
         }
         gauges {
             /// Always 1. The label is the version of Gramme that this node runs.
