@@ -105,6 +105,12 @@ impl<H: Ord + Clone> FairPool<H> {
         self.total
     }
 
+    /// Returns the amount that `client` has reserved.
+    #[must_use]
+    pub fn used_by(&self, client: &H) -> u64 {
+        self.usage().used_by(client)
+    }
+
     /// Tries to reserve `amount` of the shared pool for `client`. Returns `None` if that would exceed the
     /// capacity or the client's fair share.
     ///

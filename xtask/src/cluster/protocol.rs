@@ -81,6 +81,13 @@ fn bad_headers(address: &str) -> anyhow::Result<()> {
         let response = raw.rest()?;
         ensure!(response.starts_with("HTTP/1.1 400 "), "{reason}: {response}");
     }
+    // Unfinished headers must not use more than half of a connection's memory.
+    let mut raw = RawConnection::open(address)?;
+    let mut unfinished = format!("{PUT}X: ").into_bytes();
+    unfinished.resize(32 << 10, b'a');
+    raw.send(&unfinished)?;
+    let response = raw.rest()?;
+    ensure!(response.starts_with("HTTP/1.1 431 "), "{response}");
     Ok(())
 }
 

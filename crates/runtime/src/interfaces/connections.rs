@@ -22,18 +22,19 @@ use crate::driver::ClientId;
 use crate::metrics::{ConnectionCounts, Interface, Rejection, Rejections};
 
 /// The size of a connection's read buffer. The headers of a request must fit in it.
-pub const READ_BUFFER_BYTES: usize = 64 << 10;
+///
+/// Any client can fill it without authenticating, so it must leave room for the rest of the connection's state.
+pub const READ_BUFFER_BYTES: usize = CONNECTION_BYTES / 2;
 /// The memory that a connection may use without a reservation, in bytes.
 pub const CONNECTION_BYTES: usize = 64 << 10;
 /// The number of unauthenticated connections that may be open in addition to the limit.
 const SPARE_CONNECTIONS: usize = 64;
 /// The number of file descriptors reserved for the store, peer connections and the log.
 const RESERVED_FDS: u64 = 512;
-/// The time after which a transfer that has made no progress is slow, in microseconds. Each transferred byte
-/// adds a microsecond, which corresponds to 1 MB/s.
-const TRANSFER_GRACE_US: u64 = 1_000_000;
-/// The minimum interval between two searches for slow transfers, in microseconds.
-pub(super) const SLOW_CHECK_INTERVAL_US: u64 = 100_000;
+/// The time for which a client may make the node wait without transferring anything, in microseconds.
+pub(super) const MAX_CREDIT_US: u64 = 5_000_000;
+/// The waiting time that a client earns with each byte, in microseconds. It corresponds to 16 kB/s.
+const CREDIT_US_PER_BYTE: u64 = 62;
 
 /// Returns the address to which per-client limits apply: an IPv4 address unchanged, or the /64 prefix of an
 /// IPv6 address.
@@ -81,8 +82,6 @@ pub struct Connections {
     counts: Arc<ConnectionCounts>,
     rejections: Arc<Rejections>,
     started_at: Instant,
-    /// The earliest time of the next search for slow transfers, in microseconds since `started_at`.
-    next_slow_check_us: AtomicU64,
     open: Mutex<OpenConnections>,
 }
 
@@ -133,14 +132,7 @@ impl ConnectionSet {
 impl Connections {
     /// Creates an empty registry that allows `limit` authenticated connections.
     pub(crate) fn new(limit: usize, counts: Arc<ConnectionCounts>, rejections: Arc<Rejections>) -> Arc<Self> {
-        Arc::new(Self {
-            limit,
-            counts,
-            rejections,
-            started_at: Instant::now(),
-            next_slow_check_us: AtomicU64::new(0),
-            open: Mutex::default(),
-        })
+        Arc::new(Self { limit, counts, rejections, started_at: Instant::now(), open: Mutex::default() })
     }
 
     /// Returns the maximum number of authenticated connections.
@@ -161,7 +153,6 @@ impl Connections {
             started_at: self.started_at,
             last_used_us: AtomicU64::new(0),
             is_authenticated: AtomicBool::new(false),
-            transfers: AtomicU64::new(0),
             slow_at_us: AtomicU64::new(0),
             evict: Notify::new(),
         });
@@ -206,27 +197,17 @@ impl Connections {
         true
     }
 
-    /// Evicts the connections whose [`Transfer`] is slow. Does nothing if it was called very recently.
-    pub(super) fn evict_slow(&self) {
-        let now = self.started_at.elapsed().as_micros() as u64;
-        if now < self.next_slow_check_us.load(Ordering::Relaxed) {
-            return;
-        }
-        self.next_slow_check_us.store(now + SLOW_CHECK_INTERVAL_US, Ordering::Relaxed);
-        let mut evicted = Vec::new();
-        let mut guard = self.lock();
-        let open = &mut *guard;
-        for set in [&mut open.authenticated, &mut open.unauthenticated] {
-            let all = set.by_client.values().flat_map(BTreeMap::values);
-            let slow: Vec<u64> = all.filter(|activity| activity.is_slow(now)).map(|slow| slow.id).collect();
-            evicted.extend(slow.into_iter().filter_map(|id| set.remove(id)));
-        }
-        drop(guard);
+    /// Evicts a connection whose client is slow. Does nothing if it is already evicted or closed.
+    pub(super) fn evict_slow(&self, activity: &Activity) {
+        let mut open = self.lock();
+        let evicted =
+            open.authenticated.remove(activity.id).or_else(|| open.unauthenticated.remove(activity.id));
+        drop(open);
         self.evict(evicted, Rejection::SlowClient);
     }
 
-    fn evict(&self, evicted: impl IntoIterator<Item = Arc<Activity>>, reason: Rejection) {
-        for activity in evicted {
+    fn evict(&self, evicted: Option<Arc<Activity>>, reason: Rejection) {
+        if let Some(activity) = evicted {
             activity.evict.notify_one();
             self.rejections.record(reason, &ClientId::Address(activity.peer));
         }
@@ -247,9 +228,7 @@ pub struct Activity {
     /// The time of the last read or write, in microseconds.
     last_used_us: AtomicU64,
     is_authenticated: AtomicBool,
-    /// The number of [`Transfer`] guards.
-    transfers: AtomicU64,
-    /// The time at which the current transfer becomes slow, in microseconds.
+    /// The time at which the credit of the current transfer runs out, in microseconds.
     slow_at_us: AtomicU64,
     evict: Notify,
 }
@@ -257,8 +236,10 @@ pub struct Activity {
 impl Activity {
     /// Records that `bytes` were sent or received, which resets the connection's idle time.
     pub fn record_io(&self, bytes: usize) {
-        self.last_used_us.store(self.now_us(), Ordering::Relaxed);
-        self.slow_at_us.fetch_add(bytes as u64, Ordering::Relaxed);
+        let now = self.now_us();
+        self.last_used_us.store(now, Ordering::Relaxed);
+        let earned = self.slow_at_us.load(Ordering::Relaxed) + bytes as u64 * CREDIT_US_PER_BYTE;
+        self.slow_at_us.store(earned.min(now + MAX_CREDIT_US), Ordering::Relaxed);
     }
 
     /// Returns `true` if the connection counts toward the connection limit.
@@ -266,31 +247,23 @@ impl Activity {
         self.is_authenticated.load(Ordering::Relaxed)
     }
 
-    /// Records that reserved memory cannot be released until the client has sent or received more data.
-    pub(super) fn begin_transfer(self: &Arc<Self>) -> Transfer {
-        self.slow_at_us.store(self.now_us() + TRANSFER_GRACE_US, Ordering::Relaxed);
-        self.transfers.fetch_add(1, Ordering::Release);
-        Transfer(Arc::clone(self))
+    /// Sets the time for which the client may make the node wait from now on, in microseconds.
+    pub(super) fn set_credit_us(&self, credit_us: u64) {
+        self.slow_at_us.store(self.now_us() + credit_us, Ordering::Relaxed);
     }
 
-    fn is_slow(&self, now_us: u64) -> bool {
-        self.transfers.load(Ordering::Acquire) > 0 && now_us >= self.slow_at_us.load(Ordering::Relaxed)
+    /// Returns the time for which the client may still make the node wait, in microseconds.
+    pub(super) fn credit_us(&self) -> u64 {
+        self.slow_at_us.load(Ordering::Relaxed).saturating_sub(self.now_us())
+    }
+
+    /// Returns the time since the last read or write, in microseconds.
+    pub(super) fn idle_us(&self) -> u64 {
+        self.now_us().saturating_sub(self.last_used_us.load(Ordering::Relaxed))
     }
 
     fn now_us(&self) -> u64 {
         self.started_at.elapsed().as_micros() as u64
-    }
-}
-
-/// A guard for the time during which a connection holds reserved memory and waits for its client.
-///
-/// If the client is slow while other requests wait for memory, the connection is evicted.
-#[derive(Debug)]
-pub(super) struct Transfer(Arc<Activity>);
-
-impl Drop for Transfer {
-    fn drop(&mut self) {
-        self.0.transfers.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

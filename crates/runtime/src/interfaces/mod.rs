@@ -4,5 +4,6 @@ mod client_socket;
 pub mod connections;
 pub(crate) mod native;
 pub mod reservation;
+mod slow_clients;
 pub mod sockets;
 pub mod threads;

@@ -5,8 +5,8 @@
 //! - Requests that grow, such as an `MGET`, could fill the pool while each waits for more. One request at a
 //!   time may therefore *overflow*, which means that it continues outside the pool. Requests queue for that
 //!   in order, so none starves.
-//! - A client that sends or reads slowly holds its memory for a long time. While a request waits, such
-//!   clients are disconnected.
+//! - A client that sends or reads slowly holds its memory for a long time. If a request has waited for a while,
+//!   such clients are disconnected (see `slow_clients`).
 //!
 //! A caller must drop the data for which it has no reservation before it waits, and read it again afterward.
 
@@ -16,12 +16,15 @@ use std::time::Duration;
 use gramme_admission::{FairPool, Permit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::connections::{Activity, Connections, SLOW_CHECK_INTERVAL_US, Transfer};
+use super::connections::{Activity, Connections, MAX_CREDIT_US};
+use super::slow_clients::{CHECK_INTERVAL, Claim, ClaimGuard, Claims, Transfer};
 use crate::driver::ClientId;
 use crate::metrics::{Rejection, Rejections};
 
 /// The maximum time for which a request waits for memory.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for which a request waits for memory before slow clients are disconnected for it.
+const EVICTION_DELAY: Duration = Duration::from_secs(2);
 
 /// The memory for the in-flight requests and responses of all HTTP and Redis clients.
 #[derive(Debug)]
@@ -30,6 +33,7 @@ pub struct ClientMemory {
     /// The single permit to use memory outside the pool.
     overflow: Arc<Semaphore>,
     max_request_bytes: usize,
+    claims: Arc<Claims>,
     connections: Arc<Connections>,
     rejections: Arc<Rejections>,
 }
@@ -43,7 +47,7 @@ impl ClientMemory {
     ) -> Arc<Self> {
         let (pool, overflow) = (FairPool::new(pool_bytes), Arc::new(Semaphore::new(1)));
         let max_request_bytes = (pool_bytes as usize / 2).max(4 * max_value_bytes);
-        Arc::new(Self { pool, overflow, max_request_bytes, connections, rejections })
+        Arc::new(Self { pool, overflow, max_request_bytes, claims: Arc::default(), connections, rejections })
     }
 
     /// Returns the memory limit in bytes for a request whose size has no other limit, such as an `MGET`.
@@ -69,6 +73,8 @@ impl ClientMemory {
             permit: None,
             overflow: None,
             transfer: None,
+            credit_us: MAX_CREDIT_US,
+            has_written: false,
         }
     }
 }
@@ -90,7 +96,11 @@ pub struct Reservation {
     bytes: usize,
     permit: Option<Permit<ClientId>>,
     overflow: Option<OwnedSemaphorePermit>,
-    transfer: Option<Transfer>,
+    transfer: Option<ClaimGuard>,
+    /// The connection's credit at the end of the last transfer. It is reset only when the shared memory is
+    /// released, so that a client cannot keep the memory by sending small requests.
+    credit_us: u64,
+    has_written: bool,
 }
 
 impl Reservation {
@@ -111,11 +121,11 @@ impl Reservation {
         let tracked = self.tracked(bytes);
         if tracked == 0 {
             (self.permit, self.overflow, self.transfer) = (None, None, None);
+            self.credit_us = MAX_CREDIT_US;
         } else if self.try_resize_permit(tracked) {
             self.overflow = None;
         } else if self.overflow.is_none() {
             let Ok(overflow) = Arc::clone(&self.memory.overflow).try_acquire_owned() else {
-                self.memory.connections.evict_slow();
                 return false;
             };
             self.overflow = Some(overflow);
@@ -129,7 +139,7 @@ impl Reservation {
     #[must_use]
     pub fn try_grow(&mut self, additional: usize) -> bool {
         let bytes = self.bytes + additional;
-        if self.overflow.is_none() && self.tracked(bytes) > self.permit.as_ref().map_or(0, Permit::amount) {
+        if !self.covers(bytes) {
             return self.try_resize(bytes);
         }
         self.bytes = bytes;
@@ -144,9 +154,16 @@ impl Reservation {
     /// Waits until a call to [`try_grow`](Self::try_grow) with `additional` bytes is certain to succeed.
     pub async fn prepare(&mut self, additional: usize) -> Result<(), MemoryTimeout> {
         let bytes = self.bytes;
-        self.resize(bytes + additional).await?;
-        self.bytes = bytes;
+        if !self.covers(bytes + additional) {
+            self.resize(bytes + additional).await?;
+            self.bytes = bytes;
+        }
         Ok(())
+    }
+
+    /// Reverts a call to [`try_grow`](Self::try_grow), but keeps the memory as [`prepare`](Self::prepare) does.
+    pub const fn undo_grow(&mut self, additional: usize) {
+        self.bytes -= additional;
     }
 
     /// Releases the memory from [`prepare`](Self::prepare) that has not been used.
@@ -158,16 +175,42 @@ impl Reservation {
     /// Records that the memory cannot be released until the client has sent or received more data. If the
     /// client is slow while other requests wait for memory, its connection is closed.
     ///
-    /// Does nothing if a transfer is already in progress, or if the reservation does not use shared memory.
+    /// Does nothing if the reservation does not use shared memory.
     pub fn begin_transfer(&mut self) {
-        if self.transfer.is_none() && (self.permit.is_some() || self.overflow.is_some()) {
-            self.transfer = self.connection.as_ref().map(Activity::begin_transfer);
-        }
+        self.end_transfer();
+        let bytes = self.tracked(self.bytes);
+        let Some(connection) = self.connection.clone().filter(|_| bytes > 0) else { return };
+        connection.set_credit_us(self.credit_us);
+        let overflow_bytes = bytes.saturating_sub(self.pooled());
+        let transfer = Some(Transfer { connection, overflow_bytes, has_written: self.has_written });
+        self.transfer =
+            Some(self.memory.claims.insert(Claim { client: self.client.clone(), bytes, transfer }));
     }
 
     /// Records that the node no longer waits for the client.
     pub fn end_transfer(&mut self) {
-        self.transfer = None;
+        if let (Some(_), Some(connection)) = (self.transfer.take(), &self.connection) {
+            self.credit_us = connection.credit_us();
+        }
+    }
+
+    /// Sets whether the following transfers include the reply to a write that may be stored. Such a connection is
+    /// closed last, and only if its client has stopped reading.
+    pub fn set_has_written(&mut self, has_written: bool) {
+        self.has_written = has_written;
+        if has_written && let Some(connection) = &self.connection {
+            // The time that the write took is not a stall.
+            connection.record_io(0);
+        }
+    }
+
+    fn pooled(&self) -> u64 {
+        self.permit.as_ref().map_or(0, Permit::amount)
+    }
+
+    /// Returns `true` if the reservation can grow to `bytes` without more shared memory.
+    fn covers(&self, bytes: usize) -> bool {
+        self.overflow.is_some() || self.tracked(bytes) <= self.pooled()
     }
 
     const fn tracked(&self, bytes: usize) -> u64 {
@@ -186,18 +229,24 @@ impl Reservation {
         // The client is not the cause of this delay.
         self.end_transfer();
         let tracked = self.tracked(bytes);
+        let missing = tracked.saturating_sub(self.pooled());
         let (memory, client, permit) = (&self.memory, &self.client, &mut self.permit);
         let from_pool = async move {
             if let Some(held) = permit.as_mut() {
-                held.grow(tracked - held.amount()).await;
+                held.grow(missing).await;
             } else {
                 *permit = Some(memory.pool.acquire(client.clone(), tracked).await);
             }
         };
         let evict_slow = async {
+            tokio::time::sleep(EVICTION_DELAY).await;
+            let _claim =
+                memory.claims.insert(Claim { client: client.clone(), bytes: missing, transfer: None });
             loop {
-                tokio::time::sleep(Duration::from_micros(SLOW_CHECK_INTERVAL_US)).await;
-                memory.connections.evict_slow();
+                for connection in memory.claims.select_evictions(&memory.pool) {
+                    memory.connections.evict_slow(&connection);
+                }
+                tokio::time::sleep(CHECK_INTERVAL).await;
             }
         };
         let overflow = tokio::select! {
@@ -219,6 +268,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use futures_util::future::join_all;
+    use tokio::task::JoinHandle;
 
     use super::*;
     use crate::metrics::Interface;
@@ -231,6 +281,95 @@ mod tests {
 
     fn user() -> ClientId {
         ClientId::User("app".into())
+    }
+
+    /// Holds `bytes` until the connection is evicted, and transfers `rate` bytes per second in small requests.
+    fn hold(
+        memory: &Arc<ClientMemory>,
+        client: ClientId,
+        bytes: usize,
+        rate: usize,
+        has_written: bool,
+    ) -> JoinHandle<()> {
+        let connection = memory.connections.admit(Ipv4Addr::LOCALHOST.into(), Interface::Redis);
+        let mut reservation = memory.reservation(client, Some(Arc::clone(connection.activity())), 0);
+        assert!(reservation.try_resize(bytes));
+        reservation.set_has_written(has_written);
+        tokio::spawn(async move {
+            loop {
+                reservation.begin_transfer();
+                if tokio::time::timeout(Duration::from_secs(1), connection.evicted()).await.is_ok() {
+                    return;
+                }
+                if rate > 0 {
+                    connection.activity().record_io(rate);
+                }
+                reservation.end_transfer();
+            }
+        })
+    }
+
+    /// Waits for `bytes`, and returns whether they were granted and which of the `holders` were evicted.
+    async fn contend<const N: usize>(
+        memory: &Arc<ClientMemory>,
+        client: ClientId,
+        bytes: usize,
+        holders: &[JoinHandle<()>; N],
+    ) -> (bool, [bool; N]) {
+        let is_granted = memory.reservation(client, None, 0).resize(bytes).await.is_ok();
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        (is_granted, holders.each_ref().map(JoinHandle::is_finished))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn steady_transfers_are_not_evicted() {
+        let memory = memory();
+        let holders = [hold(&memory, user(), 750, 20_000, false), hold(&memory, user(), 500, 100, true)];
+        assert_eq!(contend(&memory, user(), 100, &holders).await, (false, [false, false]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_requests_do_not_keep_memory() {
+        let memory = memory();
+        let holders = [hold(&memory, user(), 750, 20, false), hold(&memory, user(), 500, 20_000, false)];
+        assert_eq!(contend(&memory, user(), 100, &holders).await, (true, [true, false]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_needed_memory_is_freed_and_replies_to_writes_go_last() {
+        let memory = memory();
+        let holders = [(0, true), (20, false), (0, false), (20_000, false)]
+            .map(|(rate, has_written)| hold(&memory, user(), 250, rate, has_written));
+        tokio::time::sleep(WAIT_TIMEOUT).await;
+        assert!(!memory.reservation(user(), None, 0).try_resize(100));
+        assert_eq!(contend(&memory, user(), 100, &holders).await, (true, [false, false, true, false]));
+        assert_eq!(contend(&memory, user(), 700, &holders).await, (true, [true, true, true, false]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_clients_that_hold_more_are_evicted_for_another() {
+        let memory = memory();
+        let [small, new] = ["small", "new"].map(|name| ClientId::User(name.into()));
+        let holders = [
+            hold(&memory, user(), 750, 20_000, false),
+            hold(&memory, user(), 500, 20_000, false),
+            hold(&memory, small, 50, 0, false),
+        ];
+        assert_eq!(contend(&memory, user(), 10, &holders).await, (false, [false; 3]));
+        assert_eq!(contend(&memory, new, 60, &holders).await, (true, [false, false, true]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_between_transfers_uses_no_credit() {
+        let memory = memory();
+        let connection = memory.connections.admit(Ipv4Addr::LOCALHOST.into(), Interface::Redis);
+        let mut reservation = memory.reservation(user(), Some(Arc::clone(connection.activity())), 0);
+        assert!(reservation.try_resize(100));
+        reservation.begin_transfer();
+        reservation.end_transfer();
+        tokio::time::sleep(WAIT_TIMEOUT).await;
+        reservation.begin_transfer();
+        assert_eq!(connection.activity().credit_us(), MAX_CREDIT_US);
     }
 
     #[tokio::test(start_paused = true)]

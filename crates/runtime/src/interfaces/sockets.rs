@@ -18,6 +18,9 @@ use crate::startup_wait::cannot_listen;
 const LISTEN_BACKLOG: u32 = 16_384;
 /// The idle time after which TCP checks that the client's machine is still reachable, as in Redis.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
+/// The amount of unsent data that the kernel buffers for a connection, in bytes.
+#[cfg(target_os = "linux")]
+const MAX_UNSENT_BYTES: u32 = 128 << 10;
 /// The timeout for a client's TLS handshake.
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for writing to a client that does not read its response.
@@ -94,6 +97,9 @@ pub async fn open(
     let _ = stream.set_nodelay(true);
     // Without keepalive, the connections of a machine that has crashed would count toward the limit forever.
     let _ = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME));
+    // By default, a write can block until the client has read megabytes, so a steady reader would look stalled.
+    #[cfg(target_os = "linux")]
+    let _ = SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
     let Some(tls) = tls else { return Some(Box::new(ClientSocket::new(stream, pause_signal))) };
     let handshake = async {
         let mut first = [0];
