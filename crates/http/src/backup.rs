@@ -75,18 +75,18 @@ pub(crate) async fn rows(handle: &Handle, parts: &Parts) -> Result<Response, Htt
     let Params { get: read_options, after, .. } = Params::parse(&parts.uri)?;
     let after = after.map(|after| Key::from_bytes(after.into())).transpose()?;
     let (first, last) = (hex_param(&parts.uri, "first")?, hex_param(&parts.uri, "last")?);
-    let exported = requests::export_rows(
-        handle,
-        partition(&parts.uri)?,
-        (first, after, last),
-        is_partial(&parts.uri),
-        &read_options,
-    )
-    .await?;
-    let mut body = Vec::new();
-    exported.rows.iter().for_each(|row| row.write_to(&mut body));
-    let size = body.len();
-    let mut response = memory::track_response(handle, Response::new(Body::from(body)), size).await?;
+    let (partition, is_partial) = (partition(&parts.uri)?, is_partial(&parts.uri));
+    let (after, read_options) = (&after, &read_options);
+    let read = || async move {
+        let range = (first, after.clone(), last);
+        let mut exported = requests::export_rows(handle, partition, range, is_partial, read_options).await?;
+        let mut body = Vec::new();
+        std::mem::take(&mut exported.rows).iter().for_each(|row| row.write_to(&mut body));
+        Ok::<_, HttpError>((body, exported))
+    };
+    let size = |(body, _): &(Vec<u8>, requests::ExportedRows)| body.len();
+    let ((body, exported), permit) = memory::read_reserved(handle, read, size).await?;
+    let mut response = memory::attach(Response::new(Body::from(body)), permit).await;
     response.headers_mut().insert(LAST_HASH_HEADER, header_value(&format!("{:x}", exported.through.hash)));
     if let Some(key) = &exported.through.key {
         response.headers_mut().insert(NEXT_AFTER_HEADER, header_value(&encode_segment(key.as_bytes())));

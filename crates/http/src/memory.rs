@@ -77,8 +77,8 @@ where
     }
 }
 
-/// Counts a response that cannot be produced again against the memory limit until it is sent. Returns a 429
-/// error if there is no memory.
+/// Counts the response to a write, which cannot be produced again, against the memory limit until it is sent.
+/// Returns a 429 error if there is no memory.
 ///
 /// `bytes` is the size of the objects whose buffers the response may keep alive.
 pub(crate) async fn track_response(
@@ -91,6 +91,7 @@ pub(crate) async fn track_response(
         handle.shared.rejections.record(Rejection::Memory, &handle.client_id);
         return Err(HttpError::busy("the node has no memory for the response; try again later".to_owned()));
     }
+    reservation.set_has_written(true);
     Ok(attach(response, reservation).await)
 }
 

@@ -7,6 +7,7 @@ use axum_core::response::Response;
 use gramme_admin::collection::{decode_bytes, decode_names, decode_pairs};
 use gramme_object::{Command, CommandError, Reply, WriteOp};
 use gramme_runtime::driver::Handle;
+use hyper::body::Body as _;
 use hyper::http::StatusCode;
 use hyper::http::request::Parts;
 use serde::Deserialize;
@@ -109,5 +110,8 @@ pub(crate) async fn post(
     }
     let mut response = admin::json_response(&results);
     render::put_write_headers(response.headers_mut(), &result.context, &result.receipt);
-    memory::track_response(handle, response, 0).await.or_else(|_| Ok(admin::json_response(&json!({}))))
+    // The results are smaller than the parsed commands, so this only shrinks the reservation.
+    let _ = permit.try_resize(response.body().size_hint().lower() as usize);
+    permit.set_has_written(true);
+    Ok(memory::attach(response, permit).await)
 }
