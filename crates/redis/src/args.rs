@@ -7,7 +7,7 @@ use gramme_resp::{Pattern, Reply};
 use crate::error::{Outcome, arity, error, escape_truncated, not_an_integer, syntax, too_large};
 use crate::plan::{Action, Fold, Plan, ScanOptions, Step};
 use crate::session::Session;
-use crate::unsupported::{count_unsupported, unsupported};
+use crate::unsupported::{count_unsupported, known_unsupported, unsupported};
 
 pub(crate) struct Args<'a> {
     pub(crate) session: &'a mut Session,
@@ -97,7 +97,7 @@ impl Args<'_> {
     }
 
     /// Returns the reply for an unhandled subcommand: an arity error if it is in `known`, help for `HELP`, or
-    /// an unknown-subcommand error.
+    /// the error for an unsupported or unknown subcommand.
     pub(crate) fn bad_subcommand(&self, word: &Word, known: &[&str]) -> Reply {
         match known.contains(&&*word.lower) {
             true => arity(format_args!("{}|{}", self.name, word.lower)),
@@ -105,7 +105,11 @@ impl Args<'_> {
                 Reply::VerbatimString(format!("Subcommands: {}", known.join(", ").to_uppercase()))
             }
             false => {
-                count_unsupported(self.session, &format!("{}|{}", self.name, word.lower), false);
+                let name = format!("{}|{}", self.name, word.lower);
+                if let Some(reply) = known_unsupported(self.session, &name) {
+                    return reply;
+                }
+                count_unsupported(self.session, &name, false);
                 // Clients recognize this error by its text.
                 error(format_args!(
                     "unknown subcommand '{}'. Try {} HELP.",

@@ -7,10 +7,14 @@
 //!
 //! A batch holds the memory for its replies until the client has read them. The number of reads in a batch
 //! therefore follows the size of the previous replies, so that a slow client holds little memory.
+//!
+//! The memory limit applies to each *unit*, which is a command or a transaction, so that errors do not depend on
+//! how requests were batched. If the replies of a batch reach the limit, its remaining units run one at a time.
 
 use std::io;
+use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -22,14 +26,13 @@ use gramme_runtime::interfaces::reservation::Reservation;
 use gramme_runtime::interfaces::sockets::{Stream, WRITE_TIMEOUT};
 use gramme_runtime::metrics::Rejection;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::error::{
-    Outcome, check_memory_limit, coded, error, exceeds_memory_limit, forbid_retry, out_of_memory, too_large,
-    try_again,
+    Outcome, coded, error, exceeds_memory_limit, forbid_retry, out_of_memory, too_large, try_again,
 };
-use crate::executor::{Executor, RecentWrites};
-use crate::plan::Plan;
+use crate::executor::{BatchState, DeferredSteps, Executor, RecentWrites};
+use crate::plan::{Plan, STEP_BYTES};
 use crate::session::{Multi, Session};
 use crate::table::CommandSpec;
 
@@ -55,6 +58,9 @@ const LARGE_REPLY_BYTES: usize = 1 << 10;
 /// client does not read until it has sent everything.
 const PIPELINE_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A command of a running batch: its plan, the protocol version for its reply, and the indices of its steps.
+type RunningCommand = (Plan, Version, Range<usize>);
+
 pub(crate) struct Connection {
     session: Session,
     connection_permit: ConnectionPermit,
@@ -65,6 +71,9 @@ pub(crate) struct Connection {
     batch: Vec<(Plan, Version)>,
     /// The memory used by the connection's current batch of Redis commands, in bytes.
     batch_bytes: usize,
+    /// The part of `batch_bytes` that belongs to units before the one that is being parsed.
+    earlier_bytes: usize,
+    batch_state: BatchState,
     input_bytes: usize,
     memory: Reservation,
     /// The error for the partly received request that was discarded for lack of memory.
@@ -91,6 +100,8 @@ impl Connection {
             parser,
             batch,
             batch_bytes: 0,
+            earlier_bytes: 0,
+            batch_state: BatchState::default(),
             input_bytes: 0,
             memory,
             discard_error: None,
@@ -103,8 +114,9 @@ impl Connection {
 
     /// Serves the connection until the client disconnects, the connection is evicted, or `stop` is signaled.
     ///
-    /// The server never chooses to close the connection between a write and its reply, because clients would
-    /// retry the write.
+    /// A client may repeat a write whose reply it did not receive. The server therefore closes the connection
+    /// between the two only if the client has stopped reading, or if the reply is blocked while the connection is
+    /// evicted at the connection limit.
     pub(crate) async fn serve(
         mut self,
         mut stream: Box<dyn Stream>,
@@ -135,14 +147,8 @@ impl Connection {
                 continue;
             }
             self.memory.end_transfer();
-            let reads: usize = self.batch.iter().map(|(plan, _)| plan.reads()).sum();
-            self.reserve_for_batch(reads).await;
-            let request_bytes = self.memory.bytes();
-            let out = self.run_batch(&mut stream).await;
-            self.memory.shrink_to_fit();
-            if let Some(average) = (self.memory.bytes() - request_bytes).checked_div(reads) {
-                self.bytes_per_read = average;
-            }
+            self.reserve_for_batch().await;
+            let out = self.run_batch(&mut stream).await?;
             if std::mem::take(&mut self.session.has_auth_failure) {
                 tokio::select! {
                     () = tokio::time::sleep(AUTH_FAILURE_DELAY) => {}
@@ -150,7 +156,7 @@ impl Connection {
                 }
             }
             self.send(&mut stream, &out).await?;
-            self.batch_bytes = 0;
+            (self.batch_bytes, self.earlier_bytes, self.batch_state) = Default::default();
             if self.has_dropped_input {
                 let mut out = Vec::new();
                 exceeds_memory_limit(&self.session.server, &self.session.peer.ip())
@@ -167,7 +173,7 @@ impl Connection {
     fn parse_requests(&mut self) {
         let shared = &self.session.server.handle.shared;
         let (max_argument_bytes, mut reads) = (shared.max_value_bytes, 0);
-        // The replies must fit even if all values have the maximum size.
+        // The values should fit even if all have the maximum size.
         let max_reads = (shared.memory.max_request_bytes() / 2 / max_argument_bytes)
             .min(BATCH_REPLY_BYTES / self.bytes_per_read.max(1))
             .clamp(1, BATCH_LIMITS.1);
@@ -183,6 +189,7 @@ impl Connection {
                 is_unauthenticated: self.session.is_unauthenticated(),
             };
             let (mut rest, before) = (&self.input[..], (self.batch.len(), self.batch_bytes));
+            self.earlier_bytes = self.batch_bytes;
             let parsed = self.parser.parse(&mut rest, limits);
             self.input.advance(self.input.len() - rest.len());
             let result = match parsed {
@@ -208,6 +215,10 @@ impl Connection {
                 self.batch.push((error_reply.into(), self.session.state.version));
             }
             reads += self.batch[before.0..].iter().map(|(plan, _)| plan.reads()).sum::<usize>();
+            // Later commands could not run concurrently with the batch.
+            if self.batch[before.0..].iter().any(|(plan, _)| plan.is_barrier()) {
+                break;
+            }
         }
         self.memory.set_client(self.session.client_id());
         self.session.server.commands.fetch_add(self.batch.len() as u64, Ordering::Relaxed);
@@ -315,10 +326,18 @@ impl Connection {
         self.input_bytes + self.parser.memory() + queued + self.batch_bytes
     }
 
-    /// Returns the memory that the connection uses for requests, or an error if that exceeds its limit.
+    /// Returns the memory that the connection uses for requests, or an error if the unit that is being parsed
+    /// exceeds the limit.
     fn check_memory(&self) -> Outcome<usize> {
         let bytes = self.request_bytes();
-        check_memory_limit(&self.session.server, &self.session.peer.ip(), bytes).map(|()| bytes)
+        if bytes - self.input_bytes - self.earlier_bytes > self.max_unit_bytes() {
+            return Err(exceeds_memory_limit(&self.session.server, &self.session.peer.ip()));
+        }
+        Ok(bytes)
+    }
+
+    fn max_unit_bytes(&self) -> usize {
+        self.session.server.handle.shared.memory.max_request_bytes()
     }
 
     /// Waits for the memory of the partly received request, and releases that of the previous batch.
@@ -327,17 +346,11 @@ impl Connection {
         self.memory.resize(bytes).await.map_err(try_again)
     }
 
-    /// Waits for the memory of the batch and of the expected replies to its `reads`. If the wait times out, the
-    /// commands that have not run yet fail.
-    ///
-    /// Batches that got memory for only some of their replies would block each other.
-    async fn reserve_for_batch(&mut self, reads: usize) {
+    /// Waits for the memory of the batch's requests. If the wait times out, the commands that have not run yet
+    /// fail.
+    async fn reserve_for_batch(&mut self) {
         let bytes = self.request_bytes();
-        let mut reserved = self.memory.resize(bytes).await;
-        if reserved.is_ok() && reads > 1 {
-            reserved = self.memory.prepare(BATCH_REPLY_BYTES.min(reads * self.bytes_per_read)).await;
-        }
-        if let Err(timeout) = reserved {
+        if let Err(timeout) = self.memory.resize(bytes).await {
             self.fail_transaction();
             for (plan, _) in &mut self.batch {
                 if !matches!(plan, Plan::Done(_)) {
@@ -347,50 +360,106 @@ impl Connection {
         }
     }
 
-    /// Runs the connection's current batch of Redis commands, and returns the encoded replies.
-    async fn run_batch(&mut self, stream: &mut Box<dyn Stream>) -> Vec<u8> {
+    /// Runs the connection's current batch of Redis commands, and returns the encoded replies that it has not
+    /// sent yet.
+    async fn run_batch(&mut self, stream: &mut Box<dyn Stream>) -> io::Result<Vec<u8>> {
         // A client retries a whole pipeline, and the pipeline's other batches may contain writes.
         let has_more = !self.input.is_empty() || self.parser.memory() > 0;
-        let has_written = std::mem::replace(&mut self.had_more, has_more) || has_more;
-        let (server, client_id) = (&*self.session.server, self.session.client_id());
-        let mut executor = Executor {
-            server,
-            client_id,
-            recent_writes: &mut self.recent_writes,
-            memory: Mutex::new(&mut self.memory),
-            memory_error: None,
-            has_written,
-        };
-        let mut replies = Vec::with_capacity(self.batch.len());
-        let mut batch = std::mem::take(&mut self.batch);
-        for part in batch.split_inclusive_mut(|(plan, _)| matches!(plan, Plan::Barrier(_))) {
-            let (mut steps, mut counts) = (Vec::new(), Vec::new());
-            for (plan, _) in &mut *part {
-                let own = if let Plan::Steps(own, _) = plan { std::mem::take(own) } else { Vec::new() };
-                counts.push(own.len());
-                steps.extend(own);
+        let mut is_split = std::mem::replace(&mut self.had_more, has_more) || has_more;
+        let (mut commands, mut replies, mut deferred) = self.run_concurrently().await;
+        let batch_bytes = self.memory.bytes().saturating_sub(self.input_bytes);
+        let (mut rest, mut finished) = (&mut commands[..], Vec::new());
+        while let Some((first, ..)) = rest.first() {
+            let count = if let Plan::Done(Reply::ArrayHeader(count)) = first { count + 1 } else { 1 };
+            let (unit, later) = rest.split_at_mut(count);
+            let end = unit[count - 1].2.end;
+            if deferred.first().is_some_and(|(position, _)| *position < end)
+                || unit.iter().any(|(plan, ..)| plan.is_barrier())
+            {
+                // Release the memory of the previous unit that ran alone.
+                if self.memory.bytes() > batch_bytes + self.input_bytes {
+                    is_split = true;
+                    let out = encode(std::mem::take(&mut finished), true);
+                    Box::pin(self.send(stream, &out)).await?;
+                    // Shrinking cannot fail.
+                    let _ = self.memory.try_resize(batch_bytes + self.input_bytes);
+                }
+                Box::pin(self.run_alone(stream, unit, &mut replies, &mut deferred)).await;
             }
-            let mut done = executor.run(steps).await.into_iter();
-            for ((plan, version), count) in part.iter_mut().zip(counts) {
+            for (plan, version, steps) in unit {
+                let own =
+                    replies[steps.clone()].iter_mut().map(|reply| std::mem::replace(reply, Reply::Null));
                 let reply = match std::mem::replace(plan, Reply::Null.into()) {
                     Plan::Done(reply) => reply,
-                    Plan::Steps(_, fold) => fold.apply(done.by_ref().take(count).collect()),
-                    Plan::Barrier(barrier) => {
-                        let gone = client_gone(stream, &mut self.input);
-                        Box::pin(executor.run_barrier(*barrier, gone)).await.unwrap_or_else(|failed| failed)
-                    }
+                    Plan::Steps(_, fold) => fold.apply(own.collect()),
+                    // `run_alone` has replaced each barrier with its reply.
+                    Plan::Barrier(_) => Reply::Null,
                 };
-                replies.push((reply, *version));
+                finished.push((reply, *version));
             }
+            rest = later;
         }
-        let mut out = Vec::with_capacity(replies.iter().map(|(reply, _)| reply.size()).sum());
-        for (mut reply, version) in replies {
-            if executor.has_written {
-                forbid_retry(&mut reply);
+        self.memory.shrink_to_fit();
+        Ok(encode(finished, is_split || self.batch_state.has_written))
+    }
+
+    /// Runs the batch's steps up to its first barrier, as far as their replies fit in the memory limit together.
+    /// Returns the commands, a reply for each step, and the steps that have not run.
+    async fn run_concurrently(&mut self) -> (Vec<RunningCommand>, Vec<Reply>, DeferredSteps) {
+        let (mut commands, mut steps) = (Vec::with_capacity(self.batch.len()), Vec::new());
+        let (mut reads, mut barrier_at) = (0, None);
+        for (mut plan, version) in std::mem::take(&mut self.batch) {
+            let start = steps.len();
+            reads += plan.reads();
+            match &mut plan {
+                Plan::Steps(own, _) => steps.append(own),
+                Plan::Barrier(_) => barrier_at = barrier_at.or(Some(start)),
+                Plan::Done(_) => {}
             }
-            reply.encode(version, &mut out);
+            commands.push((plan, version, start..steps.len()));
         }
-        out
+        let (count, request_bytes, max_bytes) = (steps.len(), self.memory.bytes(), self.max_unit_bytes());
+        let later = steps.split_off(barrier_at.unwrap_or(count));
+        let Self { session, recent_writes, memory, batch_state, .. } = self;
+        let mut executor = Executor::new(session, recent_writes, memory, max_bytes, batch_state);
+        let (mut replies, mut deferred) = executor.run_steps(steps, true).await;
+        if let Some(average) = (self.memory.bytes() - request_bytes).checked_div(reads) {
+            self.bytes_per_read = if deferred.is_empty() { average } else { BATCH_REPLY_BYTES };
+        }
+        deferred.extend((replies.len()..).zip(later));
+        replies.resize(count, Reply::Null);
+        (commands, replies, deferred)
+    }
+
+    /// Runs the deferred steps and the barriers of one unit. Only its own memory counts toward the limit.
+    async fn run_alone(
+        &mut self,
+        stream: &mut Box<dyn Stream>,
+        unit: &mut [RunningCommand],
+        replies: &mut [Reply],
+        deferred: &mut DeferredSteps,
+    ) {
+        let own = unit.iter().flat_map(|(.., steps)| steps.clone());
+        let own_bytes: usize = own.map(|position| STEP_BYTES + replies[position].size()).sum();
+        let max_bytes = self.memory.bytes() + self.max_unit_bytes().saturating_sub(own_bytes);
+        let Self { session, recent_writes, memory, batch_state, input, .. } = self;
+        let mut executor = Executor::new(session, recent_writes, memory, max_bytes, batch_state);
+        let count = unit.len();
+        for (at, (plan, _, own)) in unit.iter_mut().enumerate() {
+            if plan.is_barrier() || at + 1 == count {
+                let due = deferred.partition_point(|(position, _)| *position < own.end);
+                let (positions, steps): (Vec<_>, Vec<_>) = deferred.drain(..due).unzip();
+                let done = executor.run(steps).await;
+                positions.into_iter().zip(done).for_each(|(position, reply)| replies[position] = reply);
+            }
+            *plan = match std::mem::replace(plan, Reply::Null.into()) {
+                Plan::Barrier(barrier) => {
+                    let outcome = executor.run_barrier(*barrier, client_gone(stream, input)).await;
+                    Plan::Done(outcome.unwrap_or_else(|failed| failed))
+                }
+                other => other,
+            };
+        }
     }
 
     /// Writes the encoded replies to the client, and keeps buffering input while the write is blocked.
@@ -398,9 +467,12 @@ impl Connection {
         let ((mut reader, mut writer), mut may_read) =
             (tokio::io::split(stream), !self.session.is_unauthenticated());
         let activity = Arc::clone(self.connection_permit.activity());
+        let progress = Notify::new();
+        self.memory.set_has_written(self.batch_state.has_written);
         let sent = async {
             while !out.is_empty() {
                 activity.record_io(tokio::time::timeout(WRITE_TIMEOUT, writer.write_buf(&mut out)).await??);
+                progress.notify_one();
             }
             tokio::time::timeout(WRITE_TIMEOUT, writer.flush()).await?
         };
@@ -418,7 +490,7 @@ impl Connection {
                 () = self.connection_permit.evicted() => return Err(io::ErrorKind::ConnectionAborted.into()),
                 () = async {}, if may_read && is_full && may_grow => may_grow = self.grow_input(),
                 // The client can receive an error only after it has sent the rest of its pipeline.
-                () = async { tokio::time::sleep(PIPELINE_STALL_TIMEOUT).await }, if may_read && is_full => {
+                () = stalled(&progress), if may_read && is_full => {
                     (self.has_dropped_input, may_grow) = (self.next_input_bytes().is_none(), true);
                 }
                 read = reader.read_buf(&mut self.input), if may_read && !is_full => {
@@ -429,6 +501,7 @@ impl Connection {
             }
         };
         self.memory.end_transfer();
+        self.memory.set_has_written(false);
         if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut) {
             self.session
                 .server
@@ -442,8 +515,7 @@ impl Connection {
 
     /// Returns the size to which the full input buffer grows, or `None` if it is close to its limit.
     fn next_input_bytes(&self) -> Option<usize> {
-        // The other half is needed to run the commands in the buffer.
-        let max_bytes = self.session.server.handle.shared.memory.max_request_bytes() / 2;
+        let max_bytes = self.max_unit_bytes() / 2;
         let size = (2 * self.input.len() + READ_CHUNK_BYTES).min(max_bytes);
         // Growing copies the buffer, which a small gain does not justify.
         (size > self.input.len() / 4 * 5).then_some(size)
@@ -463,6 +535,23 @@ impl Connection {
     }
 }
 
+/// Encodes replies. If `may_have_written` is set, their errors do not allow the client to retry.
+fn encode(replies: Vec<(Reply, Version)>, may_have_written: bool) -> Vec<u8> {
+    let mut out = Vec::with_capacity(replies.iter().map(|(reply, _)| reply.size()).sum());
+    for (mut reply, version) in replies {
+        if may_have_written {
+            forbid_retry(&mut reply);
+        }
+        reply.encode(version, &mut out);
+    }
+    out
+}
+
+/// Completes once `progress` has not been notified for `PIPELINE_STALL_TIMEOUT`.
+async fn stalled(progress: &Notify) {
+    while tokio::time::timeout(PIPELINE_STALL_TIMEOUT, progress.notified()).await.is_ok() {}
+}
+
 /// Completes shortly after the client has closed the connection. Buffers further requests in the spare capacity
 /// of `input`, and never completes once that is used up.
 async fn client_gone(stream: &mut Box<dyn Stream>, input: &mut BytesMut) {
@@ -472,4 +561,20 @@ async fn client_gone(stream: &mut Box<dyn Stream>, input: &mut BytesMut) {
         }
     }
     std::future::pending::<()>().await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn write_progress_postpones_stall() {
+        let progress = Notify::new();
+        let mut stall = std::pin::pin!(stalled(&progress));
+        for _ in 0..5 {
+            assert!(tokio::time::timeout(PIPELINE_STALL_TIMEOUT / 2, &mut stall).await.is_err());
+            progress.notify_one();
+        }
+        assert!(tokio::time::timeout(2 * PIPELINE_STALL_TIMEOUT, stall).await.is_ok());
+    }
 }

@@ -65,14 +65,7 @@ pub(crate) fn too_large(server: &Server, client: &dyn Display, text: impl Displa
     coded(TOO_LARGE_CODE, text)
 }
 
-/// Returns a permanent error if `bytes` exceeds the memory that one connection may use.
-pub(crate) fn check_memory_limit(server: &Server, client: &dyn Display, bytes: usize) -> Outcome<()> {
-    if bytes <= server.handle.shared.memory.max_request_bytes() {
-        return Ok(());
-    }
-    Err(exceeds_memory_limit(server, client))
-}
-
+/// Counts a request of `client` that needs more memory than one command may use, and returns its permanent error.
 pub(crate) fn exceeds_memory_limit(server: &Server, client: &dyn Display) -> Reply {
     let limit = server.handle.shared.memory.max_request_bytes();
     let text = format!(

@@ -17,16 +17,17 @@ use gramme_object::{Command, Expiry, Key, MutationError, WriteOp, limits};
 use gramme_quorum::{GetError, GetOptions, PutError, RetryClass};
 use gramme_resp::Reply;
 use gramme_runtime::driver::ClientId;
-use gramme_runtime::interfaces::reservation::Reservation;
+use gramme_runtime::interfaces::reservation::{MemoryTimeout, Reservation};
 use gramme_runtime::metrics::Rejection;
 use gramme_runtime::requests::{self, RequestError};
 
 use crate::error::{
-    Outcome, check_memory_limit, error, from_request_error, is_disk_full, may_be_stored, reply_out_of_memory,
-    try_again,
+    Outcome, error, exceeds_memory_limit, from_request_error, is_disk_full, may_be_stored,
+    reply_out_of_memory, try_again,
 };
 use crate::plan::{Action, Entry, Fold, Query, Render, STEP_BYTES, Step, as_ok};
 use crate::server::Server;
+use crate::session::Session;
 
 /// The number of recent writes that a connection tracks to provide read-your-writes, regardless of R and W.
 const MAX_RECENT_WRITES: usize = 64;
@@ -46,14 +47,27 @@ pub(crate) type RecentWrites = VecDeque<(Key, Bytes)>;
 pub(crate) struct Executor<'a> {
     pub(crate) server: &'a Server,
     pub(crate) client_id: ClientId,
-    pub(crate) recent_writes: &'a mut RecentWrites,
+    recent_writes: &'a mut RecentWrites,
     /// The connection's memory reservation, which the concurrent gets and puts grow for their large replies.
-    pub(crate) memory: Mutex<&'a mut Reservation>,
-    /// The error of the first reply that got no memory. Later replies fail with it instead of waiting again.
-    pub(crate) memory_error: Option<Reply>,
-    /// Whether any write in the pipeline may be stored.
-    pub(crate) has_written: bool,
+    memory: Mutex<&'a mut Reservation>,
+    /// The size to which the reservation may grow, in bytes.
+    max_bytes: usize,
+    /// The error of the first reply that exceeded `max_bytes`, so that the rejection is counted once.
+    too_large: Option<Reply>,
+    state: &'a mut BatchState,
 }
+
+/// The state that the executors of one batch of commands share.
+#[derive(Default)]
+pub(crate) struct BatchState {
+    /// Whether any write in the batch may be stored.
+    pub(crate) has_written: bool,
+    /// The error of the first wait for memory that timed out. Later replies fail with it instead of waiting again.
+    timeout: Option<MemoryTimeout>,
+}
+
+/// Steps that have not run yet, each with its index in the list of all steps, in ascending order.
+pub(crate) type DeferredSteps = Vec<(usize, Step)>;
 
 /// Consecutive Redis operations on one key that are combined into a single get (if reads) or a single put (if
 /// writes).
@@ -74,7 +88,7 @@ struct KeyBatch {
 #[derive(Default)]
 struct KeyBatchResult {
     replies: Vec<Reply>,
-    /// The size of the next reply, if it got no memory. Its query and all later ones remain in the batch.
+    /// The size of the next reply, if it got no memory. Its query and all later ones, or all writes, have not run.
     missing_bytes: Option<usize>,
     /// The causal context returned by the put that ran a batch of Redis commands on one key. Empty if nothing
     /// was written.
@@ -82,6 +96,15 @@ struct KeyBatchResult {
 }
 
 impl KeyBatch {
+    /// Removes the steps that have not run, given that `finished` steps have.
+    fn take_steps(&mut self, finished: usize) -> DeferredSteps {
+        let writes = self.commands.drain(..).zip(self.renders.drain(..));
+        let writes = writes.map(|(command, render)| Action::Write(command, render));
+        let actions = self.queries.drain(..).map(Action::Read).chain(writes);
+        let steps = actions.map(|action| Step { key: self.key.clone(), action, multi: self.multi });
+        self.positions[finished..].iter().copied().zip(steps).collect()
+    }
+
     /// Returns `true` if a Redis operation can share the get or put of this single-key batch, given that a
     /// put is limited to about `max_bytes`.
     fn can_append(&self, Step { key, action, multi }: &Step, max_bytes: usize) -> bool {
@@ -100,6 +123,10 @@ impl KeyBatch {
                 }
             }
     }
+}
+
+fn lacks_memory(outcome: &Result<KeyBatchResult, RequestError>) -> bool {
+    outcome.as_ref().is_ok_and(|result| result.missing_bytes.is_some())
 }
 
 /// Groups the single-key steps of Redis commands into per-key batches, sorted by the round in which they run.
@@ -128,33 +155,65 @@ fn group_by_key(steps: Vec<Step>, max_bytes: usize) -> Vec<KeyBatch> {
     batches
 }
 
-impl Executor<'_> {
+impl<'a> Executor<'a> {
+    /// Creates an executor that grows `memory` to at most `max_bytes`.
+    pub(crate) fn new(
+        session: &'a Session,
+        recent_writes: &'a mut RecentWrites,
+        memory: &'a mut Reservation,
+        max_bytes: usize,
+        state: &'a mut BatchState,
+    ) -> Self {
+        let (server, client_id) = (&*session.server, session.client_id());
+        Self {
+            server,
+            client_id,
+            recent_writes,
+            memory: Mutex::new(memory),
+            max_bytes,
+            too_large: None,
+            state,
+        }
+    }
+
     /// Runs the single-key reads and writes (steps) of Redis commands, and returns their replies in the same
     /// order.
     pub(crate) async fn run(&mut self, steps: Vec<Step>) -> Vec<Reply> {
-        let mut replies = vec![Reply::Null; steps.len()];
+        self.run_steps(steps, false).await.0
+    }
+
+    /// Runs steps as [`run`](Self::run) does. If `may_defer` is set, stops instead of failing when the replies
+    /// reach the memory limit, and also returns the steps that have not run. Their replies are null.
+    pub(crate) async fn run_steps(
+        &mut self,
+        steps: Vec<Step>,
+        may_defer: bool,
+    ) -> (Vec<Reply>, DeferredSteps) {
+        let (mut replies, mut deferred) = (vec![Reply::Null; steps.len()], DeferredSteps::new());
         let mut batches = group_by_key(steps, self.server.handle.shared.max_value_bytes);
         let mut rest = &mut batches[..];
-        while let Some(round) = rest.first().map(|batch| batch.round) {
+        // Later rounds must not overtake a deferred step on the same key.
+        while let Some(round) = rest.first().map(|batch| batch.round).filter(|_| deferred.is_empty()) {
             let count = rest
                 .partition_point(|batch| batch.round == round)
                 .min(self.server.max_permits_per_connection);
             let (wave, later) = rest.split_at_mut(count);
-            // A write cannot run again if its reply gets no memory, so wait for the memory first. After a
-            // timeout, the reply may still fit because most values are small.
-            let values =
-                wave.iter().filter(|batch| batch.commands.iter().any(Command::returns_string)).count();
-            if values > 0 && self.memory_error.is_none() {
-                let shared = &self.server.handle.shared;
-                let bytes = (values * (shared.max_value_bytes + STEP_BYTES))
-                    .min(shared.memory.max_request_bytes() / 2);
-                self.memory_error = self.reservation().prepare(bytes).await.err().map(try_again);
-            }
             let permits = self.server.permits.acquire_many(count as u32).await;
             let outcomes = join_all(wave.iter_mut().map(|batch| self.send(batch)).collect::<Vec<_>>()).await;
             // Other connections must be able to run while this one waits for memory.
             drop(permits);
-            for (batch, outcome) in wave.iter_mut().zip(outcomes) {
+            self.reservation().shrink_to_fit();
+            // Connections that got memory for one reply at a time would block each other.
+            let missing: usize = outcomes.iter().flatten().filter_map(|result| result.missing_bytes).sum();
+            if missing > 0 && self.is_within_limit(missing) {
+                // After a timeout, `finish` fails the steps that lack memory.
+                let _ = self.wait_for_memory(missing).await;
+            }
+            for (batch, mut outcome) in wave.iter_mut().zip(outcomes) {
+                if lacks_memory(&outcome) {
+                    outcome = Box::pin(self.finish(batch, outcome, may_defer)).await;
+                }
+                let is_deferred = lacks_memory(&outcome);
                 let own = match outcome {
                     // A command that adds too much data must not fail the commands that it is grouped with.
                     Err(RequestError::Put(failed))
@@ -165,17 +224,18 @@ impl Executor<'_> {
                     {
                         self.run_individually(batch).await
                     }
-                    Ok(partial) if partial.missing_bytes.is_some() => {
-                        let outcome = Box::pin(self.finish_reads(batch, partial)).await;
-                        self.record_outcome(batch, outcome)
-                    }
                     outcome => self.record_outcome(batch, outcome),
                 };
+                if is_deferred {
+                    deferred.extend(batch.take_steps(own.len()));
+                }
                 batch.positions.iter().zip(own).for_each(|(position, reply)| replies[*position] = reply);
             }
             rest = later;
         }
-        replies
+        deferred.extend(rest.iter_mut().flat_map(|batch| batch.take_steps(0)));
+        deferred.sort_by_key(|(position, _)| *position);
+        (replies, deferred)
     }
 
     /// Runs each Redis command of a single-key batch as a separate put, after the combined put exceeded the
@@ -189,6 +249,7 @@ impl Executor<'_> {
                 group_by_key(vec![Step::new(batch.key.clone(), Action::Write(command, render))], 0)
             {
                 let outcome = Box::pin(self.send(&mut single)).await;
+                let outcome = Box::pin(self.finish(&mut single, outcome, false)).await;
                 replies.extend(self.record_outcome(&single, outcome));
             }
         }
@@ -240,20 +301,23 @@ impl Executor<'_> {
             return true;
         }
         let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
-        memory.bytes() + bytes <= self.server.handle.shared.memory.max_request_bytes()
-            && memory.try_grow(bytes)
+        memory.bytes() + bytes <= self.max_bytes && memory.try_grow(bytes)
+    }
+
+    fn is_within_limit(&mut self, additional: usize) -> bool {
+        self.reservation().bytes() + additional <= self.max_bytes
     }
 
     /// Waits until `try_reserve` is certain to succeed for `bytes`.
     async fn wait_for_memory(&mut self, bytes: usize) -> Outcome<()> {
-        if self.memory_error.is_none() {
-            let total = self.reservation().bytes() + bytes;
-            self.memory_error = check_memory_limit(self.server, &self.client_id, total).err();
+        if !self.is_within_limit(bytes) {
+            let count = || exceeds_memory_limit(self.server, &self.client_id);
+            return Err(self.too_large.get_or_insert_with(count).clone());
         }
-        if self.memory_error.is_none() {
-            self.memory_error = self.reservation().prepare(bytes).await.err().map(try_again);
+        if self.state.timeout.is_none() {
+            self.state.timeout = self.reservation().prepare(bytes).await.err();
         }
-        self.memory_error.clone().map_or(Ok(()), Err)
+        self.state.timeout.map_or(Ok(()), |timeout| Err(try_again(timeout)))
     }
 
     /// Reserves memory for a reply until it is sent, and waits if there is none.
@@ -264,22 +328,29 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// Answers the queries of a batch whose replies got no memory, by waiting for it and reading the key again.
+    /// Runs the steps of a batch whose replies got no memory, by waiting for it and sending them again. If
+    /// `may_defer` is set, leaves the steps whose replies would exceed the memory limit in the batch.
     ///
     /// Keeping the value during the wait would use the memory that is missing.
-    async fn finish_reads(
+    async fn finish(
         &mut self,
         batch: &mut KeyBatch,
-        mut result: KeyBatchResult,
+        outcome: Result<KeyBatchResult, RequestError>,
+        may_defer: bool,
     ) -> Result<KeyBatchResult, RequestError> {
+        let mut result = outcome?;
         while let Some(bytes) = result.missing_bytes {
+            if may_defer && !self.is_within_limit(bytes) {
+                break;
+            }
             if let Err(reply) = self.wait_for_memory(bytes).await {
                 result.replies.resize(batch.positions.len(), reply);
+                result.missing_bytes = None;
                 break;
             }
             let rest = self.send(batch).await?;
             result.replies.extend(rest.replies);
-            result.missing_bytes = rest.missing_bytes;
+            (result.missing_bytes, result.context) = (rest.missing_bytes, rest.context);
         }
         Ok(result)
     }
@@ -312,7 +383,25 @@ impl Executor<'_> {
             count.fetch_add(result.replies.len() as u64, Ordering::Relaxed);
             return Ok(result);
         }
-        let stored = self.write(&batch.key, &batch.commands).await?;
+        // A write cannot run again if its reply gets no memory, so reserve the memory first.
+        let mut reserved = 0;
+        if let [earlier @ .., last] = &batch.commands[..]
+            && last.returns_string()
+        {
+            reserved = self.server.handle.shared.max_value_bytes + STEP_BYTES;
+            if !self.try_reserve(reserved) {
+                // Most values are small, so find out the size instead of waiting for the maximum.
+                let written = earlier.iter().map(Command::size).max().unwrap_or(0);
+                let current = Box::pin(self.read(&batch.key)).await?.map_or(0, |entry| entry.bytes);
+                reserved = current.max(written) + STEP_BYTES;
+                if !self.try_reserve(reserved) {
+                    return Ok(KeyBatchResult { missing_bytes: Some(reserved), ..result });
+                }
+            }
+        }
+        let stored = self.write(&batch.key, &batch.commands).await;
+        self.memory.lock().unwrap_or_else(PoisonError::into_inner).undo_grow(reserved);
+        let stored = stored?;
         for (render, reply) in batch.renders.iter().zip(stored.replies) {
             let mut reply = render(reply);
             if !self.try_reserve(reply.size()) {
@@ -396,7 +485,7 @@ impl Executor<'_> {
             Err(failed) => return vec![self.fail(&batch.key, &failed); batch.positions.len()],
         };
         if !context.is_empty() {
-            self.has_written = true;
+            self.state.has_written = true;
             if self.recent_writes.len() == MAX_RECENT_WRITES {
                 self.recent_writes.pop_front();
             }
@@ -406,7 +495,7 @@ impl Executor<'_> {
     }
 
     fn fail(&mut self, key: &Key, failed: &RequestError) -> Reply {
-        self.has_written |= may_be_stored(failed);
+        self.state.has_written |= may_be_stored(failed);
         // Drop the session context, because the earlier write may be unreachable for a long time and pooled
         // connections stay open indefinitely.
         if matches!(failed, RequestError::Get(GetError::SessionNotSatisfied) | RequestError::Put(_)) {

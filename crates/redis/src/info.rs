@@ -12,7 +12,6 @@ use crate::args::Args;
 use crate::error::{Outcome, error, syntax};
 use crate::plan::Plan;
 use crate::session::Session;
-use crate::unsupported::unsupported;
 
 /// The Redis version that the server reports and whose replies it imitates.
 pub(crate) const VERSION: &str = "7.2.0";
@@ -78,10 +77,8 @@ fn sections(Session { server, local_addr, .. }: &Session) -> [(&'static str, Str
 
 pub(crate) fn config(args: &mut Args<'_>) -> Outcome<Plan> {
     let word = args.word().ok_or_else(syntax)?;
-    match (&*word.lower, args.arguments.len()) {
-        ("get", 1..=64) => {}
-        ("set", _) => return Err(unsupported(args.session, "config|set", "settings are in gramme.toml")),
-        _ => return Err(args.bad_subcommand(&word, &["get"])),
+    if word.lower != "get" || !(1..=64).contains(&args.arguments.len()) {
+        return Err(args.bad_subcommand(&word, &["get"]));
     }
     let patterns = args.arguments.by_ref().map(|pattern| Pattern::new(pattern.to_ascii_lowercase().into()));
     let patterns: Vec<Pattern> = patterns.collect::<Result<_, _>>().map_err(error)?;

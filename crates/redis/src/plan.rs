@@ -87,6 +87,10 @@ impl Plan {
         Self::Steps(vec![Step::new(key, Action::Write(command, render))], Fold::First)
     }
 
+    pub(crate) const fn is_barrier(&self) -> bool {
+        matches!(self, Self::Barrier(_))
+    }
+
     /// Returns the memory used by a Redis command's execution plan in bytes, excluding the command's
     /// arguments.
     pub(crate) fn memory(&self) -> usize {

@@ -66,6 +66,24 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 10] = [
     ),
 ];
 
+/// The subcommands that Redis has and Gramme does not, by reason.
+const UNSUPPORTED_SUBCOMMANDS: [(&str, &str); 5] = [
+    (
+        "a connection cannot control other connections",
+        "client|kill client|pause client|unblock client|unpause",
+    ),
+    (
+        "a node does not see all writes, so it cannot invalidate a client's cache",
+        "client|caching client|getredir client|tracking client|trackinginfo",
+    ),
+    ("each command has a reply", "client|reply"),
+    (
+        "settings are in gramme.toml, and statistics last until a restart",
+        "config|resetstat config|rewrite config|set",
+    ),
+    ("use COMMAND GETKEYS", "command|getkeysandflags"),
+];
+
 /// The number of calls of each unsupported or unknown command.
 #[derive(Default)]
 pub(crate) struct UnsupportedCounts(Mutex<BTreeMap<String, u64>>);
@@ -126,13 +144,19 @@ pub(crate) fn unsupported(session: &Session, name: &str, reason: &str) -> Reply 
     )
 }
 
+/// Counts a call and returns its error if `name` is a command or `command|subcommand` that only Redis has.
+pub(crate) fn known_unsupported(session: &Session, name: &str) -> Option<Reply> {
+    let mut all = UNSUPPORTED_COMMANDS.iter().chain(&UNSUPPORTED_SUBCOMMANDS);
+    let (reason, _) = all.find(|(_, names)| names.split(' ').any(|known| known == name))?;
+    Some(unsupported(session, name, reason))
+}
+
 /// Counts a call of an unknown or unsupported command, and returns its error.
 pub(crate) fn unknown_command(session: &Session, words: &[Bytes]) -> Reply {
     let original = escape_truncated(&words[0]).to_string();
     let name = original.to_ascii_lowercase();
-    let known = UNSUPPORTED_COMMANDS.iter().find(|(_, names)| names.split(' ').any(|known| known == name));
-    if let Some((reason, _)) = known {
-        return unsupported(session, &name, reason);
+    if let Some(reply) = known_unsupported(session, &name) {
+        return reply;
     }
     count_unsupported(session, &name, false);
     // Clients recognize these two errors by their text.

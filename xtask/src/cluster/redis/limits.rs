@@ -1,13 +1,13 @@
 //! Tests the Redis interface with oversized requests, clients that read late, missing permissions and lost
 //! quorums.
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use anyhow::{Context, ensure};
 
 use super::raw::RawClient;
-use crate::cluster::dev::{DevCluster, wait_for};
+use crate::cluster::dev::{DevCluster, WAIT_TIMEOUT, wait_for};
 use crate::cluster::programs::Programs;
 use crate::run::{output, text};
 
@@ -29,6 +29,8 @@ pub(crate) fn one_client(programs: &Programs) -> anyhow::Result<()> {
     let mut dev = DevCluster::bootstrap(&programs.gramme, 1)?;
     slow_readers(&dev)?;
     concurrent_native_reads(programs, &dev)?;
+    let limit = large_pipelined_replies(&dev)?;
+    exhausted_memory(&dev, 2 * limit)?;
     dev.kill(0)?;
     dev.restart_with(0, &["--set", "max_connections=20"])?;
     dev.wait_until_ready()?;
@@ -79,6 +81,57 @@ fn slow_readers(dev: &DevCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Checks that the memory limit applies to each command of a pipeline separately. Returns the limit in bytes.
+fn large_pipelined_replies(dev: &DevCluster) -> anyhow::Result<usize> {
+    let mut client = RawClient::connect(dev.redis(0))?;
+    client.expect(&format!("HSET wide f {}", "x".repeat(1_000_000)), ":1|")?;
+    let rejection = client.query(&format!("HMGET wide{}", " f".repeat(1_000)))?;
+    let limit: usize = rejection.split(' ').find_map(|word| word.parse().ok()).context(rejection.clone())?;
+    // After a small reply, the node runs the following reads as one batch.
+    client.expect("HLEN wide", ":1|")?;
+    let count = limit / 1_000_000 / 2 + 1;
+    client.send(&format!("{}DEL wide", format!("HMGET wide{}\n", " f".repeat(count)).repeat(3)))?;
+    for _ in 0..3 {
+        let reply = client.reply()?;
+        ensure!(reply.len() > count * 1_000_000, "{reply:.200}");
+    }
+    ensure!(client.reply()? == ":1|");
+    Ok(limit)
+}
+
+/// Checks that small requests do not wait while stalled uploads hold the client's share of `pool_bytes`, and that
+/// a large request evicts one of them.
+fn exhausted_memory(dev: &DevCluster, pool_bytes: usize) -> anyhow::Result<()> {
+    const UNTRACKED_BYTES: usize = 8 << 10;
+    const UPLOAD_BYTES: usize = 1_000_000;
+    let (http, share) = (dev.http(0), pool_bytes - pool_bytes / 4);
+    let address = dev.node(0)["http"].as_str().context("the node has no HTTP address")?;
+    let evicted = http.stat("client_rejections_total/slow_client")?;
+    let mut uploads = Vec::new();
+    // The last upload continues outside the pool.
+    let sizes = (0..share).step_by(UPLOAD_BYTES).map(|at| UPLOAD_BYTES.min(share - at));
+    for bytes in sizes.chain([UPLOAD_BYTES]) {
+        let mut upload = TcpStream::connect(address)?;
+        upload.set_read_timeout(Some(WAIT_TIMEOUT))?;
+        let head = format!(
+            "PUT /buckets/b/keys/k HTTP/1.1\r\nHost: localhost\r\nContent-Type: text/plain\r\n\
+             Expect: 100-continue\r\nContent-Length: {}\r\n\r\n",
+            bytes + UNTRACKED_BYTES
+        );
+        upload.write_all(head.as_bytes())?;
+        // The node sends `100 Continue` once it has reserved the memory.
+        upload.read_exact(&mut [0; 25])?;
+        uploads.push(upload);
+    }
+    for (command, reply) in [("SET t x GET", "$-1|"), ("MGET t t", "*2|$1|x|$1|x|"), ("GETDEL t", "$1|x|")] {
+        RawClient::connect(dev.redis(0))?.expect(command, reply)?;
+    }
+    ensure!(http.stat("client_rejections_total/slow_client")? == evicted, "a small request waited");
+    RawClient::connect(dev.redis(0))?.expect("GETDEL large", "$1000000|")?;
+    drop(uploads);
+    Ok(())
+}
+
 /// Checks that native reads succeed even if their replies together exceed the connection's send buffer.
 fn concurrent_native_reads(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
     let cluster = dev.cluster_json();
@@ -94,9 +147,16 @@ fn concurrent_native_reads(programs: &Programs, dev: &DevCluster) -> anyhow::Res
 /// Checks that unsupported commands have their own error code, and are counted and logged.
 fn unsupported_commands(dev: &DevCluster) -> anyhow::Result<()> {
     let mut client = RawClient::connect(dev.redis(0))?;
-    for command in
-        ["EVAL x 0", "EVAL y 0", "EVALSHA x 0", "CONFIG SET a b", "SET k v IFEQ w", "HTTL h FIELDS 1 f"]
-    {
+    for command in [
+        "EVAL x 0",
+        "EVAL y 0",
+        "EVALSHA x 0",
+        "CONFIG SET a b",
+        "CONFIG REWRITE",
+        "CLIENT KILL x",
+        "SET k v IFEQ w",
+        "HTTL h FIELDS 1 f",
+    ] {
         client.expect(command, "-UNSUPPORTED ")?;
     }
     client.expect("JSON.GET k", "-ERR unknown command")?;
@@ -108,7 +168,7 @@ fn unsupported_commands(dev: &DevCluster) -> anyhow::Result<()> {
     ensure!(dev.http(0).metric(r#"gramme_redis_unsupported_commands_total{command="eval"}"#)? >= 2.0);
     let log = dev.node_dir(0).join("node.log");
     wait_for("the first use of each command is logged", || {
-        std::fs::read_to_string(&log).is_ok_and(|log| log.matches("unsupported Redis command").count() == 6)
+        std::fs::read_to_string(&log).is_ok_and(|log| log.matches("unsupported Redis command").count() == 8)
     })
 }
 
