@@ -109,6 +109,19 @@ impl ClusterState {
         theirs.fold(until(Some(&self.peers.watermark)), u64::min).saturating_sub(MAX_WRITE_DELAY_MS)
     }
 
+    /// Returns `true` if every other member has reported to this run, identified by `boot`, that it holds no
+    /// hints for the owners of `partition` and no data as a former owner.
+    pub fn is_handoff_complete(&self, local_id: NodeId, boot: u64, partition: PartitionId) -> bool {
+        self.map.others(local_id).all(|node| {
+            self.peers.heartbeat(node).is_some_and(|heartbeat| {
+                let HandoffWatermark { until_ms, exceptions } = &heartbeat.handoff_watermark;
+                let has_hints =
+                    exceptions.iter().any(|(target, _)| self.map.may_have_owned(partition, *target));
+                heartbeat.acked_boot == boot && *until_ms > 0 && !has_hints
+            })
+        })
+    }
+
     /// Returns the time since which no other member has held hints for any owner of `partition`.
     ///
     /// Returns `None` if a member still holds such hints, or has not reported since this node's last data

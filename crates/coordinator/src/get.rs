@@ -165,7 +165,7 @@ impl Coordinator {
                         self.on_put(local, put, PutEvent::ReadCompleted(Err(error)));
                     }
                     GetRequester::CompleteRead(put) => {
-                        self.on_put(local, put, PutEvent::CompleteReadEnded(None))
+                        self.on_put(local, put, PutEvent::CompleteReadEnded(None));
                     }
                     GetRequester::Range(page) | GetRequester::Item(page) => {
                         self.on_range_event(local, page, Err(error));

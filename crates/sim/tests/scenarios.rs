@@ -284,6 +284,23 @@ fn oversized_command_does_not_fail_its_batch() {
     assert_eq!(cluster.stats(0).expect("the node is running").puts_combined, 2);
 }
 
+#[test]
+fn counter_does_not_grow_with_rolling_restarts() {
+    let mut cluster = Scenario::crdts(3);
+    for number in 0..60 {
+        let node = number as usize % 3;
+        cluster.crash(node);
+        cluster.start(node);
+        cluster.wait(300_000);
+        let put = cluster.command(node, "key", INCREMENT, 1_000);
+        assert_eq!(cluster.wait_for_replies(put), replied(number + 1));
+        cluster.wait(100_000);
+    }
+    // The key's causal context adds 16 bytes per restart. Each further count and its writer would add 37.
+    let bytes = cluster.stats(0).expect("the node is running").object_bytes;
+    assert!(bytes < 600 + 60 * 16, "{bytes}");
+}
+
 /// The retry of a removal finds nothing to remove on its coordinator, and must still reach W replicas.
 #[test]
 fn retried_removal_is_replicated_before_it_is_acknowledged() {
@@ -292,7 +309,9 @@ fn retried_removal_is_replicated_before_it_is_acknowledged() {
     let put = cluster.command(0, "key", Command::AddMembers(vec!["eve".into()]), 1_000);
     assert_eq!(cluster.wait_for_replies(put), replied(1));
     cluster.wait(100_000);
-    for (name, from, to) in [("Write", 0, 1), ("Write", 0, 2), ("Roots", 0, 1), ("Roots", 0, 2), ("Roots", 1, 0), ("Roots", 2, 0)] {
+    for (name, from, to) in
+        [("Write", 0, 1), ("Write", 0, 2), ("Roots", 0, 1), ("Roots", 0, 2), ("Roots", 1, 0), ("Roots", 2, 0)]
+    {
         cluster.hold(name, from, to);
     }
     for attempt in 0..2 {

@@ -28,7 +28,7 @@ mod store;
 mod verify;
 
 pub use batch::{BatchOp, Namespace, RowKey, WriteBatch};
-pub use engine::{Engine, EngineError, EngineKind, EngineOp};
+pub use engine::{Engine, EngineError, EngineKind, EngineOp, max_engine_files};
 pub use error::{CommitError, OpenError, ReadError};
 pub use events::{CommitEvent, DiskPressure, Event, Hooks};
 pub use options::Options;

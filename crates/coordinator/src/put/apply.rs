@@ -49,7 +49,7 @@ pub(super) fn can_read_completely(local: &ShardContext<'_>, partition: Partition
     local.store.owns(partition)
         && cluster.map.is_stable(partition)
         && others.all(|owner| cluster.peers.state(owner) == MemberState::Alive)
-        && cluster.hints_drained_since(local_id, partition).is_some()
+        && cluster.is_handoff_complete(local_id, local.cx.boot, partition)
         && !local.has_pending_handoff(partition)
 }
 

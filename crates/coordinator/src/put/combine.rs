@@ -222,7 +222,7 @@ impl Coordinator {
                 separated.extend(puts.map(|put| self.put_queues.insert(cx, put)));
             }
             Err(error) => {
-                puts.into_iter().for_each(|each| self.complete(cx, each.put_id, Err(error.clone())))
+                puts.into_iter().for_each(|each| self.complete(cx, each.put_id, Err(error.clone())));
             }
         }
         let Some(queue) = self.put_queues.queues.get_mut(&key) else { return };

@@ -97,7 +97,7 @@ impl MainWorker {
                     self.on_message(&connection, id, *message);
                 }
                 ControlEvent::Permit(permit) => drop(permit),
-                ControlEvent::Effect(effect) => self.perform(effect),
+                ControlEvent::Effect(effect) => self.perform(*effect),
                 ControlEvent::Fatal(cause) => self.fatal = Some(cause),
             }
         }

@@ -79,7 +79,7 @@ pub(super) enum ControlEvent {
     /// [`WorkerMessage::Permit`].
     Permit(Arc<RecvPermit>),
     /// An action requested by the replica that affects the whole node, which the main worker performs.
-    Effect(Effect),
+    Effect(Box<Effect>),
     Fatal(&'static str),
 }
 
@@ -378,7 +378,9 @@ impl Worker {
         for effect in effects {
             match effect {
                 // The addresses are needed before the first peer is dialed.
-                Effect::Addresses { .. } => self.control_events.push_back(ControlEvent::Effect(effect)),
+                Effect::Addresses { .. } => {
+                    self.control_events.push_back(ControlEvent::Effect(Box::new(effect)));
+                }
                 effect => self.perform(self.index, &mut io_state, effect, &mut inputs),
             }
         }
@@ -421,7 +423,7 @@ impl Worker {
             // a newer one.
             Effect::Users(users) => self.shared.set_users(Authorizer::new(users, self.shared.clock.clone())),
             Effect::Addresses { .. } | Effect::Removed { .. } | Effect::SplitBrain => {
-                self.send_to(0, WorkerMessage::Control(ControlEvent::Effect(effect)));
+                self.send_to(0, WorkerMessage::Control(ControlEvent::Effect(Box::new(effect))));
             }
         }
     }

@@ -29,8 +29,9 @@ pub const READ_BUFFER_BYTES: usize = CONNECTION_BYTES / 2;
 pub const CONNECTION_BYTES: usize = 64 << 10;
 /// The number of unauthenticated connections that may be open in addition to the limit.
 const SPARE_CONNECTIONS: usize = 64;
-/// The number of file descriptors reserved for the store, peer connections and the log.
-const RESERVED_FDS: u64 = 512;
+/// The number of file descriptors reserved for the commit log, sockets and other uses besides the storage
+/// engine's data files.
+const RESERVED_FDS: u64 = 96;
 /// The time for which a client may make the node wait without transferring anything, in microseconds.
 pub(super) const MAX_CREDIT_US: u64 = 5_000_000;
 /// The waiting time that a client earns with each byte, in microseconds. It corresponds to 16 kB/s.
@@ -60,7 +61,8 @@ pub fn raise_fd_limit() {
 /// Some descriptors are reserved, because the process would exit if the store could not open a file.
 pub(crate) fn max_connections(configured: usize, memory_bytes: u64) -> usize {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let by_files = files.saturating_sub(RESERVED_FDS + SPARE_CONNECTIONS as u64);
+    let by_files =
+        files.saturating_sub(gramme_storage::max_engine_files() + RESERVED_FDS + SPARE_CONNECTIONS as u64);
     let by_memory = memory_bytes / 4 / CONNECTION_BYTES as u64;
     let limit = (configured as u64).min(by_files.min(by_memory).max(64)) as usize;
     if limit < configured {

@@ -52,7 +52,8 @@ impl FjallEngine {
             // compacts at the checkpointer's priority, and threads that serve clients take precedence.
             let _ = rustix::process::setpriority_process(None, BACKGROUND_NICE);
             create_private_dir(directory)?;
-            let db = Database::builder(directory).cache_size(CACHE_BYTES).worker_threads(1).open()?;
+            let builder = Database::builder(directory).cache_size(CACHE_BYTES).worker_threads(1);
+            let db = builder.max_cached_files(Some(super::max_engine_files() as usize)).open()?;
             let rows = db.keyspace("rows", KeyspaceCreateOptions::default)?;
             // fjall does not sync this directory, so a power loss could remove the trees.
             sync_directory(&directory.join("keyspaces"))?;

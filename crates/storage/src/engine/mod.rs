@@ -18,6 +18,14 @@ pub(crate) use gramme_log::raw::is_corruption;
 
 pub use kind::EngineKind;
 
+/// Returns the maximum number of data files that a storage engine keeps open, which is at most a quarter of
+/// the process's limit.
+#[must_use]
+pub fn max_engine_files() -> u64 {
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    (limit.unwrap_or(u64::MAX) / 4).clamp(16, 900)
+}
+
 /// The Unix nice value that lowers the CPU priority of the store's background threads, such as those for
 /// checkpoints and compaction.
 pub(crate) const BACKGROUND_NICE: i32 = 10;
