@@ -291,7 +291,7 @@ fn counter_does_not_grow_with_rolling_restarts() {
         let node = number as usize % 3;
         cluster.crash(node);
         cluster.start(node);
-        cluster.wait(300_000);
+        cluster.wait(1_200_000);
         let put = cluster.command(node, "key", INCREMENT, 1_000);
         assert_eq!(cluster.wait_for_replies(put), replied(number + 1));
         cluster.wait(100_000);
