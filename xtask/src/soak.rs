@@ -81,6 +81,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
 }
 
 fn soak(dev: &DevCluster, args: &Args, workload: Workload) -> anyhow::Result<()> {
+    // A failure to sample would otherwise be reported only when the clients have finished.
+    sample(dev, 0)?;
     let started_at = Instant::now();
     let (samples, written) = std::thread::scope(|scope| {
         let clients: Vec<_> = (0..NODES)
@@ -154,9 +156,9 @@ fn sample(dev: &DevCluster, seconds: u64) -> anyhow::Result<Usage> {
             at + 1,
             http.stat("gc_keys_pending")?,
             http.metric("gramme_gc_lag_seconds")? as u64,
-            http.stat("scrub_rows")?,
-            http.stat("anti_entropy_leaves_compared")?,
-            http.stat("anti_entropy_keys_repaired")?,
+            http.stat("scrub_rows_total")?,
+            http.stat("anti_entropy_leaves_compared_total")?,
+            http.stat("anti_entropy_keys_repaired_total")?,
             disk_bytes / 1_000_000,
             rss_bytes(dev.node_pid(at))? / 1_000_000,
         );

@@ -22,9 +22,9 @@ fn fixed_seeds_violate_no_invariant_and_fire_every_fault() {
 
 /// Seeds that once violated an invariant still pass. Each seed's comment describes the bug that it found.
 ///
-/// A seed reproduces its bug only while the simulator draws the same random numbers. The first four predate
-/// client retries and are now ordinary runs. Their bugs are covered by planted bugs (`--planted`) or by tests
-/// in `gramme-replica`.
+/// A seed reproduces its bug only while the simulator draws the same random numbers. A new fault or workload
+/// turns the earlier seeds into ordinary runs, so a bug also needs a planted bug (`--planted`) or a test in
+/// `gramme-replica`.
 #[test]
 fn regression_seeds_violate_no_invariant() {
     let once = |seed, operations, faults: &str| {
