@@ -99,6 +99,7 @@ impl Cluster {
                     cache_bytes: 1 << 20,
                     hint_bytes: 1 << 20,
                     large_value_bytes: 8_192,
+                    gc_interval_ms: 10_000,
                 },
                 background: ThrottleConfig::DEFAULT,
                 scrub_interval_us: u64::MAX >> 1,

@@ -87,6 +87,7 @@ impl Scenario {
             cached: 0,
             hints: 1 << 30,
             large_value_bytes: 1,
+            gc_interval_ms: gramme_step::Limits::DEFAULT.gc_interval_ms,
             fault_interval_factor: 1,
             faults: FaultSet::default(),
         };

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use gramme_ring::Partitioner;
+use gramme_step::Limits;
 use rand::RngExt;
 
 use crate::fault::{Fault, FaultSet};
@@ -41,6 +42,8 @@ pub struct Settings {
     pub hints: u64,
     /// The size in bytes above which a value is read from only one owner.
     pub large_value_bytes: u32,
+    /// The interval of garbage collection in milliseconds. A short one makes collection overlap with faults.
+    pub gc_interval_ms: u64,
     /// The multiplier for the interval between faults. Larger values make faults rarer.
     pub fault_interval_factor: u64,
     /// The enabled faults.
@@ -82,6 +85,7 @@ impl Settings {
             faults: random_faults(&mut rng, nodes),
             hints: [1_000, 20_000, 1 << 30, 1 << 30][rng.random_range(0..4)],
             large_value_bytes: [1, 1, 1_000, 8_192][rng.random_range(0..4)],
+            gc_interval_ms: [500, Limits::DEFAULT.gc_interval_ms][rng.random_range(0..2)],
         }
     }
 
@@ -134,6 +138,7 @@ impl fmt::Display for Settings {
             cached,
             hints,
             large_value_bytes,
+            gc_interval_ms,
             fault_interval_factor,
             faults,
         } = self;
@@ -142,7 +147,8 @@ impl fmt::Display for Settings {
             "seed {seed}: {operations} operations, {nodes} nodes, N={replicas}, {} partitions, \
              {clients} clients, {keys} keys, values up to {max_value_bytes} bytes, {staged} staged \
              batches, {cached} cache bytes, {hints} hint bytes per node, large value threshold \
-             {large_value_bytes} bytes, fault interval factor {fault_interval_factor}; faults {faults}",
+             {large_value_bytes} bytes, GC interval {gc_interval_ms} ms, fault interval factor \
+             {fault_interval_factor}; faults {faults}",
             1_u32 << depth
         )
     }

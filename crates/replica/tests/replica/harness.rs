@@ -70,6 +70,7 @@ pub(crate) const LIMITS: Limits = Limits {
     cache_bytes: 1 << 20,
     hint_bytes: 10_000,
     large_value_bytes: 8_192,
+    gc_interval_ms: 10_000,
 };
 
 /// Returns a verified node in a cluster of `nodes` nodes. With more than three nodes, the node does not own

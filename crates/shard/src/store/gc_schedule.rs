@@ -37,15 +37,9 @@ use std::collections::BTreeMap;
 
 use gramme_base::planted;
 use gramme_ring::PartitionId;
+use gramme_step::Limits;
 use gramme_vclock::Context;
 
-/// The interval between a partition's slots, in milliseconds.
-pub(super) const SLOT_MS: u64 = 10_000;
-/// The interval between the slots for rows that wait for a time to pass, in milliseconds. Using every second
-/// slot halves the number of times that such rows are read before they are due.
-const LONG_SLOT_MS: u64 = 2 * SLOT_MS;
-/// The time in which all owners normally learn that the others have seen a write, in milliseconds.
-const GC_DELAY_MS: u64 = 10_000;
 /// The time in which all owners normally learn that no older write can still arrive, in milliseconds. This is
 /// the 30 s that `ClusterState::stable_before` subtracts, plus the age of heartbeats and reports.
 const LWW_GC_DELAY_MS: u64 = 45_000;
@@ -74,20 +68,24 @@ pub(super) fn slot_after(partition: PartitionId, millis: u64, interval_ms: u64) 
 }
 
 /// Returns the time at which all owners garbage-collect a key that last changed at `changed_ms`.
-pub(super) fn gc_due(partition: PartitionId, changed_ms: u64, is_lww: bool) -> u64 {
+///
+/// Within one slot, all owners normally learn that the others have seen a write. Rows that wait for longer use
+/// only every second slot, which halves the number of times that they are read before they are due.
+pub(super) fn gc_due(limits: &Limits, partition: PartitionId, changed_ms: u64, is_lww: bool) -> u64 {
+    let slot_ms = limits.gc_interval_ms;
     let (delay_ms, interval_ms) = match is_lww {
         // The delay would hide these bugs from all but the longest simulated faults.
-        _ if planted!(GcEarly) || planted!(GcLwwEarly) => (0, SLOT_MS),
-        true => (LWW_GC_DELAY_MS, LONG_SLOT_MS),
-        false => (GC_DELAY_MS, SLOT_MS),
+        _ if planted!(GcEarly) || planted!(GcLwwEarly) => (0, slot_ms),
+        true => (LWW_GC_DELAY_MS, 2 * slot_ms),
+        false => (slot_ms, slot_ms),
     };
     slot_after(partition, changed_ms.saturating_add(delay_ms), interval_ms)
 }
 
 /// Returns the time at which all owners purge a value that expires at `expires_ms`, if the slowest owner's
 /// clock is `lag_ms` behind.
-pub(super) fn purge_due(partition: PartitionId, expires_ms: u64, lag_ms: u64) -> u64 {
-    slot_after(partition, expires_ms.saturating_add(lag_ms.max(PURGE_DELAY_MS)), LONG_SLOT_MS)
+pub(super) fn purge_due(limits: &Limits, partition: PartitionId, expires_ms: u64, lag_ms: u64) -> u64 {
+    slot_after(partition, expires_ms.saturating_add(lag_ms.max(PURGE_DELAY_MS)), 2 * limits.gc_interval_ms)
 }
 
 /// Returns the cost of reading a row of `bytes` bytes, in units of small rows.

@@ -14,7 +14,7 @@ use gramme_wire::peer::DiskPressure;
 use super::ShardStore;
 use super::delete::after_purge;
 use super::gc::{PartitionGc, has_garbage, is_single_expired_value, last_change};
-use super::gc_schedule::{Blocked, RemainingRows, SLOT_MS, gc_due, purge_due, row_cost, slot_after};
+use super::gc_schedule::{Blocked, RemainingRows, gc_due, purge_due, row_cost, slot_after};
 use crate::ShardContext;
 
 /// The delay before a leaf is swept again after a failure, in milliseconds.
@@ -45,8 +45,8 @@ impl ShardStore {
             None
         };
         // The bucket's properties are unknown here. If it is last-write-wins, the sweep postpones the row.
-        let gc = changed_ms.map(|changed_ms| gc_due(*partition, changed_ms, key.is_crdt()));
-        let purge = new.purgeable_at(key).map(|expires_ms| purge_due(*partition, expires_ms, 0));
+        let gc = changed_ms.map(|changed_ms| gc_due(&cx.limits, *partition, changed_ms, key.is_crdt()));
+        let purge = new.purgeable_at(key).map(|expires_ms| purge_due(&cx.limits, *partition, expires_ms, 0));
         if let Some(due_ms) = gc.into_iter().chain(purge).min() {
             let payment = row_cost(bytes.max(old.stored.len()) as u64);
             self.schedule_leaf(*partition, hashed_key.leaf(self.leaf_bits), due_ms, payment);
@@ -108,7 +108,7 @@ impl ShardContext<'_> {
         let ShardStore { gc, partitions, .. } = &mut **store;
         let (mut pending, mut lag_ms) = (0_u64, 0_u64);
         for (&id, state) in gc.partitions.iter_mut() {
-            let slot_ms = slot_after(id, now, SLOT_MS);
+            let slot_ms = slot_after(id, now, cx.limits.gc_interval_ms);
             if std::mem::replace(&mut state.next_slot_ms, slot_ms) != slot_ms
                 && let Some(owned) = partitions.get(&id)
             {
@@ -187,14 +187,15 @@ impl ShardContext<'_> {
         let now = self.cluster.clock.now_ms(self.cx.now);
         let lww_stable_before = || self.cluster.lww_stable_before(self.cx.local_id(), hashed_key);
         let end = if key.is_crdt() && !object.is_empty() { object.fully_expires_at() } else { None };
-        let mut gc = end.filter(|end| *end > now).map(|end| gc_due(*partition, end, true));
+        let mut gc = end.filter(|end| *end > now).map(|end| gc_due(&self.cx.limits, *partition, end, true));
         let mut is_pending = false;
         if has_garbage(object, state.other_owners()) || end.is_some_and(|end| end <= now) {
             let (stable_before, changed_ms) = (lww_stable_before(), last_change(hashed_key, object, now));
             let is_lww = stable_before.is_some();
             // A timestamp from a wrong clock must not delay collection where timestamps have no meaning.
             let is_ignored = !is_lww && object.newest_timestamp().exceeds_max_skew(now);
-            let due_ms = if is_ignored { now } else { gc_due(*partition, changed_ms, is_lww) };
+            let due_ms =
+                if is_ignored { now } else { gc_due(&self.cx.limits, *partition, changed_ms, is_lww) };
             if due_ms > now {
                 (gc, is_pending) = (Some(due_ms), true);
             } else if let Some(after) = self.store.after_gc(hashed_key, object, stable_before, now) {
@@ -218,12 +219,16 @@ impl ShardContext<'_> {
         let mut purge = None;
         if let Some(expires_ms) = object.purgeable_at(key) {
             if let Some(millis) = slowest_clock_ms.filter(|millis| expires_ms <= *millis)
-                && purge_due(*partition, expires_ms, 0) <= now
+                && purge_due(&self.cx.limits, *partition, expires_ms, 0) <= now
             {
                 return Some(KeyOp::Purge { millis, is_lww: lww_stable_before().is_some() });
             }
-            purge =
-                Some(purge_due(*partition, expires_ms, now.saturating_sub(slowest_clock_ms.unwrap_or(now))));
+            purge = Some(purge_due(
+                &self.cx.limits,
+                *partition,
+                expires_ms,
+                now.saturating_sub(slowest_clock_ms.unwrap_or(now)),
+            ));
         }
         remaining.pending += u64::from(is_pending);
         remaining.due.extend(gc.into_iter().chain(purge).min());

@@ -81,17 +81,25 @@ impl Cluster {
         }
     }
 
-    /// Returns a simulated node's resource limits: pending write batches, cache size, hint storage and the
-    /// large-value threshold.
+    /// Returns a simulated node's resource limits: pending write batches, cache size, hint storage, the
+    /// large-value threshold and the interval of garbage collection.
     const fn limits(&self) -> Limits {
         let Settings {
             staged: staged_batches,
             cached: cache_bytes,
             hints: hint_bytes,
             large_value_bytes,
+            gc_interval_ms,
             ..
         } = self.settings;
-        Limits { staged_batches, cache_bytes, hint_bytes, large_value_bytes, ..Limits::DEFAULT }
+        Limits {
+            staged_batches,
+            cache_bytes,
+            hint_bytes,
+            large_value_bytes,
+            gc_interval_ms,
+            ..Limits::DEFAULT
+        }
     }
 
     /// Adds a node's counters to the run's totals before its process exits.
