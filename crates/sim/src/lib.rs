@@ -15,6 +15,7 @@ mod premature_transfer;
 mod random;
 mod recovery_stats;
 pub mod report;
+mod restored_value;
 mod scenario;
 mod script;
 mod settings;
@@ -29,6 +30,7 @@ pub use history::{
 };
 pub use premature_transfer::check_premature_transfer;
 pub use recovery_stats::RecoveryStats;
+pub use restored_value::check_restored_value;
 pub use scenario::Scenario;
 pub use script::check_scripted_histories;
 pub use settings::Settings;

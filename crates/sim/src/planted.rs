@@ -4,7 +4,9 @@ use std::process::ExitCode;
 
 use gramme_base::plant::{Bug, plant};
 use gramme_sim::check::Invariant;
-use gramme_sim::{Settings, check_premature_transfer, check_scripted_histories, run_and_check_all};
+use gramme_sim::{
+    Settings, check_premature_transfer, check_restored_value, check_scripted_histories, run_and_check_all,
+};
 
 /// The deliberately planted bugs that the simulator does not find with the default number of seeds.
 /// `docs/testing.md` explains why, and names the tests that cover them.
@@ -43,6 +45,7 @@ pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
         plant(bug);
         let is_caught_by_script = match bug {
             Bug::OneSource => check_premature_transfer().is_some(),
+            Bug::ReadUncovered => check_restored_value().is_some(),
             _ if RANDOM_ONLY.contains(&bug) => false,
             _ => {
                 bug.description().contains("data types")

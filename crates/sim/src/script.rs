@@ -35,8 +35,8 @@ fn play(line: &str) -> Result<(), String> {
         if std::mem::replace(&mut before, phase) != phase {
             set_up_network(&mut nodes, phase, &key);
         }
-        let node = usize::from(matches!(side, "B" | "other"));
-        let quorum = if matches!(side, "A" | "forgetful") { 1 } else { 2 };
+        let node = usize::from(matches!(side, "B" | "other" | "stale"));
+        let quorum = if matches!(side, "A" | "forgetful" | "stale") { 1 } else { 2 };
         let words: Vec<&str> = step.split(' ').collect();
         match words[..] {
             ["wait", seconds] => nodes.wait(number(seconds) * SECOND),
@@ -90,7 +90,7 @@ fn set_up_network(nodes: &mut Scenario, side: &str, key: &Key) {
     let stop_exchanges = |nodes: &mut Scenario, from| (0..3).for_each(|to| nodes.hold("Roots", from, to));
     match side {
         "cut" => return nodes.cluster.isolate(0),
-        "first" | "other" => return,
+        "first" | "other" | "stale" => return,
         "crash" => {
             // The other two owners acknowledge the write long before this disk has stored it.
             nodes.cluster.set_disk_delay(0, SECOND / 5);

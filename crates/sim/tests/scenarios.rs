@@ -376,3 +376,8 @@ fn second_attempt_of_slow_forward_succeeds() {
     let put = cluster.command(owners[1], "key", INCREMENT, 1_000);
     assert_eq!(cluster.wait_for_replies(put), replied(2));
 }
+
+#[test]
+fn restored_replica_does_not_return_collected_value() {
+    assert_eq!(gramme_sim::check_restored_value(), None);
+}
