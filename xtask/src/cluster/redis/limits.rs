@@ -20,8 +20,9 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     (1..3).try_for_each(|at| dev.kill(at))?;
     client.expect("GET k", "-TRYAGAIN ")?;
     client.expect("DEL k", "-TRYAGAIN ")?;
-    client.expect("INCR n", "-UNAVAILABLE ")?;
-    client.expect("GET k\nINCR n", "-UNAVAILABLE ")
+    client.expect("INCR n", "-TRYAGAIN ")?;
+    client.expect("SET n 1", "-UNAVAILABLE ")?;
+    client.expect("GET k\nSET n 2", "-UNAVAILABLE ")
 }
 
 /// Tests that one client can use a whole node, and that it receives an error beyond that.
