@@ -9,7 +9,8 @@
 //! that has just reconnected does not wait for the round. A pass goes through the hints in order. A hint is
 //! deleted once it is durable on its owner, provided that it has not changed since it was sent. A pass has
 //! only a few hints in flight at a time, and all passes share a byte rate limit. A rejected hint is kept and
-//! skipped. If the owner is overloaded or unresponsive, the pass ends and the next round retries.
+//! skipped. If the owner is overloaded or unresponsive, the pass ends. It resumes if the owner still stores
+//! the last hint in flight, and otherwise in the next round.
 //!
 //! If the target node no longer owns a hint's partition, the hint is sent to all current owners, possibly
 //! including this node. It is deleted once all of them have stored it.
@@ -381,8 +382,13 @@ impl HintedHandoff {
             DeliveryResult::Rejected => cx.stats.hints_rejected_by_owner += 1,
             DeliveryResult::Failed => cx.stats.hint_delivery_failures += 1,
         }
-        // The pass may already have ended.
         let Some(pass) = self.passes.get_mut(&target).filter(|pass| pass.number == delivery.pass) else {
+            // The pass has failed, but the owner is making progress. Waiting for the next round would limit
+            // delivery to as many hints as the owner accepts at once.
+            let is_last = self.deliveries.values().all(|other| other.target != target);
+            if outcome == DeliveryResult::Stored && is_last && !self.passes.contains_key(&target) {
+                self.start_pass(local, target);
+            }
             return;
         };
         pass.in_flight -= 1;

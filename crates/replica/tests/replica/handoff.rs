@@ -57,6 +57,27 @@ fn handoff_bounds_hints_in_flight() {
     assert_eq!((harness.hints.len(), harness.replica.stats().hints_delivered), (0, 150));
 }
 
+#[test]
+fn handoff_follows_pace_of_overloaded_owner() {
+    let mut harness = start_harness(8, StoredState::default(), Limits { hint_bytes: 1 << 20, ..LIMITS });
+    harness.verify_startup();
+    let owner = harness.store_hints_for_one_owner(100, "x");
+    harness.step(Input::PeerUp(owner));
+    while let mut accepted = harness.take_sent_hints()
+        && !accepted.is_empty()
+    {
+        // The owner rejects at once what does not fit in its queue, and acknowledges the rest after a sync.
+        for (_, id, _) in accepted.split_off(accepted.len().min(10)) {
+            harness.reply_to_hint(owner, id, ReplicaStatus::Overloaded);
+        }
+        for (_, id, _) in accepted {
+            harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
+        }
+        harness.commit_all();
+    }
+    assert_eq!(harness.hints.len(), 0);
+}
+
 /// Hints that fail do not block the rest. For example, hints for a removed node go to the new owners of their
 /// keys, and one of those owners may be down.
 #[test]
