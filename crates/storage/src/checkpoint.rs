@@ -300,13 +300,15 @@ impl Checkpointer {
     /// The engine compacts after four checkpoints, and [`Self::shrink_if_short`] compacts a small engine sooner.
     fn headroom_bytes(&self) -> u64 {
         let merge = self.shared.merge_bytes.load(Ordering::Relaxed);
-        (merge / 4 * 3).min(self.shared.options.buffer_bytes.saturating_mul(4))
+        merge.min(self.shared.options.buffer_bytes.saturating_mul(10))
     }
 
-    /// Records whether more data would leave too little space to keep compacting overwritten rows.
+    /// Records the free space that is needed to keep compacting overwritten rows.
     fn record_headroom(&self) {
-        let has_headroom = self.has_space_to_compact(self.checkpoint_bytes_needed() + self.headroom_bytes());
-        self.shared.lacks_headroom.store(!has_headroom, Ordering::Release);
+        let bytes = self.shared.merge_bytes.load(Ordering::Relaxed) + self.headroom_bytes();
+        self.shared
+            .compaction_reserve
+            .store(bytes.saturating_sub(self.deletable_log_bytes()), Ordering::Relaxed);
     }
 
     /// Returns `true` if a checkpoint and the following compaction would use up the space that should stay

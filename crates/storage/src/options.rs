@@ -73,7 +73,7 @@ impl Options {
     /// Reduces the sizes in these options to suit the file system that contains `path`.
     ///
     /// The default sizes would fill a small disk with log segments and overwritten rows, and leave no space
-    /// for the compaction that removes them. They are unchanged on a file system of 2 GiB or more, or if its
+    /// for the compaction that removes them. They are unchanged on a file system of 4 GiB or more, or if its
     /// size is unknown.
     #[must_use]
     pub fn fit_to_disk(self, path: &Path) -> Self {
@@ -81,7 +81,7 @@ impl Options {
         let Some(size) = size else { return self };
         Self {
             checkpoint_bytes: self.checkpoint_bytes.min(size / 64),
-            buffer_bytes: self.buffer_bytes.min(size / 16),
+            buffer_bytes: self.buffer_bytes.min(size / 32),
             segment_bytes: self.segment_bytes.min(size / 64),
             min_free_bytes: self.min_free_bytes.min(size / 8),
             defrag_slack_bytes: self.defrag_slack_bytes.min(size / 16),

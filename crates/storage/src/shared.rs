@@ -42,8 +42,9 @@ pub(crate) struct Shared {
     engine_call_started_at: Mutex<Option<Instant>>,
     /// Whether checkpoints are suspended for lack of disk space.
     pub(crate) checkpoints_suspended: AtomicBool,
-    /// Whether more data would leave too little disk space to keep compacting overwritten rows.
-    pub(crate) lacks_headroom: AtomicBool,
+    /// The free disk space that is needed to keep compacting overwritten rows, in bytes. It excludes the rows
+    /// in the buffer, which can grow quickly while the checkpointer is busy.
+    pub(crate) compaction_reserve: AtomicU64,
     /// The disk space that the engine's next compaction may need.
     pub(crate) merge_bytes: AtomicU64,
     /// The locked store directory. This must be the last field, because the lock must outlive the engine,
@@ -76,7 +77,7 @@ impl Shared {
             has_engine_failed: AtomicBool::new(false),
             engine_call_started_at: Mutex::new(None),
             checkpoints_suspended: AtomicBool::new(false),
-            lacks_headroom: AtomicBool::new(false),
+            compaction_reserve: AtomicU64::new(0),
             merge_bytes: AtomicU64::new(0),
             directory,
         }

@@ -407,7 +407,9 @@ impl Store {
             DiskPressure::Full
         } else if is_short_of(minimum / 4 * 3) || is_suspended && buffered > limit / 2 {
             DiskPressure::Critical
-        } else if is_short_of(minimum) || is_suspended || self.shared.lacks_headroom.load(Ordering::Acquire) {
+        } else if is_suspended
+            || is_short_of(minimum.max(self.shared.compaction_reserve.load(Ordering::Relaxed)))
+        {
             DiskPressure::Low
         } else {
             DiskPressure::Normal
