@@ -17,7 +17,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
     for entry in fs::read_dir(root().join("crates"))? {
         let name = format!("gramme-{}", entry?.file_name().display());
         let archive = target().join(format!("package/{name}-{version}.crate"));
-        output("tar", &["-xzf", text(&archive)?, "-C", text(outside)?])?;
+        // Archives have fixed modification times, with which cargo would reuse the builds of older sources.
+        output("tar", &["-xmzf", text(&archive)?, "-C", text(outside)?])?;
         let unpacked = outside.join(format!("{name}-{version}"));
         for license in ["LICENSE-MIT", "LICENSE-APACHE"] {
             ensure!(
