@@ -13,8 +13,8 @@ pub use hashed_key::{
     origin_partition, ring_slice, shard_of,
 };
 pub use properties::{
-    BucketDurability, BucketProperties, DEFAULT_TYPE, LWW_TYPE, PropertiesChange, PropertiesError,
-    PropertiesPatch, PropertyValue, Scope, USERS,
+    BucketDurability, BucketProperties, CoordinatorScope, DEFAULT_TYPE, LWW_TYPE, PropertiesChange,
+    PropertiesError, PropertiesPatch, PropertyValue, Scope, USERS,
 };
 pub use request::{
     ClientGet, ClientListKeys, ClientPut, ClientRequest, ClusterStatus, Cursor, DataLossReport,

@@ -54,6 +54,19 @@ impl FromStr for BucketDurability {
     }
 }
 
+/// The set of nodes within which one node coordinates the writes that depend on a key's current value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CoordinatorScope {
+    /// The key's first reachable owner coordinates all such writes.
+    Cluster,
+    /// The key's first reachable owner in the client's zone coordinates the writes from that zone.
+    Zone,
+    /// Every owner coordinates the writes that it receives.
+    Any,
+}
+
+gramme_base::enums! { CoordinatorScope { Cluster = 1, Zone = 2, Any = 3 } }
+
 impl BucketProperties {
     /// Returns the properties that control how a write is applied. See [`gramme_object::Object::apply`].
     pub const fn policy(&self) -> BucketPolicy {
@@ -131,6 +144,23 @@ impl PropertyType for BucketDurability {
 
     fn from_value(value: &PropertyValue) -> Option<Self> {
         if let PropertyValue::Text(text) = value { text.parse().ok() } else { None }
+    }
+}
+
+impl PropertyType for CoordinatorScope {
+    const EXPECTED: &str = "cluster, zone or any";
+
+    fn to_value(self) -> PropertyValue {
+        let name = match self {
+            Self::Cluster => "cluster",
+            Self::Zone => "zone",
+            Self::Any => "any",
+        };
+        PropertyValue::Text(name.to_owned())
+    }
+
+    fn from_value(value: &PropertyValue) -> Option<Self> {
+        [Self::Cluster, Self::Zone, Self::Any].into_iter().find(|scope| scope.to_value() == *value)
     }
 }
 
@@ -262,6 +292,9 @@ properties! {
     /// whether puts, deletes and touches are rejected with 403. Reads still work, values still expire, and
     /// `gramme restore` and `gramme import` still write
     read_only: bool = false,
+    /// where writes that depend on the current value run. `cluster`: at one owner per key, which makes them
+    /// [atomic in normal operation](atomic-commands.md). `zone`: at one owner per key and zone. `any`: at any owner
+    coordinator: CoordinatorScope = CoordinatorScope::Cluster,
 }
 
 fn read<T: PropertyType>(value: &PropertyValue) -> Result<T, String> {

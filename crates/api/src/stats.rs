@@ -36,6 +36,8 @@ gramme_base::stats! {
             puts_deduplicated,
             /// CRDT writes that shared the put of another request, because both were waiting for the same key.
             puts_combined,
+            /// Puts with scripts or transactions that this node passed to its script threads.
+            script_batches,
             /// Client requests that were rejected because this node or the key's owners were overloaded.
             requests_overloaded,
             /// Requests from other nodes that were deferred until this node had the sender's layout.

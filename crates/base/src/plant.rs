@@ -199,6 +199,12 @@ bugs! {
     CrdtTakeOverEarly,
     /// start a forwarded put after the forwarding node has given up on it
     StartLateForward,
+    /// coordinate a put that depends on the current value at any owner
+    NoRouting,
+    /// send a routed put to the next owner if the first is overloaded
+    RouteAroundOverload,
+    /// apply other puts to a key while a script is running on it
+    NoScriptLock,
     /// data types: drain a counter by overwriting it
     CrdtOverwriteCounter,
     /// data types: garbage-collect versions individually

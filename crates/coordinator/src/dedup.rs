@@ -107,7 +107,7 @@ pub(crate) enum DedupResult {
 /// meaning that the put may have been stored.
 fn outcome_for_duplicates(done: ForwardResult, writer_context: Context) -> Outcome {
     if done.replies.len() > MAX_STORED_REPLIES
-        || done.replies.iter().any(|reply| matches!(reply, Ok(Reply::String(Some(_)))))
+        || done.replies.iter().any(|reply| matches!(reply, Ok(Reply::String(Some(_)) | Reply::Strings(_))))
     {
         return Err(PutError::Other);
     }

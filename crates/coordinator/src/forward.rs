@@ -1,4 +1,4 @@
-//! Forwards puts to an owner when this node is not an owner or cannot coordinate them.
+//! Forwards the puts that this node cannot coordinate, or that are [routed](crate::route) to another owner.
 //!
 //! A put must be forwarded until an owner accepts it, but must never be coordinated by two nodes. It
 //! therefore goes to the next owner only if the previous one definitely did not start it: either the message
@@ -17,6 +17,7 @@
 //! ordered correctly even if different owners coordinate them.
 
 use gramme_api::HashedKey;
+use gramme_base::planted;
 use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
 use gramme_object::Timestamp;
@@ -30,6 +31,7 @@ use gramme_wire::peer::{self, ForwardReply};
 use crate::Coordinator;
 use crate::dedup::{PutId, PutRequester};
 use crate::memory::MemoryPermit;
+use crate::route::{rank, routing_scope};
 
 /// The time within which an owner must apply a forwarded put, in microseconds. An owner that responds too late
 /// gets a second attempt with all the remaining time.
@@ -42,8 +44,9 @@ pub(crate) struct PendingForward {
     put_id: PutId,
     /// The put as this node received it. Its `start_by_ms` refers to this node's clock.
     put: peer::Put,
-    /// The owners to which the put has not been forwarded yet, in reverse order.
+    /// The owners to which the put has not been forwarded yet, in reverse order. They may include this node.
     candidates: Vec<NodeId>,
+    is_routed: bool,
     failed: Vec<(NodeId, ReplicaError)>,
     /// The owner that is currently handling the put.
     sent_to: Option<NodeId>,
@@ -66,29 +69,33 @@ fn is_sloppy(cluster: &ClusterState, put: &peer::Put) -> bool {
 }
 
 impl Coordinator {
+    /// Forwards a put. `rejection` is the reason that this node does not coordinate it, or `None` if this node
+    /// merely is not the first choice.
     pub(crate) fn start_forward(
         &mut self,
         local: &mut ShardContext<'_>,
         put_id: PutId,
         hashed_key: HashedKey,
         put: peer::Put,
+        rejection: Option<&PutError>,
     ) {
+        let scope = routing_scope(local, &put);
+        let mut candidates: Vec<NodeId> = local.cluster.map.all_owners(hashed_key.partition).collect();
+        candidates.retain(|&owner| owner != local.cx.local_id() || rejection.is_none());
+        // Candidates are popped from the end.
+        candidates.sort_by_key(|&owner| rank(local, scope, owner));
+        candidates.reverse();
         let ShardContext { cx, cluster, store } = local;
-        if self.is_overloaded(cx) {
+        if self.is_overloaded(cx) || scope.is_some() && rejection == Some(&PutError::Overloaded) {
             cx.stats.requests_overloaded += 1;
             return self.complete(cx, put_id, Err(PutError::Overloaded));
         }
         cx.stats.puts_forwarded += 1;
-        let mut candidates: Vec<NodeId> =
-            cluster.map.layout().other_owners(hashed_key.partition, cx.local_id()).collect();
         if is_sloppy(cluster, &put) && !store.owns(hashed_key.partition) {
             // Skip unresponsive owners: they could hold the put until its deadline, and this node can act as
             // a fallback now.
             candidates.retain(|&owner| cluster.peers.state(owner) == MemberState::Alive);
         }
-        // Candidates are popped from the end: live owners first, in replica index order.
-        candidates.reverse();
-        candidates.sort_by_key(|&owner| std::cmp::Reverse(cluster.peers.state(owner)));
         let (id, deadline) = (cx.next_request_id(), cx.deadline_after(put.options.timeout_ms));
         let _memory = self.memory.acquire(put.mutation.size());
         let (failed, sent_to, window_us, start_by) = (Vec::new(), None, START_WINDOW_US, (deadline, 0));
@@ -97,6 +104,7 @@ impl Coordinator {
             put_id,
             put,
             candidates,
+            is_routed: scope.is_some(),
             failed,
             sent_to,
             window_us,
@@ -137,6 +145,9 @@ impl Coordinator {
             let not_met = QuorumNotMet { required: 1, responded: Vec::new(), failed: forward.failed.clone() };
             return self.complete_forward(local.cx, id, Err(PutError::NoCoordinator(not_met)));
         };
+        if owner == local.cx.local_id() {
+            return self.coordinate_as_next_owner(local, id);
+        }
         let ShardContext { cx, cluster, .. } = local;
         (forward.sent_to, forward.gives_up_at) = (Some(owner), forward.deadline);
         let ttl = forward.deadline.since(cx.now.monotonic);
@@ -177,11 +188,31 @@ impl Coordinator {
     }
 
     fn coordinate_as_fallback(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(forward) = self.forwards.remove(&id) else { return };
-        let PendingForward { hashed_key, put_id, mut put, deadline, .. } = forward;
-        local.cx.timers.cancel(deadline, Timer::Forward(id));
-        put.options.timeout_ms = (deadline.since(local.cx.now.monotonic) / 1_000) as u32;
-        self.start_put(local, put_id, hashed_key, put);
+        if let Some((put_id, hashed_key, put)) = self.take_back(local.cx, id) {
+            self.start_put(local, put_id, hashed_key, put);
+        }
+    }
+
+    /// Coordinates a routed put on this node if possible, because the preferred owners did not start it.
+    fn coordinate_as_next_owner(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(forward) = self.forwards.get(&id) else { return };
+        match self.check_can_coordinate(local, &forward.hashed_key, &forward.put) {
+            Ok(()) => {
+                if let Some((put_id, hashed_key, put)) = self.take_back(local.cx, id) {
+                    self.start_or_queue_put(local, put_id, hashed_key, put);
+                }
+            }
+            Err(PutError::Overloaded) => self.complete_forward(local.cx, id, Err(PutError::Overloaded)),
+            Err(_) => self.forward_to_next(local, id),
+        }
+    }
+
+    /// Stops forwarding a put, and returns it with its remaining time as the timeout.
+    fn take_back(&mut self, cx: &mut StepContext, id: RequestId) -> Option<(PutId, HashedKey, peer::Put)> {
+        let PendingForward { hashed_key, put_id, mut put, deadline, .. } = self.forwards.remove(&id)?;
+        cx.timers.cancel(deadline, Timer::Forward(id));
+        put.options.timeout_ms = (deadline.since(cx.now.monotonic) / 1_000) as u32;
+        Some((put_id, hashed_key, put))
     }
 
     /// Handles a put forwarded by another node.
@@ -266,6 +297,10 @@ impl Coordinator {
         if let Some(forward) = self.forwards.get_mut(&id)
             && forward.sent_to == Some(node)
         {
+            if forward.is_routed && failure == ReplicaError::Overloaded && !planted!(RouteAroundOverload) {
+                local.cx.stats.requests_overloaded += 1;
+                return self.complete_forward(local.cx, id, Err(PutError::Overloaded));
+            }
             forward.failed.push((node, failure));
             forward.sent_to = None;
             self.forward_to_next(local, id);

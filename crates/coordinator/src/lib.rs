@@ -11,6 +11,7 @@ mod list;
 mod memory;
 mod put;
 mod range;
+mod route;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +26,7 @@ use crate::export::PendingExport;
 use crate::forward::PendingForward;
 use crate::get::{PendingGet, Reading};
 use crate::list::PendingList;
-use crate::put::{PendingPut, PutQueues};
+use crate::put::{PendingPut, PutQueues, ScriptLocks};
 use crate::range::PendingRange;
 
 pub use export::{ClientExport, ExportKind, hash_range_in};
@@ -44,6 +45,7 @@ pub struct Coordinator {
     queries: BTreeMap<RequestId, Reading>,
     puts: BTreeMap<RequestId, Box<PendingPut>>,
     put_queues: PutQueues,
+    script_locks: ScriptLocks,
     forwards: BTreeMap<RequestId, PendingForward>,
     lists: BTreeMap<RequestId, PendingList>,
     ranges: BTreeMap<RequestId, PendingRange>,

@@ -7,15 +7,8 @@
 //! # Admission
 //!
 //! A put that this node cannot coordinate promptly and safely is left to another owner. CRDT commands on a
-//! busy key wait for the running put, and are then [combined](combine).
-//!
-//! # Response context
-//!
-//! The context returned to a writer covers only the versions that it had read and its own write. If its
-//! version is the only live one, it gets the object's context, which is equivalent and does not grow. If a
-//! sibling remains and the writer chains puts using the returned contexts, the versions that it superseded
-//! are omitted from the context once every owner has merged and synced the write. Until then a power failure
-//! could bring them back, so the context must list them.
+//! busy key wait for the running put, and are then [combined](combine). [Scripts](script) run outside the state
+//! machine.
 //!
 //! # Layout changes
 //!
@@ -26,23 +19,24 @@
 
 mod apply;
 mod combine;
+mod response;
+mod script;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gramme_api::{BucketDurability, BucketProperties, ClientPut, HashedKey, PutResult, Response};
+use gramme_api::{BucketDurability, BucketProperties, ClientPut, HashedKey, Response};
 use gramme_base::planted;
 use gramme_cluster::{ClusterState, PartitionMap, QuorumSpec};
 use gramme_object::{
-    CommandOutcome, ConflictResolution, Freshness, Key, Mutation, MutationError, MutationResult, Object,
-    Replies, TimeBounds, WriteOp, limits,
+    CommandOutcome, CrdtOutcome, Freshness, Mutation, MutationError, MutationResult, Object, Replies, limits,
 };
 use gramme_quorum::{
     Ack, ActorEpoch, GetError, GetOptions, PutAction, PutError, PutFsm, PutOptions, PutRequirements, Quorum,
     QuorumNotMet, Receipt, ReplicaError, ReplicaPosition,
 };
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{Ineligible, ShardContext, empty_header, request_header, to_replica_error};
+use gramme_shard::{Ineligible, ShardContext, request_header, to_replica_error};
 use gramme_step::{
     CachedObject, ClientRequestId, DurabilityLevel, Instant, LoadFailed, ReplyTo, RequestId, ShardEvent,
     SpaceUse, StepContext, Timer, WriteOptions, WriteWaiter,
@@ -50,16 +44,19 @@ use gramme_step::{
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    self, Durability, ForwardReply, ForwardResult, Priority, ReplicaStatus, ReplyHeader, Write, WriteReply,
+    self, Durability, ForwardResult, Priority, ReplicaStatus, ReplyHeader, Write, WriteReply,
 };
 
 pub use self::apply::CurrentValue;
-use self::apply::{apply_mutation, can_read_completely, is_amplified};
+use self::apply::{Applied, apply_mutation, can_read_completely, is_amplified};
 pub(crate) use self::combine::PutQueues;
+use self::response::{build_result, send_outcome, should_shorten_context};
+pub(crate) use self::script::ScriptLocks;
 use crate::dedup::{DedupResult, DedupWindow, PutId, PutRequester};
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
 use crate::get::GetRequester;
 use crate::memory::MemoryPermit;
+use crate::route::prefers_other_owner;
 use crate::{Coordinator, LINGER_US};
 
 /// The time for which a put stays in the deduplication table after its deadline, in microseconds. A duplicate
@@ -71,10 +68,6 @@ const SHORT_CONTEXT_TIMEOUT_US: u64 = 100_000;
 const MAX_DISK_LAG_US: u64 = 1_000_000;
 /// How long a put waits for a read from every owner before it continues without it, in milliseconds.
 const COMPLETE_READ_TIMEOUT_MS: u32 = 500;
-/// The time to live of the reply to a forwarded put, in microseconds.
-const REPLY_TTL_US: u64 = 5_000_000;
-/// How many individual versions a writer's causal context may list before a put shortens it.
-const SHORT_CONTEXT_DOTS: usize = 16;
 
 /// An event that advances a put's state machine.
 pub enum PutEvent {
@@ -86,6 +79,8 @@ pub enum PutEvent {
     CompleteReadEnded(Option<CurrentValue>),
     /// Loading the put's key from local storage succeeded or failed.
     Loaded(Result<(), LoadFailed>),
+    /// The put's scripts have run on a private copy of the key.
+    ScriptsFinished(Result<CrdtOutcome, PutError>),
     /// A replica acknowledged or failed the put's write, which resulted in this quorum action.
     ReplicaResponded(PutAction),
 }
@@ -101,6 +96,10 @@ pub(crate) struct PendingPut {
     current: Option<CurrentValue>,
     /// What the put has learned from a read of every owner.
     freshness: Freshness,
+    /// The result of the put's scripts, until it is committed.
+    script_outcome: Option<Box<CrdtOutcome>>,
+    /// Whether the local replica had any version of the key when the put's scripts started.
+    had_versions: bool,
     properties: BucketProperties,
     /// Whether the put uses a sloppy quorum, in which fallback nodes may replace unreachable owners.
     sloppy: bool,
@@ -245,21 +244,31 @@ impl Coordinator {
                 return local.store.load_for_put(local.cx, &put.hashed_key, id);
             }
             PutEvent::Loaded(Err(LoadFailed)) => return self.abandon_put(local.cx, id, PutError::Disk),
+            PutEvent::ScriptsFinished(Err(error)) => return self.abandon_put(local.cx, id, error),
+            PutEvent::ScriptsFinished(Ok(outcome)) => {
+                put.script_outcome = Some(Box::new(outcome));
+                return local.store.load_for_put(local.cx, &put.hashed_key, id);
+            }
+            PutEvent::Loaded(Ok(())) if self.script_locks.wait_if_locked(&put.hashed_key.key, id) => return,
             PutEvent::Loaded(Ok(()))
                 if self.memory.is_full(local.cx.limits.in_flight_bytes / 8) && is_amplified(local, put) =>
             {
                 return self.abandon_put(local.cx, id, PutError::Overloaded);
             }
             PutEvent::Loaded(Ok(())) => match apply_mutation(local, put) {
-                Ok(CommandOutcome::WantsCompleteRead) => return self.read_completely(local, id),
-                Ok(CommandOutcome::Unchanged(replies)) => {
+                Ok(Applied::NeedsInterpreter(write)) => return self.run_scripts(local.cx, id, *write),
+                Ok(Applied::Outdated) => return self.retry_from_start(local, id, None),
+                Ok(Applied::Done(CommandOutcome::WantsCompleteRead)) => {
+                    return self.read_completely(local, id);
+                }
+                Ok(Applied::Done(CommandOutcome::Unchanged(replies))) => {
                     return self.complete_unwritten(
                         local.cx,
                         id,
                         Ok(ForwardResult { replies, ..ForwardResult::default() }),
                     );
                 }
-                Ok(CommandOutcome::Changed(result, replies)) => {
+                Ok(Applied::Done(CommandOutcome::Changed(result, replies))) => {
                     store_and_replicate(local, id, put, result, replies);
                     // A touch arrives without a value, but now holds the value in memory.
                     let bytes = put.write.as_ref().map_or(0, |prepared| prepared.object.len());
@@ -314,13 +323,13 @@ impl Coordinator {
             Ok(put) => put,
             Err(error) => return local.cx.reply(request_id, Response::Put(Err(error.into()))),
         };
-        if matches!(&put.mutation.op, WriteOp::Commands(commands) if commands.len() > limits::MAX_COMMANDS) {
+        if put.mutation.commands().len() > limits::MAX_COMMANDS {
             return local.cx.reply(request_id, Response::Put(Err(MutationError::TooManyCommands.into())));
         }
         let hashed_key = local.cluster.map.hash_key(put.key.clone());
         if planted!(ForwardDuplicate) && !local.store.owns(hashed_key.partition) {
             let _ = self.register_put(local.cx, put_id, &put, requester);
-            return self.start_forward(local, put_id, hashed_key, put);
+            return self.start_forward(local, put_id, hashed_key, put, None);
         }
         if !self.register_put(local.cx, put_id, &put, requester) {
             return;
@@ -330,9 +339,12 @@ impl Coordinator {
         if !restores && local.cluster.properties(&put.key).is_some_and(|properties| properties.read_only) {
             return self.complete(local.cx, put_id, Err(PutError::ReadOnly));
         }
+        if prefers_other_owner(local, hashed_key.partition, &put) {
+            return self.start_forward(local, put_id, hashed_key, put, None);
+        }
         match self.check_can_coordinate(local, &hashed_key, &put) {
             Ok(()) => self.start_or_queue_put(local, put_id, hashed_key, put),
-            Err(_) => self.start_forward(local, put_id, hashed_key, put),
+            Err(error) => self.start_forward(local, put_id, hashed_key, put, Some(&error)),
         }
     }
 
@@ -459,6 +471,8 @@ impl Coordinator {
             mutation: Some(mutation),
             current: None,
             freshness: Freshness::Quorum,
+            script_outcome: None,
+            had_versions: false,
             applied_at_ms: 0,
             properties,
             sloppy: options.sloppy.unwrap_or(properties.sloppy),
@@ -649,8 +663,13 @@ impl Coordinator {
     pub fn on_put_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(put) = self.puts.get_mut(&id) else { return self.on_queued_put_deadline(local.cx, id) };
         if put.write.is_none() {
-            // The key was never loaded, so nothing was written.
-            return self.abandon_put(local.cx, id, PutError::Disk);
+            // The key was never loaded or scripts took too long, so nothing was written.
+            let is_locked = self.script_locks.is_locked(&put.hashed_key.key);
+            return self.abandon_put(
+                local.cx,
+                id,
+                if is_locked { PutError::Overloaded } else { PutError::Disk },
+            );
         }
         // The quorum was reached, but the state that the response would expose did not become durable in
         // time.
@@ -785,7 +804,7 @@ impl Coordinator {
             Err(error) if put_id.origin != local.cx.local_id().0 || self.put_queues.is_combined(put_id) => {
                 self.complete(local.cx, put_id, Err(error));
             }
-            Err(_) => self.start_forward(local, put_id, hashed_key, put),
+            Err(error) => self.start_forward(local, put_id, hashed_key, put, Some(&error)),
         }
     }
 
@@ -895,79 +914,6 @@ fn to_ack(from: NodeId, zone: u16, requested: DurabilityLevel, header: ReplyHead
     };
     let actor_epoch: ActorEpoch = header.actor_epoch;
     Ack { node: from, zone, synced, actor_epoch, known_epochs: header.known_epochs }
-}
-
-/// Returns `true` if the writer's causal context is large enough for the put to try to shorten it.
-fn should_shorten_context(read: &Context, return_body: bool) -> bool {
-    !return_body && read.extra_dots().len() > SHORT_CONTEXT_DOTS
-}
-
-/// Builds the result of a put, or returns `None` if nothing has been written yet.
-fn build_result(put: &PendingPut, receipt: Receipt) -> Option<ForwardResult> {
-    let prepared = put.write.as_ref()?;
-    let visible = (put.options.return_body && prepared.is_stored).then(|| {
-        let state = (*prepared.state).clone();
-        state
-            .visible(
-                ConflictResolution::for_key(&put.hashed_key.key, put.properties.allow_mult),
-                TimeBounds::exact(put.applied_at_ms),
-            )
-            .unwrap_or_default()
-    });
-    let is_only_version = put.is_only_version() && prepared.is_stored || planted!(FullContext);
-    let context = match &visible {
-        Some(object) => object.context().clone(),
-        None if is_only_version => prepared.state.context().clone(),
-        None => {
-            let mut context = prepared.writer_context.clone();
-            context.insert(prepared.dot);
-            // Versions that this put superseded on every owner can be omitted. If an owner has not merged the
-            // put, a superseded version may still be live there, and the writer's next put would become its
-            // sibling.
-            if put.should_shorten_context() && (put.fsm.is_unanimous() || planted!(ShortenAtQuorum)) {
-                context.retain_extra_dots(|dot| prepared.state.versions().is_live(dot));
-            }
-            context
-        }
-    };
-    let object = visible.map(|object| object.encode().into());
-    Some(ForwardResult {
-        context,
-        receipt,
-        object,
-        dot: Some(prepared.dot),
-        replies: prepared.replies.clone(),
-    })
-}
-
-/// Sends the outcome of a put to one requester.
-fn send_outcome(cx: &mut StepContext, requester: PutRequester, outcome: Result<ForwardResult, PutError>) {
-    match requester {
-        PutRequester::Client(request_id, key) => {
-            let response = put_response(cx, &key, outcome);
-            cx.reply(request_id, response);
-        }
-        PutRequester::Peer(node, id) => {
-            let status = if outcome.is_ok() { ReplicaStatus::DoneBuffered } else { ReplicaStatus::Rejected };
-            // The owner's partition state is reported in replies to reads and writes instead.
-            let header = empty_header(status);
-            let message = PeerMessage::ForwardReply(Box::new(ForwardReply {
-                header,
-                timestamp: cx.timestamp(),
-                outcome,
-            }));
-            cx.send(node, id, REPLY_TTL_US, message);
-        }
-    }
-}
-
-fn put_response(cx: &StepContext, key: &Key, outcome: Result<ForwardResult, PutError>) -> Response {
-    Response::Put(outcome.and_then(|done| {
-        let context = done.dot.map(|_| cx.config.signing_keys.sign(key, &done.context)).unwrap_or_default();
-        let object = done.object.map(|object| Object::decode(&object)).transpose();
-        let object = object.map_err(|_| PutError::Disk)?;
-        Ok(PutResult { context, receipt: done.receipt, object, replies: done.replies })
-    }))
 }
 
 /// Restarts a put's quorum with the current owners, discarding earlier acknowledgments.

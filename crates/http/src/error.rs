@@ -238,9 +238,11 @@ fn from_mutation_error(mutation_error: MutationError, code: &str, message: Strin
         MutationError::PreconditionFailed(_) => (StatusCode::PRECONDITION_FAILED, ErrorDetail::default()),
         MutationError::NotFound => (StatusCode::NOT_FOUND, ErrorDetail::default()),
         MutationError::TooLarge { limit } => (StatusCode::PAYLOAD_TOO_LARGE, ErrorDetail::with_limit(limit)),
-        MutationError::ExpiryInPast | MutationError::NotCrdtBucket | MutationError::TooManyCommands => {
-            (StatusCode::BAD_REQUEST, ErrorDetail::default())
-        }
+        MutationError::ExpiryInPast
+        | MutationError::NotCrdtBucket
+        | MutationError::TooManyCommands
+        | MutationError::ScriptTimeout { .. }
+        | MutationError::RepliesTooLarge { .. } => (StatusCode::BAD_REQUEST, ErrorDetail::default()),
         MutationError::ClockSkew => (StatusCode::SERVICE_UNAVAILABLE, ErrorDetail::default()),
         MutationError::HasSiblings(siblings) => {
             (StatusCode::CONFLICT, ErrorDetail { siblings: Some(siblings), ..ErrorDetail::default() })

@@ -47,6 +47,10 @@ pub enum ValueView {
 pub struct Collection(Option<EncodedState>);
 
 impl Collection {
+    pub(crate) const fn new(state: Option<EncodedState>) -> Self {
+        Self(state)
+    }
+
     /// Returns the number of fields or members in O(1) time.
     #[must_use]
     pub fn len(&self) -> usize {

@@ -9,7 +9,7 @@ use gramme_vclock::Actor;
 use crate::crdt_element::{Kind, WriteOrigin};
 use crate::crdt_executor::CommandExecutor;
 use crate::crdt_state::CrdtState;
-use crate::{Content, Expiry, Timestamp, Value};
+use crate::{Content, Expiry, Script, Timestamp, Value};
 
 /// The minimum encoded size of a hash field or set member, excluding its name, in bytes.
 const MIN_ELEMENT_OVERHEAD_BYTES: usize = 15;
@@ -58,14 +58,18 @@ pub enum Command {
     AddMembers(Vec<Bytes>),
     /// Removes members from a set. Replies with the number of members that existed.
     RemoveMembers(Vec<Bytes>),
+    /// Runs a script of the Redis interface. Replies with the script's encoded replies.
+    #[doc(hidden)]
+    Script(Script),
 }
 
-/// The reply to a Redis-style CRDT command: a number or an optional string.
+/// The reply to a Redis-style CRDT command: a number, an optional string or a list of strings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     Number(i64),
     /// A string value, or `None` if the key did not exist.
     String(Option<Bytes>),
+    Strings(Vec<Bytes>),
 }
 
 /// Error returned by a CRDT command that changed nothing because of a wrong data type, a non-integer value or
@@ -96,8 +100,9 @@ gramme_base::enums! {
         RemoveFields(fields) = 8,
         AddMembers(members) = 9,
         RemoveMembers(members) = 10,
+        Script(script) = 11,
     }
-    Reply { Number(number) = 0, String(string) = 1 }
+    Reply { Number(number) = 0, String(string) = 1, Strings(strings) = 2 }
     CommandError { WrongType = 0, NotAnInteger = 1, Overflow = 2 }
 }
 
@@ -141,6 +146,7 @@ impl Command {
             Self::RemoveFields(names) | Self::AddMembers(names) | Self::RemoveMembers(names) => {
                 names.iter().map(|name| name.len() + MIN_ELEMENT_OVERHEAD_BYTES).sum()
             }
+            Self::Script(script) => script.size(),
         }
     }
 
@@ -177,7 +183,10 @@ impl Command {
     /// any type.
     pub(crate) const fn kind(&self) -> Option<Kind> {
         match self {
-            Self::Set { return_previous: false, .. } | Self::Delete | Self::Expire { .. } => None,
+            Self::Set { return_previous: false, .. }
+            | Self::Delete
+            | Self::Expire { .. }
+            | Self::Script(_) => None,
             Self::Set { .. } | Self::GetDel | Self::GetEx(_) | Self::Increment { field: None, .. } => {
                 Some(Kind::String)
             }

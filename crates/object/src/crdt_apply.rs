@@ -1,14 +1,20 @@
 //! The write path for CRDT keys: merges all versions, runs the commands, and replaces the versions with a
 //! single one.
+//!
+//! A write has three stages: [`Object::begin_write`] makes a private copy of the key, [`CrdtWrite::run_all`]
+//! changes the copy, and [`Object::commit`] adds the result as a new version. The second stage needs no access
+//! to the store, so a write with scripts runs it on another thread.
 
+use bytes::Bytes;
 use gramme_base::planted;
+use gramme_vclock::{Actor, Context, Dot};
 
 use crate::crdt_element::WriteOrigin;
 use crate::crdt_executor::CommandExecutor;
 use crate::crdt_state::CrdtState;
 use crate::{
-    Command, ConflictResolution, Mutation, MutationError, MutationResult, NewVersion, Object, Replies,
-    Sibling, TimeBounds, Timestamp, WriteOp, limits, write_id,
+    Command, CommandError, ConflictResolution, Mutation, MutationError, MutationResult, NewVersion, Object,
+    Replies, Reply, Script, Sibling, TimeBounds, Timestamp, ValueView, WriteOp, limits, write_id,
 };
 
 /// The number of writers in a key's state from which a new writer tries to remove the idle ones.
@@ -64,6 +70,118 @@ pub enum CommandOutcome {
     Changed(MutationResult, Replies),
 }
 
+/// A private copy of a CRDT key, on which the commands of one write run at a fixed time.
+///
+/// Cloning takes time proportional to the changes so far, and is the way to undo later ones.
+#[derive(Clone, Debug)]
+pub struct CrdtWrite {
+    executor: CommandExecutor,
+    /// The versions that were merged into the copy.
+    context: Context,
+    random: u64,
+    freshness: Freshness,
+    has_too_many_writers: bool,
+    max_collection_bytes: usize,
+    can_grow: bool,
+}
+
+/// The result of running the commands of a write on a private copy.
+#[derive(Clone, Debug)]
+pub enum CrdtOutcome {
+    /// See [`CommandOutcome::WantsCompleteRead`].
+    WantsCompleteRead,
+    /// The commands did not change the key.
+    Unchanged(Replies),
+    Changed(CrdtVersion, Replies),
+}
+
+/// A new version of a CRDT key that has no dot yet.
+#[derive(Clone, Debug)]
+pub struct CrdtVersion {
+    actor: Actor,
+    context: Context,
+    sibling: Sibling,
+}
+
+impl CrdtWrite {
+    /// Returns the time at which the commands run, in Unix milliseconds.
+    #[must_use]
+    pub const fn now_ms(&self) -> u64 {
+        self.executor.now
+    }
+
+    /// Returns the current value and its expiry time in Unix milliseconds, or `None` if the key is absent.
+    ///
+    /// Takes O(n) time for a hash or set of n elements that has changed or has concurrent versions.
+    #[must_use]
+    pub fn read(&self) -> Option<(ValueView, Option<u64>)> {
+        self.executor.read()
+    }
+
+    /// Runs one command other than a script.
+    ///
+    /// # Errors
+    /// Returns [`CommandError`] if the command does not apply to the current value, which is then unchanged.
+    pub fn run(&mut self, command: &Command) -> Result<Reply, CommandError> {
+        self.can_grow |= command.can_grow();
+        self.executor.run(command)
+    }
+
+    /// Runs all commands of `mutation`, and encodes the result. `interpret` runs a script and returns its
+    /// replies.
+    ///
+    /// # Errors
+    /// Returns [`MutationError`] if the write is rejected or `interpret` fails.
+    pub fn run_all(
+        mut self,
+        mutation: &Mutation,
+        mut interpret: impl FnMut(&Script, &mut Self) -> Result<Vec<Bytes>, MutationError>,
+    ) -> Result<CrdtOutcome, MutationError> {
+        let commands = match &mutation.op {
+            WriteOp::Put(content) => &[Command::set(content.clone(), mutation.expiry)],
+            WriteOp::Delete => &[Command::Delete],
+            WriteOp::Touch => &[Command::expire(mutation.expiry)],
+            WriteOp::Commands(commands) => &commands[..],
+        };
+        let mut replies = Replies::with_capacity(commands.len());
+        for command in commands {
+            replies.push(match command {
+                Command::Script(script) => Ok(Reply::Strings(interpret(script, &mut self)?)),
+                command => self.run(command),
+            });
+        }
+        if mutation.has_expiry_for_commands() && replies.iter().any(Result::is_ok) {
+            let _ = self.run(&Command::expire(mutation.expiry));
+        }
+        let Self { executor, context, max_collection_bytes, .. } = self;
+        if !executor.is_changed {
+            return if mutation.op == WriteOp::Touch {
+                Err(MutationError::NotFound)
+            } else {
+                Ok(CrdtOutcome::Unchanged(replies))
+            };
+        }
+        if self.freshness == Freshness::Quorum && (self.has_too_many_writers || executor.wants_takeover) {
+            return Ok(CrdtOutcome::WantsCompleteRead);
+        }
+        let WriteOrigin { actor, timestamp } = executor.origin;
+        let (content, expires_at_ms) = executor.into_version();
+        let bytes = content.as_ref().map_or(0, |content| content.body().len());
+        // Merges can grow a key beyond the limit, and a restore must be able to write such a key back.
+        let limit = if commands.first() == Some(&Command::Delete) && !mutation.has_scripts() {
+            limits::MAX_VALUE_BYTES.max(max_collection_bytes + 1_024)
+        } else {
+            max_collection_bytes
+        };
+        if bytes > limit && self.can_grow {
+            return Err(MutationError::TooLarge { limit: limit as u64 });
+        }
+        let write_id = write_id(self.random, false);
+        let sibling = Sibling { timestamp, write_id, expires_at_ms, content, origin: None };
+        Ok(CrdtOutcome::Changed(CrdtVersion { actor, context, sibling }, replies))
+    }
+}
+
 impl Object {
     /// Applies a write to a CRDT key by merging its versions and running the write's commands.
     ///
@@ -72,12 +190,27 @@ impl Object {
     /// quorum read.
     ///
     /// # Errors
-    /// Returns [`MutationError`] if the write is rejected. None of the commands takes effect.
+    /// Returns [`MutationError`] if the write is rejected or contains a script. None of the commands takes
+    /// effect.
     pub fn apply_commands(
         &self,
         mutation: &Mutation,
         command_context: CommandContext,
     ) -> Result<CommandOutcome, MutationError> {
+        let write = self.begin_write(mutation, command_context)?;
+        let outcome = write.run_all(mutation, |_, _| Err(MutationError::ScriptTimeout { limit_ms: 0 }))?;
+        Ok(self.commit(outcome, command_context.new_version.dot))
+    }
+
+    /// Checks the preconditions of a write to a CRDT key, and merges the key's versions into a private copy.
+    ///
+    /// # Errors
+    /// Returns [`MutationError`] if a precondition is not met or the expiry time is in the past.
+    pub fn begin_write(
+        &self,
+        mutation: &Mutation,
+        command_context: CommandContext,
+    ) -> Result<CrdtWrite, MutationError> {
         let CommandContext {
             time,
             new_version,
@@ -88,18 +221,13 @@ impl Object {
             ttl,
             max_collection_bytes,
         } = command_context;
-        let commands = match &mutation.op {
-            WriteOp::Put(content) => &[Command::set(content.clone(), mutation.expiry)],
-            WriteOp::Delete => &[Command::Delete],
-            WriteOp::Touch => &[Command::expire(mutation.expiry)],
-            WriteOp::Commands(commands) => &commands[..],
-        };
         self.check_write(mutation, command_context)?;
         let next = self.newest_timestamp().next(0);
         let timestamp =
             if next.exceeds_max_skew(time.now) { new_version.stamp } else { new_version.stamp.max(next) };
         let origin = WriteOrigin { actor: new_version.dot.actor, timestamp };
-        let overwrites = commands.first().is_some_and(Command::overwrites);
+        let overwrites = matches!(mutation.op, WriteOp::Put(_))
+            || mutation.commands().first().is_some_and(Command::overwrites);
         // If no version exists, all older writes were deleted or expired, but another owner may still store
         // them.
         let cleared_at = Timestamp::from_millis(if planted!(CrdtNoClearAfterGc) {
@@ -128,50 +256,51 @@ impl Object {
             && !self.versions().is_empty()
             && !crdt.has_expired(timestamp.millis())
             && mutation.op != WriteOp::Touch;
-        let mut executor = CommandExecutor {
+        let executor = CommandExecutor {
             node,
             ttl,
             may_take_over,
             is_changed,
             ..CommandExecutor::new(crdt, origin, now)
         };
-        let replies: Replies = commands.iter().map(|command| executor.run(command)).collect();
-        if mutation.has_expiry_for_commands() && replies.iter().any(Result::is_ok) {
-            let _ = executor.run(&Command::expire(mutation.expiry));
-        }
-        if !executor.is_changed {
-            return if mutation.op == WriteOp::Touch {
-                Err(MutationError::NotFound)
-            } else {
-                Ok(CommandOutcome::Unchanged(replies))
-            };
-        }
-        if freshness == Freshness::Quorum && (has_too_many_writers || executor.wants_takeover) {
-            return Ok(CommandOutcome::WantsCompleteRead);
-        }
-        let (content, expires_at_ms) = executor.into_version();
-        let bytes = content.as_ref().map_or(0, |content| content.body().len());
-        // Merges can grow a key beyond the limit, and a restore must be able to write such a key back.
-        let limit = if commands.first() == Some(&Command::Delete) {
-            limits::MAX_VALUE_BYTES.max(max_collection_bytes + 1_024)
-        } else {
-            max_collection_bytes
-        };
-        if bytes > limit && commands.iter().any(Command::can_grow) {
-            return Err(MutationError::TooLarge { limit: limit as u64 });
-        }
-        let sibling = Sibling {
-            timestamp,
-            write_id: write_id(new_version.random, false),
-            expires_at_ms,
-            content,
-            origin: None,
-        };
         // The new version supersedes exactly the versions merged into it, regardless of the client's context.
-        let context = self.context().clone();
-        let (state, delta) = self.apply_version(&context, new_version.dot, sibling);
-        debug_assert!(state.siblings().len() == 1 && delta.is_none());
-        Ok(CommandOutcome::Changed(MutationResult { dot: new_version.dot, context, state, delta }, replies))
+        let (context, random) = (self.context().clone(), new_version.random);
+        Ok(CrdtWrite {
+            executor,
+            context,
+            random,
+            freshness,
+            has_too_many_writers,
+            max_collection_bytes,
+            can_grow: false,
+        })
+    }
+
+    /// Returns `true` if `outcome` can be committed with a dot of `actor`, although the key may have changed
+    /// since the write began.
+    ///
+    /// Versions of other actors are no obstacle, because they are merely concurrent. An actor's own versions
+    /// must form a chain. A key that was garbage-collected may have lost a delete that is later than the write.
+    #[must_use]
+    pub fn can_commit(&self, outcome: &CrdtOutcome, actor: Actor, had_versions: bool) -> bool {
+        let CrdtOutcome::Changed(version, _) = outcome else { return true };
+        version.actor == actor
+            && !(had_versions && self.versions().is_empty())
+            && self.versions().dots().all(|dot| dot.actor != actor || version.context.covers(dot))
+    }
+
+    /// Adds the version that a write has produced, if any, under `dot`.
+    #[must_use]
+    pub fn commit(&self, outcome: CrdtOutcome, dot: Dot) -> CommandOutcome {
+        match outcome {
+            CrdtOutcome::WantsCompleteRead => CommandOutcome::WantsCompleteRead,
+            CrdtOutcome::Unchanged(replies) => CommandOutcome::Unchanged(replies),
+            CrdtOutcome::Changed(CrdtVersion { actor, context, sibling }, replies) => {
+                debug_assert_eq!(actor, dot.actor);
+                let (state, delta) = self.apply_version(&context, dot, sibling);
+                CommandOutcome::Changed(MutationResult { dot, context, state, delta }, replies)
+            }
+        }
     }
 
     /// Checks the preconditions and the expiry time of a write to a CRDT key before its

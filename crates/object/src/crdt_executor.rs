@@ -18,13 +18,14 @@ use gramme_vclock::Actor;
 
 use crate::crdt_element::{self, Count, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
 use crate::crdt_state::CrdtState;
-use crate::{Command, CommandError, Content, Expiry, Reply};
+use crate::{Collection, Command, CommandError, Content, Expiry, Reply, ValueView};
 
 /// How long a CRDT counter that was read and deleted in one command keeps its per-node counts, in
 /// milliseconds. An isolated node may still increment its own.
 const DRAINED_COUNTER_TTL_MS: u64 = 7 * 86_400_000;
 
 /// Applies the commands of one write to a key's CRDT state.
+#[derive(Clone, Debug)]
 pub(crate) struct CommandExecutor {
     pub(crate) state: CrdtState,
     pub(crate) origin: WriteOrigin,
@@ -102,6 +103,8 @@ impl CommandExecutor {
             Command::RemoveFields(names) | Command::RemoveMembers(names) => {
                 kind.map(|kind| count_true(names, |name| self.replace(kind, name, None)))
             }
+            // `CrdtWrite::run_all` passes scripts to an interpreter.
+            Command::Script(_) => return Err(CommandError::WrongType),
         };
         let creates_key = !exists && (command.can_grow() || matches!(command, Command::Increment { .. }));
         if creates_key && self.ttl > 0 {
@@ -116,8 +119,25 @@ impl CommandExecutor {
 
     /// Returns the content and expiry time of the version that the commands have produced.
     pub(crate) fn into_version(self) -> (Option<Content>, Option<u64>) {
-        let WriteOrigin { timestamp, actor } = self.origin;
-        self.state.into_version(Writer { actor, node: self.node, observed: timestamp })
+        let writer = self.writer();
+        self.state.into_version(writer)
+    }
+
+    /// Returns the current value and its expiry time, or `None` if the key is absent.
+    pub(crate) fn read(&self) -> Option<(ValueView, Option<u64>)> {
+        let mut state = self.state.clone();
+        state.expire(self.origin.timestamp.millis());
+        let expires_at = Some(state.deadline()).filter(|deadline| *deadline != NEVER);
+        let value = match state.kind()? {
+            Kind::String => ValueView::String(state.string()?),
+            Kind::Hash => ValueView::Hash(Collection::new(state.into_encoded(self.writer()))),
+            Kind::Set => ValueView::Set(Collection::new(state.into_encoded(self.writer()))),
+        };
+        Some((value, expires_at))
+    }
+
+    const fn writer(&self) -> Writer {
+        Writer { actor: self.origin.actor, node: self.node, observed: self.origin.timestamp }
     }
 
     fn resolve_expiry(&self, expiry: Expiry) -> u64 {

@@ -482,6 +482,16 @@ impl CrdtState {
         (Some(self.encode()), self.fully_expires_at())
     }
 
+    /// Returns the encoded entries, including the changes that `writer` has made. Takes O(1) time if there
+    /// is one unchanged version, and otherwise O(n) for n entries.
+    pub(crate) fn into_encoded(mut self, writer: Writer) -> Option<EncodedState> {
+        if self.has_entries_of_one_version() {
+            return self.versions.pop();
+        }
+        self.observe(writer);
+        EncodedState::from_content(&self.encode())
+    }
+
     /// Encodes the merged state. Takes O(n) time for n entries.
     pub(crate) fn encode(&self) -> Content {
         let capacity = self.versions.iter().map(EncodedState::size).max().unwrap_or_default();

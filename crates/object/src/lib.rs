@@ -19,6 +19,7 @@ pub mod limits;
 mod mutation;
 mod object;
 mod precondition;
+mod script;
 mod sibling;
 mod stored;
 mod timestamp;
@@ -26,7 +27,7 @@ mod timestamp;
 pub use codec::{DecodeError, FORMAT_VERSION};
 pub use collection::{Collection, Value, ValueView};
 pub use command::{Command, CommandError, Replies, Reply, parse_integer};
-pub use crdt_apply::{CommandContext, CommandOutcome, Freshness};
+pub use crdt_apply::{CommandContext, CommandOutcome, CrdtOutcome, CrdtVersion, CrdtWrite, Freshness};
 pub use expiry::Expiry;
 pub use key::{DEFAULT_TYPE, GROUPED_TYPE, Key, KeyError, REDIS_TYPE};
 pub use mutation::{
@@ -35,6 +36,7 @@ pub use mutation::{
 };
 pub use object::{Object, clock_bytes};
 pub use precondition::{ETag, Precondition, PreconditionFailed, object_etag, version_etag};
+pub use script::{Program, Script};
 pub use sibling::{Content, ContentError, Sibling, write_id};
 pub use stored::StoredObject;
 pub use timestamp::Timestamp;

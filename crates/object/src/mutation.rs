@@ -113,7 +113,7 @@ impl Mutation {
     pub fn depends_on_value(&self) -> bool {
         match &self.op {
             WriteOp::Commands(commands) => {
-                self.condition.applies_to_write() || !commands.first().is_some_and(Command::overwrites)
+                self.condition.applies_to_write() || !commands.iter().all(Command::overwrites)
             }
             WriteOp::Touch => true,
             WriteOp::Delete => self.context.is_none() || self.condition.applies_to_write(),
@@ -127,6 +127,18 @@ impl Mutation {
     pub fn is_additive(&self) -> bool {
         matches!(&self.op, WriteOp::Commands(commands) if commands.iter().all(Command::is_additive))
             && self.is_unconditional()
+    }
+
+    /// Returns `true` if the write contains a script, which only an interpreter can run.
+    #[must_use]
+    pub fn has_scripts(&self) -> bool {
+        self.commands().iter().any(|command| matches!(command, Command::Script(_)))
+    }
+
+    /// Returns the CRDT commands of the write, or an empty slice if it is a put, delete or touch.
+    #[must_use]
+    pub fn commands(&self) -> &[Command] {
+        if let WriteOp::Commands(commands) = &self.op { commands } else { &[] }
     }
 
     /// Returns `true` if the write has no precondition, and sets no expiry after its CRDT commands.
@@ -250,6 +262,12 @@ pub enum MutationError {
          Remove elements or split it across several keys"
     )]
     TooLarge { limit: u64 },
+    /// The scripts in the write exceeded their time limit.
+    #[error("the script was stopped after {limit_ms} ms of CPU time; nothing was changed")]
+    ScriptTimeout { limit_ms: u32 },
+    /// The replies of the scripts in the write exceeded their size limit.
+    #[error("the replies of the script or transaction exceed {limit} bytes; nothing was changed")]
+    RepliesTooLarge { limit: u64 },
 }
 
 gramme_base::enums! {
@@ -264,6 +282,8 @@ gramme_base::enums! {
         NotCrdtBucket = 7,
         TooManyCommands = 8,
         TooLarge { limit } = 9,
+        ScriptTimeout { limit_ms } = 10,
+        RepliesTooLarge { limit } = 11,
     }
 }
 

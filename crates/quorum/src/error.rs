@@ -447,8 +447,10 @@ impl PutError {
                     "too-many-siblings"
                 }
                 MutationError::ClockSkew => "clock-skew",
-                MutationError::NotCrdtBucket | MutationError::TooManyCommands => "bad-operation",
-                MutationError::TooLarge { .. } => "value-too-large",
+                MutationError::NotCrdtBucket
+                | MutationError::TooManyCommands
+                | MutationError::ScriptTimeout { .. } => "bad-operation",
+                MutationError::TooLarge { .. } | MutationError::RepliesTooLarge { .. } => "value-too-large",
             },
             Self::ReadQuorumNotMet(_) => "unavailable",
             Self::ValueTooLarge { .. } => "value-too-large",

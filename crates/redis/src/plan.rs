@@ -144,6 +144,9 @@ pub(crate) fn passthrough(reply: Result<gramme_object::Reply, CommandError>) -> 
     reply.map_or_else(from_command_error, |reply| match reply {
         gramme_object::Reply::Number(number) => Reply::Integer(number),
         gramme_object::Reply::String(string) => string.into(),
+        gramme_object::Reply::Strings(strings) => {
+            Reply::Array(strings.into_iter().map(Reply::BulkString).collect())
+        }
     })
 }
 

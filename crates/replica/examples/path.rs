@@ -172,7 +172,11 @@ impl Cluster {
                         Input::Committed { written: sequence, synced: sequence, log: sequence.0 },
                     ));
                 }
-                Effect::Scan { .. } | Effect::SetTimer(_) | Effect::Addresses { .. } | Effect::Users(_) => {}
+                Effect::Scan { .. }
+                | Effect::RunScripts(_)
+                | Effect::SetTimer(_)
+                | Effect::Addresses { .. }
+                | Effect::Users(_) => {}
                 Effect::ForwardToShard { .. } => panic!("there is only one shard"),
                 Effect::Fatal(why) => panic!("{why}"),
                 Effect::Corruption(_) | Effect::Removed { .. } | Effect::SplitBrain => {

@@ -228,6 +228,7 @@ impl GlobalStep<'_> {
             | Input::Loaded { .. }
             | Input::Scanned { .. }
             | Input::Committed { .. }
+            | Input::ScriptsFinished(_)
             | Input::CommitFailed
             | Input::Timer => debug_assert!(false, "shard input reached a global step"),
         }

@@ -90,6 +90,10 @@ impl Shard {
             }
             Input::Loaded { load, result } => self.store.on_loaded(cx, load, result),
             Input::Scanned { scan, result } => self.store.on_scanned(cx, scan, result),
+            Input::ScriptsFinished(result) => {
+                let local = &mut ShardContext { cx, cluster, store: &mut self.store };
+                self.coordinator.on_scripts_finished(local, *result);
+            }
             Input::Committed { written, synced, log } => {
                 cluster.rollback_detector.on_synced(log);
                 self.store.on_committed(cx, written, synced);

@@ -7,6 +7,8 @@ use std::hash::Hash;
 use bytes::Bytes;
 use gramme_api::Users;
 use gramme_merkle::{Digest, Leaf};
+use gramme_object::{CrdtOutcome, CrdtWrite, Key, Mutation};
+use gramme_quorum::PutError;
 use gramme_ring::change::LayoutDelta;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_wire::PeerMessage;
@@ -74,6 +76,8 @@ pub enum Input {
         /// reported as an empty page.
         result: Result<ScanPage, LoadFailed>,
     },
+    /// The scripts that were passed to [`Effect::RunScripts`] have finished, failed or been skipped.
+    ScriptsFinished(Box<ScriptResult>),
     /// A notification from the disk that all write batches up to the given sequence numbers have been written
     /// or synced, respectively.
     Committed {
@@ -115,6 +119,27 @@ pub enum ShardEvent {
     /// Paxos has reached consensus on the given change, which turns the current cluster layout into the next
     /// one.
     Decided(LayoutDelta),
+}
+
+/// A write that contains scripts, with the private copy of the key on which they run.
+#[derive(Clone, Debug)]
+pub struct ScriptJob {
+    pub put: RequestId,
+    pub key: Key,
+    /// The time after which the result is no longer needed, in microseconds from now.
+    pub ttl_us: u64,
+    pub mutation: Mutation,
+    /// The copy on which the driver calls [`CrdtWrite::run_all`].
+    pub write: CrdtWrite,
+}
+
+/// The result of a [`ScriptJob`].
+#[derive(Clone, Debug)]
+pub struct ScriptResult {
+    pub put: RequestId,
+    pub key: Key,
+    /// The changed copy, or [`PutError::Overloaded`] if the job could not run in time.
+    pub outcome: Result<CrdtOutcome, PutError>,
 }
 
 /// Error returned if a row or page could not be read from storage.
@@ -179,6 +204,9 @@ pub enum Effect {
         after: Option<HashedKey>,
         limit: usize,
     },
+    /// Run scripts outside the state machine. Other puts of the key wait for [`Input::ScriptsFinished`], which
+    /// must always follow.
+    RunScripts(Box<ScriptJob>),
     /// Commit a batch of changes atomically. Each shard numbers its batches consecutively from 1.
     Commit {
         /// The shard that numbered the batch and must be notified when it is durable.

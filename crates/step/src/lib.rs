@@ -16,8 +16,8 @@ pub use commit_tracker::CommitTracker;
 pub use config::{Config, Limits};
 pub use ids::{BatchSeq, Instant, RequestId};
 pub use io::{
-    BatchOp, ClientRequestId, Effect, Input, LoadFailed, Now, ScanPage, ScanRange, ShardEvent,
-    StoredPartition, StoredState,
+    BatchOp, ClientRequestId, Effect, Input, LoadFailed, Now, ScanPage, ScanRange, ScriptJob, ScriptResult,
+    ShardEvent, StoredPartition, StoredState,
 };
 pub use meta::{MetaRecords, RecordKind, check_golden};
 pub use ops::{

@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use gramme_base::planted;
 use gramme_gossip::MemberState;
-use gramme_object::{CommandContext, CommandOutcome, Freshness, Mutation, MutationError, NewVersion, Object};
+use gramme_object::{
+    CommandContext, CommandOutcome, CrdtOutcome, CrdtWrite, Freshness, Mutation, MutationError, NewVersion,
+    Object,
+};
 use gramme_quorum::{GetFsm, PutError};
 use gramme_ring::PartitionId;
 use gramme_shard::ShardContext;
@@ -24,6 +27,16 @@ impl CurrentValue {
     pub(crate) fn new(object: Object, get: &GetFsm) -> Self {
         Self { object, agreeing_owners: if get.replicas_agree() { get.owners_responded() } else { 0 } }
     }
+}
+
+/// The result of applying a put's mutation.
+#[allow(clippy::large_enum_variant, reason = "the large variant is the common case")]
+pub(super) enum Applied {
+    Done(CommandOutcome),
+    /// The mutation has scripts, which must run on this private copy.
+    NeedsInterpreter(Box<CrdtWrite>),
+    /// The result of the scripts cannot be committed, because of what happened to the key while they ran.
+    Outdated,
 }
 
 /// Returns `true` if a small CRDT command would replicate a much larger value.
@@ -59,15 +72,17 @@ pub(super) fn can_read_completely(local: &ShardContext<'_>, partition: Partition
 pub(super) fn apply_mutation(
     local: &mut ShardContext<'_>,
     put: &mut PendingPut,
-) -> Result<CommandOutcome, PutError> {
+) -> Result<Applied, PutError> {
     let ShardContext { cx, cluster, store } = local;
     let stored = store.cached(&put.hashed_key).map(|cached| Arc::clone(&cached.object));
     let (Some(stored), Some(mutation)) = (stored, put.mutation.take()) else {
         debug_assert!(false, "put was applied twice, or its key is not loaded");
         return Err(PutError::Disk);
     };
+    let script_outcome = put.script_outcome.take();
     // The sender may have given up on a late put, and its client may have written the key again.
-    let is_late = put.options.start_by_ms.is_some_and(|limit| limit <= cx.now.wall_clock_us / 1_000);
+    let is_late = put.options.start_by_ms.is_some_and(|limit| limit <= cx.now.wall_clock_us / 1_000)
+        && !matches!(script_outcome.as_deref(), Some(CrdtOutcome::Unchanged(_)));
     if is_late && !planted!(StartLateForward) || cx.commits.is_over_hard_limit(&cx.limits) {
         return Err(PutError::Overloaded);
     }
@@ -97,7 +112,16 @@ pub(super) fn apply_mutation(
         random: cx.random(),
     };
     let is_low_on_space = !cx.has_disk_space_for(SpaceUse::Adds);
-    let (outcome, mutation) = if put.hashed_key.key.is_crdt() {
+    let (outcome, mutation) = if let Some(outcome) = script_outcome {
+        let can_commit =
+            stored.can_commit(&outcome, new_version.dot.actor, put.had_versions) || planted!(NoScriptLock);
+        let applied = if can_commit {
+            Applied::Done(object.commit(*outcome, new_version.dot))
+        } else {
+            Applied::Outdated
+        };
+        (Ok(applied), Some(mutation))
+    } else if put.hashed_key.key.is_crdt() {
         let stable_before_ms =
             || cluster.stable_before(local_id, partition).min(store.stable_before(partition));
         let w = put.options.w.resolve(cluster.map.replication_factor(), put.properties.w);
@@ -111,14 +135,21 @@ pub(super) fn apply_mutation(
             ttl: policy.ttl,
             max_collection_bytes: cx.limits.collection_bytes,
         };
-        (object.apply_commands(&mutation, command_context), Some(mutation))
+        put.had_versions = !stored.versions().is_empty();
+        let applied = match mutation.has_scripts() {
+            true => {
+                object.begin_write(&mutation, command_context).map(Box::new).map(Applied::NeedsInterpreter)
+            }
+            false => object.apply_commands(&mutation, command_context).map(Applied::Done),
+        };
+        (applied, Some(mutation))
     } else {
         let copy = is_low_on_space.then(|| mutation.clone());
         let result = object.apply(mutation, policy, time, || new_version);
-        (result.map(|result| CommandOutcome::Changed(result, Vec::new())), copy)
+        (result.map(|result| Applied::Done(CommandOutcome::Changed(result, Vec::new()))), copy)
     };
     let outcome = match outcome {
-        Ok(CommandOutcome::Changed(result, _))
+        Ok(Applied::Done(CommandOutcome::Changed(result, _)))
             if is_low_on_space && !cx.has_disk_space_for(SpaceUse::of(&stored, &result.state)) =>
         {
             Err(PutError::DiskFull)
@@ -127,7 +158,7 @@ pub(super) fn apply_mutation(
         Err(MutationError::ClockSkew) => Err(PutError::ClockSkew),
         outcome => outcome.map_err(PutError::from),
     };
-    if matches!(outcome, Ok(CommandOutcome::Changed(..))) {
+    if matches!(outcome, Ok(Applied::Done(CommandOutcome::Changed(..)))) {
         put.current = None;
     } else {
         store.release_dot(partition);

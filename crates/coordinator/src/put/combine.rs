@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use gramme_api::HashedKey;
-use gramme_object::{Command, Key, Mutation, WriteOp};
+use gramme_object::{Key, Mutation, WriteOp};
 use gramme_quorum::{GetOptions, PutError, PutOptions};
 use gramme_shard::ShardContext;
 use gramme_step::{Instant, RequestId, StepContext, Timer};
@@ -26,6 +26,8 @@ use crate::memory::MemoryPermit;
 
 /// The maximum number of puts in a batch.
 const MAX_BATCH_PUTS: usize = 64;
+/// The number of commands beyond which a batch accepts no more puts. One command can copy a whole string.
+const MAX_BATCH_COMMANDS: usize = 1_024;
 /// The total size of commands, in bytes, beyond which a batch accepts no more puts.
 const MAX_BATCH_BYTES: usize = 256 << 10;
 /// The size of a written value, in bytes, from which the next batch is delayed.
@@ -106,13 +108,15 @@ impl PutQueues {
     /// Removes the puts of a key's next batch from its queue.
     fn take_batch(&mut self, cx: &mut StepContext, key: &Key) -> Vec<WaitingPut> {
         let Some(queue) = self.queues.get_mut(key) else { return Vec::new() };
-        let (mut puts, mut bytes, mut sessions) = (Vec::<WaitingPut>::new(), 0, 0);
+        let (mut puts, mut bytes, mut commands, mut sessions) = (Vec::<WaitingPut>::new(), 0, 0, 0);
         while let Some(&id) = queue.ids.front() {
             if let Some(next) = self.waiting.get(&id) {
                 bytes += next.put.mutation.size();
+                commands += next.put.mutation.commands().len();
                 sessions += next.put.read_options.session.len();
                 let fits = puts.len() < MAX_BATCH_PUTS
                     && bytes <= MAX_BATCH_BYTES
+                    && commands <= MAX_BATCH_COMMANDS
                     && sessions <= MAX_SESSION_CONTEXTS;
                 if puts.first().is_some_and(|first| !fits || !first.can_share_batch(next, cx.now.monotonic)) {
                     break;
@@ -173,7 +177,7 @@ impl Coordinator {
         let (put_id, started_at) = (first.put_id, local.cx.now.monotonic);
         let mut put = Put { mutation: Mutation::new(WriteOp::Commands(Vec::new())), ..first.put.clone() };
         put.mutation.op =
-            WriteOp::Commands(puts.iter().flat_map(|each| commands(&each.put)).cloned().collect());
+            WriteOp::Commands(puts.iter().flat_map(|each| each.put.mutation.commands()).cloned().collect());
         put.read_options.session =
             puts.iter().flat_map(|each| &each.put.read_options.session).cloned().collect();
         put.read_options.session.dedup();
@@ -213,7 +217,7 @@ impl Coordinator {
             Ok(mut result) => {
                 let mut replies = std::mem::take(&mut result.replies).into_iter();
                 for WaitingPut { put_id, put, .. } in puts {
-                    let replies = replies.by_ref().take(commands(&put).len()).collect();
+                    let replies = replies.by_ref().take(put.mutation.commands().len()).collect();
                     self.complete(cx, put_id, Ok(ForwardResult { replies, ..result.clone() }));
                 }
             }
@@ -251,15 +255,10 @@ fn may_concern_one_put(error: &PutError, puts: &[WaitingPut], now_ms: u64) -> bo
     }
 }
 
-fn commands(put: &Put) -> &[Command] {
-    if let WriteOp::Commands(commands) = &put.mutation.op { commands } else { &[] }
-}
-
 /// Returns `true` if the put consists only of commands that read the key and can follow those of other puts.
 fn is_combinable(put: &Put) -> bool {
-    // A write that starts with a delete may restore a key, and has a higher size limit.
     put.key.is_crdt()
-        && commands(put).first().is_some_and(|first| *first != Command::Delete)
+        && !put.mutation.commands().is_empty()
         && put.mutation.depends_on_value()
         && put.mutation.is_unconditional()
         && !put.options.return_body

@@ -44,6 +44,7 @@ impl StepLabel {
             Input::PeerUp(_) | Input::PeerSuspect(_) | Input::PeerDown(_) => ("peer", ""),
             Input::Loaded { .. } => ("loaded", ""),
             Input::Scanned { .. } => ("scanned", ""),
+            Input::ScriptsFinished(_) => ("scripts-finished", ""),
             Input::Committed { .. } | Input::CommitFailed => ("committed", ""),
             Input::DiskPressure(_) | Input::HostStatus(_) => ("host status", ""),
             Input::Timer => ("timer", ""),

@@ -1,0 +1,54 @@
+//! Runs the scripts of a put outside the state machine.
+//!
+//! A script can take much longer than a step may. The driver therefore runs it on another thread, on a private
+//! copy of the key. The key is locked in the meantime: this node's other puts of the key wait, and then see the
+//! script's result. Writes from other nodes are not delayed. They become concurrent with the script's write,
+//! which has the timestamp of the moment at which the copy was made.
+
+use std::collections::BTreeMap;
+
+use gramme_base::planted;
+use gramme_object::{CrdtWrite, Key};
+use gramme_shard::ShardContext;
+use gramme_step::{Effect, RequestId, ScriptJob, ScriptResult, StepContext};
+
+use super::PutEvent;
+use crate::Coordinator;
+
+/// The keys on which scripts are running, each with the puts that wait for them.
+#[derive(Debug, Default)]
+pub(crate) struct ScriptLocks(BTreeMap<Key, Vec<RequestId>>);
+
+impl ScriptLocks {
+    pub(super) fn is_locked(&self, key: &Key) -> bool {
+        self.0.contains_key(key)
+    }
+
+    /// Makes put `id` wait and returns `true` if scripts are running on `key`.
+    pub(super) fn wait_if_locked(&mut self, key: &Key, id: RequestId) -> bool {
+        self.0.get_mut(key).filter(|_| !planted!(NoScriptLock)).map(|waiting| waiting.push(id)).is_some()
+    }
+}
+
+impl Coordinator {
+    /// Locks a put's key, and asks the driver to run the put's commands on `write`.
+    pub(super) fn run_scripts(&mut self, cx: &mut StepContext, id: RequestId, write: CrdtWrite) {
+        let Some(put) = self.puts.get(&id) else { return };
+        let Some(mutation) = put.mutation.clone() else { return };
+        let (key, ttl_us) = (put.hashed_key.key.clone(), put.deadline.since(cx.now.monotonic));
+        self.script_locks.0.insert(key.clone(), Vec::new());
+        cx.stats.script_batches += 1;
+        cx.out.push(Effect::RunScripts(Box::new(ScriptJob { put: id, key, ttl_us, mutation, write })));
+    }
+
+    /// Continues a put whose scripts have finished, and then the puts that were waiting for its key.
+    pub fn on_scripts_finished(&mut self, local: &mut ShardContext<'_>, result: ScriptResult) {
+        let waiting = self.script_locks.0.remove(&result.key).unwrap_or_default();
+        self.on_put(local, result.put, PutEvent::ScriptsFinished(result.outcome));
+        for id in waiting {
+            if let Some(put) = self.puts.get(&id) {
+                local.store.load_for_put(local.cx, &put.hashed_key, id);
+            }
+        }
+    }
+}

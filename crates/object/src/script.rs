@@ -1,0 +1,40 @@
+//! Scripts, which are programs that read and write one CRDT key.
+//!
+//! This crate only transports a script. The key's coordinator hands it to an interpreter, together with a
+//! private copy of the key ([`CrdtWrite`](crate::CrdtWrite)). Only the resulting state is replicated, so a
+//! script need not be deterministic.
+
+use bytes::Bytes;
+
+/// A Lua script or a Redis transaction that runs atomically on one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Script {
+    pub program: Program,
+    /// Whether the replies are encoded in RESP3 instead of RESP2.
+    pub is_resp3: bool,
+}
+
+/// The code of a [`Script`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Program {
+    /// Lua source code with the values of `KEYS` and `ARGV`. Has one reply.
+    Lua { source: Bytes, keys: Vec<Bytes>, arguments: Vec<Bytes> },
+    /// Redis commands, each with its arguments. Has one reply per command.
+    Transaction(Vec<Vec<Bytes>>),
+}
+
+gramme_base::structs! { Script { program: Program, is_resp3: bool } }
+gramme_base::enums! { Program { Lua { source, keys, arguments } = 0, Transaction(commands) = 1 } }
+
+impl Script {
+    /// Returns the size of the code and its arguments in memory, in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        let size =
+            |words: &Vec<Bytes>| words.iter().map(|word| word.len() + size_of::<Bytes>()).sum::<usize>();
+        match &self.program {
+            Program::Lua { source, keys, arguments } => source.len() + size(keys) + size(arguments),
+            Program::Transaction(commands) => commands.iter().map(size).sum(),
+        }
+    }
+}
