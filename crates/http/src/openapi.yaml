@@ -535,6 +535,7 @@ components:
             sloppy: { type: boolean }
             ttl: { type: integer, minimum: 0, description: "The default time to live of new values in seconds, or 0 for no expiry" }
             read_only: { type: boolean }
+            coordinator: { type: string, enum: [cluster, zone, any] }
     Status:
       type: object
       required: [healthy, ready, checks, cluster, n, r, w, partitions, layout_version, nodes, unassigned_nodes]

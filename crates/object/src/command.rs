@@ -58,6 +58,26 @@ pub enum Command {
     AddMembers(Vec<Bytes>),
     /// Removes members from a set. Replies with the number of members that existed.
     RemoveMembers(Vec<Bytes>),
+    /// Replaces the key's string if it equals `expected`. Replies like [`Command::Set`].
+    SetIfEqual {
+        expected: Bytes,
+        content: Content,
+        /// The new expiry, or `None` to keep the current deadline.
+        expiry: Option<Expiry>,
+        /// Whether the command replies with the string that the key held before.
+        return_previous: bool,
+    },
+    /// Deletes the key if it holds this string. Replies with 1 if it did.
+    DeleteIfEqual(Bytes),
+    /// Appends to a string. Replies with the new length. Of concurrent appends, only the latest is kept.
+    Append(Bytes),
+    /// Overwrites part of a string, which is padded with zero bytes up to `offset`. Replies with the new length.
+    SetRange { offset: u64, bytes: Bytes },
+    /// Adds a decimal number to a string or a hash field. Replies with the new value as a string. Of concurrent
+    /// increments, only the latest is kept.
+    IncrementFloat { field: Option<Bytes>, by: Bytes },
+    /// Removes up to `count` members of a set, chosen by the random number `seed`. Replies with the members.
+    PopMembers { count: u64, seed: u64 },
     /// Runs a script of the Redis interface. Replies with the script's encoded replies.
     #[doc(hidden)]
     Script(Script),
@@ -72,8 +92,8 @@ pub enum Reply {
     Strings(Vec<Bytes>),
 }
 
-/// Error returned by a CRDT command that changed nothing because of a wrong data type, a non-integer value or
-/// an overflow. Other commands in the same write still run.
+/// Error returned by a CRDT command that changed nothing because it does not apply to the key's value.
+/// Other commands in the same write still run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     #[error("the key holds a different data type; delete it first")]
@@ -82,6 +102,12 @@ pub enum CommandError {
     NotAnInteger,
     #[error("the increment would overflow a 64-bit integer; nothing was added")]
     Overflow,
+    #[error("the value or the increment is not a number; nothing was added")]
+    NotAFloat,
+    #[error("the sum is not a finite number; nothing was added")]
+    NotFinite,
+    #[error("the string would exceed the size limit (max_value_bytes); nothing was changed")]
+    TooLarge,
 }
 
 /// The replies to the commands of one write, in command order.
@@ -101,9 +127,15 @@ gramme_base::enums! {
         AddMembers(members) = 9,
         RemoveMembers(members) = 10,
         Script(script) = 11,
+        SetIfEqual { expected, content, expiry, return_previous } = 12,
+        DeleteIfEqual(expected) = 13,
+        Append(bytes) = 14,
+        SetRange { offset, bytes } = 15,
+        IncrementFloat { field, by } = 16,
+        PopMembers { count, seed } = 17,
     }
     Reply { Number(number) = 0, String(string) = 1, Strings(strings) = 2 }
-    CommandError { WrongType = 0, NotAnInteger = 1, Overflow = 2 }
+    CommandError { WrongType = 0, NotAnInteger = 1, Overflow = 2, NotAFloat = 3, NotFinite = 4, TooLarge = 5 }
 }
 
 impl Command {
@@ -136,7 +168,10 @@ impl Command {
     pub fn size(&self) -> usize {
         match self {
             Self::Set { content, .. } => content.body().len(),
-            Self::Delete | Self::GetDel | Self::Expire { .. } | Self::GetEx(_) => 0,
+            Self::Delete | Self::GetDel | Self::Expire { .. } | Self::GetEx(_) | Self::PopMembers { .. } => 0,
+            Self::SetIfEqual { expected, content, .. } => expected.len() + content.body().len(),
+            Self::DeleteIfEqual(bytes) | Self::Append(bytes) | Self::SetRange { bytes, .. } => bytes.len(),
+            Self::IncrementFloat { field, by } => field.as_ref().map_or(0, Bytes::len) + by.len(),
             Self::Increment { field, .. } => field.as_ref().map_or(0, Bytes::len),
             Self::SetFields(fields) => fields
                 .iter()
@@ -150,10 +185,17 @@ impl Command {
         }
     }
 
-    /// Returns `true` if the command replies with a string, which may be large.
+    /// Returns `true` if the command replies with data from the key, which may be large.
     #[must_use]
     pub const fn returns_string(&self) -> bool {
-        matches!(self, Self::Set { return_previous: true, .. } | Self::GetDel | Self::GetEx(_))
+        matches!(
+            self,
+            Self::Set { return_previous: true, .. }
+                | Self::SetIfEqual { return_previous: true, .. }
+                | Self::GetDel
+                | Self::GetEx(_)
+                | Self::PopMembers { .. }
+        )
     }
 
     /// Returns `true` if the command replaces the key, and neither its effect nor its reply depends on the
@@ -176,6 +218,7 @@ impl Command {
                 | Self::SetFieldIfAbsent(..)
                 | Self::AddMembers(_)
                 | Self::Increment { field: Some(_), .. }
+                | Self::IncrementFloat { field: Some(_), .. }
         )
     }
 
@@ -187,14 +230,21 @@ impl Command {
             | Self::Delete
             | Self::Expire { .. }
             | Self::Script(_) => None,
-            Self::Set { .. } | Self::GetDel | Self::GetEx(_) | Self::Increment { field: None, .. } => {
-                Some(Kind::String)
-            }
+            Self::Set { .. }
+            | Self::GetDel
+            | Self::GetEx(_)
+            | Self::Increment { field: None, .. }
+            | Self::SetIfEqual { .. }
+            | Self::DeleteIfEqual(_)
+            | Self::Append(_)
+            | Self::SetRange { .. }
+            | Self::IncrementFloat { field: None, .. } => Some(Kind::String),
             Self::Increment { .. }
+            | Self::IncrementFloat { .. }
             | Self::SetFields(_)
             | Self::SetFieldIfAbsent(..)
             | Self::RemoveFields(_) => Some(Kind::Hash),
-            Self::AddMembers(_) | Self::RemoveMembers(_) => Some(Kind::Set),
+            Self::AddMembers(_) | Self::RemoveMembers(_) | Self::PopMembers { .. } => Some(Kind::Set),
         }
     }
 }

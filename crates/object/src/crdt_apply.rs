@@ -38,7 +38,7 @@ pub struct CommandContext {
     pub stable_before_ms: u64,
     /// The bucket's default TTL for new keys, in seconds. 0 means no expiry.
     pub ttl: u32,
-    /// The maximum size of a hash or set, in bytes.
+    /// The maximum size of a hash, a set, or a string that a command extends, in bytes.
     pub max_collection_bytes: usize,
 }
 
@@ -261,6 +261,7 @@ impl Object {
             ttl,
             may_take_over,
             is_changed,
+            max_string_bytes: max_collection_bytes,
             ..CommandExecutor::new(crdt, origin, now)
         };
         // The new version supersedes exactly the versions merged into it, regardless of the client's context.

@@ -18,7 +18,7 @@ use gramme_vclock::Actor;
 
 use crate::crdt_element::{self, Count, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
 use crate::crdt_state::CrdtState;
-use crate::{Collection, Command, CommandError, Content, Expiry, Reply, ValueView};
+use crate::{Collection, Command, CommandError, Content, Expiry, Float, Reply, ValueView, limits};
 
 /// How long a CRDT counter that was read and deleted in one command keeps its per-node counts, in
 /// milliseconds. An isolated node may still increment its own.
@@ -40,12 +40,24 @@ pub(crate) struct CommandExecutor {
     /// Whether a command found counts of this node's earlier actors, and could not take them over.
     pub(crate) wants_takeover: bool,
     pub(crate) is_changed: bool,
+    /// The size to which a command may grow a string, in bytes.
+    pub(crate) max_string_bytes: usize,
 }
 
 impl CommandExecutor {
     pub(crate) const fn new(state: CrdtState, origin: WriteOrigin, now: u64) -> Self {
         let (may_take_over, wants_takeover, is_changed) = (false, false, false);
-        Self { state, origin, node: 0, ttl: 0, now, may_take_over, wants_takeover, is_changed }
+        Self {
+            state,
+            origin,
+            node: 0,
+            ttl: 0,
+            now,
+            may_take_over,
+            wants_takeover,
+            is_changed,
+            max_string_bytes: limits::MAX_VALUE_BYTES,
+        }
     }
 
     /// Applies one command. Takes O(log n) time per field or member that it names, if the key has n.
@@ -58,7 +70,8 @@ impl CommandExecutor {
             return Err(CommandError::WrongType);
         }
         let (exists, deadline) = (kind.is_some(), kind.map_or(NEVER, |_| self.state.deadline()));
-        let previous = command.returns_string().then(|| self.state.string().map(|content| content.body()));
+        // The reply, unless it is `number`. A command whose `number` is `None` has changed nothing.
+        let mut reply = command.returns_string().then(|| Reply::String(self.string()));
         let number = match command {
             Command::Set { if_exists: Some(wanted), .. } if *wanted != exists => None,
             Command::Set { content, expiry, return_previous, .. } => {
@@ -103,6 +116,35 @@ impl CommandExecutor {
             Command::RemoveFields(names) | Command::RemoveMembers(names) => {
                 kind.map(|kind| count_true(names, |name| self.replace(kind, name, None)))
             }
+            Command::SetIfEqual { expected, .. } | Command::DeleteIfEqual(expected)
+                if self.string().as_ref() != Some(expected) =>
+            {
+                None
+            }
+            Command::SetIfEqual { content, expiry, .. } => {
+                self.set(content, expiry.map_or(deadline, |expiry| self.resolve_expiry(expiry)));
+                Some(1)
+            }
+            Command::DeleteIfEqual(_) => {
+                self.delete(deadline);
+                Some(1)
+            }
+            Command::Append(bytes) => Some(self.set_range(None, bytes)?),
+            Command::SetRange { bytes, .. } if bytes.is_empty() => {
+                reply = Some(Reply::Number(self.string().map_or(0, |string| string.len() as i64)));
+                None
+            }
+            Command::SetRange { offset, bytes } => Some(self.set_range(Some(*offset), bytes)?),
+            Command::IncrementFloat { field, by } => {
+                reply = Some(Reply::String(Some(self.increment_float(field.as_ref(), by)?)));
+                Some(1)
+            }
+            Command::PopMembers { count, seed } => {
+                let members = self.pop_members(*count, *seed);
+                let number = (!members.is_empty()).then_some(1);
+                reply = Some(Reply::Strings(members));
+                number
+            }
             // `CrdtWrite::run_all` passes scripts to an interpreter.
             Command::Script(_) => return Err(CommandError::WrongType),
         };
@@ -114,7 +156,7 @@ impl CommandExecutor {
             self.retain_deadline(leftover_deadline);
         }
         self.is_changed |= number.is_some();
-        Ok(previous.map_or(Reply::Number(number.unwrap_or(0)), Reply::String))
+        Ok(reply.unwrap_or(Reply::Number(number.unwrap_or(0))))
     }
 
     /// Returns the content and expiry time of the version that the commands have produced.
@@ -150,6 +192,68 @@ impl CommandExecutor {
         if expires_at != NEVER {
             self.expire(expires_at);
         }
+    }
+
+    fn string(&self) -> Option<Bytes> {
+        self.state.string().map(|content| content.body())
+    }
+
+    /// Replaces the key's string and keeps its deadline. A new key gets the bucket's TTL.
+    fn rewrite(&mut self, body: &[u8]) {
+        let expires_at = match self.state.kind() {
+            Some(_) => self.state.deadline(),
+            None => self.resolve_expiry(Expiry::BucketDefault),
+        };
+        self.set(&Content::from_body(body), expires_at);
+    }
+
+    /// Writes `bytes` at `offset`, or at the end if there is none. Returns the new length.
+    fn set_range(&mut self, offset: Option<u64>, bytes: &[u8]) -> Result<i64, CommandError> {
+        let mut string = Vec::from(self.string().unwrap_or_default());
+        let start = offset.map_or(string.len(), |offset| usize::try_from(offset).unwrap_or(usize::MAX));
+        let end = start.saturating_add(bytes.len());
+        if end > self.max_string_bytes.max(string.len()) {
+            return Err(CommandError::TooLarge);
+        }
+        string.resize(end.max(string.len()), 0);
+        string[start..end].copy_from_slice(bytes);
+        self.rewrite(&string);
+        Ok(string.len() as i64)
+    }
+
+    fn increment_float(&mut self, field: Option<&Bytes>, by: &[u8]) -> Result<Bytes, CommandError> {
+        let current = match field.map(|field| self.state.elements(Some(field))) {
+            Some(elements) => (!elements.is_empty()).then(|| crdt_element::field_value(&elements)),
+            None => self.string(),
+        };
+        let current = current.map_or(Some(Float::ZERO), |text| Float::parse(&text));
+        let (current, by) = current.zip(Float::parse(by)).ok_or(CommandError::NotAFloat)?;
+        let sum = Bytes::from(current.add_to_text(by).ok_or(CommandError::NotFinite)?);
+        match field {
+            Some(field) => drop(self.set_field(field, &sum)),
+            None => self.rewrite(&sum),
+        }
+        Ok(sum)
+    }
+
+    /// Removes up to `count` random members. Takes O(n) time if the set of n members has already changed.
+    fn pop_members(&mut self, count: u64, seed: u64) -> Vec<Bytes> {
+        let Some((ValueView::Set(set), _)) = self.read() else { return Vec::new() };
+        let mut random = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
+        // A Fisher-Yates shuffle of the indexes that stores only the moved ones.
+        let (mut moved, mut members) = (BTreeMap::new(), Vec::new());
+        for last in (0..set.len()).rev().take(usize::try_from(count).unwrap_or(usize::MAX)) {
+            let mut bytes = [0; 8];
+            random.fill(&mut bytes);
+            let chosen = (u64::from_le_bytes(bytes) % (last as u64 + 1)) as usize;
+            let index = moved.insert(chosen, moved.get(&last).copied().unwrap_or(last)).unwrap_or(chosen);
+            // A shared buffer would keep the whole set in memory.
+            members.extend(set.name_at(index).map(|name| Bytes::copy_from_slice(&name)));
+        }
+        for member in &members {
+            self.replace(Kind::Set, member, None);
+        }
+        members
     }
 
     fn delete(&mut self, deadline: u64) {

@@ -11,6 +11,7 @@ mod crdt_layout;
 mod crdt_read;
 mod crdt_state;
 mod expiry;
+mod float;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
@@ -29,6 +30,7 @@ pub use collection::{Collection, Value, ValueView};
 pub use command::{Command, CommandError, Replies, Reply, parse_integer};
 pub use crdt_apply::{CommandContext, CommandOutcome, CrdtOutcome, CrdtVersion, CrdtWrite, Freshness};
 pub use expiry::Expiry;
+pub use float::Float;
 pub use key::{DEFAULT_TYPE, GROUPED_TYPE, Key, KeyError, REDIS_TYPE};
 pub use mutation::{
     BucketPolicy, ConflictResolution, Mutation, MutationError, MutationResult, NewVersion, TimeBounds,

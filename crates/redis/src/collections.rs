@@ -1,12 +1,12 @@
 //! Redis hash and set commands.
 
 use bytes::Bytes;
-use gramme_object::{Collection, Command, CommandError, Key, ValueView};
+use gramme_object::{Collection, Command, CommandError, Float, Key, ValueView};
 use gramme_resp::Reply;
 use rand::RngExt;
 
 use crate::args::Args;
-use crate::error::{Outcome, error, syntax, too_large, wrong_type};
+use crate::error::{Outcome, error, not_a_float, syntax, too_large, wrong_type};
 use crate::plan::{Plan, Render, passthrough};
 
 /// The maximum number of members that `SRANDMEMBER` returns for a negative count, which allows repetition.
@@ -83,6 +83,39 @@ pub(crate) fn hincrby(args: &mut Args<'_>) -> Outcome<Plan> {
         Err(CommandError::NotAnInteger) => error("hash value is not an integer"),
         reply => passthrough(reply),
     }))
+}
+
+pub(crate) fn hincrbyfloat(args: &mut Args<'_>) -> Outcome<Plan> {
+    let (key, field, by) = (args.key()?, Some(args.bytes()?), args.bytes()?);
+    if !Float::parse(&by).ok_or_else(not_a_float)?.is_finite() {
+        return Err(error("value is NaN or Infinity"));
+    }
+    Ok(Plan::write(key, Command::IncrementFloat { field, by }, |reply| match reply {
+        Err(CommandError::NotAFloat) => error("hash value is not a float"),
+        reply => passthrough(reply),
+    }))
+}
+
+pub(crate) fn spop(args: &mut Args<'_>) -> Outcome<Plan> {
+    let (key, seed) = (args.key()?, rand::random());
+    let (count, render): (u64, Render) = match args.arguments.len() {
+        0 => (1, |reply| match passthrough(reply) {
+            Reply::Array(mut members) => members.pop().unwrap_or(Reply::Null),
+            other => other,
+        }),
+        1 => {
+            let count = args.integer().ok().and_then(|count| u64::try_from(count).ok());
+            (
+                count.ok_or_else(|| error("value is out of range, must be positive"))?,
+                |reply| match passthrough(reply) {
+                    Reply::Array(members) => Reply::Set(members),
+                    other => other,
+                },
+            )
+        }
+        _ => return Err(syntax()),
+    };
+    Ok(Plan::write(key, Command::PopMembers { count, seed }, render))
 }
 
 /// Builds a scan reply with cursor 0. A hash or set is always read completely, so the first page is also the

@@ -47,6 +47,10 @@ pub(crate) fn not_an_integer() -> Reply {
     error("value is not an integer or out of range")
 }
 
+pub(crate) fn not_a_float() -> Reply {
+    error("value is not a valid float")
+}
+
 pub(crate) fn wrong_type() -> Reply {
     coded("WRONGTYPE", "Operation against a key holding the wrong kind of value")
 }
@@ -106,6 +110,9 @@ pub(crate) fn from_command_error(command_error: CommandError) -> Reply {
         CommandError::WrongType => wrong_type(),
         CommandError::NotAnInteger => not_an_integer(),
         CommandError::Overflow => error("increment or decrement would overflow"),
+        CommandError::NotAFloat => not_a_float(),
+        CommandError::NotFinite => error("increment would produce NaN or Infinity"),
+        CommandError::TooLarge => coded(TOO_LARGE_CODE, command_error),
     }
 }
 

@@ -49,28 +49,32 @@ pub(crate) fn getrange(args: &mut Args<'_>) -> Outcome<Plan> {
 pub(crate) fn set(args: &mut Args<'_>) -> Outcome<Plan> {
     let (key, content) = (args.key()?, content(args)?);
     let (mut new_expiry, mut if_exists, mut return_previous) = (Some(Expiry::BucketDefault), None, false);
+    let mut expected = None;
     while let Some(word) = args.word() {
         match (&*word.lower, ExpiryUnit::from_keyword(&word.lower)) {
-            ("nx", _) if if_exists != Some(true) => if_exists = Some(false),
-            ("xx", _) if if_exists != Some(false) => if_exists = Some(true),
+            ("nx", _) if if_exists != Some(true) && expected.is_none() => if_exists = Some(false),
+            ("xx", _) if if_exists != Some(false) && expected.is_none() => if_exists = Some(true),
+            ("ifeq", _) if if_exists.is_none() && expected.is_none() => expected = Some(args.bytes()?),
             ("get", _) => return_previous = true,
             ("keepttl", _) if new_expiry == Some(Expiry::BucketDefault) => new_expiry = None,
             (_, Some(unit)) if new_expiry == Some(Expiry::BucketDefault) => {
                 new_expiry = Some(expiry(args, unit, 1)?);
             }
-            ("ifeq" | "ifne" | "ifdeq" | "ifdne", _) => {
+            ("ifne" | "ifdeq" | "ifdne", _) => {
                 let name = format!("set|{}", word.lower);
-                return Err(unsupported(args.session, &name, "no node can exclude concurrent writes"));
+                return Err(unsupported(args.session, &name, "use IFEQ or a script"));
             }
             _ => return Err(syntax()),
         }
     }
-    Ok(Plan::write(key, Command::Set { content, expiry: new_expiry, if_exists, return_previous }, |reply| {
-        match passthrough(reply) {
-            Reply::Integer(0) => Reply::Null,
-            Reply::Integer(_) => Reply::OK,
-            other => other,
-        }
+    let command = match expected {
+        Some(expected) => Command::SetIfEqual { expected, content, expiry: new_expiry, return_previous },
+        None => Command::Set { content, expiry: new_expiry, if_exists, return_previous },
+    };
+    Ok(Plan::write(key, command, |reply| match passthrough(reply) {
+        Reply::Integer(0) => Reply::Null,
+        Reply::Integer(_) => Reply::OK,
+        other => other,
     }))
 }
 
@@ -119,4 +123,19 @@ pub(crate) fn incr(args: &mut Args<'_>, sign: i64) -> Outcome<Plan> {
     let amount = if args.arguments.len() == 0 { 1 } else { args.integer()? };
     let by = amount.checked_mul(sign).ok_or_else(|| error("decrement would overflow"))?;
     Ok(Plan::write(key, Command::Increment { field: None, by }, passthrough))
+}
+
+pub(crate) fn incrbyfloat(args: &mut Args<'_>) -> Outcome<Plan> {
+    Ok(Plan::write(args.key()?, Command::IncrementFloat { field: None, by: args.bytes()? }, passthrough))
+}
+
+/// Builds the execution plan of a command whose only argument after the key is a string.
+pub(crate) fn with_string(args: &mut Args<'_>, command: fn(Bytes) -> Command) -> Outcome<Plan> {
+    Ok(Plan::write(args.key()?, command(args.bytes()?), passthrough))
+}
+
+pub(crate) fn setrange(args: &mut Args<'_>) -> Outcome<Plan> {
+    let key = args.key()?;
+    let offset = u64::try_from(args.integer()?).map_err(|_| error("offset is out of range"))?;
+    Ok(Plan::write(key, Command::SetRange { offset, bytes: args.bytes()? }, passthrough))
 }

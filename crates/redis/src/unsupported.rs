@@ -21,7 +21,7 @@ const MAX_COUNTED_NAME_BYTES: usize = 32;
 
 pub(crate) const PUBSUB_REASON: &str = "nodes replicate keys, but do not relay messages";
 
-const UNSUPPORTED_COMMANDS: [(&str, &str); 10] = [
+const UNSUPPORTED_COMMANDS: [(&str, &str); 11] = [
     (
         "lists and streams need a total order, and there is no leader to define one",
         "blmove blmpop blpop brpop brpoplpush lindex linsert llen lmove lmpop lpop lpos lpush lpushx lrange lrem lset ltrim rpop \
@@ -41,10 +41,10 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 10] = [
         "eval eval_ro evalsha evalsha_ro fcall fcall_ro function script",
     ),
     (
-        "concurrent execution on two nodes could silently lose or duplicate data",
-        "append copy delex delifeq hgetdel hincrbyfloat incrbyfloat move msetnx renamenx sdiffstore setbit setrange \
-         sinterstore smove spop sunionstore swapdb",
+        "different keys have different coordinators, so a command cannot change several keys atomically",
+        "copy move msetnx renamenx sdiffstore sinterstore smove sunionstore swapdb",
     ),
+    ("use DELIFEQ, a transaction or a script", "delex hgetdel setbit"),
     (
         "only a whole key can expire",
         "hexpire hexpireat hexpiretime hgetex hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl",

@@ -26,7 +26,7 @@ use crate::memory::MemoryPermit;
 
 /// The maximum number of puts in a batch.
 const MAX_BATCH_PUTS: usize = 64;
-/// The number of commands beyond which a batch accepts no more puts. One command can copy a whole string.
+/// The number of commands beyond which a batch accepts no more puts. One command can copy a whole value.
 const MAX_BATCH_COMMANDS: usize = 1_024;
 /// The total size of commands, in bytes, beyond which a batch accepts no more puts.
 const MAX_BATCH_BYTES: usize = 256 << 10;
