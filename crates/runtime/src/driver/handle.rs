@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use gramme_api::{ClientRequest, Response};
@@ -17,6 +17,7 @@ use super::listing_pool::ListingPool;
 use super::pause_detector::PauseSignal;
 use super::peers::PeerSnapshot;
 use super::request_queue::{self, QueuedRequest};
+use super::scripts::ScriptRunner;
 use crate::access::Authorizer;
 use crate::clock::ClusterClock;
 use crate::history::History;
@@ -74,6 +75,8 @@ pub struct Shared {
     ready_at: Mutex<Option<std::time::Instant>>,
     identity_conflict: Mutex<Option<(std::time::Instant, String)>>,
     pub history: History,
+    /// The interpreter for scripts. Until it is set, and after it is dropped, scripts fail as if the node were busy.
+    pub script_runner: OnceLock<Weak<dyn ScriptRunner>>,
     /// The cluster's users, or `None` until this node has received them.
     users: Mutex<Option<Arc<Authorizer>>>,
 }
@@ -125,6 +128,7 @@ impl Shared {
             ready_at: Mutex::default(),
             identity_conflict: Mutex::default(),
             history: History::default(),
+            script_runner: OnceLock::new(),
             users: Mutex::default(),
         }
     }

@@ -15,6 +15,7 @@ mod readers;
 mod reconnect;
 mod request_queue;
 mod ring_file_writer;
+mod scripts;
 mod start;
 #[cfg(test)]
 mod tests;
@@ -25,4 +26,5 @@ pub use handle::{ClientId, Handle, Shared, StatsSnapshot};
 pub use main_worker::ExitReason;
 pub use pause_detector::PauseSignal;
 pub(crate) use request_queue::run_request_queue;
+pub use scripts::{ScriptCompletion, ScriptRunner};
 pub use start::{Driver, start};

@@ -7,7 +7,7 @@
 //! cores are used. Process-wide events go to the main worker (`main_worker.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use gramme_api::{ClientRequest, Response};
@@ -26,6 +26,7 @@ use super::pause_detector::PauseDetector;
 use super::peers::PeerSnapshot;
 use super::readers::{ReadHandle, ReadJob};
 use super::request_queue::{QueuedRequest, Reply};
+use super::scripts::ScriptCompletion;
 use super::watchdog::{StepLabel, Watchdog};
 use crate::access::Authorizer;
 use crate::metrics::{Interface, Operation, Rejection};
@@ -413,6 +414,12 @@ impl Worker {
             },
             Effect::Scan { scan, rows: range, after, limit } => {
                 self.reads[shard].read(ReadJob::Scan { scan, rows: range, after, limit });
+            }
+            Effect::RunScripts(job) => {
+                let completion = ScriptCompletion::new(&job, self.queues[shard].clone());
+                if let Some(runner) = self.shared.script_runner.get().and_then(Weak::upgrade) {
+                    runner.submit(*job, completion);
+                }
             }
             Effect::Commit { shard, changes, sync, .. } => self.disk.commit(shard, changes, sync),
             Effect::ForwardToShard { shard, input } => self.dispatch(shard, WorkerMessage::Input(*input)),
