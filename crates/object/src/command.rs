@@ -145,6 +145,12 @@ impl Command {
         Self::Set { content, expiry: Some(expiry), if_exists: None, return_previous: false }
     }
 
+    /// Creates a CRDT command that stores a string unless the key exists.
+    #[must_use]
+    pub const fn set_if_absent(content: Content, expiry: Expiry) -> Self {
+        Self::Set { content, expiry: Some(expiry), if_exists: Some(false), return_previous: false }
+    }
+
     /// Creates a CRDT command that unconditionally sets the key's expiry time.
     #[must_use]
     pub const fn expire(expiry: Expiry) -> Self {

@@ -28,13 +28,12 @@ use gramme_runtime::metrics::Rejection;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Notify, watch};
 
-use crate::error::{
-    Outcome, coded, error, exceeds_memory_limit, forbid_retry, out_of_memory, too_large, try_again,
-};
+use crate::error::{Outcome, error, exceeds_memory_limit, forbid_retry, out_of_memory, too_large, try_again};
 use crate::executor::{BatchState, DeferredSteps, Executor, RecentWrites};
 use crate::plan::{Plan, STEP_BYTES};
-use crate::session::{Multi, Session};
+use crate::session::{ConnectionState, Multi, Session};
 use crate::table::CommandSpec;
+use crate::{scripts, transaction};
 
 /// The size of one socket read, in bytes.
 const READ_CHUNK_BYTES: usize = 16 << 10;
@@ -85,6 +84,9 @@ pub(crate) struct Connection {
     recent_writes: RecentWrites,
     /// Whether the connection had input left after the previous batch of Redis commands was parsed.
     had_more: bool,
+    /// The state to restore if the batch's `EXEC` after `WATCH` does not run. Commands such as `SELECT` take effect
+    /// when they are planned.
+    state_before_exec: Option<Box<ConnectionState>>,
 }
 
 impl Connection {
@@ -109,6 +111,7 @@ impl Connection {
             has_dropped_input: false,
             recent_writes,
             had_more: false,
+            state_before_exec: None,
         }
     }
 
@@ -142,13 +145,18 @@ impl Connection {
                 }
                 self.connection_permit.activity().record_io(self.input.len());
             }
-            self.parse_requests();
+            self.parse_requests().await;
             if self.batch.is_empty() {
                 continue;
             }
             self.memory.end_transfer();
             self.reserve_for_batch().await;
             let out = self.run_batch(&mut stream).await?;
+            if let Some(state) =
+                self.state_before_exec.take().filter(|_| !self.batch_state.has_run_watched_block)
+            {
+                self.session.state = *state;
+            }
             if std::mem::take(&mut self.session.has_auth_failure) {
                 tokio::select! {
                     () = tokio::time::sleep(AUTH_FAILURE_DELAY) => {}
@@ -170,7 +178,7 @@ impl Connection {
 
     /// Parses buffered Redis requests into execution plans until the connection's batch is full or the input
     /// is exhausted.
-    fn parse_requests(&mut self) {
+    async fn parse_requests(&mut self) {
         let shared = &self.session.server.handle.shared;
         let (max_argument_bytes, mut reads) = (shared.max_value_bytes, 0);
         // The values should fit even if all have the maximum size.
@@ -194,7 +202,7 @@ impl Connection {
             self.input.advance(self.input.len() - rest.len());
             let result = match parsed {
                 Ok(None) => break,
-                Ok(Some(Request::Command(words))) => self.plan_command(words),
+                Ok(Some(Request::Command(words))) => self.plan_command(words).await,
                 Ok(Some(Request::ArgumentTooLarge)) => Err(self.too_large(format_args!(
                     "a value must have at most {max_argument_bytes} bytes (max_value_bytes)"
                 ))),
@@ -252,36 +260,22 @@ impl Connection {
 
     /// Authorizes a Redis command and adds its execution plan to the connection's batch, or queues the
     /// command inside a `MULTI` transaction.
-    fn plan_command(&mut self, words: Vec<Bytes>) -> Outcome<()> {
+    async fn plan_command(&mut self, mut words: Vec<Bytes>) -> Outcome<()> {
         // Any web page can make a browser send a request to this port, with commands in its body.
         if [&b"post"[..], b"host:"].iter().any(|word| words[0].eq_ignore_ascii_case(word)) {
             self.session.is_closing = true;
             return Err(error("this port speaks the Redis protocol, not HTTP"));
         }
-        let spec = CommandSpec::lookup_authorized(&mut self.session, &words)?;
+        let mut spec = CommandSpec::lookup_authorized(&mut self.session, &words)?;
+        if spec.uses_scripts() {
+            // The client is not the cause of any delay.
+            self.memory.end_transfer();
+            spec = Box::pin(scripts::commands::resolve(&self.session, spec, &mut words)).await;
+        }
         let memory = words.iter().map(|word| word.len() + 2 * size_of::<Bytes>()).sum::<usize>()
             + size_of::<[Bytes; 4]>();
         match (spec.name(), &mut self.session.state.multi) {
-            ("exec", multi @ Some(_)) => {
-                let aborted = || coded("EXECABORT", "Transaction discarded because of previous errors.");
-                let Multi { commands, memory, .. } =
-                    multi.take().filter(|multi| !multi.has_failed).ok_or_else(aborted)?;
-                self.push_plan(Reply::ArrayHeader(commands.len()).into(), memory)?;
-                let (multi, database) = (Some(self.batch.len()), self.session.state.database);
-                commands
-                    .into_iter()
-                    .try_for_each(|words| {
-                        // An earlier command in the transaction may have selected another database.
-                        let spec = CommandSpec::lookup_authorized(&mut self.session, &words);
-                        let mut plan =
-                            spec.map_or_else(Plan::Done, |spec| spec.plan(&mut self.session, words));
-                        if let Plan::Steps(steps, _) = &mut plan {
-                            steps.iter_mut().for_each(|step| step.multi = multi);
-                        }
-                        self.push_plan(plan, 0)
-                    })
-                    .inspect_err(|_| self.session.state.database = database)
-            }
+            ("exec", Some(_)) => self.plan_exec(),
             ("auth" | "hello" | "subscribe" | "unsubscribe", Some(_)) => {
                 Err(error("Command not allowed inside a transaction"))
             }
@@ -296,6 +290,44 @@ impl Connection {
                 self.push_plan(Reply::SimpleString("QUEUED").into(), 0)
             }
         }
+    }
+
+    /// Adds the commands of the open transaction to the connection's batch.
+    fn plan_exec(&mut self) -> Outcome<()> {
+        let (multi, watch) = (self.session.state.multi.take(), self.session.state.watch.take());
+        let Multi { commands, memory, .. } =
+            multi.filter(|multi| !multi.has_failed).ok_or_else(transaction::aborted)?;
+        let (header, before) = (self.batch.len(), self.session.state.clone());
+        let planned = self.plan_block(&commands, memory).and_then(|()| match watch {
+            None => transaction::make_atomic(&self.session, &mut self.batch[header + 1..], commands),
+            Some(watch) => {
+                let plans = self.batch.drain(header + 1..).map(|(plan, _)| plan);
+                let plan = transaction::plan_watched(&self.session, watch, plans.zip(commands))?;
+                self.batch[header].0 = plan;
+                Ok(())
+            }
+        });
+        match self.batch.get(header).filter(|_| planned.is_ok()) {
+            Some((Plan::Done(Reply::ArrayHeader(_)), _)) => {}
+            Some((Plan::Barrier(_), _)) => self.state_before_exec = Some(Box::new(before)),
+            _ => self.session.state = before,
+        }
+        planned
+    }
+
+    /// Adds an array header and the plan of each command to the batch. `memory` is the size of the commands.
+    fn plan_block(&mut self, commands: &[Vec<Bytes>], memory: usize) -> Outcome<()> {
+        self.push_plan(Reply::ArrayHeader(commands.len()).into(), memory)?;
+        let multi = Some(self.batch.len());
+        commands.iter().try_for_each(|words| {
+            // An earlier command in the transaction may have selected another database.
+            let spec = CommandSpec::lookup_authorized(&mut self.session, words);
+            let mut plan = spec.map_or_else(Plan::Done, |spec| spec.plan(&mut self.session, words.clone()));
+            if let Plan::Steps(steps, _) = &mut plan {
+                steps.iter_mut().for_each(|step| step.multi = multi);
+            }
+            self.push_plan(plan, 0)
+        })
     }
 
     /// Adds a Redis command's execution plan and its `arguments` bytes to the connection's batch. Returns an

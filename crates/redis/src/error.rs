@@ -142,9 +142,12 @@ pub(crate) fn from_request_error(request_error: &RequestError) -> Reply {
     };
     match request_error {
         RequestError::Put(full) if is_disk_full(full) => coded("OOM", full),
-        RequestError::Put(large @ PutError::Rejected(MutationError::TooLarge { .. })) => {
-            coded(TOO_LARGE_CODE, large)
-        }
+        RequestError::Put(
+            large
+            @ PutError::Rejected(MutationError::TooLarge { .. } | MutationError::RepliesTooLarge { .. }),
+        ) => coded(TOO_LARGE_CODE, large),
+        // Only `EXEC` after `WATCH` has a precondition.
+        RequestError::Put(PutError::Rejected(MutationError::PreconditionFailed(_))) => Reply::NullArray,
         RequestError::Put(error) => coded(code(error.retry_class()), error),
         RequestError::Get(error) => coded(code(error.retry_class()), error),
         RequestError::ShuttingDown { is_write: true } => {

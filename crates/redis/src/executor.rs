@@ -6,9 +6,10 @@
 //! needs only one put for many increments.
 
 use std::collections::VecDeque;
+use std::net::IpAddr;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -26,8 +27,10 @@ use crate::error::{
     reply_out_of_memory, try_again,
 };
 use crate::plan::{Action, Entry, Fold, Query, Render, STEP_BYTES, Step, as_ok};
+use crate::scripts::{ReadOnly, is_script, transaction_commands};
 use crate::server::Server;
 use crate::session::Session;
+use crate::transaction::{Watch, WatchedKey, WatchedVersion};
 
 /// The number of recent writes that a connection tracks to provide read-your-writes, regardless of R and W.
 const MAX_RECENT_WRITES: usize = 64;
@@ -35,6 +38,8 @@ const MAX_RECENT_WRITES: usize = 64;
 /// three seconds in total.
 const MAX_BUSY_RETRIES: u32 = 16;
 const BUSY_BACKOFF_STEP: Duration = Duration::from_millis(22);
+/// The time after which a read or write is not retried. One attempt can wait in a queue until its timeout.
+const MAX_BUSY_TIME: Duration = Duration::from_secs(4);
 /// The value size in bytes above which a Redis connection yields to other connections between read commands
 /// on the same value.
 const YIELD_THRESHOLD_BYTES: usize = 16 << 10;
@@ -45,8 +50,13 @@ pub(crate) type RecentWrites = VecDeque<(Key, Bytes)>;
 
 /// The executor of one batch of commands from a connection.
 pub(crate) struct Executor<'a> {
-    pub(crate) server: &'a Server,
+    pub(crate) server: &'a Arc<Server>,
     pub(crate) client_id: ClientId,
+    pub(crate) peer: IpAddr,
+    /// The watched key. No read of it may return an older version than `WATCH` did.
+    pub(crate) watched: Option<Arc<WatchedKey>>,
+    /// Whether the steps run only if the watched key is unchanged.
+    pub(crate) is_guarded: bool,
     recent_writes: &'a mut RecentWrites,
     /// The connection's memory reservation, which the concurrent gets and puts grow for their large replies.
     memory: Mutex<&'a mut Reservation>,
@@ -54,7 +64,7 @@ pub(crate) struct Executor<'a> {
     max_bytes: usize,
     /// The error of the first reply that exceeded `max_bytes`, so that the rejection is counted once.
     too_large: Option<Reply>,
-    state: &'a mut BatchState,
+    pub(crate) state: &'a mut BatchState,
 }
 
 /// The state that the executors of one batch of commands share.
@@ -62,6 +72,8 @@ pub(crate) struct Executor<'a> {
 pub(crate) struct BatchState {
     /// Whether any write in the batch may be stored.
     pub(crate) has_written: bool,
+    /// Whether an `EXEC` after `WATCH` has succeeded.
+    pub(crate) has_run_watched_block: bool,
     /// The error of the first wait for memory that timed out. Later replies fail with it instead of waiting again.
     timeout: Option<MemoryTimeout>,
 }
@@ -76,6 +88,7 @@ struct KeyBatch {
     /// The number of Redis command batches for the same key that must run before this one.
     round: usize,
     multi: Option<usize>,
+    read_only: Option<ReadOnly>,
     /// The index of each of this key's Redis command steps in the list of the steps for all keys.
     positions: Vec<usize>,
     queries: Vec<Query>,
@@ -101,13 +114,18 @@ impl KeyBatch {
         let writes = self.commands.drain(..).zip(self.renders.drain(..));
         let writes = writes.map(|(command, render)| Action::Write(command, render));
         let actions = self.queries.drain(..).map(Action::Read).chain(writes);
-        let steps = actions.map(|action| Step { key: self.key.clone(), action, multi: self.multi });
+        let steps = actions.map(|action| Step {
+            key: self.key.clone(),
+            action,
+            multi: self.multi,
+            read_only: self.read_only,
+        });
         self.positions[finished..].iter().copied().zip(steps).collect()
     }
 
     /// Returns `true` if a Redis operation can share the get or put of this single-key batch, given that a
     /// put is limited to about `max_bytes`.
-    fn can_append(&self, Step { key, action, multi }: &Step, max_bytes: usize) -> bool {
+    fn can_append(&self, Step { key, action, multi, read_only }: &Step, max_bytes: usize) -> bool {
         let fits = |command: &Command| {
             self.commands.len() < limits::MAX_COMMANDS
                 && (command.size() == 0
@@ -115,14 +133,44 @@ impl KeyBatch {
         };
         self.key == *key
             && match action {
-                Action::Read(_) => (1..limits::MAX_COMMANDS).contains(&self.queries.len()),
+                // The reads of a `MULTI` block must all see the same value.
+                Action::Read(_) => {
+                    !self.queries.is_empty() && (self.queries.len() < limits::MAX_COMMANDS || multi.is_some())
+                }
                 Action::Write(command, _) => {
                     self.commands.last().is_some_and(|last| !last.returns_string())
-                        && self.multi == *multi
-                        && fits(command)
+                        && (self.multi, self.read_only) == (*multi, *read_only)
+                        // The steps of a transaction become a single command.
+                        && (transaction_commands(command).is_some() || fits(command))
                 }
             }
     }
+
+    fn has_scripts(&self) -> bool {
+        self.commands.iter().any(is_script)
+    }
+
+    /// Returns `true` if the batch changed nothing, and some of its commands may succeed by themselves.
+    fn should_split(&self, failed: &PutError) -> bool {
+        let may_concern_one = match failed {
+            PutError::Rejected(
+                MutationError::TooLarge { .. }
+                | MutationError::ScriptTimeout { .. }
+                | MutationError::RepliesTooLarge { .. },
+            ) => true,
+            PutError::ReadOnly => self.has_scripts(),
+            other => is_disk_full(other),
+        };
+        may_concern_one && self.multi.is_none() && self.commands.len() > 1
+    }
+}
+
+/// Returns the delays before the retries of a read or write that starts now.
+fn busy_retries() -> impl Iterator<Item = Duration> {
+    let started_at = Instant::now();
+    (1..=MAX_BUSY_RETRIES)
+        .take_while(move |_| started_at.elapsed() < MAX_BUSY_TIME)
+        .map(|nth| BUSY_BACKOFF_STEP * nth)
 }
 
 fn lacks_memory(outcome: &Result<KeyBatchResult, RequestError>) -> bool {
@@ -139,7 +187,16 @@ fn group_by_key(steps: Vec<Step>, max_bytes: usize) -> Vec<KeyBatch> {
             let round =
                 batches.last().filter(|batch| batch.key == step.key).map_or(0, |batch| batch.round + 1);
             let (positions, queries, commands, renders) = Default::default();
-            KeyBatch { key: step.key, round, multi: step.multi, positions, queries, commands, renders }
+            KeyBatch {
+                key: step.key,
+                round,
+                multi: step.multi,
+                read_only: step.read_only,
+                positions,
+                queries,
+                commands,
+                renders,
+            }
         });
         batch.positions.push(position);
         match step.action {
@@ -155,6 +212,12 @@ fn group_by_key(steps: Vec<Step>, max_bytes: usize) -> Vec<KeyBatch> {
     batches
 }
 
+/// Returns the number of gets and puts that the steps need.
+#[cfg(test)]
+pub(crate) fn count_requests(steps: Vec<Step>, max_bytes: usize) -> usize {
+    group_by_key(steps, max_bytes).len()
+}
+
 impl<'a> Executor<'a> {
     /// Creates an executor that grows `memory` to at most `max_bytes`.
     pub(crate) fn new(
@@ -164,10 +227,17 @@ impl<'a> Executor<'a> {
         max_bytes: usize,
         state: &'a mut BatchState,
     ) -> Self {
-        let (server, client_id) = (&*session.server, session.client_id());
+        let (server, client_id) = (&session.server, session.client_id());
+        let watched = match &session.state.watch {
+            Some(Watch::Key(watched)) => Some(Arc::clone(watched)),
+            _ => None,
+        };
         Self {
             server,
             client_id,
+            peer: session.peer.ip(),
+            watched,
+            is_guarded: false,
             recent_writes,
             memory: Mutex::new(memory),
             max_bytes,
@@ -198,10 +268,15 @@ impl<'a> Executor<'a> {
                 .partition_point(|batch| batch.round == round)
                 .min(self.server.max_permits_per_connection);
             let (wave, later) = rest.split_at_mut(count);
+            let scripts = wave.iter().filter(|batch| batch.has_scripts()).count();
+            let script_permits = match scripts {
+                0 => None,
+                _ => Some(Box::pin(self.server.script_permits.acquire_many(scripts as u32)).await),
+            };
             let permits = self.server.permits.acquire_many(count as u32).await;
             let outcomes = join_all(wave.iter_mut().map(|batch| self.send(batch)).collect::<Vec<_>>()).await;
             // Other connections must be able to run while this one waits for memory.
-            drop(permits);
+            drop((permits, script_permits));
             self.reservation().shrink_to_fit();
             // Connections that got memory for one reply at a time would block each other.
             let missing: usize = outcomes.iter().flatten().filter_map(|result| result.missing_bytes).sum();
@@ -215,13 +290,8 @@ impl<'a> Executor<'a> {
                 }
                 let is_deferred = lacks_memory(&outcome);
                 let own = match outcome {
-                    // A command that adds too much data must not fail the commands that it is grouped with.
-                    Err(RequestError::Put(failed))
-                        if (matches!(failed, PutError::Rejected(MutationError::TooLarge { .. }))
-                            || is_disk_full(&failed))
-                            && batch.multi.is_none()
-                            && batch.commands.len() > 1 =>
-                    {
+                    // A command that exceeds a limit must not fail the commands that it is grouped with.
+                    Err(RequestError::Put(failed)) if batch.should_split(&failed) => {
                         self.run_individually(batch).await
                     }
                     outcome => self.record_outcome(batch, outcome),
@@ -238,16 +308,15 @@ impl<'a> Executor<'a> {
         (replies, deferred)
     }
 
-    /// Runs each Redis command of a single-key batch as a separate put, after the combined put exceeded the
-    /// size limit or the free disk space.
+    /// Runs each Redis command of a single-key batch as a separate put, after the combined put exceeded a
+    /// limit or the free disk space.
     ///
     /// An oversized command must not fail the commands of other callers that share the connection.
     async fn run_individually(&mut self, batch: &mut KeyBatch) -> Vec<Reply> {
         let mut replies = Vec::new();
         for (command, render) in batch.commands.drain(..).zip(batch.renders.drain(..)) {
-            for mut single in
-                group_by_key(vec![Step::new(batch.key.clone(), Action::Write(command, render))], 0)
-            {
+            let step = Step::new(batch.key.clone(), Action::Write(command, render));
+            for mut single in group_by_key(vec![Step { read_only: batch.read_only, ..step }], 0) {
                 let outcome = Box::pin(self.send(&mut single)).await;
                 let outcome = Box::pin(self.finish(&mut single, outcome, false)).await;
                 replies.extend(self.record_outcome(&single, outcome));
@@ -278,11 +347,9 @@ impl<'a> Executor<'a> {
 
     /// Runs write commands, and returns the first error, if any.
     pub(crate) async fn write_all(&mut self, commands: Vec<(Key, Command)>) -> Outcome<()> {
-        let steps = commands.into_iter().map(|(key, command)| Step {
-            key,
-            action: Action::Write(command, as_ok),
-            multi: Some(0),
-        });
+        let steps = commands
+            .into_iter()
+            .map(|(key, command)| Step { multi: Some(0), ..Step::new(key, Action::Write(command, as_ok)) });
         match Fold::First.apply(self.run(steps.collect()).await) {
             failed @ Reply::Error(_) => Err(failed),
             _ => Ok(()),
@@ -399,26 +466,45 @@ impl<'a> Executor<'a> {
                 }
             }
         }
-        let stored = self.write(&batch.key, &batch.commands).await;
+        let has_scripts = batch.has_scripts();
+        let stored = match has_scripts {
+            true => Box::pin(self.run_scripts(&batch.key, &batch.commands, batch.read_only)).await,
+            false => {
+                self.write(&batch.key, &batch.commands).await.map(|stored| (stored.replies, stored.context))
+            }
+        };
         self.memory.lock().unwrap_or_else(PoisonError::into_inner).undo_grow(reserved);
-        let stored = stored?;
-        for (render, reply) in batch.renders.iter().zip(stored.replies) {
-            let mut reply = render(reply);
+        let (replies, context) = stored?;
+        let replies = batch.renders.iter().zip(replies).map(|(render, reply)| render(reply));
+        if has_scripts && context.is_empty() {
+            // Nothing was written, so the scripts can run again once there is memory for their replies.
+            let replies: Vec<Reply> = replies.collect();
+            let bytes = replies.iter().map(Reply::size).sum();
+            return Ok(match self.try_reserve(bytes) {
+                true => KeyBatchResult { replies, ..result },
+                false => KeyBatchResult { missing_bytes: Some(bytes), ..result },
+            });
+        }
+        for mut reply in replies {
             if !self.try_reserve(reply.size()) {
                 self.server.handle.shared.rejections.record(Rejection::Memory, &self.client_id);
                 reply = reply_out_of_memory();
             }
             result.replies.push(reply);
         }
-        Ok(KeyBatchResult { context: stored.context, ..result })
+        Ok(KeyBatchResult { context, ..result })
     }
 
     /// Applies `commands` to a key with one put, retrying while the node is overloaded.
     ///
     /// Retrying is safe because an overloaded node has not started the write. It is needed because a client
     /// cannot retry a single command of a pipeline.
-    async fn write(&self, key: &Key, commands: &[Command]) -> Result<gramme_api::PutResult, RequestError> {
-        let mut tries = 1..=MAX_BUSY_RETRIES;
+    pub(crate) async fn write(
+        &self,
+        key: &Key,
+        commands: &[Command],
+    ) -> Result<gramme_api::PutResult, RequestError> {
+        let mut tries = busy_retries();
         loop {
             let change = WriteOp::Commands(commands.to_vec());
             // A coordinator that lacks the connection's last write must read it first. Otherwise, that write
@@ -426,51 +512,52 @@ impl<'a> Executor<'a> {
             let options = self.read_options(key);
             let context =
                 options.session.first().filter(|_| !matches!(commands, [Command::Set { .. }, ..])).cloned();
-            let put =
+            let mut put =
                 ClientPut { change, context, read_options: options, ..ClientPut::new(key.clone(), None) };
-            match (requests::write(&self.server.handle, put).await, tries.next()) {
-                (Err(RequestError::Put(error)), Some(nth))
-                    if error.retry_class() == RetryClass::Overloaded =>
-                {
-                    Box::pin(tokio::time::sleep(BUSY_BACKOFF_STEP * nth)).await;
+            if let Some(version) = self.required_version() {
+                (put.precondition, put.covered_by) =
+                    (version.condition.clone(), Some(version.context.clone()));
+            }
+            match requests::write(&self.server.handle, put).await {
+                Err(RequestError::Put(error)) if error.retry_class() == RetryClass::Overloaded => {
+                    let backoff = tries.next().ok_or(RequestError::Put(error))?;
+                    Box::pin(tokio::time::sleep(backoff)).await;
                 }
-                (outcome, _) => return outcome,
+                outcome => return outcome,
             }
         }
     }
 
     async fn read(&self, key: &Key) -> Result<Option<Entry>, RequestError> {
-        let found = self.get(key).await?;
-        Ok(found.object.siblings().iter().find_map(|(_, sibling)| {
-            let content = sibling.content.as_ref()?;
-            Some(Entry {
-                value: content.view(),
-                expires: sibling.expires_at_ms,
-                bytes: content.as_bytes().len(),
-            })
-        }))
+        Ok(Entry::from_object(&self.get(key).await?.object))
     }
 
     /// Reads a key with one get, retrying while the node or the replicas are overloaded.
-    async fn get(&self, key: &Key) -> Result<gramme_api::GetResult, RequestError> {
-        let mut tries = 1..=MAX_BUSY_RETRIES;
+    pub(crate) async fn get(&self, key: &Key) -> Result<gramme_api::GetResult, RequestError> {
+        let mut tries = busy_retries();
         loop {
             let get = ClientGet::new(key.clone(), self.read_options(key));
-            match (requests::read(&self.server.handle, get).await, tries.next()) {
-                (Err(RequestError::Get(error)), Some(nth)) if error.is_overload() => {
-                    Box::pin(tokio::time::sleep(BUSY_BACKOFF_STEP * nth)).await;
+            match requests::read(&self.server.handle, get).await {
+                Err(RequestError::Get(error)) if error.is_overload() => {
+                    let backoff = tries.next().ok_or(RequestError::Get(error))?;
+                    Box::pin(tokio::time::sleep(backoff)).await;
                 }
-                (outcome, _) => return outcome,
+                outcome => return outcome,
             }
         }
     }
 
     fn read_options(&self, key: &Key) -> GetOptions {
         let last = self.recent_writes.iter().rfind(|(written, _)| written == key);
-        GetOptions {
-            session: last.map(|(_, context)| context.clone()).into_iter().collect(),
-            ..GetOptions::default()
-        }
+        let watched = self.watched.as_deref().filter(|watched| watched.key == *key);
+        let watched = watched.and_then(|watched| watched.version.get()).map(|version| &version.context);
+        let session = last.map(|(_, context)| context).into_iter().chain(watched).cloned().collect();
+        GetOptions { session, ..GetOptions::default() }
+    }
+
+    /// Returns the version that the key must have for the steps to run, if any.
+    pub(crate) fn required_version(&self) -> Option<&WatchedVersion> {
+        self.watched.as_deref().filter(|_| self.is_guarded)?.version.get()
     }
 
     /// Returns the replies of a batch of Redis operations on one key, and remembers its write for the
@@ -494,11 +581,13 @@ impl<'a> Executor<'a> {
         replies
     }
 
-    fn fail(&mut self, key: &Key, failed: &RequestError) -> Reply {
+    pub(crate) fn fail(&mut self, key: &Key, failed: &RequestError) -> Reply {
         self.state.has_written |= may_be_stored(failed);
         // Drop the session context, because the earlier write may be unreachable for a long time and pooled
         // connections stay open indefinitely.
-        if matches!(failed, RequestError::Get(GetError::SessionNotSatisfied) | RequestError::Put(_)) {
+        if matches!(failed, RequestError::Get(GetError::SessionNotSatisfied) | RequestError::Put(_))
+            && !matches!(failed, RequestError::Put(PutError::Rejected(_)))
+        {
             self.recent_writes.retain(|(written, _)| written != key);
         }
         from_request_error(failed)

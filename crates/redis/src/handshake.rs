@@ -9,7 +9,7 @@ use crate::args::Args;
 use crate::error::{Outcome, arity, coded, error, from_auth_error, syntax};
 use crate::info::VERSION;
 use crate::plan::Plan;
-use crate::session::{ConnectionState, DATABASES, Multi, Session};
+use crate::session::{ConnectionState, DATABASES, Session};
 use crate::unsupported::{PUBSUB_REASON, unsupported};
 
 /// The Pub/Sub channel to which StackExchange.Redis must subscribe in order to connect. Nothing is ever
@@ -112,29 +112,6 @@ pub(crate) fn quit(args: &mut Args<'_>) -> Outcome<Plan> {
 pub(crate) fn reset(args: &mut Args<'_>) -> Outcome<Plan> {
     args.session.state = ConnectionState::default();
     Ok(Reply::SimpleString("RESET").into())
-}
-
-pub(crate) fn multi(args: &mut Args<'_>) -> Outcome<Plan> {
-    if args.session.state.multi.is_some() {
-        return Err(error("MULTI calls can not be nested"));
-    }
-    args.session.state.multi = Some(Multi::default());
-    Ok(Reply::OK.into())
-}
-
-pub(crate) fn discard(args: &mut Args<'_>) -> Outcome<Plan> {
-    args.session.state.multi.take().map(|_| Reply::OK.into()).ok_or_else(|| error("DISCARD without MULTI"))
-}
-
-pub(crate) fn watch(args: &mut Args<'_>) -> Outcome<Plan> {
-    Err(match args.session.state.multi {
-        Some(_) => error("WATCH inside MULTI is not allowed"),
-        None => unsupported(
-            args.session,
-            "watch",
-            "no node can exclude concurrent writes. Use INCR, HSET or SADD, which merge",
-        ),
-    })
 }
 
 /// Handles `SUBSCRIBE` if `is_subscribe` is set, and `UNSUBSCRIBE` otherwise.

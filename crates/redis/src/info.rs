@@ -2,11 +2,10 @@
 //!
 //! Clients use the replies to determine whether the server is ready and which commands it supports.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use gramme_resp::{Pattern, Reply};
-use gramme_runtime::metrics::Rejection;
+use gramme_runtime::metrics::{Interface, Rejection};
 
 use crate::args::Args;
 use crate::error::{Outcome, error, syntax};
@@ -36,8 +35,7 @@ fn sections(Session { server, local_addr, .. }: &Session) -> [(&'static str, Str
         (server.handle.shared.stats().replica, gramme_runtime::metrics::resident_bytes().unwrap_or(0));
     let (down, megabytes) = (stats.members_down, memory as f64 / f64::from(1 << 20));
     let members = server.handle.shared.members();
-    // The listener also holds a reference to the server.
-    let clients = Arc::strong_count(server) - 1;
+    let clients = server.handle.shared.open_connections.snapshot()[Interface::Redis as usize];
     let max_clients = server.handle.shared.connections.limit();
     let [rejected, evicted, slow] = [Rejection::MaxConnections, Rejection::Evicted, Rejection::SlowClient]
         .map(|reason| server.handle.shared.rejections.count(reason));

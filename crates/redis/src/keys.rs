@@ -32,15 +32,20 @@ impl ExpiryUnit {
     }
 
     /// Returns the time that a Redis expiry argument is relative to, as Unix time in milliseconds.
-    fn origin(self, clock: &ClusterClock) -> i64 {
-        if self.is_absolute { 0 } else { clock.unix_time().as_millis() as i64 }
+    /// Time stands still while a script runs.
+    fn origin(self, clock: &ClusterClock, script_time_ms: Option<u64>) -> i64 {
+        if self.is_absolute {
+            0
+        } else {
+            script_time_ms.unwrap_or_else(|| clock.unix_time().as_millis() as u64) as i64
+        }
     }
 }
 
 /// Parses an expiry argument in `unit`, which must be at least `min` milliseconds.
 pub(crate) fn expiry(args: &mut Args<'_>, unit: ExpiryUnit, min: i64) -> Outcome<Expiry> {
     let millis = args.integer()?.checked_mul(unit.millis);
-    let origin = unit.origin(&args.session.server.handle.shared.clock);
+    let origin = unit.origin(&args.session.server.handle.shared.clock, args.session.script_time_ms);
     let millis = millis.filter(|millis| *millis >= min && millis.checked_add(origin).is_some());
     let millis =
         millis.ok_or_else(|| error(format_args!("invalid expire time in '{}' command", args.name)))?;
@@ -78,9 +83,11 @@ pub(crate) fn persist(args: &mut Args<'_>) -> Outcome<Plan> {
 }
 
 pub(crate) fn ttl(args: &mut Args<'_>, unit: ExpiryUnit) -> Outcome<Plan> {
-    let clock = args.session.server.handle.shared.clock.clone();
-    let rounded =
-        move |expires: u64| ((expires as i64 - unit.origin(&clock)).max(0) + unit.millis / 2) / unit.millis;
+    let (clock, script_time_ms) =
+        (args.session.server.handle.shared.clock.clone(), args.session.script_time_ms);
+    let rounded = move |expires: u64| {
+        ((expires as i64 - unit.origin(&clock, script_time_ms)).max(0) + unit.millis / 2) / unit.millis
+    };
     Ok(Plan::read(args.key()?, move |entry| {
         Ok(Reply::Integer(entry.map_or(-2, |entry| entry.expires.map_or(-1, &rounded))))
     }))

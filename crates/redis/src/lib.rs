@@ -11,10 +11,12 @@ mod info;
 mod keys;
 mod listing;
 mod plan;
+mod scripts;
 mod server;
 mod session;
 mod strings;
 mod table;
+mod transaction;
 mod unsupported;
 
 use std::sync::Arc;

@@ -64,7 +64,13 @@ impl Executor<'_> {
         barrier: BarrierCommand,
         client_gone: impl Future<Output = ()>,
     ) -> Outcome {
-        let is_listing = !matches!(barrier, BarrierCommand::Rename(..));
+        let is_listing = matches!(
+            barrier,
+            BarrierCommand::Scan { .. }
+                | BarrierCommand::Keys(..)
+                | BarrierCommand::DbSize(_)
+                | BarrierCommand::Flush(_)
+        );
         tokio::select! {
             biased;
             outcome = self.run_to_completion(barrier) => outcome,
@@ -90,15 +96,21 @@ impl Executor<'_> {
                 }
                 Ok(count.into())
             }
-            BarrierCommand::Flush(buckets) => {
-                let mut pages = self.list(if let [bucket] = buckets { Some(*bucket) } else { None });
-                while let Some(mut keys) = pages.read().await? {
-                    keys.retain(|key| buckets.iter().any(|bucket| bucket.as_bytes() == key.bucket()));
-                    self.write_all(keys.into_iter().map(|key| (key, Command::Delete)).collect()).await?;
-                }
-                Ok(Reply::OK)
-            }
+            BarrierCommand::Flush(buckets) => self.flush(buckets).await.map(|()| Reply::OK),
+            BarrierCommand::Script(command) => self.run_script_command(command).await,
+            BarrierCommand::Watch(watched) => self.watch(&watched).await,
+            BarrierCommand::Exec(block) => self.exec(block).await,
         }
+    }
+
+    /// Deletes all keys in the given buckets of type `redis`.
+    pub(crate) async fn flush(&mut self, buckets: &[&'static str]) -> Outcome<()> {
+        let mut pages = self.list(if let [bucket] = buckets { Some(*bucket) } else { None });
+        while let Some(mut keys) = pages.read().await? {
+            keys.retain(|key| buckets.iter().any(|bucket| bucket.as_bytes() == key.bucket()));
+            self.write_all(keys.into_iter().map(|key| (key, Command::Delete)).collect()).await?;
+        }
+        Ok(())
     }
 
     async fn scan(&mut self, bucket: &'static str, cursor: u64, options: ScanOptions) -> Outcome {

@@ -2,11 +2,16 @@
 //!
 //! Because plans are data, the commands of a pipeline can share gets and puts.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use gramme_object::{Command, CommandError, Key, ValueView};
+use gramme_object::{Command, CommandError, Key, Object, ValueView};
 use gramme_resp::{Pattern, Reply};
 
 use crate::error::{Outcome, from_command_error};
+use crate::scripts::commands::ScriptCommand;
+use crate::scripts::{ReadOnly, is_script};
+use crate::transaction::{WatchedBlock, WatchedKey};
 
 /// The estimated memory for one single-key read or write of a Redis command and its small reply, in bytes.
 pub(crate) const STEP_BYTES: usize = 512;
@@ -28,6 +33,9 @@ pub(crate) enum BarrierCommand {
     Keys(&'static str, Pattern),
     DbSize(&'static str),
     Flush(&'static [&'static str]),
+    Script(ScriptCommand),
+    Watch(Arc<WatchedKey>),
+    Exec(WatchedBlock),
 }
 
 pub(crate) struct ScanOptions {
@@ -44,11 +52,13 @@ pub(crate) struct Step {
     ///
     /// A block's writes to one key are stored together, and separately from other writes.
     pub(crate) multi: Option<usize>,
+    /// The reason that the step's script may not write. Such a script runs on this node instead of in a put.
+    pub(crate) read_only: Option<ReadOnly>,
 }
 
 impl Step {
     pub(crate) const fn new(key: Key, action: Action) -> Self {
-        Self { key, action, multi: None }
+        Self { key, action, multi: None, read_only: None }
     }
 }
 
@@ -65,6 +75,20 @@ pub(crate) struct Entry {
     /// The stored size of the value in bytes. A reply that references any part of the value keeps all of it
     /// in memory.
     pub(crate) bytes: usize,
+}
+
+impl Entry {
+    /// Returns the value and expiry in the result of a get, or `None` if the key is absent.
+    pub(crate) fn from_object(object: &Object) -> Option<Self> {
+        object.siblings().iter().find_map(|(_, sibling)| {
+            let content = sibling.content.as_ref()?;
+            Some(Self {
+                value: content.view(),
+                expires: sibling.expires_at_ms,
+                bytes: content.as_bytes().len(),
+            })
+        })
+    }
 }
 
 /// A function that computes the reply to a read. It runs again if there was no memory for the reply.
@@ -103,8 +127,10 @@ impl Plan {
 
     /// Returns the number of potentially large replies in a Redis command's execution plan.
     pub(crate) fn reads(&self) -> usize {
-        let is_small =
-            |step: &&Step| matches!(&step.action, Action::Write(command, _) if !command.returns_string());
+        let is_small = |step: &&Step| match &step.action {
+            Action::Write(command, _) => !command.returns_string() && !is_script(command),
+            Action::Read(_) => false,
+        };
         match self {
             Self::Done(_) => 0,
             Self::Steps(steps, _) => steps.len() - steps.iter().filter(is_small).count(),

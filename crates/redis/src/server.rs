@@ -1,23 +1,30 @@
 //! State shared by all Redis connections of a node.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
 use gramme_config::config::Config;
-use gramme_runtime::driver::Handle;
+use gramme_runtime::driver::{Handle, ScriptRunner};
 use gramme_runtime::metrics::Interface;
 use tokio::sync::Semaphore;
 
+use crate::scripts::Scripts;
 use crate::unsupported::UnsupportedCounts;
 
 /// The node handle, limits and statistics shared by all Redis connections of a node.
 pub struct Server {
     pub(crate) handle: Handle,
+    /// The handle for requests that are not counted as those of clients.
+    pub(crate) internal_handle: Handle,
+    pub(crate) scripts: Scripts,
     /// Whether remote Redis clients may run commands without authentication while no users are configured.
     pub(crate) is_insecure: bool,
     /// A semaphore that limits concurrent gets and puts. Under load, Redis clients expect to wait rather than
     /// be rejected.
     pub(crate) permits: Semaphore,
+    /// A semaphore that limits the share of `permits` for scripts, which can wait for a thread for a long time.
+    pub(crate) script_permits: Semaphore,
     /// The maximum number of gets and puts that one Redis connection runs concurrently.
     pub(crate) max_permits_per_connection: usize,
     pub(crate) unsupported: UnsupportedCounts,
@@ -33,12 +40,17 @@ pub struct Server {
 
 impl Server {
     /// Creates the shared state of the Redis interface, with limits derived from `config`.
-    pub fn new(handle: Handle, config: &Config) -> Self {
+    ///
+    /// The node runs scripts until the result is dropped.
+    pub fn start(handle: Handle, config: &Config) -> Arc<Self> {
         let permits = config.max_concurrent_requests.div_ceil(4);
-        Self {
-            handle: handle.with_interface(Interface::Redis),
+        let server = Arc::new(Self {
+            handle: handle.clone().with_interface(Interface::Redis),
+            internal_handle: handle,
+            scripts: Scripts::new(config.worker_threads),
             is_insecure: config.insecure_redis,
             permits: Semaphore::new(permits),
+            script_permits: Semaphore::new(permits.div_ceil(2)),
             max_permits_per_connection: permits.div_ceil(8).min(128),
             unsupported: UnsupportedCounts::default(),
             started_at: Instant::now(),
@@ -47,6 +59,9 @@ impl Server {
             commands: AtomicU64::new(0),
             hits: AtomicU64::new(0),
             misses: AtomicU64::new(0),
-        }
+        });
+        let runner: Arc<dyn ScriptRunner> = Arc::<Self>::clone(&server);
+        server.handle.shared.script_runner.get_or_init(|| Arc::downgrade(&runner));
+        server
     }
 }

@@ -1,6 +1,6 @@
 //! Per-connection Redis state, such as the selected database and the authenticated user.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -14,6 +14,7 @@ use gramme_runtime::interfaces::connections::client_network;
 use gramme_runtime::interfaces::sockets::is_local;
 
 use crate::server::Server;
+use crate::transaction::Watch;
 
 /// The names of the buckets of type `redis` that back the 16 Redis databases.
 pub(crate) const DATABASES: [&str; 16] =
@@ -30,10 +31,12 @@ pub(crate) struct Session {
     pub(crate) has_auth_failure: bool,
     /// Whether the connection closes after the current reply.
     pub(crate) is_closing: bool,
+    /// The time at which a script runs, as Unix time in milliseconds, or `None` if this is a client's session.
+    pub(crate) script_time_ms: Option<u64>,
 }
 
 /// Per-connection state, cleared by `RESET`.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct ConnectionState {
     pub(crate) version: Version,
     pub(crate) database: usize,
@@ -45,10 +48,11 @@ pub(crate) struct ConnectionState {
     pub(crate) library: [String; 2],
     pub(crate) is_subscribed: bool,
     pub(crate) multi: Option<Multi>,
+    pub(crate) watch: Option<Watch>,
 }
 
 /// The commands queued between `MULTI` and `EXEC`.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Multi {
     pub(crate) commands: Vec<Vec<Bytes>>,
     /// The memory used by the queued commands, in bytes.
@@ -61,8 +65,27 @@ pub(crate) struct Multi {
 impl Session {
     pub(crate) fn new(server: &Arc<Server>, peer: SocketAddr, local_addr: SocketAddr) -> Self {
         let id = server.connections.fetch_add(1, Ordering::Relaxed) + 1;
-        let (server, started_at, state) = (Arc::clone(server), Instant::now(), ConnectionState::default());
-        Self { server, id, peer, local_addr, started_at, state, has_auth_failure: false, is_closing: false }
+        Self::with_id(server, id, peer, local_addr)
+    }
+
+    /// Creates the session for which a script's commands are planned. It is never used to authorize them.
+    pub(crate) fn for_script(server: &Arc<Server>, peer: Option<IpAddr>) -> Self {
+        let unknown = IpAddr::from(Ipv4Addr::UNSPECIFIED);
+        Self::with_id(server, 0, SocketAddr::new(peer.unwrap_or(unknown), 0), SocketAddr::new(unknown, 0))
+    }
+
+    fn with_id(server: &Arc<Server>, id: u64, peer: SocketAddr, local_addr: SocketAddr) -> Self {
+        Self {
+            server: Arc::clone(server),
+            id,
+            peer,
+            local_addr,
+            started_at: Instant::now(),
+            state: ConnectionState::default(),
+            has_auth_failure: false,
+            is_closing: false,
+            script_time_ms: None,
+        }
     }
 
     pub(crate) const fn bucket(&self) -> &'static str {
@@ -81,6 +104,11 @@ impl Session {
 
     pub(crate) fn authorize(&self, permission: Permission<'_>) -> Result<(), AuthError> {
         self.authorize_digest(self.state.user.as_ref().map(|(_, digest)| *digest), permission, |_| ())
+    }
+
+    /// Returns `true` if the client may write the selected database.
+    pub(crate) fn may_write(&self) -> bool {
+        self.authorize(Permission::Bucket(Role::Write, Some(self.bucket().as_bytes()))).is_ok()
     }
 
     /// Returns `true` if the client must authenticate and has not done so yet.

@@ -1,6 +1,6 @@
 //! The table of supported Redis commands, with the arity, required permission and planning function of each.
 
-use Access::{Authenticated, Public, Read, Write};
+use Access::{Authenticated, NoScript, Public, Read, Write};
 use bytes::Bytes;
 use gramme_api::Role;
 use gramme_object::Command;
@@ -12,9 +12,10 @@ use crate::collections::{self, bulks, query_hash, query_set, with_names};
 use crate::error::{Outcome, arity, error, from_auth_error, syntax};
 use crate::keys::{self, ExpiryUnit};
 use crate::plan::{BarrierCommand, Plan, as_ok, passthrough};
+use crate::scripts::commands as scripts;
 use crate::session::Session;
 use crate::unsupported::unknown_command;
-use crate::{handshake, info, plan, strings};
+use crate::{handshake, info, plan, strings, transaction};
 
 /// The name, arity and required access of a Redis command, and the function that builds its execution plan.
 ///
@@ -27,6 +28,16 @@ enum Access {
     Authenticated,
     Read(KeySpec),
     Write(KeySpec),
+    /// As `Read`, but scripts cannot call the command.
+    NoScript(KeySpec),
+}
+
+/// Whether a script can call a command.
+pub(crate) enum InScript {
+    Allowed,
+    Forbidden,
+    /// The command accesses all keys, but a script may access only one.
+    AllKeys,
 }
 
 /// The argument positions of a command's first and last key, and the step between keys. -1 is the last
@@ -108,11 +119,17 @@ const COMMANDS: &[CommandSpec] = &[
     CommandSpec("sscan", -3, Read(ONE), collections::sscan),
     CommandSpec("srandmember", -2, Read(ONE), collections::srandmember),
 
-    CommandSpec("multi", 1, Authenticated, handshake::multi),
+    CommandSpec("evalsha", -3, NoScript(NONE), scripts::evalsha),
+    CommandSpec("eval", -3, NoScript(NONE), scripts::eval),
+    CommandSpec("evalsha_ro", -3, NoScript(NONE), scripts::evalsha),
+    CommandSpec("eval_ro", -3, NoScript(NONE), scripts::eval),
+    CommandSpec("script", -2, NoScript(NONE), scripts::script),
+
+    CommandSpec("multi", 1, Authenticated, transaction::multi),
     CommandSpec("exec", 1, Authenticated, |_| Err(error("EXEC without MULTI"))),
-    CommandSpec("discard", 1, Authenticated, handshake::discard),
-    CommandSpec("watch", -2, Authenticated, handshake::watch),
-    CommandSpec("unwatch", 1, Authenticated, |_| Ok(Reply::OK.into())),
+    CommandSpec("discard", 1, Authenticated, transaction::discard),
+    CommandSpec("watch", -2, NoScript(ALL), transaction::watch),
+    CommandSpec("unwatch", 1, Authenticated, transaction::unwatch),
     CommandSpec("hello", -1, Public, handshake::hello),
     CommandSpec("auth", -2, Public, handshake::auth),
     CommandSpec("quit", -1, Public, handshake::quit),
@@ -131,7 +148,7 @@ const COMMANDS: &[CommandSpec] = &[
 ];
 
 impl CommandSpec {
-    fn by_name(name: &[u8]) -> Option<&'static Self> {
+    pub(crate) fn by_name(name: &[u8]) -> Option<&'static Self> {
         COMMANDS.iter().find(|spec| spec.0.as_bytes().eq_ignore_ascii_case(name))
     }
 
@@ -139,12 +156,27 @@ impl CommandSpec {
     /// is not in the table.
     fn lookup(words: &[Bytes], unknown: impl FnOnce() -> Reply) -> Outcome<&'static Self> {
         let spec = Self::by_name(&words[0]).ok_or_else(unknown)?;
-        let min_words = usize::from(spec.1.unsigned_abs());
-        if words.len() == min_words || spec.1 < 0 && words.len() > min_words {
-            Ok(spec)
-        } else {
-            Err(arity(spec.0))
+        if spec.accepts(words.len()) { Ok(spec) } else { Err(arity(spec.0)) }
+    }
+
+    /// Returns `true` if the command's arity allows a request of `words` words.
+    pub(crate) fn accepts(&self, words: usize) -> bool {
+        let min_words = usize::from(self.1.unsigned_abs());
+        words == min_words || self.1 < 0 && words > min_words
+    }
+
+    pub(crate) fn in_script(&self) -> InScript {
+        match self.2 {
+            Read(NONE) | Write(NONE) => InScript::AllKeys,
+            Read(_) | Write(_) => InScript::Allowed,
+            Authenticated if matches!(self.0, "ping" | "echo" | "time" | "select") => InScript::Allowed,
+            Public | Authenticated | NoScript(_) => InScript::Forbidden,
         }
+    }
+
+    /// Returns `true` if the command runs or manages scripts.
+    pub(crate) const fn uses_scripts(&self) -> bool {
+        matches!(self.2, NoScript(NONE))
     }
 
     /// Looks up the command of a request, and checks its arity and the session's permission to run it.
@@ -158,7 +190,7 @@ impl CommandSpec {
             _ if session.state.multi.as_ref().is_some_and(|multi| multi.has_selected) => {
                 Permission::Cluster(Role::Read)
             }
-            Read(_) => Permission::Bucket(Role::Read, bucket),
+            Read(_) | NoScript(_) => Permission::Bucket(Role::Read, bucket),
             Write(_) => Permission::Bucket(Role::Write, bucket),
         };
         session
@@ -183,6 +215,7 @@ impl CommandSpec {
             Authenticated => ("fast", NONE),
             Read(keys) => ("readonly", keys),
             Write(keys) => ("write", keys),
+            NoScript(keys) => ("noscript", keys),
         }
     }
 
@@ -213,7 +246,12 @@ fn command(args: &mut Args<'_>) -> Outcome<Plan> {
         ("list", 0) => Reply::Array(COMMANDS.iter().map(|spec| Reply::bulk(spec.0)).collect()),
         ("docs", _) => Reply::Map(Vec::new()),
         ("getkeys", 1..) => {
-            match CommandSpec::lookup(&words, || error("Invalid command specified"))?.flag_and_keys().1 {
+            let spec = CommandSpec::lookup(&words, || error("Invalid command specified"))?;
+            match spec.flag_and_keys().1 {
+                NONE if spec.0.starts_with("eval") => {
+                    let keys = scripts::split_keys(&words[2..]).map_or(&[][..], |(keys, _)| keys);
+                    Reply::Array(bulks(keys.iter().cloned()))
+                }
                 NONE => error("The command has no key arguments"),
                 [_, last, step] => {
                     let last = usize::try_from(last).unwrap_or(words.len() - 1);
@@ -223,4 +261,24 @@ fn command(args: &mut Args<'_>) -> Outcome<Plan> {
         }
         _ => args.bad_subcommand(&word.ok_or_else(syntax)?, &["info", "count", "list", "docs", "getkeys"]),
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scripts_cannot_call_commands_that_affect_connection_or_node() {
+        let in_script = |name: &str| CommandSpec::by_name(name.as_bytes()).map(CommandSpec::in_script);
+        for name in "auth hello reset quit client config info multi exec watch unwatch eval script".split(' ')
+        {
+            assert!(matches!(in_script(name), Some(InScript::Forbidden)), "{name}");
+        }
+        for name in ["flushall", "flushdb", "keys", "scan", "dbsize"] {
+            assert!(matches!(in_script(name), Some(InScript::AllKeys)), "{name}");
+        }
+        for name in ["get", "del", "mset", "pttl", "time"] {
+            assert!(matches!(in_script(name), Some(InScript::Allowed)), "{name}");
+        }
+    }
 }

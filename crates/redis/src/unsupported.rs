@@ -14,6 +14,7 @@ use gramme_runtime::access::Permission;
 use crate::error::{coded, error, escape_truncated};
 use crate::session::Session;
 
+const UNSUPPORTED_CODE: &str = "UNSUPPORTED";
 /// The number of counted names beyond which unknown commands are counted as `other`.
 const MAX_COUNTED_NAMES: usize = 128;
 /// The maximum length of an unknown command's name that is counted separately, in bytes.
@@ -36,10 +37,7 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 11] = [
          zrank zrem zremrangebylex zremrangebyrank zremrangebyscore zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan \
          zscore zunion zunionstore georadius_ro georadiusbymember_ro pfdebug pfselftest",
     ),
-    (
-        "scripts assume that there are no concurrent writes, which no node can guarantee",
-        "eval eval_ro evalsha evalsha_ro fcall fcall_ro function script",
-    ),
+    ("nodes do not store function libraries; use EVAL or SCRIPT LOAD", "fcall fcall_ro function"),
     (
         "different keys have different coordinators, so a command cannot change several keys atomically",
         "copy move msetnx renamenx sdiffstore sinterstore smove sunionstore swapdb",
@@ -67,7 +65,7 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 11] = [
 ];
 
 /// The subcommands that Redis has and Gramme does not, by reason.
-const UNSUPPORTED_SUBCOMMANDS: [(&str, &str); 5] = [
+const UNSUPPORTED_SUBCOMMANDS: [(&str, &str); 6] = [
     (
         "a connection cannot control other connections",
         "client|kill client|pause client|unblock client|unpause",
@@ -82,6 +80,7 @@ const UNSUPPORTED_SUBCOMMANDS: [(&str, &str); 5] = [
         "config|resetstat config|rewrite config|set",
     ),
     ("use COMMAND GETKEYS", "command|getkeysandflags"),
+    ("there is no Lua debugger", "script|debug"),
 ];
 
 /// The number of calls of each unsupported or unknown command.
@@ -123,7 +122,7 @@ impl UnsupportedCounts {
 /// can be any text.
 pub(crate) fn count_unsupported(session: &Session, name: &str, is_known: bool) {
     // Otherwise, a port scanner could use up the names.
-    if session.authorize(Permission::Cluster(Role::Read)).is_err() {
+    if session.script_time_ms.is_none() && session.authorize(Permission::Cluster(Role::Read)).is_err() {
         return;
     }
     let (command, is_first) = session.server.unsupported.record(name, is_known);
@@ -139,9 +138,14 @@ pub(crate) fn count_unsupported(session: &Session, name: &str, is_known: bool) {
 pub(crate) fn unsupported(session: &Session, name: &str, reason: &str) -> Reply {
     count_unsupported(session, name, true);
     coded(
-        "UNSUPPORTED",
+        UNSUPPORTED_CODE,
         format_args!("'{name}' is not supported by Gramme: {reason} (docs/redis-clients.md)"),
     )
+}
+
+/// Returns `true` if `reply` is an error that [`unsupported`] has returned.
+pub(crate) fn is_unsupported(reply: &Reply) -> bool {
+    matches!(reply, Reply::Error(text) if text.starts_with(UNSUPPORTED_CODE))
 }
 
 /// Counts a call and returns its error if `name` is a command or `command|subcommand` that only Redis has.

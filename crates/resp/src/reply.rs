@@ -32,6 +32,10 @@ pub enum Reply {
     Map(Vec<(Self, Self)>),
     Set(Vec<Self>),
     Push(Vec<Self>),
+    /// A complete reply that is already encoded in the client's protocol version.
+    Encoded(Bytes),
+    /// The null of a command that otherwise replies with an array. It differs from [`Self::Null`] only in RESP2.
+    NullArray,
 }
 
 impl Reply {
@@ -47,10 +51,10 @@ impl Reply {
     #[must_use]
     pub fn size(&self) -> usize {
         let own = match self {
-            Self::Integer(_) | Self::Null | Self::ArrayHeader(_) => 0,
+            Self::Integer(_) | Self::Null | Self::NullArray | Self::ArrayHeader(_) => 0,
             Self::SimpleString(text) => text.len(),
             Self::Error(text) | Self::VerbatimString(text) => text.len(),
-            Self::BulkString(bytes) => bytes.len(),
+            Self::BulkString(bytes) | Self::Encoded(bytes) => bytes.len(),
             Self::Array(items) | Self::Set(items) | Self::Push(items) => items.iter().map(Self::size).sum(),
             Self::Map(pairs) => pairs.iter().map(|(name, value)| name.size() + value.size()).sum(),
         };
@@ -74,7 +78,9 @@ impl Reply {
             (Self::VerbatimString(text), Version::Resp2) => bulk(b'$', b"", text.as_bytes(), out),
             (Self::VerbatimString(text), Version::Resp3) => bulk(b'=', b"txt:", text.as_bytes(), out),
             (Self::Null, Version::Resp2) => number(b'$', -1, out),
-            (Self::Null, Version::Resp3) => line(b'_', "", out),
+            (Self::NullArray, Version::Resp2) => number(b'*', -1, out),
+            (Self::Null | Self::NullArray, Version::Resp3) => line(b'_', "", out),
+            (Self::Encoded(bytes), _) => out.extend_from_slice(bytes),
             (Self::ArrayHeader(count), _) => number(b'*', *count, out),
             (Self::Map(pairs), _) => {
                 let (kind, each) = if version == Version::Resp2 { (b'*', 2) } else { (b'%', 1) };

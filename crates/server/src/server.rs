@@ -52,6 +52,7 @@ pub struct Server {
     renewer: CertRenewer,
     driver: driver::Driver,
     threads: Arc<ClientThreads>,
+    redis: Arc<gramme_redis::Server>,
 }
 
 impl Server {
@@ -88,7 +89,9 @@ impl Server {
         let threads = Arc::new(ClientThreads::start(config.worker_threads)?);
         let driver = driver::start(&config, options.memory_bytes)
             .map_err(|error| add_recovery_hint(error, &config))?;
-        Ok(Self { config, renewer, driver, threads })
+        // A node coordinates the scripts of other nodes' clients even if it has no Redis port.
+        let redis = gramme_redis::Server::start(driver.handle.clone(), &config);
+        Ok(Self { config, renewer, driver, threads, redis })
     }
 
     /// Returns a handle that sends requests to this node.
@@ -106,13 +109,13 @@ impl Server {
         mut controls: mpsc::Receiver<Control>,
         on_ready: impl FnOnce(),
     ) -> anyhow::Result<()> {
-        let Self { ref config, mut renewer, mut driver, threads } = self;
+        let Self { ref config, mut renewer, mut driver, threads, redis } = self;
         let tls = (config.http_tls || config.redis_tls)
             .then(|| certificates::https_server(config))
             .transpose()?
             .map(Arc::new);
         let stop = watch::Sender::new(());
-        let mut serving = match listen(config, &driver, tls.as_ref(), &threads, &stop) {
+        let mut serving = match listen(config, &driver, &redis, tls.as_ref(), &threads, &stop) {
             Ok(serving) => serving,
             Err(error) => return driver.stop().and(Err(error)),
         };
@@ -232,6 +235,7 @@ fn add_recovery_hint(error: anyhow::Error, config: &Config) -> anyhow::Error {
 fn listen(
     config: &Config,
     driver: &driver::Driver,
+    redis: &Arc<gramme_redis::Server>,
     tls: Option<&Arc<TlsServer>>,
     threads: &Arc<ClientThreads>,
     stop: &watch::Sender<()>,
@@ -244,7 +248,7 @@ fn listen(
     if let Some(address) = config.redis_addr {
         let (listener, tls) =
             (sockets::bind("redis_addr", address)?, tls.filter(|_| config.redis_tls).cloned());
-        let server = Arc::new(gramme_redis::Server::new(handle.clone(), config));
+        let server = Arc::clone(redis);
         serving.spawn(gramme_redis::serve(listener, tls, server, clients.clone(), stopped(stop.subscribe())));
     }
     let (http, quic, redis) =

@@ -48,7 +48,7 @@ impl ConnectionCounts {
 
     /// Returns the current number of open client connections per protocol, in the order of the variants of
     /// [`Interface`].
-    pub(crate) fn snapshot(&self) -> [u64; 3] {
+    pub fn snapshot(&self) -> [u64; 3] {
         self.0.each_ref().map(|count| count.load(Ordering::Relaxed))
     }
 }

@@ -85,6 +85,7 @@ pub struct Metrics {
     /// The number of event loop stalls, by cause.
     stalls: Family<StallLabels, Counter>,
     unsupported_commands: Family<CommandLabels, Counter>,
+    script_timeouts: Counter,
 }
 
 impl Default for Metrics {
@@ -95,6 +96,7 @@ impl Default for Metrics {
             latency: Family::new_with_constructor(histogram),
             stalls: Family::default(),
             unsupported_commands: Family::default(),
+            script_timeouts: Counter::default(),
         }
     }
 }
@@ -117,6 +119,13 @@ impl Metrics {
             "Redis commands that were rejected because they are unsupported or unknown, by name",
             self.unsupported_commands.clone(),
         );
+        let help = "Batches of Lua scripts or transactions that were stopped at their CPU time limit";
+        registry.register("redis_script_timeouts", help, self.script_timeouts.clone());
+    }
+
+    /// Counts a batch of scripts that was stopped at its CPU time limit.
+    pub fn record_script_timeout(&self) {
+        self.script_timeouts.inc();
     }
 
     /// Counts a call of an unsupported Redis command.

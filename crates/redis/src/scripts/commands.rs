@@ -1,0 +1,182 @@
+//! The commands `EVAL`, `EVALSHA`, their `_RO` forms, and `SCRIPT`.
+//!
+//! Planning cannot wait for the script store. [`resolve`] therefore runs first, and rewrites an `EVALSHA` of a
+//! known script to an `EVAL`. A transaction then holds the source of its scripts, and a coordinator never needs
+//! the store.
+
+use bytes::Bytes;
+use gramme_api::Role;
+use gramme_config::config::AUDIT_TARGET;
+use gramme_object::{Program, Script, parse_integer};
+use gramme_resp::{Reply, Version};
+use gramme_runtime::access::Permission;
+
+use super::{ReadOnly, script_step, store};
+use crate::args::Args;
+use crate::error::{Outcome, coded, error, from_auth_error, not_an_integer, syntax};
+use crate::plan::{BarrierCommand, Fold, Plan};
+use crate::session::Session;
+use crate::table::CommandSpec;
+
+/// A command that needs the script store or the script threads, and has no key.
+pub(crate) enum ScriptCommand {
+    /// A script without `KEYS`, which may turn out to access a key.
+    Eval {
+        script: Script,
+        bucket: &'static str,
+        read_only: Option<ReadOnly>,
+    },
+    Load {
+        source: Bytes,
+        may_write: bool,
+    },
+    Exists(Vec<Bytes>),
+    Flush,
+}
+
+impl From<ScriptCommand> for Plan {
+    fn from(command: ScriptCommand) -> Self {
+        BarrierCommand::Script(command).into()
+    }
+}
+
+/// A parsed `EVAL` or `EVAL_RO` command.
+pub(super) struct Eval {
+    pub(super) source: Bytes,
+    pub(super) keys: Vec<Bytes>,
+    pub(super) arguments: Vec<Bytes>,
+    pub(super) is_read_only: bool,
+}
+
+/// Looks up the script of an `EVALSHA`, or stores that of an `EVAL`. Returns the command to plan instead of
+/// `spec`, and changes `words` accordingly.
+pub(crate) async fn resolve(
+    session: &Session,
+    spec: &'static CommandSpec,
+    words: &mut [Bytes],
+) -> &'static CommandSpec {
+    let server = &session.server;
+    match (spec.name(), words) {
+        ("eval" | "eval_ro", [_, source, ..]) => store::remember(server, source).await,
+        // A later command of the transaction is resolved before `SCRIPT LOAD` runs.
+        ("script", [_, word, source])
+            if session.state.multi.is_some() && word.eq_ignore_ascii_case(b"load") =>
+        {
+            store::remember(server, source).await;
+        }
+        (by_hash @ ("evalsha" | "evalsha_ro"), [name, script, ..]) => {
+            let by_source: &'static [u8] = if by_hash == "evalsha" { b"eval" } else { b"eval_ro" };
+            if let Some(source) = store::find(server, script).await {
+                (*name, *script) = (Bytes::from_static(by_source), source);
+                return CommandSpec::by_name(by_source).unwrap_or(spec);
+            }
+        }
+        _ => {}
+    }
+    spec
+}
+
+/// Splits the arguments that follow a script into its keys and its other arguments.
+pub(crate) fn split_keys(arguments: &[Bytes]) -> Outcome<(&[Bytes], &[Bytes])> {
+    let (count, rest) = arguments.split_first().ok_or_else(syntax)?;
+    let count = parse_integer(count).ok_or_else(not_an_integer)?;
+    let count = usize::try_from(count).map_err(|_| error("Number of keys can't be negative"))?;
+    rest.split_at_checked(count).ok_or_else(|| error("Number of keys can't be greater than number of args"))
+}
+
+fn parse(arguments: &[Bytes], is_ro_command: bool) -> Outcome<Eval> {
+    let (source, rest) = arguments.split_first().ok_or_else(syntax)?;
+    let ((keys, arguments), no_writes) = (split_keys(rest)?, gramme_lua::flags(source)?.no_writes);
+    if is_ro_command && !no_writes && source.starts_with(b"#!") {
+        return Err(error("Can not execute a script with write flag using *_ro command."));
+    }
+    let is_read_only = is_ro_command || no_writes;
+    Ok(Eval { source: source.clone(), keys: keys.to_vec(), arguments: arguments.to_vec(), is_read_only })
+}
+
+/// Parses a command of a transaction. Returns `None` if it is not `EVAL` or `EVAL_RO`.
+pub(super) fn parse_queued(words: &[Bytes]) -> Option<Outcome<Eval>> {
+    let (name, arguments) = words.split_first()?;
+    let is_ro_command = name.eq_ignore_ascii_case(b"eval_ro");
+    (is_ro_command || name.eq_ignore_ascii_case(b"eval")).then(|| parse(arguments, is_ro_command))
+}
+
+pub(crate) fn eval(args: &mut Args<'_>) -> Outcome<Plan> {
+    let Eval { source, keys, arguments, is_read_only } =
+        parse(args.arguments.as_slice(), args.name == "eval_ro")?;
+    // Skip the source and the number of keys.
+    args.arguments.nth(1);
+    let key = if keys.is_empty() { None } else { Some(args.key()?) };
+    let read_only = match is_read_only {
+        true => Some(ReadOnly::Script),
+        false => (!args.session.may_write()).then_some(ReadOnly::User),
+    };
+    let is_resp3 = args.session.state.version == Version::Resp3;
+    let script = Script { program: Program::Lua { source, keys, arguments }, is_resp3 };
+    Ok(match key {
+        Some(key) => Plan::Steps(vec![script_step(key, script, read_only)], Fold::First),
+        None => ScriptCommand::Eval { script, bucket: args.session.bucket(), read_only }.into(),
+    })
+}
+
+/// Handles an `EVALSHA` whose script [`resolve`] has not found.
+pub(crate) fn evalsha(args: &mut Args<'_>) -> Outcome<Plan> {
+    if args.bytes()?.len() == store::HASH_DIGITS {
+        split_keys(args.arguments.as_slice())?;
+    }
+    // Clients recognize this error by its text.
+    Err(coded("NOSCRIPT", "No matching script. Please use EVAL."))
+}
+
+pub(crate) fn script(args: &mut Args<'_>) -> Outcome<Plan> {
+    let word = args.word().ok_or_else(syntax)?;
+    match (&*word.lower, args.arguments.len()) {
+        ("load", 1) => {
+            Ok(ScriptCommand::Load { source: args.bytes()?, may_write: args.session.may_write() }.into())
+        }
+        ("exists", 1..) => Ok(ScriptCommand::Exists(args.rest()).into()),
+        ("flush", _) => flush(args),
+        ("kill", 0) => Err(coded("NOTBUSY", "No scripts in execution right now.")),
+        _ => Err(args.bad_subcommand(&word, &["load", "exists", "flush", "kill"])),
+    }
+}
+
+fn flush(args: &mut Args<'_>) -> Outcome<Plan> {
+    if args.word().is_some_and(|word| !matches!(&*word.lower, "sync" | "async")) || args.arguments.len() > 0 {
+        return Err(error("SCRIPT FLUSH only support SYNC|ASYNC option"));
+    }
+    let session = &mut *args.session;
+    let allowed = session.authorize(Permission::Bucket(Role::Write, Some(session.bucket().as_bytes())));
+    allowed.map_err(|auth_error| from_auth_error(session, "script|flush", &auth_error))?;
+    let (user, peer) = (session.user(), session.peer.ip());
+    tracing::info!(target: AUDIT_TARGET, user, %peer, "audit: deletion of all scripts requested");
+    Ok(ScriptCommand::Flush.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn words(line: &'static str) -> Vec<Bytes> {
+        line.split(' ').map(Bytes::from).collect()
+    }
+
+    #[test]
+    fn number_of_keys_is_checked_as_in_redis() {
+        let counts = |line| split_keys(&words(line)).map(|(keys, arguments)| (keys.len(), arguments.len()));
+        assert_eq!(counts("0"), Ok((0, 0)));
+        assert_eq!(counts("2 a b c"), Ok((2, 1)));
+        assert_eq!(counts("x"), Err(not_an_integer()));
+        assert_eq!(counts("-1"), Err(error("Number of keys can't be negative")));
+        assert_eq!(counts("2 a"), Err(error("Number of keys can't be greater than number of args")));
+    }
+
+    #[test]
+    fn malformed_commands_of_transactions_are_errors() {
+        let parsed = |line| parse_queued(&words(line)).map(|eval| eval.ok().map(|eval| eval.is_read_only));
+        assert!(parse_queued(&[]).is_none());
+        assert_eq!(parsed("get k"), None);
+        assert_eq!([parsed("eval"), parsed("eval x"), parsed("eval x 1")], [Some(None); 3]);
+        assert_eq!([parsed("EVAL x 1 k"), parsed("Eval_Ro x 0")], [Some(Some(false)), Some(Some(true))]);
+    }
+}

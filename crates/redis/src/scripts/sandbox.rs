@@ -1,0 +1,402 @@
+//! Runs scripts and transactions on one key.
+//!
+//! A command inside a script is planned by the same function as a client's command. Its steps then run against
+//! the private copy of the key, so every single-key command works without further code.
+//!
+//! As in Redis, a script keeps its earlier writes after an error. A script that Redis would have completed
+//! must not be applied in part, however. A second key, an unsupported command or a lack of memory therefore
+//! *aborts* the script, which `pcall` cannot prevent, and undoes its writes.
+//!
+//! Native clients can send scripts too, so nothing here relies on checks by the node that received one.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use gramme_config::config::AUDIT_TARGET;
+use gramme_lua::{Abort, Host, Interpreter, Invocation, Limits, LogLevel};
+use gramme_object::{Command, CrdtWrite, Key, MutationError, Program, Script};
+use gramme_quorum::PutError;
+use gramme_resp::{Reply, Version};
+use gramme_runtime::driver::{ScriptCompletion, ScriptRunner};
+use gramme_runtime::requests::RequestError;
+use gramme_step::ScriptJob;
+
+use super::commands::{self, Eval};
+use super::threads::{self, Attempt, Budget};
+use super::{ReadOnly, max_job_bytes};
+use crate::error::{Outcome, coded, error, escape_truncated, from_request_error, too_large};
+use crate::plan::{Action, BarrierCommand, Entry, Plan};
+use crate::server::Server;
+use crate::session::{DATABASES, Session};
+use crate::table::{CommandSpec, InScript};
+use crate::unsupported::{count_unsupported, is_unsupported, known_unsupported, unsupported};
+
+/// The memory that a Lua script may allocate, in bytes.
+const MEMORY_BYTES: usize = 32 << 20;
+/// The number of characters after which a script's log message is cut off.
+const MAX_LOG_CHARS: usize = 1_024;
+/// An upper bound on the ratio between the sizes of a hash's reply in memory and its stored value.
+const REPLY_EXPANSION: usize = 5;
+/// The commands that Redis does not allow in scripts, and that are not in the command table.
+const FORBIDDEN_COMMANDS: &str = "acl bgrewriteaof bgsave debug failover fcall fcall_ro function latency module \
+    monitor psubscribe psync punsubscribe replconf replicaof save shutdown slaveof ssubscribe sunsubscribe sync wait";
+
+impl ScriptRunner for Server {
+    fn submit(self: Arc<Self>, job: ScriptJob, completion: ScriptCompletion) {
+        let ScriptJob { key, ttl_us, mutation, write, .. } = job;
+        let work = move |attempt: &mut Attempt<'_>| {
+            let mut sandbox = Sandbox::new(attempt, key.bucket(), Some(key.clone()), None);
+            let interpreter = &mut *attempt.interpreter;
+            write
+                .clone()
+                .run_all(&mutation, |script, copy| sandbox.run(interpreter, script, Data::Copy(copy)))
+        };
+        let deadline = Instant::now() + Duration::from_micros(ttl_us);
+        threads::submit(&self, deadline, work, move |result| {
+            completion.send(result.map_err(PutError::Rejected))
+        });
+    }
+}
+
+/// Checks that a script compiles.
+pub(super) fn compile(attempt: &mut Attempt<'_>, source: &[u8]) -> Outcome<()> {
+    match started(attempt.interpreter) {
+        Ok(interpreter) => interpreter.check(source),
+        Err(abort) => Err(internal_error(&abort)),
+    }
+}
+
+fn started(interpreter: &mut Option<Interpreter>) -> Result<&mut Interpreter, Abort> {
+    let running = interpreter.take().map_or_else(Interpreter::new, Ok)?;
+    Ok(interpreter.insert(running))
+}
+
+fn internal_error(abort: &Abort) -> Reply {
+    coded("REJECTED", format_args!("the Lua interpreter failed: {abort:?}; nothing was changed"))
+}
+
+/// The state of a key on which a script runs.
+pub(super) enum Data<'a> {
+    /// The coordinator's private copy.
+    Copy(&'a mut CrdtWrite),
+    /// The result of a get, and the reason that the script may not write.
+    Snapshot(Option<&'a Entry>, ReadOnly),
+}
+
+/// The state that the scripts of one job share.
+pub(super) struct Sandbox {
+    /// The session for which commands are planned.
+    session: Session,
+    budget: Budget,
+    /// The job's database, or `None` if its key is in another bucket.
+    database: Option<usize>,
+    /// The only key that the scripts may access.
+    key: Option<Key>,
+    /// The first key that a script without a key tried to access.
+    pub(super) wanted_key: Option<Key>,
+    written_bytes: usize,
+    reply_bytes: usize,
+}
+
+impl Sandbox {
+    /// Creates the sandbox for one attempt of a job. `peer` is the client's address, if it is known.
+    pub(super) fn new(attempt: &Attempt<'_>, bucket: &[u8], key: Option<Key>, peer: Option<IpAddr>) -> Self {
+        Self {
+            session: Session::for_script(attempt.server, peer),
+            budget: attempt.budget,
+            database: DATABASES.iter().position(|name| name.as_bytes() == bucket),
+            key,
+            wanted_key: None,
+            written_bytes: 0,
+            reply_bytes: 0,
+        }
+    }
+
+    /// Runs a script, and returns its encoded replies. After an error, the whole job must be discarded.
+    pub(super) fn run(
+        &mut self,
+        interpreter: &mut Option<Interpreter>,
+        script: &Script,
+        data: Data<'_>,
+    ) -> Result<Vec<Bytes>, MutationError> {
+        self.session.state.version = if script.is_resp3 { Version::Resp3 } else { Version::Resp2 };
+        self.session.script_time_ms = match &data {
+            Data::Copy(copy) => Some(copy.now_ms()),
+            Data::Snapshot(..) => {
+                Some(self.session.server.handle.shared.clock.unix_time().as_millis() as u64)
+            }
+        };
+        let mut host =
+            ScriptHost { sandbox: self, data, entry: None, is_current: false, undo: None, may_write: true };
+        match &script.program {
+            Program::Lua { source, keys, arguments } => {
+                let reply = host.run_lua(interpreter, source, keys, arguments, false);
+                Ok(vec![host.sandbox.finish(reply)?])
+            }
+            Program::Transaction(commands) => commands
+                .iter()
+                .map(|words| {
+                    let reply = host.run_queued(interpreter, words);
+                    host.sandbox.finish(reply)
+                })
+                .collect(),
+        }
+    }
+
+    fn max_value_bytes(&self) -> usize {
+        self.session.server.handle.shared.max_value_bytes
+    }
+
+    /// Encodes the result of a Lua script or of one command of a transaction, and enforces the job's limits.
+    fn finish(&mut self, result: Result<Reply, Abort>) -> Result<Bytes, MutationError> {
+        let limit = max_job_bytes(self.max_value_bytes());
+        let replies_too_large = MutationError::RepliesTooLarge { limit: limit as u64 };
+        if self.written_bytes > limit {
+            return Err(MutationError::TooLarge { limit: self.max_value_bytes() as u64 });
+        }
+        let reply = match result {
+            Ok(reply) | Err(Abort::Host(reply)) => reply,
+            Err(Abort::Timeout) => return Err(self.budget.timeout()),
+            Err(Abort::ReplyTooLarge) => return Err(replies_too_large),
+            Err(Abort::Memory) => self.too_large(&format!(
+                "the script needs more than {MEMORY_BYTES} bytes of memory; nothing was changed"
+            )),
+            Err(abort @ Abort::Internal(_)) => internal_error(&abort),
+        };
+        // A reply can refer to the same bytes many times, so its encoding may be much larger than the value.
+        if reply.size() > REPLY_EXPANSION * limit {
+            return Err(replies_too_large);
+        }
+        let mut encoded = Vec::new();
+        reply.encode(self.session.state.version, &mut encoded);
+        self.reply_bytes += encoded.len();
+        if self.reply_bytes > limit { Err(replies_too_large) } else { Ok(encoded.into()) }
+    }
+
+    fn too_large(&self, text: &str) -> Reply {
+        too_large(&self.session.server, &self.session.peer.ip(), text)
+    }
+
+    fn may_log(&self) -> bool {
+        self.session.server.scripts.log_limit.try_take(1, Instant::now())
+    }
+
+    /// Aborts the script unless `key` is the job's key.
+    fn check_key(&mut self, key: &Key) -> Result<(), Abort> {
+        if self.key.is_none() {
+            self.wanted_key = Some(key.clone());
+            // The script runs again with this key, so the client never sees the reply.
+            return Err(Abort::Host(Reply::Null));
+        }
+        if self.key.as_ref() == Some(key) { Ok(()) } else { Err(self.second_key()) }
+    }
+
+    fn second_key(&self) -> Abort {
+        let reason = "a script can access only one key, which is KEYS[1] if it has keys; nothing was changed";
+        Abort::Host(unsupported(&self.session, "eval|second-key", reason))
+    }
+
+    /// Handles a command that is not in the command table.
+    fn unknown_command(&self, name: &[u8]) -> Reply {
+        let name = escape_truncated(name).to_string().to_ascii_lowercase();
+        if FORBIDDEN_COMMANDS.split(' ').any(|forbidden| forbidden == name) {
+            return not_allowed();
+        }
+        known_unsupported(&self.session, &name).unwrap_or_else(|| {
+            count_unsupported(&self.session, &name, false);
+            error("Unknown Redis command called from script")
+        })
+    }
+
+    /// Returns the error for a write by a script that may not write.
+    fn deny(&self, reason: ReadOnly, command: &str) -> Reply {
+        match reason {
+            ReadOnly::Script => error("Write commands are not allowed from read-only scripts."),
+            ReadOnly::Bucket => from_request_error(&RequestError::Put(PutError::ReadOnly)),
+            ReadOnly::User => {
+                if self.may_log() {
+                    let peer = self.session.peer.ip();
+                    tracing::warn!(target: AUDIT_TARGET, %peer, command, "audit: denied: a script's user may only read");
+                }
+                coded("NOPERM", format_args!("this user has no permissions to run the '{command}' command"))
+            }
+        }
+    }
+}
+
+fn not_allowed() -> Reply {
+    error("This Redis command is not allowed from script")
+}
+
+/// Runs the commands of one script or transaction.
+struct ScriptHost<'a, 'b> {
+    sandbox: &'a mut Sandbox,
+    data: Data<'b>,
+    /// The last value that was read from the private copy. Reading a collection is expensive.
+    entry: Option<Entry>,
+    /// Whether `entry` includes all writes.
+    is_current: bool,
+    /// The private copy before the first write of the running Lua script.
+    undo: Option<CrdtWrite>,
+    /// Whether the flags of the running Lua script, and the command that started it, allow writes.
+    may_write: bool,
+}
+
+impl ScriptHost<'_, '_> {
+    /// Runs a Lua script, and undoes its writes if it is aborted.
+    fn run_lua(
+        &mut self,
+        interpreter: &mut Option<Interpreter>,
+        source: &[u8],
+        keys: &[Bytes],
+        arguments: &[Bytes],
+        is_read_only: bool,
+    ) -> Result<Reply, Abort> {
+        if self.is_out_of_time() {
+            return Err(Abort::Timeout);
+        }
+        let flags = gramme_lua::flags(source).map_err(Abort::Host)?;
+        let interpreter = started(interpreter)?;
+        (self.undo, self.may_write) = (None, !is_read_only && !flags.no_writes);
+        let reply_bytes = max_job_bytes(self.sandbox.max_value_bytes());
+        let limits = Limits { memory_bytes: MEMORY_BYTES, reply_bytes };
+        let version = self.sandbox.session.state.version;
+        let result = interpreter.run(Invocation { source, keys, arguments, version, limits }, self);
+        self.may_write = true;
+        if let (Err(_), Some(undo), Data::Copy(copy)) = (&result, self.undo.take(), &mut self.data) {
+            **copy = undo;
+            self.is_current = false;
+        }
+        result
+    }
+
+    /// Runs one command of a transaction.
+    fn run_queued(&mut self, interpreter: &mut Option<Interpreter>, words: &[Bytes]) -> Result<Reply, Abort> {
+        if self.is_out_of_time() {
+            return Err(Abort::Timeout);
+        }
+        match commands::parse_queued(words) {
+            None => self.call(words.to_vec()),
+            Some(Err(invalid)) => Ok(invalid),
+            Some(Ok(Eval { source, keys, arguments, is_read_only })) => {
+                self.run_lua(interpreter, &source, &keys, &arguments, is_read_only)
+            }
+        }
+    }
+
+    /// Checks a command and builds its execution plan.
+    fn plan(&mut self, words: Vec<Bytes>) -> Result<(&'static str, Plan), Abort> {
+        let sandbox = &mut *self.sandbox;
+        let done = |reply: Reply| Ok(("", Plan::Done(reply)));
+        let Some(database) = sandbox.database else {
+            let reason = "scripts run only in the buckets 0 to 15 of the type redis";
+            return Err(Abort::Host(unsupported(&sandbox.session, "eval|bucket", reason)));
+        };
+        let name = words.first().map_or(&[][..], |name| &name[..]);
+        let Some(spec) = CommandSpec::by_name(name) else { return done(sandbox.unknown_command(name)) };
+        if !spec.accepts(words.len()) {
+            return done(error("Wrong number of args calling Redis command from script"));
+        }
+        match spec.in_script() {
+            InScript::Allowed => {}
+            InScript::Forbidden => return done(not_allowed()),
+            InScript::AllKeys => return Err(sandbox.second_key()),
+        }
+        let max_bytes = sandbox.max_value_bytes();
+        if words.iter().any(|word| word.len() > max_bytes) {
+            let text =
+                format!("a value must have at most {max_bytes} bytes (max_value_bytes); nothing was changed");
+            return Err(Abort::Host(sandbox.too_large(&text)));
+        }
+        sandbox.session.state.database = database;
+        let plan = spec.plan(&mut sandbox.session, words);
+        if sandbox.session.state.database == database {
+            Ok((spec.name(), plan))
+        } else {
+            Err(sandbox.second_key())
+        }
+    }
+
+    fn run_action(&mut self, name: &str, action: Action) -> Result<Reply, Abort> {
+        // A command can name its key any number of times.
+        if self.is_out_of_time() {
+            return Err(Abort::Timeout);
+        }
+        let (command, render) = match action {
+            Action::Read(query) => return Ok(query(self.read()).unwrap_or_else(|failed| failed)),
+            Action::Write(command, render) => (command, render),
+        };
+        let copy = match &mut self.data {
+            _ if !self.may_write => return Ok(self.sandbox.deny(ReadOnly::Script, name)),
+            Data::Snapshot(_, reason) => return Ok(self.sandbox.deny(*reason, name)),
+            Data::Copy(copy) => &mut **copy,
+        };
+        // A string replaces the previous value, so it needs no additional memory.
+        if !matches!(command, Command::Set { .. }) {
+            self.sandbox.written_bytes += command.size();
+        }
+        if self.sandbox.written_bytes > max_job_bytes(self.sandbox.max_value_bytes()) {
+            return Err(Abort::Memory);
+        }
+        if self.undo.is_none() {
+            self.undo = Some(copy.clone());
+        }
+        self.is_current = false;
+        Ok(render(copy.run(&command)))
+    }
+
+    fn read(&mut self) -> Option<&Entry> {
+        match &self.data {
+            Data::Snapshot(entry, _) => *entry,
+            Data::Copy(copy) => {
+                if !std::mem::replace(&mut self.is_current, true) {
+                    self.entry = copy.read().map(|(value, expires)| Entry { value, expires, bytes: 0 });
+                }
+                self.entry.as_ref()
+            }
+        }
+    }
+}
+
+impl Host for ScriptHost<'_, '_> {
+    fn call(&mut self, words: Vec<Bytes>) -> Result<Reply, Abort> {
+        let (name, plan) = self.plan(words)?;
+        match plan {
+            Plan::Done(reply) if is_unsupported(&reply) => Err(Abort::Host(reply)),
+            Plan::Done(reply) => Ok(reply),
+            Plan::Steps(steps, fold) => {
+                // A command of a transaction is not undone, so check all keys before the first write.
+                steps.iter().try_for_each(|step| self.sandbox.check_key(&step.key))?;
+                let replies: Result<Vec<Reply>, Abort> =
+                    steps.into_iter().map(|step| self.run_action(name, step.action)).collect();
+                Ok(fold.apply(replies?))
+            }
+            Plan::Barrier(barrier) => match *barrier {
+                BarrierCommand::Rename(old, new) if old == new => {
+                    self.sandbox.check_key(&old)?;
+                    Ok(self.read().map_or_else(|| error("no such key"), |_| Reply::OK))
+                }
+                _ => Err(self.sandbox.second_key()),
+            },
+        }
+    }
+
+    fn is_out_of_time(&mut self) -> bool {
+        self.sandbox.budget.is_exhausted()
+    }
+
+    fn log(&mut self, level: LogLevel, message: &str) {
+        if !self.sandbox.may_log() {
+            return;
+        }
+        // Logging the text with `Debug` escapes line breaks, so that a script cannot forge log entries.
+        let text: String = message.chars().take(MAX_LOG_CHARS).collect();
+        match level {
+            LogLevel::Debug | LogLevel::Verbose => tracing::debug!(?text, "a script logged a message"),
+            LogLevel::Notice => tracing::info!(?text, "a script logged a message"),
+            LogLevel::Warning => tracing::warn!(?text, "a script logged a message"),
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! Stores scripts by their SHA-1 hash, so that `EVALSHA` works at every node and after restarts.
+//!
+//! Scripts are strings in a reserved bucket. Each node caches them, and trusts a cached script for a short
+//! *lease*, after which the next use reads it again. `SCRIPT FLUSH` waits for one lease after deleting the
+//! scripts, so it needs no message to other nodes.
+//!
+//! Redis clients must be prepared for `NOSCRIPT` at any time, and then send the source. A failure of the store
+//! therefore fails no command: a node keeps using a script that it cannot read again, and a script that it
+//! cannot store remains known to this node for one lease.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use gramme_api::{ClientGet, ClientPut};
+use gramme_lua::{MAX_SOURCE_BYTES, sha1_hex};
+use gramme_object::{Command, Content, Expiry, Key, REDIS_TYPE, ValueView, WriteOp};
+use gramme_quorum::GetOptions;
+use gramme_runtime::requests::{self, RequestError};
+
+use super::rate_limit::RateLimit;
+use super::sandbox;
+use super::threads::{self, Attempt};
+use crate::error::{Outcome, from_request_error};
+use crate::plan::Entry;
+use crate::server::Server;
+
+/// The bucket of type `redis` that holds the scripts.
+pub(super) const BUCKET: &str = "scripts";
+/// The length of a SHA-1 hash in hexadecimal digits.
+pub(super) const HASH_DIGITS: usize = 40;
+/// The time for which a node uses a cached script without reading it again.
+const LEASE: Duration = Duration::from_millis(250);
+/// The lease after a failed read, which limits how often commands wait for an unavailable store.
+const UNAVAILABLE_LEASE: Duration = Duration::from_secs(5);
+const READ_TIMEOUT_MS: u32 = 1_000;
+/// The maximum time for which an `EVAL` waits until its script is stored.
+const EVAL_WAIT: Duration = Duration::from_millis(100);
+/// The expiry of a script that no user with write permission has loaded.
+const TEMPORARY: Expiry = Expiry::After(86_400_000);
+/// The bytes of temporary scripts that a node stores at once, and per second.
+const TEMPORARY_LIMIT: (usize, usize) = (4 << 20, 4 << 10);
+/// The maximum size of a node's cache, in bytes.
+const CACHE_BYTES: usize = 16 << 20;
+/// The size that a script is assumed to take in addition to its source, in bytes.
+const OVERHEAD_BYTES: usize = 512;
+
+/// A node's view of the stored scripts.
+pub(super) struct ScriptStore {
+    cache: Mutex<Cache>,
+    temporary_limit: RateLimit,
+}
+
+#[derive(Default)]
+struct Cache {
+    scripts: HashMap<String, Arc<Cached>>,
+    /// The hashes in order of insertion, which is also the order of eviction.
+    order: VecDeque<String>,
+    bytes: usize,
+}
+
+/// A script's source. The script counts as stored only during its lease.
+struct Cached {
+    source: Bytes,
+    lease_end: Mutex<Instant>,
+    /// A lock that is held while the lease is renewed, so that concurrent commands share one read.
+    renewal: tokio::sync::Mutex<()>,
+}
+
+impl ScriptStore {
+    pub(super) fn new() -> Self {
+        Self { cache: Mutex::default(), temporary_limit: RateLimit::new(TEMPORARY_LIMIT) }
+    }
+
+    fn cache(&self) -> MutexGuard<'_, Cache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until no node uses the scripts that were deleted from the bucket before the call.
+    pub(super) async fn expire_leases(&self) {
+        *self.cache() = Cache::default();
+        tokio::time::sleep(LEASE).await;
+    }
+
+    fn may_store_temporarily(&self, source: &[u8]) -> bool {
+        self.temporary_limit.try_take(source.len() + OVERHEAD_BYTES, Instant::now())
+    }
+}
+
+impl Cache {
+    /// Returns the entry of a script. A new entry has no lease.
+    fn insert(&mut self, hash: &str, source: &[u8]) -> Arc<Cached> {
+        if let Some(cached) = self.scripts.get(hash) {
+            return Arc::clone(cached);
+        }
+        self.bytes += source.len() + OVERHEAD_BYTES;
+        while self.bytes > CACHE_BYTES
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.bytes -= self.scripts.remove(&oldest).map_or(0, |old| old.source.len() + OVERHEAD_BYTES);
+        }
+        let cached = Arc::new(Cached {
+            // A copy, because the source may be part of a larger buffer.
+            source: Bytes::copy_from_slice(source),
+            lease_end: Mutex::new(Instant::now()),
+            renewal: tokio::sync::Mutex::new(()),
+        });
+        self.order.push_back(hash.to_owned());
+        self.scripts.insert(hash.to_owned(), Arc::clone(&cached));
+        cached
+    }
+}
+
+impl Cached {
+    fn has_lease(&self) -> bool {
+        Instant::now() < *self.lease_end.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn set_lease(&self, end: Instant) {
+        *self.lease_end.lock().unwrap_or_else(PoisonError::into_inner) = end;
+    }
+
+    /// Reads the script again unless it has a lease. Returns `false` if it is not stored. The caller must hold
+    /// the `renewal` lock.
+    async fn renew(&self, server: &Server, hash: &str) -> bool {
+        if self.has_lease() {
+            return true;
+        }
+        // The lease starts before the read, which may miss a later flush.
+        let started_at = Instant::now();
+        match read(server, hash).await {
+            Ok(Some(_)) => self.set_lease(started_at + LEASE),
+            Ok(None) => return false,
+            Err(_) => self.set_lease(Instant::now() + UNAVAILABLE_LEASE),
+        }
+        true
+    }
+}
+
+/// Returns the source of the script with the given hash, or `None` if it is unknown.
+pub(super) async fn find(server: &Server, hash: &[u8]) -> Option<Bytes> {
+    let hash = normalize(hash)?;
+    let cached = server.scripts.store.cache().scripts.get(&hash).cloned();
+    match cached {
+        Some(cached) if cached.has_lease() => Some(cached.source.clone()),
+        cached => Box::pin(fetch(server, &hash, cached)).await,
+    }
+}
+
+async fn fetch(server: &Server, hash: &str, cached: Option<Arc<Cached>>) -> Option<Bytes> {
+    if let Some(cached) = cached {
+        let _renewal = cached.renewal.lock().await;
+        return cached.renew(server, hash).await.then(|| cached.source.clone());
+    }
+    let started_at = Instant::now();
+    let source = read(server, hash).await.ok()??;
+    server.scripts.store.cache().insert(hash, &source).set_lease(started_at + LEASE);
+    Some(source)
+}
+
+/// Stores the script of an `EVAL` temporarily, unless it is already stored or does not compile.
+pub(super) async fn remember(server: &Arc<Server>, source: &[u8]) {
+    if source.len() > MAX_SOURCE_BYTES {
+        return;
+    }
+    let hash = sha1_hex(source);
+    let cached = server.scripts.store.cache().insert(&hash, source);
+    if cached.has_lease() {
+        return;
+    }
+    let server = Arc::clone(server);
+    let task = tokio::spawn(async move {
+        // The commands that wait for another renewal must not pile up as tasks.
+        let Ok(_renewal) = tokio::time::timeout(EVAL_WAIT, cached.renewal.lock()).await else { return };
+        if !cached.renew(&server, &hash).await && compile(&server, cached.source.clone()).await.is_ok() {
+            save(&server, &hash, &cached, false).await;
+        }
+    });
+    // After a timeout, the task continues in the background.
+    let _ = Box::pin(tokio::time::timeout(EVAL_WAIT, task)).await;
+}
+
+/// Compiles and stores a script, and returns its hash.
+pub(super) async fn load(server: &Arc<Server>, source: Bytes, is_permanent: bool) -> Outcome<String> {
+    compile(server, source.clone()).await?;
+    let hash = sha1_hex(&source);
+    let cached = server.scripts.store.cache().insert(&hash, &source);
+    if is_permanent || !cached.has_lease() {
+        save(server, &hash, &cached, is_permanent).await;
+    }
+    Ok(hash)
+}
+
+async fn compile(server: &Arc<Server>, source: Bytes) -> Outcome<()> {
+    let work = move |attempt: &mut Attempt<'_>| Ok(sandbox::compile(attempt, &source));
+    threads::run(server, work).await.map_err(|failed| from_request_error(&RequestError::Put(failed)))?
+}
+
+/// Writes a script to the bucket if possible, and starts its lease in any case.
+async fn save(server: &Server, hash: &str, cached: &Cached, is_permanent: bool) {
+    if let Some(key) = key(hash)
+        && (is_permanent || server.scripts.store.may_store_temporarily(&cached.source))
+    {
+        let content = Content::from_body(&cached.source);
+        let command = match is_permanent {
+            true => Command::set(content, Expiry::Never),
+            // A script that is stored permanently must not get an expiry.
+            false => Command::set_if_absent(content, TEMPORARY),
+        };
+        let put = ClientPut { change: WriteOp::Commands(vec![command]), ..ClientPut::new(key, None) };
+        if let Err(error) = requests::write(&server.internal_handle, put).await
+            && server.scripts.log_limit.try_take(1, Instant::now())
+        {
+            tracing::warn!(?error, hash, "cannot store a script; EVALSHA may fail with NOSCRIPT");
+        }
+    }
+    cached.set_lease(Instant::now() + LEASE);
+}
+
+async fn read(server: &Server, hash: &str) -> Result<Option<Bytes>, RequestError> {
+    let Some(key) = key(hash) else { return Ok(None) };
+    let options = GetOptions { timeout_ms: READ_TIMEOUT_MS, ..GetOptions::default() };
+    let found = requests::read(&server.internal_handle, ClientGet::new(key, options)).await?;
+    Ok(match Entry::from_object(&found.object).map(|entry| entry.value) {
+        // Other interfaces can write the bucket, and must not be able to change what a hash means.
+        Some(ValueView::String(content)) if sha1_hex(content.as_body()) == hash => Some(content.body()),
+        _ => None,
+    })
+}
+
+fn key(hash: &str) -> Option<Key> {
+    Key::new(REDIS_TYPE, BUCKET, hash).ok()
+}
+
+/// Returns a hash in lowercase, or `None` if it is malformed.
+fn normalize(hash: &[u8]) -> Option<String> {
+    let is_valid = hash.len() == HASH_DIGITS && hash.iter().all(u8::is_ascii_hexdigit);
+    is_valid.then(|| String::from_utf8_lossy(hash).to_ascii_lowercase())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cache_evicts_oldest_scripts() {
+        let (mut cache, source) = (Cache::default(), vec![b' '; CACHE_BYTES / 4]);
+        for hash in ["a", "b", "c", "c", "d"] {
+            assert!(!cache.insert(hash, &source).has_lease());
+        }
+        assert_eq!(cache.order, ["b", "c", "d"]);
+        assert_eq!((cache.scripts.len(), cache.bytes), (3, 3 * (source.len() + OVERHEAD_BYTES)));
+    }
+
+    #[test]
+    fn hashes_are_case_insensitive() {
+        let hash = sha1_hex(b"return 1");
+        assert_eq!(normalize(hash.to_uppercase().as_bytes()), Some(hash));
+        assert_eq!([normalize(b"abc"), normalize(&[b'g'; HASH_DIGITS])], [None, None]);
+    }
+}
