@@ -663,13 +663,11 @@ impl Coordinator {
     pub fn on_put_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(put) = self.puts.get_mut(&id) else { return self.on_queued_put_deadline(local.cx, id) };
         if put.write.is_none() {
-            // The key was never loaded or scripts took too long, so nothing was written.
-            let is_locked = self.script_locks.is_locked(&put.hashed_key.key);
-            return self.abandon_put(
-                local.cx,
-                id,
-                if is_locked { PutError::Overloaded } else { PutError::Disk },
-            );
+            // The read, the load or scripts took too long, so nothing was written. After `Disk`, the forwarding
+            // node would take a routed put to a second coordinator, although this one is merely slow.
+            let is_slow = put.must_read() || self.script_locks.is_locked(&put.hashed_key.key);
+            let error = if is_slow { PutError::Overloaded } else { PutError::Disk };
+            return self.abandon_put(local.cx, id, error);
         }
         // The quorum was reached, but the state that the response would expose did not become durable in
         // time.

@@ -217,6 +217,7 @@ impl Pair {
             Effect::SetTimer(due) => self.nodes[at].timer = due.0,
             Effect::Reply { .. } | Effect::Addresses { .. } | Effect::Users(_) => {}
             Effect::ForwardToShard { .. } => unreachable!("there is only one shard"),
+            Effect::RunScripts(_) => unreachable!("no put has a script"),
             Effect::Fatal(why) => unreachable!("{why}"),
             Effect::Corruption(_) | Effect::Removed { .. } | Effect::SplitBrain => {
                 unreachable!("the layout never changes")

@@ -1,6 +1,6 @@
 //! Tests for expiring values: visibility to readers, purging, and convergence of replicas.
 
-use gramme_api::{ClientPut, GetResult, LWW_TYPE, Response};
+use gramme_api::{ClientPut, CoordinatorScope, GetResult, LWW_TYPE, Response};
 use gramme_object::{Content, Expiry, Key, MutationError, Object, Sibling, Timestamp, WriteOp, write_id};
 use gramme_quorum::{GetError, PutError};
 use gramme_step::{ClientRequestId, Input, RequestId, StoredState};
@@ -201,6 +201,7 @@ fn put_with_past_expiry_is_rejected() {
     }
     assert!(harness.take_writes().is_empty() && stored(&harness).is_none());
     // A delete does not expire.
+    harness.set_coordinator(&key(), CoordinatorScope::Any);
     put_acknowledged(&mut harness, ClientPut { expiry: Expiry::After(5_000), ..client_delete(key()) });
     assert!(stored(&harness).is_some_and(|object| object.siblings()[0].1.expires_at_ms.is_none()));
     // The maximum expiry time is accepted.
@@ -366,6 +367,7 @@ fn touch_rewrites_current_value_or_is_rejected() {
         let mut harness = harness(3);
         harness.connect();
         let key = lww_key(&harness);
+        harness.set_coordinator(&key, CoordinatorScope::Any);
         let expiry = if case == "expired" { Expiry::After(2_000) } else { Expiry::BucketDefault };
         let put = |text: &str| ClientPut { key: key.clone(), ..client_put(text) };
         put_acknowledged(&mut harness, ClientPut { expiry, ..put("first") });
@@ -411,6 +413,7 @@ fn touch_never_beats_concurrent_write() {
         let mut harness = harness(3);
         harness.connect();
         let key = lww_key(&harness);
+        harness.set_coordinator(&key, CoordinatorScope::Any);
         let put = |text: &str| ClientPut { key: key.clone(), ..client_put(text) };
         let first = put_acknowledged(&mut harness, put("old"));
         let (_, old) = Object::decode(&harness.objects[&key]).expect("one").siblings()[0].clone();
@@ -439,6 +442,7 @@ fn new_owner_touches_value_stored_only_on_old_owners() {
     let mut harness = harness(4);
     harness.connect();
     let key = harness.foreign_key();
+    harness.set_coordinator(&key, CoordinatorScope::Any);
     let moved = harness.layout_with_move(harness.partition_of(&key), vec![LOCAL_ID, B, C]);
     harness.receive_layout(B, moved);
     harness.commit_all();

@@ -3,17 +3,17 @@
 use bytes::Bytes;
 use gramme_admission::ThrottleConfig;
 use gramme_api::{
-    ClientGet, ClientPut, ClientRequest, HashedKey, Namespace, PropertiesChange, PropertiesPatch, Response,
-    Scope, SigningKeys,
+    ClientGet, ClientPut, ClientRequest, CoordinatorScope, HashedKey, Namespace, PropertiesChange,
+    PropertiesPatch, Response, Scope, SigningKeys,
 };
-use gramme_object::{Content, Key, Object, Sibling, Timestamp};
-use gramme_quorum::{ActorEpoch, GetOptions, Quorum, ReplicaPosition};
+use gramme_object::{Command, Content, Key, Object, REDIS_TYPE, Sibling, Timestamp, WriteOp};
+use gramme_quorum::{ActorEpoch, GetOptions, PutError, Quorum, ReplicaPosition};
 use gramme_replica::Replica;
 use gramme_ring::change::{LayoutDelta, PartitionChange};
 use gramme_ring::{Layout, Member, NodeId, PartitionId, Partitioner, PlanRequest, plan};
 use gramme_step::{
     BatchOp, BatchSeq, ClientRequestId, Config, Effect, Input, Instant, Limits, Now, RequestId, ScanPage,
-    ScanRange, StoredPartition, StoredState,
+    ScanRange, ScriptJob, StoredPartition, StoredState,
 };
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
@@ -59,6 +59,8 @@ pub(crate) struct Harness {
     pub(crate) blocked_keys: Vec<Key>,
     /// The pending loads of `blocked_keys`.
     pub(crate) blocked_loads: Vec<(u64, HashedKey)>,
+    /// The scripts that the replica has started. They finish only when the test delivers their result.
+    pub(crate) script_jobs: Vec<ScriptJob>,
 }
 
 pub(crate) const LIMITS: Limits = Limits {
@@ -90,6 +92,18 @@ pub(crate) fn without_owners() -> (Harness, Key, Vec<NodeId>) {
     let others: Vec<_> = (2..=8).map(NodeId).filter(|node| !owners.contains(node)).collect();
     others.iter().for_each(|node| harness.step(Input::PeerUp(*node)));
     (harness, key, others)
+}
+
+/// Returns a connected node in a three-node cluster in which every key has the preference list `owners`. The
+/// node shares its zone with B.
+pub(crate) fn with_owners(owners: [NodeId; 3]) -> Harness {
+    let members = [(LOCAL_ID, "a"), (B, "a"), (C, "b")].map(|(id, zone)| Member::new(id).with_zone(zone));
+    let positions = owners.map(|owner| owner.0 as u16 - 1).repeat(8);
+    let layout = Layout::new(1, 3, 3, members.to_vec(), &positions).expect("a valid layout");
+    let mut harness = start_with_layout(layout, StoredState::default());
+    harness.verify_startup();
+    harness.connect();
+    harness
 }
 
 /// Returns a node in a three-node cluster that scrubs once a day and has no object cache.
@@ -172,6 +186,7 @@ fn start_with_config(config: Config, recovered: StoredState) -> Harness {
         corrupt_partitions: Vec::new(),
         blocked_keys: Vec::new(),
         blocked_loads: Vec::new(),
+        script_jobs: Vec::new(),
     };
     harness.apply_effects(effects);
     harness.commit_all();
@@ -296,6 +311,7 @@ impl Harness {
                     let page = self.page(rows, after.as_ref(), limit);
                     self.step(Input::Scanned { scan, result: Ok(page) });
                 }
+                Effect::RunScripts(job) => self.script_jobs.push(*job),
                 Effect::Commit { changes, sync, .. } => {
                     self.pending.push(changes);
                     self.syncs.push(sync);
@@ -512,6 +528,19 @@ impl Harness {
         writes.collect()
     }
 
+    /// Removes the forwarded puts from the sent messages, and returns their recipients and request IDs.
+    pub(crate) fn take_forwards(&mut self) -> Vec<(NodeId, RequestId)> {
+        let forwards = self.sent.extract_if(.., |(.., message)| matches!(message, PeerMessage::Forward(_)));
+        forwards.map(|(to, id, _)| (to, id)).collect()
+    }
+
+    /// Asserts that a put was rejected as overloaded, and was neither written nor forwarded.
+    pub(crate) fn assert_overloaded(&mut self) {
+        assert!(self.take_forwards().is_empty() && self.take_writes().is_empty());
+        let response = self.take_response();
+        assert!(matches!(response, Response::Put(Err(PutError::Overloaded))), "{response:?}");
+    }
+
     pub(crate) fn acknowledge(&mut self, from: NodeId, id: RequestId, status: ReplicaStatus) {
         let reply = WriteReply {
             header: header(status),
@@ -593,6 +622,17 @@ pub(crate) fn client_delete(key: Key) -> ClientPut {
     ClientPut { read_options, options: options(), ..ClientPut::new(key, None) }
 }
 
+pub(crate) const INCREMENT: Command = Command::Increment { field: None, by: 1 };
+
+pub(crate) fn crdt_key() -> Key {
+    Key::new(REDIS_TYPE, "0", "k").expect("valid parts")
+}
+
+/// Returns a request that runs `commands` on the CRDT key after a read from one replica.
+pub(crate) fn commands(commands: Vec<Command>) -> ClientPut {
+    ClientPut { change: WriteOp::Commands(commands), ..client_delete(crdt_key()) }
+}
+
 /// Returns the default put options for tests.
 pub(crate) fn options() -> PutOptions {
     PutOptions { timeout_ms: 1_000, ..PutOptions::default() }
@@ -654,6 +694,21 @@ impl Harness {
         let (scope, change) = (Self::scope(bucket), PropertiesChange::Set(patch));
         let request = ClientRequest::SetProperties { scope, change, timeout_ms: 1_000 };
         self.step(Input::Client { request_id: ClientRequestId(request_id), request });
+    }
+
+    /// Delivers a peer's change to the property `coordinator` of the bucket that contains `key`.
+    pub(crate) fn set_coordinator(&mut self, key: &Key, coordinator: CoordinatorScope) {
+        let bucket = Some(Bytes::copy_from_slice(key.bucket()));
+        let scope = Scope { bucket_type: key.bucket_type().to_owned(), bucket };
+        let patch = PropertiesPatch { coordinator: Some(coordinator), ..PropertiesPatch::default() };
+        let request =
+            ClientRequest::SetProperties { scope, change: PropertiesChange::Set(patch), timeout_ms: 1_000 };
+        let mut peer = harness(3);
+        peer.step(Input::Client { request_id: ClientRequestId(1), request });
+        let (id, message) = peer.take_records_to(B).pop().expect("a record");
+        self.step(Input::Message { from: C, id, message });
+        self.commit_all();
+        self.sent.clear();
     }
 
     pub(crate) fn max_siblings(&mut self, bucket: &str) -> u32 {

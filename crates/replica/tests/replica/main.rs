@@ -19,6 +19,8 @@ mod properties;
 mod puts;
 mod recovery;
 mod retirement;
+mod routing;
+mod scripts;
 mod scrub;
 mod splitting;
 mod stale_timelines;
