@@ -8,9 +8,9 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use gramme_api::{ClientGet, ClientPut, ClientRequest, LWW_TYPE, Response};
+use gramme_api::{ClientGet, ClientPut, ClientRequest, LWW_TYPE, PutResult, Response};
 use gramme_base::planted;
-use gramme_object::{Content, Expiry, Key, MutationError, Object, WriteOp};
+use gramme_object::{Command, Content, Expiry, Key, MutationError, Object, Reply, WriteOp};
 use gramme_quorum::{GetOptions, PutError, PutOptions, Quorum, Receipt, RetryClass};
 use gramme_ring::{KeyHash, NodeId};
 use gramme_router::{Action, AttemptResult, Operation, RequestResult, RequestState, Router};
@@ -19,6 +19,7 @@ use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 
 use crate::history::{BucketKind, History, ReadRecord, WriteId, WriteOutcome, WriteRecord};
+use crate::interpreter::unpack_replies;
 use crate::random::Rng;
 use crate::settings::START_TIME_US;
 
@@ -466,8 +467,7 @@ pub(crate) fn protocol_violation(
     replicas: u8,
 ) -> Option<String> {
     if let (ClientRequest::Put(put), Response::Put(Ok(stored))) = (request, response)
-// A removal from a key that does not exist writes nothing.
-&& !(stored.context.is_empty() && stored.replies == [Ok(gramme_object::Reply::Number(0))])
+        && !is_unwritten(stored)
     {
         // All simulated buckets default to a majority quorum.
         let needed = put.options.w.resolve(replicas, Quorum::Majority).unwrap_or_default();
@@ -504,7 +504,13 @@ pub(crate) fn protocol_violation(
         (
             ClientRequest::Put(put),
             Response::Put(Err(PutError::Rejected(MutationError::PreconditionFailed(_)))),
-        ) if put.covered_by.is_some() => None,
+        ) if put.covered_by.is_some() || put.precondition.applies_to_write() => None,
+        (
+            ClientRequest::Put(put),
+            Response::Put(Err(PutError::Rejected(MutationError::ScriptTimeout { .. }))),
+        ) if matches!(&put.change, WriteOp::Commands(commands) if matches!(commands[..], [Command::Script(_)])) => {
+            None
+        }
         // The value was deleted concurrently.
         (ClientRequest::Put(put), Response::Put(Err(PutError::Rejected(MutationError::NotFound))))
             if put.change == WriteOp::Touch =>
@@ -530,6 +536,12 @@ pub(crate) fn protocol_violation(
     };
     (retry_class == Some(RetryClass::InvalidRequest))
         .then(|| format!("{response:?} rejects the valid request {request:?}"))
+}
+
+/// Returns `true` if a put wrote nothing because its command found no key or an unmet condition.
+fn is_unwritten(stored: &PutResult) -> bool {
+    stored.context.is_empty()
+        && matches!(unpack_replies(&stored.replies)[..], [Ok(Reply::Number(0) | Reply::String(None))])
 }
 
 fn error_of(response: &Response) -> String {

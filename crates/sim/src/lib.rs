@@ -10,6 +10,7 @@ mod disk;
 mod event;
 mod fault;
 mod history;
+mod interpreter;
 pub mod linearizability;
 mod network;
 mod premature_transfer;

@@ -43,6 +43,8 @@ pub struct RecoveryStats {
     pub restarted: u64,
     /// The number of requests that reached a node before the layout that they refer to.
     pub deferred: u64,
+    /// The number of routed puts that were checked and found to be linearizable.
+    pub linearized: u64,
 }
 
 impl RecoveryStats {
@@ -67,6 +69,7 @@ impl RecoveryStats {
         self.restarted += other.restarted;
         self.removed += other.removed;
         self.deferred += other.deferred;
+        self.linearized += other.linearized;
     }
 }
 
@@ -101,7 +104,8 @@ impl fmt::Display for RecoveryStats {
              versions; {corrupt_partitions} corrupt partitions repaired, {purged} expired values \
              purged; {layouts} layouts decided, {replica_count_changes} changes of N, {splits} splits, \
              {dropped} partitions transferred, {removed} members removed; {restarted} requests \
-             restarted and {deferred} deferred by layout changes"
+             restarted and {deferred} deferred by layout changes; {} routed puts linearized",
+            self.linearized
         )
     }
 }

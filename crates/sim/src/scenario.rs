@@ -19,7 +19,7 @@
 //! ```
 
 use bytes::Bytes;
-use gramme_api::{ClientGet, ClientPut, ClientRequest, Response, Stats};
+use gramme_api::{ClientGet, ClientPut, ClientRequest, CoordinatorScope, Response, Stats};
 use gramme_object::{Command, Content, Expiry, Key, REDIS_TYPE, Replies, WriteOp};
 use gramme_quorum::{GetOptions, PutError, PutOptions, Quorum};
 use gramme_step::ClientRequestId;
@@ -31,6 +31,7 @@ use crate::settings::Settings;
 
 /// The maximum duration of an operation, in microseconds of simulated time.
 const OPERATION_TIMEOUT_US: u64 = 3_000_000;
+const BUCKET: &str = "scenario";
 
 /// A simulated cluster without random faults, which a test controls step by step.
 pub struct Scenario {
@@ -96,9 +97,16 @@ impl Scenario {
         Self { cluster, bucket_type }
     }
 
+    /// Makes every owner coordinate the puts that it receives, even if they depend on the current value.
+    #[must_use]
+    pub fn without_routing(mut self) -> Self {
+        self.cluster.set_coordinator(&[(self.bucket_type, BUCKET)], CoordinatorScope::Any);
+        self
+    }
+
     fn key(&self, name: &str) -> Key {
         // Fails only if the caller passes an invalid name, such as an empty one.
-        Key::new(self.bucket_type, "scenario", name).unwrap_or_else(|_| unreachable!("invalid key name"))
+        Key::new(self.bucket_type, BUCKET, name).unwrap_or_else(|_| unreachable!("invalid key name"))
     }
 
     /// Starts a put of `value` through `node`, with `context` and a majority write quorum.

@@ -6,7 +6,7 @@
 //! exactly those cases.
 
 use bytes::Bytes;
-use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
+use gramme_api::{ClientGet, ClientPut, ClientRequest, CoordinatorScope, Response};
 use gramme_object::{Command, Content, Expiry, Key, Object, REDIS_TYPE, Value, WriteOp};
 use gramme_quorum::{GetOptions, PutOptions, Quorum};
 
@@ -29,6 +29,8 @@ pub fn check_scripted_histories() -> Option<String> {
 /// is side B, together with node 2.
 fn play(line: &str) -> Result<(), String> {
     let (mut nodes, mut before) = (Scenario::new(3), "first");
+    // Each step names the node that coordinates it.
+    nodes.cluster.set_coordinator(&[(REDIS_TYPE, BUCKET)], CoordinatorScope::Any);
     let key = Key::new(REDIS_TYPE, BUCKET, "k").map_err(|error| error.to_string())?;
     for (side, step) in line.split(" | ").filter_map(|step| step.split_once(": ")) {
         let phase = if matches!(side, "A" | "B") { "cut" } else { side };

@@ -185,7 +185,7 @@ fn collection_causes_no_repairs() {
 #[test]
 fn delete_wins_over_concurrent_touch() {
     for new in [Scenario::new, Scenario::last_write_wins] {
-        let mut cluster = new(3);
+        let mut cluster = new(3).without_routing();
         let put = cluster.put(0, "session", b"", 1);
         cluster.wait_for_put(put).expect("all nodes are up");
         for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2)] {
@@ -210,7 +210,7 @@ fn delete_wins_over_concurrent_touch() {
 /// A touched value survives a concurrent delete whose context does not cover that value.
 #[test]
 fn touch_loses_only_to_delete_covering_touched_value() {
-    let mut cluster = Scenario::new(3);
+    let mut cluster = Scenario::new(3).without_routing();
     let put = cluster.put(0, "key", b"", 1);
     let context = cluster.wait_for_put(put).expect("all nodes are up");
     cluster.hold("Write", 1, 0);
@@ -229,7 +229,7 @@ fn touch_loses_only_to_delete_covering_touched_value() {
 /// A session stays readable and renewable after two concurrent touches on different nodes.
 #[test]
 fn touch_succeeds_after_concurrent_touches() {
-    let mut cluster = Scenario::new(3);
+    let mut cluster = Scenario::new(3).without_routing();
     let put = cluster.put(0, "session", b"", 1);
     cluster.wait_for_put(put).expect("all nodes are up");
     for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2)] {
@@ -253,7 +253,7 @@ fn transfer_does_not_complete_from_single_old_owner() {
 /// Commands that wait for one key run as a single put, each exactly once and in order of arrival.
 #[test]
 fn combined_puts_reply_in_order() {
-    let mut cluster = Scenario::crdts(3);
+    let mut cluster = Scenario::crdts(3).without_routing();
     let puts: Vec<_> = (0..20).map(|_| cluster.command(0, "key", INCREMENT, 1_000)).collect();
     for (number, put) in (1..).zip(puts) {
         assert_eq!(cluster.wait_for_replies(put), replied(number));
@@ -264,12 +264,30 @@ fn combined_puts_reply_in_order() {
     assert_eq!(cluster.wait_for_replies(put), replied(21));
 }
 
+/// The commands of all nodes, including non-owners, wait at the first owner and share its batches.
+#[test]
+fn routed_puts_are_combined_across_nodes() {
+    let mut cluster = Scenario::crdts(5);
+    let (owners, _) = cluster.owners_and_others();
+    let puts: Vec<_> = (0..20).map(|number| cluster.command(number % 5, "key", INCREMENT, 1_000)).collect();
+    let results: Vec<_> = puts.into_iter().map(|put| cluster.wait_for_replies(put)).collect();
+    assert!((1..=20).all(|number| results.contains(&replied(number))), "{results:?}");
+    for node in 0..5 {
+        let stats = cluster.stats(node).expect("the node is running");
+        assert_eq!(
+            [stats.puts_coordinated > 0, stats.puts_combined > 0],
+            [node == owners[0]; 2],
+            "node {node}"
+        );
+    }
+}
+
 /// A command that would exceed the size limit fails alone, although it was combined with others.
 #[test]
 fn oversized_command_does_not_fail_its_batch() {
     let set =
         |field: &'static str, bytes: usize| Command::SetFields(vec![(field.into(), vec![0; bytes].into())]);
-    let mut cluster = Scenario::crdts(3);
+    let mut cluster = Scenario::crdts(3).without_routing();
     let fill = cluster.command(0, "key", set("fill", limits::DEFAULT_MAX_VALUE_BYTES - 50_000), 1_000);
     assert_eq!(cluster.wait_for_replies(fill), replied(1));
     let [running, before, oversized, after] =
@@ -286,7 +304,7 @@ fn oversized_command_does_not_fail_its_batch() {
 
 #[test]
 fn counter_does_not_grow_with_rolling_restarts() {
-    let mut cluster = Scenario::crdts(3);
+    let mut cluster = Scenario::crdts(3).without_routing();
     for number in 0..60 {
         let node = number as usize % 3;
         cluster.crash(node);
@@ -305,7 +323,7 @@ fn counter_does_not_grow_with_rolling_restarts() {
 #[test]
 fn retried_removal_is_replicated_before_it_is_acknowledged() {
     let remove = || Command::RemoveMembers(vec!["eve".into()]);
-    let mut cluster = Scenario::crdts(3);
+    let mut cluster = Scenario::crdts(3).without_routing();
     let put = cluster.command(0, "key", Command::AddMembers(vec!["eve".into()]), 1_000);
     assert_eq!(cluster.wait_for_replies(put), replied(1));
     cluster.wait(100_000);
@@ -324,7 +342,7 @@ fn retried_removal_is_replicated_before_it_is_acknowledged() {
 /// A put whose deadline passes while it waits for its key is reported as not started, and never runs.
 #[test]
 fn queued_put_times_out_as_not_started() {
-    let mut cluster = Scenario::crdts(3);
+    let mut cluster = Scenario::crdts(3).without_routing();
     cluster.hold("Write", 0, 1);
     cluster.hold("Write", 0, 2);
     let running = cluster.command(0, "key", INCREMENT, 2_000);

@@ -7,17 +7,19 @@ const OPERATIONS: u64 = 2_000;
 #[test]
 fn fixed_seeds_violate_no_invariant_and_fire_every_fault() {
     let seeds: Vec<_> = (1..=120).map(|seed| Settings::from_seed(seed, OPERATIONS)).collect();
-    let (mut fired, mut succeeded) = (FaultCounts::default(), 0);
+    let (mut fired, mut succeeded, mut linearized) = (FaultCounts::default(), 0, 0);
     run_and_check_all(&seeds, |result| {
         let command = result.settings.command();
         assert!(result.violations.is_empty(), "{:?}\nreplay: {command}", result.violations);
         fired.add(&result.counts);
         succeeded += result.succeeded;
+        linearized += result.recovery.linearized;
         true
     });
     let rare: Vec<_> = Fault::ALL.into_iter().filter(|fault| fired.get(*fault) < 5).collect();
     assert!(rare.is_empty(), "these faults fired too rarely to be tested: {rare:?} of {fired}");
     assert!(succeeded > 120 * OPERATIONS / 2, "only {succeeded} operations succeeded");
+    assert!(linearized > 1_000, "only {linearized} routed puts were checked for linearizability");
 }
 
 /// Seeds that once violated an invariant still pass. Each seed's comment describes the bug that it found.

@@ -12,6 +12,7 @@ pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
             RuntimeViolation::Unbounded(description) => (Invariant::Bounds, description),
             RuntimeViolation::NoProgress(description) => (Invariant::Liveness, description),
             RuntimeViolation::Protocol(description) => (Invariant::Protocol, description),
+            RuntimeViolation::NotLinearizable(description) => (Invariant::Linearizability, description),
         };
         violations.push(Violation { invariant, at: None, description: description.clone() });
     }

@@ -46,6 +46,8 @@ pub enum Invariant {
     Sessions,
     /// A read returned an expired value.
     Expiry,
+    /// The routed puts on a key were not atomic, although no node suspected another.
+    Linearizability,
 }
 
 impl Invariant {
@@ -75,6 +77,7 @@ impl Invariant {
             Self::Clocks => "clocks",
             Self::Sessions => "sessions",
             Self::Expiry => "expiry",
+            Self::Linearizability => "linearizability",
         }
     }
 }

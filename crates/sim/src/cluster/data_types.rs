@@ -9,14 +9,20 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::Cluster;
-use super::pending::Requester;
+use super::pending::{CRASH_LOOP_BUCKET, CRDT_BUCKET, Requester};
 use crate::clients::TIMEOUT_MS;
 use crate::crdt_model::{Consistency, CrdtModel, MAX_COMMANDS, OpOutcome, Workload};
 use crate::fault::Fault;
 use crate::history::RuntimeViolation;
+use crate::interpreter::{Routine, unpack_replies};
+
+pub(super) fn key_in(bucket_type: &str, bucket: &str, name: String) -> Key {
+    Key::new(bucket_type, bucket, name).unwrap_or_else(|_| unreachable!("a valid key"))
+}
 
 pub(super) fn key_of(workload: Workload) -> Key {
-    Key::new(REDIS_TYPE, "0", format!("{workload:?}")).unwrap_or_else(|_| unreachable!("a valid key"))
+    let bucket = if workload == Workload::CrashLoop { CRASH_LOOP_BUCKET } else { CRDT_BUCKET };
+    key_in(REDIS_TYPE, bucket, format!("{workload:?}"))
 }
 
 /// Returns a request that applies `change` to `key` with the given quorums.
@@ -26,6 +32,11 @@ pub(super) fn write_request(
     consistency: Consistency,
     timeout_ms: u32,
 ) -> ClientRequest {
+    ClientRequest::Put(Box::new(new_put(key, change, consistency, timeout_ms)))
+}
+
+/// Returns a put that applies `change` to `key` with the given quorums.
+pub(super) fn new_put(key: Key, change: WriteOp, consistency: Consistency, timeout_ms: u32) -> ClientPut {
     let (quorum, primaries, sloppy) = match consistency {
         Consistency::One => (Quorum::Count(1), Quorum::Default, None),
         Consistency::Sloppy => (Quorum::Majority, Quorum::Default, None),
@@ -33,7 +44,7 @@ pub(super) fn write_request(
     };
     let options = PutOptions { w: quorum, pw: primaries, sloppy, timeout_ms, ..PutOptions::default() };
     let read_options = GetOptions { r: quorum, pr: primaries, sloppy, ..GetOptions::default() };
-    ClientRequest::Put(Box::new(ClientPut { change, options, read_options, ..ClientPut::new(key, None) }))
+    ClientPut { change, options, read_options, ..ClientPut::new(key, None) }
 }
 
 /// Returns the value in the result of a read of a CRDT or last-write-wins key.
@@ -65,6 +76,16 @@ impl Cluster {
         }
     }
 
+    /// Returns `change`, or for one in four CRDT writes a script that has the same effect.
+    pub(super) fn maybe_as_script(&mut self, change: WriteOp) -> WriteOp {
+        match change {
+            WriteOp::Commands(commands) if self.random.scripts.random_range(0..4) == 0 => {
+                WriteOp::Commands(vec![Routine::Run(commands).to_command()])
+            }
+            other => other,
+        }
+    }
+
     /// Sends the next command of a workload through `node`.
     pub(super) fn send_crdt_command(
         &mut self,
@@ -80,7 +101,8 @@ impl Cluster {
             consistency,
             &mut self.random.crdts,
         );
-        let request = write_request(key_of(workload), WriteOp::Commands(commands), consistency, timeout_ms);
+        let change = self.maybe_as_script(WriteOp::Commands(commands));
+        let request = write_request(key_of(workload), change, consistency, timeout_ms);
         self.submit(Requester::Driver, node, request_id, request);
         request_id
     }
@@ -129,7 +151,7 @@ impl Cluster {
         for entry in models.iter_mut().flat_map(|model| &mut model.entries) {
             match self.responses.remove(&entry.request_id) {
                 Some(Response::Put(Ok(stored))) if self.survives_faults(stored.receipt) => {
-                    match stored.replies.first() {
+                    match unpack_replies(&stored.replies).first() {
                         Some(Ok(reply)) => entry.outcome = OpOutcome::Done(self.now, reply.clone()),
                         other => self.record_violation(RuntimeViolation::Protocol(format!(
                             "unexpected reply to {entry:?}: {other:?}"

@@ -3,9 +3,10 @@
 //! A run has three phases. First, faults are injected at random while clients work (safety). Then all nodes
 //! but one are healed, that node keeps a permanent fault, and every client must complete its work within a
 //! time limit (liveness). Finally all faults that can be healed are healed, every key is read from all its
-//! replicas, and the replicas are compared.
+//! replicas, and the replicas are compared. Half of the runs end with a race on a healthy cluster (`race.rs`).
 
 mod clones;
+mod coordinators;
 mod crash_loop;
 mod data_types;
 mod finish;
@@ -16,6 +17,7 @@ mod nemesis;
 mod nodes;
 mod operator;
 mod pending;
+mod race;
 mod ring;
 mod sequential;
 mod sessions;
@@ -121,6 +123,7 @@ struct Rngs {
     groups: Rng,
     crdts: Rng,
     sequential: Rng,
+    scripts: Rng,
 }
 
 pub(crate) struct Cluster {
@@ -206,10 +209,12 @@ const CLOCK_RESOLUTION_US: u64 = 1_000;
 pub fn run(settings: Settings) -> Outcome {
     let mut cluster = Cluster::new(settings);
     cluster.bootstrap();
+    cluster.choose_coordinators();
     cluster.inject_faults();
     cluster.assert_progress();
     cluster.heal_all();
     cluster.read_all();
+    cluster.assert_routed_puts_atomic();
     cluster.outcome()
 }
 
@@ -245,6 +250,7 @@ impl Cluster {
             groups: fork(seed, "groups"),
             crdts: fork(seed, "ledgers"),
             sequential: fork(seed, "sequential"),
+            scripts: fork(seed, "scripts"),
         };
         let (keys, records) = name_keys(settings.keys, &layout, &mut random.clients);
         let router = Router::new(layout.clone());

@@ -14,6 +14,7 @@ use super::{Cluster, HoldRule, MAX_SHARDS, id_of};
 use crate::event::Event;
 use crate::fault::Fault;
 use crate::history::{DataLoss, RuntimeViolation};
+use crate::interpreter;
 use crate::network::{Delivery, Packet};
 use crate::settings::{START_TIME_US, Settings, partitioner};
 
@@ -354,6 +355,11 @@ impl Cluster {
                     self.on_disk_read(node, result.is_err());
                     let after = self.random.listings.random_range(5..200) + self.nodes[node].disk.delay_us;
                     let input = Box::new(Input::Scanned { scan, result });
+                    self.schedule(after, Event::Local { node, run_id, shard, input });
+                }
+                Effect::RunScripts(job) => {
+                    let (result, after) = interpreter::run_job(*job, &mut self.random.scripts);
+                    let input = Box::new(Input::ScriptsFinished(Box::new(result)));
                     self.schedule(after, Event::Local { node, run_id, shard, input });
                 }
                 Effect::Commit { shard, sequence, changes, sync, .. } => {

@@ -63,6 +63,12 @@ pub(super) struct CrashLoop {
     pub(super) is_over: bool,
 }
 
+/// The bucket used by the CRDT workload.
+pub(super) const CRDT_BUCKET: &str = "0";
+/// The bucket used by the crash loop.
+pub(super) const CRASH_LOOP_BUCKET: &str = "crash-loop";
+/// The bucket used by the expiring counters.
+pub(super) const EXPIRING_BUCKET: &str = "expiring";
 /// The bucket used by the register workload.
 pub(super) const REGISTERS_BUCKET: &str = "registers";
 

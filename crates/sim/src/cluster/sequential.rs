@@ -13,18 +13,19 @@
 
 use bytes::Bytes;
 use gramme_api::{ClientRequest, LWW_TYPE, PropertiesChange, PropertiesPatch, Response, Scope};
-use gramme_object::{Command, Content, Expiry, Key, REDIS_TYPE, Reply, WriteOp, parse_integer};
+use gramme_object::{Command, Content, Expiry, REDIS_TYPE, Reply, WriteOp, parse_integer};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::Cluster;
-use super::data_types::{content_of, write_request};
-use super::pending::{ExpiringCounter, ExpiringStep, REGISTERS_BUCKET, Register};
+use super::data_types::{content_of, key_in, write_request};
+use super::pending::{EXPIRING_BUCKET, ExpiringCounter, ExpiringStep, REGISTERS_BUCKET, Register};
 use crate::clients::TIMEOUT_MS;
 use crate::crdt_model::{Consistency, counted_field, increment_field};
 use crate::event::Event;
 use crate::fault::Fault;
 use crate::history::RuntimeViolation;
+use crate::interpreter::unpack_replies;
 
 /// The interval at which a client checks for a response, in microseconds.
 const POLL_INTERVAL_US: u64 = 5_000;
@@ -32,14 +33,9 @@ const POLL_INTERVAL_US: u64 = 5_000;
 const TICK_US: u64 = 5_000;
 const MAX_REGISTERS: usize = 16;
 const MAX_REGISTER_WRITES: usize = 4;
-const EXPIRING_BUCKET: &str = "expiring";
 const EXPIRING_COUNTERS: usize = 4;
 /// The TTL of the bucket with the expiring counters, in seconds.
 const BUCKET_TTL: u32 = 1;
-
-fn key_in(bucket_type: &str, bucket: &str, name: String) -> Key {
-    Key::new(bucket_type, bucket, name).unwrap_or_else(|_| unreachable!("a valid key"))
-}
 
 impl Cluster {
     /// Returns `true` if timestamps follow real time in this run, and no synced data is destroyed while clients
@@ -116,7 +112,8 @@ impl Cluster {
             (false, false) => WriteOp::Put(content),
         };
         deletes.push(is_delete);
-        let (node, request) = (*node, write_request(key.clone(), change, consistency, *timeout_ms));
+        let (key, node, timeout_ms) = (key.clone(), *node, *timeout_ms);
+        let request = write_request(key, self.maybe_as_script(change), consistency, timeout_ms);
         self.registers[number].pending = Some(self.send_request(node, request));
         self.schedule(POLL_INTERVAL_US, Event::Register(number));
     }
@@ -183,15 +180,15 @@ impl Cluster {
             ExpiringStep::Waiting => {
                 let Some(&node) = self.live_nodes().choose(&mut self.random.sequential) else { return };
                 amount += 1;
-                let change = WriteOp::Commands(vec![increment_field(amount)]);
+                let change = self.maybe_as_script(WriteOp::Commands(vec![increment_field(amount)]));
                 let request = write_request(key(), change, self.random_consistency(), TIMEOUT_MS);
                 step = ExpiringStep::Writing(self.send_request(node, request));
             }
             ExpiringStep::Writing(request_id) => {
                 if let Some(Response::Put(Ok(stored))) = self.responses.remove(&request_id)
-                    && let Some(Ok(Reply::Number(sum))) = stored.replies.first()
+                    && let [Ok(Reply::Number(sum))] = unpack_replies(&stored.replies)[..]
                 {
-                    observed = Some(*sum);
+                    observed = Some(sum);
                 }
                 let Some(request_id) = self.start_read(key()) else { return };
                 step = ExpiringStep::Reading { request_id, is_acknowledged: observed.is_some() };

@@ -1,0 +1,382 @@
+//! The race, which checks that routed puts are atomic in normal operation.
+//!
+//! Clients at all nodes send conditional and read-modify-write commands to two keys. The commands on each key must
+//! be [linearizable](crate::linearizability), even if messages, disks or scripts are slow or nodes are overloaded.
+//! The guarantee ends when a node suspects another, so the history of such a race is not checked.
+//!
+//! The race runs on a new cluster with the run's settings, and with only those of its faults that delay or reject
+//! work. It therefore does not depend on what the other faults have left behind.
+
+use bytes::Bytes;
+use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
+use gramme_gossip::MemberState;
+use gramme_object::{
+    Command, Content, DEFAULT_TYPE, ETag, Expiry, MutationError, REDIS_TYPE, Reply, WriteOp, parse_integer,
+};
+use gramme_quorum::{GetOptions, PutError, RetryClass};
+use gramme_step::ClientRequestId;
+use rand::RngExt;
+
+use super::Cluster;
+use super::data_types::{content_of, key_in, new_put};
+use crate::clients::TIMEOUT_MS;
+use crate::crdt_model::Consistency;
+use crate::fault::Fault;
+use crate::history::RuntimeViolation;
+use crate::interpreter::{Routine, unpack_replies};
+use crate::linearizability::{self, Model, Operation, Verdict};
+use crate::random::{Rng, fork};
+use crate::settings::{START_TIME_US, Settings};
+
+/// The faults that affect individual messages, and that do not excuse a second coordinator.
+const MESSAGE_FAULTS: [Fault; 3] = [Fault::Delay, Fault::Reorder, Fault::Busy];
+/// The faults that affect one node for some time, and that do not excuse a second coordinator.
+const NODE_FAULTS: [Fault; 4] = [Fault::SlowNode, Fault::SlowDisk, Fault::DiskStall, Fault::Overload];
+const CLIENTS: usize = 8;
+const MAX_OPERATIONS: i64 = 150;
+/// The number of unknown outcomes that ends a race. Each one can double the cost of the check.
+const MAX_UNKNOWN_OUTCOMES: usize = 4;
+/// The time after which no more operations start, in microseconds.
+const MAX_DURATION_US: u64 = 4_000_000;
+/// The time after which all operations must have ended, in microseconds.
+const END_TIMEOUT_US: u64 = 15_000_000;
+/// The number of partial orders after which the check of one key gives up.
+const MAX_STATES: usize = 100_000;
+
+/// The kind of a key. Each kind stores one number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    String,
+    /// A hash with one field.
+    Hash,
+    /// A set, whose members are the bits of the number.
+    Set,
+    /// A value in a bucket of the default type, which is written with HTTP's preconditions.
+    Plain,
+}
+
+/// An operation on a key's number. Unless noted, it responds with 1 if it changed the key and 0 otherwise.
+#[derive(Clone, Copy, Debug)]
+enum Op {
+    /// Responds with the number.
+    Get,
+    /// Deletes the key, and responds with the number.
+    GetDel,
+    /// Responds with the new number.
+    Increment,
+    SetIfAbsent(i64),
+    Delete,
+    DeleteIf(i64),
+    /// Replaces a number that the client has read, as `WATCH` does.
+    Replace {
+        read: Option<i64>,
+        new: i64,
+    },
+    AddBit(i64),
+    RemoveBit(i64),
+}
+
+/// The number in a key, or `None` if the key is absent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct KeyState(Option<i64>);
+
+impl Model for KeyState {
+    type Input = Op;
+    type Output = Option<i64>;
+
+    fn step(&self, operation: &Operation<Op, Option<i64>>) -> Vec<Self> {
+        let (old, number) = (self.0, self.0.unwrap_or(0));
+        let set_if = |holds: bool, new: Option<i64>| if holds { (new, Some(1)) } else { (old, Some(0)) };
+        let (new, output) = match operation.input {
+            Op::Get => (old, old),
+            Op::GetDel => (None, old),
+            Op::Increment => (Some(number + 1), Some(number + 1)),
+            Op::SetIfAbsent(new) => set_if(old.is_none(), Some(new)),
+            Op::Delete => set_if(old.is_some(), None),
+            Op::DeleteIf(expected) => set_if(old == Some(expected), None),
+            Op::Replace { read, new } => set_if(old == read, Some(new)),
+            Op::AddBit(bit) => set_if(number & bit == 0, Some(number | bit)),
+            Op::RemoveBit(bit) => set_if(number & bit != 0, Some(number & !bit).filter(|rest| *rest != 0)),
+        };
+        let matches = operation.response.is_none_or(|(_, response)| response == output);
+        Vec::from_iter(matches.then_some(Self(new)))
+    }
+}
+
+/// What a client is doing.
+#[derive(Clone, Copy, Debug)]
+enum Activity {
+    /// The client starts its next operation at the given time.
+    Idle(u64),
+    /// The client reads a key in order to replace its number.
+    Reading {
+        kind: Kind,
+        request_id: ClientRequestId,
+    },
+    Writing {
+        kind: Kind,
+        request_id: ClientRequestId,
+        op: Op,
+        sent: u64,
+    },
+}
+
+struct Race {
+    rng: Rng,
+    /// The kind of the key that is used besides the string.
+    other_kind: Kind,
+    /// The number of operations that have started.
+    started: i64,
+    /// The number that the last successful `SetIfAbsent` stored in the string.
+    lock_token: i64,
+    unknown_outcomes: usize,
+    history: Vec<(Kind, Operation<Op, Option<i64>>)>,
+}
+
+impl Race {
+    /// Returns a number that no other operation writes.
+    const fn new_number(&self) -> i64 {
+        1_000 * self.started
+    }
+
+    /// Chooses the next operation on a key. Returns `None` if the client reads the key and then replaces it.
+    fn next_op(&mut self, kind: Kind) -> Option<Op> {
+        let bit: i64 = 1 << self.rng.random_range(0..3_u32);
+        Some(match (kind, self.rng.random_range(0..12)) {
+            (Kind::String | Kind::Plain, 0..2) | (Kind::Plain, 2..5) => return None,
+            (Kind::String, 2..5) | (Kind::Plain, 5..9) => Op::SetIfAbsent(self.new_number()),
+            (Kind::String, 5) => Op::Get,
+            (Kind::String, 6) => Op::GetDel,
+            (Kind::String, 7) => Op::DeleteIf(self.lock_token),
+            (Kind::String, 8..11) | (Kind::Hash, 0..11) => Op::Increment,
+            (Kind::Set, 0..6) => Op::AddBit(bit),
+            (Kind::Set, 6..11) => Op::RemoveBit(bit),
+            _ => Op::Delete,
+        })
+    }
+
+    /// Returns the put that performs `op`, as a script in some cases.
+    fn put(&mut self, kind: Kind, op: Op) -> ClientPut {
+        let change = match (kind, op) {
+            (Kind::Plain, Op::SetIfAbsent(new) | Op::Replace { new, .. }) => WriteOp::Put(content(new)),
+            (Kind::Plain, _) => WriteOp::Delete,
+            _ => WriteOp::Commands(vec![command(kind, op, self.rng.random_range(0..3) == 0)]),
+        };
+        // Puts with different quorums do not share a batch, so they can overlap at the coordinator.
+        let consistency = match self.rng.random_range(0..8) {
+            0 => Consistency::One,
+            1 => Consistency::Strict,
+            _ => Consistency::Sloppy,
+        };
+        let timeout_ms = if self.rng.random() { TIMEOUT_MS } else { 3 * TIMEOUT_MS };
+        let mut put = new_put(key_of(kind), change, consistency, timeout_ms);
+        match (kind, op) {
+            (Kind::Plain, Op::SetIfAbsent(_)) => put.precondition.if_none_match = Some(vec![ETag::Any]),
+            // Any context covers a key that was deleted and garbage-collected since the read.
+            (Kind::Plain, Op::Delete) | (_, Op::Replace { read: Some(_), .. }) => {
+                put.precondition.if_match = Some(vec![ETag::Any]);
+            }
+            _ => {}
+        }
+        put
+    }
+
+    /// Adds an operation to the history, unless it was rejected without revealing the key's number.
+    fn record(&mut self, kind: Kind, input: Op, sent: u64, now: u64, response: &Response) {
+        let output = match response {
+            Response::Put(Ok(stored)) => Some(match unpack_replies(&stored.replies).first() {
+                Some(Ok(Reply::Number(number))) => Some(*number),
+                Some(Ok(Reply::String(text))) => text.as_deref().map(number_in),
+                // No operation has this response, so the check fails.
+                Some(_) => Some(-1),
+                None => Some(1),
+            }),
+            Response::Put(Err(error)) if error.retry_class() == RetryClass::Indeterminate => None,
+            // A replacement also fails if the key has a newer version with the same number.
+            Response::Put(Err(PutError::Rejected(MutationError::PreconditionFailed(_))))
+                if !matches!(input, Op::Replace { .. }) =>
+            {
+                Some(Some(0))
+            }
+            _ => return,
+        };
+        if let (Kind::String, Op::SetIfAbsent(token), Some(Some(1))) = (kind, input, output) {
+            self.lock_token = token;
+        }
+        self.unknown_outcomes += usize::from(output.is_none());
+        self.history.push((kind, Operation { input, sent, response: output.map(|output| (now, output)) }));
+    }
+}
+
+fn key_of(kind: Kind) -> gramme_object::Key {
+    key_in(if kind == Kind::Plain { DEFAULT_TYPE } else { REDIS_TYPE }, "race", format!("{kind:?}"))
+}
+
+fn content(number: i64) -> Content {
+    Content::from_body(number.to_string().as_bytes())
+}
+
+fn number_in(text: &[u8]) -> i64 {
+    parse_integer(text).unwrap_or(-1)
+}
+
+/// Returns the command that performs `op` on a CRDT key.
+fn command(kind: Kind, op: Op, is_script: bool) -> Command {
+    let field = (kind == Kind::Hash).then(|| Bytes::from_static(b"field"));
+    let text = |number: i64| Bytes::from(number.to_string());
+    let command = match op {
+        Op::Increment if is_script => return Routine::Increment(field).to_command(),
+        Op::DeleteIf(expected) => return Routine::DeleteIf(text(expected)).to_command(),
+        // Unlike a plain read, this command is routed.
+        Op::Get => Command::GetEx(Expiry::Never),
+        Op::GetDel => Command::GetDel,
+        Op::Increment => Command::Increment { field, by: 1 },
+        Op::SetIfAbsent(new) => Command::Set {
+            content: content(new),
+            expiry: Some(Expiry::Never),
+            if_exists: Some(false),
+            return_previous: false,
+        },
+        Op::Delete => Command::Delete,
+        Op::Replace { new, .. } => Command::set(content(new), Expiry::Never),
+        Op::AddBit(bit) => Command::AddMembers(vec![text(bit)]),
+        Op::RemoveBit(bit) => Command::RemoveMembers(vec![text(bit)]),
+    };
+    if is_script { Routine::Run(vec![command]).to_command() } else { command }
+}
+
+impl Cluster {
+    /// Runs a race for half of all seeds, and adds its violations to this run.
+    pub(super) fn assert_routed_puts_atomic(&mut self) {
+        let mut rng = fork(self.settings.seed, "race");
+        if rng.random() {
+            return;
+        }
+        let faults = MESSAGE_FAULTS.into_iter().chain(NODE_FAULTS).filter(|fault| self.has(*fault)).collect();
+        let mut cluster = Self::new(Settings { clients: 0, faults, ..self.settings });
+        cluster.bootstrap();
+        cluster.race(rng);
+        self.trace.update(cluster.trace.finalize().as_bytes());
+        self.recovery.linearized += cluster.recovery.linearized;
+        self.history.violations.append(&mut cluster.history.violations);
+    }
+
+    fn race(&mut self, mut rng: Rng) {
+        let other_kind = [Kind::Hash, Kind::Set, Kind::Plain][rng.random_range(0..3)];
+        let mut race =
+            Race { rng, other_kind, started: 0, lock_token: 0, unknown_outcomes: 0, history: Vec::new() };
+        let (start, mut clients) = (self.now, [Activity::Idle(0); CLIENTS]);
+        loop {
+            let is_over = race.started >= MAX_OPERATIONS
+                || race.unknown_outcomes >= MAX_UNKNOWN_OUTCOMES
+                || self.now > start + MAX_DURATION_US;
+            let mut next = self.now + MAX_DURATION_US;
+            for (client, activity) in clients.iter_mut().enumerate() {
+                *activity = match *activity {
+                    Activity::Idle(at) if at <= self.now && !is_over => {
+                        self.start_racing_op(&mut race, client)
+                    }
+                    other => self.poll_racing_op(&mut race, client, other),
+                };
+                if let Activity::Idle(at) = *activity
+                    && !is_over
+                {
+                    next = next.min(at);
+                }
+            }
+            if is_over && clients.iter().all(|activity| matches!(activity, Activity::Idle(_))) {
+                break;
+            }
+            if self.now > start + END_TIMEOUT_US {
+                return self.assert_all_responded();
+            }
+            self.run_until(self.queue.next_time().map_or(next, |at| at.min(next)));
+        }
+        if (0..self.members()).all(|node| self.has_trusted_peers_since(node, start)) {
+            self.assert_linearizable(&race, Kind::String);
+            self.assert_linearizable(&race, other_kind);
+        }
+    }
+
+    fn start_racing_op(&mut self, race: &mut Race, client: usize) -> Activity {
+        race.started += 1;
+        let fault = NODE_FAULTS[race.rng.random_range(0..NODE_FAULTS.len())];
+        if self.has(fault) && race.rng.random_range(0..32) == 0 {
+            self.inject(fault);
+        }
+        let kind = if race.rng.random_range(0..3) == 0 { race.other_kind } else { Kind::String };
+        if let Some(op) = race.next_op(kind) {
+            return self.send_racing_put(race, client, kind, op, None);
+        }
+        let options = GetOptions { timeout_ms: TIMEOUT_MS, ..GetOptions::default() };
+        let get = ClientRequest::Get(ClientGet::new(key_of(kind), options));
+        Activity::Reading { kind, request_id: self.send_request(client % self.members(), get) }
+    }
+
+    /// Sends a put to the client's own node as a Redis client does, or to any owner as a native client does.
+    fn send_racing_put(
+        &mut self,
+        race: &mut Race,
+        client: usize,
+        kind: Kind,
+        op: Op,
+        covered_by: Option<Bytes>,
+    ) -> Activity {
+        let (mut put, mut node) = (ClientPut { covered_by, ..race.put(kind, op) }, client % self.members());
+        if race.rng.random_range(0..4) == 0 {
+            let owners = self.owners_of(&put.key);
+            node = owners[race.rng.random_range(0..owners.len())];
+            put.put_id = Some((client as u64 + 1_000, self.new_request_id().0));
+            put.options.start_by_ms =
+                Some((START_TIME_US + self.now) / 1_000 + u64::from(put.options.timeout_ms));
+        }
+        let request_id = self.send_request(node, ClientRequest::Put(Box::new(put)));
+        Activity::Writing { kind, request_id, op, sent: self.now }
+    }
+
+    /// Handles the response that a client is waiting for, if it has arrived. Returns the client's next activity.
+    fn poll_racing_op(&mut self, race: &mut Race, client: usize, activity: Activity) -> Activity {
+        let (Activity::Reading { request_id, .. } | Activity::Writing { request_id, .. }) = activity else {
+            return activity;
+        };
+        match (activity, self.responses.remove(&request_id)) {
+            (_, None) => return activity,
+            (Activity::Reading { kind, .. }, Some(Response::Get(Ok(found)))) => {
+                let read = content_of(&found.object).map(|content| number_in(content.as_body()));
+                // Other clients may have started since this one, and taken `new_number`.
+                race.started += 1;
+                let op = Op::Replace { read, new: race.new_number() };
+                return self.send_racing_put(race, client, kind, op, Some(found.context));
+            }
+            (Activity::Writing { kind, op, sent, .. }, Some(response)) => {
+                race.record(kind, op, sent, self.now, &response);
+            }
+            _ => {}
+        }
+        Activity::Idle(self.now + race.rng.random_range(1..5_000_u64))
+    }
+
+    /// Returns `true` if `node` has considered all members alive from `start` until now.
+    fn has_trusted_peers_since(&mut self, node: usize, start: u64) -> bool {
+        let request_id = self.send_request(node, ClientRequest::Status);
+        let Some(Response::Status(status)) = self.responses.remove(&request_id) else { return false };
+        let duration = self.now - start;
+        status.nodes.iter().all(|peer| peer.state == MemberState::Alive && peer.state_age_us >= duration)
+    }
+
+    fn assert_linearizable(&mut self, race: &Race, kind: Kind) {
+        let of_key = race.history.iter().filter(|(other, _)| *other == kind);
+        let history: Vec<_> = of_key.map(|(_, operation)| operation.clone()).collect();
+        match linearizability::check(KeyState(None), &history, MAX_STATES) {
+            Verdict::Linearizable => self.recovery.linearized += history.len() as u64,
+            Verdict::Undecided => {}
+            Verdict::NotLinearizable { operation } => {
+                self.record_violation(RuntimeViolation::NotLinearizable(format!(
+                    "no order of the routed puts on {} explains {:?} in {history:?}",
+                    key_of(kind),
+                    history[operation]
+                )));
+            }
+        }
+    }
+}
