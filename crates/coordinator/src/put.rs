@@ -66,6 +66,8 @@ const DEDUP_GRACE_US: u64 = 5_000_000;
 const SHORT_CONTEXT_TIMEOUT_US: u64 = 100_000;
 /// How long an awaited disk sync may lag before new puts are rejected, in microseconds.
 const MAX_DISK_LAG_US: u64 = 1_000_000;
+/// How long an awaited disk sync may lag before routed puts go to the next owner, in microseconds.
+const STALLED_DISK_US: u64 = 5_000_000;
 /// How long a put waits for a read from every owner before it continues without it, in milliseconds.
 const COMPLETE_READ_TIMEOUT_MS: u32 = 500;
 
@@ -409,9 +411,12 @@ impl Coordinator {
         }
         // If the disk is more than a second behind, reject the put now with `Overloaded`, so that another
         // owner or a retry can serve it.
-        let is_disk_lagging =
-            cx.oldest_unsynced_at.is_some_and(|since| since + MAX_DISK_LAG_US <= cx.now.monotonic);
-        if is_disk_lagging || store.is_full(cx, Priority::Foreground) {
+        let lag_us = cx.oldest_unsynced_at.map_or(0, |since| cx.now.monotonic.since(since));
+        // A routed put waits for an overloaded owner, but must not wait for a disk that has stopped.
+        if lag_us >= STALLED_DISK_US && put.mutation.depends_on_value() {
+            return Err(PutError::Disk);
+        }
+        if lag_us >= MAX_DISK_LAG_US || store.is_full(cx, Priority::Foreground) {
             return Err(PutError::Overloaded);
         }
         let properties = cluster.properties(&put.key);
