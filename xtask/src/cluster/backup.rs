@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use anyhow::{Context, ensure};
 
-use super::dev::{DevCluster, wait_for};
+use super::dev::{DevCluster, wait_for, wait_until_peers_down};
 use super::http::HttpClient;
 use super::programs::{Programs, text};
 
@@ -27,6 +27,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     delete_concurrent_keys(&dev, written)?;
     dev.kill(2)?;
     let node = dev.http(0);
+    wait_until_peers_down(&node, 1)?;
     node.put("/buckets/late/keys/one", &[], b"written later")?.assert_status(204)?;
     node.send("DELETE", "/buckets/all/keys/7", &[], &[])?.assert_status(204)?;
     // The exit code reports that a node did not respond.

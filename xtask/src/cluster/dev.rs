@@ -271,6 +271,18 @@ pub(crate) fn wait_until_ready(http: &HttpClient) -> anyhow::Result<()> {
     .with_context(|| format!("last status: {seen}"))
 }
 
+/// Waits until a node detects that at least `count` peers are down.
+///
+/// Until then, a write that it forwards to one of them fails with an unknown outcome. This includes every write
+/// that depends on the current value, such as a delete without a context.
+pub(crate) fn wait_until_peers_down(http: &HttpClient, count: usize) -> anyhow::Result<()> {
+    wait_for("the node detects that its peers are down", || {
+        let status = http.get("/admin/status").and_then(|response| response.json()).unwrap_or_default();
+        let nodes = status["nodes"].as_array().into_iter().flatten();
+        nodes.filter(|node| node["state"] != "alive").count() >= count
+    })
+}
+
 /// Returns the last lines of each log file, for use in error messages.
 pub(crate) fn log_tails(logs: impl Iterator<Item = PathBuf>) -> String {
     let end = |path: PathBuf| {

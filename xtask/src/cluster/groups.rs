@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::ensure;
 
-use super::dev::DevCluster;
+use super::dev::{DevCluster, wait_until_peers_down};
 use super::programs::Programs;
 use crate::run::text;
 
@@ -22,6 +22,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     // After a restart, existing rows are in the engine and newer rows are in memory. This node misses the
     // deletes until it is repaired.
     dev.stop(2, rustix::process::Signal::TERM)?;
+    wait_until_peers_down(&dev.http(0), 1)?;
     for key in keys.extract_if(.., |key| key.starts_with("ann/07") || key.ends_with("99")) {
         dev.http(0)
             .send("DELETE", &format!("{KEYS}/{}", key.replace('/', "%2F")), &[], b"")?

@@ -9,7 +9,9 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::dev::{DevCluster, log_tails, next_shard_count, send, wait_for, wait_until_ready};
+use super::dev::{
+    DevCluster, log_tails, next_shard_count, send, wait_for, wait_until_peers_down, wait_until_ready,
+};
 use super::http::HttpClient;
 use super::ports::free_port;
 use super::proxy::Proxy;
@@ -153,13 +155,7 @@ impl ProxiedCluster {
     /// Waits until the node at index `at` detects that a peer is down. Until then, requests that it forwards
     /// to that peer are lost.
     pub(crate) fn wait_until_peer_down(&self, at: usize) -> anyhow::Result<()> {
-        let http = self.http(at);
-        wait_for("the node detects that a peer is down", || {
-            let Ok(status) = http.get("/admin/status").and_then(|response| response.json()) else {
-                return false;
-            };
-            status["nodes"].as_array().is_some_and(|nodes| nodes.iter().any(|node| node["state"] != "alive"))
-        })
+        wait_until_peers_down(&self.http(at), 1)
     }
 }
 

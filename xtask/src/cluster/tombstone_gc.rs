@@ -3,7 +3,7 @@
 
 use anyhow::{Context, ensure};
 
-use super::dev::{DevCluster, wait_for};
+use super::dev::{DevCluster, wait_for, wait_until_peers_down};
 use super::http::HttpClient;
 use super::programs::Programs;
 
@@ -54,6 +54,7 @@ fn down_owner_blocks_gc(dev: &mut DevCluster, nodes: &[HttpClient]) -> anyhow::R
         nodes[0].put(&path("away", key), &[], b"some value")?.assert_status(204)?;
     }
     dev.kill(2)?;
+    wait_until_peers_down(&nodes[0], 1)?;
     for key in 0..KEYS {
         nodes[0].send("DELETE", &path("away", key), &[], &[])?.assert_status(204)?;
     }

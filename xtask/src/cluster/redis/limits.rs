@@ -19,6 +19,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     // `TRYAGAIN` is allowed only if nothing was changed, so that a retry is safe.
     (1..3).try_for_each(|at| dev.kill(at))?;
     client.expect("GET k", "-TRYAGAIN ")?;
+    // The node has now detected that the other owners are down, and no longer forwards commands to them.
     client.expect("DEL k", "-TRYAGAIN ")?;
     client.expect("INCR n", "-TRYAGAIN ")?;
     client.expect("SET n 1", "-UNAVAILABLE ")?;
@@ -149,13 +150,13 @@ fn concurrent_native_reads(programs: &Programs, dev: &DevCluster) -> anyhow::Res
 fn unsupported_commands(dev: &DevCluster) -> anyhow::Result<()> {
     let mut client = RawClient::connect(dev.redis(0))?;
     for command in [
-        "EVAL x 0",
-        "EVAL y 0",
-        "EVALSHA x 0",
+        "FCALL x 0",
+        "FCALL y 0",
+        "FCALL_RO x 0",
         "CONFIG SET a b",
         "CONFIG REWRITE",
         "CLIENT KILL x",
-        "SET k v IFEQ w",
+        "SET k v IFNE w",
         "HTTL h FIELDS 1 f",
     ] {
         client.expect(command, "-UNSUPPORTED ")?;
@@ -163,10 +164,10 @@ fn unsupported_commands(dev: &DevCluster) -> anyhow::Result<()> {
     client.expect("JSON.GET k", "-ERR unknown command")?;
     let info = client.query("INFO unsupported")?;
     ensure!(
-        info.contains("|unsupported_eval:calls=2|") && info.contains("|unsupported_json.get:calls=1|"),
+        info.contains("|unsupported_fcall:calls=2|") && info.contains("|unsupported_json.get:calls=1|"),
         "{info}"
     );
-    ensure!(dev.http(0).metric(r#"gramme_redis_unsupported_commands_total{command="eval"}"#)? >= 2.0);
+    ensure!(dev.http(0).metric(r#"gramme_redis_unsupported_commands_total{command="fcall"}"#)? >= 2.0);
     let log = dev.node_dir(0).join("node.log");
     wait_for("the first use of each command is logged", || {
         std::fs::read_to_string(&log).is_ok_and(|log| log.matches("unsupported Redis command").count() == 8)

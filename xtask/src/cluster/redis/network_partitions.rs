@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use redis::{Client, Value};
 
 use super::raw::RawClient;
-use crate::cluster::dev::wait_for;
+use crate::cluster::dev::{wait_for, wait_until_peers_down};
 use crate::cluster::processes::ProxiedCluster;
 use crate::cluster::programs::Programs;
 use crate::cluster::proxy::PathFaults;
@@ -32,6 +32,8 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     for (from, to) in [(0, 1), (1, 0), (0, 2), (2, 0)] {
         cluster.proxy.set(from, to, PathFaults { is_blocked: true, ..PathFaults::default() });
     }
+    wait_until_peers_down(&cluster.http(0), 2)?;
+    wait_until_peers_down(&cluster.http(1), 1)?;
     play(&clients, |side, _| matches!(side, "A" | "B"))?;
     cluster.kill(0)?;
     output("cp", &["-a", text(&data)?, text(&old)?])?;
@@ -65,7 +67,7 @@ pub(crate) fn own_writes(programs: &Programs) -> anyhow::Result<()> {
     for (from, to) in [(1, 2), (1, 3), (2, 1), (3, 1)] {
         cluster.proxy.set(from, to, PathFaults { is_blocked: true, ..PathFaults::default() });
     }
-    // A connection tracks its last 64 writes. Node 1 coordinates about one twelfth of the keys.
+    // A connection tracks its last 64 writes. Node 1 coordinates about a quarter of the keys.
     let count = |client: usize| (0..60).map(|key| format!("INCR {client}-{key}\n")).collect::<String>();
     let mut clients =
         (0..3).map(|_| RawClient::connect(cluster.redis(0))).collect::<anyhow::Result<Vec<_>>>()?;

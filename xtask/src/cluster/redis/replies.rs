@@ -17,7 +17,7 @@ use crate::run::{output, text};
 const UNSUPPORTED: &str = "is not supported by Gramme";
 /// The commands whose replies differ from Redis, each with a substring of the expected reply.
 /// `docs/redis-clients.md` lists the differences.
-const DIFFERENT_REPLIES: [(&str, &str); 16] = [
+const DIFFERENT_REPLIES: [(&str, &str); 15] = [
     ("CLIENT ID", ":"),
     ("CLIENT INFO", " name=a "),
     ("CLIENT SETINFO", "+OK"),
@@ -26,8 +26,7 @@ const DIFFERENT_REPLIES: [(&str, &str); 16] = [
     ("COMMAND DOCS", "0|"),
     ("COMMAND INFO get", "|+readonly|:1|:1|:1|"),
     ("TIME", "*2|$10|"),
-    ("EVAL", UNSUPPORTED),
-    ("SCRIPT", UNSUPPORTED),
+    ("SCRIPT LOAD", "-ERR Error compiling script"),
     ("SUBSCRIBE", UNSUPPORTED),
     ("PSUBSCRIBE", UNSUPPORTED),
     ("PU", UNSUPPORTED),
