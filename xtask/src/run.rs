@@ -132,11 +132,21 @@ pub(crate) fn markdown<const N: usize>(header: [&str; N]) -> Table {
 
 /// Installs the Debian package that provides `program`, unless `program --version` already succeeds.
 pub(crate) fn require_program(program: &str, package: &str) -> anyhow::Result<()> {
-    let is_present = || succeeds(program, &["--version"]);
-    let install = || succeeds("apt-get", &["update"]) && succeeds("apt-get", &["install", "--yes", package]);
+    require_packages(program, &[package], || succeeds(program, &["--version"]))
+}
+
+/// Installs the Debian packages that provide `what`, unless `is_present` already returns `true`.
+pub(crate) fn require_packages(
+    what: &str,
+    packages: &[&str],
+    is_present: impl Fn() -> bool,
+) -> anyhow::Result<()> {
+    let args = [&["install", "--yes"], packages].concat();
+    let install = || succeeds("apt-get", &["update"]) && succeeds("apt-get", &args);
     ensure!(
         is_present() || (install() && is_present()),
-        "this test needs {program}; install {package} and run it again"
+        "this test needs {what}; install {} and run it again",
+        packages.join(" ")
     );
     Ok(())
 }

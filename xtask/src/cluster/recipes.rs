@@ -1,11 +1,26 @@
-//! Runs the examples in the documentation pages that use third-party Redis clients and web frameworks.
+//! Runs the examples in the documentation pages that use third-party Redis clients and web frameworks, and
+//! the programs in `xtask/applications`, which test third-party locks and rate limiters.
 //!
-//! These dependencies come from PyPI and npm, so this test is not required for every change.
+//! These dependencies come from PyPI, npm and Debian, so this test is not required for every change.
+
+use anyhow::ensure;
 
 use super::dev::DevCluster;
 use super::operations::run_page_text;
 use super::programs::Programs;
-use crate::run::{output, root, text};
+use crate::run::{output, require_packages, root, succeeds, text};
+
+/// The tested versions of the Node.js libraries. `docs/redis-clients.md` lists them.
+const NPM_PACKAGES: [&str; 8] = [
+    "connect-redis@9.0.0",
+    "express@5.3.0",
+    "express-rate-limit@8.7.6",
+    "express-session@1.19.0",
+    "ioredis@6.2.0",
+    "rate-limit-redis@6.0.1",
+    "rate-limiter-flexible@11.7.1",
+    "redis@6.4.0",
+];
 
 pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
     let packages = root().join("target/recipes");
@@ -13,13 +28,20 @@ pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
     output("python3", &["-m", "venv", at])?;
     output(
         text(&bin.join("pip"))?,
-        &["install", "flask", "flask-session", "django", "redis", "requests", "openapi-python-client"],
+        &[
+            "install",
+            "--requirement",
+            "xtask/applications/requirements.txt",
+            "requests",
+            "openapi-python-client",
+        ],
     )?;
-    output("npm", &["install", "--prefix", at, "express", "express-session", "connect-redis", "redis"])?;
+    output("npm", &[&["install", "--save-exact", "--prefix", at], &NPM_PACKAGES[..]].concat())?;
     output(
         "npm",
         &["install", "--prefix", at, "openapi-typescript", "openapi-fetch", "typescript@5", "@types/node@20"],
     )?;
+    libraries(programs, at)?;
     generated_clients(programs, at)?;
     let path =
         format!("{}:{}:{}", text(&bin)?, text(&programs.gramme.with_file_name(""))?, std::env::var("PATH")?);
@@ -34,6 +56,22 @@ pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
         println!("the examples in {page} passed");
     }
     shop_in_rust(programs, at)
+}
+
+/// Runs unmodified locks and rate limiters with clients at three nodes. `expected.txt` is the output of the same
+/// programs with Redis 7.0.15.
+fn libraries(programs: &Programs, packages: &str) -> anyhow::Result<()> {
+    const SCRIPT: &str = r#"cd xtask/applications
+        "$0/bin/python" libraries.py "$@"; NODE_PATH="$0/node_modules" node libraries.js "$@"; php libraries.php "$@""#;
+    require_packages("Laravel and phpredis", &["php-cli", "php-redis", "php-laravel-framework"], || {
+        succeeds("php", &["-r", "require 'Illuminate/autoload.php'; new Redis;"])
+    })?;
+    let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+    let printed = output("sh", &["-ec", SCRIPT, packages, dev.redis(0), dev.redis(1), dev.redis(2)])?;
+    let expected = include_str!("../../applications/expected.txt");
+    ensure!(printed == expected, "the libraries printed:\n{printed}\nwith Redis, they print:\n{expected}");
+    println!("third-party locks and rate limiters have the same results as with Redis");
+    Ok(())
 }
 
 /// Runs the network partition tutorial with the Rust implementation of the shop instead of the Python one.
@@ -65,7 +103,7 @@ fn generated_clients(programs: &Programs, packages: &str) -> anyhow::Result<()> 
     let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     let url = format!("http://{}", dev.node(0)["http"].as_str().unwrap_or_default());
     let printed = output("sh", &["-ec", SCRIPT, packages, &url])?;
-    anyhow::ensure!(printed == "ink,pen\nnot-found\nsecond first\n".repeat(2), "{printed}");
+    ensure!(printed == "ink,pen\nnot-found\nsecond first\n".repeat(2), "{printed}");
     println!("generated clients for Python and TypeScript work");
     Ok(())
 }
