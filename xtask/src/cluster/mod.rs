@@ -32,7 +32,7 @@ pub(crate) mod programs;
 mod protocol;
 pub(crate) mod proxy;
 mod recipes;
-mod redis;
+pub(crate) mod redis;
 mod riak;
 mod ring;
 mod small_disk;
@@ -83,10 +83,23 @@ pub(crate) struct Args {
     /// File to save the history to
     #[arg(long, requires = "jepsen")]
     history: Option<std::path::PathBuf>,
-    /// Run only the recipes for Flask, Django and Express (needs Python, Node.js, their package registries,
-    /// and redis-cli)
+    /// Run only the recipes and the tests of third-party Redis libraries (needs Python, Node.js, their package
+    /// registries, redis-cli, and Debian's PHP packages)
     #[arg(long, conflicts_with_all = ["only", "jepsen"])]
     recipes: bool,
+    /// Run only the differential test, which compares the replies to random commands and to a corpus of
+    /// scripts with those of Redis or Valkey
+    #[arg(long, conflicts_with_all = ["only", "jepsen", "recipes", "upgrade_from"])]
+    differential: bool,
+    /// Redis or Valkey server to compare with
+    #[arg(long, requires = "differential", value_name = "PROGRAM", default_value = "redis-server")]
+    reference: String,
+    /// Seed of the random commands (default: a random seed)
+    #[arg(long, requires = "differential")]
+    seed: Option<u64>,
+    /// Number of keys that receive random commands in each version of the protocol
+    #[arg(long, requires = "differential", default_value_t = 300)]
+    keys: usize,
     /// Run only a rolling upgrade from this tag or commit, under client load
     #[arg(long, value_name = "REVISION", conflicts_with_all = ["only", "jepsen"])]
     upgrade_from: Option<String>,
@@ -101,6 +114,10 @@ const TESTS: &[(&str, Test)] = &[
     ("riak", riak::run),
     ("redis-replies", redis::replies::run),
     ("redis-limits", redis::limits::run),
+    ("redis-races", redis::races::run),
+    ("redis-failover", redis::races::failover),
+    ("redis-scripts", redis::scripts::run),
+    ("redis-script-limits", redis::scripts::limits),
     ("one-client", redis::limits::one_client),
     ("redis-network-partitions", redis::network_partitions::run),
     ("redis-own-writes", redis::network_partitions::own_writes),
@@ -163,6 +180,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     };
     if args.recipes {
         return recipes::run(&programs);
+    }
+    if args.differential {
+        let seed = args.seed.unwrap_or_else(rand::random);
+        return redis::differential::run(&programs, &args.reference, seed, args.keys);
     }
     if args.jepsen {
         let (duration, keep) = (Duration::from_secs(args.seconds), args.history.as_deref());

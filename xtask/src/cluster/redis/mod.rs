@@ -1,9 +1,12 @@
-//! Tests of the Redis interface: reply compatibility, limits, and behavior during network partitions.
+//! Tests of the Redis interface: reply compatibility, atomicity, scripts, limits, and network partitions.
 
+pub(super) mod differential;
 pub(super) mod limits;
 pub(super) mod network_partitions;
-mod raw;
+pub(super) mod races;
+pub(crate) mod raw;
 pub(super) mod replies;
+pub(super) mod scripts;
 
 /// Installs `redis-cli` if it is missing.
 pub(super) fn require_redis_cli() -> anyhow::Result<()> {

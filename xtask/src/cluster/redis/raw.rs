@@ -2,15 +2,16 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
+use std::sync::Barrier;
 
 use anyhow::ensure;
 
 use crate::cluster::dev::WAIT_TIMEOUT;
 
-pub(super) struct RawClient(BufReader<TcpStream>);
+pub(crate) struct RawClient(BufReader<TcpStream>);
 
 impl RawClient {
-    pub(super) fn connect(address: &str) -> anyhow::Result<Self> {
+    pub(crate) fn connect(address: &str) -> anyhow::Result<Self> {
         let stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.set_write_timeout(Some(WAIT_TIMEOUT))?;
@@ -19,7 +20,7 @@ impl RawClient {
 
     /// Sends one command per line of `commands`, in a single write. `_SP_` stands for a space within an
     /// argument.
-    pub(super) fn send(&mut self, commands: &str) -> anyhow::Result<()> {
+    pub(crate) fn send(&mut self, commands: &str) -> anyhow::Result<()> {
         let mut out = String::new();
         for command in commands.lines() {
             out += &format!("*{}\r\n", command.split(' ').count());
@@ -29,7 +30,7 @@ impl RawClient {
         Ok(self.0.get_mut().write_all(out.as_bytes())?)
     }
 
-    pub(super) fn reply(&mut self) -> anyhow::Result<String> {
+    pub(crate) fn reply(&mut self) -> anyhow::Result<String> {
         let mut reply = String::new();
         if self.0.read_line(&mut reply)? == 0 {
             return Ok("<CLOSED>".to_owned());
@@ -47,13 +48,13 @@ impl RawClient {
     }
 
     /// Sends commands, and returns all their replies.
-    pub(super) fn query(&mut self, commands: &str) -> anyhow::Result<String> {
+    pub(crate) fn query(&mut self, commands: &str) -> anyhow::Result<String> {
         self.send(commands)?;
         commands.lines().map(|_| self.reply()).collect()
     }
 
     /// Sends commands and checks that their concatenated replies start with `expected`.
-    pub(super) fn expect(&mut self, commands: &str, expected: &str) -> anyhow::Result<()> {
+    pub(crate) fn expect(&mut self, commands: &str, expected: &str) -> anyhow::Result<()> {
         let replies = self.query(commands)?;
         ensure!(
             replies.starts_with(expected),
@@ -61,4 +62,25 @@ impl RawClient {
         );
         Ok(())
     }
+}
+
+/// Calls `task` with each client on a separate thread, starting all at the same time. Returns the results in
+/// order.
+pub(crate) fn concurrently<C: Send, T: Send>(
+    clients: impl IntoIterator<Item = C>,
+    task: impl Fn(C) -> anyhow::Result<T> + Sync,
+) -> anyhow::Result<Vec<T>> {
+    let clients: Vec<C> = clients.into_iter().collect();
+    let barrier = Barrier::new(clients.len());
+    let run = &|client: C| {
+        barrier.wait();
+        task(client)
+    };
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = clients.into_iter().map(|client| scope.spawn(move || run(client))).collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
+    })
 }

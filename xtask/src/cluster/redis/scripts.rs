@@ -1,0 +1,157 @@
+//! Tests how Lua scripts are shared between nodes, and what they are not allowed to do.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{Context, ensure};
+
+use super::raw::RawClient;
+use crate::cluster::dev::DevCluster;
+use crate::cluster::programs::Programs;
+use crate::run::{output, text};
+
+const READ: &str = "return redis.call('GET', KEYS[1])";
+const WRITE: &str = "redis.call('SET', KEYS[1], 'changed')";
+/// Scripts that run until their time limit.
+const ENDLESS: [&str; 3] = [
+    "while true do end",
+    "while true do pcall(function() while true do end end) end",
+    "return string.find(string.rep('a', 10000), string.rep('a-', 20) .. 'b')",
+];
+/// Scripts that run until their memory limit, or whose reply is exponentially larger than their memory.
+const GREEDY: [&str; 3] = [
+    "local text = 'x' while true do text = text .. text end",
+    "local all = {} for i = 1, 1e9 do all[i] = string.rep('x', 100000) .. i end",
+    "local tree = {string.rep('x', 10000)} for _ = 1, 40 do tree = {tree, tree} end return tree",
+];
+
+pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
+    let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+    let mut clients =
+        (0..3).map(|at| RawClient::connect(dev.redis(at))).collect::<anyhow::Result<Vec<_>>>()?;
+    script_cache(&mut clients)?;
+    clients.iter_mut().try_for_each(second_key)?;
+    permissions(programs, &dev)
+}
+
+/// Checks that runaway scripts are stopped, change nothing, and do not block their node.
+pub(crate) fn limits(programs: &Programs) -> anyhow::Result<()> {
+    // With one node, the other keys have the same coordinator.
+    let dev = DevCluster::bootstrap(&programs.gramme, 1)?;
+    let (mut hostile, mut other) = (RawClient::connect(dev.redis(0))?, RawClient::connect(dev.redis(0))?);
+    hostile.expect("SET k kept", "+OK|")?;
+    let mut most_rounds = 0;
+    for source in ENDLESS.into_iter().chain(GREEDY) {
+        let is_stopped = AtomicBool::new(false);
+        let (reply, rounds) = std::thread::scope(|scope| {
+            let rounds = scope.spawn(|| use_other_keys(&mut other, &is_stopped));
+            let reply = hostile.query(&eval(&format!("{WRITE} {source}"), "1 k"));
+            is_stopped.store(true, Ordering::Relaxed);
+            (reply, rounds.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        });
+        let reply = reply.context(source)?;
+        ensure!(reply.starts_with("-REJECTED ") || reply.starts_with("-TOOLARGE "), "{source}: {reply:.200}");
+        most_rounds = most_rounds.max(rounds.context(source)?);
+        hostile.expect(&eval(READ, "1 k"), "$4|kept|").context(source)?;
+    }
+    // A blocked client would complete about one round before each script, and one after it.
+    ensure!(most_rounds > 5, "other keys were served only {most_rounds} times during a script");
+    // A script without keys runs on the node that receives it.
+    hostile.expect(&eval(ENDLESS[0], "0"), "-REJECTED ")?;
+    hostile.expect(&eval("return 1", "0"), ":1|")
+}
+
+/// Runs commands and scripts on another key until `is_stopped` is set. Returns the number of rounds.
+fn use_other_keys(client: &mut RawClient, is_stopped: &AtomicBool) -> anyhow::Result<usize> {
+    let mut rounds = 0;
+    while !is_stopped.load(Ordering::Relaxed) {
+        client.expect("INCR other", ":")?;
+        client.expect(&eval("return redis.call('DECR', KEYS[1])", "1 other"), ":0|")?;
+        rounds += 1;
+    }
+    Ok(rounds)
+}
+
+fn escape(source: &str) -> String {
+    source.replace(' ', "_SP_")
+}
+
+/// Returns an `EVAL` command for a [`RawClient`]. `rest` is the number of keys, the keys and the arguments.
+fn eval(source: &str, rest: &str) -> String {
+    format!("EVAL {} {rest}", escape(source))
+}
+
+/// Checks that a script that one node has loaded or flushed is loaded or flushed on all nodes.
+fn script_cache(clients: &mut [RawClient]) -> anyhow::Result<()> {
+    const SOURCE: &str = "return redis.call('INCR', KEYS[1])";
+    const DIGEST: &str = "61636018f4e6b5817b89791bbed242f93fa089e3";
+    let (exists, call) = (format!("SCRIPT EXISTS {DIGEST}"), format!("EVALSHA {DIGEST} 1 calls"));
+    // The second round loads a script that was flushed.
+    for round in 0..2 {
+        // A node must not remember that the script was missing.
+        clients.iter_mut().try_for_each(|client| client.expect(&call, "-NOSCRIPT "))?;
+        clients[round].expect(&format!("SCRIPT LOAD {}", escape(SOURCE)), &format!("$40|{DIGEST}|"))?;
+        for (at, client) in clients.iter_mut().enumerate() {
+            client.expect(&call, &format!(":{}|", 3 * round + at + 1))?;
+            client.expect(&exists, "*1|:1|")?;
+            client.expect(&format!("EVALSHA_RO {DIGEST} 1 calls"), "-")?;
+        }
+        clients[2].expect("SCRIPT FLUSH", "+OK|")?;
+        clients.iter_mut().try_for_each(|client| client.expect(&exists, "*1|:0|"))?;
+    }
+    Ok(())
+}
+
+/// Checks that a script or a watched transaction that uses a second key fails and changes nothing.
+fn second_key(client: &mut RawClient) -> anyhow::Result<()> {
+    let unchanged = |client: &mut RawClient| client.expect("MGET first second", "*2|$1|1|$1|2|");
+    client.expect("MSET first 1 second 2", "+OK|")?;
+    for (access, keys) in [
+        ("redis.call('SET', KEYS[2], 'changed')", "2 first second"),
+        ("redis.call('GET', 'second')", "1 first"),
+        ("redis.call('DEL', KEYS[1], 'second')", "1 first"),
+        ("redis.call('RENAME', KEYS[1], 'second')", "1 first"),
+        ("redis.pcall('DEL', 'second')", "1 first"),
+        ("pcall(redis.call, 'DEL', 'second')", "1 first"),
+    ] {
+        client.expect(&eval(&format!("{WRITE} {access}"), keys), "-UNSUPPORTED ")?;
+        unchanged(client).context(access)?;
+    }
+    client.expect(&eval("redis.call('DEL', 'first') redis.call('DEL', 'second')", "0"), "-UNSUPPORTED ")?;
+    client.expect("WATCH first second", "-UNSUPPORTED ")?;
+    let replies = client.query("UNWATCH\nWATCH first\nMULTI\nDEL first\nDEL second\nEXEC")?;
+    ensure!(replies.contains("|-UNSUPPORTED "), "{replies}");
+    unchanged(client)?;
+    // A key that is declared but not used is harmless.
+    client.expect(&eval(READ, "2 first second"), "$1|1|")
+}
+
+/// Checks that a script has the permissions of its caller, whichever node runs it.
+fn permissions(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
+    let config = dev.node_dir(0).join("gramme.toml");
+    let log_in = |name: &str, options: &[&str]| -> anyhow::Result<RawClient> {
+        let args = [&["user", "add", name, "--config", text(&config)?], options].concat();
+        let printed = output(text(&programs.gramme)?, &args)?;
+        let secret = printed.lines().next().context("gramme user add printed no secret")?;
+        let mut client = RawClient::connect(dev.redis(0))?;
+        client.expect(&format!("AUTH {secret}\nSELECT 1"), "+OK|+OK|")?;
+        Ok(client)
+    };
+    let mut admin = log_in("root", &["--role", "admin"])?;
+    let mut writer = log_in("writer", &["--role", "write", "--bucket", "1"])?;
+    let mut reader = log_in("reader", &["--role", "read", "--bucket", "1"])?;
+    // Different nodes coordinate these keys.
+    for key in 0..10 {
+        let keys = format!("1 {key}");
+        writer.expect(&eval("return redis.call('SET', KEYS[1], 'kept')", &keys), "+OK|")?;
+        reader.expect(&format!("EVAL_RO {} {keys}", escape(READ)), "$4|kept|")?;
+        reader.expect(&eval(WRITE, &keys), "-")?;
+        reader.expect(&format!("EVAL_RO {} {keys}", escape(WRITE)), "-")?;
+        writer.expect(&format!("EVAL_RO {} {keys}", escape(WRITE)), "-")?;
+        writer.expect(&eval(&format!("redis.call('SELECT', 2) {WRITE}"), &keys), "-")?;
+        writer.expect(&eval("redis.call('FLUSHALL')", &keys), "-")?;
+        admin.expect(&format!("GET {key}"), "$4|kept|")?;
+    }
+    writer.expect(&format!("SELECT 2\n{}", eval(WRITE, "1 k")), "+OK|-NOPERM ")?;
+    reader.expect(&format!("SELECT 2\nEVAL_RO {} 1 k", escape(READ)), "+OK|-NOPERM ")?;
+    admin.expect("SELECT 2\nDBSIZE", "+OK|:0|")
+}
