@@ -1,6 +1,7 @@
 //! `cargo xtask bench`: the benchmarks that produce the tables in `docs/benchmarks.md`.
 
 mod admission;
+mod atomic;
 pub(crate) mod common;
 mod compare;
 mod engines;
@@ -77,6 +78,12 @@ enum BenchCommand {
     /// Compare the Redis interface with the native client, and with Redis and Valkey if installed (needs
     /// redis-benchmark)
     Redis,
+    /// Measure a Lua script on one key, and the cost of routing INCR to the key's coordinator
+    Atomic {
+        /// Also compare the CPU time of plain SET and GET with this `gramme` binary
+        #[arg(long, value_name = "PROGRAM")]
+        against: Option<PathBuf>,
+    },
     /// Measure range queries on a key group, and the anti-entropy traffic of a frequently written key group
     Groups {
         /// Duration of the write phase, in seconds
@@ -129,6 +136,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         }
         Some(BenchCommand::Groups { seconds }) => groups::run(&gramme()?, *seconds),
         Some(BenchCommand::Redis) => redis::run(&gramme()?, 3),
+        Some(BenchCommand::Atomic { against }) => atomic::run(&gramme()?, against.as_deref()),
         Some(BenchCommand::Failover) => failover::run(&gramme()?),
         Some(BenchCommand::Store { keys }) => store::run(&gramme()?, *keys),
         Some(BenchCommand::Engines { keys, only }) => engines::run(&gramme()?, *keys, only.as_deref()),
