@@ -2,18 +2,18 @@
 
 use gramme_api::Role;
 use gramme_config::config::AUDIT_TARGET;
-use gramme_object::{Command, Expiry};
+use gramme_object::{Command, Expiry, parse_integer};
 use gramme_resp::Reply;
 use gramme_runtime::access::Permission;
 use gramme_runtime::clock::ClusterClock;
 
 use crate::args::Args;
-use crate::error::{Outcome, error, from_auth_error, syntax};
+use crate::error::{Outcome, error, from_auth_error, not_an_integer, syntax};
 use crate::plan::{Action, BarrierCommand, Fold, Plan, passthrough};
 use crate::session::DATABASES;
 
 /// The unit and reference point of an expiry argument (`EX`, `PX`, `EXAT` or `PXAT`).
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 pub(crate) struct ExpiryUnit {
     millis: i64,
     /// Whether a Redis expiry argument is a Unix time rather than relative to the current time.
@@ -44,7 +44,13 @@ impl ExpiryUnit {
 
 /// Parses an expiry argument in `unit`, which must be at least `min` milliseconds.
 pub(crate) fn expiry(args: &mut Args<'_>, unit: ExpiryUnit, min: i64) -> Outcome<Expiry> {
-    let millis = args.integer()?.checked_mul(unit.millis);
+    let amount = args.bytes()?;
+    parse_expiry(args, &amount, unit, min)
+}
+
+/// Parses `amount`, an expiry in `unit`, which must be at least `min` milliseconds.
+pub(crate) fn parse_expiry(args: &Args<'_>, amount: &[u8], unit: ExpiryUnit, min: i64) -> Outcome<Expiry> {
+    let millis = parse_integer(amount).ok_or_else(not_an_integer)?.checked_mul(unit.millis);
     let origin = unit.origin(&args.session.server.handle.shared.clock, args.session.script_time_ms);
     let millis = millis.filter(|millis| *millis >= min && millis.checked_add(origin).is_some());
     let millis =

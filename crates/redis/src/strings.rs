@@ -6,7 +6,7 @@ use gramme_resp::Reply;
 
 use crate::args::Args;
 use crate::error::{Outcome, error, syntax, wrong_type};
-use crate::keys::{ExpiryUnit, expiry};
+use crate::keys::{ExpiryUnit, expiry, parse_expiry};
 use crate::plan::{Action, Entry, Fold, Plan, as_ok, passthrough};
 use crate::unsupported::unsupported;
 
@@ -48,17 +48,18 @@ pub(crate) fn getrange(args: &mut Args<'_>) -> Outcome<Plan> {
 
 pub(crate) fn set(args: &mut Args<'_>) -> Outcome<Plan> {
     let (key, content) = (args.key()?, content(args)?);
-    let (mut new_expiry, mut if_exists, mut return_previous) = (Some(Expiry::BucketDefault), None, false);
-    let mut expected = None;
+    let (mut if_exists, mut expected, mut return_previous) = (None, None, false);
+    // As in Redis, an option may be repeated, and a syntax error takes precedence over an invalid time.
+    let (mut keeps_ttl, mut ttl) = (false, None::<(ExpiryUnit, Bytes)>);
     while let Some(word) = args.word() {
         match (&*word.lower, ExpiryUnit::from_keyword(&word.lower)) {
             ("nx", _) if if_exists != Some(true) && expected.is_none() => if_exists = Some(false),
             ("xx", _) if if_exists != Some(false) && expected.is_none() => if_exists = Some(true),
             ("ifeq", _) if if_exists.is_none() && expected.is_none() => expected = Some(args.bytes()?),
             ("get", _) => return_previous = true,
-            ("keepttl", _) if new_expiry == Some(Expiry::BucketDefault) => new_expiry = None,
-            (_, Some(unit)) if new_expiry == Some(Expiry::BucketDefault) => {
-                new_expiry = Some(expiry(args, unit, 1)?);
+            ("keepttl", _) if ttl.is_none() => keeps_ttl = true,
+            (_, Some(unit)) if !keeps_ttl && ttl.as_ref().is_none_or(|(earlier, _)| *earlier == unit) => {
+                ttl = Some((unit, args.bytes()?));
             }
             ("ifne" | "ifdeq" | "ifdne", _) => {
                 let name = format!("set|{}", word.lower);
@@ -67,6 +68,10 @@ pub(crate) fn set(args: &mut Args<'_>) -> Outcome<Plan> {
             _ => return Err(syntax()),
         }
     }
+    let new_expiry = match ttl {
+        Some((unit, amount)) => Some(parse_expiry(args, &amount, unit, 1)?),
+        None => (!keeps_ttl).then_some(Expiry::BucketDefault),
+    };
     let command = match expected {
         Some(expected) => Command::SetIfEqual { expected, content, expiry: new_expiry, return_previous },
         None => Command::Set { content, expiry: new_expiry, if_exists, return_previous },
