@@ -22,6 +22,12 @@ pub enum Reply {
     /// An error, consisting of an uppercase code and a message. Line breaks are encoded as spaces.
     Error(String),
     Integer(i64),
+    /// A simple string that is not known at compile time. Line breaks are encoded as spaces.
+    Status(String),
+    /// A floating-point number, already formatted. RESP2 encodes it as a bulk string.
+    Double(String),
+    /// A boolean. RESP2 encodes it as the integer 0 or 1.
+    Boolean(bool),
     BulkString(Bytes),
     /// Human-readable text that may span several lines.
     VerbatimString(String),
@@ -54,6 +60,8 @@ impl Reply {
             Self::Integer(_) | Self::Null | Self::NullArray | Self::ArrayHeader(_) => 0,
             Self::SimpleString(text) => text.len(),
             Self::Error(text) | Self::VerbatimString(text) => text.len(),
+            Self::Status(text) | Self::Double(text) => text.len(),
+            Self::Boolean(_) => 0,
             Self::BulkString(bytes) | Self::Encoded(bytes) => bytes.len(),
             Self::Array(items) | Self::Set(items) | Self::Push(items) => items.iter().map(Self::size).sum(),
             Self::Map(pairs) => pairs.iter().map(|(name, value)| name.size() + value.size()).sum(),
@@ -74,6 +82,11 @@ impl Reply {
             (Self::SimpleString(text), _) => line(b'+', text, out),
             (Self::Error(text), _) => line(b'-', text, out),
             (Self::Integer(integer), _) => number(b':', *integer, out),
+            (Self::Status(text), _) => line(b'+', text, out),
+            (Self::Double(text), Version::Resp2) => bulk(b'$', b"", text.as_bytes(), out),
+            (Self::Double(text), Version::Resp3) => line(b',', text, out),
+            (Self::Boolean(truth), Version::Resp2) => number(b':', u8::from(*truth), out),
+            (Self::Boolean(truth), Version::Resp3) => line(b'#', if *truth { "t" } else { "f" }, out),
             (Self::BulkString(bytes), _) => bulk(b'$', b"", bytes, out),
             (Self::VerbatimString(text), Version::Resp2) => bulk(b'$', b"", text.as_bytes(), out),
             (Self::VerbatimString(text), Version::Resp3) => bulk(b'=', b"txt:", text.as_bytes(), out),
