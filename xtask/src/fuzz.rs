@@ -10,8 +10,9 @@ use clap::Args as ClapArgs;
 use crate::run::{cargo_command, output, root};
 
 /// The fuzz targets, each with the crate that contains its corpus.
-const TARGETS: [(&str, &str); 9] = [
+const TARGETS: [(&str, &str); 10] = [
     ("resp", "resp"),
+    ("lua", "lua"),
     ("vclock", "vclock"),
     ("object", "object"),
     ("wire", "wire"),

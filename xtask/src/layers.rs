@@ -13,7 +13,7 @@ use crate::run::{output, root};
 const LAYERS: [&[&str]; 15] = [
     &["base"],
     &["vclock", "ring", "merkle", "admission", "resp", "log"],
-    &["object", "storage"],
+    &["object", "storage", "lua"],
     &["gossip", "paxos", "quorum", "router"],
     &["wire"],
     &["api", "transport"],
@@ -39,7 +39,8 @@ const INTERNAL_NOTICE: &str = "This crate is internal to Gramme.";
 const MAX_CRATE_LINES: usize = 6_000;
 
 /// Dependencies that only one crate may have.
-const EXCLUSIVE_DEPENDENCIES: [(&str, &str); 7] = [
+const EXCLUSIVE_DEPENDENCIES: [(&str, &str); 8] = [
+    ("mlua", "lua"),
     ("quinn", "transport"),
     ("quinn-proto", "transport"),
     ("rustls", "transport"),

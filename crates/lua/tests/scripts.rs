@@ -1,0 +1,300 @@
+#![forbid(unsafe_code)]
+//! Runs scripts against a fake host: compatibility with Redis, isolation between scripts, and limits.
+
+use bytes::Bytes;
+use gramme_lua::{Abort, Host, Interpreter, Invocation, Limits, LogLevel, MAX_SOURCE_BYTES, flags, sha1_hex};
+use gramme_resp::{Reply, Version};
+
+const LIMITS: Limits = Limits { memory_bytes: 16 << 20, reply_bytes: 1 << 20 };
+
+/// Replies like a Redis server after `HSET hash a 1`, `SADD set m` and `SET text a`. `EXPIRE` makes it run out of time.
+#[derive(Default)]
+struct FakeHost {
+    is_out_of_time: bool,
+    commands: usize,
+    logged: Vec<(LogLevel, String)>,
+}
+
+impl Host for FakeHost {
+    fn call(&mut self, words: Vec<Bytes>) -> Result<Reply, Abort> {
+        self.commands += 1;
+        Ok(match &words[0][..] {
+            b"ping" => Reply::SimpleString("PONG"),
+            b"echo" => Reply::BulkString(words[1].clone()),
+            b"get" => Reply::Null,
+            b"hgetall" => Reply::Map(vec![(Reply::bulk("a"), Reply::bulk("1"))]),
+            b"smembers" => Reply::Set(vec![Reply::bulk("m")]),
+            b"incr" => Reply::Error("ERR value is not an integer or out of range".to_owned()),
+            b"expire" => {
+                self.is_out_of_time = true;
+                Reply::Integer(1)
+            }
+            _ => return Err(Abort::Host(Reply::Null)),
+        })
+    }
+
+    fn is_out_of_time(&mut self) -> bool {
+        self.is_out_of_time
+    }
+
+    fn log(&mut self, level: LogLevel, message: &str) {
+        self.logged.push((level, message.to_owned()));
+    }
+}
+
+struct Server {
+    interpreter: Interpreter,
+    host: FakeHost,
+    version: Version,
+}
+
+impl Server {
+    fn run(&mut self, source: &str) -> Result<Reply, Abort> {
+        self.host = FakeHost::default();
+        let (keys, arguments) = ([Bytes::from("k")], [Bytes::from("a"), Bytes::from("10")]);
+        let (source, version) = (source.as_bytes(), self.version);
+        let script = Invocation { source, keys: &keys, arguments: &arguments, version, limits: LIMITS };
+        self.interpreter.run(script, &mut self.host)
+    }
+
+    #[track_caller]
+    fn assert_error(&mut self, source: &str, expected: &str) {
+        let reply = self.run(source);
+        assert!(
+            matches!(&reply, Ok(Reply::Error(error)) if error.contains(expected)),
+            "{source:.200}: {reply:?}"
+        );
+    }
+
+    /// Asserts that a script is stopped, and that the next one runs normally.
+    #[track_caller]
+    fn assert_abort(&mut self, source: &str, expected: Abort) {
+        assert_eq!(self.run(source), Err(expected), "{source:.200}");
+        assert_eq!(self.run("return redis.call('echo', ARGV[1])"), Ok(Reply::bulk("a")));
+    }
+}
+
+/// Runs a test on a thread with the stack size that the interpreter requires.
+fn with_server(test: fn(&mut Server)) {
+    let thread = std::thread::Builder::new().stack_size(8 << 20).spawn(move || {
+        let interpreter = Interpreter::new().expect("create an interpreter");
+        test(&mut Server { interpreter, host: FakeHost::default(), version: Version::Resp2 });
+    });
+    thread.expect("spawn a thread").join().expect("the test passes");
+}
+
+#[test]
+fn replies_match_redis() {
+    with_server(|server| {
+        let mut lines =
+            include_str!("replies.txt").lines().filter(|line| !line.is_empty() && !line.starts_with("# "));
+        let mut mismatches = Vec::new();
+        while let (Some(line), Some(expected)) = (lines.next(), lines.next()) {
+            let resp3_source = line.strip_prefix("3 ");
+            server.version = if resp3_source.is_some() { Version::Resp3 } else { Version::Resp2 };
+            let (source, mut encoded) = (resp3_source.unwrap_or(line).replace('¶', "\n"), Vec::new());
+            let reply = server.run(&source).unwrap_or_else(|abort| Reply::Error(format!("{abort:?}")));
+            reply.encode(server.version, &mut encoded);
+            let actual = String::from_utf8_lossy(&encoded).replace("\r\n", "|").replace('\n', "¶");
+            let actual = format!("=> {}", actual.replace(&sha1_hex(source.as_bytes()), "SHA"));
+            if actual != expected {
+                mismatches.push(format!("{line}\n  expected {expected}\n  got      {actual}"));
+            }
+        }
+        assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
+    });
+}
+
+#[test]
+fn check_compiles_without_running() {
+    with_server(|server| {
+        assert_eq!(server.interpreter.check(b"#!lua\nwhile true do end"), Ok(()));
+        for source in ["return +", "break", "\x1bLua", "\x06\x03\x01", "#!lua x\n"] {
+            let error = server.interpreter.check(source.as_bytes()).expect_err(source);
+            assert_eq!(server.run(source), Ok(error));
+        }
+    });
+}
+
+#[test]
+fn flags_are_read_from_the_first_line() {
+    assert_eq!(flags(b"#!lua flags=allow-oom,no-writes\n").map(|flags| flags.no_writes), Ok(true));
+    assert_eq!(flags(b"return 1").map(|flags| flags.no_writes), Ok(false));
+}
+
+#[test]
+fn log_messages_are_joined_and_truncated() {
+    with_server(|server| {
+        let source = "server.log(redis.LOG_WARNING, 'a', 1 / 4) redis.log(redis.LOG_DEBUG, ('b'):rep(1e6))";
+        assert_eq!(server.run(source), Ok(Reply::Null));
+        assert_eq!(
+            server.host.logged,
+            [(LogLevel::Warning, "a 0.25".to_owned()), (LogLevel::Debug, "b".repeat(4096))]
+        );
+    });
+}
+
+#[test]
+fn dangerous_functions_are_missing() {
+    with_server(|server| {
+        let globals = "load loadstring loadfile dofile require getfenv setfenv newproxy print debug io coroutine buffer";
+        for name in globals.split(' ') {
+            server.assert_error(&format!("return {name}"), "nonexistent global variable");
+        }
+        let fields =
+            "return os.time or string.dump or ('').pack or table.move or table.create or table.freeze";
+        assert_eq!(server.run(fields), Ok(Reply::Null));
+    });
+}
+
+#[test]
+fn scripts_leave_nothing_behind() {
+    with_server(|server| {
+        let libraries =
+            "_G getmetatable(_G) getmetatable('') string table math os redis cjson cmsgpack struct bit";
+        for table in libraries.split(' ') {
+            for change in ["T.x = 1", "rawset(T, 'x', 1)", "setmetatable(T, {})", "table.insert(T, 1)"] {
+                server.assert_error(&change.replace('T', table), "readonly table");
+            }
+        }
+        server.assert_error("KEYS = {}", "readonly table");
+        let source = "local old = {KEYS.x or #ARGV, cjson.encode(1 / 3), false}
+                      KEYS.x = 0 ARGV[3] = 0 cjson.encode_number_precision(1) return old";
+        let expected = Reply::Array(vec![Reply::Integer(2), Reply::bulk("0.33333333333333"), Reply::Null]);
+        for _ in 0..2 {
+            assert_eq!(server.run(source), Ok(expected.clone()));
+            assert_eq!(server.run("redis.setresp(3)"), Ok(Reply::Null));
+        }
+    });
+}
+
+#[test]
+fn long_computations_are_stopped() {
+    with_server(|server| {
+        let setup = "local function spin() while true do end end
+                     local long, other, many, tree = ('1'):rep(2e6) .. 1, ('1'):rep(2e6) .. 2, {}, {}
+                     for i = 1, 2e4 do many[i] = i % 2 == 0 and long or other end
+                     local sparse = {unpack(many)} for i = 1, #many do sparse[i] = nil end
+                     for i = 1, 2e4 do tree[i] = sparse end
+                     local x = redis.call('expire')";
+        let scripts = [
+            "spin()",
+            "while true do pcall(spin) end",
+            "local function f() xpcall(f, f) xpcall(f, f) end f()",
+            "local function f() pcall(f) spin() end f()",
+            "xpcall(error, spin) spin()",
+            "error(setmetatable({}, {__index = spin}).x)",
+            "table.sort({1, 2, 3}, spin)",
+            "table.sort(many)",
+            "string.gsub('a', 'a', spin)",
+            "string.find(('a'):rep(200), ('a*'):rep(30) .. 'b')",
+            "bit.band(unpack(many))",
+            "cjson.encode(tree)",
+            &"x = long + other ".repeat(5000),
+        ];
+        for script in scripts {
+            server.assert_abort(&format!("{setup} {script}"), Abort::Timeout);
+        }
+        server.assert_error("(('a'):rep(1e6)):find(('a'):rep(5e5) .. 'b', 1, true)", "pattern is too long");
+        server.assert_error("(('a'):rep(1e6)):match('[' .. ('b'):rep(1e5) .. 'a]*')", "pattern is too long");
+    });
+}
+
+#[test]
+fn abort_by_the_host_cannot_be_caught() {
+    with_server(|server| {
+        for call in [
+            "redis.pcall('stop')",
+            "pcall(redis.call, 'stop')",
+            "xpcall(function() redis.call('stop') end, type)",
+        ] {
+            assert_eq!(server.run(&format!("{call} redis.call('ping')")), Err(Abort::Host(Reply::Null)));
+            assert_eq!(server.host.commands, 1);
+        }
+    });
+}
+
+#[test]
+fn memory_bombs_are_stopped() {
+    with_server(|server| {
+        let setup = "local long, many = ('a'):rep(1e6), {} for i = 1, 1000 do many[i] = long end";
+        let bombs = [
+            "while true do long = long .. long end",
+            "for i = 1, 1e9 do many[i] = long .. i end",
+            "long:rep(1000)",
+            "table.concat(many)",
+            "long:gsub('a', long)",
+            "redis.pcall('echo', unpack(many))",
+            "cmsgpack.pack(many)",
+            "struct.pack(('s'):rep(1000), unpack(many))",
+        ];
+        for bomb in bombs {
+            server.assert_abort(&format!("{setup} {bomb}"), Abort::Memory);
+            server.assert_abort(&format!("{setup} pcall(function() {bomb} end)"), Abort::Memory);
+            server.assert_abort(&format!("{setup} xpcall(function() {bomb} end, type)"), Abort::Memory);
+        }
+        server.assert_abort(&format!("{setup} cjson.encode(many)"), Abort::Memory);
+    });
+}
+
+#[test]
+fn garbage_does_not_count_as_a_memory_bomb() {
+    with_server(|server| {
+        let source = "local s, part = '', ('a'):rep(100) for i = 1, 2000 do s = s .. part end return #s";
+        assert_eq!(server.run(source), Ok(Reply::Integer(200_000)));
+    });
+}
+
+#[test]
+fn replies_are_limited() {
+    with_server(|server| {
+        server.assert_abort("local t = {} for i = 1, 60 do t = {t, t} end return t", Abort::ReplyTooLarge);
+        server.assert_abort("local t = {} t.map = {[t] = t} return t", Abort::ReplyTooLarge);
+        server.assert_abort("error(('a'):rep(2e6))", Abort::ReplyTooLarge);
+        let mut reply = server.run("local t = {} t[1] = t return t").expect("a reply");
+        while let Reply::Array(mut items) = reply {
+            reply = items.remove(0);
+        }
+        assert_eq!(reply, Reply::Error("ERR reached lua stack limit".to_owned()));
+    });
+}
+
+#[test]
+fn deep_recursion_is_an_error() {
+    with_server(|server| {
+        // The message varies if the host is polled exactly at the limit.
+        server.assert_error("local function f() return 1 + f() end f()", "ERR ");
+        server.assert_error("local function f() string.gsub('a', 'a', f) end f()", "stack overflow");
+        server.assert_error("cmsgpack.unpack(('\\145'):rep(1e5))", "nested data structures");
+        server.assert_error(
+            "cjson.decode_max_depth(1e9) cjson.decode(('['):rep(1e5))",
+            "nested data structures",
+        );
+        server.assert_error(
+            "cjson.encode_max_depth(1e9) local t = {} t.t = t cjson.encode(t)",
+            "excessive nesting",
+        );
+    });
+}
+
+#[test]
+fn compile_time_is_limited() {
+    with_server(|server| {
+        let sum = "+x".repeat(400);
+        let sources = [
+            format!("return {}", "(".repeat(50_000)),
+            format!("return {}", "{".repeat(50_000)),
+            "do ".repeat(30_000),
+            format!("return x{}", ".x".repeat(50_000)),
+            format!("return {}x{}", "(".repeat(100), format!("{sum})").repeat(100)),
+            format!("if x then {} end", "elseif x then ".repeat(5000)),
+        ];
+        for source in sources {
+            server.assert_error(&source, "too many syntax levels");
+        }
+        server.assert_error(&" ".repeat(MAX_SOURCE_BYTES + 1), "the script is longer than");
+        let tallest =
+            format!("local x = #KEYS return {}x{}{}", "(".repeat(90), " or x".repeat(400), ")".repeat(90));
+        assert_eq!(server.run(&tallest), Ok(Reply::Integer(1)));
+    });
+}
