@@ -96,7 +96,7 @@ pub(crate) async fn post(
         match (reply, field) {
             (Ok(Reply::Number(number)), Some(field)) => results[name][field] = json!(number),
             (Ok(Reply::Number(number)), None) => results[name] = json!(number),
-            (Ok(Reply::String(_)), _) => {}
+            (Ok(Reply::String(_) | Reply::Strings(_)), _) => {}
             (Err(error), _) => {
                 let code = if *error == CommandError::WrongType { "wrong-type" } else { "bad-increment" };
                 let rest = if result.context.is_empty() {

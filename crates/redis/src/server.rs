@@ -47,7 +47,7 @@ impl Server {
         let server = Arc::new(Self {
             handle: handle.clone().with_interface(Interface::Redis),
             internal_handle: handle,
-            scripts: Scripts::new(config.worker_threads),
+            scripts: Scripts::new(config.worker_threads.into()),
             is_insecure: config.insecure_redis,
             permits: Semaphore::new(permits),
             script_permits: Semaphore::new(permits.div_ceil(2)),

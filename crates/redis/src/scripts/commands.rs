@@ -8,7 +8,7 @@ use bytes::Bytes;
 use gramme_api::Role;
 use gramme_config::config::AUDIT_TARGET;
 use gramme_object::{Program, Script, parse_integer};
-use gramme_resp::{Reply, Version};
+use gramme_resp::Version;
 use gramme_runtime::access::Permission;
 
 use super::{ReadOnly, script_step, store};
