@@ -467,7 +467,7 @@ impl Translator<'_> {
         self.line = self.token.line;
         match &self.token.kind {
             Kind::Number(number) if number.is_finite() => {
-                self.output.extend(format!("{number:e}").into_bytes())
+                self.output.extend(format!("{number:e}").into_bytes());
             }
             Kind::Number(_) => self.output.extend_from_slice(b"1e999"),
             Kind::String(string) => quote(string, &mut self.output),

@@ -113,9 +113,9 @@ impl CommandExecutor {
             Command::AddMembers(members) => Some(count_true(members, |member| {
                 !self.replace(Kind::Set, member, Some(ElementValue::Member))
             })),
-            Command::RemoveFields(names) | Command::RemoveMembers(names) => {
-                kind.map(|kind| count_true(names, |name| self.replace(kind, name, None)))
-            }
+            Command::RemoveFields(names) | Command::RemoveMembers(names) => kind
+                .map(|kind| count_true(names, |name| self.replace(kind, name, None)))
+                .filter(|removed| *removed > 0),
             Command::SetIfEqual { expected, .. } | Command::DeleteIfEqual(expected)
                 if self.string().as_ref() != Some(expected) =>
             {

@@ -337,12 +337,9 @@ impl<'a> Executor<'a> {
             drop(entry);
             self.wait_for_memory(bytes).await?;
         };
-        if old != new {
-            let commands = Command::replace(value.to_value(), expires.map_or(Expiry::Never, Expiry::At));
-            self.write_all(commands.into_iter().map(|command| (new.clone(), command)).collect()).await?;
-            self.write_all(vec![(old, Command::Delete)]).await?;
-        }
-        Ok(Reply::OK)
+        let commands = Command::replace(value.to_value(), expires.map_or(Expiry::Never, Expiry::At));
+        self.write_all(commands.into_iter().map(|command| (new.clone(), command)).collect()).await?;
+        self.write_all(vec![(old, Command::Delete)]).await.map(|()| Reply::OK)
     }
 
     /// Runs write commands, and returns the first error, if any.

@@ -99,6 +99,14 @@ pub(crate) fn ttl(args: &mut Args<'_>, unit: ExpiryUnit) -> Outcome<Plan> {
     }))
 }
 
+pub(crate) fn rename(args: &mut Args<'_>) -> Outcome<Plan> {
+    let (old, new) = (args.key()?, args.key()?);
+    Ok(match old == new {
+        true => Plan::read(old, |entry| entry.map(|_| Reply::OK).ok_or_else(|| error("no such key"))),
+        false => BarrierCommand::Rename(old, new).into(),
+    })
+}
+
 pub(crate) fn scan(args: &mut Args<'_>) -> Outcome<Plan> {
     let (cursor, options) = args.scan()?;
     Ok(BarrierCommand::Scan { bucket: args.session.bucket(), cursor, options }.into())

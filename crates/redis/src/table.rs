@@ -86,7 +86,7 @@ const COMMANDS: &[CommandSpec] = &[
     CommandSpec("pttl", 2, Read(ONE), |args| keys::ttl(args, ExpiryUnit::PX)),
     CommandSpec("expiretime", 2, Read(ONE), |args| keys::ttl(args, ExpiryUnit::EXAT)),
     CommandSpec("pexpiretime", 2, Read(ONE), |args| keys::ttl(args, ExpiryUnit::PXAT)),
-    CommandSpec("rename", 3, Write([1, 2, 1]), |args| Ok(BarrierCommand::Rename(args.key()?, args.key()?).into())),
+    CommandSpec("rename", 3, Write([1, 2, 1]), keys::rename),
     CommandSpec("scan", -2, Read(NONE), keys::scan),
     CommandSpec("keys", 2, Read(NONE), |args| Ok(BarrierCommand::Keys(args.session.bucket(), args.pattern()?).into())),
     CommandSpec("dbsize", 1, Read(NONE), |args| Ok(BarrierCommand::DbSize(args.session.bucket()).into())),

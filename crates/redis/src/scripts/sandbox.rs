@@ -27,7 +27,7 @@ use super::commands::{self, Eval};
 use super::threads::{self, Attempt, Budget};
 use super::{ReadOnly, max_job_bytes};
 use crate::error::{Outcome, coded, error, escape_truncated, from_request_error, too_large};
-use crate::plan::{Action, BarrierCommand, Entry, Plan};
+use crate::plan::{Action, Entry, Plan};
 use crate::server::Server;
 use crate::session::{DATABASES, Session};
 use crate::table::{CommandSpec, InScript};
@@ -55,7 +55,7 @@ impl ScriptRunner for Server {
         };
         let deadline = Instant::now() + Duration::from_micros(ttl_us);
         threads::submit(&self, deadline, work, move |result| {
-            completion.send(result.map_err(PutError::Rejected))
+            completion.send(result.map_err(PutError::Rejected));
         });
     }
 }
@@ -373,13 +373,7 @@ impl Host for ScriptHost<'_, '_> {
                     steps.into_iter().map(|step| self.run_action(name, step.action)).collect();
                 Ok(fold.apply(replies?))
             }
-            Plan::Barrier(barrier) => match *barrier {
-                BarrierCommand::Rename(old, new) if old == new => {
-                    self.sandbox.check_key(&old)?;
-                    Ok(self.read().map_or_else(|| error("no such key"), |_| Reply::OK))
-                }
-                _ => Err(self.sandbox.second_key()),
-            },
+            Plan::Barrier(_) => Err(self.sandbox.second_key()),
         }
     }
 
