@@ -7,6 +7,9 @@
 //! If a batch fails for a reason that may concern only one of its puts, such as the size limit, nothing has
 //! been written, and each put runs again by itself.
 //!
+//! A batch with scripts is sized to take about a tenth of a second, judging by the previous one. Its puts then
+//! stay within their time limits.
+//!
 //! After a batch that wrote a large value, the next one is delayed in proportion to the time that it took. A
 //! large hot key then gets larger batches, and leaves most of the node's time to other keys.
 
@@ -30,6 +33,8 @@ const MAX_BATCH_PUTS: usize = 64;
 const MAX_BATCH_COMMANDS: usize = 1_024;
 /// The total size of commands, in bytes, beyond which a batch accepts no more puts.
 const MAX_BATCH_BYTES: usize = 256 << 10;
+/// The time that the scripts of a batch should take, in microseconds.
+const BATCH_SCRIPTS_US: u64 = 100_000;
 /// The size of a written value, in bytes, from which the next batch is delayed.
 const LARGE_WRITE_BYTES: usize = 64 << 10;
 /// The delay after a large write, as a multiple of its duration.
@@ -53,6 +58,8 @@ struct Queue {
     options: (PutOptions, GetOptions),
     /// The waiting puts in order of arrival, including those that have timed out.
     ids: VecDeque<RequestId>,
+    /// The maximum number of puts in the next batch.
+    max_puts: usize,
 }
 
 #[derive(Debug)]
@@ -97,6 +104,16 @@ impl PutQueues {
         }
     }
 
+    /// Sizes the key's next batch by the time that the scripts of a put took, if the put is a batch.
+    pub(super) fn record_scripts(&mut self, put_id: PutId, duration_us: u64) {
+        if let Some(batch) = self.running.get(&put_id)
+            && let Some(queue) = self.queues.get_mut(&batch.key)
+        {
+            let puts = batch.puts.len().max(1) as u64 * BATCH_SCRIPTS_US / duration_us.max(1);
+            queue.max_puts = (puts as usize).clamp(1, MAX_BATCH_PUTS);
+        }
+    }
+
     /// Adds a put to the waiting ones, and returns the ID under which it waits.
     fn insert(&mut self, cx: &mut StepContext, put: WaitingPut) -> RequestId {
         let id = cx.next_request_id();
@@ -114,7 +131,7 @@ impl PutQueues {
                 bytes += next.put.mutation.size();
                 commands += next.put.mutation.commands().len();
                 sessions += next.put.read_options.session.len();
-                let fits = puts.len() < MAX_BATCH_PUTS
+                let fits = puts.len() < queue.max_puts
                     && bytes <= MAX_BATCH_BYTES
                     && commands <= MAX_BATCH_COMMANDS
                     && sessions <= MAX_SESSION_CONTEXTS;
@@ -153,7 +170,10 @@ impl Coordinator {
         let (cx, queues, options) = (&mut *local.cx, &mut self.put_queues, shared_options(&put));
         match queues.queues.get(&put.key) {
             None => {
-                queues.queues.insert(put.key.clone(), Queue { options, ids: VecDeque::new() });
+                queues.queues.insert(
+                    put.key.clone(),
+                    Queue { options, ids: VecDeque::new(), max_puts: MAX_BATCH_PUTS },
+                );
                 let (key, started_at) = (put.key.clone(), cx.now.monotonic);
                 queues.running.insert(put_id, Batch { key, started_at, written_bytes: 0, puts: Vec::new() });
                 self.start_put(local, put_id, hashed_key, put);
@@ -211,7 +231,8 @@ impl Coordinator {
         else {
             return;
         };
-        let mut separated = Vec::new();
+        let (mut requeued, now_ms) = (Vec::new(), cx.now.wall_clock_us / 1_000);
+        let is_late = |each: &WaitingPut| each.put.options.start_by_ms.is_some_and(|limit| limit <= now_ms);
         match outcome {
             outcome if puts.is_empty() => self.complete(cx, put_id, outcome),
             Ok(mut result) => {
@@ -221,16 +242,24 @@ impl Coordinator {
                     self.complete(cx, put_id, Ok(ForwardResult { replies, ..result.clone() }));
                 }
             }
-            Err(error) if may_concern_one_put(&error, &puts, cx.now.wall_clock_us / 1_000) => {
+            Err(PutError::Overloaded) if puts.iter().any(is_late) => {
+                for put in puts {
+                    match is_late(&put) {
+                        true => self.complete(cx, put.put_id, Err(PutError::Overloaded)),
+                        false => requeued.push(self.put_queues.insert(cx, put)),
+                    }
+                }
+            }
+            Err(error) if may_concern_one_put(&error) => {
                 let puts = puts.into_iter().map(|put| WaitingPut { is_separate: true, ..put });
-                separated.extend(puts.map(|put| self.put_queues.insert(cx, put)));
+                requeued.extend(puts.map(|put| self.put_queues.insert(cx, put)));
             }
             Err(error) => {
                 puts.into_iter().for_each(|each| self.complete(cx, each.put_id, Err(error.clone())));
             }
         }
         let Some(queue) = self.put_queues.queues.get_mut(&key) else { return };
-        separated.into_iter().rev().for_each(|id| queue.ids.push_front(id));
+        requeued.into_iter().rev().for_each(|id| queue.ids.push_front(id));
         if queue.ids.is_empty() {
             return drop(self.put_queues.queues.remove(&key));
         }
@@ -243,16 +272,11 @@ impl Coordinator {
 }
 
 /// Returns `true` if a batch wrote nothing, and some of its puts may succeed by themselves.
-fn may_concern_one_put(error: &PutError, puts: &[WaitingPut], now_ms: u64) -> bool {
-    match error {
-        PutError::Overloaded => {
-            puts.iter().filter_map(|each| each.put.options.start_by_ms).any(|limit| limit <= now_ms)
-        }
-        PutError::Rejected(_) | PutError::Context(_) | PutError::DiskFull | PutError::NoCoordinator(_) => {
-            true
-        }
-        _ => false,
-    }
+const fn may_concern_one_put(error: &PutError) -> bool {
+    matches!(
+        error,
+        PutError::Rejected(_) | PutError::Context(_) | PutError::DiskFull | PutError::NoCoordinator(_)
+    )
 }
 
 /// Returns `true` if the put consists only of commands that read the key and can follow those of other puts.

@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 use gramme_base::planted;
 use gramme_object::{CrdtWrite, Key};
 use gramme_shard::ShardContext;
-use gramme_step::{Effect, RequestId, ScriptJob, ScriptResult, StepContext};
+use gramme_step::{Effect, Instant, RequestId, ScriptJob, ScriptResult, StepContext};
 
 use super::PutEvent;
 use crate::Coordinator;
 
-/// The keys on which scripts are running, each with the puts that wait for them.
+/// The keys on which scripts are running, each with the time at which they started and the puts that wait for them.
 #[derive(Debug, Default)]
-pub(crate) struct ScriptLocks(BTreeMap<Key, Vec<RequestId>>);
+pub(crate) struct ScriptLocks(BTreeMap<Key, (Instant, Vec<RequestId>)>);
 
 impl ScriptLocks {
     pub(super) fn is_locked(&self, key: &Key) -> bool {
@@ -26,7 +26,7 @@ impl ScriptLocks {
 
     /// Makes put `id` wait and returns `true` if scripts are running on `key`.
     pub(super) fn wait_if_locked(&mut self, key: &Key, id: RequestId) -> bool {
-        self.0.get_mut(key).filter(|_| !planted!(NoScriptLock)).map(|waiting| waiting.push(id)).is_some()
+        self.0.get_mut(key).filter(|_| !planted!(NoScriptLock)).map(|(_, waiting)| waiting.push(id)).is_some()
     }
 }
 
@@ -36,14 +36,17 @@ impl Coordinator {
         let Some(put) = self.puts.get(&id) else { return };
         let Some(mutation) = put.mutation.clone() else { return };
         let (key, ttl_us) = (put.hashed_key.key.clone(), put.deadline.since(cx.now.monotonic));
-        self.script_locks.0.insert(key.clone(), Vec::new());
+        self.script_locks.0.insert(key.clone(), (cx.now.monotonic, Vec::new()));
         cx.stats.script_batches += 1;
         cx.out.push(Effect::RunScripts(Box::new(ScriptJob { put: id, key, ttl_us, mutation, write })));
     }
 
     /// Continues a put whose scripts have finished, and then the puts that were waiting for its key.
     pub fn on_scripts_finished(&mut self, local: &mut ShardContext<'_>, result: ScriptResult) {
-        let waiting = self.script_locks.0.remove(&result.key).unwrap_or_default();
+        let (started_at, waiting) = self.script_locks.0.remove(&result.key).unwrap_or_default();
+        if let Some(put) = self.puts.get(&result.put) {
+            self.put_queues.record_scripts(put.put_id, local.cx.now.monotonic.since(started_at));
+        }
         self.on_put(local, result.put, PutEvent::ScriptsFinished(result.outcome));
         for id in waiting {
             if let Some(put) = self.puts.get(&id) {
