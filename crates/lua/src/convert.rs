@@ -34,11 +34,13 @@ pub(crate) fn to_command(arguments: &MultiValue, run: &Run) -> Result<Result<Vec
     Ok(Ok(words))
 }
 
-/// Converts a command's reply to the value that a script with the given protocol version receives.
-pub(crate) fn to_value(lua: &Lua, reply: &Reply, version: Version) -> mlua::Result<Value> {
-    let convert = |reply: &Reply| to_value(lua, reply, version);
+/// Converts a command's reply to the value that the script receives in its protocol version.
+pub(crate) fn to_value(lua: &Lua, run: &Run, reply: &Reply) -> mlua::Result<Value> {
+    // Luau interns every string, which takes quadratic time in total if their hashes collide.
+    run.poll_or_stop()?;
+    let convert = |reply: &Reply| to_value(lua, run, reply);
     let string = |bytes: &[u8]| lua.create_string(bytes).map(Value::String);
-    match (reply, version) {
+    match (reply, run.version.get()) {
         (Reply::Integer(integer), _) => Ok(Value::Integer(*integer)),
         (Reply::BulkString(bytes), _) => string(bytes),
         (Reply::SimpleString(text), _) => tagged(lua, "ok", *text),

@@ -106,9 +106,7 @@ impl State {
         globals.clear()?;
         globals.set_safeenv(true);
         let polled = Rc::clone(&run);
-        lua.set_interrupt(move |_| {
-            polled.poll().map(|()| VmState::Continue).map_err(|abort| polled.stop(abort))
-        });
+        lua.set_interrupt(move |_| polled.poll_or_stop().map(|()| VmState::Continue));
         Ok(Self { run, environment, entry, cache: HashMap::new(), cached_bytes: 0, lua })
     }
 
@@ -141,8 +139,7 @@ impl State {
         let (lua, run, host) = (&self.lua, &*self.run, RefCell::new(host));
         let outcome = lua.scope(|scope| {
             let host_function = scope.create_function(|lua, (method, arguments): (u8, MultiValue)| {
-                call_host(lua, run, &mut **host.borrow_mut(), method, &arguments)
-                    .map_err(|abort| run.stop(abort))
+                call_host(lua, run, &host, method, &arguments).map_err(|abort| run.stop(abort))
             })?;
             run.start(host_function.clone(), script.limits.memory_bytes);
             // Creating the arguments is cheaper without a limit, and their size is checked below.
@@ -176,7 +173,11 @@ impl State {
 
     fn set_arguments(&self, script: &Invocation<'_>) -> mlua::Result<()> {
         let array = |words: &[Bytes]| {
-            let strings = words.iter().map(|word| self.lua.create_string(word).map(Value::String));
+            let strings = words.iter().map(|word| {
+                // Luau interns every string, which takes quadratic time in total if their hashes collide.
+                self.run.poll_or_stop()?;
+                self.lua.create_string(word).map(Value::String)
+            });
             convert::array(&self.lua, words.len(), strings)
         };
         self.environment.set_readonly(false);
@@ -205,21 +206,23 @@ fn compile_error(message: &str) -> Reply {
 }
 
 /// Calls a method of the host. The flag in the result means that the script is out of time, or that its command failed.
+///
+/// The host is borrowed only for each call, because converting a reply polls it, which enters this function again.
 fn call_host(
     lua: &Lua,
     run: &Run,
-    host: &mut dyn Host,
+    host: &RefCell<&mut dyn Host>,
     method: u8,
     arguments: &MultiValue,
 ) -> Result<(bool, Value), Abort> {
     match method {
-        HOST_POLL => Ok((host.is_out_of_time(), Value::Nil)),
+        HOST_POLL => Ok((host.borrow_mut().is_out_of_time(), Value::Nil)),
         HOST_CALL => {
             let reply = match convert::to_command(arguments, run)? {
-                Ok(words) => host.call(words)?,
+                Ok(words) => host.borrow_mut().call(words)?,
                 Err(error) => error,
             };
-            let value = convert::to_value(lua, &reply, run.version.get()).map_err(abort_of)?;
+            let value = convert::to_value(lua, run, &reply).map_err(abort_of)?;
             Ok((matches!(reply, Reply::Error(_)), value))
         }
         _ => {
@@ -231,7 +234,8 @@ fn call_host(
             };
             if let Some(Value::String(message)) = arguments.back() {
                 let message = message.as_bytes();
-                host.log(level, &String::from_utf8_lossy(&message[..message.len().min(MAX_LOG_BYTES)]));
+                host.borrow_mut()
+                    .log(level, &String::from_utf8_lossy(&message[..message.len().min(MAX_LOG_BYTES)]));
             }
             Ok((false, Value::Nil))
         }

@@ -93,6 +93,11 @@ impl Run {
         }
     }
 
+    /// Like [`Self::poll`], but records the reason, and returns the error to raise in Lua.
+    pub(crate) fn poll_or_stop(&self) -> mlua::Result<()> {
+        self.poll().map_err(|abort| self.stop(abort))
+    }
+
     /// Returns an error if a buffer outside the Lua heap may not grow to the given size.
     pub(crate) fn check_size(&self, bytes: usize) -> Result<(), Abort> {
         if bytes > self.memory_bytes.get() { Err(Abort::Memory) } else { Ok(()) }

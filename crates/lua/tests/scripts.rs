@@ -7,7 +7,8 @@ use gramme_resp::{Reply, Version};
 
 const LIMITS: Limits = Limits { memory_bytes: 16 << 20, reply_bytes: 1 << 20 };
 
-/// Replies like a Redis server after `HSET hash a 1`, `SADD set m` and `SET text a`. `EXPIRE` makes it run out of time.
+/// Replies like a Redis server after `HSET hash a 1`, `SADD set m` and `SET text a`.
+/// `EXPIRE` and `KEYS` make it run out of time.
 #[derive(Default)]
 struct FakeHost {
     is_out_of_time: bool,
@@ -29,6 +30,10 @@ impl Host for FakeHost {
                 self.is_out_of_time = true;
                 Reply::Integer(1)
             }
+            b"keys" => {
+                self.is_out_of_time = true;
+                Reply::Array(many_words().into_iter().map(Reply::BulkString).collect())
+            }
             _ => return Err(Abort::Host(Reply::Null)),
         })
     }
@@ -40,6 +45,11 @@ impl Host for FakeHost {
     fn log(&mut self, level: LogLevel, message: &str) {
         self.logged.push((level, message.to_owned()));
     }
+}
+
+/// Returns distinct strings that together exceed the memory limit.
+fn many_words() -> Vec<Bytes> {
+    (0..200_000).map(|index| Bytes::from(format!("{index:0100}"))).collect()
 }
 
 struct Server {
@@ -197,6 +207,19 @@ fn long_computations_are_stopped() {
         }
         server.assert_error("(('a'):rep(1e6)):find(('a'):rep(5e5) .. 'b', 1, true)", "pattern is too long");
         server.assert_error("(('a'):rep(1e6)):match('[' .. ('b'):rep(1e5) .. 'a]*')", "pattern is too long");
+    });
+}
+
+#[test]
+fn conversions_to_lua_are_stopped() {
+    // A conversion that did not poll the host would continue until it reached the memory limit.
+    with_server(|server| {
+        server.assert_abort("redis.call('keys')", Abort::Timeout);
+        let (arguments, version) = (many_words(), server.version);
+        let script =
+            Invocation { source: b"return 1", keys: &[], arguments: &arguments, version, limits: LIMITS };
+        server.host.is_out_of_time = true;
+        assert_eq!(server.interpreter.run(script, &mut server.host), Err(Abort::Timeout));
     });
 }
 
