@@ -7,7 +7,7 @@ use gramme_resp::{Reply, Version};
 
 use crate::{Abort, Host, Interpreter, Invocation, Limits, LogLevel};
 
-const LIMITS: Limits = Limits { memory_bytes: 2 << 20, reply_bytes: 64 << 10 };
+const LIMITS: Limits = Limits { memory_bytes: 2 << 20, reply_bytes: 64 << 10, is_quick: false };
 
 /// The number of times that a script may poll the host, which is about its time limit in milliseconds.
 const MAX_POLLS: u32 = 20;

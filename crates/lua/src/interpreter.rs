@@ -18,7 +18,7 @@ use mlua::state::{GcIncParams, GcMode};
 use mlua::{Function, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState};
 
 use crate::convert::{self, ReplyBuilder};
-use crate::run::{HOST_CALL, HOST_POLL, OUT_OF_MEMORY, Run, abort_of};
+use crate::run::{HOST_CALL, HOST_LONG_OPERATION, HOST_POLL, OUT_OF_MEMORY, Run, abort_of};
 use crate::translate::translate;
 use crate::{Abort, Host, Invocation, LogLevel, MAX_SOURCE_BYTES, library, sha1_hex, shebang};
 
@@ -139,7 +139,8 @@ impl State {
         let (lua, run, host) = (&self.lua, &*self.run, RefCell::new(host));
         let outcome = lua.scope(|scope| {
             let host_function = scope.create_function(|lua, (method, arguments): (u8, MultiValue)| {
-                call_host(lua, run, &host, method, &arguments).map_err(|abort| run.stop(abort))
+                call_host(lua, run, &host, script.limits.is_quick, method, &arguments)
+                    .map_err(|abort| run.stop(abort))
             })?;
             run.start(host_function.clone(), script.limits.memory_bytes);
             // Creating the arguments is cheaper without a limit, and their size is checked below.
@@ -212,11 +213,14 @@ fn call_host(
     lua: &Lua,
     run: &Run,
     host: &RefCell<&mut dyn Host>,
+    is_quick: bool,
     method: u8,
     arguments: &MultiValue,
 ) -> Result<(bool, Value), Abort> {
     match method {
         HOST_POLL => Ok((host.borrow_mut().is_out_of_time(), Value::Nil)),
+        HOST_LONG_OPERATION if is_quick => Err(Abort::Timeout),
+        HOST_LONG_OPERATION => Ok((false, Value::Nil)),
         HOST_CALL => {
             let reply = match convert::to_command(arguments, run)? {
                 Ok(words) => host.borrow_mut().call(words)?,

@@ -36,13 +36,16 @@ pub struct Invocation<'a> {
     pub limits: Limits,
 }
 
-/// The memory limits of one run of a script.
+/// The limits of one run of a script.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// How much the Lua heap may grow. It also limits each command and each encoded string that the script builds.
     pub memory_bytes: usize,
     /// The maximum [`Reply::size`] of the script's result.
     pub reply_bytes: usize,
+    /// Whether the script has only milliseconds to run. If so, a long string search that cannot be interrupted is not
+    /// started, and the script ends with [`Abort::Timeout`].
+    pub is_quick: bool,
 }
 
 /// The server in which a script runs.
@@ -73,7 +76,7 @@ pub enum LogLevel {
 /// The reason why a script was stopped. The caller must discard the script's writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Abort {
-    /// [`Host::is_out_of_time`] returned `true`.
+    /// [`Host::is_out_of_time`] returned `true`, or an operation was too long for [`Limits::is_quick`].
     Timeout,
     /// The script exceeded [`Limits::memory_bytes`].
     Memory,

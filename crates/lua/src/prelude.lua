@@ -14,7 +14,7 @@ local floor, gcinfo, info, log = math.floor, gcinfo, debug.info, math.log
 
 -- The function that calls the host of the current run, and the values of its first argument. See `run.rs`.
 local host
-local HOST_CALL, HOST_LOG = 1, 2
+local HOST_CALL, HOST_LOG, HOST_LONG_OPERATION = 1, 2, 3
 
 local function copy(from, names)
     local to = {}
@@ -101,19 +101,22 @@ end
 
 -- The matcher checks for interrupts, but not while it repeats a set, and not in a search for plain text. Both take time
 -- proportional to the product of the two lengths.
-local MAX_SET_STEPS, MAX_PLAIN_STEPS = 2 ^ 30, 2 ^ 33
+-- A step takes a few nanoseconds. It tests one byte of a set, or compares several bytes of plain text.
+local MAX_QUICK_STEPS, MAX_STEPS, PLAIN_BYTES_PER_STEP = 2 ^ 23, 2 ^ 28, 16
 
 local function prepare_search(subject, pattern, is_find, is_plain)
     subject, pattern = text(subject), text(pattern)
-    if type(subject) == 'string' and type(pattern) == 'string' and #subject * #pattern > MAX_SET_STEPS then
-        local is_too_long
+    if type(subject) == 'string' and type(pattern) == 'string' and #subject * #pattern > MAX_QUICK_STEPS then
+        local steps = 0
         if is_plain or (is_find and not find(pattern, '[%^%$%*%+%?%.%(%[%%%-]')) then
-            is_too_long = (#subject - #pattern) * #pattern > MAX_PLAIN_STEPS
-        else
-            is_too_long = find(pattern, '[', 1, true)
+            steps = (#subject - #pattern) * #pattern / PLAIN_BYTES_PER_STEP
+        elseif find(pattern, '[', 1, true) then
+            steps = #subject * #pattern
         end
-        if is_too_long then
+        if steps > MAX_STEPS then
             error('pattern is too long for a string of this length', 3)
+        elseif steps > MAX_QUICK_STEPS then
+            host(HOST_LONG_OPERATION)
         end
     end
     return subject, pattern

@@ -23,6 +23,8 @@ const MAX_UNPOLLED: Duration = Duration::from_millis(250);
 /// The first argument of the host function, which selects a method of `Host`. `prelude.lua` has the same numbers.
 pub(crate) const HOST_POLL: u8 = 0;
 pub(crate) const HOST_CALL: u8 = 1;
+/// Announces a long operation that cannot be interrupted.
+pub(crate) const HOST_LONG_OPERATION: u8 = 3;
 
 pub(crate) struct Run {
     abort: RefCell<Option<Abort>>,

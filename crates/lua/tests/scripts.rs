@@ -5,7 +5,7 @@ use bytes::Bytes;
 use gramme_lua::{Abort, Host, Interpreter, Invocation, Limits, LogLevel, MAX_SOURCE_BYTES, flags, sha1_hex};
 use gramme_resp::{Reply, Version};
 
-const LIMITS: Limits = Limits { memory_bytes: 16 << 20, reply_bytes: 1 << 20 };
+const LIMITS: Limits = Limits { memory_bytes: 16 << 20, reply_bytes: 1 << 20, is_quick: false };
 
 /// Replies like a Redis server after `HSET hash a 1`, `SADD set m` and `SET text a`.
 /// `EXPIRE` and `KEYS` make it run out of time.
@@ -56,6 +56,7 @@ struct Server {
     interpreter: Interpreter,
     host: FakeHost,
     version: Version,
+    limits: Limits,
 }
 
 impl Server {
@@ -63,7 +64,7 @@ impl Server {
         self.host = FakeHost::default();
         let (keys, arguments) = ([Bytes::from("k")], [Bytes::from("a"), Bytes::from("10")]);
         let (source, version) = (source.as_bytes(), self.version);
-        let script = Invocation { source, keys: &keys, arguments: &arguments, version, limits: LIMITS };
+        let script = Invocation { source, keys: &keys, arguments: &arguments, version, limits: self.limits };
         self.interpreter.run(script, &mut self.host)
     }
 
@@ -88,7 +89,7 @@ impl Server {
 fn with_server(test: fn(&mut Server)) {
     let thread = std::thread::Builder::new().stack_size(8 << 20).spawn(move || {
         let interpreter = Interpreter::new().expect("create an interpreter");
-        test(&mut Server { interpreter, host: FakeHost::default(), version: Version::Resp2 });
+        test(&mut Server { interpreter, host: FakeHost::default(), version: Version::Resp2, limits: LIMITS });
     });
     thread.expect("spawn a thread").join().expect("the test passes");
 }
@@ -220,6 +221,22 @@ fn conversions_to_lua_are_stopped() {
             Invocation { source: b"return 1", keys: &[], arguments: &arguments, version, limits: LIMITS };
         server.host.is_out_of_time = true;
         assert_eq!(server.interpreter.run(script, &mut server.host), Err(Abort::Timeout));
+    });
+}
+
+#[test]
+fn quick_runs_do_not_start_long_searches() {
+    with_server(|server| {
+        for search in
+            ["('a'):rep(1e5), '[' .. ('a'):rep(100) .. ']'", "('a'):rep(1e6), ('a'):rep(200), 1, true"]
+        {
+            let source = format!("return (select(2, pcall(string.find, {search})))");
+            server.limits.is_quick = false;
+            assert_eq!(server.run(&source), Ok(Reply::Integer(1)));
+            server.limits.is_quick = true;
+            server.assert_abort(&source, Abort::Timeout);
+        }
+        assert_eq!(server.run("return (('a'):rep(1e5):find('[ab]'))"), Ok(Reply::Integer(1)));
     });
 }
 
