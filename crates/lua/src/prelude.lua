@@ -240,14 +240,52 @@ end
 -- math and os
 
 environment.math = copy(math, [[
-    abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log10 max min modf pi pow rad random
-    randomseed sin sinh sqrt tan tanh
+    abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log10 max min modf pi pow rad
+    sin sinh sqrt tan tanh
 ]])
 environment.math.mod = math.fmod
 
 -- Lua 5.1 ignores a second argument, which Luau takes for the base.
 function environment.math.log(number)
     return log(number)
+end
+
+local abs, min, modf, random, randomseed = math.abs, math.min, math.modf, math.random, math.randomseed
+
+-- Luau converts seeds and bounds to 32-bit integers.
+local INTEGER_LIMIT = 2 ^ 31
+
+function environment.math.random(...)
+    local count, low, high = select('#', ...), ...
+    if count == 1 then
+        low, high = 1, low
+    end
+    low, high = tonumber(low), tonumber(high)
+    if count > 2 or not (low and high) or (abs(low) < INTEGER_LIMIT and abs(high) < INTEGER_LIMIT) then
+        return random(...)
+    end
+    low, high = modf(low), (modf(high))
+    if not (low <= high) then
+        error('bad argument #' .. count .. " to 'random' (interval is empty)", 2)
+    end
+    return min(low + floor(random() * (high - low + 1)), high)
+end
+
+-- The seeds that replace those of scripts start at a random value. The odd stride visits all 2^32 before it repeats one.
+local SEED_STRIDE = 0x9e3779b9
+local is_seeded, own_seed = false, random(INTEGER_LIMIT - 1)
+
+function environment.math.randomseed(...)
+    is_seeded = true
+    randomseed(...)
+end
+
+-- Keeps the seed of an earlier script from determining the random numbers of the next one.
+local function discard_seed()
+    if is_seeded then
+        is_seeded, own_seed = false, (own_seed + SEED_STRIDE) % (2 * INTEGER_LIMIT)
+        randomseed(own_seed - INTEGER_LIMIT)
+    end
 end
 
 environment.os = copy(os, 'clock')
@@ -418,6 +456,7 @@ end
 -- Returns whether the script succeeded, its result or error, and the line of the error.
 local function run(script, current_host)
     host, error_line = current_host, nil
+    discard_seed()
     local is_success, result = xpcall(script, locate)
     return is_success, result, error_line
 end

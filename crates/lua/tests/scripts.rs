@@ -180,6 +180,29 @@ fn scripts_leave_nothing_behind() {
 }
 
 #[test]
+fn a_seed_affects_only_its_own_script() {
+    with_server(|server| {
+        let seeded = "math.randomseed(7) return math.random(2 ^ 52)";
+        let (first, first_later) = (server.run(seeded), server.run("return math.random(2 ^ 52)"));
+        assert!(matches!(first, Ok(Reply::Integer(_))), "{first:?}");
+        assert_eq!(server.run(seeded), first);
+        assert_ne!(server.run("return math.random(2 ^ 52)"), first_later);
+    });
+}
+
+#[test]
+fn random_accepts_large_bounds() {
+    with_server(|server| {
+        assert_eq!(server.run("return math.random(1e10, 1e10)"), Ok(Reply::Integer(10_000_000_000)));
+        assert_eq!(
+            server.run("local x = math.random(1e10) return x >= 1 and x <= 1e10"),
+            Ok(Reply::Integer(1))
+        );
+        server.assert_error("math.random(1e10, 1)", "interval is empty");
+    });
+}
+
+#[test]
 fn long_computations_are_stopped() {
     with_server(|server| {
         let setup = "local function spin() while true do end end
