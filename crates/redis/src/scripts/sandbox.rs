@@ -90,6 +90,8 @@ pub(super) struct Sandbox {
     /// The session for which commands are planned.
     session: Session,
     budget: Budget,
+    /// Whether the job runs on a fast thread.
+    is_quick: bool,
     /// The job's database, or `None` if its key is in another bucket.
     database: Option<usize>,
     /// The only key that the scripts may access.
@@ -105,7 +107,8 @@ impl Sandbox {
     pub(super) fn new(attempt: &Attempt<'_>, bucket: &[u8], key: Option<Key>, peer: Option<IpAddr>) -> Self {
         Self {
             session: Session::for_script(attempt.server, peer),
-            budget: attempt.budget,
+            budget: attempt.budget.clone(),
+            is_quick: attempt.is_quick(),
             database: DATABASES.iter().position(|name| name.as_bytes() == bucket),
             key,
             wanted_key: None,
@@ -128,6 +131,7 @@ impl Sandbox {
                 Some(self.session.server.handle.shared.clock.unix_time().as_millis() as u64)
             }
         };
+        self.budget.start_script();
         let mut host =
             ScriptHost { sandbox: self, data, entry: None, is_current: false, undo: None, may_write: true };
         match &script.program {
@@ -261,10 +265,13 @@ impl ScriptHost<'_, '_> {
         let interpreter = started(interpreter)?;
         (self.undo, self.may_write) = (None, !is_read_only && !flags.no_writes);
         let reply_bytes = max_job_bytes(self.sandbox.max_value_bytes());
-        let limits = Limits { memory_bytes: MEMORY_BYTES, reply_bytes };
+        let limits = Limits { memory_bytes: MEMORY_BYTES, reply_bytes, is_quick: self.sandbox.is_quick };
         let version = self.sandbox.session.state.version;
         let result = interpreter.run(Invocation { source, keys, arguments, version, limits }, self);
         self.may_write = true;
+        if matches!(result, Err(Abort::Timeout)) {
+            self.sandbox.budget.record_stopped(source);
+        }
         if let (Err(_), Some(undo), Data::Copy(copy)) = (&result, self.undo.take(), &mut self.data) {
             **copy = undo;
             self.is_current = false;
@@ -281,6 +288,7 @@ impl ScriptHost<'_, '_> {
             None => self.call(words.to_vec()),
             Some(Err(invalid)) => Ok(invalid),
             Some(Ok(Eval { source, keys, arguments, is_read_only })) => {
+                self.sandbox.budget.start_script();
                 self.run_lua(interpreter, &source, &keys, &arguments, is_read_only)
             }
         }

@@ -3,19 +3,23 @@
 //! Nearly all scripts take microseconds, but any client can send an endless loop. A job therefore first gets a
 //! short time on one of the *fast* threads. If it needs more, it starts again on the single *slow* thread,
 //! which is possible because a job changes only its private copy. Any number of long jobs then use one core,
-//! and each delays the short ones only once.
+//! and each delays the short ones only once. The short time applies to each script of a job, so that the batches
+//! of a hot key stay on the fast threads. The slow thread remembers the sources that reached its time limit, and
+//! runs their jobs only when no other job waits.
 //!
 //! The limits count the thread's CPU time, so that a busy or paused machine does not fail short scripts.
 //!
 //! Threads start on demand, and exit when the [`Server`] is dropped. Neither they nor the queued jobs keep it
 //! alive.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use gramme_lua::Interpreter;
+use gramme_lua::{Interpreter, sha1_hex};
 use gramme_object::MutationError;
 use gramme_quorum::{DEFAULT_TIMEOUT_MS, PutError};
 use rustix::time::{ClockId, clock_gettime};
@@ -23,10 +27,10 @@ use tokio::sync::oneshot;
 
 use crate::server::Server;
 
-/// The CPU time of a job on a fast thread, in milliseconds.
-const FAST_LIMIT_MS: u32 = 20;
-/// The CPU time of a job on the slow thread, in milliseconds.
-const SLOW_LIMIT_MS: u32 = 1_000;
+const FAST_LIMITS: CpuLimits = CpuLimits { script_ms: 20, job_ms: 250 };
+const SLOW_LIMITS: CpuLimits = CpuLimits { script_ms: 1_000, job_ms: 1_000 };
+/// The maximum number of sources that a pool remembers as having reached the time limit.
+const MAX_RUNAWAY_SOURCES: usize = 256;
 /// The maximum number of jobs that wait in one queue.
 const MAX_QUEUED_JOBS: usize = 4_096;
 const STACK_BYTES: usize = 8 << 20;
@@ -46,13 +50,29 @@ pub(super) struct Attempt<'a> {
     is_last: bool,
 }
 
-/// The time that one attempt of a job may take.
+/// The CPU time of one script and of a whole job, in milliseconds.
 #[derive(Clone, Copy)]
+struct CpuLimits {
+    script_ms: u32,
+    job_ms: u32,
+}
+
+/// The time that one attempt of a job may take.
+#[derive(Clone)]
 pub(super) struct Budget {
+    job: CpuTimer,
+    script: CpuTimer,
+    limits: CpuLimits,
+    deadline: Instant,
+    /// The hash and CPU time of the Lua script that ran out of time. Clones share it.
+    stopped: Rc<Cell<Option<(String, Duration)>>>,
+}
+
+/// Measures the CPU time of the current thread.
+#[derive(Clone, Copy)]
+struct CpuTimer {
     started_at: Instant,
     cpu_at_start: Duration,
-    limit_ms: u32,
-    deadline: Instant,
 }
 
 /// A function that makes one attempt, and returns `false` if the job needs more time.
@@ -62,13 +82,15 @@ struct Job {
     /// The time after which the result is no longer needed.
     deadline: Instant,
     run: RunJob,
+    /// The hash of the Lua script at which the previous attempt ran out of time.
+    source_hash: Option<String>,
 }
 
 /// A queue of jobs, and the threads that serve it.
 struct Pool {
     name: &'static str,
     max_threads: usize,
-    limit_ms: u32,
+    limits: CpuLimits,
     /// The pool in which a job starts again if it needs more time.
     next: Option<Arc<Self>>,
     queue: Mutex<Queue>,
@@ -78,6 +100,10 @@ struct Pool {
 #[derive(Default)]
 struct Queue {
     jobs: VecDeque<Job>,
+    /// The jobs that run only while `jobs` is empty.
+    postponed: VecDeque<Job>,
+    /// The hashes of the sources that reached the time limit, oldest first.
+    runaway_sources: VecDeque<String>,
     threads: usize,
     idle_threads: usize,
     is_closed: bool,
@@ -85,8 +111,8 @@ struct Queue {
 
 impl ScriptThreads {
     pub(super) fn new(worker_threads: usize) -> Self {
-        let slow = Pool::new("script-slow", 1, SLOW_LIMIT_MS, None);
-        let fast = Pool::new("script", worker_threads.clamp(2, 4), FAST_LIMIT_MS, Some(Arc::clone(&slow)));
+        let slow = Pool::new("script-slow", 1, SLOW_LIMITS, None);
+        let fast = Pool::new("script", worker_threads.clamp(2, 4), FAST_LIMITS, Some(Arc::clone(&slow)));
         Self { fast, slow }
     }
 }
@@ -121,7 +147,7 @@ pub(super) fn submit<T: 'static>(
         }
         true
     };
-    server.scripts.threads.fast.push(Job { deadline, run: Box::new(run) }, server);
+    server.scripts.threads.fast.push(Job { deadline, run: Box::new(run), source_hash: None }, server);
 }
 
 /// Runs `work` on a script thread, and waits for its result. `work` may run twice.
@@ -135,29 +161,84 @@ pub(super) async fn run<T: Send + 'static>(
     receiver.await.map_err(|_| PutError::Overloaded)?.map_err(PutError::Rejected)
 }
 
+impl Attempt<'_> {
+    /// Returns `true` if the attempt runs on a fast thread.
+    pub(super) const fn is_quick(&self) -> bool {
+        !self.is_last
+    }
+}
+
 impl Budget {
-    fn start(limit_ms: u32, deadline: Instant) -> Self {
-        Self { started_at: Instant::now(), cpu_at_start: thread_cpu_time(), limit_ms, deadline }
+    fn start(limits: CpuLimits, deadline: Instant) -> Self {
+        let timer = CpuTimer::start();
+        Self { job: timer, script: timer, limits, deadline, stopped: Rc::default() }
+    }
+
+    /// Starts the time of the job's next script.
+    pub(super) fn start_script(&mut self) {
+        self.script = CpuTimer::start();
+    }
+
+    /// Records the source of the current script, which has run out of time.
+    pub(super) fn record_stopped(&self, source: &[u8]) {
+        self.stopped.set(Some((sha1_hex(source), self.script.used())));
     }
 
     /// Returns `true` if the job must stop.
     pub(super) fn is_exhausted(&self) -> bool {
         let now = Instant::now();
-        // Reading the CPU time takes a system call, and it cannot exceed the elapsed time.
-        now >= self.deadline || now - self.started_at >= self.limit() && self.is_cpu_time_used()
+        now >= self.deadline
+            || self.script.has_used(self.limits.script_ms, now)
+            || self.job.has_used(self.limits.job_ms, now)
     }
 
     /// Returns the error with which a job reports that it has stopped.
     pub(super) const fn timeout(&self) -> MutationError {
-        MutationError::ScriptTimeout { limit_ms: self.limit_ms }
+        MutationError::ScriptTimeout { limit_ms: self.limits.script_ms }
     }
 
     fn is_cpu_time_used(&self) -> bool {
-        thread_cpu_time().saturating_sub(self.cpu_at_start) >= self.limit()
+        self.job.has_used(self.limits.job_ms, Instant::now())
+    }
+}
+
+impl CpuTimer {
+    fn start() -> Self {
+        Self { started_at: Instant::now(), cpu_at_start: thread_cpu_time() }
     }
 
-    fn limit(&self) -> Duration {
-        Duration::from_millis(self.limit_ms.into())
+    fn used(&self) -> Duration {
+        thread_cpu_time().saturating_sub(self.cpu_at_start)
+    }
+
+    fn has_used(&self, limit_ms: u32, now: Instant) -> bool {
+        let limit = Duration::from_millis(limit_ms.into());
+        // Reading the CPU time takes a system call, and it cannot exceed the elapsed time.
+        now - self.started_at >= limit && self.used() >= limit
+    }
+}
+
+impl Queue {
+    /// Removes the next job, preferring those whose source has not reached the time limit.
+    fn next_job(&mut self) -> Option<Job> {
+        let now = Instant::now();
+        // Expired jobs must not pile up while other jobs keep the thread busy.
+        self.postponed.retain(|job| job.deadline > now);
+        while let Some(job) = self.jobs.pop_front() {
+            if !job.source_hash.as_ref().is_some_and(|hash| self.runaway_sources.contains(hash)) {
+                return Some(job);
+            }
+            self.postponed.push_back(job);
+        }
+        self.postponed.pop_front()
+    }
+
+    fn record_runaway(&mut self, hash: String) {
+        self.runaway_sources.retain(|known| *known != hash);
+        if self.runaway_sources.len() == MAX_RUNAWAY_SOURCES {
+            self.runaway_sources.pop_front();
+        }
+        self.runaway_sources.push_back(hash);
     }
 }
 
@@ -167,8 +248,8 @@ fn thread_cpu_time() -> Duration {
 }
 
 impl Pool {
-    fn new(name: &'static str, max_threads: usize, limit_ms: u32, next: Option<Arc<Self>>) -> Arc<Self> {
-        Arc::new(Self { name, max_threads, limit_ms, next, queue: Mutex::default(), changed: Condvar::new() })
+    fn new(name: &'static str, max_threads: usize, limits: CpuLimits, next: Option<Arc<Self>>) -> Arc<Self> {
+        Arc::new(Self { name, max_threads, limits, next, queue: Mutex::default(), changed: Condvar::new() })
     }
 
     fn lock(&self) -> MutexGuard<'_, Queue> {
@@ -186,7 +267,7 @@ impl Pool {
                 Err(error) => tracing::error!(%error, "cannot start a thread for scripts"),
             }
         }
-        if queue.threads > 0 && queue.jobs.len() < MAX_QUEUED_JOBS {
+        if queue.threads > 0 && queue.jobs.len() + queue.postponed.len() < MAX_QUEUED_JOBS {
             queue.jobs.push_back(job);
             drop(queue);
             self.changed.notify_one();
@@ -197,7 +278,7 @@ impl Pool {
     fn pop(&self) -> Option<Job> {
         let mut queue = self.lock();
         while !queue.is_closed {
-            match queue.jobs.pop_front() {
+            match queue.next_job() {
                 Some(job) if job.deadline > Instant::now() => return Some(job),
                 Some(_) => {}
                 None => {
@@ -214,6 +295,7 @@ impl Pool {
         let mut queue = self.lock();
         queue.is_closed = true;
         queue.jobs.clear();
+        queue.postponed.clear();
         self.changed.notify_all();
     }
 
@@ -224,14 +306,24 @@ impl Pool {
             let mut attempt = Attempt {
                 server: &server,
                 interpreter: &mut interpreter,
-                budget: Budget::start(self.limit_ms, job.deadline),
+                budget: Budget::start(self.limits, job.deadline),
                 is_last: self.next.is_none(),
             };
             // This is safe to unwind: the job and the interpreter are discarded.
             let finished = catch_unwind(AssertUnwindSafe(|| (job.run)(&mut attempt)));
+            let stopped = attempt.budget.stopped.take();
             match (finished, &self.next) {
-                (Ok(false), Some(next)) => next.push(job, &server),
-                (Ok(_), _) => {}
+                (Ok(false), Some(next)) => {
+                    next.push(Job { source_hash: stopped.map(|(hash, _)| hash), ..job }, &server)
+                }
+                (Ok(_), _) => {
+                    // A script is not at fault if it was stopped early, by the deadline or by the rest of its job.
+                    if let Some((hash, used)) = stopped
+                        && used >= Duration::from_millis(self.limits.script_ms.into()) / 2
+                    {
+                        self.lock().record_runaway(hash);
+                    }
+                }
                 (Err(_), _) => {
                     tracing::error!("running a script panicked; nothing was changed");
                     interpreter = None;
@@ -253,12 +345,12 @@ mod tests {
     fn enqueue(pool: &Pool, deadline: Instant, token: &Arc<()>) {
         let token = Arc::clone(token);
         let run = move |_: &mut Attempt<'_>| Arc::strong_count(&token) > 0;
-        pool.lock().jobs.push_back(Job { deadline, run: Box::new(run) });
+        pool.lock().jobs.push_back(Job { deadline, run: Box::new(run), source_hash: None });
     }
 
     #[test]
     fn expired_jobs_and_those_of_closed_pool_are_dropped() {
-        let (pool, token, later) = (Pool::new("test", 1, 1, None), Arc::new(()), in_an_hour());
+        let (pool, token, later) = (Pool::new("test", 1, FAST_LIMITS, None), Arc::new(()), in_an_hour());
         for deadline in [Instant::now(), later, later] {
             enqueue(&pool, deadline, &token);
         }
@@ -271,12 +363,42 @@ mod tests {
 
     #[test]
     fn budget_ends_with_cpu_time_or_deadline() {
-        let late = Budget::start(u32::MAX, Instant::now());
+        let late = Budget::start(CpuLimits { script_ms: u32::MAX, job_ms: u32::MAX }, Instant::now());
         assert!(late.is_exhausted() && !late.is_cpu_time_used());
-        let short = Budget::start(1, in_an_hour());
+        let short = Budget::start(CpuLimits { script_ms: u32::MAX, job_ms: 1 }, in_an_hour());
         while !short.is_exhausted() {
             std::hint::spin_loop();
         }
         assert!(short.is_cpu_time_used());
+    }
+
+    #[test]
+    fn each_script_has_its_own_time() {
+        let mut budget = Budget::start(CpuLimits { script_ms: 20, job_ms: u32::MAX }, in_an_hour());
+        while !budget.is_exhausted() {
+            std::hint::spin_loop();
+        }
+        budget.start_script();
+        assert!(!budget.is_exhausted());
+    }
+
+    #[test]
+    fn runaway_sources_run_last() {
+        let mut queue = Queue::default();
+        for hash in ["endless", "a", "endless", "b"] {
+            let run = |_: &mut Attempt<'_>| true;
+            queue.jobs.push_back(Job {
+                deadline: in_an_hour(),
+                run: Box::new(run),
+                source_hash: Some(hash.to_owned()),
+            });
+        }
+        queue.record_runaway("endless".to_owned());
+        let order: Vec<String> = std::iter::from_fn(|| queue.next_job()?.source_hash).collect();
+        assert_eq!(order, ["a", "b", "endless", "endless"]);
+        for number in 0..MAX_RUNAWAY_SOURCES {
+            queue.record_runaway(number.to_string());
+        }
+        assert_eq!(queue.runaway_sources.len(), MAX_RUNAWAY_SOURCES);
     }
 }
