@@ -299,7 +299,7 @@ impl Connection {
             multi.filter(|multi| !multi.has_failed).ok_or_else(transaction::aborted)?;
         let (header, before) = (self.batch.len(), self.session.state.clone());
         let planned = self.plan_block(&commands, memory).and_then(|()| match watch {
-            None => transaction::make_atomic(&self.session, &mut self.batch[header + 1..], commands),
+            None => transaction::make_atomic(&self.session, &mut self.batch[header + 1..], &commands),
             Some(watch) => {
                 let plans = self.batch.drain(header + 1..).map(|(plan, _)| plan);
                 let plan = transaction::plan_watched(&self.session, watch, plans.zip(commands))?;

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gramme_object::{Command, CommandError, Key, Object, ValueView};
+use gramme_object::{Command, CommandError, Key, Object, ValueView, parse_integer};
 use gramme_resp::{Pattern, Reply};
 
 use crate::error::{Outcome, from_command_error};
@@ -15,6 +15,8 @@ use crate::transaction::{WatchedBlock, WatchedKey};
 
 /// The estimated memory for one single-key read or write of a Redis command and its small reply, in bytes.
 pub(crate) const STEP_BYTES: usize = 512;
+/// The encoded header of an array with one element.
+const ONE_ELEMENT: &[u8] = b"*1\r\n";
 
 pub(crate) enum Plan {
     /// The execution plan of a Redis command whose reply is already known and needs no key access.
@@ -154,13 +156,32 @@ impl From<BarrierCommand> for Plan {
 impl Fold {
     /// Combines the replies of a Redis command's single-key operations into one reply: the first, their sum
     /// or an array. If any step failed, returns the first error.
+    ///
+    /// A step that ran in a transaction has the encoded reply of the same command with only that step's key.
     pub(crate) fn apply(self, mut replies: Vec<Reply>) -> Reply {
-        let number = |reply: &Reply| if let Reply::Integer(number) = reply { *number } else { 0 };
-        match (replies.iter().position(|reply| matches!(reply, Reply::Error(_))), self) {
+        let number = |reply: &Reply| match reply {
+            Reply::Integer(number) => *number,
+            Reply::Encoded(bytes) => bytes
+                .strip_prefix(b":")
+                .and_then(|digits| parse_integer(digits.trim_ascii_end()))
+                .unwrap_or(0),
+            _ => 0,
+        };
+        let element = |reply: Reply| match reply {
+            Reply::Encoded(bytes) if bytes.starts_with(ONE_ELEMENT) => {
+                Reply::Encoded(bytes.slice(ONE_ELEMENT.len()..))
+            }
+            other => other,
+        };
+        let is_error = |reply: &Reply| match reply {
+            Reply::Encoded(bytes) => bytes.starts_with(b"-"),
+            other => matches!(other, Reply::Error(_)),
+        };
+        match (replies.iter().position(is_error), self) {
             (Some(failed), _) => replies.swap_remove(failed),
             (None, Self::First) => replies.into_iter().next().unwrap_or(Reply::Null),
             (None, Self::Sum) => Reply::Integer(replies.iter().map(number).sum()),
-            (None, Self::Array) => Reply::Array(replies),
+            (None, Self::Array) => Reply::Array(replies.into_iter().map(element).collect()),
         }
     }
 }
@@ -187,4 +208,20 @@ pub(crate) fn type_reply(entry: Option<&Entry>) -> Outcome {
         ValueView::Hash(_) => "hash",
         ValueView::Set(_) => "set",
     })))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replies_of_transactions_are_folded() {
+        let encoded = |text: &'static str| Reply::Encoded(Bytes::from(text));
+        assert_eq!(Fold::Sum.apply(vec![encoded(":1\r\n"), Reply::Integer(1)]), Reply::Integer(2));
+        assert_eq!(
+            Fold::Array.apply(vec![encoded("*1\r\n$-1\r\n"), Reply::Null]),
+            Reply::Array(vec![encoded("$-1\r\n"), Reply::Null])
+        );
+        assert_eq!(Fold::First.apply(vec![Reply::OK, encoded("-ERR\r\n")]), encoded("-ERR\r\n"));
+    }
 }

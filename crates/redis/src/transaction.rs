@@ -1,7 +1,8 @@
 //! `MULTI` blocks and `WATCH`.
 //!
 //! The commands of a block are first planned like any others. If a key's commands then do not form exactly one
-//! get or one put, they are replaced by a transaction that the key's coordinator runs like a script.
+//! get or one put, they are replaced by a transaction that the key's coordinator runs like a script. A
+//! command with several keys, such as `DEL a b`, contributes one single-key command to each transaction.
 //!
 //! `WATCH` reads the key and records its version. `EXEC` sends the whole block as one transaction, with that
 //! version as its precondition. Both are barriers, so the connection plans no later command until they have run.
@@ -114,17 +115,28 @@ pub(crate) fn aborted() -> Reply {
 pub(crate) fn make_atomic(
     session: &Session,
     block: &mut [(Plan, Version)],
-    mut commands: Vec<Vec<Bytes>>,
+    commands: &[Vec<Bytes>],
 ) -> Outcome<()> {
     let plans: Vec<&Plan> = block.iter().map(|(plan, _)| plan).collect();
     for group in split_groups(&plans, session.server.handle.shared.max_value_bytes) {
-        let own = group.positions.iter().map(|at| std::mem::take(&mut commands[*at])).collect();
-        let steps = transaction_steps(session, &group.key, group.multi, own, group.read_only)?;
-        for (at, step) in group.positions.into_iter().zip(steps) {
-            block[at].0 = Plan::Steps(vec![step], Fold::First);
+        let own = group.positions.iter().map(|&(at, nth)| {
+            let count = if let Plan::Steps(steps, _) = &block[at].0 { steps.len() } else { 1 };
+            single_key_command(&commands[at], nth, count)
+        });
+        let steps = transaction_steps(session, &group.key, group.multi, own.collect(), group.read_only)?;
+        for ((at, nth), step) in group.positions.into_iter().zip(steps) {
+            if let Plan::Steps(planned, _) = &mut block[at].0 {
+                planned[nth] = step;
+            }
         }
     }
     Ok(())
+}
+
+/// Returns the command for step `nth` of a command with `count` steps, each of which has equally many arguments.
+fn single_key_command(words: &[Bytes], nth: usize, count: usize) -> Vec<Bytes> {
+    let width = (words.len() - 1) / count;
+    [&words[..1], &words[1 + nth * width..][..width]].concat()
 }
 
 /// Converts the plans of a block to the single plan of an `EXEC` after `WATCH`.
@@ -205,38 +217,35 @@ fn with_step(read_only: Option<ReadOnly>, step: &Step) -> Option<ReadOnly> {
     if matches!(step.action, Action::Read(_)) { read_only } else { combine(read_only, step.read_only) }
 }
 
-/// The position of a command in its block, one of its steps, and whether the command names only that step's key.
-type KeyUse<'a> = (usize, &'a Step, bool);
+/// The index of a command in its block, and that of a step in the command.
+type Position = (usize, usize);
 
 /// The commands of a block on one key that must run as a transaction.
 struct Group {
     key: Key,
     multi: Option<usize>,
-    positions: Vec<usize>,
+    positions: Vec<Position>,
     read_only: Option<ReadOnly>,
 }
 
 /// Returns the commands of each key whose steps would be split into several requests.
 ///
-/// Omits a key that a command names together with another, and does not group commands across a barrier.
+/// Does not group commands across a barrier.
 fn split_groups(plans: &[&Plan], max_value_bytes: usize) -> Vec<Group> {
-    let mut by_key: BTreeMap<(usize, &Key), Vec<KeyUse<'_>>> = BTreeMap::new();
+    let mut by_key: BTreeMap<(usize, &Key), Vec<(Position, &Step)>> = BTreeMap::new();
     let mut barriers = 0;
     for (at, plan) in plans.iter().enumerate() {
         barriers += usize::from(plan.is_barrier());
         let Plan::Steps(steps, _) = plan else { continue };
-        let is_single_key = steps.windows(2).all(|pair| pair[0].key == pair[1].key);
-        for step in steps {
-            by_key.entry((barriers, &step.key)).or_default().push((at, step, is_single_key));
+        for (nth, step) in steps.iter().enumerate() {
+            by_key.entry((barriers, &step.key)).or_default().push(((at, nth), step));
         }
     }
     let groups = by_key.into_iter().filter_map(|((_, key), uses)| {
-        let steps: Vec<&Step> = uses.iter().map(|(_, step, _)| *step).collect();
-        if uses.iter().any(|(.., is_single_key)| !is_single_key) || is_one_request(&steps, max_value_bytes) {
+        let (positions, steps): (Vec<Position>, Vec<&Step>) = uses.into_iter().unzip();
+        if is_one_request(&steps, max_value_bytes) {
             return None;
         }
-        let mut positions: Vec<usize> = uses.iter().map(|(at, ..)| *at).collect();
-        positions.dedup();
         let read_only = steps.iter().copied().fold(Some(ReadOnly::Script), with_step);
         Some(Group { key: key.clone(), multi: steps.first()?.multi, positions, read_only })
     });
@@ -328,7 +337,10 @@ mod tests {
     fn groups(block: &str) -> Vec<(Vec<usize>, Option<ReadOnly>)> {
         let plans: Vec<Plan> = block.split_whitespace().map(plan).collect();
         let groups = split_groups(&plans.iter().collect::<Vec<_>>(), MAX_VALUE_BYTES);
-        groups.into_iter().map(|group| (group.positions, group.read_only)).collect()
+        groups
+            .into_iter()
+            .map(|group| (group.positions.iter().map(|(at, _)| *at).collect(), group.read_only))
+            .collect()
     }
 
     #[test]
@@ -346,7 +358,7 @@ mod tests {
 
     #[test]
     fn commands_that_would_be_split_form_transaction() {
-        for block in ["Ra Da", "Ga Da", "Raa Da", "Oa Ea"] {
+        for block in ["Ra Da", "Ga Da", "Ra Dab", "Rba Da", "Oa Ea"] {
             assert_eq!(groups(block), [(vec![0, 1], None)], "{block}");
         }
         assert_eq!(groups("Sa Sa Sa"), [(vec![0, 1, 2], None)]);
@@ -356,7 +368,7 @@ mod tests {
 
     #[test]
     fn transaction_spans_neither_keys_nor_barriers() {
-        assert!(groups("Ra Dab").is_empty());
+        assert_eq!(groups("Rab Dba"), [(vec![0, 1], None), (vec![0, 1], None)]);
         assert_eq!(groups("Ra | Ra Da"), [(vec![2, 3], None)]);
     }
 
@@ -366,5 +378,13 @@ mod tests {
         for block in ["Ra Ua", "Oa Ua", "Ua Oa"] {
             assert_eq!(groups(block), [(vec![0, 1], Some(ReadOnly::User))], "{block}");
         }
+    }
+
+    #[test]
+    fn commands_are_split_by_key() {
+        let words = |line: &'static str| line.split(' ').map(Bytes::from).collect::<Vec<_>>();
+        assert_eq!(single_key_command(&words("del a b c"), 2, 3), words("del c"));
+        assert_eq!(single_key_command(&words("mset a 1 b 2"), 1, 2), words("mset b 2"));
+        assert_eq!(single_key_command(&words("set a 1 nx"), 0, 1), words("set a 1 nx"));
     }
 }
