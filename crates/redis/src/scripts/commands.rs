@@ -57,12 +57,12 @@ pub(crate) async fn resolve(
 ) -> &'static CommandSpec {
     let server = &session.server;
     match (spec.name(), words) {
-        ("eval" | "eval_ro", [_, source, ..]) => store::remember(server, source).await,
+        ("eval" | "eval_ro", [_, source, ..]) => store::remember(server, session.client_id(), source).await,
         // A later command of the transaction is resolved before `SCRIPT LOAD` runs.
         ("script", [_, word, source])
             if session.state.multi.is_some() && word.eq_ignore_ascii_case(b"load") =>
         {
-            store::remember(server, source).await;
+            store::remember(server, session.client_id(), source).await;
         }
         (by_hash @ ("evalsha" | "evalsha_ro"), [name, script, ..]) => {
             let by_source: &'static [u8] = if by_hash == "evalsha" { b"eval" } else { b"eval_ro" };

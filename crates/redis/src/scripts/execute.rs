@@ -74,7 +74,7 @@ impl Executor<'_> {
                 self.run_keyless(script, bucket, read_only).await
             }
             ScriptCommand::Load { source, may_write } => {
-                store::load(self.server, source, may_write).await.map(Reply::bulk)
+                store::load(self.server, &self.client_id, source, may_write).await.map(Reply::bulk)
             }
             ScriptCommand::Exists(hashes) => {
                 let mut replies = Vec::with_capacity(hashes.len());

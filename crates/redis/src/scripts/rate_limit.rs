@@ -1,7 +1,13 @@
 //! A limit for side effects that any client can cause, such as log messages.
 
+use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
+
+use gramme_runtime::driver::ClientId;
+
+/// The maximum number of clients that have their own token bucket.
+const MAX_CLIENTS: usize = 256;
 
 /// A token bucket that starts full.
 pub(super) struct RateLimit {
@@ -27,6 +33,35 @@ impl RateLimit {
         *state = (if is_allowed { remaining } else { tokens }, now.max(counted_at));
         is_allowed
     }
+
+    fn is_full(&self, now: Instant) -> bool {
+        let (tokens, counted_at) = *self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        tokens + self.per_second * now.duration_since(counted_at).as_secs_f64() >= self.burst
+    }
+}
+
+/// A token bucket for each client. If there are too many clients, the additional ones share a bucket.
+pub(super) struct ClientRateLimit {
+    limit: (usize, usize),
+    clients: Mutex<BTreeMap<ClientId, RateLimit>>,
+    overflow: RateLimit,
+}
+
+impl ClientRateLimit {
+    pub(super) fn new(limit: (usize, usize)) -> Self {
+        Self { limit, clients: Mutex::default(), overflow: RateLimit::new(limit) }
+    }
+
+    /// Takes `amount` of a client's tokens. Returns `false` and takes none if there are fewer.
+    pub(super) fn try_take(&self, client: &ClientId, amount: usize, now: Instant) -> bool {
+        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        // A full bucket is the same as a new one.
+        clients.retain(|_, bucket| !bucket.is_full(now));
+        if clients.len() >= MAX_CLIENTS && !clients.contains_key(client) {
+            return self.overflow.try_take(amount, now);
+        }
+        clients.entry(client.clone()).or_insert_with(|| RateLimit::new(self.limit)).try_take(amount, now)
+    }
 }
 
 #[cfg(test)]
@@ -43,5 +78,14 @@ mod tests {
         assert!(take(10, 0) && !take(1, 0));
         assert!(!take(3, 1) && take(2, 1));
         assert!(!take(11, 1_000) && take(10, 1_000));
+    }
+
+    #[test]
+    fn bounded_number_of_clients_have_their_own_tokens() {
+        let (limit, now) = (ClientRateLimit::new((10, 0)), Instant::now());
+        let take = |client: usize| limit.try_take(&ClientId::User(client.to_string().into()), 10, now);
+        assert!(take(0) && !take(0));
+        assert!((1..=MAX_CLIENTS).all(take));
+        assert!(!take(MAX_CLIENTS + 1));
     }
 }

@@ -9,6 +9,7 @@
 //! cannot store remains known to this node for one lease.
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -17,9 +18,10 @@ use gramme_api::{ClientGet, ClientPut};
 use gramme_lua::{MAX_SOURCE_BYTES, sha1_hex};
 use gramme_object::{Command, Content, Expiry, Key, REDIS_TYPE, ValueView, WriteOp};
 use gramme_quorum::GetOptions;
+use gramme_runtime::driver::ClientId;
 use gramme_runtime::requests::{self, RequestError};
 
-use super::rate_limit::RateLimit;
+use super::rate_limit::ClientRateLimit;
 use super::sandbox;
 use super::threads::{self, Attempt};
 use crate::error::{Outcome, from_request_error};
@@ -39,7 +41,7 @@ const READ_TIMEOUT_MS: u32 = 1_000;
 const EVAL_WAIT: Duration = Duration::from_millis(100);
 /// The expiry of a script that no user with write permission has loaded.
 const TEMPORARY: Expiry = Expiry::After(86_400_000);
-/// The bytes of temporary scripts that a node stores at once, and per second.
+/// The bytes of temporary scripts that a node stores for one client at once, and per second.
 const TEMPORARY_LIMIT: (usize, usize) = (4 << 20, 4 << 10);
 /// The maximum size of a node's cache, in bytes.
 const CACHE_BYTES: usize = 16 << 20;
@@ -49,7 +51,7 @@ const OVERHEAD_BYTES: usize = 512;
 /// A node's view of the stored scripts.
 pub(super) struct ScriptStore {
     cache: Mutex<Cache>,
-    temporary_limit: RateLimit,
+    temporary_limit: ClientRateLimit,
 }
 
 #[derive(Default)]
@@ -64,13 +66,15 @@ struct Cache {
 struct Cached {
     source: Bytes,
     lease_end: Mutex<Instant>,
+    /// Whether the last attempt to store the script exceeded its client's quota.
+    was_over_quota: AtomicBool,
     /// A lock that is held while the lease is renewed, so that concurrent commands share one read.
     renewal: tokio::sync::Mutex<()>,
 }
 
 impl ScriptStore {
     pub(super) fn new() -> Self {
-        Self { cache: Mutex::default(), temporary_limit: RateLimit::new(TEMPORARY_LIMIT) }
+        Self { cache: Mutex::default(), temporary_limit: ClientRateLimit::new(TEMPORARY_LIMIT) }
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache> {
@@ -83,8 +87,8 @@ impl ScriptStore {
         tokio::time::sleep(LEASE).await;
     }
 
-    fn may_store_temporarily(&self, source: &[u8]) -> bool {
-        self.temporary_limit.try_take(source.len() + OVERHEAD_BYTES, Instant::now())
+    fn may_store_temporarily(&self, client: &ClientId, source: &[u8]) -> bool {
+        self.temporary_limit.try_take(client, source.len() + OVERHEAD_BYTES, Instant::now())
     }
 }
 
@@ -104,6 +108,7 @@ impl Cache {
             // A copy, because the source may be part of a larger buffer.
             source: Bytes::copy_from_slice(source),
             lease_end: Mutex::new(Instant::now()),
+            was_over_quota: AtomicBool::new(false),
             renewal: tokio::sync::Mutex::new(()),
         });
         self.order.push_back(hash.to_owned());
@@ -160,7 +165,7 @@ async fn fetch(server: &Server, hash: &str, cached: Option<Arc<Cached>>) -> Opti
 }
 
 /// Stores the script of an `EVAL` temporarily, unless it is already stored or does not compile.
-pub(super) async fn remember(server: &Arc<Server>, source: &[u8]) {
+pub(super) async fn remember(server: &Arc<Server>, client: ClientId, source: &[u8]) {
     if source.len() > MAX_SOURCE_BYTES {
         return;
     }
@@ -174,7 +179,7 @@ pub(super) async fn remember(server: &Arc<Server>, source: &[u8]) {
         // The commands that wait for another renewal must not pile up as tasks.
         let Ok(_renewal) = tokio::time::timeout(EVAL_WAIT, cached.renewal.lock()).await else { return };
         if !cached.renew(&server, &hash).await && compile(&server, cached.source.clone()).await.is_ok() {
-            save(&server, &hash, &cached, false).await;
+            save(&server, &client, &hash, &cached, false).await;
         }
     });
     // After a timeout, the task continues in the background.
@@ -182,12 +187,17 @@ pub(super) async fn remember(server: &Arc<Server>, source: &[u8]) {
 }
 
 /// Compiles and stores a script, and returns its hash.
-pub(super) async fn load(server: &Arc<Server>, source: Bytes, is_permanent: bool) -> Outcome<String> {
+pub(super) async fn load(
+    server: &Arc<Server>,
+    client: &ClientId,
+    source: Bytes,
+    is_permanent: bool,
+) -> Outcome<String> {
     compile(server, source.clone()).await?;
     let hash = sha1_hex(&source);
     let cached = server.scripts.store.cache().insert(&hash, &source);
-    if is_permanent || !cached.has_lease() {
-        save(server, &hash, &cached, is_permanent).await;
+    if is_permanent || !cached.has_lease() || cached.was_over_quota.load(Ordering::Relaxed) {
+        save(server, client, &hash, &cached, is_permanent).await;
     }
     Ok(hash)
 }
@@ -198,10 +208,10 @@ async fn compile(server: &Arc<Server>, source: Bytes) -> Outcome<()> {
 }
 
 /// Writes a script to the bucket if possible, and starts its lease in any case.
-async fn save(server: &Server, hash: &str, cached: &Cached, is_permanent: bool) {
-    if let Some(key) = key(hash)
-        && (is_permanent || server.scripts.store.may_store_temporarily(&cached.source))
-    {
+async fn save(server: &Server, client: &ClientId, hash: &str, cached: &Cached, is_permanent: bool) {
+    let is_allowed = is_permanent || server.scripts.store.may_store_temporarily(client, &cached.source);
+    cached.was_over_quota.store(!is_allowed, Ordering::Relaxed);
+    if is_allowed && let Some(key) = key(hash) {
         let content = Content::from_body(&cached.source);
         let command = match is_permanent {
             true => Command::set(content, Expiry::Never),
