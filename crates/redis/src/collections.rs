@@ -1,7 +1,7 @@
 //! Redis hash and set commands.
 
 use bytes::Bytes;
-use gramme_object::{Collection, Command, CommandError, Float, Key, ValueView};
+use gramme_object::{Collection, Command, CommandError, Float, Key, ValueView, parse_integer};
 use gramme_resp::Reply;
 use rand::RngExt;
 
@@ -11,6 +11,8 @@ use crate::plan::{Plan, Render, passthrough};
 
 /// The maximum number of members that `SRANDMEMBER` returns for a negative count, which allows repetition.
 const MAX_RANDOM_MEMBERS: i64 = 1 << 16;
+/// The maximum size of a set of integers that Redis keeps in numeric order (`set-max-intset-entries`).
+const MAX_INTSET_MEMBERS: usize = 512;
 
 fn read_hash(key: Key, render: impl Fn(&Collection) -> Reply + Send + 'static) -> Plan {
     Plan::read(key, move |entry| match entry.map(|entry| &entry.value) {
@@ -54,6 +56,19 @@ pub(crate) fn hgetall(hash: &Collection, _: &[Bytes]) -> Reply {
     Reply::Map(
         hash.fields().map(|(field, value)| (Reply::BulkString(field), Reply::BulkString(value))).collect(),
     )
+}
+
+pub(crate) fn smembers(set: &Collection, _: &[Bytes]) -> Reply {
+    Reply::Set(bulks(in_redis_order(set.names())))
+}
+
+/// Sorts all members of a small set of integers numerically, as Redis does. Keeps the order of other sets.
+fn in_redis_order(members: impl Iterator<Item = Bytes>) -> std::vec::IntoIter<Bytes> {
+    let mut members: Vec<Bytes> = members.collect();
+    if members.len() <= MAX_INTSET_MEMBERS && members.iter().all(|member| parse_integer(member).is_some()) {
+        members.sort_by_cached_key(|member| parse_integer(member));
+    }
+    members.into_iter()
 }
 
 pub(crate) fn smismember(set: &Collection, members: &[Bytes]) -> Reply {
@@ -133,7 +148,9 @@ pub(crate) fn hscan(args: &mut Args<'_>) -> Outcome<Plan> {
 
 pub(crate) fn sscan(args: &mut Args<'_>) -> Outcome<Plan> {
     let (key, pattern) = (args.key()?, args.scan()?.1.pattern);
-    Ok(read_set(key, move |set| only_page(bulks(set.names().filter(|member| pattern.matches(member))))))
+    Ok(read_set(key, move |set| {
+        only_page(bulks(in_redis_order(set.names()).filter(|member| pattern.matches(member))))
+    }))
 }
 
 pub(crate) fn srandmember(args: &mut Args<'_>) -> Outcome<Plan> {
@@ -158,4 +175,20 @@ pub(crate) fn srandmember(args: &mut Args<'_>) -> Outcome<Plan> {
             }
         }
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_sets_of_integers_are_in_numeric_order() {
+        let ordered = |members: [&'static str; 3]| {
+            in_redis_order(members.into_iter().map(Bytes::from)).collect::<Vec<_>>()
+        };
+        assert_eq!(ordered(["-1", "10", "9"]), ["-1", "9", "10"]);
+        assert_eq!(ordered(["01", "10", "9"]), ["01", "10", "9"]);
+        let large = || (0..=MAX_INTSET_MEMBERS).rev().map(|number| Bytes::from(number.to_string()));
+        assert!(in_redis_order(large()).eq(large()));
+    }
 }

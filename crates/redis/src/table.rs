@@ -112,7 +112,7 @@ const COMMANDS: &[CommandSpec] = &[
     CommandSpec("sadd", -3, Write(ONE), |args| with_names(args, Command::AddMembers)),
     CommandSpec("srem", -3, Write(ONE), |args| with_names(args, Command::RemoveMembers)),
     CommandSpec("spop", -2, Write(ONE), collections::spop),
-    CommandSpec("smembers", 2, Read(ONE), |args| query_set(args, |set, _| Reply::Set(bulks(set.names())))),
+    CommandSpec("smembers", 2, Read(ONE), |args| query_set(args, collections::smembers)),
     CommandSpec("sismember", 3, Read(ONE), |args| query_set(args, |set, named| set.contains(&named[0]).into())),
     CommandSpec("smismember", -3, Read(ONE), |args| query_set(args, collections::smismember)),
     CommandSpec("scard", 2, Read(ONE), |args| query_set(args, |set, _| set.len().into())),
