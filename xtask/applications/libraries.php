@@ -46,8 +46,10 @@ $limiters = array_map(fn ($address) => new RateLimiter(laravel($address)), $addr
 $attempt = fn ($turn) => $limiters[$turn % count($limiters)]->attempt("$run:login", 5, fn () => true, 3600);
 echo 'Laravel RateLimiter: allowed ', count(array_filter(range(1, 100), $attempt)), "\n";
 
-$within = concurrently('laravel', fn ($cache) => (new RateLimiter($cache))->hit("$run:hits", 3600) <= 40);
-echo "Laravel RateLimiter: hits within the limit $within count ", $limiters[0]->attempts("$run:hits"), "\n";
+// The first hit is not concurrent, because Laravel follows it with a `SET` that can overwrite other hits, also in Redis.
+$limiters[0]->hit("$run:hits", 3600);
+$within = concurrently('laravel', fn ($cache) => (new RateLimiter($cache))->hit("$run:hits", 3600) <= 41);
+echo "Laravel RateLimiter: hits within the limit $within count ", $limiters[0]->attempts("$run:hits") - 1, "\n";
 
 echo 'Laravel add: stored ', concurrently('laravel', fn ($cache, $round) => $cache->add("$run:$round", 'x', 3600)), "\n";
 

@@ -17,7 +17,7 @@ use gramme_resp::{Reply, Version};
 use crate::args::Args;
 use crate::error::{Outcome, coded, error, too_large};
 use crate::executor::Executor;
-use crate::plan::{Action, BarrierCommand, Fold, Plan, Step};
+use crate::plan::{Action, BarrierCommand, Plan, Step};
 use crate::scripts::commands::ScriptCommand;
 use crate::scripts::{ReadOnly, max_job_bytes, script_step};
 use crate::session::{Multi, Session};
@@ -304,6 +304,7 @@ mod tests {
 
     use super::*;
     use crate::executor::count_requests;
+    use crate::plan::Fold;
     use crate::plan::{passthrough, type_reply};
 
     const MAX_VALUE_BYTES: usize = 8;

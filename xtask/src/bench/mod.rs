@@ -25,6 +25,9 @@ use crate::run::build;
 #[derive(Debug, ClapArgs)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Args {
+    /// Measure this `gramme` binary instead of building one
+    #[arg(long, global = true, value_name = "PROGRAM")]
+    binary: Option<PathBuf>,
     #[command(subcommand)]
     what: Option<BenchCommand>,
     #[command(flatten)]
@@ -123,6 +126,7 @@ enum BenchCommand {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
+    let gramme = || args.binary.clone().map_or_else(gramme, Ok);
     match &args.what {
         None => table::run(&gramme()?, &args.rows),
         Some(BenchCommand::Path { test_build }) => instructions::run(*test_build),
