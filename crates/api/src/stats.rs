@@ -38,6 +38,16 @@ gramme_base::stats! {
             puts_combined,
             /// Puts with scripts or transactions that this node passed to its script threads.
             script_batches,
+            /// Operations on strict keys that this node proposed, including reads.
+            strict_operations,
+            /// Ballots that this node started. Each makes it the proposer for the strict keys of one partition.
+            strict_ballots,
+            /// Attempts of strict operations that an owner rejected, because another node had a higher ballot.
+            strict_conflicts,
+            /// Versions of strict keys that were written again unchanged, or as tombstones after their expiry.
+            strict_rewrites,
+            /// Operations on strict keys that failed because no majority of the owners responded.
+            strict_failed,
             /// Client requests that were rejected because this node or the key's owners were overloaded.
             requests_overloaded,
             /// Requests from other nodes that were deferred until this node had the sender's layout.

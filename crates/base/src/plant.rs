@@ -205,6 +205,54 @@ bugs! {
     RouteAroundOverload,
     /// apply other puts to a key while a script is running on it
     NoScriptLock,
+    /// strict keys: count a suspected owner as if a fallback had answered for it
+    StrictSloppyQuorum,
+    /// strict keys: send requests before the proposer has promised its own ballot
+    StrictOwnPromiseLate,
+    /// strict keys: accept a write whose ballot is below the promise
+    StrictNoGuard,
+    /// strict keys: reply to a read before the promise is synced
+    StrictUnsyncedPromise,
+    /// strict keys: store a version without raising the promise to its ballot
+    StrictVersionKeepsPromise,
+    /// strict keys: decide on the replies alone, without the version of the proposer
+    StrictIgnoreOwnCopy,
+    /// strict keys: skip the read although the version of the proposer has an older ballot
+    StrictSkipReadAlways,
+    /// strict keys: answer from a version that no majority has shown
+    StrictTrustMinority,
+    /// strict keys: answer from a version of an older ballot without writing it again
+    StrictTrustOldBallot,
+    /// strict keys: report a value as expired without writing a tombstone
+    StrictUnwrittenExpiry,
+    /// strict keys: purge expired values on each replica
+    StrictPurgeByClock,
+    /// strict keys: run a rejected write again without checking whether it took effect
+    StrictRetryBlindly,
+    /// strict keys: report that nothing was changed after a write was sent
+    StrictFailAfterWrite,
+    /// strict keys: read only from the owners that serve reads during a transfer
+    StrictReadOneSet,
+    /// strict keys: write only to the owners that serve reads during a transfer
+    StrictWriteOneSet,
+    /// strict keys: finish a full sync without adopting the promise of the peer
+    StrictSyncKeepsPromise,
+    /// strict keys: count the replies of a replica that has lost data
+    StrictCountRecovering,
+    /// strict keys: accept a version below the floor for a key that has none
+    StrictNoFloor,
+    /// strict keys: finish a full sync without adopting the floor of the peer
+    StrictSyncKeepsFloor,
+    /// strict keys: finish a full sync although a version below the floor of the peer arrived during it
+    StrictSyncIgnoresStale,
+    /// strict keys: raise the floor on the report of a replica that has lost data
+    StrictFloorFromRecovering,
+    /// strict keys: collect a tombstone that an owner has not seen
+    StrictGcUnseen,
+    /// strict keys: collect a tombstone although an owner has promised a higher ballot
+    StrictGcUnpromised,
+    /// strict keys: collect a tombstone although the floor of an owner is below it
+    StrictGcUnfloored,
     /// data types: drain a counter by overwriting it
     CrdtOverwriteCounter,
     /// data types: garbage-collect versions individually

@@ -22,7 +22,7 @@ use gramme_api::{
     USERS, User, Users,
 };
 use gramme_base::{Codec, DecodeError};
-use gramme_object::{GROUPED_TYPE, REDIS_TYPE};
+use gramme_object::{GROUPED_TYPE, REDIS_TYPE, STRICT_TYPE};
 use gramme_step::{MetaRecords, RecordKind};
 use gramme_wire::peer::PropertiesVersion;
 
@@ -119,12 +119,18 @@ pub struct Buckets {
 impl Buckets {
     /// Returns the properties of a new cluster: the built-in bucket types without overrides.
     pub(crate) fn initial() -> Self {
-        let types = [(DEFAULT_TYPE, true), (LWW_TYPE, false), (REDIS_TYPE, false), (GROUPED_TYPE, true)].map(
-            |(name, allow_mult)| {
-                let initial = BucketProperties { allow_mult, ..BucketProperties::default() };
-                (name.to_owned(), BucketType { initial, record: None, buckets: BTreeMap::new() })
-            },
-        );
+        let types = [
+            (DEFAULT_TYPE, true),
+            (LWW_TYPE, false),
+            (REDIS_TYPE, false),
+            (GROUPED_TYPE, true),
+            (STRICT_TYPE, false),
+        ]
+        .map(|(name, allow_mult)| {
+            let initial =
+                BucketProperties { allow_mult, sloppy: name != STRICT_TYPE, ..BucketProperties::default() };
+            (name.to_owned(), BucketType { initial, record: None, buckets: BTreeMap::new() })
+        });
         Self { types: types.into(), users: BTreeMap::new(), digest: 0 }
     }
 
@@ -264,6 +270,16 @@ impl Buckets {
                 if scope.bucket_type == REDIS_TYPE && patch.allow_mult == Some(true) {
                     return Err(PropertiesError::Invalid(
                         "allow_mult: CRDTs merge automatically and have no siblings".to_owned(),
+                    ));
+                }
+                let for_strict = PropertiesPatch {
+                    ttl: patch.ttl,
+                    read_only: patch.read_only,
+                    ..PropertiesPatch::default()
+                };
+                if scope.bucket_type == STRICT_TYPE && *patch != for_strict {
+                    return Err(PropertiesError::Invalid(
+                        "only ttl and read_only can be set for the type `strict`, which always uses a synced majority of the owners".to_owned(),
                     ));
                 }
                 Content::Properties(set.merge(patch))

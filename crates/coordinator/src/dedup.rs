@@ -37,6 +37,8 @@ pub(crate) enum PutRequester {
     /// A client of this node that is waiting for a put's outcome, with the key for which its new causal
     /// context is signed.
     Client(ClientRequestId, Key),
+    /// A client of this node whose read of a strict key runs as a put.
+    StrictReader(ClientRequestId, Key),
     /// A node that forwarded the put and is waiting for its outcome.
     Peer(NodeId, RequestId),
 }
@@ -107,6 +109,7 @@ pub(crate) enum DedupResult {
 /// meaning that the put may have been stored.
 fn outcome_for_duplicates(done: ForwardResult, writer_context: Context) -> Outcome {
     if done.replies.len() > MAX_STORED_REPLIES
+        || done.dot.is_none() && done.object.is_some()
         || done.replies.iter().any(|reply| matches!(reply, Ok(Reply::String(Some(_)) | Reply::Strings(_))))
     {
         return Err(PutError::Other);

@@ -32,6 +32,7 @@ use crate::Coordinator;
 use crate::dedup::{PutId, PutRequester};
 use crate::memory::MemoryPermit;
 use crate::route::{rank, routing_scope};
+use crate::strict::is_strict_read;
 
 /// The time within which an owner must apply a forwarded put, in microseconds. An owner that responds too late
 /// gets a second attempt with all the remaining time.
@@ -65,7 +66,7 @@ pub(crate) struct PendingForward {
 fn is_sloppy(cluster: &ClusterState, put: &peer::Put) -> bool {
     // The coordinator rejects unknown bucket types.
     let bucket_default = || cluster.properties(&put.key).is_some_and(|properties| properties.sloppy);
-    put.options.sloppy.unwrap_or_else(bucket_default)
+    put.options.sloppy.unwrap_or_else(bucket_default) && !put.key.is_strict()
 }
 
 impl Coordinator {
@@ -328,6 +329,17 @@ impl Coordinator {
             observe(local, Timestamp::from_millis(start_by_ms));
             local.cx.stats.puts_forwarded_unknown += 1;
             self.complete_forward(local.cx, id, Err(PutError::OutcomeUnknown(node)));
+        }
+    }
+
+    /// Sends the reads of strict keys that are waiting for `node` to the next owner. A read can safely run twice.
+    pub(crate) fn reroute_strict_reads(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
+        let waiting = self
+            .forwards
+            .iter()
+            .filter(|(_, forward)| forward.sent_to == Some(node) && is_strict_read(&forward.put));
+        for id in waiting.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.on_forward_not_started(local, id, node, ReplicaError::Timeout);
         }
     }
 

@@ -147,6 +147,9 @@ impl Coordinator {
         request_id: ClientRequestId,
         request: ClientGet,
     ) {
+        if request.key.is_strict() {
+            return self.start_strict_get(local, request_id, request);
+        }
         self.start_get(local, GetRequester::Client(request_id), request.key, &request.options);
     }
 

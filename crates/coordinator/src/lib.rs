@@ -12,13 +12,14 @@ mod memory;
 mod put;
 mod range;
 mod route;
+mod strict;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gramme_quorum::ReplicaError;
 use gramme_ring::{Layout, NodeId, PartitionId};
 use gramme_shard::ShardContext;
-use gramme_step::{Instant, ReplyTo, RequestId, StepContext};
+use gramme_step::{Instant, LoadFailed, ReplyTo, RequestId, StepContext};
 
 use crate::dedup::{DedupTable, PutId};
 use crate::explain::PendingExplain;
@@ -28,6 +29,7 @@ use crate::get::{PendingGet, Reading};
 use crate::list::PendingList;
 use crate::put::{PendingPut, PutQueues, ScriptLocks};
 use crate::range::PendingRange;
+use crate::strict::{ProposalEvent, Proposals};
 
 pub use export::{ClientExport, ExportKind, hash_range_in};
 pub use memory::RequestMemory;
@@ -46,6 +48,7 @@ pub struct Coordinator {
     puts: BTreeMap<RequestId, Box<PendingPut>>,
     put_queues: PutQueues,
     script_locks: ScriptLocks,
+    proposals: Proposals,
     forwards: BTreeMap<RequestId, PendingForward>,
     lists: BTreeMap<RequestId, PendingList>,
     ranges: BTreeMap<RequestId, PendingRange>,
@@ -69,7 +72,7 @@ impl Coordinator {
     /// late replies.
     pub fn in_flight(&self) -> usize {
         let reads = self.gets.len() + self.lists.len() + self.explains.len() + self.exports.len();
-        reads + self.puts.len() + self.put_queues.len() + self.forwards.len()
+        reads + self.puts.len() + self.put_queues.len() + self.proposals.len() + self.forwards.len()
     }
 
     /// Returns `true` if new requests must be rejected because of load.
@@ -80,6 +83,14 @@ impl Coordinator {
         let max = cx.max_requests();
         let is_full = self.memory.is_full(cx.limits.in_flight_bytes);
         cx.open_requests > max || self.in_flight() >= 4 * max || is_full
+    }
+
+    /// Continues the put or the strict operation `id`, whose key has been loaded.
+    pub fn on_loaded(&mut self, local: &mut ShardContext<'_>, id: RequestId, result: Result<(), LoadFailed>) {
+        match self.proposals.key_of(id) {
+            Some(_) => self.on_proposal(local, id, ProposalEvent::Loaded(result)),
+            None => self.on_put(local, id, PutEvent::Loaded(result)),
+        }
     }
 
     /// Reports the failure of node `to` to the pending request `id`, typically because the message to it was
@@ -94,6 +105,7 @@ impl Coordinator {
         self.on_query_failure(local, id, failure);
         self.on_get_failure(local, id, to, failure);
         self.on_put_failure(local, id, to, failure);
+        self.on_strict_failure(local, id, to, failure);
         self.on_forward_not_started(local, id, to, failure);
         self.on_list_failure(local, id, to, failure);
         self.on_export_failure(local, id, to, failure);
@@ -104,12 +116,17 @@ impl Coordinator {
     pub fn on_peer_suspect(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
         self.on_get_peer_suspect(local, node);
         self.on_put_peer_suspect(local, node);
+        self.reroute_strict_reads(local, node);
     }
 
     /// Fails all replica requests pending at a node that is down. Writes sent to it may still have been
     /// applied.
     pub fn on_peer_down(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
+        self.reroute_strict_reads(local, node);
         self.on_forward_peer_down(local, node);
+        for id in self.proposals.ids().collect::<Vec<_>>() {
+            self.on_strict_failure(local, id, node, ReplicaError::Timeout);
+        }
         for id in self.waiting_for(node) {
             self.on_undelivered(local, node, id, ReplicaError::Timeout);
         }
@@ -132,6 +149,7 @@ impl Coordinator {
         self.update_partitions(local.cluster.map.layout());
         self.on_get_layout(local, changed);
         self.on_put_layout(local, changed);
+        self.restart_proposals(local, |_, partition| changed.binary_search(&partition).is_ok());
         self.restart_lists(local);
         self.on_export_layout(local);
     }
@@ -152,6 +170,7 @@ impl Coordinator {
     pub fn exclude_own_replies(&mut self, local: &mut ShardContext<'_>) {
         self.exclude_own_reads(local);
         self.exclude_own_acks(local);
+        self.restart_proposals(local, |local, partition| local.store.check_eligible(partition).is_err());
         self.restart_lists(local);
     }
 }

@@ -57,6 +57,7 @@ use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fal
 use crate::get::GetRequester;
 use crate::memory::MemoryPermit;
 use crate::route::prefers_other_owner;
+use crate::strict::{check_can_propose, is_strict_read};
 use crate::{Coordinator, LINGER_US};
 
 /// The time for which a put stays in the deduplication table after its deadline, in microseconds. A duplicate
@@ -258,7 +259,11 @@ impl Coordinator {
                 return self.abandon_put(local.cx, id, PutError::Overloaded);
             }
             PutEvent::Loaded(Ok(())) => match apply_mutation(local, put) {
-                Ok(Applied::NeedsInterpreter(write)) => return self.run_scripts(local.cx, id, *write),
+                Ok(Applied::NeedsInterpreter(write)) => {
+                    let Some(mutation) = put.mutation.clone() else { return };
+                    let key = put.hashed_key.key.clone();
+                    return self.script_locks.run_scripts(local.cx, id, key, mutation, put.deadline, *write);
+                }
                 Ok(Applied::Outdated) => return self.retry_from_start(local, id, None),
                 Ok(Applied::Done(CommandOutcome::WantsCompleteRead)) => {
                     return self.read_completely(local, id);
@@ -341,6 +346,17 @@ impl Coordinator {
         if !restores && local.cluster.properties(&put.key).is_some_and(|properties| properties.read_only) {
             return self.complete(local.cx, put_id, Err(PutError::ReadOnly));
         }
+        self.route_put(local, put_id, hashed_key, put);
+    }
+
+    /// Coordinates a registered put, or forwards it if another node should.
+    pub(crate) fn route_put(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        put_id: PutId,
+        hashed_key: HashedKey,
+        put: peer::Put,
+    ) {
         if prefers_other_owner(local, hashed_key.partition, &put) {
             return self.start_forward(local, put_id, hashed_key, put, None);
         }
@@ -399,6 +415,9 @@ impl Coordinator {
         if store.check_eligible(hashed_key.partition) == Err(Ineligible::Recovering) {
             return Err(no_coordinator(ReplicaError::Recovering));
         }
+        if hashed_key.key.is_strict() {
+            check_can_propose(local, hashed_key.partition).map_err(no_coordinator)?;
+        }
         self.check_can_write(local, put)
     }
 
@@ -406,14 +425,14 @@ impl Coordinator {
     pub(crate) fn check_can_write(&self, local: &ShardContext<'_>, put: &peer::Put) -> Result<(), PutError> {
         let ShardContext { cx, cluster, store } = local;
         let has_value = !put.mutation.op.is_delete();
-        if !cx.has_disk_space_for(SpaceUse::Frees) {
+        if !cx.has_disk_space_for(SpaceUse::Frees) && !is_strict_read(put) {
             return Err(PutError::DiskFull);
         }
         // If the disk is more than a second behind, reject the put now with `Overloaded`, so that another
         // owner or a retry can serve it.
         let lag_us = cx.oldest_unsynced_at.map_or(0, |since| cx.now.monotonic.since(since));
         // A routed put waits for an overloaded owner, but must not wait for a disk that has stopped.
-        if lag_us >= STALLED_DISK_US && put.mutation.depends_on_value() {
+        if lag_us >= STALLED_DISK_US && (put.mutation.depends_on_value() || put.key.is_strict()) {
             return Err(PutError::Disk);
         }
         if lag_us >= MAX_DISK_LAG_US || store.is_full(cx, Priority::Foreground) {
@@ -439,6 +458,9 @@ impl Coordinator {
         hashed_key: HashedKey,
         request: peer::Put,
     ) {
+        if hashed_key.key.is_strict() {
+            return self.start_proposal(local, Some(put_id), hashed_key, request);
+        }
         let (properties, quorum, requirements) =
             match self.check_put(local.cx, local.cluster, hashed_key.partition, &request) {
                 Ok(params) => params,
@@ -792,7 +814,7 @@ impl Coordinator {
 
     /// Starts a put that was admitted earlier, or leaves it to another owner if this node has a `rejection`
     /// for it or can no longer coordinate it.
-    fn start_again(
+    pub(crate) fn start_again(
         &mut self,
         local: &mut ShardContext<'_>,
         put_id: PutId,

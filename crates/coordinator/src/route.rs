@@ -18,6 +18,9 @@ use gramme_wire::peer::Put;
 
 /// Returns the scope within which one owner must coordinate the put, or `None` if any owner may.
 pub(crate) fn routing_scope(local: &ShardContext<'_>, put: &Put) -> Option<CoordinatorScope> {
+    if put.key.is_strict() {
+        return Some(CoordinatorScope::Cluster);
+    }
     if !put.mutation.depends_on_value() || planted!(NoRouting) {
         return None;
     }

@@ -4,8 +4,9 @@
 //! u8 version = 1 | u8 flags = 0
 //! context (see gramme-vclock)
 //! u32 siblings | (u64 actor, u64 counter, u8 flags: 1 = tombstone, 2 = expires, 4 = origin, 8 = CRDT,
-//!                 u64 timestamp, u64 write ID, with flag 2: u64 expiry in Unix milliseconds,
-//!                 with flag 4: a context, u32 length, content)*
+//!                 16 = strict, u64 timestamp, u64 write ID, with flag 2: u64 expiry in Unix milliseconds,
+//!                 with flag 4: a context, with flag 16: u64 round and a token (u64 round, u64 actor, u64 counter),
+//!                 u32 length, content)*
 //! u32 CRC-32 of all preceding bytes
 //! ```
 //!
@@ -15,7 +16,7 @@ use bytes::{Buf, BufMut, Bytes, TryGetError};
 use gramme_vclock::{Actor, Context, Dot, VersionSet};
 
 use crate::crdt_layout::EncodedState;
-use crate::{Content, ContentError, Object, Sibling, Timestamp};
+use crate::{Ballot, Content, ContentError, Object, Rank, Sibling, StrictVersion, Timestamp};
 
 /// The version of the object encoding. No other version exists yet.
 pub const FORMAT_VERSION: u8 = 1;
@@ -24,6 +25,7 @@ const FLAG_TOMBSTONE: u8 = 1;
 const FLAG_EXPIRES: u8 = 2;
 const FLAG_PAST: u8 = 4;
 const FLAG_CRDT: u8 = 8;
+const FLAG_STRICT: u8 = 16;
 const SIBLING_HEADER_BYTES: usize = 8 + 8 + 1 + 8 + 8 + 4;
 
 /// Error returned if bytes are not a valid encoded object.
@@ -70,7 +72,12 @@ impl Object {
         let pasts = self.siblings().iter().filter_map(|(_, sibling)| sibling.origin.as_ref());
         let pasts: usize = pasts.map(|past| 8 + 16 * past.len()).sum();
         let mut out = Vec::with_capacity(
-            18 + 16 * self.context().len() + siblings * SIBLING_HEADER_BYTES + expiring * 8 + pasts + values,
+            18 + 16 * self.context().len()
+                + siblings * SIBLING_HEADER_BYTES
+                + expiring * 8
+                + pasts
+                + values
+                + self.rank().map_or(0, |_| 32),
         );
         out.put_u8(FORMAT_VERSION);
         out.put_u8(0);
@@ -86,7 +93,8 @@ impl Object {
                 .as_ref()
                 .map_or(FLAG_TOMBSTONE, |content| if content.is_crdt() { FLAG_CRDT } else { 0 });
             let past = if sibling.origin.is_some() { FLAG_PAST } else { 0 };
-            out.put_u8(form | past | if sibling.expires_at_ms.is_some() { FLAG_EXPIRES } else { 0 });
+            let strict = if sibling.strict.is_some() { FLAG_STRICT } else { 0 };
+            out.put_u8(form | past | strict | if sibling.expires_at_ms.is_some() { FLAG_EXPIRES } else { 0 });
             out.put_u64_le(sibling.timestamp.0);
             out.put_u64_le(sibling.write_id);
             if let Some(expires) = sibling.expires_at_ms {
@@ -94,6 +102,11 @@ impl Object {
             }
             if let Some(past) = &sibling.origin {
                 past.encode(&mut out);
+            }
+            if let Some(StrictVersion { round, token }) = sibling.strict.as_deref() {
+                [*round, token.ballot.round, token.ballot.actor.0, token.counter]
+                    .into_iter()
+                    .for_each(|part| out.put_u64_le(part));
             }
             out.put_u32_le(content.len() as u32);
             out.extend_from_slice(content);
@@ -158,14 +171,21 @@ fn decode_sibling(bytes: &Bytes, rest: &mut &[u8]) -> Result<(Dot, Sibling), Dec
         return Err(DecodeError::Malformed);
     }
     let origin = past.map(Box::new);
+    let strict = (flags & FLAG_STRICT != 0).then(|| decode_strict(rest)).transpose()?;
     let length = rest.try_get_u32_le()? as usize;
     let (content, after) = rest.split_at_checked(length).ok_or(DecodeError::Malformed)?;
     *rest = after;
-    let content = match flags & !(FLAG_EXPIRES | FLAG_PAST) {
+    let content = match flags & !(FLAG_EXPIRES | FLAG_PAST | FLAG_STRICT) {
         0 => Some(Content::from_bytes(bytes.slice_ref(content))?),
         FLAG_CRDT => Some(EncodedState::validate(Content::from_bytes(bytes.slice_ref(content))?)?),
         FLAG_TOMBSTONE if content.is_empty() => None,
         _ => return Err(DecodeError::Malformed),
     };
-    Ok((dot, Sibling { timestamp, write_id, expires_at_ms, content, origin }))
+    Ok((dot, Sibling { timestamp, write_id, expires_at_ms, content, origin, strict }))
+}
+
+fn decode_strict(rest: &mut &[u8]) -> Result<Box<StrictVersion>, DecodeError> {
+    let round = rest.try_get_u64_le()?;
+    let ballot = Ballot { round: rest.try_get_u64_le()?, actor: Actor(rest.try_get_u64_le()?) };
+    Ok(Box::new(StrictVersion { round, token: Rank { ballot, counter: rest.try_get_u64_le()? } }))
 }

@@ -12,6 +12,7 @@ use gramme_vclock::{Actor, Context, Dot};
 use crate::crdt_element::WriteOrigin;
 use crate::crdt_executor::CommandExecutor;
 use crate::crdt_state::CrdtState;
+use crate::strict::ENDLESS_WRITE;
 use crate::{
     Command, CommandError, ConflictResolution, Mutation, MutationError, MutationResult, NewVersion, Object,
     Replies, Reply, Script, Sibling, TimeBounds, Timestamp, ValueView, WriteOp, limits, write_id,
@@ -83,6 +84,8 @@ pub struct CrdtWrite {
     has_too_many_writers: bool,
     max_collection_bytes: usize,
     can_grow: bool,
+    /// For a strict key, whether it had a value before the write.
+    strict_existed: Option<bool>,
 }
 
 /// The result of running the commands of a write on a private copy.
@@ -100,7 +103,7 @@ pub enum CrdtOutcome {
 pub struct CrdtVersion {
     actor: Actor,
     context: Context,
-    sibling: Sibling,
+    pub(crate) sibling: Sibling,
 }
 
 impl CrdtWrite {
@@ -154,7 +157,9 @@ impl CrdtWrite {
             let _ = self.run(&Command::expire(mutation.expiry));
         }
         let Self { executor, context, max_collection_bytes, .. } = self;
-        if !executor.is_changed {
+        // A strict key needs no record of deleted elements or counts, and deleting it twice changes nothing.
+        let is_strict_delete = self.strict_existed.is_some() && executor.state.kind().is_none();
+        if !executor.is_changed || is_strict_delete && self.strict_existed == Some(false) {
             return if mutation.op == WriteOp::Touch {
                 Err(MutationError::NotFound)
             } else {
@@ -165,7 +170,7 @@ impl CrdtWrite {
             return Ok(CrdtOutcome::WantsCompleteRead);
         }
         let WriteOrigin { actor, timestamp } = executor.origin;
-        let (content, expires_at_ms) = executor.into_version();
+        let (content, expires_at_ms) = if is_strict_delete { (None, None) } else { executor.into_version() };
         let bytes = content.as_ref().map_or(0, |content| content.body().len());
         // Merges can grow a key beyond the limit, and a restore must be able to write such a key back.
         let limit = if commands.first() == Some(&Command::Delete) && !mutation.has_scripts() {
@@ -177,7 +182,7 @@ impl CrdtWrite {
             return Err(MutationError::TooLarge { limit: limit as u64 });
         }
         let write_id = write_id(self.random, false);
-        let sibling = Sibling { timestamp, write_id, expires_at_ms, content, origin: None };
+        let sibling = Sibling { timestamp, write_id, expires_at_ms, content, origin: None, strict: None };
         Ok(CrdtOutcome::Changed(CrdtVersion { actor, context, sibling }, replies))
     }
 }
@@ -221,7 +226,7 @@ impl Object {
             ttl,
             max_collection_bytes,
         } = command_context;
-        self.check_write(mutation, command_context)?;
+        self.check_write(mutation, time, ttl)?;
         let next = self.newest_timestamp().next(0);
         let timestamp =
             if next.exceeds_max_skew(time.now) { new_version.stamp } else { new_version.stamp.max(next) };
@@ -274,6 +279,38 @@ impl Object {
             has_too_many_writers,
             max_collection_bytes,
             can_grow: false,
+            strict_existed: None,
+        })
+    }
+
+    /// Checks the preconditions of a write to a strict key, and makes a private copy of its value at `now_ms`
+    /// (Unix milliseconds). The other parameters are as in [`CommandContext`] and [`NewVersion`].
+    ///
+    /// # Errors
+    /// Returns [`MutationError`] if a precondition is not met or the expiry time is in the past.
+    pub fn begin_strict_write(
+        &self,
+        mutation: &Mutation,
+        now_ms: u64,
+        ttl: u32,
+        max_collection_bytes: usize,
+        random: u64,
+    ) -> Result<CrdtWrite, MutationError> {
+        self.check_write(mutation, TimeBounds::exact(now_ms), ttl)?;
+        let state = self.strict_state(now_ms);
+        Ok(CrdtWrite {
+            strict_existed: Some(state.kind().is_some()),
+            executor: CommandExecutor {
+                ttl,
+                max_string_bytes: max_collection_bytes,
+                ..CommandExecutor::new(state, ENDLESS_WRITE, now_ms)
+            },
+            context: Context::new(),
+            random,
+            freshness: Freshness::Partial,
+            has_too_many_writers: false,
+            max_collection_bytes,
+            can_grow: false,
         })
     }
 
@@ -306,11 +343,7 @@ impl Object {
 
     /// Checks the preconditions and the expiry time of a write to a CRDT key before its
     /// commands run.
-    fn check_write(
-        &self,
-        mutation: &Mutation,
-        CommandContext { time, ttl, .. }: CommandContext,
-    ) -> Result<(), MutationError> {
+    fn check_write(&self, mutation: &Mutation, time: TimeBounds, ttl: u32) -> Result<(), MutationError> {
         if mutation.condition.applies_to_write() {
             let visible =
                 self.clone().visible(ConflictResolution::CrdtMerge, time).ok_or(MutationError::ClockSkew)?;

@@ -58,9 +58,16 @@ impl Object {
             expires_at_ms: None,
             content: None,
             origin: None,
+            strict: None,
         };
-        let mut visible =
-            Sibling { timestamp: self.newest_timestamp(), expires_at_ms, content, ..placeholder.clone() };
+        let strict = self.versions().values().find_map(|sibling| sibling.strict.clone());
+        let mut visible = Sibling {
+            timestamp: self.newest_timestamp(),
+            expires_at_ms,
+            content,
+            strict,
+            ..placeholder.clone()
+        };
         for dot in self.versions().dots().collect::<Vec<_>>() {
             self.versions_mut().replace(dot, std::mem::replace(&mut visible, placeholder.clone()));
         }
@@ -81,10 +88,11 @@ impl Object {
     /// Unix milliseconds.
     ///
     /// A CRDT key is purged only if its single version is a plain string, unless an owner is low on disk space.
+    /// A strict key is never purged, because only its proposer decides that it has expired.
     #[must_use]
     pub fn purgeable_at(&self, key: &Key) -> Option<u64> {
-        let expires = self.next_expiry()?;
-        let is_retained = key.is_crdt() && !planted!(CrdtPurgeVersion);
+        let expires = self.next_expiry().filter(|_| !key.is_strict() || planted!(StrictPurgeByClock))?;
+        let is_retained = key.is_crdt() && !key.is_strict() && !planted!(CrdtPurgeVersion);
         if is_retained {
             self.is_plain().then_some(expires.saturating_add(EXPIRED_VALUE_RETENTION_MS))
         } else {

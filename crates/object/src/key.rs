@@ -10,6 +10,9 @@ use crate::limits;
 /// The bucket type whose keys hold CRDT strings, counters, hashes and sets.
 pub const REDIS_TYPE: &str = "redis";
 
+/// The bucket type whose operations are linearizable. Its keys hold the same data types as those of [`REDIS_TYPE`].
+pub const STRICT_TYPE: &str = "strict";
+
 /// The default bucket type, which keeps concurrent writes as siblings.
 pub const DEFAULT_TYPE: &str = "default";
 /// The bucket type with key groups: keys that share the prefix before their first `/` are stored together, in
@@ -116,10 +119,18 @@ impl Key {
         self.parts().2
     }
 
-    /// Returns `true` if the key holds a CRDT, that is, its bucket type is [`REDIS_TYPE`].
+    /// Returns `true` if the key holds a string, counter, hash or set, that is, its bucket type is
+    /// [`REDIS_TYPE`] or [`STRICT_TYPE`].
     #[must_use]
     pub fn is_crdt(&self) -> bool {
-        self.has_type(REDIS_TYPE)
+        self.has_type(REDIS_TYPE) || self.is_strict()
+    }
+
+    /// Returns `true` if the key's bucket type is [`STRICT_TYPE`].
+    #[must_use]
+    #[inline]
+    pub fn is_strict(&self) -> bool {
+        self.has_type(STRICT_TYPE)
     }
 
     /// Returns the prefix before the first `/` of a key in the `grouped` bucket type, which names the keys

@@ -23,6 +23,7 @@ mod precondition;
 mod script;
 mod sibling;
 mod stored;
+mod strict;
 mod timestamp;
 
 pub use codec::{DecodeError, FORMAT_VERSION};
@@ -31,7 +32,7 @@ pub use command::{Command, CommandError, Replies, Reply, parse_integer};
 pub use crdt_apply::{CommandContext, CommandOutcome, CrdtOutcome, CrdtVersion, CrdtWrite, Freshness};
 pub use expiry::Expiry;
 pub use float::Float;
-pub use key::{DEFAULT_TYPE, GROUPED_TYPE, Key, KeyError, REDIS_TYPE};
+pub use key::{DEFAULT_TYPE, GROUPED_TYPE, Key, KeyError, REDIS_TYPE, STRICT_TYPE};
 pub use mutation::{
     BucketPolicy, ConflictResolution, Mutation, MutationError, MutationResult, NewVersion, TimeBounds,
     WriteOp,
@@ -41,6 +42,7 @@ pub use precondition::{ETag, Precondition, PreconditionFailed, object_etag, vers
 pub use script::{Program, Script};
 pub use sibling::{Content, ContentError, Sibling, write_id};
 pub use stored::StoredObject;
+pub use strict::{Ballot, Rank, StrictVersion};
 pub use timestamp::Timestamp;
 
 // Re-exported because their types appear in public signatures.

@@ -379,6 +379,7 @@ impl Object {
             expires_at_ms,
             content,
             origin,
+            strict: None,
         };
         let (state, delta) = self.apply_version(&superseded, version.dot, sibling);
         Ok(MutationResult { dot: version.dot, context, state, delta })

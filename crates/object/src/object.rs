@@ -94,6 +94,7 @@ impl Object {
             }
         }
         self.drop_obsolete_touches();
+        self.keep_highest_rank();
         if planted!(LastWriteWins) {
             *self = self.resolve_lww(u64::MAX >> 17);
         }
@@ -274,6 +275,7 @@ mod tests {
                 expires_at_ms: Some(5),
                 content: Some(content),
                 origin: None,
+                strict: None,
             };
             let whole = Object::from_write(&Context::new(), Dot::new(Actor(1), 1), sibling);
             let mut purged = whole.clone();

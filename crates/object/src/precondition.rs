@@ -10,10 +10,13 @@ pub fn version_etag(dot: Dot) -> String {
     short_hash(dot.to_string().as_bytes())
 }
 
-/// Returns the ETag of a key's current state: the ETag of its only version, or a hash of all siblings'
-/// version IDs.
+/// Returns the ETag of a key's current state: the fencing token of a strict key, the ETag of the only version, or
+/// a hash of all siblings' version IDs.
 #[must_use]
 pub fn object_etag(object: &Object) -> String {
+    if let Some(token) = object.token() {
+        return token.to_string();
+    }
     match object.siblings() {
         [(dot, _)] => version_etag(*dot),
         siblings => {
@@ -109,7 +112,10 @@ impl Precondition {
         if self.if_none_match.as_ref().is_some_and(|tags| any_etag_matches(tags, visible, true)) {
             return Err(PreconditionFailed::IfNoneMatch);
         }
-        let is_covered = |by: &Context| visible.versions().dots().all(|dot| by.covers(dot));
+        let is_covered = |by: &Context| match visible.token() {
+            Some(token) => by.covers(token.dot()),
+            None => visible.versions().dots().all(|dot| by.covers(dot)),
+        };
         if self.covered_by.as_ref().is_none_or(is_covered) {
             Ok(())
         } else {
@@ -182,6 +188,7 @@ mod tests {
                 expires_at_ms,
                 content,
                 origin: None,
+                strict: None,
             };
             Object::from_write(&Context::new(), Dot::new(Actor(number), 1), sibling)
         };

@@ -4,7 +4,7 @@ use bytes::{Buf, BufMut, Bytes};
 use gramme_base::{Codec, DecodeError};
 use gramme_vclock::Context;
 
-use crate::{Timestamp, limits};
+use crate::{StrictVersion, Timestamp, limits};
 
 /// A single version of a key, which is either a value with headers or a tombstone.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +25,8 @@ pub struct Sibling {
     /// The earlier versions that this version refers to: those that a delete superseded, or the original
     /// write whose expiry it changes. Never an empty context.
     pub origin: Option<Box<Context>>,
+    /// The version's ballot and fencing token, if the key is strict.
+    pub strict: Option<Box<StrictVersion>>,
 }
 
 impl Sibling {
@@ -249,6 +251,7 @@ mod tests {
             expires_at_ms,
             content: None,
             origin: None,
+            strict: None,
         };
         assert!(sibling(write_id(u64::MAX, true), Some(1)).needs_no_tombstone());
         assert!(!sibling(write_id(u64::MAX, true), None).needs_no_tombstone());

@@ -17,6 +17,7 @@ fn sibling(millis: u64, body: &str) -> Sibling {
         expires_at_ms: None,
         content: Some(content),
         origin: Default::default(),
+        strict: None,
     }
 }
 
@@ -27,6 +28,7 @@ fn tombstone(millis: u64) -> Sibling {
         expires_at_ms: None,
         content: None,
         origin: Default::default(),
+        strict: None,
     }
 }
 

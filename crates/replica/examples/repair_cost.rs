@@ -279,6 +279,7 @@ fn sibling() -> Sibling {
         expires_at_ms: None,
         content,
         origin: Default::default(),
+        strict: None,
     }
 }
 

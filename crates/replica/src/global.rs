@@ -486,12 +486,14 @@ impl GlobalStep<'_> {
             else {
                 continue;
             };
-            bytes += 64 + 32 * dots.len() + 16 * dots.gap_count();
+            bytes += 128 + 32 * dots.len() + 16 * dots.gap_count();
             // A single oversized seen-set is sent alone.
             if !all.is_empty() && bytes > MAX_REPLY_BYTES {
                 break;
             }
-            all.push(PartitionSeenSet { partition, disk_id, dots: dots.clone() });
+            let (epoch, ballots) =
+                (self.cluster.map.epoch(partition), self.shard_of(partition).store.ballots(partition));
+            all.push(PartitionSeenSet { partition, disk_id, dots: dots.clone(), epoch, ballots });
         }
         all
     }

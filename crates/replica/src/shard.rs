@@ -7,7 +7,7 @@
 use gramme_api::{ClientRequest, RecoveringPartition, Response};
 use gramme_base::planted;
 use gramme_cluster::ClusterState;
-use gramme_coordinator::{ClientExport, Coordinator, ExportKind, PutEvent, RequestMemory, hash_range_in};
+use gramme_coordinator::{ClientExport, Coordinator, ExportKind, RequestMemory, hash_range_in};
 use gramme_gossip::MemberState;
 use gramme_quorum::{GetError, ReplicaError};
 use gramme_repair::{AntiEntropy, HintedHandoff, Scrub};
@@ -270,6 +270,8 @@ impl Shard {
                     coordinator.on_write_reply(local, from, id, reply);
                 }
             }
+            PeerMessage::Strict(request) => local.on_strict_request(from, id, *request),
+            PeerMessage::StrictReply(reply) => coordinator.on_strict_reply(local, from, id, *reply),
             PeerMessage::Repair(repair) => local.on_repair(from, id, repair),
             PeerMessage::Forward(forward) => coordinator.on_forward(local, from, id, *forward),
             PeerMessage::ForwardReply(reply) => coordinator.on_forward_reply(local, from, id, *reply),
@@ -335,7 +337,8 @@ impl Shard {
         let Self { cx, store, coordinator, anti_entropy, .. } = self;
         let local = &mut ShardContext { cx, cluster, store };
         match completion {
-            Completion::Loaded { put, result } => coordinator.on_put(local, put, PutEvent::Loaded(result)),
+            Completion::Loaded { put, result } => coordinator.on_loaded(local, put, result),
+            Completion::NeedsRewrite(hashed_key) => coordinator.queue_rewrite(local, hashed_key),
             Completion::Read { reader, hashed_key, result } => {
                 local.respond_read(&reader, &hashed_key, result);
             }
@@ -524,6 +527,7 @@ impl Shard {
             Timer::Get(id) => coordinator.on_get_deadline(local, id),
             Timer::Put(id) => coordinator.on_put_deadline(local, id),
             Timer::PutBatch(id) => coordinator.on_put_batch_timer(local, id),
+            Timer::Strict(id) => coordinator.on_strict_timer(local, id),
             Timer::Forward(id) => coordinator.on_forward_deadline(local, id),
             Timer::Explain(id) => coordinator.on_explain_deadline(local, id),
             Timer::Export(id) => coordinator.on_export_timer(local, id),

@@ -130,7 +130,7 @@ impl ShardContext<'_> {
 
     /// Checks that a peer's request for a key names the key's partition, is not based on an outdated layout,
     /// and can be served now.
-    fn admit(&self, header: &RequestHeader, hashed_key: &HashedKey) -> Result<(), ReplicaStatus> {
+    pub(crate) fn admit(&self, header: &RequestHeader, hashed_key: &HashedKey) -> Result<(), ReplicaStatus> {
         self.admit_partition(header)?;
         if header.partition == hashed_key.partition { Ok(()) } else { Err(ReplicaStatus::NotOwner) }
     }
@@ -177,6 +177,9 @@ impl ShardContext<'_> {
         write: &Write,
     ) -> Result<(HashedKey, Object, DurabilityLevel), ReplicaStatus> {
         self.admit(&write.header, hashed_key)?;
+        if hashed_key.key.is_strict() {
+            return Err(ReplicaStatus::Rejected);
+        }
         let hashed_key = match self.store.owns(hashed_key.partition) {
             true => hashed_key.clone(),
             false => self.cluster.map.hint_key(hashed_key, write.position).ok_or(ReplicaStatus::NotOwner)?,
@@ -258,6 +261,12 @@ impl ShardContext<'_> {
                 }
                 let header = reply_header(self.cluster, self.store, partition, status);
                 return self.cx.respond(reply_to, PeerMessage::HintReply(HintReply { header }));
+            }
+            WriteWaiter::Strict { reply_to, partition, mut reply } => {
+                let status = to_replica_error(status)
+                    .map_or_else(|| status_if_eligible(self.store, partition, status), |_| status);
+                reply.header = reply_header(self.cluster, self.store, partition, status);
+                return self.cx.respond(reply_to, PeerMessage::StrictReply(reply));
             }
             WriteWaiter::Roots { reply_to, reply } => {
                 return self.cx.respond(reply_to, PeerMessage::RootsReply(*reply));

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gramme_api::{HashedKey, Namespace, ScanBound, Scope, digest_of};
 use gramme_merkle::Digest;
-use gramme_object::{Key, Object};
+use gramme_object::{Ballot, Key, Object};
 use gramme_quorum::ReplicaPosition;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_vclock::{Context, Dot};
 use gramme_wire::peer::{
     KeyRange, ListKeys, ListedRow, Priority, Progress, RangeRows, ReadExtras, ReadReplyExtras, ReplicaStatus,
-    RequestHeader, RootsReply,
+    RequestHeader, RootsReply, StrictReply,
 };
 use smallvec::SmallVec;
 
@@ -133,6 +133,12 @@ pub enum WriteWaiter {
         partition: PartitionId,
         position: ReplicaPosition,
         dot: Option<Dot>,
+    },
+    /// A proposer whose request for a strict key is answered with `reply` once the state in it is durable.
+    Strict {
+        reply_to: ReplyTo,
+        partition: PartitionId,
+        reply: Box<StrictReply>,
     },
     /// A peer that is delivering a hint.
     Hint {
@@ -297,6 +303,8 @@ pub enum KeyOp {
     /// Loads the key's object and reports that it is ready, so that the put that this node coordinates can
     /// proceed.
     Coordinate(RequestId),
+    /// Promise a proposer's ballot, and return the version of a strict key or store `write`.
+    Strict { reply_to: ReplyTo, ballot: Ballot, write: Option<Box<IncomingObject>> },
     /// Delete a delivered hint, unless it has changed since it was sent.
     DeleteHint(Bytes),
     /// Drop the versions that another replica has seen superseded, and notify the writer.
@@ -319,7 +327,7 @@ impl KeyOp {
     /// Returns `true` if a foreground request is waiting for this operation.
     pub const fn is_foreground(&self) -> bool {
         match self {
-            Self::Read(_) | Self::ReadHint(_) | Self::Coordinate(_) => true,
+            Self::Read(_) | Self::ReadHint(_) | Self::Coordinate(_) | Self::Strict { .. } => true,
             Self::Merge { write_options, .. } => matches!(write_options.priority, Priority::Foreground),
             Self::DeleteHint(_)
             | Self::DropSuperseded(..)
@@ -335,7 +343,10 @@ impl KeyOp {
     /// A nonzero result also marks the operation as one that will commit a batch.
     pub fn bytes(&self) -> u64 {
         match self {
-            Self::Merge { incoming, .. } => incoming.stored.len() as u64,
+            Self::Strict { write: None, .. } => 0,
+            Self::Strict { write: Some(incoming), .. } | Self::Merge { incoming, .. } => {
+                incoming.stored.len() as u64
+            }
             Self::DeleteHint(stored) => stored.len() as u64,
             Self::DropSuperseded(..) | Self::Gc(_) | Self::Purge { .. } | Self::PurgeCrdt(_) | Self::Drop => {
                 1
@@ -389,6 +400,8 @@ pub enum Completion {
     /// A write reached the requested durability or failed. `superseded` lists its versions that were already
     /// superseded.
     Written { writer: WriteWaiter, status: ReplicaStatus, superseded: Superseded },
+    /// A sweep found a strict key that can be collected only after its proposer has written it again.
+    NeedsRewrite(HashedKey),
     /// A page of rows has been scanned.
     Scanned { scanner: ScanWaiter, result: Result<ScanPage, LoadFailed> },
 }
@@ -401,6 +414,7 @@ impl Completion {
             Self::Written {
                 writer:
                     WriteWaiter::Peer { partition, .. }
+                    | WriteWaiter::Strict { partition, .. }
                     | WriteWaiter::Hint { partition, .. }
                     | WriteWaiter::RetireActors { partition, .. }
                     | WriteWaiter::Drain { partition, .. },

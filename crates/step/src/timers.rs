@@ -43,6 +43,8 @@ pub enum Timer {
     Put(RequestId),
     /// A timer that starts the next batch of the CRDT commands that are waiting for one key.
     PutBatch(RequestId),
+    /// A timer that retries an operation on a strict key after a conflict, or fails it at its deadline.
+    Strict(RequestId),
     Forward(RequestId),
     List(RequestId),
     Explain(RequestId),

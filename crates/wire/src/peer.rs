@@ -3,9 +3,10 @@
 mod change;
 mod exchange;
 mod header;
+mod strict;
 
 use bytes::Bytes;
-use gramme_object::{Key, Mutation, Replies, StoredObject, Timestamp};
+use gramme_object::{Key, Mutation, Rank, Replies, StoredObject, Timestamp};
 use gramme_quorum::{GetOptions, PutError, PutOptions, Receipt, ReplicaPosition};
 use gramme_ring::{NodeId, PartitionId, change::LayoutId};
 use gramme_vclock::{Context, Dot};
@@ -21,6 +22,7 @@ pub use exchange::{
 pub use header::{
     DiskPressure, Durability, LogPosition, Priority, RangeDigest, ReplicaStatus, ReplyHeader, RequestHeader,
 };
+pub use strict::{PartitionBallots, StrictReply, StrictRequest};
 
 use crate::message::{message_enum, messages};
 
@@ -179,6 +181,8 @@ messages! {
         /// left the key unchanged.
         pub dot: Option<Dot>,
         pub replies: Replies,
+        /// The fencing token of a strict key after the put, if the key has a version.
+        pub token: Option<Rank>,
     }
 
     /// The reply to [`Forward`].
@@ -431,6 +435,8 @@ message_enum! {
         Drain(Drain) = 31,
         DrainReply(DrainReply) = 32,
         LayoutDeltas(LayoutDeltas) = 33,
+        Strict(Box<StrictRequest>) = 34,
+        StrictReply(Box<StrictReply>) = 35,
     }
 }
 
@@ -440,6 +446,7 @@ impl PeerMessage {
     pub const fn request_header(&self) -> Option<&RequestHeader> {
         match self {
             Self::Forward(forward) => Some(&forward.header),
+            Self::Strict(request) => Some(&request.header),
             Self::Read(Read { header, .. })
             | Self::Write(Write { header, .. })
             | Self::Repair(Repair { header, .. })
@@ -457,6 +464,7 @@ impl PeerMessage {
     pub const fn reply_header(&self) -> Option<&ReplyHeader> {
         match self {
             Self::ForwardReply(reply_header) => Some(&reply_header.header),
+            Self::StrictReply(reply) => Some(&reply.header),
             Self::ReadReply(ReadReply { header, .. })
             | Self::WriteReply(WriteReply { header, .. })
             | Self::ListKeysReply(ListKeysReply { header, .. })
@@ -498,6 +506,7 @@ impl PeerMessage {
             Self::ReadReply(_)
                 | Self::WriteReply(_)
                 | Self::ForwardReply(_)
+                | Self::StrictReply(_)
                 | Self::PropertiesReply(_)
                 | Self::Unsupported(_)
                 | Self::ListKeysReply(_)

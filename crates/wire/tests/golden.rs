@@ -164,6 +164,7 @@ fn replies() -> Replies {
 fn peer_messages() -> Vec<PeerMessage> {
     let receipt = Receipt { acks: 3, primaries: 3, fallbacks: 0, zones: 1, synced: 2 };
     let done = ForwardResult {
+        token: None,
         context: context(),
         receipt,
         object: Some("o".into()),
@@ -279,7 +280,13 @@ fn peer_messages() -> Vec<PeerMessage> {
             is_same: false,
             roots: vec![(header().partition, sum())],
             ineligible: vec![header().partition],
-            seen: vec![PartitionSeenSet { partition: header().partition, disk_id: 3, dots: seen() }],
+            seen: vec![PartitionSeenSet {
+                partition: header().partition,
+                disk_id: 3,
+                dots: seen(),
+                epoch: Default::default(),
+                ballots: Default::default(),
+            }],
             fenced: LayoutId::new(1, 4),
         }),
         PeerMessage::RetireActors(RetireActors { header: header(), actors: vec![Actor(6)], commit: true }),

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use gramme_gossip::MemberState;
-use gramme_object::{Content, Expiry, Key, Mutation, Object, Precondition, Replies, WriteOp};
+use gramme_object::{Content, Expiry, Key, Mutation, Object, Precondition, Rank, Replies, WriteOp};
 use gramme_quorum::{ContextError, GetOptions, PutOptions, Receipt, ReplicaError};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_wire::peer::{self, RangeDigest};
@@ -189,6 +189,8 @@ pub struct PutResult {
     /// The replies to CRDT commands. If the commands did not modify the key, `context` and `receipt` are
     /// empty.
     pub replies: Replies,
+    /// The fencing token of a strict key after the put, if the key has a version.
+    pub token: Option<Rank>,
 }
 
 /// The state of a key on each of its replicas, for diagnostics.

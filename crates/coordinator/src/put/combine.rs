@@ -98,7 +98,7 @@ impl PutQueues {
     }
 
     /// Records the size of the value that a put has written, if the put is a batch.
-    pub(super) fn record_write(&mut self, put_id: PutId, bytes: usize) {
+    pub(crate) fn record_write(&mut self, put_id: PutId, bytes: usize) {
         if let Some(batch) = self.running.get_mut(&put_id) {
             batch.written_bytes = bytes;
         }

@@ -64,6 +64,7 @@ pub(super) fn build_result(put: &PendingPut, receipt: Receipt) -> Option<Forward
         object,
         dot: Some(prepared.dot),
         replies: prepared.replies.clone(),
+        token: None,
     })
 }
 
@@ -76,6 +77,10 @@ pub(super) fn send_outcome(
     match requester {
         PutRequester::Client(request_id, key) => {
             let response = put_response(cx, &key, outcome);
+            cx.reply(request_id, response);
+        }
+        PutRequester::StrictReader(request_id, key) => {
+            let response = crate::strict::get_response(cx, &key, outcome);
             cx.reply(request_id, response);
         }
         PutRequester::Peer(node, id) => {
@@ -97,6 +102,6 @@ fn put_response(cx: &StepContext, key: &Key, outcome: Result<ForwardResult, PutE
         let context = done.dot.map(|_| cx.config.signing_keys.sign(key, &done.context)).unwrap_or_default();
         let object = done.object.map(|object| Object::decode(&object)).transpose();
         let object = object.map_err(|_| PutError::Disk)?;
-        Ok(PutResult { context, receipt: done.receipt, object, replies: done.replies })
+        Ok(PutResult { context, receipt: done.receipt, object, replies: done.replies, token: done.token })
     }))
 }

@@ -25,6 +25,7 @@ fn written(actor: u64, counter: u64) -> Object {
         expires_at_ms: None,
         content: None,
         origin: Default::default(),
+        strict: None,
     };
     Object::from_write(&Context::new(), Dot::new(Actor(actor), counter), sibling)
 }

@@ -15,6 +15,7 @@ fn full(dot: Dot) -> Object {
         expires_at_ms: None,
         content,
         origin: Default::default(),
+        strict: None,
     };
     Object::from_write(&Context::new(), dot, sibling)
 }

@@ -314,7 +314,7 @@ impl Pool {
             let stopped = attempt.budget.stopped.take();
             match (finished, &self.next) {
                 (Ok(false), Some(next)) => {
-                    next.push(Job { source_hash: stopped.map(|(hash, _)| hash), ..job }, &server)
+                    next.push(Job { source_hash: stopped.map(|(hash, _)| hash), ..job }, &server);
                 }
                 (Ok(_), _) => {
                     // A script is not at fault if it was stopped early, by the deadline or by the rest of its job.

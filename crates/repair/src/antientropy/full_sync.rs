@@ -14,6 +14,9 @@
 //! superseded it is garbage-collected everywhere. New dots are therefore recorded during the exchange, and
 //! the set is not adopted if it contains any of them. Under steady load, the current set always contains
 //! versions that are still in transit. The set from the previous exchange does not, so it is used instead.
+//!
+//! A full sync also adopts the peer's promise and floor for strict keys. The same race applies to the floor: a
+//! version that the peer would reject may arrive for a key that was already compared. The sync then fails.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +25,7 @@ use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{OwnerReport, ShardContext, ShardStore};
 use gramme_step::Instant;
-use gramme_wire::peer::{PartitionSeenSet, RootsReply};
+use gramme_wire::peer::{PartitionBallots, PartitionSeenSet, RootsReply};
 
 /// The progress of a full sync, which merges all of a peer's data for one partition into this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,17 +163,37 @@ impl FullSync {
         if !local.store.owns(partition) || local.store.actor_epoch(partition).1 != local_disk_id {
             return None;
         }
-        let ShardContext { cx, store, .. } = local;
+        let ShardContext { cx, cluster, store } = local;
+        let PartitionBallots { promise, floor } = seen.ballots;
+        if !planted!(StrictSyncKeepsPromise) {
+            store.raise_promise(cx, partition, promise);
+        }
+        // A former owner only sends data, so it has not rejected the local versions that are below its floor.
+        if cluster.map.layout().is_any_owner(partition, peer) && !planted!(StrictSyncKeepsFloor) {
+            let is_higher = floor > store.ballots(partition).floor;
+            if is_higher
+                && store.has_new_versions_below(partition, dot_log_start, floor, peer)
+                && !planted!(StrictSyncIgnoresStale)
+            {
+                cx.stats.anti_entropy_full_syncs_raced += 1;
+                return None;
+            }
+            store.raise_ballots(cx, partition, PartitionBallots { promise: floor, floor });
+        }
+        let report = |seen: PartitionSeenSet, is_eligible: bool| {
+            let ballots = (is_eligible || planted!(StrictFloorFromRecovering)).then_some(seen.ballots);
+            OwnerReport { seen: seen.dots, stable_before_ms, epoch: seen.epoch, ballots }
+        };
         let is_usable = |seen: &PartitionSeenSet, store: &ShardStore| {
             !store.has_new_dots(partition, dot_log_start, &seen.dots, peer)
         };
         if is_usable(&seen, store) {
-            store.merge_seen(cx, partition, peer, OwnerReport { seen: seen.dots, stable_before_ms });
+            store.merge_seen(cx, partition, peer, report(seen, is_eligible));
         } else {
             cx.stats.anti_entropy_full_syncs_raced += 1;
             previous_seen_sets.insert(partition, seen);
             let before = before.filter(|before| is_usable(before, store))?;
-            store.merge_seen(cx, partition, peer, OwnerReport { seen: before.dots, stable_before_ms });
+            store.merge_seen(cx, partition, peer, report(before, false));
         }
         cx.stats.anti_entropy_full_syncs += 1;
         Some(CompletedSync { partition, peer, started_at, is_eligible, fenced })

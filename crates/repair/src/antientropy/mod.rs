@@ -533,7 +533,9 @@ impl AntiEntropy {
                 .into_iter()
                 .for_each(|peer| peer.on_repair_rejected(local.cx.now.monotonic));
         }
-        if is_accepted && has_both && !reply.superseded.is_empty() {
+        // The peer's version of a strict key replaces the local one, but only if that merge succeeds.
+        let is_replaced = hashed_key.key.is_strict() && !reply.object.is_empty();
+        if is_accepted && has_both && !reply.superseded.is_empty() && !is_replaced {
             let writer = WriteWaiter::Exchange(number, from);
             local.store.drop_superseded(local.cx, &hashed_key, reply.superseded.clone(), writer);
         } else {

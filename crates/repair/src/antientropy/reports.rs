@@ -14,6 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gramme_base::planted;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{OwnerReport, ShardContext};
 use gramme_step::{Instant, RequestId};
@@ -93,12 +94,19 @@ impl ReportPoll {
             let Some(&stable_before_ms) = requested.get(&partition) else { continue };
             let earlier = self.early.remove(&partition);
             // The seen-set of a recovering replica proves nothing about the writes that it once had.
-            if reply.ineligible.contains(&partition) || local.store.check_eligible(partition).is_err() {
+            if reply.ineligible.contains(&partition) && !planted!(StrictFloorFromRecovering)
+                || local.store.check_eligible(partition).is_err()
+            {
                 continue;
             }
             let is_missing = earlier
                 .is_some_and(|earlier| local.store.try_record_report(partition, peer, earlier).is_err());
-            let report = OwnerReport { seen: seen.dots.clone(), stable_before_ms };
+            let report = OwnerReport {
+                seen: seen.dots.clone(),
+                stable_before_ms,
+                epoch: seen.epoch,
+                ballots: Some(seen.ballots),
+            };
             if let Err(report) = local.store.try_record_report(partition, peer, report) {
                 self.early.insert(partition, report);
                 self.incomplete.extend(is_missing.then_some(partition));

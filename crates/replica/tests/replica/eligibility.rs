@@ -124,6 +124,7 @@ fn far_future_timestamp_is_rejected_and_does_not_shift_clock() {
         expires_at_ms: None,
         content: None,
         origin: Default::default(),
+        strict: None,
     };
     let dot = Dot::new(Actor(2), 1);
     let runaway = Timestamp::from_millis(WALL_CLOCK_US / 1_000 + 3_600_000);

@@ -30,6 +30,7 @@ fn large(actor: u64, bytes: usize) -> (Dot, Bytes) {
         expires_at_ms: None,
         content,
         origin: Default::default(),
+        strict: None,
     };
     (dot, Object::from_write(&Context::new(), dot, sibling).encode().into())
 }

@@ -25,6 +25,7 @@ fn version(timestamp: u64, expires_at_ms: Option<u64>) -> Sibling {
         expires_at_ms,
         content,
         origin: Default::default(),
+        strict: None,
     }
 }
 

@@ -33,6 +33,7 @@ impl Writer {
             expires_at_ms: expires.then_some(now + 1_000),
             content: expires.then(|| Content::from_body(b"v")),
             origin: None,
+            strict: None,
         };
         let object =
             Object::from_write(&Context::new(), Dot::new(Actor(2), *counter), sibling).encode().into();
@@ -51,7 +52,13 @@ impl Writer {
             let PeerMessage::Roots(request) = message else { return None };
             let seen = |&partition: &PartitionId| {
                 let dots = seen_up_to(Actor(2), self.counters.get(&partition).copied().unwrap_or_default());
-                PartitionSeenSet { partition, disk_id: 0, dots }
+                PartitionSeenSet {
+                    partition,
+                    disk_id: 0,
+                    dots,
+                    epoch: Default::default(),
+                    ballots: Default::default(),
+                }
             };
             let reply = RootsReply {
                 is_same: false,

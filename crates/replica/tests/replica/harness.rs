@@ -577,6 +577,7 @@ pub(crate) fn tombstone(dot: Dot, read: &Context) -> Bytes {
         expires_at_ms: None,
         content: None,
         origin: Default::default(),
+        strict: None,
     };
     Object::from_write(read, dot, sibling).encode().into()
 }

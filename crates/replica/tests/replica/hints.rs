@@ -26,6 +26,7 @@ pub(crate) fn version(counter: u64, value: &str) -> (Dot, Bytes) {
         expires_at_ms: None,
         content,
         origin: Default::default(),
+        strict: None,
     };
     (dot, Object::from_write(&Context::new(), dot, sibling).encode().into())
 }

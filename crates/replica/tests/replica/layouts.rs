@@ -261,6 +261,8 @@ fn full_sync_aborts_when_partition_is_dropped() {
                         partition,
                         disk_id: 0,
                         dots: seen_up_to(Actor(50), 2),
+                        epoch: Default::default(),
+                        ballots: Default::default(),
                     })
                     .collect(),
                 fenced: harness.replica.layout().id(),
@@ -554,7 +556,13 @@ fn transfer_from_b(
     harness.drive(micros, |harness, to, message| {
         Some(match message {
             PeerMessage::Roots(roots) => {
-                let seen = |&partition: &_| PartitionSeenSet { partition, disk_id: 0, dots: SeenSet::new() };
+                let seen = |&partition: &_| PartitionSeenSet {
+                    partition,
+                    disk_id: 0,
+                    dots: SeenSet::new(),
+                    epoch: Default::default(),
+                    ballots: Default::default(),
+                };
                 PeerMessage::RootsReply(RootsReply {
                     is_same: false,
                     roots: if to == B { vec![(partition, other)] } else { Vec::new() },

@@ -347,6 +347,7 @@ fn writes_to_key_with_large_siblings_are_bounded_in_bytes() {
             expires_at_ms: None,
             content: value.clone(),
             origin: Default::default(),
+            strict: None,
         };
         object.merge(&Object::from_write(&Context::new(), Dot::new(Actor(2), counter), sibling));
     }

@@ -25,6 +25,7 @@ pub(crate) fn value(dot: Dot) -> Object {
         expires_at_ms: None,
         content,
         origin: Default::default(),
+        strict: None,
     };
     Object::from_write(&Context::new(), dot, sibling)
 }
@@ -146,7 +147,13 @@ impl Harness {
 }
 
 pub(crate) fn same_roots_reply(roots: &Roots, dots: &SeenSet) -> PeerMessage {
-    let seen = |&partition: &_| PartitionSeenSet { partition, disk_id: 0, dots: dots.clone() };
+    let seen = |&partition: &_| PartitionSeenSet {
+        partition,
+        disk_id: 0,
+        dots: dots.clone(),
+        epoch: Default::default(),
+        ballots: Default::default(),
+    };
     let seen = roots.seen_set_partitions.iter().map(seen).collect();
     PeerMessage::RootsReply(RootsReply {
         is_same: true,

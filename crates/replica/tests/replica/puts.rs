@@ -299,6 +299,7 @@ fn timestamps_stay_monotonic_when_clock_goes_back() {
         expires_at_ms: None,
         content: None,
         origin: Default::default(),
+        strict: None,
     };
     let dot = Dot::new(Actor(5), 1);
     let object = Object::from_write(&Context::new(), dot, sibling).encode().into();

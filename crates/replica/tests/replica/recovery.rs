@@ -72,6 +72,8 @@ impl Harness {
             partition,
             disk_id: header(ReplicaStatus::DoneSynced).disk_id,
             dots: SeenSet::new(),
+            epoch: Default::default(),
+            ballots: Default::default(),
         };
         let seen = self.replica.layout().partitions().map(seen).collect();
         let reply =

@@ -52,7 +52,13 @@ fn seen_set_with_earlier_disk_id_is_not_merged() {
             // Under the first disk ID, B has both rows.
             let seen = seen_set_partitions
                 .iter()
-                .map(|&partition| PartitionSeenSet { partition, disk_id: 1, dots: dots.clone() })
+                .map(|&partition| PartitionSeenSet {
+                    partition,
+                    disk_id: 1,
+                    dots: dots.clone(),
+                    epoch: Default::default(),
+                    ballots: Default::default(),
+                })
                 .collect();
             let roots = vec![(partition, RangeDigest { count: 2, sum: 99 })];
             Some(PeerMessage::RootsReply(RootsReply {
@@ -297,7 +303,13 @@ fn full_sync_rotates_through_all_partitions() {
             }
             let seen = batch
                 .iter()
-                .map(|&partition| PartitionSeenSet { partition, disk_id: 0, dots: SeenSet::new() })
+                .map(|&partition| PartitionSeenSet {
+                    partition,
+                    disk_id: 0,
+                    dots: SeenSet::new(),
+                    epoch: Default::default(),
+                    ballots: Default::default(),
+                })
                 .collect();
             Some(PeerMessage::RootsReply(RootsReply {
                 is_same: true,
@@ -494,7 +506,13 @@ fn seen_set_is_not_merged_if_version_arrived_from_other_peer() {
             harness.commit_all();
         }
         let partition = harness.partition();
-        let seen = vec![PartitionSeenSet { partition, disk_id: 1, dots: seen }];
+        let seen = vec![PartitionSeenSet {
+            partition,
+            disk_id: 1,
+            dots: seen,
+            epoch: Default::default(),
+            ballots: Default::default(),
+        }];
         let (roots, ineligible) = (Vec::new(), Vec::new());
         let reply = RootsReply { is_same: true, roots, ineligible, seen, fenced: LayoutId::new(1, 1) };
         harness.step(Input::Message { from: B, id, message: PeerMessage::RootsReply(reply) });

@@ -60,6 +60,7 @@ impl Harness {
             expires_at_ms: None,
             content: value.map(|value| Content::from_body(value.as_bytes())),
             origin: None,
+            strict: None,
         };
         let read: Context = (1..counter).map(|earlier| Dot::new(Actor(2), earlier)).collect();
         let (key, dot) = (crdt_key(), Dot::new(Actor(2), counter));

@@ -209,8 +209,14 @@ fn purge_respects_background_rate_within_leaf() {
 fn big(counter: u64) -> Object {
     let content = Some(Content::from_body(&[7; 40_000]));
     let timestamp = Timestamp::from_millis(WALL_CLOCK_US / 1_000);
-    let sibling =
-        Sibling { timestamp, write_id: 1, expires_at_ms: None, content, origin: Default::default() };
+    let sibling = Sibling {
+        timestamp,
+        write_id: 1,
+        expires_at_ms: None,
+        content,
+        origin: Default::default(),
+        strict: None,
+    };
     let dot = Dot::new(Actor(2), counter);
     Object::from_write(&Context::new(), dot, sibling)
 }

@@ -208,6 +208,7 @@ fn superseded_version_is_dropped_only_after_successor_is_stored() {
         expires_at_ms: None,
         content,
         origin: Default::default(),
+        strict: None,
     };
     let harness = harness_with_superseded_version(&Object::from_write(&Context::new(), newer, sibling));
     assert_eq!(harness.live(), [newer]);

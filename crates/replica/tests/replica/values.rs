@@ -108,6 +108,7 @@ fn get_omitted_value(r: u8) -> Object {
         expires_at_ms: None,
         content: Some(Content::from_body(&[7; LARGE_VALUE_BYTES])),
         origin: Default::default(),
+        strict: None,
     };
     let complete = Object::from_write(&gramme_vclock::Context::new(), dot, sibling);
     let (without_values, omitted) = complete.omit_large_values(8_192);

@@ -18,6 +18,7 @@ use gramme_vclock::{Dot, SeenSet};
 use gramme_wire::peer::{Priority, ReplicaStatus};
 
 use super::gc::{is_single_expired_value, last_change};
+use super::merge::min_level;
 use super::{OwnerReport, ShardStore};
 
 /// How long before a partition's next sweep the other owners' reports are kept up to date, in milliseconds.
@@ -63,7 +64,7 @@ impl ShardStore {
         let changes = std::iter::once(BatchOp::Removed { hashed_key: hashed_key.clone() })
             .chain(extra_changes)
             .collect();
-        let level = old.staged.map_or(DurabilityLevel::Written, |(_, staged)| staged);
+        let level = old.staged.map_or(min_level(hashed_key), |(_, staged)| staged);
         let sequence = cx.commit(changes, level, Priority::Background);
         let (object, stored) = (Arc::new(Object::new()), Bytes::new());
         let cached = CachedObject { object, stored, digest: None, staged: Some((sequence, level)) };
@@ -117,6 +118,12 @@ impl ShardStore {
         }
         if !dots.iter().any(|dot| old.object.versions().is_live(*dot)) {
             return cx.notify(writer, done_status(level));
+        }
+        if hashed_key.key.is_strict() {
+            // The floor and the seen-set protect a strict key without a row.
+            cx.stats.superseded_versions_dropped += 1;
+            self.stage_or_remove(cx, hashed_key, &old, Object::new());
+            return cx.notify_after_barrier(writer, level);
         }
         let object = old.object.filter_versions(|dot| !dots.contains(dot));
         cx.stats.superseded_versions_dropped +=
@@ -321,6 +328,9 @@ impl ShardStore {
         lww_stable_before: Option<u64>,
         now: u64,
     ) -> Option<Object> {
+        if hashed_key.key.is_strict() {
+            return self.after_strict_gc(hashed_key.partition, object);
+        }
         let owned = self.owned(hashed_key.partition)?;
         if !self.gc.is_seen_by_all(hashed_key.partition, owned.seen(), object.context()) && !planted!(GcEarly)
         {

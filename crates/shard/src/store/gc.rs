@@ -17,9 +17,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use gramme_api::{GcBlocker, HashedKey};
 use gramme_object::Object;
+use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::Instant;
 use gramme_vclock::{Actor, Context, SeenSet};
+use gramme_wire::peer::PartitionBallots;
 
 use super::Partition;
 use super::by_partition::ByPartition;
@@ -33,6 +35,10 @@ pub struct OwnerReport {
     /// The time before which every write had reached an owner when the report was requested, as Unix time in
     /// milliseconds.
     pub stable_before_ms: u64,
+    /// The partition's epoch as known to the owner.
+    pub epoch: LayoutId,
+    /// The owner's ballots for strict keys, or `None` unless its replica counts toward quorums.
+    pub ballots: Option<PartitionBallots>,
 }
 
 type Reports = BTreeMap<NodeId, Option<OwnerReport>>;
@@ -105,6 +111,14 @@ impl TombstoneGc {
         if let Some(theirs) = theirs {
             *theirs = Some(report);
         }
+    }
+
+    /// Returns the latest report of each other owner of a partition, or `None` for an owner that has sent none.
+    pub(super) fn reports(&self, partition: PartitionId) -> impl Iterator<Item = Option<&OwnerReport>> {
+        self.partitions
+            .get(&partition)
+            .into_iter()
+            .flat_map(|state| state.others.values().map(Option::as_ref))
     }
 
     /// Returns `true` if every owner of the partition is known to have seen all writes that a key's causal

@@ -19,6 +19,12 @@ use gramme_wire::peer::{Priority, ReplicaStatus};
 
 use super::ShardStore;
 
+/// Returns the durability that every change of a row must reach. An owner's reply for a strict key is a promise
+/// about the row, even after garbage collection.
+pub(super) fn min_level(hashed_key: &HashedKey) -> DurabilityLevel {
+    if hashed_key.key.is_strict() { DurabilityLevel::Synced } else { DurabilityLevel::Written }
+}
+
 impl ShardStore {
     /// Merges an incoming object into a key, and notifies the writer once the result has the requested
     /// durability.
@@ -64,6 +70,9 @@ impl ShardStore {
         incoming: IncomingObject,
         write_options: WriteOptions,
     ) {
+        if hashed_key.key.is_strict() {
+            return self.repair_strict(cx, hashed_key, incoming, write_options);
+        }
         let WriteOptions { writer, level, priority } = write_options;
         let Some(old) = self.cache.cached(hashed_key).cloned() else {
             debug_assert!(false, "merged into a key that is not loaded");
@@ -235,7 +244,8 @@ impl ShardStore {
             }
         }
         // A state becomes visible only once it reaches the strictest durability among its batches.
-        let visible_level = old.staged.map_or(level, |(_, staged)| staged.max(level));
+        let visible_level =
+            old.staged.map_or(level, |(_, staged)| staged.max(level)).max(min_level(hashed_key));
         let sequence = cx.commit(changes, visible_level, priority);
         let cached =
             CachedObject { object, stored, digest: Some(digest), staged: Some((sequence, visible_level)) };

@@ -20,6 +20,7 @@ mod ownership;
 mod partition;
 mod record;
 mod retired;
+mod strict;
 mod summary;
 mod sweep;
 
@@ -418,6 +419,9 @@ impl ShardStore {
                 self.merge_loaded(cx, hashed_key, *incoming, write_options);
             }
             KeyOp::Coordinate(put) => cx.completions.push_back(Completion::Loaded { put, result: Ok(()) }),
+            KeyOp::Strict { reply_to, ballot, write } => {
+                self.vote_loaded(cx, hashed_key, reply_to, ballot, write.map(|write| *write));
+            }
             KeyOp::DeleteHint(stored) => self.delete_hint_loaded(cx, hashed_key, &stored),
             KeyOp::DropSuperseded(dots, writer) => self.drop_superseded_loaded(cx, hashed_key, &dots, writer),
             KeyOp::Gc(by_clock) => self.gc_loaded(cx, hashed_key, by_clock),
@@ -442,6 +446,12 @@ impl ShardStore {
             }
             KeyOp::Coordinate(put) => {
                 cx.completions.push_back(Completion::Loaded { put, result: Err(LoadFailed) });
+            }
+            KeyOp::Strict { reply_to, ballot, .. } => {
+                cx.notify(
+                    strict::strict_waiter(reply_to, hashed_key.partition, ballot, None),
+                    ReplicaStatus::DiskError,
+                );
             }
             KeyOp::Gc(_) | KeyOp::Purge { .. } | KeyOp::PurgeCrdt(_) => {
                 let leaf = self.leaf_of(hashed_key);

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use gramme_api::{HashedKey, origin_partition};
 use gramme_base::{DecodeError, planted};
 use gramme_merkle::{Leaf, Tree};
-use gramme_object::Object;
+use gramme_object::{Ballot, Object};
 use gramme_quorum::ActorEpoch;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_step::{BatchOp, NewDots, RowSummary, StoredPartition};
+use gramme_step::{BatchOp, BatchSeq, NewDots, RowSummary, StoredPartition};
 use gramme_vclock::{Actor, Dot, SeenSet};
-use gramme_wire::peer::RangeDigest;
+use gramme_wire::peer::{PartitionBallots, RangeDigest};
 use smallvec::SmallVec;
 
 use super::gc_schedule::row_cost;
@@ -61,6 +61,10 @@ pub struct Partition {
     retiring: BTreeSet<Actor>,
     is_recovering: bool,
     is_verified: bool,
+    /// The promise and the floor for the partition's strict keys.
+    pub(super) ballots: PartitionBallots,
+    /// The batch that last changed `ballots`.
+    pub(super) ballots_batch: BatchSeq,
     delta_count: u32,
     /// The log of the partition's new writes (dots), recorded during full syncs. See [`Self::watch`].
     dot_log: DotLog,
@@ -72,6 +76,8 @@ pub struct Partition {
 struct DotLog {
     watchers: usize,
     dots: Vec<(Dot, Option<NodeId>)>,
+    /// The ballots of the stored versions of strict keys, each with the length of `dots` at the time and the peer.
+    ballots: Vec<(usize, Ballot, Option<NodeId>)>,
 }
 
 /// The maximum length of a partition's log of new writes (dots) during full syncs. A full sync during which
@@ -185,6 +191,8 @@ impl Partition {
             retiring: record.retiring.into_iter().collect(),
             is_recovering: record.is_recovering,
             is_verified: false,
+            ballots: record.ballots,
+            ballots_batch: BatchSeq::default(),
             delta_count: 0,
             dot_log: DotLog::default(),
         }
@@ -222,6 +230,7 @@ impl Partition {
             return self.record();
         }
         (self.role, self.disk_id, self.seen) = (Role::Dropping, disk_id, SeenSet::new());
+        self.ballots = PartitionBallots::default();
         self.retiring.clear();
         self.record()
     }
@@ -350,6 +359,9 @@ impl Partition {
         let new_dots: NewDots = dots.filter(|&dot| self.seen.insert(dot)).collect();
         if self.dot_log.watchers > 0 && self.dot_log.dots.len() < MAX_DOT_LOG_LEN {
             self.dot_log.dots.extend(new_dots.iter().map(|dot| (*dot, from)));
+            self.dot_log
+                .ballots
+                .extend(object.rank().map(|rank| (self.dot_log.dots.len(), rank.ballot, from)));
         }
         new_dots
     }
@@ -384,7 +396,7 @@ impl Partition {
     pub(crate) fn unwatch(&mut self) {
         self.dot_log.watchers = self.dot_log.watchers.saturating_sub(1);
         if self.dot_log.watchers == 0 {
-            self.dot_log.dots = Vec::new();
+            self.dot_log = DotLog::default();
         }
     }
 
@@ -398,6 +410,14 @@ impl Partition {
             || added.any(|(dot, from)| *from != Some(peer) && dots.contains(*dot))
     }
 
+    /// Returns `true` if a version of a strict key with a ballot below `floor` may have been stored after
+    /// recording position `since`, other than through anti-entropy with `peer`.
+    pub(crate) fn has_new_versions_below(&self, since: usize, floor: Ballot, peer: NodeId) -> bool {
+        let DotLog { dots, ballots, .. } = &self.dot_log;
+        dots.len() >= MAX_DOT_LOG_LEN && floor > Ballot::default()
+            || ballots.iter().any(|&(at, ballot, from)| at >= since && ballot < floor && from != Some(peer))
+    }
+
     /// Puts a partition's replica into recovery after a data loss, with a new ID for its stored data and a
     /// new writer ID.
     ///
@@ -406,7 +426,7 @@ impl Partition {
         self.disk_id = new_epoch.disk_id;
         (self.actor, self.started_at_us, self.counter) =
             (new_epoch.actor, new_epoch.started_at_us.max(self.started_at_us + 1), 0);
-        self.is_recovering = true;
+        self.start_recovery();
     }
 
     /// Puts a partition's replica into recovery after rows were lost, clearing its set of seen writes and
@@ -414,11 +434,14 @@ impl Partition {
     ///
     /// It is unknown which versions the rows held, and which of those are still live on other replicas.
     fn on_rows_lost(&mut self, disk_id: u64) {
-        (self.disk_id, self.seen, self.is_recovering) = (disk_id, SeenSet::new(), true);
+        (self.disk_id, self.seen) = (disk_id, SeenSet::new());
+        self.start_recovery();
     }
 
     /// Marks the replica as recovering, because it may lack writes that it acknowledged.
-    pub(crate) const fn start_recovery(&mut self) {
+    pub(crate) fn start_recovery(&mut self) {
+        // The floor would reject the lost versions of strict keys.
+        self.ballots.floor = Ballot::default();
         self.is_recovering = true;
     }
 
@@ -564,6 +587,7 @@ impl Partition {
             seen: self.seen.clone(),
             is_recovering: self.is_recovering,
             known_epochs: self.known_epochs(),
+            ballots: self.ballots,
             retiring: self.retiring.iter().copied().collect(),
         };
         BatchOp::Partition { partition: self.id, total: self.total, record: record.encode() }
@@ -589,6 +613,7 @@ fn initial_record(new_epoch: NewEpoch) -> PartitionRecord {
         is_recovering: false,
         retiring: Vec::new(),
         known_epochs: Vec::new(),
+        ballots: PartitionBallots::default(),
     }
 }
 

@@ -4,9 +4,10 @@
 //! Deltas are additive, so it is harmless to read one twice or to read one that is older than the record.
 //!
 //! ```text
-//! record  u8 format = 2 | role | actor | start time | counter | disk ID | change count | bytes | seen-set
+//! record  u8 format = 3 | role | actor | start time | counter | disk ID | change count | bytes | seen-set
 //!         | recovering (0 or 1) | retiring actors | known actor epochs (node ID, actor epoch)
-//! delta   u8 format = 2 | actor | counter | change count | bytes | dots
+//!         | promise | floor
+//! delta   u8 format = 3 | actor | counter | change count | bytes | dots
 //! ```
 //!
 //! The partition's owners and partition epoch are stored in the layout's row (`cluster/src/layout_sync.rs`).
@@ -19,8 +20,9 @@ use gramme_quorum::ActorEpoch;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{MetaRecords, NewDots, RecordKind};
 use gramme_vclock::{Actor, Dot, SeenSet};
+use gramme_wire::peer::PartitionBallots;
 
-const FORMAT: u8 = 2;
+const FORMAT: u8 = 3;
 
 /// The on-disk record kind for the boot time of this node's latest run.
 pub const BOOT: RecordKind<u64> = RecordKind::new("boot", 0);
@@ -91,6 +93,7 @@ pub(super) struct PartitionRecord {
     pub(crate) is_recovering: bool,
     pub(crate) retiring: Vec<Actor>,
     pub(crate) known_epochs: Vec<(NodeId, ActorEpoch)>,
+    pub(crate) ballots: PartitionBallots,
 }
 
 gramme_base::structs! {
@@ -106,6 +109,7 @@ gramme_base::structs! {
         is_recovering: bool,
         retiring: Vec<Actor>,
         known_epochs: Vec<(NodeId, ActorEpoch)>,
+        ballots: PartitionBallots,
     }
 }
 

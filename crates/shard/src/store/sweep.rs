@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use gramme_api::HashedKey;
+use gramme_base::planted;
 use gramme_cluster::ClusterState;
 use gramme_object::Object;
 use gramme_ring::{NodeId, PartitionId};
@@ -45,7 +46,8 @@ impl ShardStore {
             None
         };
         // The bucket's properties are unknown here. If it is last-write-wins, the sweep postpones the row.
-        let gc = changed_ms.map(|changed_ms| gc_due(&cx.limits, *partition, changed_ms, key.is_crdt()));
+        let gc = changed_ms
+            .map(|changed_ms| gc_due(&cx.limits, *partition, changed_ms, key.is_crdt() && !key.is_strict()));
         let purge = new.purgeable_at(key).map(|expires_ms| purge_due(&cx.limits, *partition, expires_ms, 0));
         if let Some(due_ms) = gc.into_iter().chain(purge).min() {
             let payment = row_cost(bytes.max(old.stored.len()) as u64);
@@ -162,7 +164,11 @@ impl ShardContext<'_> {
         slowest_clock_ms: Option<u64>,
         remaining: &mut RemainingRows,
     ) -> bool {
-        let Some(operation) = self.due_operation(hashed_key, &object, slowest_clock_ms, remaining) else {
+        let operation = match hashed_key.key.is_strict() && !planted!(StrictPurgeByClock) {
+            true => self.due_strict_operation(hashed_key, &object, remaining),
+            false => self.due_operation(hashed_key, &object, slowest_clock_ms, remaining),
+        };
+        let Some(operation) = operation else {
             remaining.rows += 1;
             return false;
         };

@@ -6,6 +6,7 @@ use gramme_ring::{PartitionId, change::LayoutId};
 use gramme_vclock::{Actor, SeenSet};
 
 use super::header::{RangeDigest, ReplyHeader, RequestHeader};
+use super::strict::PartitionBallots;
 use crate::message::messages;
 
 messages! {
@@ -41,6 +42,9 @@ messages! {
         /// The random ID of the replica's stored data for this partition (disk ID).
         pub disk_id: u64,
         pub dots: SeenSet,
+        /// The partition's epoch as known to the replica.
+        pub epoch: LayoutId,
+        pub ballots: PartitionBallots,
     }
 
     /// An anti-entropy request for the Merkle leaves of the given partitions.

@@ -141,7 +141,17 @@ impl Line {
             }
             None => Some(self.content()?),
         };
-        Ok((key, Sibling { timestamp, write_id: rand::random(), expires_at_ms, content, origin: None }))
+        Ok((
+            key,
+            Sibling {
+                timestamp,
+                write_id: rand::random(),
+                expires_at_ms,
+                content,
+                origin: None,
+                strict: None,
+            },
+        ))
     }
 
     fn content(&self) -> anyhow::Result<Content> {
@@ -279,6 +289,7 @@ mod tests {
                 expires_at_ms: Some(99_000),
                 content,
                 origin: Default::default(),
+                strict: None,
             };
             let line = Line::from_sibling(&key, &sibling).expect("a value");
             let text = serde_json::to_string(&line).expect("JSON");

@@ -263,6 +263,7 @@ mod tests {
             expires_at_ms: None,
             content,
             origin: Default::default(),
+            strict: None,
         };
         let object = Object::from_write(&Context::new(), Dot::new(Actor(3), 4), sibling);
         let key = Key::new("default", "b", key).expect("a key");

@@ -1,0 +1,569 @@
+//! Proposes the operations on strict keys, which are linearizable. The rule numbers are those of
+//! `docs/strict-protocol.md`.
+//!
+//! The protocol is CASPaxos (Rystsov, 2018) with one promise per partition. An operation reads the key from a
+//! majority of the owners under a ballot, [decides](decide) on the proposer's replica, and writes the result to
+//! a majority under the same ballot. [`Coordinator::on_proposal`] contains all stages.
+//!
+//! Every operation, including a read, arrives here as a put, so routing, deduplication and batching are those of
+//! other keys. Routing affects only speed: any number of owners may propose at the same time.
+
+mod decide;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use gramme_api::{ClientGet, GetResult, HashedKey, Response};
+use gramme_base::planted;
+use gramme_cluster::QuorumSpec;
+use gramme_gossip::MemberState;
+use gramme_object::{Ballot, CrdtOutcome, Key, Mutation, Object, Rank, WriteOp};
+use gramme_quorum::{
+    GetError, GetOptions, PutError, PutOptions, Quorum, QuorumNotMet, Receipt, ReplicaError,
+};
+use gramme_ring::{NodeId, PartitionId};
+use gramme_shard::{ShardContext, request_header, to_replica_error};
+use gramme_step::{ClientRequestId, Instant, LoadFailed, RequestId, StepContext, Timer};
+use gramme_wire::PeerMessage;
+use gramme_wire::peer::{ForwardResult, Put, StrictReply, StrictRequest};
+
+use self::decide::{Decision, decide};
+use crate::Coordinator;
+use crate::dedup::{PutId, PutRequester};
+use crate::memory::MemoryPermit;
+use crate::route::prefers_other_owner;
+
+/// The longest wait after an operation's first conflict, in microseconds. It doubles with each further one.
+const FIRST_BACKOFF_US: u64 = 4_000;
+const MAX_BACKOFF_US: u64 = 250_000;
+/// The maximum number of rewrites for garbage collection that run at a time.
+const MAX_RUNNING_REWRITES: usize = 32;
+/// The maximum number of keys that wait for such a rewrite. A later sweep finds the others again.
+const MAX_WAITING_REWRITES: usize = 8_192;
+
+/// What the client is told once a majority has confirmed it: a result, or a rejection such as a failed condition.
+type Answer = Result<ForwardResult, PutError>;
+
+/// The operations that one shard is proposing.
+#[derive(Debug, Default)]
+pub(crate) struct Proposals {
+    /// The operations by the request ID of their current stage, so that replies to earlier stages are ignored.
+    running: BTreeMap<RequestId, Box<Proposal>>,
+    waiting_rewrites: VecDeque<Key>,
+    running_rewrites: usize,
+    is_starting_rewrites: bool,
+}
+
+/// An in-flight operation on a strict key.
+#[derive(Debug)]
+struct Proposal {
+    /// The ID under which a client waits, or `None` for a rewrite for garbage collection.
+    put_id: Option<PutId>,
+    hashed_key: HashedKey,
+    put: Put,
+    ballot: Ballot,
+    stage: Stage,
+    /// The owners that have accepted the current request, each with the version that it returned for a read.
+    accepted: Vec<(NodeId, Option<(Rank, Bytes)>)>,
+    failed: Vec<(NodeId, ReplicaError)>,
+    /// The versions in which the operation has changed the key, oldest first. Any of them may take effect.
+    writes: Vec<(Rank, ForwardResult)>,
+    /// Whether an owner has rejected the current ballot, so that a retry is scheduled.
+    is_preempted: bool,
+    backoff_us: u64,
+    deadline: Instant,
+    memory: MemoryPermit,
+}
+
+#[derive(Debug)]
+enum Stage {
+    Reading,
+    /// A majority has answered the read, and the operation waits for its key.
+    Loading,
+    /// The operation's scripts run on the version `base` at the Unix time `now_ms`, or have produced `outcome`.
+    Scripts {
+        base: Option<Rank>,
+        now_ms: u64,
+        outcome: Option<Box<Result<CrdtOutcome, PutError>>>,
+    },
+    Writing(Box<Answer>),
+}
+
+/// An event that advances an operation on a strict key.
+pub(crate) enum ProposalEvent {
+    /// The operation has started, or starts again after a conflict or a change of owners.
+    Started,
+    /// An owner has accepted or failed the current request.
+    Responded,
+    Loaded(Result<(), LoadFailed>),
+    ScriptsFinished(Result<CrdtOutcome, PutError>),
+}
+
+impl Proposals {
+    pub(crate) fn len(&self) -> usize {
+        self.running.len()
+    }
+
+    /// Returns the key of operation `id`, if it is running.
+    pub(crate) fn key_of(&self, id: RequestId) -> Option<&HashedKey> {
+        self.running.get(&id).map(|proposal| &proposal.hashed_key)
+    }
+
+    /// Returns the ID under which a client waits for operation `id`.
+    pub(crate) fn put_id_of(&self, id: RequestId) -> Option<PutId> {
+        self.running.get(&id)?.put_id
+    }
+
+    /// Returns the IDs of all running operations.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = RequestId> {
+        self.running.keys().copied()
+    }
+}
+
+/// Returns `true` if the put only reads a strict key.
+pub(crate) fn is_strict_read(put: &Put) -> bool {
+    matches!(&put.mutation.op, WriteOp::Commands(commands) if commands.is_empty()) && put.key.is_strict()
+}
+
+/// Returns the put that reads a strict key.
+fn read_as_put(key: Key, options: PutOptions) -> Put {
+    Put {
+        key,
+        mutation: Mutation::new(WriteOp::Commands(Vec::new())),
+        options,
+        read_options: GetOptions::default(),
+    }
+}
+
+/// Checks that this node serves reads of the partition and has not lost data (rules 3 and 12).
+pub(crate) fn check_can_propose(
+    local: &ShardContext<'_>,
+    partition: PartitionId,
+) -> Result<(), ReplicaError> {
+    if !local.store.owns(partition)
+        || !local.cluster.map.read_owners(partition).any(|owner| owner == local.cx.local_id())
+    {
+        return Err(ReplicaError::NotOwner);
+    }
+    Ok(local.store.check_eligible(partition)?)
+}
+
+/// Returns `true` if the owners that match `counts` are a majority of each owner set (rules 2 and 11).
+fn is_majority(
+    local: &ShardContext<'_>,
+    partition: PartitionId,
+    is_write: bool,
+    counts: impl Fn(NodeId) -> bool,
+) -> bool {
+    let sets = local.cluster.map.write_sets(partition, QuorumSpec::new(Quorum::Majority, Quorum::Majority));
+    let is_joint = if is_write { !planted!(StrictWriteOneSet) } else { !planted!(StrictReadOneSet) };
+    let counts = |owner: &&NodeId| {
+        counts(**owner)
+            || planted!(StrictSloppyQuorum) && **owner != local.cx.local_id() && !is_alive(local, **owner)
+    };
+    let mut sets = std::iter::once(&sets.current).chain(sets.pending.as_ref().filter(|_| is_joint));
+    sets.all(|set| set.owners.iter().filter(counts).count() >= set.required.into())
+}
+
+fn is_alive(local: &ShardContext<'_>, node: NodeId) -> bool {
+    node == local.cx.local_id() || local.cluster.peers.state(node) == MemberState::Alive
+}
+
+impl Proposal {
+    fn has_accepted(&self, owner: NodeId) -> bool {
+        self.accepted.iter().any(|(node, _)| *node == owner)
+    }
+
+    fn has_failed(&self, owner: NodeId) -> bool {
+        self.failed.iter().any(|(node, _)| *node == owner)
+    }
+
+    fn is_awaiting(&self, owner: NodeId) -> bool {
+        matches!(self.stage, Stage::Reading | Stage::Writing(_))
+            && !self.has_accepted(owner)
+            && !self.has_failed(owner)
+    }
+
+    /// Returns `true` if the operation may decide without a read, because this node's version has the current
+    /// ballot (rule 6). Scripts always read, or one that changes nothing would run twice.
+    fn can_skip_read(&self, local: &ShardContext<'_>) -> bool {
+        let rank = local.store.cached(&self.hashed_key).and_then(|cached| cached.object.rank());
+        rank.is_some_and(|rank| rank.ballot == self.ballot || planted!(StrictSkipReadAlways))
+            && !is_strict_read(&self.put)
+            && !self.put.mutation.has_scripts()
+            // Without a majority, a read fails with a definite outcome.
+            && is_majority(local, self.hashed_key.partition, true, |owner| is_alive(local, owner))
+    }
+
+    fn not_met(&self, local: &ShardContext<'_>) -> QuorumNotMet {
+        let mut failed = self.failed.clone();
+        if self.deadline <= local.cx.now.monotonic {
+            let owners = local.cluster.map.all_owners(self.hashed_key.partition);
+            failed.extend(
+                owners.filter(|owner| self.is_awaiting(*owner)).map(|owner| (owner, ReplicaError::Timeout)),
+            );
+        }
+        let required = local.cluster.map.quorum(self.hashed_key.partition) as u8;
+        QuorumNotMet { required, responded: self.accepted.iter().map(|(node, _)| *node).collect(), failed }
+    }
+
+    fn receipt(&self, local: &ShardContext<'_>) -> Receipt {
+        let mut zones: Vec<u16> =
+            self.accepted.iter().map(|(node, _)| local.cluster.map.zone(*node)).collect();
+        zones.sort_unstable();
+        zones.dedup();
+        let acks = self.accepted.len() as u8;
+        Receipt { acks, primaries: acks, fallbacks: 0, zones: zones.len() as u8, synced: acks }
+    }
+}
+
+impl Coordinator {
+    /// Advances an operation on a strict key with `event`.
+    pub(crate) fn on_proposal(&mut self, local: &mut ShardContext<'_>, id: RequestId, event: ProposalEvent) {
+        let Some(proposal) = self.proposals.running.get_mut(&id) else { return };
+        let (partition, local_id) = (proposal.hashed_key.partition, local.cx.local_id());
+        if let Err(failure) = check_can_propose(local, partition) {
+            let not_met =
+                QuorumNotMet { required: 1, responded: Vec::new(), failed: vec![(local_id, failure)] };
+            return self.fail_proposal(local, id, Some(PutError::NoCoordinator(not_met)));
+        }
+        let has_read = match event {
+            ProposalEvent::Started => {
+                (proposal.ballot, proposal.is_preempted) = (own_ballot(local, partition), false);
+                if !proposal.can_skip_read(local) || self.script_locks.is_locked(&proposal.put.key) {
+                    return self.send_requests(local, id, Stage::Reading, None);
+                }
+                false
+            }
+            ProposalEvent::Responded => {
+                let is_write = matches!(proposal.stage, Stage::Writing(_));
+                if !is_majority(local, partition, is_write, |owner| proposal.has_accepted(owner)) {
+                    let is_possible =
+                        is_majority(local, partition, is_write, |owner| !proposal.has_failed(owner));
+                    if !is_possible && !proposal.is_preempted {
+                        self.fail_proposal(local, id, None);
+                    }
+                    return;
+                }
+                return match std::mem::replace(&mut proposal.stage, Stage::Loading) {
+                    Stage::Writing(answer) => self.answer_proposal(local, id, *answer),
+                    _ => local.store.load_for_put(local.cx, &proposal.hashed_key, id),
+                };
+            }
+            ProposalEvent::ScriptsFinished(result) => {
+                if let Stage::Scripts { outcome, .. } = &mut proposal.stage {
+                    *outcome = Some(Box::new(result));
+                }
+                return local.store.load_for_put(local.cx, &proposal.hashed_key, id);
+            }
+            ProposalEvent::Loaded(Err(LoadFailed)) => {
+                return self.fail_proposal(local, id, Some(PutError::Disk));
+            }
+            ProposalEvent::Loaded(Ok(())) if self.script_locks.wait_if_locked(&proposal.put.key, id) => {
+                return;
+            }
+            ProposalEvent::Loaded(Ok(())) => true,
+        };
+        match decide(local, proposal, has_read) {
+            Ok(Decision::Read) => self.send_requests(local, id, Stage::Reading, None),
+            Ok(Decision::Retry) => self.preempt(local.cx, id),
+            Ok(Decision::RunScripts(write)) => {
+                let (put, deadline) = (proposal.put.clone(), proposal.deadline);
+                self.script_locks.run_scripts(local.cx, id, put.key, put.mutation, deadline, *write);
+            }
+            Ok(Decision::Answer(answer)) => self.answer_proposal(local, id, *answer),
+            Ok(Decision::Write(stored, answer)) => {
+                proposal
+                    .put_id
+                    .into_iter()
+                    .for_each(|put_id| self.put_queues.record_write(put_id, stored.len()));
+                proposal.memory = self.memory.acquire(proposal.put.mutation.size() + stored.len());
+                self.send_requests(local, id, Stage::Writing(answer), Some(stored));
+            }
+            Err(error) => self.fail_proposal(local, id, Some(error)),
+        }
+    }
+
+    /// Starts a client's read of a strict key, which takes the path of a put.
+    pub(crate) fn start_strict_get(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        request_id: ClientRequestId,
+        get: ClientGet,
+    ) {
+        let options =
+            PutOptions { timeout_ms: get.options.timeout_ms, return_body: true, ..PutOptions::default() };
+        let put_id =
+            PutId { origin: local.cx.local_id().0, boot: local.cx.boot, request: local.cx.next_id() };
+        let put = read_as_put(get.key.clone(), options);
+        local.cx.stats.gets_coordinated += 1;
+        if self.register_put(local.cx, put_id, &put, PutRequester::StrictReader(request_id, get.key)) {
+            self.route_put(local, put_id, local.cluster.map.hash_key(put.key.clone()), put);
+        }
+    }
+
+    /// Starts proposing an operation on this node.
+    pub(crate) fn start_proposal(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        put_id: Option<PutId>,
+        hashed_key: HashedKey,
+        put: Put,
+    ) {
+        if let Some(put_id) = put_id.filter(|_| self.is_overloaded(local.cx)) {
+            local.cx.stats.requests_overloaded += 1;
+            return self.complete(local.cx, put_id, Err(PutError::Overloaded));
+        }
+        local.cx.stats.strict_operations += u64::from(put_id.is_some());
+        let (id, deadline) = (local.cx.next_request_id(), local.cx.deadline_after(put.options.timeout_ms));
+        let proposal = Proposal {
+            put_id,
+            hashed_key,
+            memory: self.memory.acquire(put.mutation.size()),
+            put,
+            ballot: Ballot::default(),
+            stage: Stage::Loading,
+            accepted: Vec::new(),
+            failed: Vec::new(),
+            writes: Vec::new(),
+            is_preempted: false,
+            backoff_us: FIRST_BACKOFF_US,
+            deadline,
+        };
+        self.proposals.running.insert(id, Box::new(proposal));
+        local.cx.timers.set(deadline, Timer::Strict(id));
+        self.on_proposal(local, id, ProposalEvent::Started);
+    }
+
+    /// Sends an operation's read, or the encoded state `write`, to all owners under a new request ID.
+    fn send_requests(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        old: RequestId,
+        stage: Stage,
+        write: Option<Bytes>,
+    ) {
+        let Some(mut proposal) = self.proposals.running.remove(&old) else { return };
+        let ShardContext { cx, cluster, .. } = local;
+        let (id, partition) = (cx.next_request_id(), proposal.hashed_key.partition);
+        cx.timers.cancel(proposal.deadline, Timer::Strict(old));
+        cx.timers.set(proposal.deadline, Timer::Strict(id));
+        (proposal.stage, proposal.is_preempted) = (stage, false);
+        proposal.accepted.clear();
+        proposal.failed.clear();
+        let (header, key) = (request_header(cluster, partition), proposal.put.key.clone());
+        let request = StrictRequest { header, key, ballot: proposal.ballot, write };
+        let ttl_us = proposal.deadline.since(cx.now.monotonic).max(1);
+        for owner in cluster.map.all_owners(partition) {
+            cx.send(owner, id, ttl_us, PeerMessage::Strict(Box::new(request.clone())));
+        }
+        self.proposals.running.insert(id, proposal);
+    }
+
+    /// Handles an owner's reply to a read or write of a strict key.
+    pub fn on_strict_reply(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        from: NodeId,
+        id: RequestId,
+        reply: StrictReply,
+    ) {
+        let Some(proposal) =
+            self.proposals.running.get_mut(&id).filter(|proposal| proposal.is_awaiting(from))
+        else {
+            return;
+        };
+        let partition = proposal.hashed_key.partition;
+        if local.observe_reply(from, partition, &reply.header) {
+            // The operation starts again once this node has the newer layout.
+            return;
+        }
+        let failure = to_replica_error(reply.header.status)
+            .filter(|failure| *failure != ReplicaError::Recovering || !planted!(StrictCountRecovering));
+        match failure {
+            None => proposal.accepted.push((from, reply.version)),
+            Some(failure) => proposal.failed.push((from, failure)),
+        }
+        if reply.promise > proposal.ballot {
+            local.store.raise_promise(local.cx, partition, reply.promise);
+            // The other owners may still form a majority for a write.
+            self.preempt(local.cx, id);
+        }
+        self.on_proposal(local, id, ProposalEvent::Responded);
+    }
+
+    /// Records that `node` did not answer the current request of operation `id`, and will not.
+    pub(crate) fn on_strict_failure(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        id: RequestId,
+        node: NodeId,
+        failure: ReplicaError,
+    ) {
+        if let Some(proposal) =
+            self.proposals.running.get_mut(&id).filter(|proposal| proposal.is_awaiting(node))
+            && local.cluster.map.layout().is_any_owner(proposal.hashed_key.partition, node)
+        {
+            proposal.failed.push((node, failure));
+            self.on_proposal(local, id, ProposalEvent::Responded);
+        }
+    }
+
+    /// Schedules a retry with a higher ballot. The delay is random, so that two proposers stop interrupting each
+    /// other.
+    fn preempt(&mut self, cx: &mut StepContext, id: RequestId) {
+        let Some(proposal) = self.proposals.running.get_mut(&id).filter(|proposal| !proposal.is_preempted)
+        else {
+            return;
+        };
+        cx.stats.strict_conflicts += 1;
+        let retry_at = cx.now.monotonic + cx.random() % proposal.backoff_us;
+        cx.timers.set(retry_at.min(proposal.deadline), Timer::Strict(id));
+        (proposal.is_preempted, proposal.backoff_us) = (true, MAX_BACKOFF_US.min(2 * proposal.backoff_us));
+    }
+
+    /// Fails an operation at its deadline, or retries it after a conflict.
+    pub fn on_strict_timer(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        match self.proposals.running.get(&id) {
+            Some(proposal) if proposal.deadline <= local.cx.now.monotonic => {
+                self.fail_proposal(local, id, None)
+            }
+            Some(proposal) if proposal.is_preempted => self.on_proposal(local, id, ProposalEvent::Started),
+            _ => {}
+        }
+    }
+
+    /// Starts the operations again whose partition matches `is_affected`, because it changed owners or lost data.
+    pub(crate) fn restart_proposals(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        is_affected: impl Fn(&ShardContext<'_>, PartitionId) -> bool,
+    ) {
+        for id in self.proposals.ids().collect::<Vec<_>>() {
+            let Some(Proposal { hashed_key, .. }) = self.proposals.running.get_mut(&id).map(Box::as_mut)
+            else {
+                continue;
+            };
+            hashed_key.partition = local.cluster.map.layout().partition_of(hashed_key.hash);
+            if is_affected(local, hashed_key.partition) {
+                self.on_proposal(local, id, ProposalEvent::Started);
+            }
+        }
+    }
+
+    fn answer_proposal(&mut self, local: &mut ShardContext<'_>, id: RequestId, answer: Answer) {
+        let Some(proposal) = self.remove_proposal(local, id) else { return };
+        let Some(put_id) = proposal.put_id else { return };
+        let with_receipt = |result: ForwardResult| match result.dot {
+            Some(_) => ForwardResult { receipt: proposal.receipt(local), ..result },
+            None => result,
+        };
+        let outcome = answer.map(with_receipt);
+        self.complete(local.cx, put_id, outcome);
+    }
+
+    /// Ends an operation that no majority has confirmed. `rejection` is the reason if it lies with this node, in
+    /// which case another owner may still take the operation.
+    fn fail_proposal(&mut self, local: &mut ShardContext<'_>, id: RequestId, rejection: Option<PutError>) {
+        let Some(mut proposal) = self.remove_proposal(local, id) else { return };
+        let Some(put_id) = proposal.put_id else { return };
+        let error = match rejection {
+            // Rule 10.
+            _ if !proposal.writes.is_empty() && !planted!(StrictFailAfterWrite) => {
+                PutError::Unavailable(proposal.not_met(local))
+            }
+            Some(rejection) => {
+                proposal.put.options.timeout_ms =
+                    (proposal.deadline.since(local.cx.now.monotonic) / 1_000) as u32;
+                return self.start_again(local, put_id, proposal.put, Some(rejection));
+            }
+            None => PutError::ReadQuorumNotMet(proposal.not_met(local)),
+        };
+        local.cx.stats.strict_failed += 1;
+        self.complete(local.cx, put_id, Err(error));
+    }
+
+    fn remove_proposal(&mut self, local: &mut ShardContext<'_>, id: RequestId) -> Option<Box<Proposal>> {
+        let proposal = self.proposals.running.remove(&id)?;
+        local.cx.timers.cancel(proposal.deadline, Timer::Strict(id));
+        if matches!(proposal.stage, Stage::Writing(_)) || !proposal.writes.is_empty() {
+            proposal.failed.iter().for_each(|(node, _)| local.cx.mark_stale(*node));
+        }
+        if proposal.put_id.is_none() {
+            self.proposals.running_rewrites -= 1;
+            self.start_rewrites(local);
+        }
+        Some(proposal)
+    }
+
+    /// Reads a strict key that has expired or whose tombstone has an old ballot, if this node is its proposer. By
+    /// rules 7 and 8, the read leaves a tombstone that can be collected.
+    pub fn queue_rewrite(&mut self, local: &mut ShardContext<'_>, hashed_key: HashedKey) {
+        if self.proposals.waiting_rewrites.len() < MAX_WAITING_REWRITES {
+            self.proposals.waiting_rewrites.push_back(hashed_key.key);
+            self.start_rewrites(local);
+        }
+    }
+
+    fn start_rewrites(&mut self, local: &mut ShardContext<'_>) {
+        // A rewrite that fails at once calls this function again.
+        if std::mem::replace(&mut self.proposals.is_starting_rewrites, true) {
+            return;
+        }
+        while self.proposals.running_rewrites < MAX_RUNNING_REWRITES
+            && let Some(key) = self.proposals.waiting_rewrites.pop_front()
+        {
+            let (hashed_key, put) =
+                (local.cluster.map.hash_key(key.clone()), read_as_put(key, PutOptions::default()));
+            if !prefers_other_owner(local, hashed_key.partition, &put)
+                && is_majority(local, hashed_key.partition, true, |owner| is_alive(local, owner))
+                && self.check_can_coordinate(local, &hashed_key, &put).is_ok()
+            {
+                self.proposals.running_rewrites += 1;
+                self.start_proposal(local, None, hashed_key, put);
+            }
+        }
+        self.proposals.is_starting_rewrites = false;
+    }
+}
+
+/// Returns this node's ballot for a partition, and starts a new one if the promise is not its own (rule 3).
+///
+/// The actor changes when the node restarts or loses data, so no ballot is used in two runs.
+fn own_ballot(local: &mut ShardContext<'_>, partition: PartitionId) -> Ballot {
+    let promise = local.store.ballots(partition).promise;
+    let actor = local.store.actor_epoch(partition).0.actor.unwrap_or(promise.actor);
+    if actor == promise.actor {
+        return promise;
+    }
+    let ballot = Ballot { round: promise.round + 1, actor };
+    local.cx.stats.strict_ballots += 1;
+    if !planted!(StrictOwnPromiseLate) {
+        local.store.raise_promise(local.cx, partition, ballot);
+    }
+    ballot
+}
+
+/// Converts the outcome of the put that read a strict key to the response to a get.
+pub(crate) fn get_response(cx: &mut StepContext, key: &Key, outcome: Answer) -> Response {
+    let found = outcome.map_err(read_error).and_then(|result| {
+        let object = result.object.and_then(|object| Object::decode(&object).ok()).ok_or(GetError::Other)?;
+        Ok(GetResult { context: cx.config.signing_keys.sign(key, object.context()), object, owners: 1 })
+    });
+    cx.stats.gets_failed += u64::from(found.is_err());
+    Response::Get(found)
+}
+
+fn read_error(error: PutError) -> GetError {
+    let failed =
+        |node, failure| QuorumNotMet { required: 1, responded: Vec::new(), failed: vec![(node, failure)] };
+    match error {
+        PutError::Overloaded => GetError::Overloaded,
+        PutError::ClockSkew => GetError::ClockSkew,
+        PutError::NoCoordinator(not_met)
+        | PutError::ReadQuorumNotMet(not_met)
+        | PutError::Unavailable(not_met) => GetError::Unavailable(not_met),
+        PutError::OutcomeUnknown(node) => GetError::Unavailable(failed(node, ReplicaError::Timeout)),
+        _ => GetError::Unavailable(QuorumNotMet { required: 1, ..QuorumNotMet::default() }),
+    }
+}
