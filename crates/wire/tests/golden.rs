@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use gramme_base::{Codec, DecodeError};
 use gramme_object::{
-    Command, CommandError, Content, ETag, Expiry, Key, Mutation, Precondition, Replies, Reply, WriteOp,
+    Ballot, Command, CommandError, Content, ETag, Expiry, Key, Mutation, Precondition, Rank, Replies, Reply,
+    WriteOp,
 };
 use gramme_quorum::{
     ActorEpoch, ContextError, GetError, GetOptions, PutError, PutOptions, Quorum, QuorumError, QuorumNotMet,
@@ -26,8 +27,8 @@ use gramme_wire::peer::{
     HintReply, LayoutDeltas, Leaves, LeavesReply, ListKeys, ListKeysReply, ListedRow, LogPosition, NewLayout,
     PartitionLeaves, PartitionSeenSet, PaxosMessage, Progress, Properties, PropertiesReply,
     PropertiesVersion, Put, RangeDigest, Read, ReadExtras, ReadReply, ReadReplyExtras, Repair, ReplicaStatus,
-    ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Roots, RootsReply, SignedPosition, Timeline,
-    Unsupported, Write, WriteReply,
+    ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Roots, RootsReply, SignedPosition,
+    StrictReply, StrictRequest, Timeline, Unsupported, Write, WriteReply,
 };
 use gramme_wire::{ClientMessage, JoinMessage, PeerMessage, VERSION, WireError};
 use proptest::prelude::*;
@@ -163,8 +164,10 @@ fn replies() -> Replies {
 
 fn peer_messages() -> Vec<PeerMessage> {
     let receipt = Receipt { acks: 3, primaries: 3, fallbacks: 0, zones: 1, synced: 2 };
+    let promise = Ballot { round: 3, actor: Actor(4) };
+    let rank = Rank { ballot: promise, counter: 5 };
     let done = ForwardResult {
-        token: None,
+        token: Some(rank),
         context: context(),
         receipt,
         object: Some("o".into()),
@@ -179,6 +182,17 @@ fn peer_messages() -> Vec<PeerMessage> {
         }))
     };
     vec![
+        PeerMessage::Strict(Box::new(StrictRequest {
+            header: header(),
+            key: key(),
+            ballot: promise,
+            write: Some("o".into()),
+        })),
+        PeerMessage::StrictReply(Box::new(StrictReply {
+            header: reply(ReplicaStatus::DoneSynced),
+            promise,
+            version: Some((rank, "o".into())),
+        })),
         PeerMessage::Heartbeat(Box::new(Heartbeat {
             versions: (1, 1),
             boot: 1,
@@ -629,7 +643,7 @@ fn newer_version_decodes_known_fields() {
 proptest! {
     /// Arbitrary bytes are either rejected or decode to a message that survives a round trip.
     #[test]
-    fn arbitrary_bytes_are_rejected_or_round_trip(method in 0..33_u16, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_are_rejected_or_round_trip(method in 0..36_u16, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let body = Bytes::from([&[1], &bytes[..]].concat());
         if let Ok(message) = PeerMessage::decode(method, body.clone()) {
             let mut reencoded = Vec::new();

@@ -664,11 +664,13 @@ mod tests {
     #[test]
     fn record_and_delta_match_golden() {
         let mut partition = partition();
+        let ballot = |round| Ballot { round, actor: Actor(6) };
+        partition.ballots = PartitionBallots { promise: ballot(3), floor: ballot(2) };
         let dot = partition.next_dot();
         let delta = delta(&mut partition, [dot].into());
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let lines = format!("record {}\nnote {}\n", hex(&record(&mut partition)), hex(&delta));
-        let golden = include_str!("../../tests/golden/partition-2.txt");
+        let golden = include_str!("../../tests/golden/partition-3.txt");
         assert!(lines == golden, "the format has changed; it is now\n{lines}");
     }
 
