@@ -288,6 +288,7 @@ impl Bug {
                 | Self::ServeOldRing
                 | Self::TakeAnyLayout
                 | Self::LayoutInOneShard
+                | Self::StrictWriteOneSet
         )
     }
 }

@@ -11,7 +11,7 @@ use clap::Parser;
 /// Exits with 0 if no invariant was violated, 1 if the simulator could not run, and otherwise with the code
 /// of the first violated invariant: 10 durability, 11 freshness, 12 causality, 13 integrity, 14 siblings, 15
 /// dot-uniqueness, 16 stability, 17 convergence, 18 bounds, 19 liveness, 20 protocol, 21 panic, 22
-/// properties, 23 clocks, 24 sessions, 25 expiry.
+/// properties, 23 clocks, 24 sessions, 25 expiry, 26 linearizability.
 #[derive(Debug, Parser)]
 pub(crate) struct Args {
     /// Run only this seed and print its settings
@@ -35,6 +35,9 @@ pub(crate) struct Args {
     /// Number of keys [default: derived from the seed]
     #[arg(long)]
     pub(crate) keys: Option<usize>,
+    /// Send almost all operations to strict keys
+    #[arg(long)]
+    pub(crate) strict: bool,
     /// Do not search for a shorter run that violates the same invariant
     #[arg(long)]
     pub(crate) no_shrink: bool,

@@ -468,6 +468,8 @@ pub(crate) fn protocol_violation(
 ) -> Option<String> {
     if let (ClientRequest::Put(put), Response::Put(Ok(stored))) = (request, response)
         && !is_unwritten(stored)
+        // A batch that creates a strict key and deletes it again writes nothing, whatever its replies are.
+        && !(put.key.is_strict() && stored.context.is_empty())
     {
         // All simulated buckets default to a majority quorum.
         let needed = put.options.w.resolve(replicas, Quorum::Majority).unwrap_or_default();

@@ -70,6 +70,8 @@ pub(crate) enum Event {
     ExpiringCounter(usize),
     /// The crash loop takes its next step.
     CrashLoop,
+    /// An operation on a strict key starts.
+    StrictOperation,
     /// A fault is injected.
     InjectFault(Fault),
     /// A fault is healed.

@@ -194,7 +194,8 @@ pub enum RuntimeViolation {
     /// A node violated the protocol, for example by failing to start, exiting unexpectedly, or sending an
     /// undecodable message.
     Protocol(String),
-    /// The routed puts on a key were not atomic, although no node suspected another.
+    /// The operations on a strict key were not linearizable or had wrong fencing tokens, or the routed puts on a
+    /// key were not atomic although no node suspected another.
     NotLinearizable(String),
 }
 

@@ -22,6 +22,7 @@ mod scenario;
 mod script;
 mod settings;
 mod shrink;
+mod strict_model;
 
 pub use batch::{RunResult, run_and_check, run_and_check_all};
 pub use cluster::{Outcome, run};

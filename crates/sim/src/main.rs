@@ -54,6 +54,7 @@ fn settings(cli: &Args, faults: Option<FaultSet>, seed: u64) -> Settings {
     settings.faults = faults.unwrap_or(settings.faults);
     settings.clients = cli.clients.unwrap_or(settings.clients).max(1);
     settings.keys = cli.keys.unwrap_or(settings.keys).max(1);
+    settings.is_mostly_strict = cli.strict;
     settings
 }
 

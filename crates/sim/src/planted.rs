@@ -59,7 +59,12 @@ pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
         }
         let can_matter =
             |settings: &&Settings| !bug.affects_ring() || settings.faults.has(gramme_sim::Fault::RingChange);
-        let settings: Vec<_> = settings.iter().filter(can_matter).copied().collect();
+        let is_mostly_strict = bug.description().contains("strict keys");
+        let settings: Vec<_> = settings
+            .iter()
+            .filter(can_matter)
+            .map(|settings| Settings { is_mostly_strict, ..*settings })
+            .collect();
         let mut caught: Option<(u64, Invariant)> = None;
         run_and_check_all(&settings, |result| {
             caught = result.violations.first().map(|violation| (result.settings.seed, violation.invariant));

@@ -45,6 +45,14 @@ pub struct RecoveryStats {
     pub deferred: u64,
     /// The number of routed puts that were checked and found to be linearizable.
     pub linearized: u64,
+    /// The number of strict keys that were used.
+    pub strict_keys: u64,
+    /// The number of operations on strict keys that were checked and found to be linearizable.
+    pub strict_linearized: u64,
+    /// The number of operations on strict keys that were not checked because a fault had voided the guarantee.
+    pub strict_exempt: u64,
+    /// The number of strict keys for which the search for a linearization gave up.
+    pub strict_undecided: u64,
 }
 
 impl RecoveryStats {
@@ -70,6 +78,10 @@ impl RecoveryStats {
         self.removed += other.removed;
         self.deferred += other.deferred;
         self.linearized += other.linearized;
+        self.strict_keys += other.strict_keys;
+        self.strict_linearized += other.strict_linearized;
+        self.strict_exempt += other.strict_exempt;
+        self.strict_undecided += other.strict_undecided;
     }
 }
 
@@ -94,6 +106,7 @@ impl fmt::Display for RecoveryStats {
             ..
         } = self;
         let Self { layouts, replica_count_changes, splits, dropped, removed, restarted, deferred, .. } = self;
+        let Self { strict_keys, strict_linearized, strict_exempt, strict_undecided, .. } = self;
         write!(
             f,
             "{fallback_writes} writes acknowledged by fallbacks, {fallback_only_writes} by fallbacks \
@@ -104,7 +117,9 @@ impl fmt::Display for RecoveryStats {
              versions; {corrupt_partitions} corrupt partitions repaired, {purged} expired values \
              purged; {layouts} layouts decided, {replica_count_changes} changes of N, {splits} splits, \
              {dropped} partitions transferred, {removed} members removed; {restarted} requests \
-             restarted and {deferred} deferred by layout changes; {} routed puts linearized",
+             restarted and {deferred} deferred by layout changes; {} routed puts linearized; \
+             {strict_linearized} strict operations linearized and {strict_exempt} exempt, \
+             {strict_undecided} of {strict_keys} strict keys undecided",
             self.linearized
         )
     }

@@ -91,6 +91,7 @@ impl Scenario {
             gc_interval_ms: gramme_step::Limits::DEFAULT.gc_interval_ms,
             fault_interval_factor: 1,
             faults: FaultSet::default(),
+            is_mostly_strict: false,
         };
         let mut cluster = Cluster::new(settings);
         cluster.bootstrap();

@@ -48,6 +48,8 @@ pub struct Settings {
     pub fault_interval_factor: u64,
     /// The enabled faults.
     pub faults: FaultSet,
+    /// Whether almost all client operations are replaced by operations on strict keys.
+    pub is_mostly_strict: bool,
 }
 
 impl Settings {
@@ -86,6 +88,7 @@ impl Settings {
             hints: [1_000, 20_000, 1 << 30, 1 << 30][rng.random_range(0..4)],
             large_value_bytes: [1, 1, 1_000, 8_192][rng.random_range(0..4)],
             gc_interval_ms: [500, Limits::DEFAULT.gc_interval_ms][rng.random_range(0..2)],
+            is_mostly_strict: false,
         }
     }
 
@@ -102,6 +105,9 @@ impl Settings {
         differs("clients", self.clients.to_string(), self.clients == default.clients);
         differs("keys", self.keys.to_string(), self.keys == default.keys);
         differs("faults", self.faults.to_string(), self.faults == default.faults);
+        if self.is_mostly_strict {
+            command += " --strict";
+        }
         command
     }
 }
@@ -141,10 +147,12 @@ impl fmt::Display for Settings {
             gc_interval_ms,
             fault_interval_factor,
             faults,
+            is_mostly_strict,
         } = self;
+        let workload = if *is_mostly_strict { " (mostly on strict keys)" } else { "" };
         write!(
             f,
-            "seed {seed}: {operations} operations, {nodes} nodes, N={replicas}, {} partitions, \
+            "seed {seed}: {operations} operations{workload}, {nodes} nodes, N={replicas}, {} partitions, \
              {clients} clients, {keys} keys, values up to {max_value_bytes} bytes, {staged} staged \
              batches, {cached} cache bytes, {hints} hint bytes per node, large value threshold \
              {large_value_bytes} bytes, GC interval {gc_interval_ms} ms, fault interval factor \

@@ -1,25 +1,53 @@
 //! Runs the simulator on a fixed set of seeds. `cargo xtask sim` runs more.
 
-use gramme_sim::{Fault, FaultCounts, FaultSet, Settings, run_and_check, run_and_check_all};
+use gramme_sim::{Fault, FaultCounts, FaultSet, RecoveryStats, Settings, run_and_check, run_and_check_all};
 
 const OPERATIONS: u64 = 2_000;
 
 #[test]
 fn fixed_seeds_violate_no_invariant_and_fire_every_fault() {
     let seeds: Vec<_> = (1..=120).map(|seed| Settings::from_seed(seed, OPERATIONS)).collect();
-    let (mut fired, mut succeeded, mut linearized) = (FaultCounts::default(), 0, 0);
+    let (mut fired, mut succeeded, mut stats) = (FaultCounts::default(), 0, RecoveryStats::default());
     run_and_check_all(&seeds, |result| {
         let command = result.settings.command();
         assert!(result.violations.is_empty(), "{:?}\nreplay: {command}", result.violations);
         fired.add(&result.counts);
         succeeded += result.succeeded;
-        linearized += result.recovery.linearized;
+        stats.add(&result.recovery);
         true
     });
     let rare: Vec<_> = Fault::ALL.into_iter().filter(|fault| fired.get(*fault) < 5).collect();
     assert!(rare.is_empty(), "these faults fired too rarely to be tested: {rare:?} of {fired}");
     assert!(succeeded > 120 * OPERATIONS / 2, "only {succeeded} operations succeeded");
-    assert!(linearized > 1_000, "only {linearized} routed puts were checked for linearizability");
+    assert!(stats.linearized > 1_000, "too few routed puts were checked for linearizability: {stats}");
+    assert_strict_keys_checked(&stats);
+}
+
+#[test]
+fn mostly_strict_seeds_violate_no_invariant() {
+    let settings = |seed| Settings { is_mostly_strict: true, ..Settings::from_seed(seed, OPERATIONS) };
+    let seeds: Vec<_> = (121..=140).map(settings).collect();
+    let mut stats = RecoveryStats::default();
+    run_and_check_all(&seeds, |result| {
+        assert!(
+            result.violations.is_empty(),
+            "{:?}\nreplay: {}",
+            result.violations,
+            result.settings.command()
+        );
+        stats.add(&result.recovery);
+        true
+    });
+    assert_strict_keys_checked(&stats);
+}
+
+fn assert_strict_keys_checked(stats: &RecoveryStats) {
+    assert!(stats.strict_linearized > 5_000, "too few strict operations were checked: {stats}");
+    assert!(
+        stats.strict_exempt < stats.strict_linearized / 2,
+        "too many strict operations were exempt: {stats}"
+    );
+    assert!(stats.strict_undecided <= stats.strict_keys / 100, "too many searches gave up: {stats}");
 }
 
 /// Seeds that once violated an invariant still pass. Each seed's comment describes the bug that it found.

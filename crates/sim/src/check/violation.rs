@@ -46,7 +46,8 @@ pub enum Invariant {
     Sessions,
     /// A read returned an expired value.
     Expiry,
-    /// The routed puts on a key were not atomic, although no node suspected another.
+    /// The operations on a strict key were not linearizable or had wrong fencing tokens, or the routed puts on a
+    /// key were not atomic although no node suspected another.
     Linearizability,
 }
 

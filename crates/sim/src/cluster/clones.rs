@@ -90,6 +90,9 @@ impl Cluster {
             self.block_between(node, *other);
         }
         original_peers.iter().for_each(|other| self.block_between(clone, *other));
+        // Each process votes without knowing the votes of the other, like a node after an undetected rollback.
+        self.strict.begin_exemption(self.now);
+        self.strict.on_rollback();
         self.cloned_node = Some(ClonedNode { since: self.now, clone_peers });
         let after = self.random.nemesis.random_range(1_000..500_000);
         self.schedule(after, Event::Start(clone));

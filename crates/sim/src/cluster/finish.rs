@@ -22,6 +22,7 @@ use crate::event::Event;
 use crate::fault::Fault;
 use crate::history::{BucketKind, ReadRecord, RuntimeViolation};
 use crate::settings::partitioner;
+use crate::strict_model::Op;
 
 /// The time in which every client must complete its work while all nodes but one are healthy, in microseconds.
 const PROGRESS_TIMEOUT_US: u64 = 60_000_000;
@@ -75,6 +76,7 @@ impl Cluster {
         if self.settings.replicas > 2 {
             self.inject_permanent_fault();
         }
+        self.start_strict_burst();
         if self.has(Fault::ClockJump) {
             // Wait until timestamps from clocks that ran ahead are in the past.
             self.run_until(self.now + 16_000_000);
@@ -112,7 +114,7 @@ impl Cluster {
 
     /// Accepts data loss on recovering nodes, as an operator would, if partitions have a single owner and so
     /// cannot recover from a peer.
-    fn accept_losses(&mut self) {
+    pub(super) fn accept_losses(&mut self) {
         if !self.has_sole_owners() {
             return;
         }
@@ -250,6 +252,7 @@ impl Cluster {
         self.assert_counts_compacted();
         self.assert_crdt_values();
         self.assert_group_complete();
+        self.run_on_all_strict_keys(Op::GetDel);
     }
 
     /// Checks that a layout change that is submitted on an isolated node and then discarded does not take
@@ -290,6 +293,7 @@ impl Cluster {
             for command in [PlanCommand::Stage(vec![change]), PlanCommand::Commit] {
                 self.send_and_ignore(node, ClientRequest::Plan(command));
             }
+            self.start_strict_burst();
             self.run_until(self.now + 2_000_000);
             self.refresh_layout();
             change = PlanChange::ForceRemove(id);
@@ -320,7 +324,9 @@ impl Cluster {
         let unequal = || {
             Some(RuntimeViolation::Diverged(format!(
                 "no convergence without reads: {}",
-                self.find_divergent_key().or_else(|| self.find_divergent_group())?
+                self.find_divergent_key()
+                    .or_else(|| self.find_divergent_group())
+                    .or_else(|| self.find_divergent_strict_key())?
             )))
         };
         let recovering = || {
@@ -349,7 +355,7 @@ impl Cluster {
             let (key, _) = objects.find(|(key, stored)| is_expiring(key, stored))?;
             let number = self.keys.iter().position(|known| known.key == *key);
             Some(RuntimeViolation::Unbounded(format!(
-                "node {node} has not purged an expired value of key {number:?}"
+                "node {node} has not purged an expired value of {key} (key {number:?})"
             )))
         })
     }
@@ -369,7 +375,8 @@ impl Cluster {
                 let is_long = object.context().len() > versions.len() + owners;
                 let has_tombstone = versions.values().any(gramme_object::Sibling::is_tombstone);
                 let number = self.keys.iter().position(|known| known.key == *key);
-                let description = format!("node {node} has not garbage-collected key {number:?}: {object:?}");
+                let description =
+                    format!("node {node} has not garbage-collected {key} (key {number:?}): {object:?}");
                 let is_left = match key.is_crdt() {
                     // Concurrent CRDT states remain until the next write.
                     true => object.fully_expires_at().is_some() || is_long && versions.len() == 1,
@@ -438,6 +445,7 @@ impl Cluster {
         self.compare_trees();
         self.compare_metadata();
         self.compare_listings();
+        self.assert_strict_keys();
         self.assert_all_responded();
         for node in 0..self.members() {
             self.assert_idle(node);

@@ -22,6 +22,7 @@ mod ring;
 mod sequential;
 mod sessions;
 mod split_brain;
+mod strict;
 mod traffic;
 mod views;
 
@@ -37,6 +38,7 @@ use gramme_step::{ClientRequestId, Input};
 use self::pending::{
     ClonedNode, CrashLoop, ExpiringCounter, Group, Listing, PendingRequest, Register, Sessions,
 };
+use self::strict::StrictWorkload;
 use crate::clients::{self, Client, NamedKey};
 use crate::crdt_model::CrdtModel;
 use crate::disk::Disk;
@@ -124,6 +126,7 @@ struct Rngs {
     crdts: Rng,
     sequential: Rng,
     scripts: Rng,
+    strict: Rng,
 }
 
 pub(crate) struct Cluster {
@@ -180,6 +183,7 @@ pub(crate) struct Cluster {
     responses: BTreeMap<ClientRequestId, Response>,
     sessions: Sessions,
     group: Group,
+    strict: StrictWorkload,
     registers: Vec<Register>,
     expiring_counters: Vec<ExpiringCounter>,
     crash_loop: Option<CrashLoop>,
@@ -251,6 +255,7 @@ impl Cluster {
             crdts: fork(seed, "ledgers"),
             sequential: fork(seed, "sequential"),
             scripts: fork(seed, "scripts"),
+            strict: fork(seed, "strict"),
         };
         let (keys, records) = name_keys(settings.keys, &layout, &mut random.clients);
         let router = Router::new(layout.clone());
@@ -294,6 +299,7 @@ impl Cluster {
             responses: BTreeMap::new(),
             sessions: Sessions::default(),
             group: Group::default(),
+            strict: StrictWorkload::default(),
             registers: Vec::new(),
             expiring_counters: Vec::new(),
             crash_loop: None,
@@ -363,9 +369,19 @@ impl Cluster {
             Event::Register(number) => self.advance_register(number),
             Event::ExpiringCounter(number) => self.advance_expiring_counter(number),
             Event::CrashLoop => self.advance_crash_loop(),
-            Event::InjectFault(fault) => self.inject(fault),
-            Event::Heal(heal) => self.heal(heal),
-            Event::Start(node) => self.start(node),
+            Event::StrictOperation => self.start_strict_op(),
+            Event::InjectFault(fault) => {
+                self.inject(fault);
+                self.maybe_start_strict_burst();
+            }
+            Event::Heal(heal) => {
+                self.heal(heal);
+                self.maybe_start_strict_burst();
+            }
+            Event::Start(node) => {
+                self.start(node);
+                self.maybe_start_strict_burst();
+            }
             Event::DetectDisconnect { between: (a, b) } => self.detect_disconnect(a, b),
             Event::Connect { between: (a, b) } => self.connect(a, b),
         }

@@ -292,6 +292,7 @@ impl Cluster {
     /// restart.
     fn replace_data(&mut self, node: usize) {
         self.lose_data(node);
+        self.strict.on_rollback();
         self.start_later(node, 500_000);
     }
 

@@ -259,10 +259,11 @@ impl Cluster {
     /// its recovery state and layout.
     ///
     /// Beyond the limit, a node may stage a few metadata records, one record per partition, and one tombstone
-    /// GC batch of the key group's keys.
+    /// GC batch of the key group's keys and the strict keys.
     fn check_bounds(&mut self, node: usize) {
         const MAX_METADATA_BATCHES: u64 = 200;
         let Some(stats) = self.nodes[node].replica.as_ref().map(Replica::stats) else { return };
+        self.track_rollback(node, &stats);
         let is_recovering = stats.partitions_recovering > 0;
         if self.nodes[node].is_recovering && !is_recovering {
             self.recovery.recoveries += 1;
@@ -287,7 +288,7 @@ impl Cluster {
             > 2 * self.settings.staged as u64
                 + MAX_METADATA_BATCHES
                 + partitions as u64
-                + self.group.size.min(256)
+                + (self.group.size + self.strict.key_count() as u64).min(256)
         {
             self.record_violation(RuntimeViolation::Unbounded(format!(
                 "node {node} has {staged} batches staged"

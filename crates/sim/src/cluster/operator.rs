@@ -98,8 +98,10 @@ impl Cluster {
         }
         let downtime = self.random.ring.random_range(1_000..2_000_000);
         self.queue_writes();
+        self.start_strict_burst();
         self.run_until(self.now + downtime);
         self.start(node);
+        self.start_strict_burst();
         self.nodes[node].is_new_disk = false;
     }
 

@@ -15,6 +15,8 @@ pub(super) enum Requester {
     Client(usize),
     /// The request was sent by the simulator itself, which stores the response.
     Driver,
+    /// The workload on strict keys, with the index of the key.
+    Strict(usize),
     /// No recipient: the response is discarded, as for a duplicate request or a flood of requests.
     None,
 }

@@ -33,6 +33,9 @@ impl Cluster {
             self.start_op(client, number, op_kind);
         } else if self.ops_left > 0 {
             self.ops_left -= 1;
+            if self.maybe_start_strict_op(client) {
+                return;
+            }
             self.maybe_start_listing();
             self.log_in_or_out();
             self.maybe_access_group();
@@ -196,6 +199,7 @@ impl Cluster {
         request: ClientRequest,
     ) {
         if self.nodes[node].replica.is_some() {
+            self.note_unsafe_request(node, &request);
             let pending = PendingRequest { requester, node, at: self.now, request: request.clone() };
             self.pending_requests.insert(request_id, pending);
             self.input(node, Input::Client { request_id, request });
@@ -228,7 +232,8 @@ impl Cluster {
         // Each shard may use twice its share of the limit.
         let max = self.max_requests() * replica.shards().min(2);
         let in_flight = replica.requests_in_flight();
-        if open > max || in_flight > 4 * max {
+        // Rewrites of strict keys for garbage collection have a separate limit.
+        if open > max || in_flight > 4 * max + self.strict.key_count() {
             let description = format!(
                 "node {node} exceeded its limit of {max} requests: {open} open, {in_flight} in flight"
             );
@@ -269,6 +274,7 @@ impl Cluster {
         match pending.requester {
             Requester::None => {}
             Requester::Driver => drop(self.responses.insert(request_id, response)),
+            Requester::Strict(index) => self.on_strict_response(index, request_id, &response),
             Requester::Client(_) if self.happens(Fault::LostReply, 20) => {}
             Requester::Client(client) => {
                 let after = self.random.clients.random_range(10..200);
