@@ -6,6 +6,7 @@ mod properties;
 mod request;
 mod signing;
 mod stats;
+mod strict_keys;
 mod user;
 
 pub use hashed_key::{
@@ -25,4 +26,5 @@ pub use request::{
 };
 pub use signing::SigningKeys;
 pub use stats::Stats;
+pub use strict_keys::{KeyPatterns, REDIS_DATABASES, STRICT_KEYS, StrictKeys};
 pub use user::{Role, User, Users, hash_secret};

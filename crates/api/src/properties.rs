@@ -8,6 +8,7 @@ use gramme_object::{BucketPolicy, limits};
 use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
 
+use crate::strict_keys::{KeyPatterns, STRICT_KEYS};
 use crate::user::User;
 
 pub use gramme_object::DEFAULT_TYPE;
@@ -179,10 +180,12 @@ macro_rules! properties {
         }
 
         /// A partial set of properties, holding the overrides of a bucket or a bucket type.
-        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+        #[derive(Clone, Debug, Default, PartialEq, Eq)]
         pub struct PropertiesPatch {
             $(pub $name: Option<$type>,)*
             $(pub $later: Option<$later_type>,)*
+            /// The names of a Redis database's strict keys. Its effective value is in [`crate::StrictKeys`].
+            pub strict_keys: Option<KeyPatterns>,
         }
 
         /// Omits the trailing properties after the last one that is set, so that adding a property does not
@@ -197,13 +200,17 @@ macro_rules! properties {
                     self.$later.encode_to(out);
                     end = if self.$later.is_some() { out.len() } else { end };
                 )*
-                out.truncate(end);
+                match self.strict_keys {
+                    Some(_) => self.strict_keys.encode_to(out),
+                    None => out.truncate(end),
+                }
             }
 
             fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
                 Ok(Self {
                     $($name: Codec::decode_from(input)?,)*
                     $($later: TrailingField::decode_from(input)?.0,)*
+                    strict_keys: TrailingField::decode_from(input)?.0,
                 })
             }
         }
@@ -227,7 +234,7 @@ macro_rules! properties {
             /// Creates a patch that sets every property to its value in `all`.
             #[must_use]
             pub const fn from_properties(all: &BucketProperties) -> Self {
-                Self { $($name: Some(all.$name),)* $($later: Some(all.$later),)* }
+                Self { $($name: Some(all.$name),)* $($later: Some(all.$later),)* strict_keys: None }
             }
 
             /// Returns the name and value of each property that is set.
@@ -236,6 +243,7 @@ macro_rules! properties {
                 let settings = [
                     $((stringify!($name), self.$name.map(PropertyType::to_value)),)*
                     $((stringify!($later), self.$later.map(PropertyType::to_value)),)*
+                    (STRICT_KEYS, self.strict_keys.as_ref().map(|patterns| PropertyValue::Text(patterns.to_string()))),
                 ];
                 settings.into_iter().filter_map(|(name, setting)| Some((name, setting?))).collect()
             }
@@ -248,6 +256,10 @@ macro_rules! properties {
                 match name {
                     $(stringify!($name) => self.$name = Some(read(setting)?),)*
                     $(stringify!($later) => self.$later = Some(read(setting)?),)*
+                    STRICT_KEYS => match setting {
+                        PropertyValue::Text(text) => self.strict_keys = Some(text.parse()?),
+                        _ => return Err("expected a string of patterns separated by spaces".to_owned()),
+                    },
                     _ => return Err("unknown property".to_owned()),
                 }
                 Ok(())
@@ -255,7 +267,8 @@ macro_rules! properties {
 
             /// Returns this patch merged with `newer`, whose values take precedence.
             pub fn merge(&self, newer: &Self) -> Self {
-                Self { $($name: newer.$name.or(self.$name),)* $($later: newer.$later.or(self.$later),)* }
+                let strict_keys = newer.strict_keys.as_ref().or(self.strict_keys.as_ref()).cloned();
+                Self { $($name: newer.$name.or(self.$name),)* $($later: newer.$later.or(self.$later),)* strict_keys }
             }
 
             /// Returns the properties `to` with this patch applied.

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use gramme_api::{
     BucketProperties, DEFAULT_TYPE, LWW_TYPE, PropertiesChange, PropertiesError, PropertiesPatch, Scope,
-    USERS, User, Users,
+    StrictKeys, USERS, User, Users,
 };
 use gramme_base::{Codec, DecodeError};
 use gramme_object::{GROUPED_TYPE, REDIS_TYPE, STRICT_TYPE};
@@ -113,6 +113,8 @@ pub struct Buckets {
     types: BTreeMap<String, BucketType>,
     /// The user records, by username.
     users: BTreeMap<Bytes, MetadataRecord>,
+    /// The `strict_keys` properties of the records in `types`.
+    strict_keys: StrictKeys,
     digest: u64,
 }
 
@@ -131,7 +133,7 @@ impl Buckets {
                 BucketProperties { allow_mult, sloppy: name != STRICT_TYPE, ..BucketProperties::default() };
             (name.to_owned(), BucketType { initial, record: None, buckets: BTreeMap::new() })
         });
-        Self { types: types.into(), users: BTreeMap::new(), digest: 0 }
+        Self { types: types.into(), users: BTreeMap::new(), strict_keys: StrictKeys::default(), digest: 0 }
     }
 
     /// Loads bucket properties and users from the stored metadata records.
@@ -146,7 +148,28 @@ impl Buckets {
         let type_entry = self.types.get(bucket_type)?;
         let properties = type_entry.properties();
         let patch = type_entry.buckets.get(bucket).and_then(MetadataRecord::patch);
-        Some(patch.map_or(properties, |patch| patch.apply_to(&properties)))
+        let properties = patch.map_or(properties, |patch| patch.apply_to(&properties));
+        if bucket_type == STRICT_TYPE {
+            self.inherit_from_database(bucket, properties)
+        } else {
+            Some(properties)
+        }
+    }
+
+    /// Applies `read_only` and `ttl` of a Redis database to the bucket that holds its strict keys.
+    #[cold]
+    fn inherit_from_database(&self, bucket: &[u8], mut own: BucketProperties) -> Option<BucketProperties> {
+        if self.strict_keys.of_bucket(bucket).is_some() {
+            let database = self.get(REDIS_TYPE, bucket)?;
+            own.read_only |= database.read_only;
+            own.ttl = if own.ttl == 0 { database.ttl } else { own.ttl };
+        }
+        Some(own)
+    }
+
+    /// Returns the patterns of all Redis databases, or `None` if this node has not received the records yet.
+    pub(crate) fn strict_keys(&self) -> Option<&StrictKeys> {
+        self.record(&Self::users_marker().scope).map(|_| &self.strict_keys)
     }
 
     /// Returns the properties of a bucket type, and those of each of its buckets that overrides any.
@@ -191,11 +214,11 @@ impl Buckets {
 
     /// Returns the property overrides of every bucket and bucket type.
     pub fn all_overrides(&self) -> Vec<(Scope, PropertiesPatch)> {
-        self.records().filter_map(|record| Some((record.scope.clone(), *record.patch()?))).collect()
+        self.records().filter_map(|record| Some((record.scope.clone(), record.patch()?.clone()))).collect()
     }
 
     /// Returns the placeholder user record whose presence shows that a node has the complete set of user
-    /// accounts.
+    /// accounts and `strict_keys` properties.
     ///
     /// Without the marker, an empty data directory would look like a cluster without users. All initial
     /// members create an identical marker.
@@ -234,6 +257,7 @@ impl Buckets {
 
     fn insert(&mut self, record: MetadataRecord) {
         let (digest, bucket) = (record.digest(), record.scope.bucket.clone());
+        self.strict_keys.set(&record.scope, record.patch().and_then(|patch| patch.strict_keys.clone()));
         let before = match (self.types.get_mut(&record.scope.bucket_type), bucket) {
             (Some(type_entry), Some(bucket)) => type_entry.buckets.insert(bucket, record),
             (Some(type_entry), None) => type_entry.record.replace(record),
@@ -258,7 +282,7 @@ impl Buckets {
         replicas: u8,
     ) -> Result<MetadataRecord, PropertiesError> {
         let is_user = scope.bucket_type == USERS;
-        let set = newest.and_then(MetadataRecord::patch).copied().unwrap_or_default();
+        let set = newest.and_then(MetadataRecord::patch).cloned().unwrap_or_default();
         let content = match change {
             PropertiesChange::User(user) if is_user => {
                 user.validate().map_err(PropertiesError::Invalid)?;
@@ -270,6 +294,11 @@ impl Buckets {
                 if scope.bucket_type == REDIS_TYPE && patch.allow_mult == Some(true) {
                     return Err(PropertiesError::Invalid(
                         "allow_mult: CRDTs merge automatically and have no siblings".to_owned(),
+                    ));
+                }
+                if patch.strict_keys.is_some() && !StrictKeys::applies_to(scope) {
+                    return Err(PropertiesError::Invalid(
+                        "strict_keys: applies only to the type `redis` and its databases 0 to 15".to_owned(),
                     ));
                 }
                 let for_strict = PropertiesPatch {
@@ -337,7 +366,7 @@ mod tests {
         assert_eq!(hex(&record), golden, "the encoding of a record without newer properties must not change");
         assert_eq!(PROPERTIES.decode(PROPERTIES.encode(&record)).as_ref(), Ok(&record));
         // A newer property only lengthens the records that set it.
-        let patch = PropertiesPatch { read_only: Some(false), ..*record.patch().expect("properties") };
+        let patch = PropertiesPatch { read_only: Some(false), ..record.patch().expect("properties").clone() };
         let newer = MetadataRecord { content: Content::Properties(patch), ..record };
         assert_eq!(hex(&newer), format!("{golden}0100"));
         assert_eq!(PROPERTIES.decode(PROPERTIES.encode(&newer)), Ok(newer));
@@ -387,6 +416,29 @@ mod tests {
         });
         let restored = Buckets::from_meta(&rows.collect()).expect("stored records decode");
         assert_eq!((restored.digest(), quorums(&restored, "b")), (buckets.digest(), quorums(&buckets, "b")));
+    }
+
+    #[test]
+    fn strict_keys_are_stored_and_inherit_from_their_database() {
+        let mut buckets = Buckets::initial();
+        let database = Scope { bucket_type: REDIS_TYPE.to_owned(), ..scope("0") };
+        let patch = PropertiesPatch { ttl: Some(9), read_only: Some(true), ..PropertiesPatch::default() };
+        change(&mut buckets, &database, &PropertiesChange::Set(patch));
+        let inherited =
+            |buckets: &Buckets| buckets.get(STRICT_TYPE, b"0").map(|own| (own.ttl, own.read_only));
+        assert_eq!(inherited(&buckets), Some((0, false)));
+        let patch = PropertiesPatch { strict_keys: "lock:*".parse().ok(), ..PropertiesPatch::default() };
+        let patterns = PropertiesChange::Set(patch);
+        assert!(buckets.next_record(&scope("0"), None, &patterns, 1, 3).is_err());
+        change(&mut buckets, &database, &patterns);
+        assert_eq!(inherited(&buckets), Some((9, true)));
+        let record = buckets.record(&database).expect("a record");
+        assert_eq!(PROPERTIES.decode(PROPERTIES.encode(record)).as_ref(), Ok(record));
+        assert_eq!(buckets.strict_keys(), None, "the records may be incomplete without the marker");
+        buckets.apply(Buckets::users_marker());
+        assert_eq!(buckets.strict_keys().map(|all| all.bucket_type(0, b"lock:a")), Some(STRICT_TYPE));
+        change(&mut buckets, &database, &PropertiesChange::Reset);
+        assert_eq!(buckets.strict_keys(), Some(&StrictKeys::default()));
     }
 
     #[test]

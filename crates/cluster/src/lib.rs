@@ -79,9 +79,10 @@ impl ClusterState {
         Self { totals, map, buckets, rollback_detector, clock, members, layouts, peers, updates }
     }
 
-    /// Passes the user accounts to the runtime that drives the node's state machine, if this node has
-    /// received them.
-    pub fn publish_users(&self, cx: &mut StepContext) {
+    /// Passes the `strict_keys` properties and the user accounts to the runtime that drives the node's state
+    /// machine, if this node has received them.
+    pub fn publish_to_runtime(&self, cx: &mut StepContext) {
+        cx.out.extend(self.buckets.strict_keys().map(|all| Effect::StrictKeys(Box::new(all.clone()))));
         cx.out.extend(self.buckets.users().map(Effect::Users));
     }
 

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use gramme_api::{PropertiesChange, PropertiesError, Response, Scope, USERS};
+use gramme_api::{PropertiesChange, PropertiesError, Response, Scope, StrictKeys, USERS};
 use gramme_base::Codec;
 use gramme_ring::NodeId;
 use gramme_step::{ClientRequestId, DurabilityLevel, Instant, RequestId, StepContext, Timer, WriteWaiter};
@@ -155,8 +155,9 @@ impl ClusterState {
         let Some(UnsyncedRecord { record, waiters }) = self.updates.unsynced.remove(scope) else { return };
         let durable = record.to_version();
         self.buckets.apply(record);
-        if scope.bucket_type == USERS {
-            self.publish_users(cx);
+        // Clients must see the change before any node learns that it is stored here.
+        if is_published(scope) {
+            self.publish_to_runtime(cx);
         }
         for (node, id) in waiters {
             send_ack(cx, node, id, vec![durable.clone()]);
@@ -203,8 +204,9 @@ impl ClusterState {
             return Some(durable.to_version());
         }
         // If the record is skipped, the sender repeats it after a later heartbeat. User records ignore disk
-        // pressure, because revoking access is urgent.
-        let has_disk_space = cx.disk_pressure == DiskPressure::Normal || scope.bucket_type == USERS;
+        // pressure, because revoking access is urgent. So do the records of Redis databases, which must not
+        // be missing once the users marker is stored.
+        let has_disk_space = cx.disk_pressure == DiskPressure::Normal || is_published(&scope);
         if has_disk_space && !cx.commits.is_full(&cx.limits, Priority::Background, 0, 0) {
             self.store_record(cx, record, Some(from));
         }
@@ -253,9 +255,20 @@ impl ClusterState {
     /// Sends all bucket property and user records to a node whose digest of those records differs from this
     /// node's.
     pub fn send_all_records(&self, cx: &mut StepContext, node: NodeId) {
-        let records: Vec<_> = self.buckets.records().map(|record| PROPERTIES.encode(record)).collect();
-        records.chunks(MAX_RECORDS_PER_MESSAGE).for_each(|records| send_records(cx, node, records.to_vec()));
+        // A node serves Redis keys once it has the marker. Messages can be lost, so the records with patterns
+        // precede the marker in the same message, which is the last one.
+        let (marker, mut records) =
+            (Buckets::users_marker().scope, self.buckets.records().collect::<Vec<_>>());
+        records.sort_by_key(|record| (record.scope == marker, StrictKeys::applies_to(&record.scope)));
+        for records in records.rchunks(MAX_RECORDS_PER_MESSAGE).rev() {
+            send_records(cx, node, records.iter().copied().map(|record| PROPERTIES.encode(record)).collect());
+        }
     }
+}
+
+/// Returns `true` if the client interfaces have their own copy of the record for `scope`.
+fn is_published(scope: &Scope) -> bool {
+    scope.bucket_type == USERS || StrictKeys::applies_to(scope)
 }
 
 fn send_records(cx: &mut StepContext, node: NodeId, records: Vec<Bytes>) {

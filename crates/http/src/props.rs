@@ -1,11 +1,13 @@
 //! HTTP handlers that read and change the properties of buckets and bucket types as JSON.
 
+mod strict_keys;
+
 use axum_core::body::Body;
 use axum_core::response::Response;
 use gramme_admin::backup::PropertiesBody;
 use gramme_api::{
     BucketProperties, ClientRequest, PropertiesChange, PropertiesError, PropertiesPatch, PropertyValue,
-    Response as NodeResponse, Scope, USERS,
+    Response as NodeResponse, STRICT_KEYS, Scope, StrictKeys, USERS,
 };
 use gramme_object::Key;
 use gramme_runtime::driver::Handle;
@@ -43,7 +45,11 @@ pub(crate) async fn get(handle: &Handle, scope: Scope) -> Result<Response, HttpE
     let Some(NodeResponse::Status(status)) = handle.request(ClientRequest::Status).await else {
         return Err(HttpError::shutting_down(false));
     };
-    let body = render(&result?, status.replicas, &scope);
+    let mut body = render(&result?, status.replicas, &scope);
+    if let Some(all) = handle.shared.strict_keys().filter(|_| StrictKeys::applies_to(&scope)) {
+        let patterns = scope.bucket.as_ref().map_or_else(|| all.of_type(), |bucket| all.of_bucket(bucket));
+        body["props"][STRICT_KEYS] = json!(patterns.map(ToString::to_string).unwrap_or_default());
+    }
     let mut response = Response::new(Body::from(format!("{body}\n")));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Ok(response)
@@ -99,6 +105,7 @@ async fn change(
         return Err(PropertiesError::UnknownType(scope.bucket_type).into());
     }
     let timeout_ms = Params::parse(&parts.uri)?.put.timeout_ms;
+    strict_keys::check(handle, &scope, &change, timeout_ms).await?;
     match handle.request(ClientRequest::SetProperties { scope, change, timeout_ms }).await {
         Some(NodeResponse::SetProperties(result)) => result?,
         _ => return Err(HttpError::shutting_down(true)),
@@ -163,6 +170,8 @@ mod tests {
         for body in [
             r#"{"props":{"r":1,"w":"all","pr":"one","pw":"quorum","durability":"one-of-n"}}"#,
             r#"{"props":{"allow_mult":false,"max_siblings":7,"sloppy":false,"ttl":60,"read_only":true}}"#,
+            r#"{"props":{"strict_keys":"lock:* *_LOCK"}}"#,
+            r#"{"props":{"strict_keys":""}}"#,
         ] {
             let patch = parse(body.as_bytes()).expect("valid");
             let rendered = json!(render_patch(&patch)).to_string();
@@ -188,6 +197,7 @@ mod tests {
             r#"{"props":{"durability":"paper"}}"#,
             r#"{"props":{"max_siblings":"x"}}"#,
             r#"{"props":{"ttl":-1}}"#,
+            r#"{"props":{"strict_keys":1}}"#,
             r#"{"props":{"ttl":"1h"}}"#,
         ] {
             assert!(parse(body.as_bytes()).is_err(), "{body}");

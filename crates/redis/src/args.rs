@@ -1,7 +1,7 @@
 //! A cursor that parses the arguments of one Redis command.
 
 use bytes::Bytes;
-use gramme_object::{Key, REDIS_TYPE, limits, parse_integer};
+use gramme_object::{Key, limits, parse_integer};
 use gramme_resp::{Pattern, Reply};
 
 use crate::error::{Outcome, arity, error, escape_truncated, not_an_integer, syntax, too_large};
@@ -40,10 +40,12 @@ impl Args<'_> {
         Some(Word { lower: original.to_ascii_lowercase(), original })
     }
 
+    /// Parses a key name, and returns the plain or strict key that it refers to.
     pub(crate) fn key(&mut self) -> Outcome<Key> {
         let name = self.bytes()?;
         let is_empty = name.is_empty();
-        let key = Key::new(REDIS_TYPE, self.session.bucket(), name);
+        let bucket_type = self.session.key_types.bucket_type(self.session.state.database, &name)?;
+        let key = Key::new(bucket_type, self.session.bucket(), name);
         key.map_err(|_| match is_empty {
             true => unsupported(self.session, "empty-key", "a key must have at least 1 byte"),
             false => {

@@ -31,7 +31,7 @@ use tokio::sync::{Notify, watch};
 use crate::error::{Outcome, error, exceeds_memory_limit, forbid_retry, out_of_memory, too_large, try_again};
 use crate::executor::{BatchState, DeferredSteps, Executor, RecentWrites};
 use crate::plan::{Plan, STEP_BYTES};
-use crate::session::{ConnectionState, Multi, Session};
+use crate::session::{ConnectionState, KeyTypes, Multi, Session};
 use crate::table::CommandSpec;
 use crate::{scripts, transaction};
 
@@ -179,6 +179,8 @@ impl Connection {
     /// Parses buffered Redis requests into execution plans until the connection's batch is full or the input
     /// is exhausted.
     async fn parse_requests(&mut self) {
+        // All buffered requests were sent before this point, so none follows the acknowledgment of newer patterns.
+        self.session.key_types = KeyTypes::current(&self.session.server);
         let shared = &self.session.server.handle.shared;
         let (max_argument_bytes, mut reads) = (shared.max_value_bytes, 0);
         // The values should fit even if all have the maximum size.

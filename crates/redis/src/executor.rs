@@ -29,7 +29,7 @@ use crate::error::{
 use crate::plan::{Action, Entry, Fold, Query, Render, STEP_BYTES, Step, as_ok};
 use crate::scripts::{ReadOnly, is_script, transaction_commands};
 use crate::server::Server;
-use crate::session::Session;
+use crate::session::{KeyTypes, Session};
 use crate::transaction::{Watch, WatchedKey, WatchedVersion};
 
 /// The number of recent writes that a connection tracks to provide read-your-writes, regardless of R and W.
@@ -53,6 +53,7 @@ pub(crate) struct Executor<'a> {
     pub(crate) server: &'a Arc<Server>,
     pub(crate) client_id: ClientId,
     pub(crate) peer: IpAddr,
+    pub(crate) key_types: &'a KeyTypes,
     /// The watched key. No read of it may return an older version than `WATCH` did.
     pub(crate) watched: Option<Arc<WatchedKey>>,
     /// Whether the steps run only if the watched key is unchanged.
@@ -236,6 +237,7 @@ impl<'a> Executor<'a> {
             server,
             client_id,
             peer: session.peer.ip(),
+            key_types: &session.key_types,
             watched,
             is_guarded: false,
             recent_writes,
@@ -427,7 +429,7 @@ impl<'a> Executor<'a> {
             let entry = self.read(&batch.key).await?;
             let bytes = entry.as_ref().map_or(0, |entry| entry.bytes);
             // The replies of a batch share the same buffer, so count it only once.
-            let mut uncounted = bytes;
+            let (mut uncounted, mut reserved) = (bytes, 0);
             while result.replies.len() < batch.queries.len() {
                 let (Ok(reply) | Err(reply)) = batch.queries[result.replies.len()](entry.as_ref());
                 let has_bytes =
@@ -435,8 +437,14 @@ impl<'a> Executor<'a> {
                 let size = reply.size().max(if has_bytes { std::mem::take(&mut uncounted) } else { 0 });
                 if !self.try_reserve(size) {
                     result.missing_bytes = Some(size);
+                    if batch.multi.is_some() && batch.key.is_strict() {
+                        // The reads of a block must see one value, so they all run again.
+                        self.memory.lock().unwrap_or_else(PoisonError::into_inner).undo_grow(reserved);
+                        (result.replies, result.missing_bytes) = (Vec::new(), Some(reserved + size));
+                    }
                     break;
                 }
+                reserved += if size > STEP_BYTES / 2 { size } else { 0 };
                 result.replies.push(reply);
                 if bytes > YIELD_THRESHOLD_BYTES {
                     tokio::task::yield_now().await;
@@ -545,6 +553,10 @@ impl<'a> Executor<'a> {
     }
 
     fn read_options(&self, key: &Key) -> GetOptions {
+        // Every operation on a strict key sees all earlier ones.
+        if key.is_strict() {
+            return GetOptions::default();
+        }
         let last = self.recent_writes.iter().rfind(|(written, _)| written == key);
         let watched = self.watched.as_deref().filter(|watched| watched.key == *key);
         let watched = watched.and_then(|watched| watched.version.get()).map(|version| &version.context);
@@ -568,8 +580,8 @@ impl<'a> Executor<'a> {
             Ok(result) => result,
             Err(failed) => return vec![self.fail(&batch.key, &failed); batch.positions.len()],
         };
-        if !context.is_empty() {
-            self.state.has_written = true;
+        self.state.has_written |= !context.is_empty();
+        if !context.is_empty() && !batch.key.is_strict() {
             if self.recent_writes.len() == MAX_RECENT_WRITES {
                 self.recent_writes.pop_front();
             }

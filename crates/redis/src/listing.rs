@@ -5,9 +5,14 @@
 //! Rows are sorted by key hash, so a scan cursor is the upper 53 bits of a hash. Some clients store the cursor
 //! in a double, which would round a larger number and skip keys. A cursor needs no server-side state, and remains
 //! valid on every node and after any layout change.
+//!
+//! A database with `strict_keys` has two buckets. Their listings advance together, and a cursor is the position of
+//! the one that is behind.
 
-use gramme_api::{ClientListKeys, Cursor, MAX_SHARDS};
-use gramme_object::{Command, Key, REDIS_TYPE};
+use std::sync::Arc;
+
+use gramme_api::{ClientListKeys, Cursor, MAX_SHARDS, StrictKeys};
+use gramme_object::{Command, Key, REDIS_TYPE, STRICT_TYPE};
 use gramme_quorum::DEFAULT_TIMEOUT_MS;
 use gramme_resp::{Pattern, Reply};
 use gramme_ring::{KeyHash, Partitioner};
@@ -18,6 +23,7 @@ use crate::error::{Outcome, abandoned, error, from_request_error};
 use crate::executor::Executor;
 use crate::plan;
 use crate::plan::{Action, BarrierCommand, ScanOptions, Step};
+use crate::session::DATABASES;
 
 /// The number of low hash bits that a `SCAN` cursor omits.
 const CURSOR_SHIFT: u32 = u64::BITS - f64::MANTISSA_DIGITS;
@@ -33,26 +39,45 @@ struct Pages {
     handle: Handle,
     /// The database to list, or `None` for all buckets of the Redis type.
     bucket: Option<&'static str>,
-    /// The cursor for the next page, or `None` after the last page.
-    next: Option<Cursor>,
+    patterns: Arc<StrictKeys>,
+    /// The cursor for the next page of each bucket type that has pages left.
+    next: Vec<(&'static str, Cursor)>,
     /// The number of rows that each replica reads for the next page.
     limit: usize,
 }
 
 impl Pages {
-    /// Reads the next page of keys. Returns `None` after the last page.
+    /// Returns the `SCAN` cursor before which all keys have been read, or `None` after the last page.
+    fn reached(&self) -> Option<u64> {
+        self.next.iter().map(|(_, next)| next.hash.0 >> CURSOR_SHIFT).min()
+    }
+
+    /// Reads the next page of one database, without the keys that are on the wrong side of its patterns. Returns
+    /// `None` after the last page.
     async fn read(&mut self) -> Outcome<Option<Vec<Key>>> {
-        let after @ Some(_) = self.next.take() else { return Ok(None) };
+        let mut page = self.read_stored().await?;
+        if let Some(keys) = &mut page
+            && let Some(patterns) = self.bucket.and_then(|bucket| self.patterns.of_bucket(bucket.as_bytes()))
+        {
+            keys.retain(|key| patterns.matches(key.key()) == key.is_strict());
+        }
+        Ok(page)
+    }
+
+    /// Reads the next page of the bucket type that is furthest behind. Returns `None` after the last page.
+    async fn read_stored(&mut self) -> Outcome<Option<Vec<Key>>> {
+        self.next.sort_by_key(|(_, next)| std::cmp::Reverse(next.hash.0));
+        let Some((bucket_type, after)) = self.next.pop() else { return Ok(None) };
         let request = ClientListKeys {
-            bucket_type: REDIS_TYPE.to_owned(),
+            bucket_type: bucket_type.to_owned(),
             bucket: self.bucket.map(Into::into),
-            after,
+            after: Some(after),
             limit: self.limit as u32,
             timeout_ms: DEFAULT_TIMEOUT_MS,
         };
         let page =
             requests::keys_page(&self.handle, request).await.map_err(|failed| from_request_error(&failed))?;
-        self.next = page.next;
+        self.next.extend(page.next.map(|next| (bucket_type, next)));
         Ok(Some(page.keys))
     }
 }
@@ -83,14 +108,14 @@ impl Executor<'_> {
             BarrierCommand::Rename(old, new) => self.rename(old, new).await,
             BarrierCommand::Scan { bucket, cursor, options } => self.scan(bucket, cursor, options).await,
             BarrierCommand::Keys(bucket, pattern) => {
-                let (mut pages, mut names) = (self.list(Some(bucket)), Vec::new());
+                let (mut pages, mut names) = (self.list(Some(bucket), 0)?, Vec::new());
                 while let Some(keys) = pages.read().await? {
                     names.extend(self.names(&keys, &pattern).await?);
                 }
                 Ok(Reply::Array(names))
             }
             BarrierCommand::DbSize(bucket) => {
-                let (mut pages, mut count) = (self.list(Some(bucket)), 0);
+                let (mut pages, mut count) = (self.list(Some(bucket), 0)?, 0);
                 while let Some(keys) = pages.read().await? {
                     count += keys.len();
                 }
@@ -103,10 +128,11 @@ impl Executor<'_> {
         }
     }
 
-    /// Deletes all keys in the given buckets of type `redis`.
+    /// Deletes all keys in the given buckets of type `redis`, and in the strict buckets of those with patterns.
     pub(crate) async fn flush(&mut self, buckets: &[&'static str]) -> Outcome<()> {
-        let mut pages = self.list(if let [bucket] = buckets { Some(*bucket) } else { None });
-        while let Some(mut keys) = pages.read().await? {
+        let mut pages = self.list(if let [bucket] = buckets { Some(*bucket) } else { None }, 0)?;
+        while let Some(mut keys) = pages.read_stored().await? {
+            keys.retain(|key| !key.is_strict() || pages.patterns.of_bucket(key.bucket()).is_some());
             keys.retain(|key| buckets.iter().any(|bucket| bucket.as_bytes() == key.bucket()));
             self.write_all(keys.into_iter().map(|key| (key, Command::Delete)).collect()).await?;
         }
@@ -115,11 +141,10 @@ impl Executor<'_> {
 
     async fn scan(&mut self, bucket: &'static str, cursor: u64, options: ScanOptions) -> Outcome {
         let first = cursor.checked_mul(1 << CURSOR_SHIFT).ok_or_else(|| error("invalid cursor"))?;
-        let (next, count) = (Some(Cursor::at(KeyHash(first))), options.count.min(MAX_PAGE_ROWS));
-        let mut pages = Pages { next, limit: count.max(MIN_PAGE_ROWS), ..self.list(Some(bucket)) };
-        let (mut keys, mut read) = (Vec::new(), 0);
-        let reached = |pages: &Pages| pages.next.as_ref().map(|next| next.hash.0 >> CURSOR_SHIFT);
-        while (reached(&pages) == Some(cursor) || keys.len() < count && read < MAX_SCAN_PAGES)
+        let count = options.count.min(MAX_PAGE_ROWS);
+        let mut pages = Pages { limit: count.max(MIN_PAGE_ROWS), ..self.list(Some(bucket), first)? };
+        let (mut keys, mut read, max_pages) = (Vec::new(), 0, MAX_SCAN_PAGES * pages.next.len());
+        while (pages.reached() == Some(cursor) || keys.len() < count && read < max_pages)
             && let Some(page) = pages.read().await?
         {
             if page.is_empty() {
@@ -129,11 +154,11 @@ impl Executor<'_> {
             keys.extend(page);
             read += 1;
         }
-        // Omit the keys at the next cursor, because the next call returns all of them.
+        // Omit the keys at and after the next cursor, because the next call returns all of them.
         let (next, partitioner) =
-            (reached(&pages), Partitioner::new(self.server.handle.shared.ring.placement_key));
+            (pages.reached(), Partitioner::new(self.server.handle.shared.ring.placement_key));
         keys.retain(|key| {
-            Some(partitioner.hash(key.partition_key()).0 >> CURSOR_SHIFT) != next
+            next.is_none_or(|next| partitioner.hash(key.partition_key()).0 >> CURSOR_SHIFT < next)
                 && options.pattern.matches(key.key())
         });
         if let Some(wanted) = options.type_filter {
@@ -154,10 +179,16 @@ impl Executor<'_> {
         matching.collect()
     }
 
-    /// Starts a listing of one database, or of all databases if `bucket` is `None`.
-    fn list(&self, bucket: Option<&'static str>) -> Pages {
+    /// Starts a listing of one database, or of all databases if `bucket` is `None`, at the key hash `first`.
+    fn list(&self, bucket: Option<&'static str>, first: u64) -> Outcome<Pages> {
+        let patterns = Arc::clone(self.key_types.patterns()?);
+        let has_patterns = |name: &str| patterns.of_bucket(name.as_bytes()).is_some();
+        let mut next = vec![(REDIS_TYPE, Cursor::at(KeyHash(first)))];
+        if bucket.map_or_else(|| DATABASES.into_iter().any(has_patterns), has_patterns) {
+            next.push((STRICT_TYPE, Cursor::at(KeyHash(first))));
+        }
         let handle = self.server.handle.for_client(self.client_id.clone());
-        Pages { handle, bucket, next: Some(Cursor::at(KeyHash(0))), limit: MAX_PAGE_ROWS }
+        Ok(Pages { handle, bucket, patterns, next, limit: MAX_PAGE_ROWS })
     }
 
     /// Returns the names of the keys that match `pattern`, and reserves memory for them.

@@ -6,19 +6,63 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
-use gramme_api::Role;
+use gramme_api::{Role, StrictKeys};
+use gramme_object::{Key, REDIS_TYPE, STRICT_TYPE};
 use gramme_resp::Version;
 use gramme_runtime::access::{AuthError, Permission};
 use gramme_runtime::driver::ClientId;
 use gramme_runtime::interfaces::connections::client_network;
 use gramme_runtime::interfaces::sockets::is_local;
 
+use crate::error::{Outcome, try_again};
 use crate::server::Server;
 use crate::transaction::Watch;
 
-/// The names of the buckets of type `redis` that back the 16 Redis databases.
-pub(crate) const DATABASES: [&str; 16] =
-    ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12", "13", "14", "15"];
+pub(crate) use gramme_api::REDIS_DATABASES as DATABASES;
+
+/// The rule that decides whether a name refers to a plain or a strict key.
+pub(crate) enum KeyTypes {
+    /// The `strict_keys` properties, or `None` if this node has not received them.
+    Patterns(Option<Arc<StrictKeys>>),
+    /// All names have this bucket type.
+    Fixed(&'static str),
+}
+
+impl KeyTypes {
+    /// Returns the rule that follows from this node's current properties.
+    pub(crate) fn current(server: &Server) -> Self {
+        Self::Patterns(server.handle.shared.strict_keys())
+    }
+
+    /// Returns the rule for a script that runs on `key`. The client's node has already chosen the key's type,
+    /// and this node's patterns may differ. Any other name is a second key, whatever its type.
+    pub(crate) fn for_script_on(key: &Key) -> Self {
+        Self::Fixed(if key.is_strict() { STRICT_TYPE } else { REDIS_TYPE })
+    }
+
+    /// Returns the patterns, or an error if they are unknown.
+    pub(crate) fn patterns(&self) -> Outcome<&Arc<StrictKeys>> {
+        match self {
+            Self::Patterns(Some(patterns)) => Ok(patterns),
+            _ => Err(try_again("this node has not received the cluster's bucket properties yet; try again")),
+        }
+    }
+
+    /// Returns the bucket type of the key `name` in a database.
+    pub(crate) fn bucket_type(&self, database: usize, name: &[u8]) -> Outcome<&'static str> {
+        match self {
+            Self::Fixed(bucket_type) => Ok(*bucket_type),
+            Self::Patterns(_) => Ok(self.patterns()?.bucket_type(database, name)),
+        }
+    }
+
+    /// Returns `true` if the name of the stored `key` refers to it, and not to the key of the other type.
+    pub(crate) fn refers_to(&self, key: &Key) -> bool {
+        StrictKeys::database(key.bucket()).is_some_and(|database| {
+            self.bucket_type(database, key.key()).is_ok_and(|bucket_type| bucket_type == key.bucket_type())
+        })
+    }
+}
 
 pub(crate) struct Session {
     pub(crate) server: Arc<Server>,
@@ -33,6 +77,8 @@ pub(crate) struct Session {
     pub(crate) is_closing: bool,
     /// The time at which a script runs, as Unix time in milliseconds, or `None` if this is a client's session.
     pub(crate) script_time_ms: Option<u64>,
+    /// The rule for the current batch of commands.
+    pub(crate) key_types: KeyTypes,
 }
 
 /// Per-connection state, cleared by `RESET`.
@@ -85,6 +131,7 @@ impl Session {
             has_auth_failure: false,
             is_closing: false,
             script_time_ms: None,
+            key_types: KeyTypes::Patterns(None),
         }
     }
 
@@ -142,5 +189,25 @@ impl Session {
                 self.server.is_insecure || is_local(self.peer.ip(), self.local_addr.ip()),
             )
             .map(map)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_have_no_type_until_patterns_are_known() {
+        assert!(KeyTypes::Patterns(None).bucket_type(0, b"lock").is_err());
+        assert_eq!(KeyTypes::Patterns(Some(Arc::default())).bucket_type(0, b"lock"), Ok(REDIS_TYPE));
+    }
+
+    #[test]
+    fn script_keeps_type_of_its_key() {
+        for bucket_type in [REDIS_TYPE, STRICT_TYPE] {
+            let key = Key::new(bucket_type, "0", "lock").expect("valid parts");
+            assert!(KeyTypes::for_script_on(&key).refers_to(&key));
+            assert_eq!(KeyTypes::Patterns(Some(Arc::default())).refers_to(&key), !key.is_strict());
+        }
     }
 }

@@ -146,7 +146,12 @@ pub(crate) fn plan_watched(
     block: impl Iterator<Item = (Plan, Vec<Bytes>)>,
 ) -> Outcome<Plan> {
     let watched = match watch {
-        Watch::Key(watched) if watched.version.get().is_some() => watched,
+        // After a change of `strict_keys`, the name may refer to another stored key.
+        Watch::Key(watched)
+            if watched.version.get().is_some() && session.key_types.refers_to(&watched.key) =>
+        {
+            watched
+        }
         Watch::Key(_) | Watch::Failed => return Ok(Reply::NullArray.into()),
         Watch::Rejected => return Err(second_key(session)),
     };

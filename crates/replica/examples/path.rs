@@ -176,6 +176,7 @@ impl Cluster {
                 | Effect::RunScripts(_)
                 | Effect::SetTimer(_)
                 | Effect::Addresses { .. }
+                | Effect::StrictKeys(_)
                 | Effect::Users(_) => {}
                 Effect::ForwardToShard { .. } => panic!("there is only one shard"),
                 Effect::Fatal(why) => panic!("{why}"),

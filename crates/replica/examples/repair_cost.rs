@@ -215,7 +215,7 @@ impl Pair {
                 self.inputs.push_back((at, committed));
             }
             Effect::SetTimer(due) => self.nodes[at].timer = due.0,
-            Effect::Reply { .. } | Effect::Addresses { .. } | Effect::Users(_) => {}
+            Effect::Reply { .. } | Effect::Addresses { .. } | Effect::StrictKeys(_) | Effect::Users(_) => {}
             Effect::ForwardToShard { .. } => unreachable!("there is only one shard"),
             Effect::RunScripts(_) => unreachable!("no put has a script"),
             Effect::Fatal(why) => unreachable!("{why}"),

@@ -149,7 +149,7 @@ fn create_shards(config: Config, state: RecoveredState, now: Now, boot: u64, see
 impl GlobalStep<'_> {
     fn initialize(&mut self, is_lost: bool, corrections: Vec<BatchOp>) {
         let Self { cluster, shard: Shard { cx, store, .. }, .. } = self;
-        cluster.publish_users(cx);
+        cluster.publish_to_runtime(cx);
         let mut rows = vec![BOOT.row(&cx.boot), cluster.rollback_detector.record()];
         rows.extend(cluster.members.start_gossip(cx, &mut cluster.peers));
         rows.extend(corrections);

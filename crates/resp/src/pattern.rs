@@ -16,7 +16,7 @@ const LENGTH_LIMITS: (usize, usize) = (4_096, 256);
 /// assert!(pattern.matches(b"user:17") && !pattern.matches(b"user:ann"));
 /// # Ok::<(), gramme_resp::PatternTooLong>(())
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pattern(Bytes);
 
 /// Error returned when a pattern exceeds the length limits that bound its matching time.
@@ -40,6 +40,12 @@ impl Pattern {
         } else {
             Ok(Self(pattern))
         }
+    }
+
+    /// Returns the text of the pattern.
+    #[must_use]
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
     }
 
     /// Returns `true` if the pattern matches all of `name`.

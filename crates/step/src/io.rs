@@ -229,6 +229,8 @@ pub enum Effect {
     },
     /// Update the cluster's user accounts. Emitted at startup and whenever they change.
     Users(Users),
+    /// Update the patterns of the strict Redis keys. Emitted at startup, and before a change is acknowledged.
+    StrictKeys(Box<gramme_api::StrictKeys>),
     /// Check the whole store for corruption and restart, because rows of this partition are missing and the
     /// store has not detected it.
     Corruption(PartitionId),

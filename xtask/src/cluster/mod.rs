@@ -121,6 +121,7 @@ const TESTS: &[(&str, Test)] = &[
     ("one-client", redis::limits::one_client),
     ("redis-network-partitions", redis::network_partitions::run),
     ("redis-own-writes", redis::network_partitions::own_writes),
+    ("redis-strict-keys", redis::strict_keys::run),
     ("data-types", operations::data_types),
     ("groups", groups::run),
     ("groups-docs", operations::groups),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use gramme_admin::sanitize::{encode_segment, lines, sanitize};
+use gramme_api::STRICT_KEYS;
 use gramme_config::exit::{USAGE, exit_error};
 use gramme_config::time::{ceil_secs, format_duration};
 use serde_json::{Map, Value, json};
@@ -13,6 +14,8 @@ use crate::commands::http_client::{HttpClient, HttpRequest};
 
 /// The timeout for changing bucket properties, which every node must store.
 const SET_PROPS_TIMEOUT: Duration = Duration::from_secs(6);
+/// The timeout for a change of `strict_keys`, before which the node lists the affected databases.
+const STRICT_KEYS_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The bucket types that exist in every cluster.
 pub(crate) const BUILTIN_TYPES: [&str; 4] = ["default", "lww", "redis", "grouped"];
 /// The `ttl` value that disables expiry.
@@ -28,7 +31,6 @@ pub(crate) fn run(args: &BucketsArgs) -> anyhow::Result<()> {
 }
 
 pub(crate) fn props(args: &PropsArgs) -> anyhow::Result<()> {
-    let client = HttpClient::new(&args.endpoint, SET_PROPS_TIMEOUT)?;
     let (first, bucket): (Vec<_>, Vec<_>) = args.bucket.iter().cloned().partition(|word| word.contains('='));
     // An accidentally omitted bucket name must not change all buckets.
     if bucket.is_empty() && args.bucket_type.is_none() {
@@ -52,6 +54,10 @@ pub(crate) fn props(args: &PropsArgs) -> anyhow::Result<()> {
     if args.reset && !set.is_empty() {
         return Err(exit_error(USAGE, "--reset cannot be combined with PROPERTY=VALUE; run two commands"));
     }
+    let may_list =
+        set.contains_key(STRICT_KEYS) || args.reset && args.bucket_type.as_deref() == Some("redis");
+    let client =
+        HttpClient::new(&args.endpoint, if may_list { STRICT_KEYS_TIMEOUT } else { SET_PROPS_TIMEOUT })?;
     let bucket_type = encode_segment(args.bucket_type.as_deref().unwrap_or("default").as_bytes());
     let bucket = bucket.first().map(|name| format!("/buckets/{}", encode_segment(name.as_bytes())));
     let path = format!("/types/{bucket_type}{}/props", bucket.unwrap_or_default());
@@ -101,7 +107,7 @@ fn parse(set: &[String]) -> anyhow::Result<Map<String, Value>> {
                 json!(ttl.map_err(|error| exit_error(USAGE, format!("ttl: {error}, or never")))?),
             ));
         }
-        let is_text = |value: &Value| !value.is_number() && !value.is_boolean();
+        let is_text = |value: &Value| name == STRICT_KEYS || !value.is_number() && !value.is_boolean();
         let value =
             serde_json::from_str(value).ok().filter(|value| !is_text(value)).unwrap_or_else(|| json!(value));
         Ok((name.to_owned(), value))

@@ -29,7 +29,7 @@ use super::{ReadOnly, max_job_bytes};
 use crate::error::{Outcome, coded, error, escape_truncated, from_request_error, too_large};
 use crate::plan::{Action, Entry, Plan};
 use crate::server::Server;
-use crate::session::{DATABASES, Session};
+use crate::session::{DATABASES, KeyTypes, Session};
 use crate::table::{CommandSpec, InScript};
 use crate::unsupported::{count_unsupported, is_unsupported, known_unsupported, unsupported};
 
@@ -105,8 +105,10 @@ pub(super) struct Sandbox {
 impl Sandbox {
     /// Creates the sandbox for one attempt of a job. `peer` is the client's address, if it is known.
     pub(super) fn new(attempt: &Attempt<'_>, bucket: &[u8], key: Option<Key>, peer: Option<IpAddr>) -> Self {
+        let key_types =
+            key.as_ref().map_or_else(|| KeyTypes::current(attempt.server), KeyTypes::for_script_on);
         Self {
-            session: Session::for_script(attempt.server, peer),
+            session: Session { key_types, ..Session::for_script(attempt.server, peer) },
             budget: attempt.budget.clone(),
             is_quick: attempt.is_quick(),
             database: DATABASES.iter().position(|name| name.as_bytes() == bucket),
@@ -299,7 +301,7 @@ impl ScriptHost<'_, '_> {
         let sandbox = &mut *self.sandbox;
         let done = |reply: Reply| Ok(("", Plan::Done(reply)));
         let Some(database) = sandbox.database else {
-            let reason = "scripts run only in the buckets 0 to 15 of the type redis";
+            let reason = "scripts run only in the buckets 0 to 15 of the types redis and strict";
             return Err(Abort::Host(unsupported(&sandbox.session, "eval|bucket", reason)));
         };
         let name = words.first().map_or(&[][..], |name| &name[..]);

@@ -296,6 +296,7 @@ impl Harness {
                 // Gossip has its own tests.
                 Effect::Send { message: PeerMessage::Gossip(_), .. }
                 | Effect::Addresses { .. }
+                | Effect::StrictKeys(_)
                 | Effect::Users(_) => {}
                 Effect::Send { to, id, message, .. } => self.sent.push((to, id, message)),
                 Effect::Reply { request_id, response } => self.replies.push((request_id, response)),

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
-use gramme_api::{ClientRequest, Response};
+use gramme_api::{ClientRequest, Response, StrictKeys};
 use gramme_replica::Replica;
 use gramme_wire::client::RingReply;
 use tokio::sync::mpsc;
@@ -79,6 +79,7 @@ pub struct Shared {
     pub script_runner: OnceLock<Weak<dyn ScriptRunner>>,
     /// The cluster's users, or `None` until this node has received them.
     users: Mutex<Option<Arc<Authorizer>>>,
+    strict_keys: Mutex<Option<Arc<StrictKeys>>>,
 }
 
 /// The replica and storage metrics that the driver last published.
@@ -130,6 +131,7 @@ impl Shared {
             history: History::default(),
             script_runner: OnceLock::new(),
             users: Mutex::default(),
+            strict_keys: Mutex::default(),
         }
     }
 
@@ -194,6 +196,15 @@ impl Shared {
     /// Returns the cluster's users, or `None` if this node has not received them yet.
     pub fn users(&self) -> Option<Arc<Authorizer>> {
         self.users.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(super) fn set_strict_keys(&self, patterns: Arc<StrictKeys>) {
+        *self.strict_keys.lock().unwrap_or_else(PoisonError::into_inner) = Some(patterns);
+    }
+
+    /// Returns the patterns of the strict Redis keys, or `None` if this node has not received them yet.
+    pub fn strict_keys(&self) -> Option<Arc<StrictKeys>> {
+        self.strict_keys.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Records that two processes or clusters with the same identity were seen.

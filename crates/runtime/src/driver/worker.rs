@@ -429,6 +429,7 @@ impl Worker {
             // Apply this directly, because any thread may step shard 0 and an older state must not overwrite
             // a newer one.
             Effect::Users(users) => self.shared.set_users(Authorizer::new(users, self.shared.clock.clone())),
+            Effect::StrictKeys(patterns) => self.shared.set_strict_keys(patterns.into()),
             Effect::Addresses { .. } | Effect::Removed { .. } | Effect::SplitBrain => {
                 self.send_to(0, WorkerMessage::Control(ControlEvent::Effect(Box::new(effect))));
             }

@@ -48,7 +48,7 @@ impl Cluster {
             let scope = Scope { bucket_type: bucket_type.to_owned(), bucket };
             ClientRequest::SetProperties {
                 scope,
-                change: PropertiesChange::Set(patch),
+                change: PropertiesChange::Set(patch.clone()),
                 timeout_ms: TIMEOUT_MS,
             }
         };

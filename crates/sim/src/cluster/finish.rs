@@ -53,7 +53,7 @@ impl Cluster {
             let patch = PropertiesPatch { durability: Some(durability), ..PropertiesPatch::default() };
             // Retry, since the network may already lose messages.
             for _ in 0..20 {
-                let request_id = self.send_request(0, set_properties(kind, patch));
+                let request_id = self.send_request(0, set_properties(kind, patch.clone()));
                 self.run_until(self.now + 1_500_000);
                 if matches!(self.responses.remove(&request_id), Some(Response::SetProperties(Ok(())))) {
                     break;

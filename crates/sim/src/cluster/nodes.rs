@@ -384,7 +384,7 @@ impl Cluster {
                     let after = rng.random_range(0..stall * MAX_CROSS_SHARD_DELAY_US);
                     self.schedule(after, Event::Local { node, run_id, shard, input });
                 }
-                Effect::Addresses { .. } | Effect::Users(_) => {}
+                Effect::Addresses { .. } | Effect::StrictKeys(_) | Effect::Users(_) => {}
                 Effect::Removed { .. } => {
                     self.recovery.removed += u64::from(!self.nodes[node].is_removed);
                     (self.nodes[node].is_removed, self.nodes[node].saw_removal) = (true, true);

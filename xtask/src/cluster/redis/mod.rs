@@ -7,6 +7,7 @@ pub(super) mod races;
 pub(crate) mod raw;
 pub(super) mod replies;
 pub(super) mod scripts;
+pub(super) mod strict_keys;
 
 /// Installs `redis-cli` if it is missing.
 pub(super) fn require_redis_cli() -> anyhow::Result<()> {

@@ -91,7 +91,10 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
         return write_stdout(format!("{keys} keys {description}: all files are intact\n").as_bytes());
     }
     let (target, mut has_failed) = (Target::new(&args.endpoint)?, false);
-    for properties in &manifest.properties {
+    // Buckets come first, so that a Redis database never inherits `strict_keys` that it overrides.
+    let (buckets, types): (Vec<_>, Vec<_>) =
+        manifest.properties.iter().partition(|saved| saved.path.contains("/buckets/"));
+    for properties in buckets.into_iter().chain(types) {
         let (path, body) = (properties.path.clone(), serde_json::to_vec(&properties.body)?);
         let set = target.client.send(&HttpRequest { method: "PUT", path, body, ..HttpRequest::default() })?;
         if set.status >= 300 {
