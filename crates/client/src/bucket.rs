@@ -6,7 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use gramme_object::{
-    Command, CommandError, Content, Expiry, Key, Object, Reply, Value, WriteOp, limits, parse_integer,
+    Command, CommandError, Content, Expiry, Key, Object, Reply, STRICT_TYPE, Value, WriteOp, limits,
+    parse_integer,
 };
 use gramme_quorum::{GetOptions, PutError, PutOptions, Quorum};
 use gramme_router::Operation;
@@ -16,11 +17,17 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::client::Client;
+use crate::condition::{Condition, Tag};
 use crate::error::Error;
 use crate::response::{Context, GetResponse, PutResponse};
 use crate::session::{MAX_CONTEXTS_PER_KEY, Session};
 
 const JSON: &str = "application/json";
+/// The maximum number of times that an update of a strict key reads the key and tries to write it.
+const MAX_UPDATE_ATTEMPTS: u32 = 32;
+/// The initial and the maximum delay before an update of a strict key starts over.
+const MIN_UPDATE_BACKOFF: Duration = Duration::from_millis(2);
+const MAX_UPDATE_BACKOFF: Duration = Duration::from_millis(200);
 
 /// The boxed future of an in-flight request.
 pub(crate) type RequestFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + 'a>>;
@@ -46,9 +53,11 @@ impl Bucket {
     /// Reads return versions at least as recent as all earlier reads and writes in the session. A read that
     /// cannot do so before its timeout fails with
     /// [`GetError::SessionNotSatisfied`](crate::GetError::SessionNotSatisfied).
+    ///
+    /// Has no effect on a bucket of type `strict`, whose reads always return the latest write.
     #[must_use]
     pub fn with_session(&self, session: &Session) -> Self {
-        Self { session: Some(session.clone()), ..self.clone() }
+        Self { session: (self.bucket_type != STRICT_TYPE).then(|| session.clone()), ..self.clone() }
     }
 
     /// Creates a request that reads `key`.
@@ -78,10 +87,16 @@ impl Bucket {
     /// concurrent write becomes a sibling, which the next update merges. **In the bucket types `lww` and
     /// `redis`, only the last concurrent write is kept.** Like any put, an update resets the expiry and the
     /// headers. The timeout applies to the read and the write separately.
+    ///
+    /// In the bucket type `strict`, no update is lost. `merge` receives at most one value, and the result is
+    /// written only if the key has not changed since the read. Otherwise, the request waits briefly and calls
+    /// `merge` again with the new value. After 32 attempts, it fails with
+    /// [a failed condition](Error::is_condition_failed). It never starts over after an
+    /// [unknown outcome](Error::is_outcome_unknown).
     pub fn update<'a, T: Serialize + DeserializeOwned>(
         &self,
         key: impl AsRef<[u8]>,
-        merge: impl FnOnce(Vec<T>) -> T + Send + 'a,
+        mut merge: impl FnMut(Vec<T>) -> T + Send + 'a,
     ) -> Put<'a> {
         self.write(key, Action::Update(Box::new(move |read| to_json_checked(&merge(read.json()?)))))
             .content_type(JSON)
@@ -90,7 +105,8 @@ impl Bucket {
     /// Creates a request that deletes `key`.
     ///
     /// The request deletes the versions that [`Put::context`] covers. Without a context, it reads the key
-    /// first and deletes the versions that were read. In the bucket type `redis`, it is equivalent to `DEL`.
+    /// first and deletes the versions that were read. In the bucket types `redis` and `strict`, it is
+    /// equivalent to `DEL`.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Put<'static> {
         self.write(key, Action::Other(WriteOp::Delete))
     }
@@ -104,7 +120,7 @@ impl Bucket {
     }
 
     /// Creates a request that runs CRDT commands (counter, hash or set operations) on a key in a bucket of
-    /// type `redis`.
+    /// type `redis` or `strict`.
     ///
     /// The commands run in order and are stored atomically. [`PutResponse::replies`] returns their replies.
     pub fn execute(
@@ -125,6 +141,7 @@ impl Bucket {
             expiry: Expiry::BucketDefault,
             headers,
             context: None,
+            condition: Condition::default(),
             options: PutOptions { timeout_ms: millis(self.client.timeout()), ..PutOptions::default() },
         }
     }
@@ -134,7 +151,7 @@ impl Bucket {
     }
 }
 
-/// Client methods for CRDT counters, hashes and sets, in buckets of type `redis`.
+/// Client methods for CRDT counters, hashes and sets, in buckets of type `redis` or `strict`.
 ///
 /// Concurrent changes merge automatically, so there are no contexts or siblings. [`Bucket::execute`] supports
 /// all commands and request options.
@@ -360,7 +377,7 @@ impl Get {
                 if let Some(session) = session {
                     session.record_read(key, &contexts, result.context.clone());
                 }
-                Ok(GetResponse::new(result.context, &decode(&result.object)?))
+                Ok(GetResponse::new(result.context, decode(&result.object)?))
             }
             other => Err(Error::Protocol(format!("expected a get reply, got {}", other.name()))),
         }
@@ -388,10 +405,11 @@ pub struct Put<'a> {
     expiry: Expiry,
     headers: Vec<(Bytes, Bytes)>,
     context: Option<Context>,
+    condition: Condition,
     options: PutOptions,
 }
 
-type Merge<'a> = Box<dyn FnOnce(&GetResponse) -> Result<Bytes, Error> + Send + 'a>;
+type Merge<'a> = Box<dyn FnMut(&GetResponse) -> Result<Bytes, Error> + Send + 'a>;
 
 enum Action<'a> {
     /// Writes a value. The headers are added when the request is sent.
@@ -405,6 +423,25 @@ impl Put<'_> {
     /// exactly the versions that `context` covers.
     pub fn context(mut self, context: &Context) -> Self {
         self.context = Some(context.clone());
+        self
+    }
+
+    /// Makes the write fail with [a failed condition](Error::is_condition_failed) if the key has a value.
+    ///
+    /// Conditions are binding in the bucket type `strict`. In other types, two writers can both succeed during a
+    /// failover or a network partition.
+    pub const fn if_absent(mut self) -> Self {
+        self.condition.if_absent = true;
+        self
+    }
+
+    /// Makes the write fail with [a failed condition](Error::is_condition_failed) unless the key has a value
+    /// with the given tag, which comes from [`GetResponse::tag`] or [`PutResponse::tag`].
+    ///
+    /// Without a [context](Self::context), the write replaces the versions that the tag identifies. The
+    /// condition is binding only in the bucket type `strict`, like [`Put::if_absent`].
+    pub fn if_match(mut self, tag: &Tag) -> Self {
+        self.condition.if_match = Some(tag.clone());
         self
     }
 
@@ -488,8 +525,9 @@ impl Put<'_> {
     }
 
     async fn send(self) -> Result<PutResponse, Error> {
-        let Self { bucket, key, action, expiry, headers, context, options } = self;
-        let (key, request_timeout) = (bucket.key(&key)?, duration(options.timeout_ms));
+        let Self { bucket, key, action, expiry, headers, context, condition, options } = self;
+        let key = bucket.key(&key)?;
+        let writer = Writer { bucket: &bucket, key: &key, expiry, options };
         let PutOptions { timeout_ms, sloppy, zones, .. } = options;
         let read = || Get {
             options: GetOptions { timeout_ms, sloppy, zones, ..GetOptions::default() },
@@ -497,15 +535,50 @@ impl Put<'_> {
         };
         let (change, context) = match action {
             Action::Put(value) => (put_op(&headers, &value?)?, context),
-            Action::Update(merge) => {
+            Action::Update(mut merge) if key.is_strict() => {
+                let (mut attempts, mut backoff) = (1, MIN_UPDATE_BACKOFF);
+                loop {
+                    let current = read().await?;
+                    let tag = current.tag();
+                    condition.check(tag.as_ref())?;
+                    let change = put_op(&headers, &merge(&current)?)?;
+                    match writer.send(change, None, Condition::unchanged(tag)).await {
+                        Err(error) if error.is_condition_failed() && attempts < MAX_UPDATE_ATTEMPTS => {}
+                        result => return result,
+                    }
+                    tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
+                    (attempts, backoff) = (attempts + 1, MAX_UPDATE_BACKOFF.min(2 * backoff));
+                }
+            }
+            Action::Update(mut merge) => {
                 let read = read().await?;
                 (put_op(&headers, &merge(&read)?)?, Some(read.context))
             }
-            Action::Other(WriteOp::Delete) if context.is_none() && !key.is_crdt() => {
+            Action::Other(WriteOp::Delete) if context.is_none() && !condition.is_set() && !key.is_crdt() => {
                 (WriteOp::Delete, Some(read().await?.context))
             }
             Action::Other(change) => (change, context),
         };
+        writer.send(change, context, condition).await
+    }
+}
+
+/// The parts of a write request that stay the same when an update starts over.
+struct Writer<'a> {
+    bucket: &'a Bucket,
+    key: &'a Key,
+    expiry: Expiry,
+    options: PutOptions,
+}
+
+impl Writer<'_> {
+    async fn send(
+        &self,
+        change: WriteOp,
+        context: Option<Context>,
+        condition: Condition,
+    ) -> Result<PutResponse, Error> {
+        let Self { bucket, key, expiry, options } = *self;
         let (bytes, commands) = match &change {
             WriteOp::Put(content) => (content.as_body().len(), 0),
             WriteOp::Commands(commands) => (commands.iter().map(Command::size).sum(), commands.len()),
@@ -516,10 +589,21 @@ impl Put<'_> {
             return Err(PutError::ValueTooLarge { limit: limits::MAX_VALUE_BYTES as u64 }.into());
         }
         let ((origin, request), context) = (bucket.client.next_request_id(), context.unwrap_or_default().0);
-        let put = client::Put { origin, request, key: key.clone(), context, change, expiry, options };
+        let (if_match, if_absent) = (condition.if_match.map(|tag| tag.0), condition.if_absent);
+        let put = client::Put {
+            origin,
+            request,
+            key: key.clone(),
+            context,
+            change,
+            expiry,
+            options,
+            if_match,
+            if_absent,
+        };
         let result = match bucket
             .client
-            .request(Operation::Write, &key, &ClientMessage::Put(put), request_timeout)
+            .request(Operation::Write, key, &ClientMessage::Put(put), duration(options.timeout_ms))
             .await?
         {
             ClientMessage::PutReply(reply) => reply.outcome?,
@@ -528,7 +612,7 @@ impl Put<'_> {
             }
         };
         if let Some(session) = &bucket.session {
-            session.record_write(key, result.context.clone());
+            session.record_write(key.clone(), result.context.clone());
         }
         if result.replies.len() < commands {
             return Err(Error::Protocol(
@@ -536,12 +620,13 @@ impl Put<'_> {
             ));
         }
         let object = result.object.as_ref().map(decode).transpose()?;
-        let read = object.map(|object| GetResponse::new(result.context.clone(), &object));
+        let read = object.map(|object| GetResponse::new(result.context.clone(), object));
         Ok(PutResponse {
             context: Context(result.context),
             receipt: result.receipt,
             read,
             replies: result.replies,
+            token: result.token,
         })
     }
 }

@@ -24,7 +24,7 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use self::put::NodeClocks;
+use self::put::{NodeClocks, depends_on_value};
 use crate::bucket::Bucket;
 use crate::connections::Connections;
 use crate::error::{ConnectError, Error};
@@ -191,11 +191,21 @@ impl Client {
         self.state().cluster.clone()
     }
 
-    /// Returns the nodes that a request for `key` would currently try, in order.
+    /// Returns the nodes that a read or an unconditional put of `key` would currently try, in order.
     #[must_use]
     pub fn route(&self, key: &Key) -> Vec<NodeId> {
+        self.route_request(key, false)
+    }
+
+    /// Returns the nodes to try for a request. The first reachable owner coordinates all requests for strict keys
+    /// and the puts that depend on the current value, so sending them there saves a hop.
+    fn route_request(&self, key: &Key, depends_on_value: bool) -> Vec<NodeId> {
         let state = self.state();
-        let nodes = state.router.candidates(state.partitioner.hash(key.partition_key()), self.now());
+        let hash = state.partitioner.hash(key.partition_key());
+        let nodes = match depends_on_value || key.is_strict() {
+            true => state.router.coordinators(hash, !key.is_strict(), self.now()),
+            false => state.router.candidates(hash, self.now()),
+        };
         drop(state);
         self.inner.connections.order_disconnected_last(nodes)
     }
@@ -238,7 +248,8 @@ impl Client {
     ) -> Result<ClientMessage, Error> {
         self.refresh_topology();
         let deadline = Instant::now() + timeout + TIMEOUT_GRACE;
-        let mut call = RequestState::new(operation, self.route(key));
+        let depends_on_value = matches!(message, ClientMessage::Put(put) if depends_on_value(put));
+        let mut call = RequestState::new(operation, self.route_request(key, depends_on_value));
         let mut in_flight: Vec<PendingAttempt<'_>> = Vec::with_capacity(2);
         let (mut last_error, mut replies) = ("the cluster has no nodes".to_owned(), Vec::new());
         let (mut was_busy, mut backoff) = (false, MIN_BUSY_BACKOFF);
@@ -279,7 +290,7 @@ impl Client {
                     }
                     tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
                     (was_busy, backoff) = (false, MAX_BUSY_BACKOFF.min(2 * backoff));
-                    call = RequestState::new(operation, self.route(key));
+                    call = RequestState::new(operation, self.route_request(key, depends_on_value));
                     replies.clear();
                 }
             }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use gramme_object::{CommandError, ContentError, KeyError};
+use gramme_object::{CommandError, ContentError, KeyError, MutationError};
 use gramme_quorum::{GetError, PutError, RetryClass};
 
 /// Error returned when the client cannot connect to a cluster.
@@ -57,6 +57,13 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns `true` if a write was rejected because its condition, such as
+    /// [`Put::if_absent`](crate::Put::if_absent), was not met. Nothing was changed.
+    #[must_use]
+    pub const fn is_condition_failed(&self) -> bool {
+        matches!(self, Self::Put(PutError::Rejected(MutationError::PreconditionFailed(_))))
+    }
+
     /// Returns `true` if a write that failed with this error may still be stored and become visible later.
     #[must_use]
     pub fn is_outcome_unknown(&self) -> bool {

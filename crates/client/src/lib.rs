@@ -3,6 +3,7 @@
 
 mod bucket;
 mod client;
+mod condition;
 mod connections;
 mod error;
 mod range;
@@ -11,6 +12,7 @@ mod session;
 
 pub use bucket::{Bucket, Get, Put};
 pub use client::{Client, Config, ConfigError};
+pub use condition::Tag;
 pub use error::{ConnectError, Error};
 pub use gramme_object::{Command, CommandError, Content, Expiry, Key, KeyError, MutationError, Reply};
 pub use gramme_quorum::{GetError, PutError, Quorum, Receipt};

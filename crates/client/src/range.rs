@@ -110,7 +110,7 @@ impl RangeQuery {
             }
         };
         let items = page.items.into_iter().map(|(key, found)| {
-            Ok((to_bytes(key.key()), GetResponse::new(found.context, &decode(&found.object)?)))
+            Ok((to_bytes(key.key()), GetResponse::new(found.context, decode(&found.object)?)))
         });
         Ok(Page {
             items: items.collect::<Result<_, Error>>()?,

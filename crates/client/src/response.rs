@@ -4,10 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use gramme_object::limits::MAX_EXPIRY_MS;
-use gramme_object::{CommandError, Object, Replies, Reply, Value};
+use gramme_object::{CommandError, Object, Rank, Replies, Reply, Value, object_etag};
 use gramme_quorum::Receipt;
 use serde::de::DeserializeOwned;
 
+use crate::condition::Tag;
 use crate::error::Error;
 
 /// A causal context, which identifies the versions of a key that a client has seen.
@@ -37,6 +38,8 @@ pub struct GetResponse {
     pub(crate) siblings: Vec<Sibling>,
     /// The CRDT hash or set, if the key holds one.
     pub(crate) collection: Option<Value>,
+    /// The versions as the node sent them. Most reads need no tag, so it is computed from these on demand.
+    object: Object,
 }
 
 /// One of the concurrent versions of a key.
@@ -84,7 +87,7 @@ fn from_unix_millis(millis: u64) -> SystemTime {
 }
 
 impl GetResponse {
-    pub(crate) fn new(context: Bytes, object: &Object) -> Self {
+    pub(crate) fn new(context: Bytes, object: Object) -> Self {
         let sibling = |sibling: &gramme_object::Sibling| Sibling {
             body: sibling
                 .content
@@ -101,11 +104,14 @@ impl GetResponse {
         };
         let mut contents = object.versions().values().flat_map(|sibling| &sibling.content);
         let collection = contents.find(|content| content.is_crdt()).map(gramme_object::Content::value);
-        Self {
-            context: Context(context),
-            collection,
-            siblings: object.versions().values().map(sibling).collect(),
-        }
+        let siblings = object.versions().values().map(sibling).collect();
+        Self { context: Context(context), siblings, collection, object }
+    }
+
+    /// Returns the tag of the key's current state, or `None` if the key has no value.
+    #[must_use]
+    pub fn tag(&self) -> Option<Tag> {
+        self.object.has_value().then(|| Tag(object_etag(&self.object)))
     }
 
     /// Returns the causal context of this read, for the next write to the key. A write with this context
@@ -142,9 +148,19 @@ pub struct PutResponse {
     pub(crate) receipt: Receipt,
     pub(crate) read: Option<GetResponse>,
     pub(crate) replies: Replies,
+    pub(crate) token: Option<Rank>,
 }
 
 impl PutResponse {
+    /// Returns the tag of the key after the write. For a strict key, it is the fencing token.
+    ///
+    /// Returns `None` for a strict key that did not exist and was not created. Other keys have a tag only if they
+    /// have a value and the request used [`return_body`](crate::Put::return_body).
+    #[must_use]
+    pub fn tag(&self) -> Option<Tag> {
+        self.token.map(|token| Tag(token.to_string())).or_else(|| self.read.as_ref()?.tag())
+    }
+
     /// Returns the replies to the CRDT commands that this write executed, in order.
     pub fn replies(&self) -> &[Result<Reply, CommandError>] {
         &self.replies

@@ -48,6 +48,17 @@ impl WriteOp {
         }
     }
 
+    /// Returns `true` if the operation's outcome depends on the key's current value, even with a context and
+    /// without a precondition.
+    #[must_use]
+    pub fn depends_on_value(&self) -> bool {
+        match self {
+            Self::Commands(commands) => !commands.iter().all(Command::overwrites),
+            Self::Touch => true,
+            Self::Put(_) | Self::Delete => false,
+        }
+    }
+
     /// Returns `true` if the operation leaves a tombstone.
     #[must_use]
     pub fn is_delete(&self) -> bool {
@@ -111,14 +122,9 @@ impl Mutation {
     /// a read quorum first.
     #[must_use]
     pub fn depends_on_value(&self) -> bool {
-        match &self.op {
-            WriteOp::Commands(commands) => {
-                self.condition.applies_to_write() || !commands.iter().all(Command::overwrites)
-            }
-            WriteOp::Touch => true,
-            WriteOp::Delete => self.context.is_none() || self.condition.applies_to_write(),
-            WriteOp::Put(_) => self.condition.applies_to_write(),
-        }
+        self.condition.applies_to_write()
+            || self.op.depends_on_value()
+            || matches!(self.op, WriteOp::Delete) && self.context.is_none()
     }
 
     /// Returns `true` if the write only increments counters, sets fields or adds members. Such a write can

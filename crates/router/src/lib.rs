@@ -157,6 +157,23 @@ impl Router {
         ranked.into_iter().map(|(.., node)| node).collect()
     }
 
+    /// Returns all nodes in the order in which to try them for a request that the key's first reachable owner
+    /// must coordinate. Any other node would forward it.
+    ///
+    /// Nodes that failed recently come last, and latency is ignored. If `may_stay_in_zone` is `true`, the owners
+    /// in a [pinned zone](Self::pin_zone) come first, because a bucket may have one coordinator per zone.
+    #[must_use]
+    pub fn coordinators(&self, hash: KeyHash, may_stay_in_zone: bool, now: u64) -> Vec<NodeId> {
+        let partition = self.layout.partition_of(hash);
+        let mut nodes = self.layout.preference_list(partition);
+        nodes.sort_by_cached_key(|node| {
+            let has_failed = self.health.get(node).is_some_and(|health| health.avoid_until > now);
+            let is_owner = self.layout.read_owners(partition).any(|owner| owner == *node);
+            (has_failed, !is_owner, may_stay_in_zone && self.is_last_resort(*node))
+        });
+        nodes
+    }
+
     /// Returns the delay in microseconds after which a read sent to `node` may be hedged to a second node.
     ///
     /// Returns `None` if the node's latency has not been measured yet.
@@ -294,5 +311,18 @@ mod tests {
         assert!(!AttemptResult::Unknown.may_retry(Operation::Write));
         assert!(AttemptResult::Unknown.may_retry(Operation::Read));
         assert!(AttemptResult::Overloaded.may_retry(Operation::Write));
+    }
+
+    #[test]
+    fn first_healthy_owner_coordinates_regardless_of_latency() {
+        let members =
+            [(1, "a"), (2, "b"), (3, "c")].map(|(id, zone)| Member::new(NodeId(id)).with_zone(zone));
+        let mut router = Router::new(Layout::new(1, 0, 3, members.into(), &[0, 1, 2]).expect("a layout"));
+        router.on_outcome(NodeId(1), AttemptResult::Success(50_000), 0);
+        assert_eq!(router.coordinators(KeyHash(0), true, 0), [1, 2, 3].map(NodeId));
+        router.pin_zone("c".to_owned());
+        assert_eq!(router.coordinators(KeyHash(0), true, 0), [3, 1, 2].map(NodeId));
+        router.on_outcome(NodeId(1), AttemptResult::NotSent, 0);
+        assert_eq!(router.coordinators(KeyHash(0), false, 0), [2, 3, 1].map(NodeId));
     }
 }

@@ -72,3 +72,35 @@ async fn start_rejects_used_directory_and_invalid_size() {
     assert!(error.contains("not empty"), "{error}");
     assert_eq!(dir.path().read_dir().unwrap().count(), 1);
 }
+
+#[tokio::test]
+async fn conditions_apply_to_all_bucket_types() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = LocalCluster::start(dir.path(), 3).await.unwrap();
+    let client = cluster.client().await.unwrap();
+    for bucket_type in ["default", "lww", "redis", "strict"] {
+        let bucket = client.typed_bucket(bucket_type, "0");
+        bucket.put("key", "one").if_absent().await.unwrap();
+        assert!(bucket.put("key", "two").if_absent().await.unwrap_err().is_condition_failed());
+        let first = bucket.get("key").await.unwrap().tag().unwrap();
+        bucket.put("key", "two").if_match(&first).await.unwrap();
+        assert!(bucket.delete("key").if_match(&first).await.unwrap_err().is_condition_failed());
+
+        let read = bucket.get("key").await.unwrap();
+        assert_eq!(read.values().collect::<Vec<_>>(), ["two"], "{bucket_type}");
+        bucket.delete("key").if_match(&read.tag().unwrap()).await.unwrap();
+        assert_eq!(bucket.get("key").await.unwrap().tag(), None, "{bucket_type}");
+    }
+}
+
+#[tokio::test]
+async fn concurrent_updates_of_strict_key_are_not_lost() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = LocalCluster::start(dir.path(), 3).await.unwrap();
+    let bucket = cluster.client().await.unwrap().typed_bucket("strict", "numbers");
+    let add_one = || bucket.update("next", |old: Vec<u32>| old.iter().sum::<u32>() + 1).into_future();
+    let updates: tokio::task::JoinSet<_> = (0..8).map(|_| add_one()).collect();
+    let last_tag = updates.join_all().await.into_iter().map(|written| written.unwrap().tag()).max().unwrap();
+    let read = bucket.get("next").await.unwrap();
+    assert_eq!((read.json::<u32>().unwrap(), read.tag()), (vec![8], last_tag));
+}

@@ -1,7 +1,7 @@
 //! Messages between native clients and nodes.
 
 use bytes::Bytes;
-use gramme_object::{Expiry, Key, Replies, WriteOp};
+use gramme_object::{Expiry, Key, Rank, Replies, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Receipt};
 use gramme_ring::{Layout, NodeId};
 
@@ -85,6 +85,11 @@ messages! {
         pub change: WriteOp,
         pub expiry: Expiry,
         pub options: PutOptions,
+        /// The ETag that the key's value must have. Without a context, a conditional put replaces the versions
+        /// that it checked.
+        pub if_match: Option<String>,
+        /// Whether the key must have no value.
+        pub if_absent: bool,
     }
 
     /// The result of an acknowledged put.
@@ -97,6 +102,8 @@ messages! {
         /// The key's versions, encoded as a stored object, if `return_body` was set.
         pub object: Option<Bytes>,
         pub replies: Replies,
+        /// The fencing token of a strict key after the put, if the key has a version.
+        pub token: Option<Rank>,
     }
 
     /// The reply to [`Put`].

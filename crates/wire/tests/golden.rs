@@ -496,8 +496,16 @@ fn client_messages() -> Vec<ClientMessage> {
                 zones: 2,
                 ..PutOptions::default()
             },
+            if_match: Some("t".into()),
+            if_absent: true,
         }),
-        put_reply(Ok(PutResult { context: "c".into(), receipt, object: None, replies: replies() })),
+        put_reply(Ok(PutResult {
+            context: "c".into(),
+            receipt,
+            object: None,
+            replies: replies(),
+            token: gramme_object::Rank::parse(&"1".repeat(48)),
+        })),
         ClientMessage::RangeQuery(RangeQuery {
             prefix: key(),
             key_range: key_range(),

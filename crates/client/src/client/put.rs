@@ -117,6 +117,11 @@ impl Client {
     }
 }
 
+/// Returns `true` if the outcome of a put depends on the key's current value.
+pub(super) fn depends_on_value(put: &Put) -> bool {
+    put.if_absent || put.if_match.is_some() || put.change.depends_on_value()
+}
+
 /// Sends a put that the node must start before `start_by`. Does not report an unknown outcome before then.
 async fn attempt(
     rpc: &RpcClient,
@@ -219,6 +224,7 @@ mod tests {
                 receipt: Receipt::default(),
                 object: None,
                 replies: Vec::new(),
+                token: None,
             };
             let outcome = if is_duplicate || is_late { Err(PutError::Overloaded) } else { Ok(stored) };
             (!is_lost).then_some(ClientMessage::PutReply(PutReply { ring: 1, outcome }))

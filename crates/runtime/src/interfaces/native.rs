@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
-use gramme_object::{Command, Object, WriteOp};
+use gramme_object::{Command, ETag, Object, Precondition, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions};
 use gramme_wire::ClientMessage;
 use gramme_wire::client::{self, GetReply, GetResult, PutReply, PutResult, RangeQueryReply, RangeResult};
@@ -44,9 +44,14 @@ pub(crate) fn parse_request(message: ClientMessage, max_value: usize) -> Option<
                 let error = PutError::ValueTooLarge { limit: max_value as u64 };
                 return Some(NativeRequest::TooLarge(Response::Put(Err(error))));
             }
+            let if_match = put.if_match.map(|tag| vec![ETag::Strong(tag)]);
+            let if_none_match = put.if_absent.then(|| vec![ETag::Any]);
+            let precondition = Precondition { if_match, if_none_match, ..Precondition::default() };
             NativeRequest::Request(ClientRequest::Put(Box::new(ClientPut {
-                // The context is empty if the client has not read the key. A delete then supersedes nothing.
-                context: Some(put.context),
+                // With an empty context, a put supersedes only the versions that its condition checked, if any.
+                context: Some(put.context)
+                    .filter(|read| !read.is_empty() || !precondition.applies_to_write()),
+                precondition,
                 change: put.change,
                 expiry: put.expiry,
                 options: PutOptions { timeout_ms: clamp_timeout(put.options.timeout_ms), ..put.options },
@@ -111,6 +116,7 @@ pub(crate) fn to_reply(ring: u64, response: Response) -> Option<ClientMessage> {
                 receipt: stored.receipt,
                 object: stored.object.map(encoded),
                 replies: stored.replies,
+                token: stored.token,
             };
             ClientMessage::PutReply(PutReply { ring, outcome: outcome.map(stored) })
         }
@@ -141,15 +147,26 @@ mod tests {
 
     /// Checks that an empty context is passed as `Some`, because `None` would delete all current versions.
     #[test]
-    fn delete_without_context_replaces_nothing() {
+    fn delete_without_context_or_condition_replaces_nothing() {
         let key = Key::new("default", "b", "k").expect("valid parts");
         let (context, options) = (Bytes::new(), PutOptions::default());
         let (change, expiry) = (WriteOp::Delete, Expiry::BucketDefault);
-        let put = client::Put { origin: 1, request: 1, key, context, change, expiry, options };
-        let Some(NativeRequest::Request(ClientRequest::Put(put))) = parse_request(ClientMessage::Put(put), 1)
-        else {
-            panic!("a put")
+        let put = client::Put {
+            origin: 1,
+            request: 1,
+            key,
+            context,
+            change,
+            expiry,
+            options,
+            if_match: None,
+            if_absent: false,
         };
-        assert_eq!(put.context, Some(Bytes::new()));
+        let context = |put| match parse_request(ClientMessage::Put(put), 1) {
+            Some(NativeRequest::Request(ClientRequest::Put(put))) => put.context,
+            _ => panic!("a put"),
+        };
+        assert_eq!(context(put.clone()), Some(Bytes::new()));
+        assert_eq!(context(client::Put { if_match: Some("tag".into()), ..put }), None);
     }
 }
