@@ -53,6 +53,12 @@ pub struct VersionInfo {
     pub expires_ms: Option<u64>,
     /// The size of the value, or `None` if it was deleted or has expired.
     pub bytes: Option<usize>,
+    /// The position of a strict key's version in the order of its versions. The highest rank wins.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rank: Option<String>,
+    /// The fencing token of a strict key's version: the rank of the write that produced its value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<String>,
 }
 
 /// An owner that blocks tombstone GC for a key.
@@ -81,7 +87,7 @@ pub fn render(result: &ExplainResponse, names: &NodeNames) -> String {
             names.replace_ids(&replica.node),
             role,
             replica.state.to_string(),
-            names.replace_ids(&contents),
+            names.replace_ids(&contents) + &describe_rank(replica).unwrap_or_default(),
         ]);
     }
     format!(
@@ -111,6 +117,12 @@ fn gc_summary(result: &ExplainResponse) -> String {
     format!(
         "Superseded versions are garbage-collected once all owners have seen the latest versions: {owners}.\n"
     )
+}
+
+/// Returns the lines that show the rank and the fencing token of a strict key, or `None` for other keys.
+fn describe_rank(replica: &ReplicaVersions) -> Option<String> {
+    let version = replica.versions.as_ref()?.first()?;
+    Some(format!("\nrank  {}\ntoken {}", version.rank.as_ref()?, version.token.as_ref()?))
 }
 
 fn describe_contents(replica: &ReplicaVersions) -> String {

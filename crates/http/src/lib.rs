@@ -105,7 +105,10 @@ async fn route_others(
     body: Body,
 ) -> Result<Response, HttpError> {
     match (resource, parts.method.clone()) {
-        (Resource::Object(name), Method::POST) if name.bucket.bucket_type == gramme_object::REDIS_TYPE => {
+        (Resource::Object(name), Method::POST)
+            if [gramme_object::REDIS_TYPE, gramme_object::STRICT_TYPE]
+                .contains(&&*name.bucket.bucket_type) =>
+        {
             operations::post(handle, &name, &parts, body).await
         }
         (Resource::Object(name), Method::POST) => object::put(handle, &name, &parts, body).await,

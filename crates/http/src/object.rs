@@ -6,9 +6,7 @@ use axum_core::body::Body;
 use axum_core::response::Response;
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, GetResult, PutResult};
-use gramme_object::{
-    Content, Expiry, GROUPED_TYPE, Key, Object, Precondition, WriteOp, object_etag, version_etag,
-};
+use gramme_object::{Content, Expiry, GROUPED_TYPE, Key, Object, Precondition, WriteOp, object_etag};
 use gramme_quorum::GetOptions;
 use gramme_runtime::driver::Handle;
 use gramme_runtime::requests::{self, RequestError};
@@ -20,27 +18,37 @@ use crate::error::HttpError;
 use crate::etag::{covered_by, precondition, quoted};
 use crate::expires::expiry;
 use crate::memory;
-use crate::params::{Params, context, session};
+use crate::params::{Params, context, reject_quorums, session};
 use crate::path::{BucketName, ObjectName};
 use crate::render::{self, HeaderPairs, SiblingFormat};
 
-fn key_of(name: &ObjectName) -> Result<Key, HttpError> {
-    Ok(Key::new(&name.bucket.bucket_type, &name.bucket.bucket, &name.key)?)
+/// Returns the key that a request names, and checks that the query parameters apply to its bucket type.
+fn key_of(name: &ObjectName, parts: &Parts) -> Result<Key, HttpError> {
+    let key = Key::new(&name.bucket.bucket_type, &name.bucket.bucket, &name.key)?;
+    if key.is_strict() {
+        reject_quorums(&parts.uri)?;
+    }
+    Ok(key)
 }
 
 pub(crate) async fn get(handle: &Handle, name: &ObjectName, parts: &Parts) -> Result<Response, HttpError> {
     let params = Params::parse(&parts.uri)?;
     let precondition = precondition(&parts.headers)?;
     let options = GetOptions { session: session(&parts.headers)?, ..params.get };
-    let key = key_of(name)?;
+    let key = key_of(name, parts)?;
     let read = || requests::read(handle, ClientGet::new(key.clone(), options.clone()));
     let (found, permit) =
         memory::read_reserved(handle, read, |found: &GetResult| size(&found.object)).await?;
     let visible = match &params.vtag {
-        Some(vtag) => &found.object.filter_versions(|dot| version_etag(*dot) == *vtag),
+        Some(vtag) => {
+            let wanted = render::find_version(&found.object, vtag).map(|(dot, _)| *dot);
+            &found.object.filter_versions(|dot| Some(*dot) == wanted)
+        }
         None => &found.object,
     };
-    precondition.check_read(visible).map_err(RequestError::Precondition)?;
+    precondition
+        .check_read(visible)
+        .map_err(|failed| render::with_token(RequestError::Precondition(failed).into(), visible))?;
     let tag = (precondition != Precondition::default()).then(|| object_etag(visible));
     if let Some(tag) = tag.filter(|tag| precondition.is_not_modified(visible, tag)) {
         let mut response = empty(StatusCode::NOT_MODIFIED);
@@ -53,7 +61,8 @@ pub(crate) async fn get(handle: &Handle, name: &ObjectName, parts: &Parts) -> Re
         &found.object,
         &found.context,
         &SiblingFormat::from_headers(&parts.headers, params.vtag),
-    )?;
+    )
+    .map_err(|error| render::with_token(error, &found.object))?;
     match parts.method == Method::HEAD {
         true => Ok(response),
         false => Ok(memory::attach(response, permit).await),
@@ -89,7 +98,7 @@ async fn write_response(
     };
     let context = if matches!(visible, Some(None)) { &Bytes::new() } else { &result.context };
     let mut response = visible.flatten().unwrap_or_else(|| empty(status));
-    render::put_write_headers(response.headers_mut(), context, &result.receipt);
+    render::put_write_headers(response.headers_mut(), context, result);
     Ok(response)
 }
 
@@ -152,7 +161,7 @@ impl WriteRequest {
     pub(crate) fn parse(name: &ObjectName, parts: &Parts) -> Result<Self, HttpError> {
         let headers = &parts.headers;
         let request = Self {
-            key: key_of(name)?,
+            key: key_of(name, parts)?,
             params: Params::parse(&parts.uri)?,
             context: context(headers)?,
             precondition: precondition(headers)?,
@@ -256,7 +265,7 @@ pub(crate) async fn delete(handle: &Handle, name: &ObjectName, parts: &Parts) ->
     // A delete has no body to return.
     params.put.return_body = false;
     let request = WriteRequest {
-        key: key_of(name)?,
+        key: key_of(name, parts)?,
         params,
         context: context(&parts.headers)?,
         precondition: precondition(&parts.headers)?,
@@ -267,6 +276,6 @@ pub(crate) async fn delete(handle: &Handle, name: &ObjectName, parts: &Parts) ->
     };
     let (result, _) = request.send(handle, WriteOp::Delete).await?;
     let mut response = empty(StatusCode::NO_CONTENT);
-    render::put_write_headers(response.headers_mut(), &result.context, &result.receipt);
+    render::put_write_headers(response.headers_mut(), &result.context, &result);
     Ok(response)
 }

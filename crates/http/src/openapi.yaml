@@ -161,7 +161,7 @@ paths:
     post: { operationId: appendToGroup, <<: *post, summary: "Append a value to a key group under a generated, time-ordered key", parameters: [*group] }
   /types/redis/buckets/{bucket}/keys/{key}:
     parameters: [{ $ref: "#/components/parameters/bucket" }, { $ref: "#/components/parameters/key" }]
-    post:
+    post: &operations
       operationId: runOperations
       tags: [objects]
       summary: "Update a CRDT counter, hash or set"
@@ -170,6 +170,13 @@ paths:
       responses:
         "200": { description: "The result of each operation, keyed by operation name", content: { application/json: { schema: { type: object } } } }
         default: { $ref: "#/components/responses/error" }
+  /types/strict/buckets/{bucket}/keys/{key}:
+    description: >-
+      All operations on a strict key are linearizable, so conditions are binding. The `ETag` is a fencing token: 48
+      hexadecimal digits that grow with every change. The parameters r, pr, w, pw, dw, sloppy, r_zones and w_zones are
+      rejected. GET, PUT and DELETE are the same as for the other types.
+    parameters: [{ $ref: "#/components/parameters/bucket" }, { $ref: "#/components/parameters/key" }]
+    post: { <<: *operations, operationId: runStrictOperations, summary: "Update a strict counter, hash or set" }
   /types/{type}/buckets/{bucket}/keys/{key}:
     parameters:
       - { $ref: "#/components/parameters/type" }
@@ -458,7 +465,7 @@ components:
   parameters:
     bucket: { name: bucket, in: path, required: true, description: "1 to 1,024 bytes, percent-encoded", schema: { type: string, minLength: 1 } }
     key: { name: key, in: path, required: true, description: "1 to 1,024 bytes, percent-encoded", schema: { type: string, minLength: 1 } }
-    type: { name: type, in: path, required: true, schema: { enum: [default, lww, redis, grouped] } }
+    type: { name: type, in: path, required: true, schema: { enum: [default, lww, redis, grouped, strict] } }
     timeout: { name: timeout, in: query, description: The request timeout in milliseconds, schema: { type: integer, minimum: 1, maximum: 600000, default: 5000 } }
     sloppy: { name: sloppy, in: query, description: Whether fallback nodes may replace unreachable owners in the quorum, schema: { type: boolean } }
     r: { name: r, in: query, description: The number of replicas that must respond to a read, schema: { $ref: "#/components/schemas/Quorum" } }

@@ -1,4 +1,5 @@
-//! Updates to CRDT counters, hashes and sets, sent as a POST to a key of the type `redis` (`docs/crdts.md`).
+//! Updates to CRDT counters, hashes and sets, sent as a POST to a key of the type `redis` or `strict`
+//! (`docs/crdts.md`).
 
 use std::collections::BTreeMap;
 
@@ -99,7 +100,7 @@ pub(crate) async fn post(
             (Ok(Reply::String(_) | Reply::Strings(_)), _) => {}
             (Err(error), _) => {
                 let code = if *error == CommandError::WrongType { "wrong-type" } else { "bad-increment" };
-                let rest = if result.context.is_empty() {
+                let rest = if result.context.is_empty() || result.replies.iter().all(Result::is_err) {
                     "nothing was changed"
                 } else {
                     "the other operations in the request were applied"
@@ -109,7 +110,7 @@ pub(crate) async fn post(
         }
     }
     let mut response = admin::json_response(&results);
-    render::put_write_headers(response.headers_mut(), &result.context, &result.receipt);
+    render::put_write_headers(response.headers_mut(), &result.context, &result);
     // The results are smaller than the parsed commands, so this only shrinks the reservation.
     let _ = permit.try_resize(response.body().size_hint().lower() as usize);
     permit.set_has_written(true);

@@ -101,6 +101,16 @@ impl Params {
     }
 }
 
+/// Checks that a request for a strict key has no quorum parameters. Ignoring them would suggest that they have
+/// an effect.
+pub(crate) fn reject_quorums(uri: &Uri) -> Result<(), HttpError> {
+    const QUORUMS: [&str; 8] = ["r", "pr", "w", "pw", "dw", "sloppy", "r_zones", "w_zones"];
+    let mut names = uri.query().unwrap_or_default().split('&').filter_map(|pair| pair.split('=').next());
+    names.find(|name| QUORUMS.contains(name)).map_or(Ok(()), |name| {
+        Err(bad(name, "a strict key always uses a synced majority of its owners; omit this parameter"))
+    })
+}
+
 fn bad(name: &str, reason: &str) -> HttpError {
     HttpError::bad_request("bad-parameter", format!("{name}: {reason}"))
 }
@@ -156,6 +166,17 @@ mod tests {
     fn parse(query: &str) -> Result<Params, HttpError> {
         let uri = format!("/x?{query}").parse().expect("a URI");
         Params::parse(&uri)
+    }
+
+    #[test]
+    fn strict_keys_reject_only_quorum_parameters() {
+        let check = |query: &str| reject_quorums(&format!("/x?{query}").parse().expect("a URI"));
+        assert!(check("timeout=5&returnbody=true&touch=true&prefix=r").is_ok());
+        for query in
+            ["r=1", "pr=1", "timeout=5&w=all", "pw=1", "dw=1", "sloppy=false", "r_zones=2", "w_zones"]
+        {
+            assert!(check(query).is_err(), "{query}");
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use gramme_admin::collection::Collection;
+use gramme_api::PutResult;
 use gramme_object::{Object, Sibling, object_etag, version_etag};
 use gramme_quorum::Receipt;
 use gramme_vclock::Dot;
@@ -95,8 +96,27 @@ fn value_with_tombstones(
     Ok(response)
 }
 
+/// Returns the entity tag of one version. For a strict key, it is the fencing token, which unlike the dot stays
+/// the same when an unchanged value is written again.
+fn version_tag(dot: Dot, sibling: &Sibling) -> String {
+    sibling.strict.as_ref().map_or_else(|| version_etag(dot), |strict| strict.token.to_string())
+}
+
+/// Returns the version of `object` that has the entity tag `vtag`.
+pub(crate) fn find_version<'a>(object: &'a Object, vtag: &str) -> Option<&'a (Dot, Sibling)> {
+    object.siblings().iter().find(|(dot, sibling)| version_tag(*dot, sibling) == vtag)
+}
+
+/// Adds the fencing token of a strict key to an error response. Does nothing for other keys.
+pub(crate) fn with_token(error: HttpError, object: &Object) -> HttpError {
+    match object.token().and_then(|token| HeaderValue::from_str(&quoted(&token.to_string())).ok()) {
+        Some(tag) => error.with_header(header::ETAG, tag),
+        None => error,
+    }
+}
+
 fn one_version(object: &Object, context: &Bytes, vtag: &str) -> Result<Response, HttpError> {
-    let found = object.siblings().iter().find(|(dot, _)| version_etag(*dot) == vtag);
+    let found = find_version(object, vtag);
     let (dot, sibling) = found.ok_or_else(|| HttpError::not_found("no version of this key has this tag"))?;
     version(dot, sibling, context)
 }
@@ -181,7 +201,7 @@ fn version_headers(dot: Dot, sibling: &Sibling) -> HeaderMap {
             sibling.expires_at_ms.into_iter().for_each(|at| put(&mut headers, EXPIRES, &http_date(at)));
         }
     }
-    put(&mut headers, header::ETAG, &quoted(&version_etag(dot)));
+    put(&mut headers, header::ETAG, &quoted(&version_tag(dot, sibling)));
     put(&mut headers, header::LAST_MODIFIED, &http_date(sibling.timestamp.millis()));
     headers
 }
@@ -228,14 +248,17 @@ pub(crate) fn stored_headers(headers: &HeaderMap) -> Result<HeaderPairs, HttpErr
     Ok(stored)
 }
 
-/// Adds the response headers of a successful write: its causal context and a receipt that counts the
-/// acknowledging replicas.
-pub(crate) fn put_write_headers(headers: &mut HeaderMap, context: &Bytes, receipt: &Receipt) {
-    let Receipt { acks, primaries, fallbacks, zones, synced } = receipt;
+/// Adds the response headers of a successful write: its causal context, a receipt that counts the
+/// acknowledging replicas, and the fencing token of a strict key.
+pub(crate) fn put_write_headers(headers: &mut HeaderMap, context: &Bytes, result: &PutResult) {
+    let Receipt { acks, primaries, fallbacks, zones, synced } = &result.receipt;
     let receipt =
         format!("acks={acks}; primaries={primaries}; fallbacks={fallbacks}; zones={zones}; synced={synced}");
     headers.reserve(INITIAL_HEADER_CAPACITY.saturating_sub(headers.len()));
     put(headers, RECEIPT, &receipt);
+    if let Some(token) = result.token {
+        put(headers, header::ETAG, &quoted(&token.to_string()));
+    }
     put_context(headers, context);
 }
 
@@ -253,5 +276,32 @@ fn context_value(context: &Bytes) -> HeaderValue {
 fn put(headers: &mut HeaderMap, name: HeaderName, value: &str) {
     if let Ok(value) = HeaderValue::from_str(value) {
         headers.insert(name, value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gramme_object::{Ballot, Content, Rank, StrictVersion, Timestamp};
+    use gramme_vclock::{Actor, Context};
+
+    use super::*;
+
+    #[test]
+    fn rewritten_strict_value_keeps_its_tag() {
+        let token = Rank { ballot: Ballot { round: 1, actor: Actor(7) }, counter: 3 };
+        let sibling = Sibling {
+            timestamp: Timestamp::from_millis(1_000),
+            write_id: 1,
+            expires_at_ms: None,
+            content: Some(Content::from_body(b"v")),
+            origin: None,
+            strict: Some(Box::new(StrictVersion { round: 2, token })),
+        };
+        let rewritten = Object::from_write(&Context::new(), Dot::new(Actor(8), 1), sibling);
+        for vtag in [None, Some(token.to_string())] {
+            let format = SiblingFormat::from_headers(&HeaderMap::new(), vtag);
+            let response = object(&rewritten, &Bytes::new(), &format).expect("a value");
+            assert_eq!(response.headers()[header::ETAG], quoted(&token.to_string()));
+        }
     }
 }

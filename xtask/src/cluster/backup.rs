@@ -108,7 +108,7 @@ fn delete_concurrent_keys(dev: &DevCluster, written: usize) -> anyhow::Result<()
     wait_for("all tombstones are collected", || keys().is_ok_and(|keys| keys == KEYS as u64 + 3))
 }
 
-fn run_command(programs: &Programs, dev: &DevCluster, args: &[&str]) -> anyhow::Result<String> {
+pub(super) fn run_command(programs: &Programs, dev: &DevCluster, args: &[&str]) -> anyhow::Result<String> {
     let output =
         Command::new(&programs.gramme).args(args).env("XDG_STATE_HOME", dev.state.path()).output()?;
     ensure!(output.status.success(), "gramme {args:?}: {output:?}");

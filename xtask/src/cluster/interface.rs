@@ -51,6 +51,7 @@ fn all_others(a: &HttpClient) -> anyhow::Result<()> {
         ("POST", "/types/grouped/buckets/b/keys?prefix=g/", "1", 201),
         ("GET", "/types/grouped/buckets/b/keys?prefix=g/", "", 200),
         ("POST", "/types/redis/buckets/b/keys/k", r#"{"increment": 1}"#, 200),
+        ("POST", "/types/strict/buckets/b/keys/k", r#"{"increment": 1}"#, 200),
         ("GET", "/admin/ring", "", 200),
         ("GET", &format!("/admin/backup/digests?{partition}"), "", 200),
         ("GET", &format!("/admin/backup/objects?{partition}"), "", 200),

@@ -37,6 +37,7 @@ mod riak;
 mod ring;
 mod small_disk;
 mod split_brain;
+mod strict_http;
 mod syscalls;
 mod tombstone_gc;
 mod unsafe_recovery;
@@ -142,6 +143,7 @@ const TESTS: &[(&str, Test)] = &[
     ("containers", containers::run),
     ("packages", packages::run),
     ("backup", backup::run),
+    ("strict-http", strict_http::run),
     ("backup-docs", operations::backup),
     ("unsafe-recovery", unsafe_recovery::run),
     ("disaster-recovery", disaster_recovery::run),

@@ -113,7 +113,7 @@ pub(crate) struct WriteArgs {
     /// Write without a context or a read. Existing values remain as siblings
     #[arg(long)]
     pub(crate) blind: bool,
-    /// Print the new context and the write receipt to standard error
+    /// Print the new context, the write receipt and a strict key's fencing token to standard error
     #[arg(long)]
     pub(crate) verbose: bool,
 }

@@ -17,7 +17,7 @@ const SET_PROPS_TIMEOUT: Duration = Duration::from_secs(6);
 /// The timeout for a change of `strict_keys`, before which the node lists the affected databases.
 const STRICT_KEYS_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The bucket types that exist in every cluster.
-pub(crate) const BUILTIN_TYPES: [&str; 4] = ["default", "lww", "redis", "grouped"];
+pub(crate) const BUILTIN_TYPES: [&str; 5] = ["default", "lww", "redis", "grouped", "strict"];
 /// The `ttl` value that disables expiry.
 const NEVER: &str = "never";
 

@@ -76,6 +76,9 @@ fn write(
         let header = |name| response.header(name).unwrap_or_default();
         eprintln!("context: {}", header("x-gramme-context"));
         eprintln!("receipt: {}", header("x-gramme-receipt"));
+        if let Some(token) = response.header("etag") {
+            eprintln!("token: {}", token.trim_matches('"'));
+        }
     }
     Ok(())
 }

@@ -9,7 +9,8 @@ use gramme_api::{
     ScanBound, Scope,
 };
 use gramme_object::{
-    Command, ConflictResolution, Expiry, Key, MutationError, Object, Sibling, TimeBounds, WriteOp,
+    Command, ConflictResolution, ETag, Expiry, Key, MutationError, Object, Precondition, Sibling, TimeBounds,
+    WriteOp,
 };
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Quorum};
 use gramme_ring::{NodeId, PartitionId};
@@ -179,8 +180,9 @@ async fn restore_key(
         .collect();
     values.sort_by_key(|sibling| sibling.timestamp);
     let mut restored = RestoreResult::default();
-    if values.is_empty() {
-        return Ok(restored);
+    let Some(newest) = values.last() else { return Ok(restored) };
+    if key.is_strict() {
+        return restore_strict_key(handle, key, newest, read_options.timeout_ms).await;
     }
     let found = read_all(handle, &key, read_options).await?;
     // Under last-writer-wins, the restored value would get a newer timestamp and replace the existing value.
@@ -200,6 +202,30 @@ async fn restore_key(
             Err(error) => return Err(error),
         }
         existing.push(value);
+    }
+    Ok(restored)
+}
+
+/// Writes the value of a strict key unless the key has one.
+///
+/// The condition is part of the write, because a separate read would let the restore overwrite a lock that a
+/// client acquires in between. The value receives a new fencing token.
+async fn restore_strict_key(
+    handle: &Handle,
+    key: Key,
+    value: &Sibling,
+    timeout_ms: u32,
+) -> Result<RestoreResult, RequestError> {
+    let precondition = Precondition { if_none_match: Some(vec![ETag::Any]), ..Precondition::default() };
+    let mut restored = RestoreResult::default();
+    match write(handle, ClientPut { precondition, ..blind_put(key, value, timeout_ms) }).await {
+        Ok(_) => restored.written += 1,
+        Err(RequestError::Put(PutError::Rejected(MutationError::PreconditionFailed(_)))) => {
+            restored.skipped += 1
+        }
+        // The value expired during the restore.
+        Err(RequestError::Put(PutError::Rejected(MutationError::ExpiryInPast))) => {}
+        Err(error) => return Err(error),
     }
     Ok(restored)
 }

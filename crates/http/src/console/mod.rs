@@ -71,10 +71,12 @@ async fn explain_key(
     headers: &HeaderMap,
     key_input: &str,
 ) -> Result<ExplainResponse, String> {
-    let (bucket, key) = key_input.split_once('/').ok_or("expected BUCKET/KEY")?;
+    let typed = key_input.strip_prefix("/types/").and_then(|rest| rest.split_once('/'));
+    let (bucket_type, name) = typed.unwrap_or(("default", key_input));
+    let (bucket, key) = name.split_once('/').ok_or("expected BUCKET/KEY or /types/TYPE/BUCKET/KEY")?;
     let permission = Permission::Bucket(Role::Read, Some(bucket.as_bytes()));
     auth::authorize(context, headers, permission).map_err(|auth_error| auth_error.to_string())?;
-    let key = Key::new("default", bucket.as_bytes(), key.as_bytes()).map_err(|error| error.to_string())?;
+    let key = Key::new(bucket_type, bucket.as_bytes(), key.as_bytes()).map_err(|error| error.to_string())?;
     explain::explain(&context.handle, key).await.map_err(|error| error.message().to_owned())
 }
 

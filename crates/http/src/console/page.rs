@@ -190,7 +190,8 @@ fn key(model: &PageModel<'_>) -> Markup {
             h2 { "Key lookup" }
             form action="/" method="get" {
                 label for="key" { "Bucket and key" } " "
-                input #key name="key" value=(model.key_input) placeholder="fruit/apple" required;
+                input #key name="key" value=(model.key_input) placeholder="fruit/apple"
+                    title="BUCKET/KEY or /types/TYPE/BUCKET/KEY" required;
                 " " button { "Show replicas" }
             }
             @match &model.key {

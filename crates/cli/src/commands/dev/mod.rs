@@ -372,14 +372,14 @@ fn check_all_alive(running: &mut Vec<NodeProcess>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Sets R and W for all built-in bucket types of a new two-zone cluster.
+/// Sets R and W for the bucket types of a new two-zone cluster. Strict keys always use a majority.
 fn set_quorum(directory: &Path, node: &NodeProcess) -> anyhow::Result<()> {
     let path = directory.join(QUORUM_FILE);
     let Ok(quorum) = fs::read_to_string(&path) else { return Ok(()) };
     let quorum: u8 = quorum.trim().parse().with_context(|| format!("{} is corrupt", path.display()))?;
     let client =
         HttpClient::new(&Endpoint::local_admin(node.entry.dir.join("gramme.toml")), cluster::COMMIT_TIMEOUT)?;
-    for name in BUILTIN_TYPES {
+    for name in BUILTIN_TYPES.into_iter().filter(|name| *name != gramme_object::STRICT_TYPE) {
         let body = json!({ "props": { "r": quorum, "w": quorum } }).to_string().into_bytes();
         let response = client.send(&HttpRequest {
             method: "PUT",

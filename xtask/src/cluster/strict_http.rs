@@ -1,0 +1,130 @@
+//! Tests strict keys through HTTP and the command line: conditions, fencing tokens, explain, backup and export.
+
+use anyhow::{Context, ensure};
+use serde_json::json;
+
+use super::backup::run_command;
+use super::dev::{DevCluster, wait_for};
+use super::http::{HttpClient, HttpResponse, JSON};
+use super::programs::{Programs, text};
+
+const LOCK: &str = "/types/strict/buckets/app/keys/lock";
+const COUNTER: &str = "/types/strict/buckets/app/keys/counter";
+const HASH: &str = "/types/strict/buckets/app/keys/hash";
+const SET: &str = "/types/strict/buckets/app/keys/set";
+const IF_ABSENT: (&str, &str) = ("if-none-match", "*");
+
+pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+    dev.wait_until_ready()?;
+    let token = conditions(&dev)?;
+    let token = restart(&mut dev, &token)?;
+    command_line(programs, &dev, &token)?;
+    backup_and_export(programs, &dev)
+}
+
+/// Returns the fencing token of a response with the expected status, including its quotes.
+fn token_of(response: HttpResponse, status: u16) -> anyhow::Result<String> {
+    let response = response.assert_status(status)?;
+    let token = response.header("etag").filter(|tag| tag.len() == 50);
+    token.map(str::to_owned).with_context(|| format!("no fencing token in {response:?}"))
+}
+
+/// Creates, replaces, deletes and creates the lock, and returns its last token.
+fn conditions(dev: &DevCluster) -> anyhow::Result<String> {
+    let (node, other) = (dev.http(0), dev.http(1));
+    for query in ["r=1", "w=1", "sloppy=true", "w_zones=1"] {
+        let path = format!("{LOCK}?{query}");
+        node.get(&path)?.assert_error(400, "bad-parameter")?;
+        node.put(&path, &[], b"x")?.assert_error(400, "bad-parameter")?;
+    }
+    let created = token_of(node.put(LOCK, &[IF_ABSENT], b"ann")?, 204)?;
+    other.put(LOCK, &[IF_ABSENT], b"bob")?.assert_status(412)?;
+    ensure!(token_of(other.get(LOCK)?.assert_body(b"ann")?, 200)? == created);
+    ensure!(token_of(other.send("HEAD", LOCK, &[], &[])?, 200)? == created);
+    ensure!(token_of(other.send("GET", LOCK, &[("if-none-match", &created)], &[])?, 304)? == created);
+
+    let with_body = format!("{LOCK}?returnbody=true");
+    let replaced = token_of(other.put(&with_body, &[("if-match", &created)], b"bob")?, 200)?;
+    node.send("DELETE", LOCK, &[("if-match", &created)], &[])?.assert_status(412)?;
+    let deleted = token_of(node.send("DELETE", LOCK, &[("if-match", &replaced)], &[])?, 204)?;
+    other.get(LOCK)?.assert_status(404)?;
+    let again = token_of(other.put(LOCK, &[IF_ABSENT], b"eve")?, 204)?;
+    let tokens = [&created, &replaced, &deleted, &again];
+    ensure!(tokens.is_sorted_by(|a, b| a < b), "the tokens do not grow: {tokens:?}");
+    Ok(again)
+}
+
+/// Checks that a restart of all nodes keeps the lock's token, and returns the token of a later write.
+fn restart(dev: &mut DevCluster, before: &str) -> anyhow::Result<String> {
+    (0..3).try_for_each(|at| dev.kill(at))?;
+    (0..3).try_for_each(|at| dev.restart(at))?;
+    dev.wait_until_ready()?;
+    let node = dev.http(2);
+    wait_for("the lock can be read", || node.get(LOCK).is_ok_and(|read| read.status == 200))?;
+    ensure!(token_of(node.get(LOCK)?, 200)? == before, "the token changed without a write");
+    let headers = [("if-match", before), ("x-gramme-expires", "86400"), ("x-gramme-meta-host", "a")];
+    let after = token_of(node.put(LOCK, &headers, b"ann")?, 204)?;
+    ensure!(after.as_str() > before, "{after} is not above {before}");
+    Ok(after)
+}
+
+fn command_line(programs: &Programs, dev: &DevCluster, token: &str) -> anyhow::Result<()> {
+    let strict = |args: &[&str]| run_command(programs, dev, &[args, &["--type", "strict"]].concat());
+    let token = token.trim_matches('"');
+    let explained = strict(&["explain", "app/lock"])?;
+    ensure!(explained.contains("rank ") && explained.contains(&format!("token {token}")), "{explained}");
+    let console = dev
+        .http(0)
+        .send("GET", "/?key=/types/strict/app/lock", &[("accept", "text/html")], &[])?
+        .assert_status(200)?;
+    ensure!(String::from_utf8_lossy(&console.body).contains(token), "the console does not show the token");
+    ensure!(strict(&["get", "app/lock", "--output", "json"])?.contains(token));
+    strict(&["put", "app/name", "ann"])?;
+    ensure!(strict(&["get", "app/name"])? == "ann");
+    strict(&["delete", "app/name"])?;
+    let listed = strict(&["keys", "app"])?;
+    ensure!(listed == "lock\n", "{listed}");
+    Ok(())
+}
+
+fn backup_and_export(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
+    let node = dev.http(0);
+    for (path, operations) in [
+        (COUNTER, json!({ "increment": 5 })),
+        (HASH, json!({ "set": { "color": "red" } })),
+        (SET, json!({ "add": ["a", "b"] })),
+    ] {
+        token_of(node.send("POST", path, JSON, operations.to_string().as_bytes())?, 200)?;
+    }
+    let directory = tempfile::tempdir()?;
+    let (backup, export) = (text(&directory.path().join("backup")), text(&directory.path().join("export")));
+    run_command(programs, dev, &["backup", &backup])?;
+    std::fs::write(&export, run_command(programs, dev, &["export"])?)?;
+
+    for command in [["restore", backup.as_str()], ["import", export.as_str()]] {
+        let target = DevCluster::bootstrap(&programs.gramme, 1)?;
+        let copy = target.http(0);
+        run_command(programs, &target, &command)?;
+        compare(&node, &copy).with_context(|| format!("after {command:?}"))?;
+        // A second run changes neither a restored value nor a newer one.
+        let token = token_of(copy.get(LOCK)?, 200)?;
+        copy.send("POST", COUNTER, JSON, br#"{"increment":1}"#)?.assert_status(200)?;
+        let printed = run_command(programs, &target, &command)?;
+        ensure!(printed.starts_with("0 values written"), "{printed}");
+        ensure!(token_of(copy.get(LOCK)?, 200)? == token);
+        copy.get(COUNTER)?.assert_body(b"6")?;
+    }
+    Ok(())
+}
+
+fn compare(original: &HttpClient, copy: &HttpClient) -> anyhow::Result<()> {
+    for path in [LOCK, COUNTER, HASH, SET] {
+        let expected = original.get(path)?.assert_status(200)?;
+        let found = copy.get(path)?.assert_status(200)?.assert_body(&expected.body)?;
+        for name in ["content-type", "x-gramme-expires", "x-gramme-meta-host"] {
+            ensure!(found.header(name) == expected.header(name), "{name} of {path} differs: {found:?}");
+        }
+    }
+    copy.get("/types/strict/buckets/app/keys/name")?.assert_status(404).map(drop)
+}
