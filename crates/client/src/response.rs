@@ -102,8 +102,8 @@ impl GetResponse {
             last_modified: from_unix_millis(sibling.timestamp.millis()),
             expires_at: sibling.expires_at_ms.map(|expires| from_unix_millis(expires.min(MAX_EXPIRY_MS))),
         };
-        let mut contents = object.versions().values().flat_map(|sibling| &sibling.content);
-        let collection = contents.find(|content| content.is_crdt()).map(gramme_object::Content::value);
+        let contents = object.versions().values().flat_map(|sibling| &sibling.content);
+        let collection = contents.filter(|content| content.is_crdt()).map(gramme_object::Content::value).next();
         let siblings = object.versions().values().map(sibling).collect();
         Self { context: Context(context), siblings, collection, object }
     }

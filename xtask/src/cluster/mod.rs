@@ -20,6 +20,7 @@ pub(crate) mod http;
 mod interface;
 mod jepsen;
 mod lifecycle;
+mod linearizability;
 mod openapi;
 mod operations;
 mod overwrites;
@@ -54,6 +55,7 @@ pub(crate) use programs::Programs;
 use crate::run::build;
 
 #[derive(Debug, ClapArgs)]
+#[command(group = clap::ArgGroup::new("timed").args(["jepsen", "linearizability"]))]
 pub(crate) struct Args {
     /// Test optimized builds (the `dist` profile)
     #[arg(long)]
@@ -68,9 +70,16 @@ pub(crate) struct Args {
     /// paused and isolated
     #[arg(long, conflicts_with = "only")]
     jepsen: bool,
-    /// Duration of the run, in seconds. In runs of an hour or more, no node is killed in the second half, and
-    /// memory and disk usage must stop growing
-    #[arg(long, requires = "jepsen", default_value_t = 60)]
+    /// Run only the test that checks strict keys for linearizability under kills, pauses, network partitions,
+    /// disk loss and rebalancing
+    #[arg(long, conflicts_with_all = ["only", "recipes", "differential", "upgrade_from"])]
+    linearizability: bool,
+    /// Use plain keys instead of strict keys, and succeed only if a history is not linearizable
+    #[arg(long, requires = "linearizability")]
+    plain: bool,
+    /// Duration of the run, in seconds. With --jepsen and an hour or more, no node is killed in the second half,
+    /// and memory and disk usage must stop growing
+    #[arg(long, requires = "timed", default_value_t = 60)]
     seconds: u64,
     /// Number of nodes
     #[arg(long, requires = "jepsen", default_value_t = 5)]
@@ -157,6 +166,7 @@ const TESTS: &[(&str, Test)] = &[
     ("disks", disks::run),
     ("small-disk", small_disk::run),
     ("jepsen", jepsen::short),
+    ("linearizability", linearizability::short),
 ];
 
 /// Tests that spend most of their time waiting for timeouts. They run on a second thread, in parallel with
@@ -191,6 +201,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     if args.jepsen {
         let (duration, keep) = (Duration::from_secs(args.seconds), args.history.as_deref());
         return jepsen::run(&programs, args.nodes, &args.engine, duration, args.rate, keep);
+    }
+    if args.linearizability {
+        return linearizability::run(&programs, Duration::from_secs(args.seconds), args.plain);
     }
     if let Some(previous) = previous {
         return upgrade::run(&previous, &programs.gramme);

@@ -14,7 +14,7 @@ use super::dev::{
 };
 use super::http::HttpClient;
 use super::ports::free_port;
-use super::proxy::Proxy;
+use super::proxy::{PathFaults, Proxy};
 
 pub(crate) struct ProxiedCluster {
     gramme: PathBuf,
@@ -89,6 +89,16 @@ impl ProxiedCluster {
 
     pub(crate) fn signal(&self, at: usize, signal: Signal) -> anyhow::Result<()> {
         send(self.pid(at)?, signal)
+    }
+
+    /// Applies `faults` in both directions between the nodes in `side` and all other nodes.
+    pub(crate) fn separate(&self, side: &[usize], faults: PathFaults) {
+        for other in (0..self.count()).filter(|other| !side.contains(other)) {
+            for &one in side {
+                self.proxy.set(one, other, faults);
+                self.proxy.set(other, one, faults);
+            }
+        }
     }
 
     pub(crate) fn kill(&mut self, at: usize) -> anyhow::Result<()> {
