@@ -3,21 +3,19 @@
 //! The speed of a shared machine varies from second to second, so the loads take turns in short slices.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 
-use super::common::{median, thread_cpu_times};
+use super::common::{Sample, median, ratio, take_turns};
 use crate::cluster::dev::DevCluster;
 use crate::cluster::http::JSON;
-use crate::cluster::redis::raw::{RawClient, concurrently};
+use crate::cluster::redis::raw::RawClient;
 use crate::run::markdown;
 
 const NODES: usize = 3;
 const CLIENTS: usize = 50;
 /// The number of keys for which `KEY` in a command stands.
 const KEYS: usize = 10_000;
-const SLICE: Duration = Duration::from_millis(300);
 /// The number of slices of each load, after one for warm-up.
 const ROUNDS: usize = 21;
 /// A fixed-window rate limiter that returns the count and the time until the window ends.
@@ -43,12 +41,16 @@ pub(super) fn run(gramme: &Path, other: Option<&Path>) -> anyhow::Result<()> {
         "`INCR`, 10,000 keys, `coordinator=cluster`",
         "`INCR`, 10,000 keys, `coordinator=any`",
     ];
-    let samples = take_turns(&mut [
-        Load::new(&dev, 0, "INCR count")?,
-        Load::new(&dev, 0, &script)?,
-        Load::new(&dev, 1, "INCR KEY")?,
-        Load::new(&dev, 2, "INCR KEY")?,
-    ])?;
+    let samples = take_turns(
+        &mut [
+            Load::new(&dev, 0, "INCR count")?,
+            Load::new(&dev, 0, &script)?,
+            Load::new(&dev, 1, "INCR KEY")?,
+            Load::new(&dev, 2, "INCR KEY")?,
+        ],
+        ROUNDS,
+        Load::run_slice,
+    )?;
     let mut table = markdown(["load", "ops/s", "p50 µs", "p99 µs", "CPU µs/op"]);
     for (name, samples) in names.into_iter().zip(&samples) {
         let column =
@@ -74,7 +76,11 @@ pub(super) fn run(gramme: &Path, other: Option<&Path>) -> anyhow::Result<()> {
 fn plain_commands(ours: &DevCluster, theirs: &DevCluster) -> anyhow::Result<()> {
     let mut table = markdown(["CPU µs/op", "this build", "other build", "ratio"]);
     for (name, command) in [("SET", format!("SET KEY {}", "x".repeat(100))), ("GET", "GET KEY".to_owned())] {
-        let samples = take_turns(&mut [Load::new(ours, 0, &command)?, Load::new(theirs, 0, &command)?])?;
+        let samples = take_turns(
+            &mut [Load::new(ours, 0, &command)?, Load::new(theirs, 0, &command)?],
+            ROUNDS,
+            Load::run_slice,
+        )?;
         let cpu =
             |at: usize| format!("{:.1}", median(samples[at].iter().map(|sample| sample.cpu_us).collect()));
         table.add_row([
@@ -86,37 +92,6 @@ fn plain_commands(ours: &DevCluster, theirs: &DevCluster) -> anyhow::Result<()> 
     }
     println!("{}\n", table.trim_fmt());
     Ok(())
-}
-
-/// Formats the median and the quartiles of the ratio between the samples of the same round.
-fn ratio(first: &[Sample], second: &[Sample], metric: fn(&Sample) -> f64) -> String {
-    let mut ratios: Vec<f64> =
-        first.iter().zip(second).map(|(one, other)| metric(one) / metric(other)).collect();
-    ratios.sort_by(f64::total_cmp);
-    let [low, middle, high] = [1, 2, 3].map(|quarter: usize| ratios[ratios.len() * quarter / 4]);
-    format!("{middle:.2} (quartiles {low:.2} and {high:.2})")
-}
-
-/// Runs the loads in turn, and returns the samples of each.
-fn take_turns(loads: &mut [Load<'_>]) -> anyhow::Result<Vec<Vec<Sample>>> {
-    loads.iter_mut().try_for_each(|load| load.run_slice().map(drop))?;
-    let mut samples: Vec<Vec<Sample>> = loads.iter().map(|_| Vec::new()).collect();
-    for _ in 0..ROUNDS {
-        for (load, samples) in loads.iter_mut().zip(&mut samples) {
-            samples.push(load.run_slice()?);
-        }
-    }
-    Ok(samples)
-}
-
-/// The measurements of one slice.
-struct Sample {
-    /// Operations per second.
-    rate: f64,
-    p50_us: f64,
-    p99_us: f64,
-    /// The CPU time of all nodes per operation.
-    cpu_us: f64,
 }
 
 /// Clients that each repeat one command, and wait for each reply.
@@ -138,30 +113,12 @@ impl<'a> Load<'a> {
     }
 
     fn run_slice(&mut self) -> anyhow::Result<Sample> {
-        let (command, processes) = (self.command, &self.processes);
-        let cpu_ns = || anyhow::Ok(thread_cpu_times(processes)?.values().sum::<u64>());
-        let (cpu_before, started_at) = (cpu_ns()?, Instant::now());
-        let latencies = concurrently(&mut self.clients, |client| {
-            let mut latencies = Vec::new();
-            while latencies.is_empty() || started_at.elapsed() < SLICE {
-                let request = command.replace("KEY", &rand::random_range(0..KEYS).to_string());
-                let sent_at = Instant::now();
-                let reply = client.query(&request)?;
-                latencies.push(sent_at.elapsed());
-                ensure!(reply.starts_with(['+', ':', '$', '*']), "{request}: {reply}");
-            }
-            Ok(latencies)
-        })?;
-        let (elapsed, cpu_used) = (started_at.elapsed(), cpu_ns()?.saturating_sub(cpu_before));
-        let mut latencies: Vec<Duration> = latencies.concat();
-        latencies.sort_unstable();
-        let percentile = |percent: usize| latencies[latencies.len() * percent / 100].as_secs_f64() * 1e6;
-        let operations = latencies.len() as f64;
-        Ok(Sample {
-            rate: operations / elapsed.as_secs_f64(),
-            p50_us: percentile(50),
-            p99_us: percentile(99),
-            cpu_us: cpu_used as f64 / 1_000.0 / operations,
+        let command = self.command;
+        Sample::measure(&mut self.clients, &self.processes, |client| {
+            let request = command.replace("KEY", &rand::random_range(0..KEYS).to_string());
+            let reply = client.query(&request)?;
+            ensure!(reply.starts_with(['+', ':', '$', '*']), "{request}: {reply}");
+            Ok(true)
         })
     }
 }

@@ -4,13 +4,18 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::Value;
 
 use crate::cluster::dev::DevCluster;
+use crate::cluster::redis::raw::concurrently;
 use crate::run::build;
+
+/// The time for which a load runs before the next one takes its turn.
+const SLICE: Duration = Duration::from_millis(300);
 
 /// Command-line options that select which rows of the throughput table to measure, and for how long.
 #[derive(Debug, Args)]
@@ -90,4 +95,72 @@ pub(super) fn thread_cpu_times(processes: &[u32]) -> anyhow::Result<BTreeMap<(u3
 pub(super) fn median(mut samples: Vec<f64>) -> f64 {
     samples.sort_by(f64::total_cmp);
     samples[samples.len() / 2]
+}
+
+/// Formats the median and the quartiles of the ratio between the samples of the same round.
+pub(super) fn ratio(first: &[Sample], second: &[Sample], metric: fn(&Sample) -> f64) -> String {
+    let mut ratios: Vec<f64> =
+        first.iter().zip(second).map(|(one, other)| metric(one) / metric(other)).collect();
+    ratios.sort_by(f64::total_cmp);
+    let [low, middle, high] = [1, 2, 3].map(|quarter: usize| ratios[ratios.len() * quarter / 4]);
+    format!("{middle:.2} (quartiles {low:.2} and {high:.2})")
+}
+
+/// Runs the loads in turn, once for warm-up and then `rounds` times, and returns the samples of each.
+pub(super) fn take_turns<L>(
+    loads: &mut [L],
+    rounds: usize,
+    run_slice: impl Fn(&mut L) -> anyhow::Result<Sample>,
+) -> anyhow::Result<Vec<Vec<Sample>>> {
+    loads.iter_mut().try_for_each(|load| run_slice(load).map(drop))?;
+    let mut samples: Vec<Vec<Sample>> = loads.iter().map(|_| Vec::new()).collect();
+    for _ in 0..rounds {
+        for (load, samples) in loads.iter_mut().zip(&mut samples) {
+            samples.push(run_slice(load)?);
+        }
+    }
+    Ok(samples)
+}
+
+/// The measurements of one slice.
+pub(super) struct Sample {
+    /// Operations per second.
+    pub(super) rate: f64,
+    pub(super) p50_us: f64,
+    pub(super) p99_us: f64,
+    /// The CPU time of all nodes per operation.
+    pub(super) cpu_us: f64,
+}
+
+impl Sample {
+    /// Repeats `attempt` with all clients for one slice. An operation ends with the first attempt that returns
+    /// `true`, and each client finishes its last operation.
+    pub(super) fn measure<C: Send>(
+        clients: &mut [C],
+        processes: &[u32],
+        attempt: impl Fn(&mut C) -> anyhow::Result<bool> + Sync,
+    ) -> anyhow::Result<Self> {
+        let cpu_ns = || anyhow::Ok(thread_cpu_times(processes)?.values().sum::<u64>());
+        let (cpu_before, started_at) = (cpu_ns()?, Instant::now());
+        let latencies = concurrently(clients, |client| {
+            let mut latencies = Vec::new();
+            while latencies.is_empty() || started_at.elapsed() < SLICE {
+                let sent_at = Instant::now();
+                while !attempt(client)? {}
+                latencies.push(sent_at.elapsed());
+            }
+            Ok(latencies)
+        })?;
+        let (elapsed, cpu_used) = (started_at.elapsed(), cpu_ns()?.saturating_sub(cpu_before));
+        let mut latencies: Vec<Duration> = latencies.concat();
+        latencies.sort_unstable();
+        let percentile = |percent: usize| latencies[latencies.len() * percent / 100].as_secs_f64() * 1e6;
+        let operations = latencies.len() as f64;
+        Ok(Self {
+            rate: operations / elapsed.as_secs_f64(),
+            p50_us: percentile(50),
+            p99_us: percentile(99),
+            cpu_us: cpu_used as f64 / 1_000.0 / operations,
+        })
+    }
 }

@@ -13,6 +13,7 @@ mod rebalance;
 mod redis;
 mod shards;
 mod store;
+mod strict;
 mod table;
 
 use std::path::PathBuf;
@@ -87,6 +88,12 @@ enum BenchCommand {
         #[arg(long, value_name = "PROGRAM")]
         against: Option<PathBuf>,
     },
+    /// Compare compare-and-set on strict keys with a plain put and with etcd's transaction (needs etcd)
+    Strict {
+        /// The etcd server to compare with
+        #[arg(long, value_name = "PROGRAM", default_value = "etcd")]
+        etcd: PathBuf,
+    },
     /// Measure range queries on a key group, and the anti-entropy traffic of a frequently written key group
     Groups {
         /// Duration of the write phase, in seconds
@@ -141,6 +148,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Some(BenchCommand::Groups { seconds }) => groups::run(&gramme()?, *seconds),
         Some(BenchCommand::Redis) => redis::run(&gramme()?, 3),
         Some(BenchCommand::Atomic { against }) => atomic::run(&gramme()?, against.as_deref()),
+        Some(BenchCommand::Strict { etcd }) => strict::run(&gramme()?, etcd),
         Some(BenchCommand::Failover) => failover::run(&gramme()?),
         Some(BenchCommand::Store { keys }) => store::run(&gramme()?, *keys),
         Some(BenchCommand::Engines { keys, only }) => engines::run(&gramme()?, *keys, only.as_deref()),
