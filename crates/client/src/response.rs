@@ -102,8 +102,9 @@ impl GetResponse {
             last_modified: from_unix_millis(sibling.timestamp.millis()),
             expires_at: sibling.expires_at_ms.map(|expires| from_unix_millis(expires.min(MAX_EXPIRY_MS))),
         };
-        let contents = object.versions().values().flat_map(|sibling| &sibling.content);
-        let collection = contents.filter(|content| content.is_crdt()).map(gramme_object::Content::value).next();
+        let collection = object.siblings().iter().find_map(|(_, sibling)| {
+            Some(sibling.content.as_ref().filter(|content| content.is_crdt())?.value())
+        });
         let siblings = object.versions().values().map(sibling).collect();
         Self { context: Context(context), siblings, collection, object }
     }
