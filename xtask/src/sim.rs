@@ -1,6 +1,6 @@
 //! `cargo xtask sim`: builds and runs the simulator, optionally with planted bugs.
 
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use anyhow::Context;
 
@@ -24,10 +24,9 @@ const MIN_SEEDS_FOR_SOAK_PROFILE: u64 = 300;
 /// violated invariant.
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let mut command = if args.planted {
-        let mut command = run::cargo_command();
+        run_scripted_tests(args.only.as_deref().unwrap_or_default())?;
+        let mut command = planted_cargo();
         command.args(["run", "--locked", "--profile", "soak", "--package", "gramme-sim", "--"]);
-        command.env("RUSTFLAGS", "--cfg gramme_planted");
-        command.env("CARGO_TARGET_DIR", run::root().join(PLANTED_TARGET_DIR));
         command
     } else {
         // Both profiles enable debug assertions and overflow checks, so the simulation tests those too.
@@ -36,4 +35,28 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     };
     let status = command.args(std::env::args_os().skip(2)).current_dir(run::root()).status();
     std::process::exit(status.context("cannot start the simulator")?.code().unwrap_or(1))
+}
+
+/// Returns a cargo command that builds with planted bugs.
+fn planted_cargo() -> Command {
+    let mut command = run::cargo_command();
+    command.env("RUSTFLAGS", "--cfg gramme_planted");
+    command.env("CARGO_TARGET_DIR", run::root().join(PLANTED_TARGET_DIR));
+    command
+}
+
+/// Checks that the scripted tests of a replica detect their planted bugs whose description contains `only`.
+fn run_scripted_tests(only: &str) -> anyhow::Result<()> {
+    let mut command = planted_cargo();
+    command.args(["test", "--locked", "--package", "gramme-replica", "--test", "replica", "--"]);
+    command.args(["--exact", "strict::scripts_detect_planted_bugs"]);
+    command.env("GRAMME_PLANTED", only).current_dir(run::root()).stderr(Stdio::inherit());
+    let output = command.output().context("cannot start cargo")?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    // A filter that matches no test also exits with success.
+    anyhow::ensure!(
+        text.contains("ok. 1 passed"),
+        "the scripted tests did not detect their planted bugs\n{text}"
+    );
+    Ok(())
 }

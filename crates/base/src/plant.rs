@@ -264,6 +264,36 @@ bugs! {
 }
 
 impl Bug {
+    /// Returns `true` if a scripted test of a single replica detects the bug, so that the simulator need not
+    /// search for it.
+    #[must_use]
+    pub const fn has_scripted_test(self) -> bool {
+        matches!(
+            self,
+            Self::StrictOwnPromiseLate
+                | Self::StrictNoGuard
+                | Self::StrictUnsyncedPromise
+                | Self::StrictVersionKeepsPromise
+                | Self::StrictIgnoreOwnCopy
+                | Self::StrictSkipReadAlways
+                | Self::StrictTrustMinority
+                | Self::StrictTrustOldBallot
+                | Self::StrictRetryBlindly
+                | Self::StrictFailAfterWrite
+                | Self::StrictReadOneSet
+                | Self::StrictWriteOneSet
+                | Self::StrictSyncKeepsPromise
+                | Self::StrictCountRecovering
+                | Self::StrictNoFloor
+                | Self::StrictSyncKeepsFloor
+                | Self::StrictSyncIgnoresStale
+                | Self::StrictFloorFromRecovering
+                | Self::StrictGcUnseen
+                | Self::StrictGcUnpromised
+                | Self::StrictGcUnfloored
+        )
+    }
+
     /// Returns `true` if the bug only has an effect during ring changes.
     #[must_use]
     pub const fn affects_ring(self) -> bool {

@@ -27,7 +27,7 @@ const RANDOM_ONLY: [Bug; 2] = [Bug::CrdtTrustLocalReplica, Bug::CrdtForgetWriter
 /// Markdown table of how each was detected.
 ///
 /// Fails if a bug that is not a known miss goes undetected for `seeds` seeds. Known misses run only if `only`
-/// selects them.
+/// selects them. Bugs with a scripted test are only listed, because `cargo xtask sim` has run those tests.
 pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
     println!("| planted bug | seeds until detected | detected by |\n|---|---|---|");
     let settings: Vec<_> = (1..=seeds).map(|seed| Settings::from_seed(seed, operations)).collect();
@@ -40,6 +40,10 @@ pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
         let is_known_miss = KNOWN_MISSES.contains(&bug);
         if is_known_miss && only.is_empty() {
             println!("|{} | known miss | |", bug.description());
+            continue;
+        }
+        if bug.has_scripted_test() {
+            println!("|{} | none | a scripted test |", bug.description());
             continue;
         }
         plant(bug);

@@ -25,6 +25,7 @@ mod scrub;
 mod splitting;
 mod stale_timelines;
 mod start_limits;
+mod strict;
 mod throttle;
 mod tombstone_gc;
 mod unsafe_recovery;

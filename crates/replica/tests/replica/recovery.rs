@@ -26,7 +26,7 @@ pub(crate) fn recovering_harness() -> Harness {
 }
 
 impl Harness {
-    fn receive_hint_targets(&mut self, from: NodeId, keeps_for: &[NodeId]) {
+    pub(crate) fn receive_hint_targets(&mut self, from: NodeId, keeps_for: &[NodeId]) {
         let (properties, acked_boot, hint_targets) =
             (self.properties_digest(), self.replica.boot(), keeps_for.to_vec());
         let (acked_data_loss_count, wall_clock_us) =
@@ -47,7 +47,7 @@ impl Harness {
     }
 
     /// Advances time by `micros` and returns the recipient and ID of each `Roots` request sent in that time.
-    fn collect_roots_requests(&mut self, micros: u64) -> Vec<(NodeId, RequestId)> {
+    pub(crate) fn collect_roots_requests(&mut self, micros: u64) -> Vec<(NodeId, RequestId)> {
         let deadline = self.now + micros;
         self.sent.clear();
         while self.timer <= deadline {
