@@ -150,7 +150,7 @@ impl Buckets {
         let patch = type_entry.buckets.get(bucket).and_then(MetadataRecord::patch);
         let properties = patch.map_or(properties, |patch| patch.apply_to(&properties));
         if bucket_type == STRICT_TYPE {
-            self.inherit_from_database(bucket, properties)
+            self.inherit_from_database(bucket, properties, patch.and_then(|patch| patch.ttl))
         } else {
             Some(properties)
         }
@@ -158,11 +158,16 @@ impl Buckets {
 
     /// Applies `read_only` and `ttl` of a Redis database to the bucket that holds its strict keys.
     #[cold]
-    fn inherit_from_database(&self, bucket: &[u8], mut own: BucketProperties) -> Option<BucketProperties> {
+    fn inherit_from_database(
+        &self,
+        bucket: &[u8],
+        mut own: BucketProperties,
+        own_ttl: Option<u32>,
+    ) -> Option<BucketProperties> {
         if self.strict_keys.of_bucket(bucket).is_some() {
             let database = self.get(REDIS_TYPE, bucket)?;
             own.read_only |= database.read_only;
-            own.ttl = if own.ttl == 0 { database.ttl } else { own.ttl };
+            own.ttl = own_ttl.unwrap_or(database.ttl);
         }
         Some(own)
     }

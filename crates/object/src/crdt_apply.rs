@@ -12,10 +12,11 @@ use gramme_vclock::{Actor, Context, Dot};
 use crate::crdt_element::WriteOrigin;
 use crate::crdt_executor::CommandExecutor;
 use crate::crdt_state::CrdtState;
-use crate::strict::ENDLESS_WRITE;
+use crate::strict::{ENDLESS_WRITE, HAD_VALUE};
 use crate::{
     Command, CommandError, ConflictResolution, Mutation, MutationError, MutationResult, NewVersion, Object,
-    Replies, Reply, Script, Sibling, TimeBounds, Timestamp, ValueView, WriteOp, limits, write_id,
+    PreconditionFailed, Replies, Reply, Script, Sibling, TimeBounds, Timestamp, ValueView, WriteOp, limits,
+    write_id,
 };
 
 /// The number of writers in a key's state from which a new writer tries to remove the idle ones.
@@ -298,6 +299,11 @@ impl Object {
     ) -> Result<CrdtWrite, MutationError> {
         self.check_write(mutation, TimeBounds::exact(now_ms), ttl)?;
         let state = self.strict_state(now_ms);
+        if state.kind().is_none()
+            && mutation.condition.covered_by.as_ref().is_some_and(|read| read.covers(HAD_VALUE))
+        {
+            return Err(PreconditionFailed::IfNotModified.into());
+        }
         Ok(CrdtWrite {
             strict_existed: Some(state.kind().is_some()),
             executor: CommandExecutor {

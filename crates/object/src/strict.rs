@@ -20,6 +20,10 @@ use crate::{CrdtVersion, Object, Sibling, Timestamp};
 /// The actor and timestamp of all commands on strict keys.
 pub(crate) const ENDLESS_WRITE: WriteOrigin = WriteOrigin { timestamp: Timestamp(1), actor: Actor(1) };
 
+/// A dot of no version, which marks the context of a read that found a value. A condition on that context must
+/// fail once the value is gone, even after its tombstone has been collected.
+pub(crate) const HAD_VALUE: Dot = Dot::new(Actor(0), 1);
+
 /// A Paxos ballot, which entitles one owner to propose versions for the strict keys of a partition.
 ///
 /// The default precedes every ballot that a proposer uses.
@@ -144,7 +148,8 @@ impl Object {
     /// so that it still matches after a rewrite.
     #[must_use]
     pub fn strict_view(&self) -> Self {
-        let context: Context = self.token().map(Rank::dot).into_iter().collect();
+        let context: Context =
+            self.token().map(Rank::dot).into_iter().chain(self.has_value().then_some(HAD_VALUE)).collect();
         Self::from_versions(VersionSet::from_parts(context, self.siblings().to_vec()))
     }
 

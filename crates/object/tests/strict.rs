@@ -82,3 +82,16 @@ fn deleted_key_is_a_plain_tombstone() {
     assert_eq!(run(&mut object, rank(1, 2), 1_000, Command::GetDel), (Reply::String(Some("1".into())), true));
     assert!(!object.has_value() && object.next_expiry().is_none());
 }
+
+#[test]
+fn context_of_a_value_does_not_match_after_its_tombstone_is_collected() {
+    let mut object = Object::new();
+    run(&mut object, rank(1, 1), 1_000, set(Expiry::After(500)));
+    let mut mutation = Mutation::new(WriteOp::Delete);
+    mutation.condition.covered_by = Some(object.strict_view().context().clone());
+    let matches =
+        |object: &Object, now_ms| object.begin_strict_write(&mutation, now_ms, 0, 1 << 20, 1).is_ok();
+    assert!(matches(&object.with_strict_rewrite(rank(2, 1), 1_000).expect("has a version"), 1_000));
+    assert!(!matches(&object, 1_500), "the value has expired");
+    assert!(!matches(&Object::new(), 1_000));
+}

@@ -45,6 +45,9 @@ pub struct PutOptions {
     /// A sender that waits until then before it reports an unknown outcome ensures that the write cannot be
     /// ordered after later writes by the same client.
     pub start_by_ms: Option<u64>,
+    /// Whether a write of a strict key may be stored as one version with the writes of other clients. The returned
+    /// fencing token and context then describe the state after all of them, and must not be used.
+    pub may_share_token: bool,
 }
 
 gramme_base::structs! {
@@ -54,7 +57,7 @@ gramme_base::structs! {
     }
     PutOptions {
         w: Quorum, pw: Quorum, dw: Quorum, timeout_ms: u32, return_body: bool, sloppy: Option<bool>,
-        zones: u8, start_by_ms: Option<u64>,
+        zones: u8, start_by_ms: Option<u64>, may_share_token: bool,
     }
 }
 
@@ -80,6 +83,7 @@ impl Default for PutOptions {
             sloppy: None,
             zones: 0,
             start_by_ms: None,
+            may_share_token: false,
         }
     }
 }

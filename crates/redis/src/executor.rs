@@ -519,6 +519,7 @@ impl<'a> Executor<'a> {
                 options.session.first().filter(|_| !matches!(commands, [Command::Set { .. }, ..])).cloned();
             let mut put =
                 ClientPut { change, context, read_options: options, ..ClientPut::new(key.clone(), None) };
+            put.options.may_share_token = true;
             if let Some(version) = self.required_version() {
                 (put.precondition, put.covered_by) =
                     (version.condition.clone(), Some(version.context.clone()));

@@ -286,6 +286,7 @@ fn is_combinable(put: &Put) -> bool {
         && put.mutation.depends_on_value()
         && put.mutation.is_unconditional()
         && !put.options.return_body
+        && (put.options.may_share_token || !put.key.is_strict())
 }
 
 /// Returns the options of a put, without those in which the puts of one batch may differ.

@@ -130,7 +130,7 @@ fn confirm(
 /// Returns the result of the operation's earlier write that has taken effect, or `None` if it must run (rule 9).
 ///
 /// # Errors
-/// Fails if another proposer has changed the key since, which hides whether the write took effect.
+/// Fails if the key has changed in a later ballot, which hides whether the write took effect.
 fn earlier_result(proposal: &Proposal, current: &Object) -> Result<Option<ForwardResult>, PutError> {
     let Some((first, _)) = proposal.writes.first().filter(|_| !planted!(StrictRetryBlindly)) else {
         return Ok(None);

@@ -214,8 +214,11 @@ impl ActorRetirement {
                 Stage::Retire
             }
             Stage::Retire if all_responded && !local.has_pending_handoff(partition) => Stage::FullSync(now),
+            // A replica that lost data and has no other owner in its layout would report the lost versions as
+            // superseded. If that layout is the result of a split brain, the real owners would then drop them.
             Stage::FullSync(_)
-                if layout.other_owners(partition, local_id).all(|node| round.done.contains(&node)) =>
+                if layout.other_owners(partition, local_id).all(|node| round.done.contains(&node))
+                    && local.store.check_eligible(partition).is_ok() =>
             {
                 local.cx.stats.actors_retired += round.actors.len() as u64;
                 local.store.finish_retirement(local.cx, partition, &round.actors);

@@ -304,6 +304,7 @@ impl Cluster {
                 let mut put = new_put(key, WriteOp::Commands(vec![command]), Consistency::Sloppy, timeout_ms);
                 // Such puts do not share a batch, so they can overlap at the proposer.
                 put.options.return_body = rng.random();
+                put.options.may_share_token = true;
                 if let Op::SetIfMatch { token, .. } = op {
                     put.precondition.if_match = Some(vec![ETag::Strong(token.to_string())]);
                 }

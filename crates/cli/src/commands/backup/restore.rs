@@ -97,6 +97,13 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     for properties in buckets.into_iter().chain(types) {
         let (path, body) = (properties.path.clone(), serde_json::to_vec(&properties.body)?);
         let set = target.client.send(&HttpRequest { method: "PUT", path, body, ..HttpRequest::default() })?;
+        // Without the patterns, Redis clients would not see the restored strict keys.
+        ensure!(
+            set.status != 400 || !set.error().to_string().contains("strict_keys"),
+            "cannot restore {}: {}; no values were written",
+            properties.path,
+            set.error()
+        );
         if set.status >= 300 {
             // This fails if the cluster is too small for the properties or a node is down. Restore the data
             // anyway.
