@@ -186,8 +186,17 @@ mod tests {
         );
         let params = params.expect("valid");
         let (w, pw, dw, sloppy) = (Quorum::All, Quorum::Count(2), Quorum::One, Some(false));
-        let put =
-            PutOptions { return_body: true, zones: 2, timeout_ms: 70, w, pw, dw, sloppy, start_by_ms: None };
+        let put = PutOptions {
+            return_body: true,
+            zones: 2,
+            timeout_ms: 70,
+            w,
+            pw,
+            dw,
+            sloppy,
+            start_by_ms: None,
+            may_share_token: false,
+        };
         let get =
             GetOptions { r: Quorum::Count(1), timeout_ms: 70, sloppy, zones: 3, ..GetOptions::default() };
         assert_eq!((params.put, params.get), (put, get));

@@ -107,6 +107,7 @@ fn get_options() -> GetOptions {
 const fn put_options() -> PutOptions {
     let (w, pw, dw) = (Quorum::Count(2), Quorum::Default, Quorum::All);
     PutOptions {
+        may_share_token: true,
         w,
         pw,
         dw,
