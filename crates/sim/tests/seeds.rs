@@ -26,7 +26,9 @@ fn fixed_seeds_violate_no_invariant_and_fire_every_fault() {
 #[test]
 fn mostly_strict_seeds_violate_no_invariant() {
     let settings = |seed| Settings { is_mostly_strict: true, ..Settings::from_seed(seed, OPERATIONS) };
-    let seeds: Vec<_> = (121..=140).map(settings).collect();
+    // In this run, a node that was alone in a split brain once retired actors whose versions it had lost.
+    let regression = Settings { is_mostly_strict: true, ..Settings::from_seed(140, 5_000) };
+    let seeds: Vec<_> = (121..140).map(settings).chain([regression]).collect();
     let mut stats = RecoveryStats::default();
     run_and_check_all(&seeds, |result| {
         assert!(
