@@ -124,8 +124,9 @@ impl Openapi {
                 .flatten()
                 .map(move |(method, _)| (method.clone(), path.clone()))
         });
-        let is_unused =
-            |operation: &(String, String)| operation.0 != "parameters" && !used.contains(operation);
+        let is_unused = |operation: &(String, String)| {
+            !["parameters", "description"].contains(&&*operation.0) && !used.contains(operation)
+        };
         all.filter(is_unused).map(|(method, path)| format!("{method} {path}")).collect()
     }
 }
