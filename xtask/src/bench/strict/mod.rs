@@ -15,7 +15,7 @@ use anyhow::{Context, bail, ensure};
 use self::etcd::Etcd;
 use self::grpc::EtcdClient;
 use super::common::{Sample, median, ratio, take_turns};
-use crate::cluster::dev::{DevCluster, WAIT_TIMEOUT};
+use crate::cluster::dev::{DevCluster, WAIT_TIMEOUT, wait_for};
 use crate::cluster::redis::raw::RawClient;
 use crate::cluster::redis::set_strict_keys;
 use crate::run::{markdown, output, text};
@@ -133,9 +133,13 @@ fn kill_proposer(dev: &mut DevCluster) -> anyhow::Result<Duration> {
     let before = proposed()?;
     let mut client = Client::connect(System::Strict, dev.redis(0), &key)?;
     (0..100).try_for_each(|_| client.operate(Keys::Contended).map(drop))?;
-    let after = proposed()?;
-    let proposer =
-        (0..NODES).find(|&at| after[at] - before[at] >= 100.0).context("no node proposed the writes")?;
+    let mut proposer = None;
+    // A node publishes its metrics periodically.
+    wait_for("a node reports that it proposed the writes", || {
+        proposer = proposed().ok().and_then(|after| (0..NODES).find(|&at| after[at] - before[at] >= 100.0));
+        proposer.is_some()
+    })?;
+    let proposer = proposer.context("no node proposed the writes")?;
     let killed_at = Instant::now();
     dev.kill(proposer)?;
     let pause = first_write(System::Strict, dev.redis((proposer + 1) % NODES), &key)? - killed_at;
