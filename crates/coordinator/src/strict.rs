@@ -426,7 +426,7 @@ impl Coordinator {
     pub fn on_strict_timer(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         match self.proposals.running.get(&id) {
             Some(proposal) if proposal.deadline <= local.cx.now.monotonic => {
-                self.fail_proposal(local, id, None)
+                self.fail_proposal(local, id, None);
             }
             Some(proposal) if proposal.is_preempted => self.on_proposal(local, id, ProposalEvent::Started),
             _ => {}

@@ -221,7 +221,7 @@ async fn restore_strict_key(
     match write(handle, ClientPut { precondition, ..blind_put(key, value, timeout_ms) }).await {
         Ok(_) => restored.written += 1,
         Err(RequestError::Put(PutError::Rejected(MutationError::PreconditionFailed(_)))) => {
-            restored.skipped += 1
+            restored.skipped += 1;
         }
         // The value expired during the restore.
         Err(RequestError::Put(PutError::Rejected(MutationError::ExpiryInPast))) => {}

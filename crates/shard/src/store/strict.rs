@@ -86,7 +86,7 @@ impl ShardStore {
         let (partition, is_read) = (hashed_key.partition, write.is_none());
         let promise = self.ballots(partition).promise;
         let fail = |cx: &mut StepContext, status| {
-            cx.notify(strict_waiter(reply_to, partition, promise, None), status)
+            cx.notify(strict_waiter(reply_to, partition, promise, None), status);
         };
         if ballot < promise && (is_read || !planted!(StrictNoGuard)) {
             return fail(cx, ReplicaStatus::Rejected);
