@@ -17,7 +17,7 @@ const LAYERS: [&[&str]; 15] = [
     &["gossip", "paxos", "quorum", "router"],
     &["wire"],
     &["api", "transport"],
-    &["step", "client", "config"],
+    &["step", "client", "config", "diagnostics"],
     &["cluster", "admin", "bench"],
     &["shard", "cli"],
     &["coordinator", "repair"],

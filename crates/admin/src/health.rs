@@ -15,7 +15,8 @@ use gramme_config::time::format_duration;
 use crate::health_check::{CheckCode, HealthCheck, Severity};
 use crate::names::NodeNames;
 use crate::status::{
-    DiskPressure, HintStatus, LargeGroup, MemberStatus, NodeState, StatusResponse, UnassignedNode,
+    DiskPressure, HintStatus, LargeCollection, LargeGroup, MemberStatus, NodeState, StatusResponse,
+    UnassignedNode,
 };
 
 /// The prefix of the health check message that tells operators not to stop a node yet. `gramme status --wait`
@@ -53,6 +54,23 @@ fn large_group(group: &LargeGroup) -> HealthCheck {
     )
 }
 
+fn large_collections(collections: &[LargeCollection]) -> Option<HealthCheck> {
+    let (LargeCollection { key, bytes, limit }, others) = collections.split_first()?;
+    let name = key.as_ref().map_or("a collection".to_owned(), |key| format!("collection {key}"));
+    let percent = bytes * 100 / limit.max(&1);
+    let others = match others.len() {
+        0 => String::new(),
+        count => {
+            format!(" At least {count} more exceed half of the limit; `gramme status --json` lists them.")
+        }
+    };
+    let message = format!(
+        "{name} has reached {percent}% of the size limit ({limit} bytes), beyond which additions fail. Remove \
+         members, split the key, or raise max_value_bytes on every node.{others}"
+    );
+    Some(HealthCheck::new(CheckCode::LargeCollection, message))
+}
+
 /// Runs the cluster health checks, setting `checks` and `healthy` from the other fields of `status`.
 ///
 /// `is_stable` is the result of [`gramme_api::ClusterStatus::is_healthy`].
@@ -83,6 +101,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
     }
     checks.extend(expiring_soon(status));
     checks.extend(lagging_gc(status));
+    checks.extend(large_collections(&status.large_collections));
     checks.extend(status.large_groups.iter().map(large_group));
     checks.extend(duplicate_names(status));
     checks.extend(transfers(status));

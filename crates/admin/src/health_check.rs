@@ -101,6 +101,7 @@ check_codes! {
     DiskFillingUp => Warning,
     SecretExpiring => Warning,
     GcFallingBehind => Warning,
+    LargeCollection => Warning,
     LowReplicationFactor => Info,
     LargeKeyGroup => Info,
     DuplicateNodeName => Info,

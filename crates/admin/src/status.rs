@@ -62,6 +62,8 @@ pub struct StatusResponse {
     /// The time until the earliest expiry of any user's secret, in seconds.
     pub secret_expires_in_s: Option<u64>,
     pub large_groups: Vec<LargeGroup>,
+    /// The largest collections that approach the size limit, largest first.
+    pub large_collections: Vec<LargeCollection>,
     /// The members, sorted by name.
     pub nodes: Vec<MemberStatus>,
     pub unassigned_nodes: Vec<UnassignedNode>,
@@ -75,6 +77,8 @@ pub struct MemberStatus {
     pub name: String,
     pub http: String,
     pub version: String,
+    /// The member's failure domain. Empty if it has none.
+    pub zone: String,
     /// Whether this member is the responding node.
     pub is_self: bool,
     pub state: NodeState,
@@ -91,6 +95,8 @@ pub struct MemberStatus {
     #[serde(deserialize_with = "Option::deserialize")]
     pub disk_pressure: Option<DiskPressure>,
     pub disk_used_percent: u8,
+    /// The free space on the member's disk in bytes, or `None` if the member did not respond.
+    pub disk_free_bytes: Option<u64>,
     /// Whether all replicas on the member count toward quorums, or `None` before the first heartbeat.
     #[serde(deserialize_with = "Option::deserialize")]
     pub quorum_eligible: Option<bool>,
@@ -190,6 +196,17 @@ pub struct LargeGroup {
     pub group: String,
     pub keys: u64,
     pub bytes: u64,
+}
+
+/// A hash, set or sorted set that has at least half of the maximum size.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LargeCollection {
+    /// The key as `BUCKET/KEY`, or `None` if the requesting user may not read the bucket.
+    pub key: Option<String>,
+    /// The size in bytes, accurate to an eighth of `limit`.
+    pub bytes: u64,
+    /// The size beyond which additions are rejected, in bytes.
+    pub limit: u64,
 }
 
 /// The hints that the responding node stores for a member.

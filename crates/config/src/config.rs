@@ -39,6 +39,8 @@ pub struct Config {
     pub engine: Option<EngineKind>,
     pub log_level: String,
     pub log_format: LogFormat,
+    /// The duration from which a request is added to the slow log, in milliseconds.
+    pub slow_log_threshold_ms: usize,
     pub max_value_bytes: usize,
     pub max_concurrent_requests: usize,
     /// The maximum number of HTTP and Redis connections, and separately of native connections.
@@ -84,7 +86,7 @@ const fn setting(name: &'static str, default: &'static str) -> Setting {
     Setting { name, default }
 }
 
-const SETTINGS: [Setting; 30] = [
+const SETTINGS: [Setting; 31] = [
     setting("name", ""),
     setting("data_dir", "data"),
     setting("http_addr", "127.0.0.1:8098"),
@@ -99,6 +101,7 @@ const SETTINGS: [Setting; 30] = [
     setting("engine", ""),
     setting("log_level", "info"),
     setting("log_format", "text"),
+    setting("slow_log_threshold_ms", "100"),
     setting("max_value_bytes", "1048576"),
     setting("max_concurrent_requests", "4096"),
     setting("max_connections", "10000"),
@@ -257,6 +260,7 @@ impl ConfigReader {
             self.parse("engine", |name| if name.is_empty() { Ok(None) } else { name.parse().map(Some) });
         let log_level = self.parse("log_level", log_filter);
         let log_format = self.parse("log_format", log_format);
+        let slow_log_threshold_ms = self.parse("slow_log_threshold_ms", |value| number(value, 0, 3_600_000));
         let max_value_bytes =
             self.parse("max_value_bytes", |value| number(value, 1, limits::MAX_VALUE_BYTES));
         let max_concurrent_requests =
@@ -290,6 +294,7 @@ impl ConfigReader {
             engine: engine?,
             log_level: log_level?,
             log_format: log_format?,
+            slow_log_threshold_ms: slow_log_threshold_ms?,
             max_value_bytes: max_value_bytes?,
             max_concurrent_requests: max_concurrent_requests?,
             max_connections: max_connections?,

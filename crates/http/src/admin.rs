@@ -2,7 +2,7 @@
 //!
 //! Each endpoint responds within `STATUS_TIMEOUT` (1.4 seconds), regardless of the state of the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -11,14 +11,15 @@ use axum_core::response::Response;
 use gramme_admin::health;
 use gramme_admin::recovery::{RecoveryGroup, RecoveryStatus};
 use gramme_admin::status::{
-    BackgroundRate, DiskPressure, ExchangeStatus, HintStatus, LargeGroup, MemberStatus, NodeState,
-    ScrubStatus, StatusResponse, UnassignedNode,
+    BackgroundRate, DiskPressure, ExchangeStatus, HintStatus, LargeCollection, LargeGroup, MemberStatus,
+    NodeState, ScrubStatus, StatusResponse, UnassignedNode,
 };
 use gramme_api::{ClientRequest, ClusterStatus, NodeStatus, RecoveringPartition, Response as NodeResponse};
 use gramme_config::time::unix_time;
 use gramme_gossip::MemberState;
+use gramme_object::Key;
 use gramme_ring::NodeId;
-use gramme_runtime::driver::Handle;
+use gramme_runtime::driver::{ClientId, Handle};
 use gramme_runtime::metrics;
 use gramme_runtime::node_info::NodeInfo;
 use gramme_wire::peer;
@@ -194,6 +195,7 @@ fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse {
         }),
         secret_expires_in_s: handle.shared.users().and_then(|users| users.next_expiry_secs()),
         large_groups: large_groups(status, handle),
+        large_collections: large_collections(status, handle),
         nodes,
         unassigned_nodes: unassigned_nodes.collect(),
     };
@@ -228,6 +230,7 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus) -> MemberStatus {
         name,
         http,
         version,
+        zone: node.zone.clone(),
         is_self: node.id == status.node,
         state: node_state(node.state),
         state_age_ms: millis(node.state_age_us),
@@ -237,6 +240,7 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus) -> MemberStatus {
         partitions: node.partitions,
         disk_pressure: node.heartbeat_age_us.map(|_| disk_pressure(node.disk_pressure)),
         disk_used_percent: node.host.disk_used_percent,
+        disk_free_bytes: node.has_reported.then_some(node.host.disk_free_bytes),
         quorum_eligible: node.heartbeat_age_us.map(|_| node.is_quorum_eligible),
         responded: node.has_reported,
         pending_handoff: node.has_pending_handoff,
@@ -303,21 +307,42 @@ fn index() -> Value {
     })
 }
 
+/// Returns `true` if the client, which is authenticated, may read `key` and therefore see its name.
+pub(crate) fn may_read(handle: &Handle, key: &Key) -> bool {
+    // A client without a user name is the node's operator, or there are no users.
+    let ClientId::User(name) = &handle.client_id else { return true };
+    let users = handle.shared.users().unwrap_or_default();
+    users.all().get(&**name).is_some_and(|user| user.can_access(Some(key.bucket())))
+}
+
+/// Formats a key as `BUCKET/KEY`, with escapes for bytes that are not printable ASCII.
+pub(crate) fn key_name(key: &Key) -> String {
+    format!("{}/{}", key.bucket().escape_ascii(), key.key().escape_ascii())
+}
+
+/// Returns the collections that approach the size limit, largest first.
+fn large_collections(status: &ClusterStatus, handle: &Handle) -> Vec<LargeCollection> {
+    let mut all: Vec<_> = status.nodes.iter().flat_map(|node| &node.large_collections).collect();
+    all.sort_by_key(|size| std::cmp::Reverse(size.bytes));
+    // Each owner reports the key.
+    let mut seen = BTreeSet::new();
+    all.retain(|size| seen.insert(&size.key));
+    let render = |peer::CollectionSize { key, bytes, limit }: &peer::CollectionSize| LargeCollection {
+        key: may_read(handle, key).then(|| key_name(key)),
+        bytes: *bytes,
+        limit: *limit,
+    };
+    all.into_iter().map(render).collect()
+}
+
 /// Returns the oversized key groups (keys that share a partition key) that the requesting user may see, for
 /// the cluster status.
 ///
 /// A group name is part of its keys, so it is visible only to users who may read the bucket.
 fn large_groups(status: &ClusterStatus, handle: &Handle) -> Vec<LargeGroup> {
-    let users = handle.shared.users().unwrap_or_default();
-    let user = if let gramme_runtime::driver::ClientId::User(name) = &handle.client_id {
-        users.all().get(&**name).copied()
-    } else {
-        None
-    };
     let all = status.nodes.iter().flat_map(|node| &node.large_groups);
-    let visible = all.filter(|group| user.is_none_or(|user| user.can_access(Some(group.key.bucket()))));
-    let each: std::collections::BTreeMap<_, _> =
-        visible.map(|group| (group.key.partition_key(), group)).collect();
+    let visible = all.filter(|group| may_read(handle, &group.key));
+    let each: BTreeMap<_, _> = visible.map(|group| (group.key.partition_key(), group)).collect();
     let render = |peer::GroupSize { key, keys, bytes }: &peer::GroupSize| {
         let [bucket, group] =
             [key.bucket(), key.group().unwrap_or_default()].map(|name| name.escape_ascii().to_string());

@@ -585,6 +585,7 @@ components:
             - disk-filling-up
             - secret-expiring
             - gc-falling-behind
+            - large-collection
             - low-replication-factor
             - large-key-group
             - duplicate-node-name
@@ -611,6 +612,8 @@ components:
         bytes: { type: [integer, "null"] }
         partitions: { type: [integer, "null"] }
         disk_pressure: { enum: [normal, low, full, null] }
+        disk_free_bytes: { type: [integer, "null"] }
+        zone: { type: string }
     Ring:
       type: object
       required: [generation, version, n, partitions, partitions_transferring, members, unassigned_nodes, removed]

@@ -34,6 +34,14 @@ impl Object {
         }
     }
 
+    /// Returns the size in bytes of the largest version that holds a hash, set or sorted set, or 0 if there is
+    /// none. A counter also counts, but is always small.
+    #[must_use]
+    pub fn collection_bytes(&self) -> usize {
+        let contents = self.siblings().iter().filter_map(|(_, sibling)| sibling.content.as_ref());
+        contents.filter(|content| content.is_crdt()).map(|content| content.as_body().len()).max().unwrap_or(0)
+    }
+
     /// Returns a CRDT key as a reader sees it, merged into one value, or `None` if that value expires between
     /// `earliest` and `latest`.
     ///

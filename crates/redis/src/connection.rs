@@ -15,7 +15,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
 use gramme_api::Role;
@@ -28,6 +28,7 @@ use gramme_runtime::metrics::Rejection;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Notify, watch};
 
+use crate::diagnostics::{BatchTrace, record_rejected};
 use crate::error::{Outcome, error, exceeds_memory_limit, forbid_retry, out_of_memory, too_large, try_again};
 use crate::executor::{BatchState, DeferredSteps, Executor, RecentWrites};
 use crate::plan::{Plan, STEP_BYTES};
@@ -73,6 +74,7 @@ pub(crate) struct Connection {
     /// The part of `batch_bytes` that belongs to units before the one that is being parsed.
     earlier_bytes: usize,
     batch_state: BatchState,
+    trace: BatchTrace,
     input_bytes: usize,
     memory: Reservation,
     /// The error for the partly received request that was discarded for lack of memory.
@@ -104,6 +106,7 @@ impl Connection {
             batch_bytes: 0,
             earlier_bytes: 0,
             batch_state: BatchState::default(),
+            trace: BatchTrace::default(),
             input_bytes: 0,
             memory,
             discard_error: None,
@@ -220,6 +223,7 @@ impl Connection {
             };
             if let Err(error_reply) = self.count_connection().and(result) {
                 self.fail_transaction();
+                self.trace.truncate(&self.session, before.0);
                 self.batch.truncate(before.0);
                 self.batch_bytes = before.1;
                 self.batch.push((error_reply.into(), self.session.state.version));
@@ -268,7 +272,11 @@ impl Connection {
             self.session.is_closing = true;
             return Err(error("this port speaks the Redis protocol, not HTTP"));
         }
-        let mut spec = CommandSpec::lookup_authorized(&mut self.session, &words)?;
+        let mut spec = CommandSpec::lookup_authorized(&mut self.session, &words)
+            .inspect_err(|_| record_rejected(&self.session, CommandSpec::by_name(&words[0])))?;
+        if self.session.state.multi.is_none() || matches!(spec.name(), "exec" | "discard") {
+            self.trace.planned(self.batch.len(), spec);
+        }
         if spec.uses_scripts() {
             // The client is not the cause of any delay.
             self.memory.end_transfer();
@@ -324,6 +332,7 @@ impl Connection {
         commands.iter().try_for_each(|words| {
             // An earlier command in the transaction may have selected another database.
             let spec = CommandSpec::lookup_authorized(&mut self.session, words);
+            spec.iter().for_each(|spec| self.trace.planned(self.batch.len(), spec));
             let mut plan = spec.map_or_else(Plan::Done, |spec| spec.plan(&mut self.session, words.clone()));
             if let Plan::Steps(steps, _) = &mut plan {
                 steps.iter_mut().for_each(|step| step.multi = multi);
@@ -400,6 +409,7 @@ impl Connection {
         // A client retries a whole pipeline, and the pipeline's other batches may contain writes.
         let has_more = !self.input.is_empty() || self.parser.memory() > 0;
         let mut is_split = std::mem::replace(&mut self.had_more, has_more) || has_more;
+        let (started_at, mut indices) = (Instant::now(), 0..);
         let (mut commands, mut replies, mut deferred) = self.run_concurrently().await;
         let batch_bytes = self.memory.bytes().saturating_sub(self.input_bytes);
         let (mut rest, mut finished) = (&mut commands[..], Vec::new());
@@ -420,7 +430,7 @@ impl Connection {
                 }
                 Box::pin(self.run_alone(stream, unit, &mut replies, &mut deferred)).await;
             }
-            for (plan, version, steps) in unit {
+            for ((plan, version, steps), index) in unit.iter_mut().zip(&mut indices) {
                 let own =
                     replies[steps.clone()].iter_mut().map(|reply| std::mem::replace(reply, Reply::Null));
                 let reply = match std::mem::replace(plan, Reply::Null.into()) {
@@ -429,10 +439,12 @@ impl Connection {
                     // `run_alone` has replaced each barrier with its reply.
                     Plan::Barrier(_) => Reply::Null,
                 };
+                self.trace.replied(&self.session, index, &reply);
                 finished.push((reply, *version));
             }
             rest = later;
         }
+        self.trace.finish(&self.session, started_at, self.batch_state.slowest.take());
         self.memory.shrink_to_fit();
         Ok(encode(finished, is_split || self.batch_state.has_written))
     }
@@ -450,6 +462,7 @@ impl Connection {
                 Plan::Barrier(_) => barrier_at = barrier_at.or(Some(start)),
                 Plan::Done(_) => {}
             }
+            self.trace.started(commands.len(), &plan, start..steps.len());
             commands.push((plan, version, start..steps.len()));
         }
         let (count, request_bytes, max_bytes) = (steps.len(), self.memory.bytes(), self.max_unit_bytes());

@@ -22,6 +22,7 @@ use gramme_runtime::interfaces::reservation::{MemoryTimeout, Reservation};
 use gramme_runtime::metrics::Rejection;
 use gramme_runtime::requests::{self, RequestError};
 
+use crate::diagnostics::SlowestRequest;
 use crate::error::{
     Outcome, error, exceeds_memory_limit, from_request_error, is_disk_full, may_be_stored,
     reply_out_of_memory, try_again,
@@ -75,6 +76,8 @@ pub(crate) struct BatchState {
     pub(crate) has_written: bool,
     /// Whether an `EXEC` after `WATCH` has succeeded.
     pub(crate) has_run_watched_block: bool,
+    /// The slowest of the gets and puts that ran before the first barrier.
+    pub(crate) slowest: Option<SlowestRequest>,
     /// The error of the first wait for memory that timed out. Later replies fail with it instead of waiting again.
     timeout: Option<MemoryTimeout>,
 }
@@ -88,6 +91,10 @@ struct KeyBatch {
     key: Key,
     /// The number of Redis command batches for the same key that must run before this one.
     round: usize,
+    /// The duration of the get or put.
+    duration: Duration,
+    /// The size of the value that was read, or of the data that is written, in bytes.
+    bytes: usize,
     multi: Option<usize>,
     read_only: Option<ReadOnly>,
     /// The index of each of this key's Redis command steps in the list of the steps for all keys.
@@ -191,6 +198,8 @@ fn group_by_key(steps: Vec<Step>, max_bytes: usize) -> Vec<KeyBatch> {
             KeyBatch {
                 key: step.key,
                 round,
+                duration: Duration::ZERO,
+                bytes: 0,
                 multi: step.multi,
                 read_only: step.read_only,
                 positions,
@@ -203,6 +212,7 @@ fn group_by_key(steps: Vec<Step>, max_bytes: usize) -> Vec<KeyBatch> {
         match step.action {
             Action::Read(query) => batch.queries.push(query),
             Action::Write(command, render) => {
+                batch.bytes += command.size();
                 batch.commands.push(command);
                 batch.renders.push(render);
             }
@@ -276,7 +286,13 @@ impl<'a> Executor<'a> {
                 _ => Some(Box::pin(self.server.script_permits.acquire_many(scripts as u32)).await),
             };
             let permits = self.server.permits.acquire_many(count as u32).await;
-            let outcomes = join_all(wave.iter_mut().map(|batch| self.send(batch)).collect::<Vec<_>>()).await;
+            let (executor, started_at) = (&*self, Instant::now());
+            let requests = wave.iter_mut().map(|batch| async move {
+                let outcome = executor.send(batch).await;
+                batch.duration = started_at.elapsed();
+                outcome
+            });
+            let outcomes = join_all(requests.collect::<Vec<_>>()).await;
             // Other connections must be able to run while this one waits for memory.
             drop((permits, script_permits));
             self.reservation().shrink_to_fit();
@@ -306,6 +322,12 @@ impl<'a> Executor<'a> {
             rest = later;
         }
         deferred.extend(rest.iter_mut().flat_map(|batch| batch.take_steps(0)));
+        if may_defer {
+            self.state.slowest = batches.into_iter().max_by_key(|batch| batch.duration).map(|batch| {
+                let KeyBatch { key, duration, bytes, positions, .. } = batch;
+                SlowestRequest { duration, position: positions[0], key, bytes }
+            });
+        }
         deferred.sort_by_key(|(position, _)| *position);
         (replies, deferred)
     }
@@ -428,6 +450,7 @@ impl<'a> Executor<'a> {
         if batch.commands.is_empty() {
             let entry = self.read(&batch.key).await?;
             let bytes = entry.as_ref().map_or(0, |entry| entry.bytes);
+            batch.bytes = bytes;
             // The replies of a batch share the same buffer, so count it only once.
             let (mut uncounted, mut reserved) = (bytes, 0);
             while result.replies.len() < batch.queries.len() {

@@ -4,28 +4,81 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use gramme_diagnostics::{CommandCounts, CommandStats, SlowLog};
 use gramme_resp::{Pattern, Reply};
 use gramme_runtime::metrics::{Interface, Rejection};
 
 use crate::args::Args;
 use crate::error::{Outcome, error, syntax};
-use crate::plan::Plan;
-use crate::session::Session;
+use crate::keyspace::DatabaseSize;
+use crate::plan::{BarrierCommand, Plan};
+use crate::server::Server;
+use crate::session::{DATABASES, Session};
+use crate::table::CommandSpec;
 
 /// The Redis version that the server reports and whose replies it imitates.
 pub(crate) const VERSION: &str = "7.2.0";
 
+/// The reply to `INFO`, except for the key counts, which may have to be estimated first.
+pub(crate) struct InfoReport {
+    /// The name of each requested section with its space-separated fields.
+    sections: Vec<(&'static str, String)>,
+    /// The databases that the client may read, or `None` if the `keyspace` section was not requested.
+    databases: Option<Vec<usize>>,
+}
+
+impl InfoReport {
+    /// Adds the latest key counts, and returns the reply.
+    pub(crate) fn finish(self, server: &Server) -> Reply {
+        let keyspace = self.databases.map(|databases| {
+            let sizes = server.keyspace.sizes();
+            let fields = databases.into_iter().filter(|database| sizes[*database].keys > 0).map(|database| {
+                let DatabaseSize { keys, expires, average_ttl_ms } = sizes[database];
+                format!("db{database}:keys={keys},expires={expires},avg_ttl={average_ttl_ms}")
+            });
+            ("Keyspace", join(fields))
+        });
+        let sections = self.sections.into_iter().chain(keyspace).map(|(name, fields)| {
+            fields.split_whitespace().fold(format!("# {name}\r\n"), |text, field| text + field + "\r\n")
+        });
+        Reply::VerbatimString(sections.collect::<Vec<_>>().join("\r\n"))
+    }
+}
+
 pub(crate) fn info(args: &mut Args<'_>) -> Outcome<Plan> {
     let wanted: Vec<String> = std::iter::from_fn(|| args.word()).map(|word| word.lower).collect();
     let is_named = |name: &str| wanted.iter().any(|word| word.eq_ignore_ascii_case(name));
-    let is_all = wanted.is_empty() || ["all", "default", "everything"].into_iter().any(is_named);
-    let sections = sections(args.session).into_iter().filter(|(name, _)| is_all || is_named(name));
-    let sections = sections.map(|(name, lines)| format!("# {name}\r\n{}\r\n", lines.replace(' ', "\r\n")));
-    Ok(Reply::VerbatimString(sections.collect::<Vec<_>>().join("\r\n")).into())
+    let is_all = is_named("all") || is_named("everything");
+    let is_default = wanted.is_empty() || is_named("default");
+    let is_wanted = |name: &str| is_all || is_named(name) || is_default && name != "Commandstats";
+    let session = &*args.session;
+    let readable = (0..DATABASES.len()).filter(|database| session.may_read(DATABASES[*database].as_bytes()));
+    let report = InfoReport {
+        sections: sections(session).into_iter().filter(|(name, _)| is_wanted(name)).collect(),
+        databases: is_wanted("Keyspace").then(|| readable.collect()),
+    };
+    Ok(match report.databases {
+        Some(_) => BarrierCommand::Info(report).into(),
+        None => report.finish(&session.server).into(),
+    })
+}
+
+fn join(fields: impl Iterator<Item = String>) -> String {
+    fields.collect::<Vec<_>>().join(" ")
+}
+
+fn command_fields(stats: &CommandStats) -> String {
+    join(stats.commands().map(|(index, CommandCounts { calls, micros, failed, rejected })| {
+        let (name, per_call) = (CommandSpec::all()[index].name(), micros as f64 / calls.max(1) as f64);
+        format!(
+            "cmdstat_{name}:calls={calls},usec={micros},usec_per_call={per_call:.2},rejected_calls={rejected},\
+             failed_calls={failed}"
+        )
+    }))
 }
 
 /// Returns the name of each `INFO` section with its space-separated fields.
-fn sections(Session { server, local_addr, .. }: &Session) -> [(&'static str, String); 9] {
+fn sections(Session { server, local_addr, .. }: &Session) -> [(&'static str, String); 11] {
     let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
     let [connections, commands, hits, misses] =
         [&server.connections, &server.commands, &server.hits, &server.misses].map(load);
@@ -39,31 +92,36 @@ fn sections(Session { server, local_addr, .. }: &Session) -> [(&'static str, Str
     let max_clients = server.handle.shared.connections.limit();
     let [rejected, evicted, slow] = [Rejection::MaxConnections, Rejection::Evicted, Rejection::SlowClient]
         .map(|reason| server.handle.shared.rejections.count(reason));
-    let evicted = evicted + slow;
+    let (evicted, errors) = (evicted + slow, server.command_stats.errors());
+    let (error_replies, days) = (errors.values().sum::<u64>(), uptime / 86_400);
     [
         (
             "Server",
             format!(
                 "redis_version:{VERSION} redis_mode:standalone run_id:{run_id:040x} tcp_port:{port} uptime_in_seconds:{uptime} \
-                 process_id:{process}"
+                 uptime_in_days:{days} process_id:{process}"
             ),
         ),
         ("Clients", format!("connected_clients:{clients} maxclients:{max_clients} blocked_clients:0")),
         (
             "Memory",
             format!(
-                "used_memory:{memory} used_memory_human:{megabytes:.2}M maxmemory:0 maxmemory_policy:noeviction"
+                "used_memory:{memory} used_memory_human:{megabytes:.2}M used_memory_rss:{memory} maxmemory:0 \
+                 maxmemory_policy:noeviction"
             ),
         ),
-        ("Persistence", "loading:0".to_owned()),
+        ("Persistence", "loading:0 rdb_bgsave_in_progress:0 aof_rewrite_in_progress:0".to_owned()),
         (
             "Stats",
             format!(
                 "total_connections_received:{connections} total_commands_processed:{commands} keyspace_hits:{hits} \
-                 keyspace_misses:{misses} evicted_keys:0 rejected_connections:{rejected} evicted_clients:{evicted}"
+                 keyspace_misses:{misses} evicted_keys:0 rejected_connections:{rejected} evicted_clients:{evicted} \
+                 total_error_replies:{error_replies}"
             ),
         ),
         ("Replication", "role:master connected_slaves:0".to_owned()),
+        ("Commandstats", command_fields(&server.command_stats)),
+        ("Errorstats", join(errors.iter().map(|(code, count)| format!("errorstat_{code}:count={count}")))),
         ("Unsupported", server.unsupported.info_fields()),
         ("Cluster", "cluster_enabled:0".to_owned()),
         (
@@ -82,6 +140,8 @@ pub(crate) fn config(args: &mut Args<'_>) -> Outcome<Plan> {
     let patterns: Vec<Pattern> = patterns.collect::<Result<_, _>>().map_err(error)?;
     let max_bulk_len = args.session.server.handle.shared.max_value_bytes.to_string();
     let max_clients = args.session.server.handle.shared.connections.limit().to_string();
+    let slow_log_micros = args.session.server.handle.shared.slow_log.threshold().as_micros().to_string();
+    let slow_log_entries = SlowLog::CAPACITY.to_string();
     let all = [
         ("save", ""),
         ("appendonly", "yes"),
@@ -93,6 +153,9 @@ pub(crate) fn config(args: &mut Args<'_>) -> Outcome<Plan> {
         ("replica-read-only", "no"),
         ("slave-read-only", "no"),
         ("proto-max-bulk-len", &max_bulk_len),
+        ("slowlog-log-slower-than", &slow_log_micros),
+        ("slowlog-max-len", &slow_log_entries),
+        ("latency-monitor-threshold", "0"),
     ];
     let wanted =
         all.into_iter().filter(|(name, _)| patterns.iter().any(|pattern| pattern.matches(name.as_bytes())));

@@ -4,11 +4,13 @@
 mod args;
 mod collections;
 mod connection;
+mod diagnostics;
 mod error;
 mod executor;
 mod handshake;
 mod info;
 mod keys;
+mod keyspace;
 mod listing;
 mod plan;
 mod scripts;

@@ -21,9 +21,10 @@ use gramme_runtime::requests;
 
 use crate::error::{Outcome, abandoned, error, from_request_error};
 use crate::executor::Executor;
-use crate::plan;
 use crate::plan::{Action, BarrierCommand, ScanOptions, Step};
+use crate::server::Server;
 use crate::session::DATABASES;
+use crate::{keyspace, plan};
 
 /// The number of low hash bits that a `SCAN` cursor omits.
 const CURSOR_SHIFT: u32 = u64::BITS - f64::MANTISSA_DIGITS;
@@ -33,6 +34,10 @@ const MIN_PAGE_ROWS: usize = 100;
 const MAX_PAGE_ROWS: usize = 1_000;
 /// The maximum number of pages that one `SCAN` reads. An empty database needs one page per shard.
 const MAX_SCAN_PAGES: usize = MAX_SHARDS as usize + 4;
+/// The number of keys after which a sample ends. The standard error of an estimate from it is about 3 %.
+const SAMPLE_KEYS: usize = 1_000;
+/// The maximum number of full pages that a sample reads for each bucket type.
+const SAMPLE_PAGES: usize = 4;
 
 /// A key listing in progress.
 struct Pages {
@@ -47,6 +52,24 @@ struct Pages {
 }
 
 impl Pages {
+    /// Starts a listing of one database, or of all databases if `bucket` is `None`, at the key hash `first`.
+    fn new(handle: Handle, patterns: Arc<StrictKeys>, bucket: Option<&'static str>, first: u64) -> Self {
+        let has_patterns = |name: &str| patterns.of_bucket(name.as_bytes()).is_some();
+        let mut next = vec![(REDIS_TYPE, Cursor::at(KeyHash(first)))];
+        if bucket.map_or_else(|| DATABASES.into_iter().any(has_patterns), has_patterns) {
+            next.push((STRICT_TYPE, Cursor::at(KeyHash(first))));
+        }
+        Self { handle, bucket, patterns, next, limit: MAX_PAGE_ROWS }
+    }
+
+    /// Removes the keys at and after the [cursor](Self::reached), where the listing is incomplete.
+    fn retain_complete(&self, keys: &mut Vec<Key>) {
+        let (next, partitioner) = (self.reached(), Partitioner::new(self.handle.shared.ring.placement_key));
+        keys.retain(|key| {
+            next.is_none_or(|next| partitioner.hash(key.partition_key()).0 >> CURSOR_SHIFT < next)
+        });
+    }
+
     /// Returns the `SCAN` cursor before which all keys have been read, or `None` after the last page.
     fn reached(&self) -> Option<u64> {
         self.next.iter().map(|(_, next)| next.hash.0 >> CURSOR_SHIFT).min()
@@ -80,6 +103,29 @@ impl Pages {
         self.next.extend(page.next.map(|next| (bucket_type, next)));
         Ok(Some(page.keys))
     }
+}
+
+/// Lists the keys with the lowest hashes in a database, and returns them with the fraction of all hashes that
+/// they cover. Returns `None` if the listing fails.
+///
+/// `min_pages` is the number of pages that an empty bucket needs. The listing reads at most a few more.
+pub(crate) async fn sample(
+    server: &Server,
+    bucket: &'static str,
+    min_pages: usize,
+) -> Option<(Vec<Key>, f64)> {
+    let patterns = server.handle.shared.strict_keys()?;
+    let (mut pages, mut keys) =
+        (Pages::new(server.internal_handle.clone(), patterns, Some(bucket), 0), Vec::new());
+    for _ in 0..(min_pages + SAMPLE_PAGES) * pages.next.len() {
+        if keys.len() >= SAMPLE_KEYS && pages.reached() != Some(0) {
+            break;
+        }
+        keys.extend(pages.read().await.ok()?.unwrap_or_default());
+    }
+    pages.retain_complete(&mut keys);
+    let covered = |next: u64| next.max(1) as f64 / (1_u64 << f64::MANTISSA_DIGITS) as f64;
+    Some((keys, pages.reached().map_or(1.0, covered)))
 }
 
 impl Executor<'_> {
@@ -122,6 +168,10 @@ impl Executor<'_> {
                 Ok(count.into())
             }
             BarrierCommand::Flush(buckets) => self.flush(buckets).await.map(|()| Reply::OK),
+            BarrierCommand::Info(report) => {
+                keyspace::refresh(self.server).await;
+                Ok(report.finish(self.server))
+            }
             BarrierCommand::Script(command) => self.run_script_command(command).await,
             BarrierCommand::Watch(watched) => self.watch(&watched).await,
             BarrierCommand::Exec(block) => self.exec(block).await,
@@ -155,17 +205,13 @@ impl Executor<'_> {
             read += 1;
         }
         // Omit the keys at and after the next cursor, because the next call returns all of them.
-        let (next, partitioner) =
-            (pages.reached(), Partitioner::new(self.server.handle.shared.ring.placement_key));
-        keys.retain(|key| {
-            next.is_none_or(|next| partitioner.hash(key.partition_key()).0 >> CURSOR_SHIFT < next)
-                && options.pattern.matches(key.key())
-        });
+        pages.retain_complete(&mut keys);
+        keys.retain(|key| options.pattern.matches(key.key()));
         if let Some(wanted) = options.type_filter {
             keys = self.filter_by_type(keys, &wanted).await?;
         }
         let names = self.names(&keys, &Pattern::ANY).await?;
-        Ok(Reply::Array(vec![Reply::bulk(next.unwrap_or(0).to_string()), Reply::Array(names)]))
+        Ok(Reply::Array(vec![Reply::bulk(pages.reached().unwrap_or(0).to_string()), Reply::Array(names)]))
     }
 
     async fn filter_by_type(&mut self, keys: Vec<Key>, wanted: &[u8]) -> Outcome<Vec<Key>> {
@@ -181,14 +227,8 @@ impl Executor<'_> {
 
     /// Starts a listing of one database, or of all databases if `bucket` is `None`, at the key hash `first`.
     fn list(&self, bucket: Option<&'static str>, first: u64) -> Outcome<Pages> {
-        let patterns = Arc::clone(self.key_types.patterns()?);
-        let has_patterns = |name: &str| patterns.of_bucket(name.as_bytes()).is_some();
-        let mut next = vec![(REDIS_TYPE, Cursor::at(KeyHash(first)))];
-        if bucket.map_or_else(|| DATABASES.into_iter().any(has_patterns), has_patterns) {
-            next.push((STRICT_TYPE, Cursor::at(KeyHash(first))));
-        }
         let handle = self.server.handle.for_client(self.client_id.clone());
-        Ok(Pages { handle, bucket, patterns, next, limit: MAX_PAGE_ROWS })
+        Ok(Pages::new(handle, Arc::clone(self.key_types.patterns()?), bucket, first))
     }
 
     /// Returns the names of the keys that match `pattern`, and reserves memory for them.

@@ -9,6 +9,7 @@ use gramme_object::{Command, CommandError, Key, Object, ValueView, parse_integer
 use gramme_resp::{Pattern, Reply};
 
 use crate::error::{Outcome, from_command_error};
+use crate::info::InfoReport;
 use crate::scripts::commands::ScriptCommand;
 use crate::scripts::{ReadOnly, is_script};
 use crate::transaction::{WatchedBlock, WatchedKey};
@@ -35,6 +36,7 @@ pub(crate) enum BarrierCommand {
     Keys(&'static str, Pattern),
     DbSize(&'static str),
     Flush(&'static [&'static str]),
+    Info(InfoReport),
     Script(ScriptCommand),
     Watch(Arc<WatchedKey>),
     Exec(WatchedBlock),

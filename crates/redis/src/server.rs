@@ -5,11 +5,14 @@ use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
 use gramme_config::config::Config;
+use gramme_diagnostics::CommandStats;
 use gramme_runtime::driver::{Handle, ScriptRunner};
 use gramme_runtime::metrics::Interface;
 use tokio::sync::Semaphore;
 
+use crate::keyspace::Keyspace;
 use crate::scripts::Scripts;
+use crate::table::CommandSpec;
 use crate::unsupported::UnsupportedCounts;
 
 /// The node handle, limits and statistics shared by all Redis connections of a node.
@@ -28,6 +31,8 @@ pub struct Server {
     /// The maximum number of gets and puts that one Redis connection runs concurrently.
     pub(crate) max_permits_per_connection: usize,
     pub(crate) unsupported: UnsupportedCounts,
+    pub(crate) command_stats: CommandStats,
+    pub(crate) keyspace: Keyspace,
     pub(crate) started_at: Instant,
     pub(crate) run_id: u128,
     /// The number of connections accepted since the server started.
@@ -53,6 +58,8 @@ impl Server {
             script_permits: Semaphore::new(permits.div_ceil(2)),
             max_permits_per_connection: permits.div_ceil(8).min(128),
             unsupported: UnsupportedCounts::default(),
+            command_stats: CommandStats::new(CommandSpec::all().len()),
+            keyspace: Keyspace::new(config.worker_threads.into()),
             started_at: Instant::now(),
             run_id: rand::random(),
             connections: AtomicU64::new(0),

@@ -153,6 +153,11 @@ impl Session {
         self.authorize_digest(self.state.user.as_ref().map(|(_, digest)| *digest), permission, |_| ())
     }
 
+    /// Returns `true` if the client may read `bucket`, and therefore see the names of its keys.
+    pub(crate) fn may_read(&self, bucket: &[u8]) -> bool {
+        self.authorize(Permission::Bucket(Role::Read, Some(bucket))).is_ok()
+    }
+
     /// Returns `true` if the client may write the selected database.
     pub(crate) fn may_write(&self) -> bool {
         self.authorize(Permission::Bucket(Role::Write, Some(self.bucket().as_bytes()))).is_ok()

@@ -15,7 +15,7 @@ use crate::plan::{BarrierCommand, Plan, as_ok, passthrough};
 use crate::scripts::commands as scripts;
 use crate::session::Session;
 use crate::unsupported::unknown_command;
-use crate::{handshake, info, plan, strings, transaction};
+use crate::{diagnostics, handshake, info, plan, strings, transaction};
 
 /// The name, arity and required access of a Redis command, and the function that builds its execution plan.
 ///
@@ -49,7 +49,7 @@ const ALL: KeySpec = [1, -1, 1];
 
 /// The supported Redis commands. Lookup is linear, so the most frequent commands come first.
 #[rustfmt::skip]
-const COMMANDS: &[CommandSpec] = &[
+static COMMANDS: &[CommandSpec] = &[
     CommandSpec("get", 2, Read(ONE), strings::get),
     CommandSpec("set", -3, Write(ONE), strings::set),
     CommandSpec("setex", 4, Write(ONE), |args| strings::setex(args, ExpiryUnit::EX)),
@@ -142,12 +142,24 @@ const COMMANDS: &[CommandSpec] = &[
     CommandSpec("unsubscribe", -1, Authenticated, |args| handshake::subscribe(args, false)),
     CommandSpec("info", -1, Authenticated, info::info),
     CommandSpec("config", -2, Authenticated, info::config),
+    CommandSpec("slowlog", -2, Authenticated, diagnostics::slowlog),
+    CommandSpec("latency", -2, Authenticated, diagnostics::latency),
+    CommandSpec("memory", -2, NoScript([2, 2, 1]), diagnostics::memory),
     CommandSpec("time", 1, Authenticated, info::time),
     CommandSpec("role", 1, Authenticated, info::role),
     CommandSpec("command", -1, Authenticated, command),
 ];
 
 impl CommandSpec {
+    pub(crate) fn all() -> &'static [Self] {
+        COMMANDS
+    }
+
+    /// Returns the index of the command in [`all`](Self::all).
+    pub(crate) fn index(&self) -> usize {
+        (std::ptr::from_ref(self).addr() - COMMANDS.as_ptr().addr()) / size_of::<Self>()
+    }
+
     pub(crate) fn by_name(name: &[u8]) -> Option<&'static Self> {
         COMMANDS.iter().find(|spec| spec.0.as_bytes().eq_ignore_ascii_case(name))
     }
@@ -253,9 +265,10 @@ fn command(args: &mut Args<'_>) -> Outcome<Plan> {
                     Reply::Array(bulks(keys.iter().cloned()))
                 }
                 NONE => error("The command has no key arguments"),
-                [_, last, step] => {
-                    let last = usize::try_from(last).unwrap_or(words.len() - 1);
-                    Reply::Array(bulks(words[1..=last].iter().step_by(step as usize).cloned()))
+                [first, last, step] => {
+                    let end = usize::try_from(last).map_or(words.len(), |last| last + 1);
+                    let keys = words.iter().take(end).skip(first as usize);
+                    Reply::Array(bulks(keys.step_by(step as usize).cloned()))
                 }
             }
         }

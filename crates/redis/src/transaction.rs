@@ -171,6 +171,10 @@ pub(crate) fn plan_watched(
                 {
                     read_only = combine(read_only, own);
                 }
+                BarrierCommand::Info(report) => {
+                    replies.push(Some(report.finish(&session.server)));
+                    continue;
+                }
                 _ => return Err(second_key(session)),
             },
             Plan::Steps(..) => return Err(second_key(session)),

@@ -59,13 +59,13 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 11] = [
     ),
     (
         "use the `gramme` command to administer the cluster",
-        "acl bgrewriteaof bgsave debug dump failover lastsave latency memory migrate module monitor object psync replconf \
-         lolwut replicaof restore restore-asking save shutdown slaveof slowlog sync",
+        "acl bgrewriteaof bgsave debug dump failover lastsave migrate module monitor object psync replconf \
+         lolwut replicaof restore restore-asking save shutdown slaveof sync",
     ),
 ];
 
 /// The subcommands that Redis has and Gramme does not, by reason.
-const UNSUPPORTED_SUBCOMMANDS: [(&str, &str); 6] = [
+const UNSUPPORTED_SUBCOMMANDS: &[(&str, &str)] = &[
     (
         "a connection cannot control other connections",
         "client|kill client|pause client|unblock client|unpause",
@@ -80,6 +80,10 @@ const UNSUPPORTED_SUBCOMMANDS: [(&str, &str); 6] = [
         "config|resetstat config|rewrite config|set",
     ),
     ("use COMMAND GETKEYS", "command|getkeysandflags"),
+    (
+        "use the metrics at /metrics",
+        "latency|doctor latency|graph memory|doctor memory|malloc-stats memory|purge memory|stats",
+    ),
     ("there is no Lua debugger", "script|debug"),
 ];
 
@@ -150,7 +154,7 @@ pub(crate) fn is_unsupported(reply: &Reply) -> bool {
 
 /// Counts a call and returns its error if `name` is a command or `command|subcommand` that only Redis has.
 pub(crate) fn known_unsupported(session: &Session, name: &str) -> Option<Reply> {
-    let mut all = UNSUPPORTED_COMMANDS.iter().chain(&UNSUPPORTED_SUBCOMMANDS);
+    let mut all = UNSUPPORTED_COMMANDS.iter().chain(UNSUPPORTED_SUBCOMMANDS);
     let (reason, _) = all.find(|(_, names)| names.split(' ').any(|known| known == name))?;
     Some(unsupported(session, name, reason))
 }

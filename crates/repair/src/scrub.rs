@@ -36,7 +36,7 @@ use gramme_shard::{ChangeMarker, RemainingRows, ShardContext, ShardStore};
 use gramme_step::{
     Effect, Instant, LoadFailed, ScanPage, ScanRange, ScanWaiter, StepContext, Throttled, Timer,
 };
-use gramme_wire::peer::{GroupSize, Priority};
+use gramme_wire::peer::{CollectionSize, GroupSize, Priority};
 
 /// The interval between checks for scrub and tombstone GC work, in milliseconds.
 const POLL_INTERVAL_MS: u64 = 1_000;
@@ -55,6 +55,8 @@ const MAX_RECHECKS: u8 = 8;
 /// The maximum number of oversized key groups (keys that share a partition key) that the scrub tracks for the
 /// cluster status.
 const MAX_LARGE_GROUPS: usize = 8;
+/// The maximum number of collections near the size limit that the scrub tracks for the cluster status.
+const MAX_LARGE_COLLECTIONS: usize = 8;
 
 /// One background scan of a set of partitions that verifies rows, purges expired values and collects
 /// tombstones.
@@ -101,6 +103,8 @@ struct ScrubCursor {
     /// The oversized key groups (keys that share a partition key) that the scrub found in the current Merkle
     /// leaf, followed by the group being read.
     groups: Vec<GroupSize>,
+    /// The collections near the size limit that the scrub found in the current Merkle leaf.
+    collections: Vec<(HashedKey, CollectionSize)>,
 }
 
 /// The background scrub of one shard, which verifies rows, purges expired values and collects tombstones.
@@ -123,6 +127,8 @@ pub struct Scrub {
     /// The key groups (keys that share a partition key) that exceeded the size threshold when the scrub last
     /// scanned them.
     oversized_groups: Vec<(HashedKey, GroupSize)>,
+    /// The largest collections that had at least half of the maximum size when the scrub last scanned them.
+    large_collections: Vec<(HashedKey, CollectionSize)>,
 }
 
 impl Default for Scrub {
@@ -136,6 +142,7 @@ impl Default for Scrub {
             mismatched_leaves: BTreeMap::new(),
             is_pass_next: false,
             oversized_groups: Vec::new(),
+            large_collections: Vec::new(),
         }
     }
 }
@@ -162,6 +169,12 @@ impl Scrub {
             Some(GroupSize { keys, bytes: group.bytes / group.keys * keys, ..group.clone() })
         };
         self.oversized_groups.iter().filter_map(current).filter(is_large).collect()
+    }
+
+    /// Returns the largest collections in this shard that have at least half of the maximum size.
+    pub fn large_collections(&self, store: &ShardStore) -> Vec<CollectionSize> {
+        let owned = self.large_collections.iter().filter(|(hashed_key, _)| store.owns(hashed_key.partition));
+        owned.map(|(_, size)| size.clone()).collect()
     }
 
     /// Starts the garbage collection that is due, and continues the scrub as far as the rate limit allows.
@@ -338,9 +351,14 @@ impl Scrub {
             },
             _ => {}
         }
-        self.oversized_groups.retain(|(hashed_key, _)| {
+        let is_elsewhere = |hashed_key: &HashedKey| {
             (hashed_key.partition, local.store.leaf_of(hashed_key)) != (partition, number)
-        });
+        };
+        self.large_collections.retain(|(hashed_key, _)| is_elsewhere(hashed_key));
+        self.large_collections.append(&mut cursor.collections);
+        self.large_collections.sort_by_key(|(_, size)| std::cmp::Reverse(size.bytes));
+        self.large_collections.truncate(MAX_LARGE_COLLECTIONS);
+        self.oversized_groups.retain(|(hashed_key, _)| is_elsewhere(hashed_key));
         let oversized_groups = cursor.groups.drain(..).filter(is_large);
         self.oversized_groups.splice(
             ..0,
@@ -369,6 +387,7 @@ impl ScrubCursor {
             bytes: 0,
             changes: None,
             groups: Vec::new(),
+            collections: Vec::new(),
         }
     }
 
@@ -395,6 +414,12 @@ impl ScrubCursor {
             }
         };
         let digest = self.sum.map(|_| digest_of(&hashed_key.key, &object));
+        let (bytes, limit) = (object.collection_bytes() as u64, local.cx.limits.collection_bytes as u64);
+        let now_ms = local.cluster.clock.now_ms(local.cx.now);
+        if 2 * bytes >= limit && object.fully_expires_at().is_none_or(|at| at > now_ms) {
+            self.collections
+                .push((hashed_key.clone(), CollectionSize { key: hashed_key.key.clone(), bytes, limit }));
+        }
         let key_count =
             |store: &ShardStore, leaf| store.leaf(hashed_key.partition, leaf).map(|leaf| leaf.count);
         let (before, newest) = (key_count(local.store, self.leaf), is_newest.then_some(stored));

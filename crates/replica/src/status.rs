@@ -133,8 +133,11 @@ impl GlobalStep<'_> {
             host: health.map_or_else(HostStatus::default, |(_, health)| HostStatus {
                 is_unresponsive: health.is_unresponsive,
                 disk_used_percent: health.disk_used_percent,
+                disk_free_bytes: health.disk_free_bytes,
             }),
             large_groups: health.map(|(_, health)| health.large_groups.clone()).unwrap_or_default(),
+            large_collections: health.map(|(_, health)| health.large_collections.clone()).unwrap_or_default(),
+            zone: cluster.map.layout().member(id).map(|member| member.zone.clone()).unwrap_or_default(),
             is_quorum_eligible: cluster.peers.is_quorum_eligible(id, now),
             lost_acceptor_state: heartbeat.is_some_and(|heartbeat| heartbeat.lost_acceptor_state),
             clock_skew_us: cluster.clock.peer_skew(id, cx.now).map(i64::unsigned_abs),

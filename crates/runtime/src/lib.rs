@@ -4,7 +4,6 @@
 pub mod access;
 pub mod clock;
 pub mod driver;
-pub mod history;
 pub mod interfaces;
 pub mod join_server;
 mod memory;

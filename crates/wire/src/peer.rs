@@ -12,8 +12,8 @@ use gramme_ring::{NodeId, PartitionId, change::LayoutId};
 use gramme_vclock::{Context, Dot};
 
 pub use change::{
-    Drain, DrainReply, GetLayout, GetProgress, GroupSize, Health, LayoutDeltas, NewLayout, PaxosMessage,
-    Progress,
+    CollectionSize, Drain, DrainReply, GetLayout, GetProgress, GroupSize, Health, LayoutDeltas, NewLayout,
+    PaxosMessage, Progress,
 };
 pub use exchange::{
     CompareRange, CompareRangeReply, Leaves, LeavesReply, PartitionLeaves, PartitionSeenSet, RetireActors,

@@ -376,6 +376,8 @@ fn peer_messages() -> Vec<PeerMessage> {
                 sees_split_brain: true,
                 is_unresponsive: true,
                 disk_used_percent: 70,
+                large_collections: vec![gramme_wire::peer::CollectionSize { key: key(), bytes: 3, limit: 4 }],
+                disk_free_bytes: 5,
             },
         }),
         PeerMessage::Drain(Drain { header: header() }),

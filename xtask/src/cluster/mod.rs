@@ -124,6 +124,7 @@ const TESTS: &[(&str, Test)] = &[
     ("riak", riak::run),
     ("redis-replies", redis::replies::run),
     ("redis-limits", redis::limits::run),
+    ("redis-diagnostics", redis::diagnostics::run),
     ("redis-races", redis::races::run),
     ("redis-failover", redis::races::failover),
     ("redis-scripts", redis::scripts::run),

@@ -94,7 +94,11 @@ impl ClusterStatus {
 pub struct NodeStatus {
     /// A sample of the member's oversized key groups.
     pub large_groups: Vec<gramme_wire::peer::GroupSize>,
+    /// A sample of the member's collections that approach the size limit.
+    pub large_collections: Vec<gramme_wire::peer::CollectionSize>,
     pub id: NodeId,
+    /// The member's failure domain. Empty if the cluster has no zones.
+    pub zone: String,
     /// The member's state, as seen by the queried node. A node always reports itself as alive.
     pub state: MemberState,
     /// The time for which the member has been in `state`, in microseconds.
@@ -221,6 +225,8 @@ pub struct HostStatus {
     pub is_unresponsive: bool,
     /// The disk usage in percent.
     pub disk_used_percent: u8,
+    /// The free space on the disk, in bytes.
+    pub disk_free_bytes: u64,
 }
 
 /// Encodes the summary of a node's undelivered hints in the following format:.

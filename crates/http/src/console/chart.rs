@@ -1,6 +1,6 @@
 //! Server-rendered SVG charts of the last hour's metrics, for the web console.
 
-use gramme_runtime::history::{SAMPLE_INTERVAL, Sample};
+use gramme_diagnostics::{SAMPLE_INTERVAL, Sample};
 use maud::{Markup, html};
 
 const WIDTH: f64 = 360.0;
@@ -42,6 +42,7 @@ fn format_compact(value: f64) -> String {
         value if value >= 10_000.0 => format!("{:.0}k", value / 1_000.0),
         value if value >= 10.0 => format!("{value:.0}"),
         0.0 => "0".to_owned(),
+        value if value < 1.0 => format!("{value:.2}"),
         value => format!("{value:.1}"),
     }
 }

@@ -1,7 +1,7 @@
 //! The web console, an HTML status page served to browsers at `/`.
 //!
 //! The page shows the cluster's health and suggested actions, the nodes, the state of the partitions, recent
-//! request rates, the staged plan, and the replicas of a chosen key. It exposes the same information as the
+//! request rates and latencies, the slow log, the staged plan, and the replicas of a chosen key. It exposes the same information as the
 //! admin API and requires the same roles. It is readable without JavaScript, and a small script refreshes it
 //! every few seconds.
 
@@ -54,6 +54,8 @@ pub(crate) async fn get(context: &RequestContext, parts: &Parts) -> Result<Respo
         Some(explain_key(context, &parts.headers, &key_input).await)
     };
     let samples = handle.shared.history.samples();
+    let mut slow_log = handle.shared.slow_log.entries();
+    slow_log.retain(|entry| entry.request.key.as_ref().is_none_or(|key| admin::may_read(handle, key)));
     let page = page::render(&page::PageModel {
         status: &status,
         ring: &ring,
@@ -61,6 +63,9 @@ pub(crate) async fn get(context: &RequestContext, parts: &Parts) -> Result<Respo
         key_input: &key_input,
         key,
         samples: &samples,
+        slow_log: &slow_log,
+        slow_threshold: handle.shared.slow_log.threshold(),
+        now: handle.shared.clock.unix_time(),
     });
     Ok(with_policy("text/html; charset=utf-8", page))
 }

@@ -1,16 +1,22 @@
 //! HTML templates for the web console. `maud` escapes all interpolated values.
 
+use std::time::Duration;
+
 use gramme_admin::explain::{self, ExplainResponse};
 use gramme_admin::health_check::{HealthCheck, Severity};
 use gramme_admin::names::NodeNames;
 use gramme_admin::plan;
 use gramme_admin::plan::PlanResponse;
 use gramme_admin::status::StatusResponse;
-use gramme_runtime::history::Sample;
+use gramme_diagnostics::{Sample, SlowEntry};
 use maud::{DOCTYPE, Markup, html};
 
 use super::chart::chart;
 use super::strip::{PartitionHealth, RingHealth};
+use crate::admin::key_name;
+
+/// The number of entries of the slow log that the page shows.
+const SLOW_LOG_ROWS: usize = 20;
 
 /// The data rendered on the console page.
 pub(super) struct PageModel<'a> {
@@ -23,6 +29,11 @@ pub(super) struct PageModel<'a> {
     pub(super) key_input: &'a str,
     pub(super) key: Option<Result<ExplainResponse, String>>,
     pub(super) samples: &'a [Sample],
+    /// The slow requests that the user may see, newest first.
+    pub(super) slow_log: &'a [SlowEntry],
+    pub(super) slow_threshold: Duration,
+    /// The current Unix time.
+    pub(super) now: Duration,
 }
 
 pub(super) fn render(model: &PageModel<'_>) -> String {
@@ -49,6 +60,7 @@ pub(super) fn render(model: &PageModel<'_>) -> String {
                         (nodes(model.status))
                         (data(model.ring, model.status))
                         (request_charts(model.samples))
+                        (slow_log(model))
                         (staged(model))
                     }
                     (key(model))
@@ -96,22 +108,27 @@ fn health_checks(status: &StatusResponse, headline: &str, is_healthy: bool) -> M
 
 fn nodes(status: &StatusResponse) -> Markup {
     let count = |value: Option<u64>| value.map_or_else(|| "?".to_owned(), group_digits);
+    let size = |value: Option<u64>| value.map_or_else(|| "?".to_owned(), format_bytes);
+    let has_zones = status.nodes.iter().any(|node| !node.zone.is_empty());
     html! {
         section {
             h2 { "Nodes" }
             div.wide tabindex="0" role="region" aria-label="Nodes" {
                 table {
                     thead { tr {
-                        @for name in ["node", "state", "keys", "bytes", "partitions", "address", "version"] {
-                            th scope="col" { (name) }
-                        }
+                        (headings(&["node", "state"], false))
+                        @if has_zones { (headings(&["zone"], false)) }
+                        (headings(&["keys", "data", "free disk", "partitions"], true))
+                        (headings(&["address", "version"], false))
                     } }
                     tbody { @for node in &status.nodes { tr {
                         th scope="row" { (node.name) " " small { (node.id) } }
                         td { span.state.(node.state.to_string()) { (node.state.to_string()) }
                             @if node.is_alive_but_ineligible() { ", not quorum-eligible yet" } }
+                        @if has_zones { td { (node.zone) } }
                         td.number { (count(node.keys)) }
-                        td.number { (count(node.bytes)) }
+                        td.number { (size(node.bytes)) }
+                        td.number { (size(node.disk_free_bytes)) }
                         td.number { (group_digits(node.partitions.into())) }
                         td { (node.http) }
                         td { (node.version) }
@@ -120,6 +137,17 @@ fn nodes(status: &StatusResponse) -> Markup {
             }
         }
     }
+}
+
+fn headings(names: &[&str], is_numeric: bool) -> Markup {
+    html! { @for name in names { th.number[is_numeric] scope="col" { (name) } } }
+}
+
+/// Formats a size with a decimal unit.
+fn format_bytes(bytes: u64) -> String {
+    let units = [(1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB")];
+    let unit = units.into_iter().find(|(scale, _)| bytes as f64 >= *scale);
+    unit.map_or_else(|| format!("{bytes} B"), |(scale, name)| format!("{:.1} {name}", bytes as f64 / scale))
 }
 
 /// Formats a number with narrow spaces as thousands separators.
@@ -157,7 +185,41 @@ fn request_charts(samples: &[Sample]) -> Markup {
                     (chart("reads", "/s", samples, |sample| sample.reads))
                     (chart("writes", "/s", samples, |sample| sample.writes))
                     (chart("failures", "/s", samples, |sample| sample.failures))
+                    (chart("median latency", "ms", samples, |sample| sample.median_ms))
+                    (chart("p99 latency", "ms", samples, |sample| sample.p99_ms))
                     (chart("p99 disk latency", "ms", samples, |sample| sample.disk_ms))
+                }
+            }
+        }
+    }
+}
+
+fn slow_log(PageModel { slow_log, slow_threshold, now, .. }: &PageModel<'_>) -> Markup {
+    let age = |finished_at: Duration| match now.saturating_sub(finished_at).as_secs() {
+        seconds @ ..120 => format!("{seconds} s ago"),
+        seconds @ ..7_200 => format!("{} min ago", seconds / 60),
+        seconds => format!("{} h ago", seconds / 3_600),
+    };
+    html! {
+        section {
+            h2 { "Slow requests on this node" }
+            @if slow_log.is_empty() { p { "No request has taken " (slow_threshold.as_millis()) " ms or longer." } } @else {
+                div.wide tabindex="0" role="region" aria-label="Slow requests" {
+                    table {
+                        thead { tr {
+                            (headings(&["finished"], false))
+                            (headings(&["duration", "size"], true))
+                            (headings(&["request", "client", "key"], false))
+                        } }
+                        tbody { @for SlowEntry { duration, request, .. } in slow_log.iter().take(SLOW_LOG_ROWS) { tr {
+                            td { (age(request.finished_at)) }
+                            td.number { (group_digits(duration.as_millis() as u64)) " ms" }
+                            td.number { (format_bytes(request.bytes as u64)) }
+                            td { (request.command) " " small { (request.interface) } }
+                            td { (request.client) " " small { (request.client_name) } }
+                            td { @if let Some(key) = &request.key { (key_name(key)) } }
+                        } } }
+                    }
                 }
             }
         }

@@ -229,6 +229,7 @@ impl GlobalStep<'_> {
             one.has_pending_handoff |= other.has_pending_handoff;
             one.health.needs_anti_entropy |= other.health.needs_anti_entropy;
             one.health.large_groups.extend(other.health.large_groups);
+            one.health.large_collections.extend(other.health.large_collections);
             one
         };
         // The host status comes from shard 0.

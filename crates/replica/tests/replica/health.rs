@@ -18,6 +18,8 @@ const fn progress() -> Progress {
         sees_split_brain: false,
         is_unresponsive: false,
         disk_used_percent: 50,
+        disk_free_bytes: 1 << 30,
+        large_collections: Vec::new(),
     };
     Progress {
         layout: LayoutId::new(1, 1),
@@ -81,6 +83,8 @@ fn cluster_is_healthy_only_if_any_node_can_be_lost() {
         sees_split_brain: false,
         is_unresponsive: false,
         disk_used_percent: 50,
+        disk_free_bytes: 1 << 30,
+        large_collections: Vec::new(),
     };
     assert!(!status(&mut harness, Some(Progress { health: behind, ..progress() })).is_healthy());
 

@@ -8,9 +8,11 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use gramme_api::{ClientRequest, Response, StrictKeys};
+use gramme_diagnostics::{History, SlowLog};
 use gramme_replica::Replica;
 use gramme_wire::client::RingReply;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::disk::Commits;
 use super::listing_pool::ListingPool;
@@ -18,9 +20,9 @@ use super::pause_detector::PauseSignal;
 use super::peers::PeerSnapshot;
 use super::request_queue::{self, QueuedRequest};
 use super::scripts::ScriptRunner;
+use super::slow_requests::Subject;
 use crate::access::Authorizer;
 use crate::clock::ClusterClock;
-use crate::history::History;
 use crate::interfaces::connections::{Activity, Connections};
 use crate::interfaces::reservation::ClientMemory;
 use crate::metrics::{ConnectionCounts, Interface, Metrics, Rejections};
@@ -75,6 +77,7 @@ pub struct Shared {
     ready_at: Mutex<Option<std::time::Instant>>,
     identity_conflict: Mutex<Option<(std::time::Instant, String)>>,
     pub history: History,
+    pub slow_log: SlowLog,
     /// The interpreter for scripts. Until it is set, and after it is dropped, scripts fail as if the node were busy.
     pub script_runner: OnceLock<Weak<dyn ScriptRunner>>,
     /// The cluster's users, or `None` until this node has received them.
@@ -96,6 +99,7 @@ impl Shared {
         memory_limit: u64,
         max_connections: usize,
         is_rescue_mode: bool,
+        slow_log_threshold: Duration,
     ) -> Self {
         let layout = Arc::new(ring.layout.clone());
         let snapshot = PeerSnapshot { layout, nodes: BTreeMap::new(), addresses: ring.addresses.clone() };
@@ -129,6 +133,7 @@ impl Shared {
             ready_at: Mutex::default(),
             identity_conflict: Mutex::default(),
             history: History::default(),
+            slow_log: SlowLog::new(slow_log_threshold),
             script_runner: OnceLock::new(),
             users: Mutex::default(),
             strict_keys: Mutex::default(),
@@ -282,6 +287,13 @@ impl Handle {
     /// response. Returns `None` if the node is shutting down.
     pub async fn request(&self, request: ClientRequest) -> Option<Response> {
         let worker = &self.queues.workers[self.queues.replica.shard_of(&request)];
-        request_queue::send_request(worker, request, self.interface).await
+        // The Redis interface logs whole commands instead.
+        let subject = (self.interface == Some(Interface::Http)).then(|| Subject::of(&request)).flatten();
+        let subject = subject.map(|subject| (subject, Instant::now()));
+        let response = request_queue::send_request(worker, request, self.interface).await?;
+        if let Some((subject, started_at)) = subject {
+            subject.observe(&self.shared, Interface::Http, &self.client_id, &response, started_at.elapsed());
+        }
+        Some(response)
     }
 }

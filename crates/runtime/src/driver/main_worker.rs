@@ -211,6 +211,8 @@ impl MainWorker {
         let host_status = HostStatus {
             is_unresponsive: self.worker.shared.is_unresponsive(),
             disk_used_percent: self.worker.disk.used_percent(),
+            // Rounded down to whole MiB, because each change is an input of the state machine.
+            disk_free_bytes: self.worker.disk.stats().disk_free_bytes >> 20 << 20,
         };
         if std::mem::replace(&mut self.host_status, host_status) != host_status {
             self.worker.push_global_input(Input::HostStatus(host_status));

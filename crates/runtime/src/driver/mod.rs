@@ -16,6 +16,7 @@ mod reconnect;
 mod request_queue;
 mod ring_file_writer;
 mod scripts;
+mod slow_requests;
 mod start;
 #[cfg(test)]
 mod tests;

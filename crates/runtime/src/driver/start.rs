@@ -171,6 +171,7 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
         budget.http,
         connections,
         config.is_rescue_mode,
+        std::time::Duration::from_millis(config.slow_log_threshold_ms as u64),
     ));
     let has_replicas = ring.layout.replication_factor() > 1;
     let initial_depth = Some(ring.layout.depth() - ring.layout.splits());

@@ -27,6 +27,7 @@ use super::peers::PeerSnapshot;
 use super::readers::{ReadHandle, ReadJob};
 use super::request_queue::{QueuedRequest, Reply};
 use super::scripts::ScriptCompletion;
+use super::slow_requests::Subject;
 use super::watchdog::{StepLabel, Watchdog};
 use crate::access::Authorizer;
 use crate::metrics::{Interface, Operation, Rejection};
@@ -46,6 +47,8 @@ pub(super) enum Requester {
 struct PendingRequest {
     requester: Requester,
     operation: Operation,
+    /// The description of a native client's request for the slow log.
+    subject: Option<Subject>,
     started_at: Instant,
 }
 
@@ -446,7 +449,8 @@ impl ShardIoState {
         self.next_request_id += 1;
         let request_id = ClientRequestId(self.next_request_id);
         let operation = Operation::from_request(&request);
-        self.pending.insert(request_id, PendingRequest { requester, operation, started_at });
+        let subject = matches!(requester, Requester::Native { .. }).then(|| Subject::of(&request)).flatten();
+        self.pending.insert(request_id, PendingRequest { requester, operation, subject, started_at });
         Input::Client { request_id, request }
     }
 
@@ -461,13 +465,23 @@ impl ShardIoState {
         request_id: ClientRequestId,
         response: Response,
     ) -> Option<(Connection, u64, Response)> {
-        let PendingRequest { requester, operation, started_at } = self.pending.remove(&request_id)?;
+        let PendingRequest { requester, operation, subject, started_at } =
+            self.pending.remove(&request_id)?;
         let interface = match &requester {
             Requester::Local(reply) => reply.interface,
             Requester::Native { .. } => Some(Interface::Native),
         };
         if let Some(interface) = interface {
-            shared.metrics.observe(interface, operation, &response, started_at.elapsed());
+            let latency = started_at.elapsed();
+            shared.metrics.observe(interface, operation, &response, latency);
+            if operation != Operation::other {
+                shared.history.observe(latency);
+            }
+            if let (Some(subject), Requester::Native { connection, .. }) = (subject, &requester)
+                && latency >= shared.slow_log.threshold()
+            {
+                subject.observe(shared, interface, &connection.remote_address(), &response, latency);
+            }
             if matches!(response, Response::Put(Err(PutError::Rejected(MutationError::TooLarge { .. })))) {
                 shared.rejections.record(Rejection::TooLarge, &interface.name());
             }

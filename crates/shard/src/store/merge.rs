@@ -210,6 +210,25 @@ impl ShardStore {
         }
     }
 
+    /// Schedules a scan of a key's Merkle leaf whenever a collection that has at least half of the maximum size
+    /// grows or shrinks by an eighth of it, so that the cluster status stays current.
+    fn check_collection_size(
+        &mut self,
+        cx: &StepContext,
+        hashed_key: &HashedKey,
+        old: &Object,
+        new: &Object,
+    ) {
+        let [before, after] =
+            [old, new].map(|object| object.collection_bytes() * 8 / cx.limits.collection_bytes.max(1));
+        if before != after && before.max(after) >= 4 {
+            let leaf = self.leaf_of(hashed_key);
+            if let Some(state) = self.gc.partitions.get_mut(&hashed_key.partition) {
+                state.schedule.force(leaf);
+            }
+        }
+    }
+
     /// Submits a key's new object to storage in one batch with its Merkle leaf and partition metadata or, for
     /// a hint, the target's hint totals.
     pub(super) fn stage(
@@ -241,6 +260,7 @@ impl ShardStore {
                 changes.extend(self.replace(cx, hashed_key, entries, new_dots).into_iter().flatten());
                 self.schedule_gc(cx, hashed_key, old, &object, stored.len());
                 self.check_group_size(hashed_key, old);
+                self.check_collection_size(cx, hashed_key, &old.object, &object);
             }
         }
         // A state becomes visible only once it reaches the strictest durability among its batches.

@@ -72,6 +72,18 @@ messages! {
         pub disk_used_percent: u8,
         /// A sample of the sender's key groups that are too large.
         pub large_groups: Vec<GroupSize>,
+        /// A sample of the sender's collections that approach the size limit.
+        pub large_collections: Vec<CollectionSize>,
+        /// The free space on the sender's disk, in bytes.
+        pub disk_free_bytes: u64,
+    }
+
+    /// The size of a hash, set or sorted set.
+    pub struct CollectionSize {
+        pub key: gramme_object::Key,
+        pub bytes: u64,
+        /// The size beyond which the sender rejects additions, in bytes.
+        pub limit: u64,
     }
 
     /// The key count and byte size of a key group.

@@ -1,5 +1,6 @@
 //! Tests of the Redis interface: reply compatibility, atomicity, scripts, limits, and network partitions.
 
+pub(super) mod diagnostics;
 pub(super) mod differential;
 pub(super) mod limits;
 pub(super) mod network_partitions;

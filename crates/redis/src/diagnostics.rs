@@ -1,0 +1,208 @@
+//! Diagnostic commands, and the measurements behind `SLOWLOG` and `INFO commandstats`.
+//!
+//! The commands of a batch run concurrently and share gets and puts, so a command has no duration of its own.
+//! Each command is charged an equal share of the batch's duration. A slow batch adds one entry to the slow
+//! log, which names the command that ran longest.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use gramme_api::Role;
+use gramme_diagnostics::{CallOutcome, SlowEntry, SlowRequest};
+use gramme_object::Key;
+use gramme_resp::Reply;
+use gramme_runtime::access::Permission;
+
+use crate::args::Args;
+use crate::error::{Outcome, error, from_auth_error, syntax};
+use crate::plan::Plan;
+use crate::session::Session;
+use crate::table::CommandSpec;
+
+/// The number of entries that `SLOWLOG GET` returns by default.
+const DEFAULT_SLOW_LOG_ENTRIES: i64 = 10;
+
+/// The slowest get or put of a batch.
+pub(crate) struct SlowestRequest {
+    pub(crate) duration: Duration,
+    /// The index of its first step among the steps of the batch.
+    pub(crate) position: usize,
+    pub(crate) key: Key,
+    /// The size of the value that was read, or of the data that was written, in bytes.
+    pub(crate) bytes: usize,
+}
+
+/// A call of a known command in the current batch.
+struct Call {
+    /// The index of the command's reply in the batch.
+    index: usize,
+    spec: &'static CommandSpec,
+    outcome: CallOutcome,
+    steps: Range<usize>,
+    is_barrier: bool,
+}
+
+/// The calls of a connection's current batch, in the order of their replies.
+#[derive(Default)]
+pub(crate) struct BatchTrace {
+    calls: Vec<Call>,
+}
+
+impl BatchTrace {
+    /// Records the command whose plan has the given index in the batch.
+    pub(crate) fn planned(&mut self, index: usize, spec: &'static CommandSpec) {
+        self.calls.push(Call {
+            index,
+            spec,
+            outcome: CallOutcome::Succeeded,
+            steps: 0..0,
+            is_barrier: false,
+        });
+    }
+
+    /// Records that an error has replaced the plans from `index` on.
+    pub(crate) fn truncate(&mut self, session: &Session, index: usize) {
+        let kept = self.calls.partition_point(|call| call.index < index);
+        record_rejected(session, self.calls.drain(kept..).next().map(|call| call.spec));
+    }
+
+    fn call(&mut self, index: usize) -> Option<&mut Call> {
+        let at = self.calls.binary_search_by_key(&index, |call| call.index).ok()?;
+        self.calls.get_mut(at)
+    }
+
+    /// Records the positions of the steps of the command at `index`, before it runs.
+    pub(crate) fn started(&mut self, index: usize, plan: &Plan, steps: Range<usize>) {
+        if let Some(call) = self.call(index) {
+            (call.steps, call.is_barrier) = (steps, plan.is_barrier());
+        }
+    }
+
+    /// Records the reply at `index`.
+    pub(crate) fn replied(&mut self, session: &Session, index: usize, reply: &Reply) {
+        let text = match reply {
+            Reply::Error(text) => text.as_bytes(),
+            Reply::Encoded(bytes) if bytes.starts_with(b"-") => &bytes[1..],
+            _ => return,
+        };
+        session.server.command_stats.record_error(text);
+        if let Some(call) = self.call(index) {
+            call.outcome = CallOutcome::Failed;
+        }
+    }
+
+    /// Adds the batch to the statistics, and to the slow log if it was slow.
+    pub(crate) fn finish(&mut self, session: &Session, started_at: Instant, slowest: Option<SlowestRequest>) {
+        let (duration, shared) = (started_at.elapsed(), &session.server.handle.shared);
+        let share = duration.as_nanos() as u64 / self.calls.len().max(1) as u64;
+        for call in &self.calls {
+            session.server.command_stats.record_call(call.spec.index(), call.outcome, share);
+        }
+        if let Some(last) = self.calls.last() {
+            shared.slow_log.observe(duration, || {
+                // A barrier runs after the steps, and takes the rest of the time.
+                let barrier = self.calls.iter().find(|call| call.is_barrier);
+                let slowest = slowest.filter(|slowest| barrier.is_none() || slowest.duration > duration / 2);
+                let owner = slowest.as_ref().and_then(|slowest| {
+                    self.calls.iter().find(|call| call.steps.contains(&slowest.position))
+                });
+                SlowRequest {
+                    finished_at: shared.clock.unix_time(),
+                    interface: "redis",
+                    command: owner.or(barrier).unwrap_or(last).spec.name(),
+                    bytes: slowest.as_ref().map_or(0, |slowest| slowest.bytes),
+                    key: slowest.map(|slowest| slowest.key),
+                    client: session.peer.to_string(),
+                    client_name: session.state.name.clone(),
+                }
+            });
+        }
+        self.calls.clear();
+    }
+}
+
+/// Counts a call that did not run, unless its command is unknown.
+pub(crate) fn record_rejected(session: &Session, spec: Option<&CommandSpec>) {
+    if let Some(spec) = spec {
+        session.server.command_stats.record_call(spec.index(), CallOutcome::Rejected, 0);
+    }
+}
+
+pub(crate) fn slowlog(args: &mut Args<'_>) -> Outcome<Plan> {
+    let word = args.word().ok_or_else(syntax)?;
+    Ok(Plan::Done(match (&*word.lower, args.arguments.len()) {
+        ("get", given @ (0 | 1)) => {
+            let count = if given == 0 { Ok(DEFAULT_SLOW_LOG_ENTRIES) } else { args.integer() };
+            let count = count.ok().filter(|count| *count >= -1);
+            let count = count.ok_or_else(|| error("count should be greater than or equal to -1"))?;
+            let entries = visible_entries(args.session).into_iter();
+            Reply::Array(entries.take(usize::try_from(count).unwrap_or(usize::MAX)).map(describe).collect())
+        }
+        ("len", 0) => visible_entries(args.session).len().into(),
+        ("reset", 0) => {
+            let authorized = args.session.authorize(Permission::Cluster(Role::Admin));
+            authorized.map_err(|denied| from_auth_error(args.session, "slowlog|reset", &denied))?;
+            args.session.server.handle.shared.slow_log.clear();
+            Reply::OK
+        }
+        _ => args.bad_subcommand(&word, &["get", "len", "reset"]),
+    }))
+}
+
+/// Returns the entries of the slow log, except for those with a key that the client may not read.
+fn visible_entries(session: &Session) -> Vec<SlowEntry> {
+    let mut entries = session.server.handle.shared.slow_log.entries();
+    entries.retain(|entry| entry.request.key.as_ref().is_none_or(|key| session.may_read(key.bucket())));
+    entries
+}
+
+/// Formats an entry as Redis does. The size takes the place of the arguments that follow the key.
+fn describe(SlowEntry { id, duration, request }: SlowEntry) -> Reply {
+    let is_redis = request.interface == "redis";
+    let name = if is_redis {
+        request.command.to_owned()
+    } else {
+        format!("{}-{}", request.interface, request.command)
+    };
+    let mut words = vec![Reply::bulk(name)];
+    if let Some(key) = &request.key {
+        let name = if is_redis { key.key().to_vec() } else { [key.bucket(), key.key()].join(&b'/') };
+        words.extend([Reply::bulk(name), Reply::bulk(format!("... ({} bytes)", request.bytes))]);
+    }
+    Reply::Array(vec![
+        Reply::Integer(id as i64),
+        Reply::Integer(request.finished_at.as_secs() as i64),
+        Reply::Integer(duration.as_micros() as i64),
+        Reply::Array(words),
+        Reply::bulk(request.client),
+        Reply::bulk(request.client_name),
+    ])
+}
+
+pub(crate) fn memory(args: &mut Args<'_>) -> Outcome<Plan> {
+    let word = args.word().ok_or_else(syntax)?;
+    if word.lower != "usage" || args.arguments.len() == 0 {
+        return Err(args.bad_subcommand(&word, &["usage"]));
+    }
+    let key = args.key()?;
+    // The size is exact, so there is nothing to sample.
+    while let Some(option) = args.word() {
+        if option.lower != "samples" || args.integer()? < 0 {
+            return Err(syntax());
+        }
+    }
+    let name_bytes = key.key().len();
+    Ok(Plan::read(key, move |entry| Ok(entry.map_or(Reply::Null, |entry| (name_bytes + entry.bytes).into()))))
+}
+
+/// Replies as Redis does while its latency monitor is disabled. Exporters send these commands with every scrape.
+pub(crate) fn latency(args: &mut Args<'_>) -> Outcome<Plan> {
+    let (word, names): (_, Vec<Bytes>) = (args.word().ok_or_else(syntax)?, args.rest());
+    Ok(Plan::Done(match (&*word.lower, names.len()) {
+        ("latest", 0) | ("history", 1) => Reply::Array(Vec::new()),
+        ("histogram", _) => Reply::Map(Vec::new()),
+        ("reset", _) => Reply::Integer(0),
+        _ => args.bad_subcommand(&word, &["latest", "history", "histogram", "reset"]),
+    }))
+}

@@ -1,0 +1,99 @@
+//! Tests the slow log, the statistics of `INFO`, and the warning about large collections.
+
+use anyhow::ensure;
+
+use super::raw::RawClient;
+use crate::cluster::Programs;
+use crate::cluster::dev::{DevCluster, wait_for};
+use crate::cluster::programs::text;
+use crate::run::output;
+
+const SETTINGS: [&str; 4] = ["--set", "slow_log_threshold_ms=0", "--set", "max_value_bytes=8192"];
+
+pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 1)?;
+    dev.kill(0)?;
+    dev.restart_with(0, &SETTINGS)?;
+    wait_for("the node is ready", || {
+        dev.http(0).get("/readyz").is_ok_and(|response| response.status == 200)
+    })?;
+    let mut client = RawClient::connect(dev.redis(0))?;
+    statistics(&mut client)?;
+    large_collection(&dev, &mut client)?;
+    key_names_need_permission(programs, &dev, &mut client)
+}
+
+fn statistics(client: &mut RawClient) -> anyhow::Result<()> {
+    client.expect("SET a confidential\nSET b 2 EX 1000", "+OK|+OK|")?;
+    client.expect("MEMORY USAGE absent\nMEMORY USAGE a SAMPLES 0", "$-1|:")?;
+    client.expect("HGET a field", "-WRONGTYPE")?;
+    let log = client.query("SLOWLOG GET -1")?;
+    ensure!(log.contains("|*3|$4|hget|$1|a|") && !log.contains("confidential"), "{log}");
+    client.expect("HGET a", "-ERR wrong number")?;
+    let info = client.query("INFO commandstats errorstats")?;
+    for expected in
+        ["|cmdstat_set:calls=2,", "rejected_calls=1,failed_calls=1|", "|errorstat_WRONGTYPE:count=1|"]
+    {
+        ensure!(info.contains(expected), "{expected} is not in {info}");
+    }
+    wait_for("a small database is counted exactly", || {
+        client.query("INFO").is_ok_and(|info| info.contains("|db0:keys=2,expires=1,avg_ttl=9"))
+    })?;
+    let writes: Vec<String> = (0..3_000).map(|number| format!("SET k{number} v")).collect();
+    client.query(&format!("SELECT 1\n{}\nSELECT 0", writes.join("\n")))?;
+    // The bounds are more than six standard errors away.
+    wait_for("a larger database is estimated", || {
+        let info = client.query("INFO keyspace").unwrap_or_default();
+        let keys =
+            info.split("db1:keys=").nth(1).and_then(|rest| rest.split(',').next()?.parse::<u32>().ok());
+        keys.is_some_and(|keys| (2_400..3_600).contains(&keys))
+    })
+}
+
+/// Checks the warning, and that its advice to remove members ends it.
+fn large_collection(dev: &DevCluster, client: &mut RawClient) -> anyhow::Result<()> {
+    let has_warning = || {
+        let status = dev.http(0).get("/admin/status").map(|response| response.body).unwrap_or_default();
+        String::from_utf8_lossy(&status).contains("collection 0/index has reached")
+    };
+    client.expect(&format!("HSET index small 1 large {}", "x".repeat(5_000)), ":2|")?;
+    wait_for("the status warns about the collection", has_warning)?;
+    client.expect("HDEL index large", ":1|")?;
+    wait_for("the warning ends", || !has_warning())
+}
+
+fn key_names_need_permission(
+    programs: &Programs,
+    dev: &DevCluster,
+    client: &mut RawClient,
+) -> anyhow::Result<()> {
+    client.expect(&format!("HSET payroll large {}", "x".repeat(5_000)), ":1|")?;
+    dev.http(0).put("/buckets/staff/keys/payroll", &[], b"v")?.assert_status(204)?;
+    let config = text(&dev.node_dir(0).join("gramme.toml"));
+    let users: [(&[&str], bool); 2] =
+        [(&["ada", "--role", "admin"], true), (&["web", "--role", "write", "--bucket", "1"], false)];
+    for (user, is_admin) in users {
+        let secret =
+            output(&text(&programs.gramme), &[&["user", "add", "--config", &config], user].concat())?;
+        let authorization = format!("Bearer {}", secret.trim());
+        let console = || {
+            let page = dev.http(0).send(
+                "GET",
+                "/",
+                &[("accept", "text/html"), ("authorization", &authorization)],
+                b"",
+            );
+            String::from_utf8_lossy(&page.map(|page| page.body).unwrap_or_default()).into_owned()
+        };
+        wait_for("the console warns about the collection", || console().contains("large-collection"))?;
+        client.expect(&format!("AUTH {}", secret.trim()), "+OK|")?;
+        let redis = client.query("SLOWLOG GET -1\nINFO keyspace")?;
+        let page = console();
+        for (shown, name) in
+            [(&page, "0/payroll"), (&page, "staff/payroll"), (&redis, "payroll"), (&redis, "db0:")]
+        {
+            ensure!(shown.contains(name) == is_admin, "{name} as {}: {shown}", user[0]);
+        }
+    }
+    client.expect("SLOWLOG RESET", "-NOPERM")
+}
