@@ -68,7 +68,12 @@ pub(crate) fn to_value(lua: &Lua, run: &Run, reply: &Reply) -> mlua::Result<Valu
             }
             tagged(lua, "map", map)
         }
-        (Reply::Map(pairs), Version::Resp2) => {
+        (Reply::Pairs(pairs), Version::Resp3) => {
+            let pair =
+                |(first, second): &(Reply, Reply)| array(lua, 2, [first, second].into_iter().map(convert));
+            array(lua, pairs.len(), pairs.iter().map(pair))
+        }
+        (Reply::Map(pairs) | Reply::Pairs(pairs), Version::Resp2) => {
             array(lua, 2 * pairs.len(), pairs.iter().flat_map(|(name, value)| [name, value]).map(convert))
         }
         (Reply::Array(items) | Reply::Set(items) | Reply::Push(items), _) => {
@@ -171,7 +176,7 @@ impl ReplyBuilder<'_> {
             return Ok(Some(Reply::Status(status.to_string_lossy())));
         }
         if let Some(number) = number::of(&field(table, "double")?) {
-            return Ok(Some(Reply::Double(number::format(number, REDIS_PRECISION))));
+            return Ok(Some(Reply::double(number)));
         }
         if let Value::String(digits) = field(table, "big_number")? {
             return Ok(Some(Reply::bulk(digits.as_bytes().to_vec())));

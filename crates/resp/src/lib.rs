@@ -4,6 +4,7 @@
 
 extern crate alloc;
 
+mod double;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;

@@ -36,6 +36,8 @@ pub enum Reply {
     /// The header of an array. The given number of replies must follow as its elements.
     ArrayHeader(usize),
     Map(Vec<(Self, Self)>),
+    /// An array of two-element arrays. RESP2 encodes it as one flat array.
+    Pairs(Vec<(Self, Self)>),
     Set(Vec<Self>),
     Push(Vec<Self>),
     /// A complete reply that is already encoded in the client's protocol version.
@@ -53,6 +55,12 @@ impl Reply {
         Self::BulkString(bytes.into())
     }
 
+    /// Creates a floating-point reply, formatted as in Redis 7.2.
+    #[must_use]
+    pub fn double(number: f64) -> Self {
+        Self::Double(crate::double::to_text(number))
+    }
+
     /// Returns the reply's size in memory in bytes, which is also an upper bound on its encoded length.
     #[must_use]
     pub fn size(&self) -> usize {
@@ -64,7 +72,9 @@ impl Reply {
             Self::Boolean(_) => 0,
             Self::BulkString(bytes) | Self::Encoded(bytes) => bytes.len(),
             Self::Array(items) | Self::Set(items) | Self::Push(items) => items.iter().map(Self::size).sum(),
-            Self::Map(pairs) => pairs.iter().map(|(name, value)| name.size() + value.size()).sum(),
+            Self::Map(pairs) | Self::Pairs(pairs) => {
+                pairs.iter().map(|(name, value)| name.size() + value.size()).sum()
+            }
         };
         own + size_of::<Self>().max(32)
     }
@@ -95,7 +105,15 @@ impl Reply {
             (Self::Null | Self::NullArray, Version::Resp3) => line(b'_', "", out),
             (Self::Encoded(bytes), _) => out.extend_from_slice(bytes),
             (Self::ArrayHeader(count), _) => number(b'*', *count, out),
-            (Self::Map(pairs), _) => {
+            (Self::Pairs(pairs), Version::Resp3) => {
+                number(b'*', pairs.len(), out);
+                for (first, second) in pairs {
+                    number(b'*', 2, out);
+                    first.encode(version, out);
+                    second.encode(version, out);
+                }
+            }
+            (Self::Map(pairs) | Self::Pairs(pairs), _) => {
                 let (kind, each) = if version == Version::Resp2 { (b'*', 2) } else { (b'%', 1) };
                 number(kind, each * pairs.len(), out);
                 pairs
