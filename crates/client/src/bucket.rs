@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use gramme_object::{
-    Command, CommandError, Content, Expiry, Key, Object, Reply, STRICT_TYPE, Value, WriteOp, limits,
+    Command, CommandError, Content, Expiry, Key, Object, Reply, STRICT_TYPE, Score, Value, WriteOp, limits,
     parse_integer,
 };
 use gramme_quorum::{GetOptions, PutError, PutOptions, Quorum};
@@ -119,7 +119,7 @@ impl Bucket {
         self.write(key, Action::Other(WriteOp::Touch)).ttl(ttl)
     }
 
-    /// Creates a request that runs CRDT commands (counter, hash or set operations) on a key in a bucket of
+    /// Creates a request that runs CRDT commands (such as counter or hash operations) on a key in a bucket of
     /// type `redis` or `strict`.
     ///
     /// The commands run in order and are stored atomically. [`PutResponse::replies`] returns their replies.
@@ -151,7 +151,7 @@ impl Bucket {
     }
 }
 
-/// Client methods for CRDT counters, hashes and sets, in buckets of type `redis` or `strict`.
+/// Client methods for CRDT counters, hashes, sets and sorted sets, in buckets of type `redis` or `strict`.
 ///
 /// Concurrent changes merge automatically, so there are no contexts or siblings. [`Bucket::execute`] supports
 /// all commands and request options.
@@ -260,6 +260,72 @@ impl Bucket {
     /// Fails if the read fails or the key holds another type.
     pub async fn members(&self, key: impl AsRef<[u8]>) -> Result<BTreeSet<Bytes>, Error> {
         self.collection(key, |value| if let Value::Set(members) = value { Some(members) } else { None }).await
+    }
+
+    /// Sets the scores of members of the CRDT sorted set stored at `key`, and returns the number of members that
+    /// were new.
+    ///
+    /// # Errors
+    /// Fails if a score is NaN, the write fails or the key holds another type.
+    pub async fn set_scores(
+        &self,
+        key: impl AsRef<[u8]>,
+        members: impl IntoIterator<Item = (impl AsRef<[u8]>, f64)>,
+    ) -> Result<i64, Error> {
+        let members: Option<Vec<_>> =
+            members.into_iter().map(|(member, score)| Some((to_bytes(member), Score::new(score)?))).collect();
+        let command = Command::set_scores(members.ok_or(CommandError::NotAFloat)?);
+        self.execute_for_integer(key, command).await
+    }
+
+    /// Adds `by` to the score of a member of the CRDT sorted set stored at `key`, and returns the new score as seen
+    /// by the coordinator. A new member starts at 0.
+    ///
+    /// Retrying after an [unknown outcome](Error::is_outcome_unknown) can apply the increment twice.
+    ///
+    /// # Errors
+    /// Fails if the new score would be NaN, the write fails or the key holds another type.
+    pub async fn increment_score(
+        &self,
+        key: impl AsRef<[u8]>,
+        member: impl AsRef<[u8]>,
+        by: f64,
+    ) -> Result<f64, Error> {
+        let command =
+            Command::increment_score(to_bytes(member), Score::new(by).ok_or(CommandError::NotAFloat)?);
+        match self.execute(key, [command]).await?.replies() {
+            [Ok(Reply::Score(Some(score)))] => Ok(score.get()),
+            [Err(error)] => Err((*error).into()),
+            other => Err(Error::Protocol(format!("expected a score, got {other:?}"))),
+        }
+    }
+
+    /// Removes members from the CRDT sorted set stored at `key`, and returns the number of members that existed.
+    ///
+    /// # Errors
+    /// Fails if the write fails or the key holds another type.
+    pub async fn remove_scores(
+        &self,
+        key: impl AsRef<[u8]>,
+        members: impl IntoIterator<Item: AsRef<[u8]>>,
+    ) -> Result<i64, Error> {
+        self.execute_for_integer(key, Command::RemoveScores(members.into_iter().map(to_bytes).collect()))
+            .await
+    }
+
+    /// Returns all members of the CRDT sorted set stored at `key` with their scores, in ascending order of score and
+    /// then of name. Returns an empty list if the key does not exist.
+    ///
+    /// # Errors
+    /// Fails if the read fails or the key holds another type.
+    pub async fn scores(&self, key: impl AsRef<[u8]>) -> Result<Vec<(Bytes, f64)>, Error> {
+        let by_name = self
+            .collection(key, |value| if let Value::SortedSet(scores) = value { Some(scores) } else { None })
+            .await?;
+        let mut members: Vec<(Bytes, f64)> =
+            by_name.into_iter().map(|(member, score)| (member, score.get())).collect();
+        members.sort_by(|(_, one), (_, other)| one.total_cmp(other));
+        Ok(members)
     }
 
     async fn execute_for_integer(&self, key: impl AsRef<[u8]>, command: Command) -> Result<i64, Error> {

@@ -14,7 +14,10 @@ pub use bucket::{Bucket, Get, Put};
 pub use client::{Client, Config, ConfigError};
 pub use condition::Tag;
 pub use error::{ConnectError, Error};
-pub use gramme_object::{Command, CommandError, Content, Expiry, Key, KeyError, MutationError, Reply};
+pub use gramme_object::{
+    Command, CommandError, Content, Expiry, Key, KeyError, MemberRange, MutationError, NameBound, Reply,
+    Score, ScoreBound, ScoreCondition,
+};
 pub use gramme_quorum::{GetError, PutError, Quorum, Receipt};
 pub use gramme_ring::NodeId;
 pub use gramme_transport::{CertificateAuthority, CredentialError, Credentials, IssuedCertificate, Role};

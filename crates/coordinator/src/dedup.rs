@@ -110,7 +110,10 @@ pub(crate) enum DedupResult {
 fn outcome_for_duplicates(done: ForwardResult, writer_context: Context) -> Outcome {
     if done.replies.len() > MAX_STORED_REPLIES
         || done.dot.is_none() && done.object.is_some()
-        || done.replies.iter().any(|reply| matches!(reply, Ok(Reply::String(Some(_)) | Reply::Strings(_))))
+        || done
+            .replies
+            .iter()
+            .any(|reply| matches!(reply, Ok(Reply::String(Some(_)) | Reply::Strings(_) | Reply::Scores(_))))
     {
         return Err(PutError::Other);
     }

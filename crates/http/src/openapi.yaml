@@ -164,7 +164,7 @@ paths:
     post: &operations
       operationId: runOperations
       tags: [objects]
-      summary: "Update a CRDT counter, hash or set"
+      summary: "Update a CRDT counter, hash, set or sorted set"
       parameters: *writing
       requestBody: { required: true, content: { application/json: { schema: { $ref: "#/components/schemas/Operations" } } } }
       responses:
@@ -176,7 +176,7 @@ paths:
       hexadecimal digits that grow with every change. The parameters r, pr, w, pw, dw, sloppy, r_zones and w_zones are
       rejected. GET, PUT and DELETE are the same as for the other types.
     parameters: [{ $ref: "#/components/parameters/bucket" }, { $ref: "#/components/parameters/key" }]
-    post: { <<: *operations, operationId: runStrictOperations, summary: "Update a strict counter, hash or set" }
+    post: { <<: *operations, operationId: runStrictOperations, summary: "Update a strict counter, hash, set or sorted set" }
   /types/{type}/buckets/{bucket}/keys/{key}:
     parameters:
       - { $ref: "#/components/parameters/type" }
@@ -522,6 +522,9 @@ components:
         unset: &names { type: array, items: { type: string } }
         add: *names
         remove: *names
+        set_scores: &scores { type: object, additionalProperties: { description: "A number, or the string inf or -inf" } }
+        increment_scores: *scores
+        remove_scores: *names
         base64: { type: boolean, description: Whether all names and values are base64-encoded }
     Keys: { type: object, required: [keys], properties: { keys: { type: array, items: { type: string } } } }
     Buckets: { type: object, required: [buckets], properties: { buckets: { type: array, items: { type: string } } } }

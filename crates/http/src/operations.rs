@@ -1,11 +1,11 @@
-//! Updates to CRDT counters, hashes and sets, sent as a POST to a key of the type `redis` or `strict`
+//! Updates to CRDT counters, hashes, sets and sorted sets, sent as a POST to a key of the type `redis` or `strict`
 //! (`docs/crdts.md`).
 
 use std::collections::BTreeMap;
 
 use axum_core::body::Body;
 use axum_core::response::Response;
-use gramme_admin::collection::{decode_bytes, decode_names, decode_pairs};
+use gramme_admin::collection::{JsonScore, decode_bytes, decode_names, decode_pairs, decode_scores};
 use gramme_object::{Command, CommandError, Reply, WriteOp};
 use gramme_runtime::driver::Handle;
 use hyper::body::Body as _;
@@ -33,6 +33,9 @@ struct Operations {
     increment_fields: BTreeMap<String, i64>,
     remove: Option<Vec<String>>,
     add: Option<Vec<String>>,
+    set_scores: Option<BTreeMap<String, JsonScore>>,
+    increment_scores: BTreeMap<String, JsonScore>,
+    remove_scores: Option<Vec<String>>,
     /// Whether the names and values in a request's CRDT operations are base64-encoded.
     base64: bool,
 }
@@ -42,22 +45,40 @@ type Label = (&'static str, Option<String>);
 
 impl Operations {
     fn commands(self) -> anyhow::Result<Vec<(Label, Command)>> {
-        let Self { increment, unset, set, increment_fields, remove, add, base64 } = self;
+        let Self {
+            increment,
+            unset,
+            set,
+            increment_fields,
+            remove,
+            add,
+            set_scores,
+            increment_scores,
+            remove_scores,
+            base64,
+        } = self;
         let is_hash = unset.is_some() || set.is_some() || !increment_fields.is_empty();
-        let kinds = [increment.is_some(), is_hash, remove.is_some() || add.is_some()];
+        let is_sorted_set = set_scores.is_some() || remove_scores.is_some() || !increment_scores.is_empty();
+        let kinds = [increment.is_some(), is_hash, remove.is_some() || add.is_some(), is_sorted_set];
         anyhow::ensure!(
             kinds.iter().filter(|is| **is).count() == 1,
-            "expected operations of one data type: increment; or set, unset and increment_fields; or add and remove"
+            "expected operations of one data type: increment; or set, unset and increment_fields; or add and remove; \
+             or set_scores, increment_scores and remove_scores"
         );
         let updates = [
             ("increment", increment.map(|by| Ok(Command::Increment { field: None, by }))),
             ("set", set.map(|fields| decode_pairs(&fields, base64).map(Command::SetFields))),
             ("add", add.map(|members| decode_names(&members, base64).map(Command::AddMembers))),
+            ("set_scores", set_scores.map(|scores| decode_scores(&scores, base64).map(Command::set_scores))),
         ];
         // Apply removals last, because removing a key's last field or member also clears its expiry.
         let removals = [
             ("unset", unset.map(|fields| decode_names(&fields, base64).map(Command::RemoveFields))),
             ("remove", remove.map(|members| decode_names(&members, base64).map(Command::RemoveMembers))),
+            (
+                "remove_scores",
+                remove_scores.map(|members| decode_names(&members, base64).map(Command::RemoveScores)),
+            ),
         ];
         let labeled = |(name, command): (_, Option<anyhow::Result<_>>)| {
             Some(command?.map(|command| ((name, None), command)))
@@ -66,10 +87,15 @@ impl Operations {
             let field = Some(decode_bytes(&name, base64)?);
             Ok((("increment_fields", Some(name)), Command::Increment { field, by }))
         });
+        let score_increments = increment_scores.into_iter().map(|(name, by)| {
+            let command = Command::increment_score(decode_bytes(&name, base64)?, by.0);
+            Ok((("increment_scores", Some(name)), command))
+        });
         updates
             .into_iter()
             .filter_map(labeled)
             .chain(field_increments)
+            .chain(score_increments)
             .chain(removals.into_iter().filter_map(labeled))
             .collect()
     }
@@ -97,7 +123,8 @@ pub(crate) async fn post(
         match (reply, field) {
             (Ok(Reply::Number(number)), Some(field)) => results[name][field] = json!(number),
             (Ok(Reply::Number(number)), None) => results[name] = json!(number),
-            (Ok(Reply::String(_) | Reply::Strings(_)), _) => {}
+            (Ok(Reply::Score(score)), Some(member)) => results[name][member] = json!(score.map(JsonScore)),
+            (Ok(Reply::String(_) | Reply::Strings(_) | Reply::Score(_) | Reply::Scores(_)), _) => {}
             (Err(error), _) => {
                 let code = if *error == CommandError::WrongType { "wrong-type" } else { "bad-increment" };
                 let rest = if result.context.is_empty() || result.replies.iter().all(Result::is_err) {

@@ -1,15 +1,15 @@
-//! Read access to the string, hash or set that a read of a CRDT key returns.
+//! Read access to the string, hash, set or sorted set that a read of a CRDT key returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::Content;
 use crate::crdt_element::{Kind, field_value};
 use crate::crdt_layout::{EncodedState, entry_name};
 use crate::crdt_state::CrdtState;
+use crate::{Content, Score, SortedSet};
 
-/// The string, hash or set stored under a key in a bucket of type `redis`.
+/// The string, hash, set or sorted set stored under a key in a bucket of type `redis`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
     /// A binary-safe string. A counter is a string of decimal digits.
@@ -18,9 +18,11 @@ pub enum Value {
     Hash(BTreeMap<Bytes, Bytes>),
     /// A Redis-style set value, which has at least one member.
     Set(BTreeSet<Bytes>),
+    /// A non-empty map from the members of a sorted set to their scores.
+    SortedSet(BTreeMap<Bytes, Score>),
 }
 
-/// A string, hash or set whose fields or members are decoded on access. Unlike a [`Value`], it needs no
+/// A value whose fields or members are decoded on access. Unlike a [`Value`], it needs no
 /// memory per field or member.
 #[derive(Clone, Debug)]
 pub enum ValueView {
@@ -30,6 +32,8 @@ pub enum ValueView {
     Hash(Collection),
     /// A set with at least one member.
     Set(Collection),
+    /// A sorted set with at least one member.
+    SortedSet(SortedSet),
 }
 
 /// The encoded fields of a hash or members of a set, in ascending order of name. The default is empty.
@@ -106,12 +110,13 @@ impl ValueView {
             Self::String(content) => Value::String(content.clone()),
             Self::Hash(hash) => Value::Hash(hash.fields().collect()),
             Self::Set(set) => Value::Set(set.names().collect()),
+            Self::SortedSet(set) => Value::SortedSet(set.members().collect()),
         }
     }
 }
 
 impl Content {
-    /// Returns the string, hash or set in the content that a read of a key returns, without decoding its
+    /// Returns the value in the content that a read of a key returns, without decoding its
     /// fields or members.
     #[must_use]
     pub fn view(&self) -> ValueView {
@@ -119,6 +124,7 @@ impl Content {
         match state.kind {
             Some(Kind::Hash) => ValueView::Hash(Collection(Some(state))),
             Some(Kind::Set) => ValueView::Set(Collection(Some(state))),
+            Some(Kind::SortedSet) => ValueView::SortedSet(SortedSet::new(Some(state))),
             _ => {
                 let string = CrdtState::merge(vec![state]).and_then(|state| state.string());
                 ValueView::String(string.unwrap_or_else(|| self.clone()))
@@ -126,7 +132,7 @@ impl Content {
         }
     }
 
-    /// Decodes the string, hash or set from the content that a read of a key returns.
+    /// Decodes the value from the content that a read of a key returns.
     ///
     /// Takes O(n) time and memory for n fields or members. Use [`Self::view`] to access only some of them.
     #[must_use]

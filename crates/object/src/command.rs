@@ -9,12 +9,14 @@ use gramme_vclock::Actor;
 use crate::crdt_element::{Kind, WriteOrigin};
 use crate::crdt_executor::CommandExecutor;
 use crate::crdt_state::CrdtState;
-use crate::{Content, Expiry, Script, Timestamp, Value};
+use crate::{Content, Expiry, MemberRange, Score, ScoreCondition, Script, Timestamp, Value};
 
 /// The minimum encoded size of a hash field or set member, excluding its name, in bytes.
 const MIN_ELEMENT_OVERHEAD_BYTES: usize = 15;
+/// The encoded size of a score and its condition, in bytes.
+const SCORE_BYTES: usize = 9;
 
-/// An update to a CRDT string, counter, hash or set.
+/// An update to a CRDT string, counter, hash, set or sorted set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Replaces the key's value with a string. Replies with 1, or 0 if the condition is not met.
@@ -78,18 +80,39 @@ pub enum Command {
     IncrementFloat { field: Option<Bytes>, by: Bytes },
     /// Removes up to `count` members of a set, chosen by the random number `seed`. Replies with the members.
     PopMembers { count: u64, seed: u64 },
+    /// Adds members to a sorted set, or replaces their scores. Replies with the number of new members.
+    SetScores {
+        members: Vec<(Bytes, Score)>,
+        /// The condition, which is checked for each member separately.
+        condition: ScoreCondition,
+        /// Whether the reply also counts the existing members whose scores have changed.
+        count_changed: bool,
+    },
+    /// Adds to the score of a member of a sorted set. A new member starts at 0. Replies with the new score, or with
+    /// none if the condition is not met.
+    IncrementScore { member: Bytes, by: Score, condition: ScoreCondition },
+    /// Removes members from a sorted set. Replies with the number of members that existed.
+    RemoveScores(Vec<Bytes>),
+    /// Removes a range of members from a sorted set, and replies with their number. Concurrent additions are kept.
+    RemoveScoreRange(MemberRange),
+    /// Removes up to `count` members with the lowest or highest scores from a sorted set, and replies with them.
+    PopScores { count: u64, is_highest: bool },
     /// Runs a script of the Redis interface. Replies with the script's encoded replies.
     #[doc(hidden)]
     Script(Script),
 }
 
-/// The reply to a Redis-style CRDT command: a number, an optional string or a list of strings.
+/// The reply to a Redis-style CRDT command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     Number(i64),
     /// A string value, or `None` if the key did not exist.
     String(Option<Bytes>),
     Strings(Vec<Bytes>),
+    /// The score of a member of a sorted set, or `None` if the command's condition was not met.
+    Score(Option<Score>),
+    /// Members of a sorted set with their scores.
+    Scores(Vec<(Bytes, Score)>),
 }
 
 /// Error returned by a CRDT command that changed nothing because it does not apply to the key's value.
@@ -108,6 +131,8 @@ pub enum CommandError {
     NotFinite,
     #[error("the string would exceed the size limit (max_value_bytes); nothing was changed")]
     TooLarge,
+    #[error("the sum of opposite infinities is not a number; nothing was added")]
+    UndefinedScore,
 }
 
 /// The replies to the commands of one write, in command order.
@@ -133,9 +158,16 @@ gramme_base::enums! {
         SetRange { offset, bytes } = 15,
         IncrementFloat { field, by } = 16,
         PopMembers { count, seed } = 17,
+        SetScores { members, condition, count_changed } = 18,
+        IncrementScore { member, by, condition } = 19,
+        RemoveScores(members) = 20,
+        RemoveScoreRange(range) = 21,
+        PopScores { count, is_highest } = 22,
     }
-    Reply { Number(number) = 0, String(string) = 1, Strings(strings) = 2 }
-    CommandError { WrongType = 0, NotAnInteger = 1, Overflow = 2, NotAFloat = 3, NotFinite = 4, TooLarge = 5 }
+    Reply { Number(number) = 0, String(string) = 1, Strings(strings) = 2, Score(score) = 3, Scores(members) = 4 }
+    CommandError {
+        WrongType = 0, NotAnInteger = 1, Overflow = 2, NotAFloat = 3, NotFinite = 4, TooLarge = 5, UndefinedScore = 6,
+    }
 }
 
 impl Command {
@@ -157,13 +189,26 @@ impl Command {
         Self::Expire { expiry, if_expires: None, if_later: None }
     }
 
-    /// Returns the CRDT commands that replace a key's contents with the given string, hash or set.
+    /// Creates a CRDT command that unconditionally sets the scores of members of a sorted set.
+    #[must_use]
+    pub fn set_scores(members: Vec<(Bytes, Score)>) -> Self {
+        Self::SetScores { members, condition: ScoreCondition::default(), count_changed: false }
+    }
+
+    /// Creates a CRDT command that unconditionally adds to the score of a member of a sorted set.
+    #[must_use]
+    pub fn increment_score(member: Bytes, by: Score) -> Self {
+        Self::IncrementScore { member, by, condition: ScoreCondition::default() }
+    }
+
+    /// Returns the CRDT commands that replace a key's contents with the given value.
     #[must_use]
     pub fn replace(value: Value, expiry: Expiry) -> Vec<Self> {
         let fill = match value {
             Value::String(content) => return vec![Self::set(content, expiry)],
             Value::Hash(fields) => Self::SetFields(fields.into_iter().collect()),
             Value::Set(members) => Self::AddMembers(members.into_iter().collect()),
+            Value::SortedSet(members) => Self::set_scores(members.into_iter().collect()),
         };
         vec![Self::Delete, fill, Self::expire(expiry)]
     }
@@ -174,7 +219,12 @@ impl Command {
     pub fn size(&self) -> usize {
         match self {
             Self::Set { content, .. } => content.body().len(),
-            Self::Delete | Self::GetDel | Self::Expire { .. } | Self::GetEx(_) | Self::PopMembers { .. } => 0,
+            Self::Delete
+            | Self::GetDel
+            | Self::Expire { .. }
+            | Self::GetEx(_)
+            | Self::PopMembers { .. }
+            | Self::PopScores { .. } => 0,
             Self::SetIfEqual { expected, content, .. } => expected.len() + content.body().len(),
             Self::DeleteIfEqual(bytes) | Self::Append(bytes) | Self::SetRange { bytes, .. } => bytes.len(),
             Self::IncrementFloat { field, by } => field.as_ref().map_or(0, Bytes::len) + by.len(),
@@ -184,9 +234,17 @@ impl Command {
                 .map(|(field, value)| field.len() + value.len() + MIN_ELEMENT_OVERHEAD_BYTES)
                 .sum(),
             Self::SetFieldIfAbsent(field, value) => field.len() + value.len(),
-            Self::RemoveFields(names) | Self::AddMembers(names) | Self::RemoveMembers(names) => {
+            Self::RemoveFields(names)
+            | Self::AddMembers(names)
+            | Self::RemoveMembers(names)
+            | Self::RemoveScores(names) => {
                 names.iter().map(|name| name.len() + MIN_ELEMENT_OVERHEAD_BYTES).sum()
             }
+            Self::SetScores { members, .. } => {
+                members.iter().map(|(name, _)| name.len() + MIN_ELEMENT_OVERHEAD_BYTES + SCORE_BYTES).sum()
+            }
+            Self::IncrementScore { member, .. } => member.len() + SCORE_BYTES,
+            Self::RemoveScoreRange(range) => range.size(),
             Self::Script(script) => script.size(),
         }
     }
@@ -201,6 +259,7 @@ impl Command {
                 | Self::GetDel
                 | Self::GetEx(_)
                 | Self::PopMembers { .. }
+                | Self::PopScores { .. }
         )
     }
 
@@ -213,22 +272,29 @@ impl Command {
     /// Returns `true` if the command only adds to the key, so that it can merge with writes that it has not
     /// observed.
     pub(crate) const fn is_additive(&self) -> bool {
-        matches!(self, Self::Increment { .. } | Self::SetFields(_) | Self::AddMembers(_))
+        match self {
+            Self::SetScores { condition, .. } | Self::IncrementScore { condition, .. } => {
+                condition.if_exists.is_none() && condition.if_greater.is_none()
+            }
+            _ => matches!(self, Self::Increment { .. } | Self::SetFields(_) | Self::AddMembers(_)),
+        }
     }
 
-    /// Returns `true` if the command can make a hash or set larger.
+    /// Returns `true` if the command can make a hash, set or sorted set larger.
     pub(crate) const fn can_grow(&self) -> bool {
         matches!(
             self,
             Self::SetFields(_)
                 | Self::SetFieldIfAbsent(..)
                 | Self::AddMembers(_)
+                | Self::SetScores { .. }
+                | Self::IncrementScore { .. }
                 | Self::Increment { field: Some(_), .. }
                 | Self::IncrementFloat { field: Some(_), .. }
         )
     }
 
-    /// Returns the data type (string, hash or set) that the CRDT command requires, or `None` if it accepts
+    /// Returns the data type that the CRDT command requires, or `None` if it accepts
     /// any type.
     pub(crate) const fn kind(&self) -> Option<Kind> {
         match self {
@@ -251,12 +317,17 @@ impl Command {
             | Self::SetFieldIfAbsent(..)
             | Self::RemoveFields(_) => Some(Kind::Hash),
             Self::AddMembers(_) | Self::RemoveMembers(_) | Self::PopMembers { .. } => Some(Kind::Set),
+            Self::SetScores { .. }
+            | Self::IncrementScore { .. }
+            | Self::RemoveScores(_)
+            | Self::RemoveScoreRange(_)
+            | Self::PopScores { .. } => Some(Kind::SortedSet),
         }
     }
 }
 
 impl Value {
-    /// Encodes a CRDT string, hash or set as the content of a new version, or returns `None` if it is empty
+    /// Encodes a CRDT value as the content of a new version, or returns `None` if it is empty
     /// or has expired.
     ///
     /// `expires` is in Unix milliseconds.

@@ -7,8 +7,10 @@
 use bytes::Bytes;
 use gramme_base::planted;
 use gramme_vclock::Actor;
+use smallvec::SmallVec;
 
-use crate::{Content, Timestamp, parse_integer};
+use crate::score::ScoreSum;
+use crate::{Content, Score, Timestamp, parse_integer};
 
 /// The expiry time of a key that never expires.
 pub(crate) const NEVER: u64 = u64::MAX;
@@ -45,6 +47,7 @@ pub(crate) enum Kind {
     String,
     Hash,
     Set,
+    SortedSet,
 }
 
 /// The smallest part of a CRDT value that is added or removed as a unit.
@@ -69,6 +72,11 @@ pub(crate) enum ElementValue {
     Field(Bytes),
     /// The presence of a set member.
     Member,
+    /// The assigned score of a member of a sorted set, and whether it had to be greater (`true`) or less (`false`)
+    /// than the previous one.
+    Score { score: Score, if_greater: Option<bool> },
+    /// One writer's share of a score. Its total is finite.
+    ScoreCount(Count<ScoreSum>),
     /// A marker that makes a counter read as absent while its sum is 0. It holds the key's expiry time in
     /// Unix milliseconds, which applies unless a `Deadline` exists.
     CounterReset(u64),
@@ -79,13 +87,13 @@ pub(crate) enum ElementValue {
 
 /// The running total of one node's increments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Count {
+pub(crate) struct Count<T = i128> {
     /// The only actor that may update the total.
     pub(crate) writer: Actor,
     /// The number of times that a newer actor of the same node has taken over the count.
     pub(crate) generation: u64,
     /// Wider than a counter, because one node may keep adding while another subtracts.
-    pub(crate) total: i128,
+    pub(crate) total: T,
 }
 
 impl Element {
@@ -103,6 +111,19 @@ impl Element {
         if let ElementValue::Count(count) = &self.value { Some(count) } else { None }
     }
 
+    pub(crate) const fn score_count(&self) -> Option<&Count<ScoreSum>> {
+        if let ElementValue::ScoreCount(count) = &self.value { Some(count) } else { None }
+    }
+
+    /// Returns the writer and the generation of a count of either type.
+    pub(crate) const fn count_owner(&self) -> Option<(Actor, u64)> {
+        match &self.value {
+            ElementValue::Count(Count { writer, generation, .. })
+            | ElementValue::ScoreCount(Count { writer, generation, .. }) => Some((*writer, *generation)),
+            _ => None,
+        }
+    }
+
     pub(crate) const fn is_deadline(&self) -> bool {
         matches!(self.value, ElementValue::Deadline { .. })
     }
@@ -112,20 +133,24 @@ impl Element {
     }
 }
 
-/// Returns the latest element that assigns a value to a string or hash field.
+/// Returns the latest element that unconditionally assigns a value to a string, hash field or score.
 pub(crate) fn assignment(elements: &[Element]) -> Option<&Element> {
-    let assigns =
-        |element: &&Element| matches!(element.value, ElementValue::String(_) | ElementValue::Field(_));
+    let assigns = |element: &&Element| {
+        matches!(
+            element.value,
+            ElementValue::String(_) | ElementValue::Field(_) | ElementValue::Score { if_greater: None, .. }
+        )
+    };
     elements.iter().filter(assigns).max_by_key(|element| element.origin)
 }
 
-/// Removes the counts of a hash field that started before its latest assignment, including those that the
+/// Removes the counts of a hash field or score that started before its latest assignment, including those that the
 /// assignment had not observed.
 pub(crate) fn remove_overwritten_counts(elements: &mut Vec<Element>) {
     if let Some(assigned) = assignment(elements).map(|element| element.origin)
         && !planted!(CrdtKeepOverwrittenCount)
     {
-        elements.retain(|element| element.count().is_none() || element.anchor >= assigned);
+        elements.retain(|element| element.count_owner().is_none() || element.anchor >= assigned);
     }
 }
 
@@ -161,4 +186,31 @@ pub(crate) fn field_value(elements: &[Element]) -> Bytes {
         (None, Some(ElementValue::Field(bytes))) => bytes.clone(),
         _ => Bytes::new(),
     }
+}
+
+/// Returns the unrounded score of a member of a sorted set: its assigned score plus all counts.
+///
+/// Of concurrent assignments, the latest applies. If that one could only raise or only lower the score, the greatest
+/// or the least applies instead, so that a network partition does not lower a high score.
+pub(crate) fn score_sum(elements: &[Element]) -> ScoreSum {
+    let assignments = elements.iter().filter_map(|element| match element.value {
+        ElementValue::Score { score, if_greater } => Some((element.origin, score, if_greater)),
+        _ => None,
+    });
+    let scores = assignments.clone().map(|(_, score, _)| score);
+    let assigned = assignments.max().and_then(|(_, latest, if_greater)| match if_greater {
+        None => Some(latest),
+        Some(true) => scores.max(),
+        Some(false) => scores.min(),
+    });
+    let mut counts: SmallVec<[(WriteOrigin, ScoreSum); 8]> =
+        elements.iter().filter_map(|element| Some((element.origin, element.score_count()?.total))).collect();
+    // All nodes must add in the same order, or they could round differently.
+    counts.sort_unstable_by_key(|(origin, _)| (origin.actor, origin.timestamp));
+    counts.iter().fold(ScoreSum::from(assigned.unwrap_or_default()), |sum, (_, total)| sum.plus(*total))
+}
+
+/// Returns the score of a member of a sorted set, or `None` if it has no elements.
+pub(crate) fn score(elements: &[Element]) -> Option<Score> {
+    (!elements.is_empty()).then(|| score_sum(elements).to_score())
 }

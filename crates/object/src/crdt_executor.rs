@@ -18,7 +18,11 @@ use gramme_vclock::Actor;
 
 use crate::crdt_element::{self, Count, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
 use crate::crdt_state::CrdtState;
-use crate::{Collection, Command, CommandError, Content, Expiry, Float, Reply, ValueView, limits};
+use crate::score::ScoreSum;
+use crate::{
+    Collection, Command, CommandError, Content, Expiry, Float, MemberRange, Reply, Score, ScoreCondition,
+    SortedSet, ValueView, limits,
+};
 
 /// How long a CRDT counter that was read and deleted in one command keeps its per-node counts, in
 /// milliseconds. An isolated node may still increment its own.
@@ -113,9 +117,10 @@ impl CommandExecutor {
             Command::AddMembers(members) => Some(count_true(members, |member| {
                 !self.replace(Kind::Set, member, Some(ElementValue::Member))
             })),
-            Command::RemoveFields(names) | Command::RemoveMembers(names) => kind
-                .map(|kind| count_true(names, |name| self.replace(kind, name, None)))
-                .filter(|removed| *removed > 0),
+            Command::RemoveFields(names) | Command::RemoveMembers(names) | Command::RemoveScores(names) => {
+                kind.map(|kind| count_true(names, |name| self.replace(kind, name, None)))
+                    .filter(|removed| *removed > 0)
+            }
             Command::SetIfEqual { expected, .. } | Command::DeleteIfEqual(expected)
                 if self.string().as_ref() != Some(expected) =>
             {
@@ -145,11 +150,29 @@ impl CommandExecutor {
                 reply = Some(Reply::Strings(members));
                 number
             }
+            Command::SetScores { members, condition, count_changed } => {
+                self.set_scores(members, *condition, *count_changed)
+            }
+            Command::IncrementScore { member, by, condition } => {
+                let score = self.increment_score(member, *by, *condition)?;
+                reply = Some(Reply::Score(score));
+                score.map(|_| 1)
+            }
+            Command::RemoveScoreRange(range) => {
+                Some(self.remove_scores(range, false, usize::MAX).len() as i64).filter(|removed| *removed > 0)
+            }
+            Command::PopScores { count, is_highest } => {
+                let limit = usize::try_from(*count).unwrap_or(usize::MAX);
+                let members = self.remove_scores(&MemberRange::ALL, *is_highest, limit);
+                let number = (!members.is_empty()).then_some(1);
+                reply = Some(Reply::Scores(members));
+                number
+            }
             // `CrdtWrite::run_all` passes scripts to an interpreter.
             Command::Script(_) => return Err(CommandError::WrongType),
         };
         let creates_key = !exists && (command.can_grow() || matches!(command, Command::Increment { .. }));
-        if creates_key && self.ttl > 0 {
+        if creates_key && number.is_some() && self.ttl > 0 {
             self.expire(self.resolve_expiry(Expiry::BucketDefault));
         }
         if number.is_none() && !exists && self.is_changed {
@@ -174,6 +197,7 @@ impl CommandExecutor {
             Kind::String => ValueView::String(state.string()?),
             Kind::Hash => ValueView::Hash(Collection::new(state.into_encoded(self.writer()))),
             Kind::Set => ValueView::Set(Collection::new(state.into_encoded(self.writer()))),
+            Kind::SortedSet => ValueView::SortedSet(SortedSet::new(state.into_encoded(self.writer()))),
         };
         Some((value, expires_at))
     }
@@ -256,6 +280,76 @@ impl CommandExecutor {
         members
     }
 
+    /// Assigns the scores that meet `condition`. Returns the reply, or `None` if none does.
+    fn set_scores(
+        &mut self,
+        members: &[(Bytes, Score)],
+        condition: ScoreCondition,
+        count_changed: bool,
+    ) -> Option<i64> {
+        let mut counted = None;
+        for (name, score) in members {
+            let current = crdt_element::score(&self.state.elements(Some(name)));
+            if condition.allows(current, *score) {
+                let value = ElementValue::Score { score: *score, if_greater: condition.if_greater };
+                self.replace(Kind::SortedSet, name, Some(value));
+                let is_counted = current.is_none_or(|current| count_changed && current != *score);
+                counted = Some(counted.unwrap_or(0) + i64::from(is_counted));
+            }
+        }
+        counted
+    }
+
+    /// Adds to this actor's count of a score. Returns the new score, or `None` if it does not meet `condition`.
+    fn increment_score(
+        &mut self,
+        name: &Bytes,
+        by: Score,
+        condition: ScoreCondition,
+    ) -> Result<Option<Score>, CommandError> {
+        let current = crdt_element::score(&self.state.elements(Some(name)));
+        if condition.if_exists == Some(current.is_none()) {
+            return Ok(None);
+        }
+        let score =
+            Score::new(current.unwrap_or_default().get() + by.get()).ok_or(CommandError::UndefinedScore)?;
+        if !condition.allows(current, score) {
+            return Ok(None);
+        }
+        self.take_over_counts(Kind::SortedSet, Some(name));
+        let origin = self.origin;
+        let elements = self.state.entry_mut(Kind::SortedSet, name);
+        let delta = ScoreSum::from(score).minus(crdt_element::score_sum(elements));
+        let own = elements.iter_mut().find_map(|element| match &mut element.value {
+            ElementValue::ScoreCount(count) if count.writer == origin.actor => Some(count),
+            _ => None,
+        });
+        if let Some(count) = own {
+            count.total = count.total.plus(delta);
+        } else {
+            let count = Count { writer: origin.actor, generation: 0, total: delta };
+            elements.push(Element::new(origin, ElementValue::ScoreCount(count)));
+        }
+        // Counts cannot represent an infinite score, or one that is tiny compared to them.
+        let is_finite = elements.iter().filter_map(Element::score_count).all(|count| count.total.is_finite());
+        if !is_finite || crdt_element::score(elements) != Some(score) {
+            self.replace(Kind::SortedSet, name, Some(ElementValue::Score { score, if_greater: None }));
+        }
+        Ok(Some(score))
+    }
+
+    /// Removes up to `limit` members of a range by name, and returns them. Takes O(n) time for n members.
+    fn remove_scores(&mut self, range: &MemberRange, is_reversed: bool, limit: usize) -> Vec<(Bytes, Score)> {
+        let Some((ValueView::SortedSet(set), _)) = self.read() else { return Vec::new() };
+        let mut members = set.select(range, is_reversed, 0, limit);
+        for (name, _) in &mut members {
+            // A shared buffer would keep the whole set in memory.
+            *name = Bytes::copy_from_slice(name);
+            self.replace(Kind::SortedSet, name, None);
+        }
+        members
+    }
+
     fn delete(&mut self, deadline: u64) {
         self.state = CrdtState::cleared(self.origin);
         self.retain_deadline(deadline);
@@ -294,7 +388,7 @@ impl CommandExecutor {
         let number = crdt_element::number(&elements).ok_or(CommandError::NotAnInteger)?;
         let sum = number.checked_add(by).ok_or(CommandError::Overflow)?;
         self.state.key_elements_mut().retain(|element| !element.is_counter_reset());
-        self.take_over_counts(field);
+        self.take_over_counts(Kind::Hash, field);
         self.add(field, by.into(), None);
         Ok(sum)
     }
@@ -309,7 +403,7 @@ impl CommandExecutor {
         let elements = self.state.key_elements_mut();
         let assigned = crdt_element::assigned_number(elements).filter(|_| !planted!(CrdtOverwriteCounter))?;
         elements.retain(|element| !element.is_counter_reset());
-        self.take_over_counts(None);
+        self.take_over_counts(Kind::String, None);
         let elements = self.state.key_elements_mut();
         let mut amounts: BTreeMap<WriteOrigin, i128> = crdt_element::assignment(elements)
             .map(|element| (element.anchor, assigned.into()))
@@ -341,9 +435,10 @@ impl CommandExecutor {
         true
     }
 
-    fn counter_mut(&mut self, field: Option<&Bytes>) -> &mut Vec<Element> {
+    /// Returns the elements of an entry of type `kind`, or those of the key if `field` is `None`.
+    fn counter_mut(&mut self, kind: Kind, field: Option<&Bytes>) -> &mut Vec<Element> {
         match field {
-            Some(field) => self.state.entry_mut(Kind::Hash, field),
+            Some(field) => self.state.entry_mut(kind, field),
             None => self.state.key_elements_mut(),
         }
     }
@@ -353,7 +448,7 @@ impl CommandExecutor {
     /// The count keeps its origin, so that a reset on another node removes the entire count.
     fn add(&mut self, field: Option<&Bytes>, delta: i128, anchor: Option<WriteOrigin>) {
         let origin = self.origin;
-        let elements = self.counter_mut(field);
+        let elements = self.counter_mut(Kind::Hash, field);
         for element in elements.iter_mut() {
             if let ElementValue::Count(count) = &mut element.value
                 && count.writer == origin.actor
@@ -370,31 +465,40 @@ impl CommandExecutor {
         elements.push(Element { origin, anchor: anchor.unwrap_or(origin), value });
     }
 
-    /// Combines all counts that this node has written to a counter or hash field into the oldest one, if some
-    /// belong to its earlier actors.
-    fn take_over_counts(&mut self, field: Option<&Bytes>) {
+    /// Combines all counts that this node has written to a counter, hash field or score into the oldest one, if
+    /// some belong to its earlier actors.
+    fn take_over_counts(&mut self, kind: Kind, field: Option<&Bytes>) {
         let (actor, may_take_over) = (self.origin.actor, self.may_take_over);
         let writers = self.state.writers().iter().filter(|writer| writer.node == self.node);
         let earlier: Vec<Actor> =
             writers.map(|writer| writer.actor).filter(|other| *other != actor).collect();
-        let elements = self.counter_mut(field);
-        if !elements.iter().filter_map(Element::count).any(|count| earlier.contains(&count.writer)) {
+        let elements = self.counter_mut(kind, field);
+        if !elements.iter().filter_map(Element::count_owner).any(|(writer, _)| earlier.contains(&writer)) {
             return;
         }
         if !may_take_over {
             self.wants_takeover = true;
             return;
         }
-        let is_ours = |count: &Count| count.writer == actor || earlier.contains(&count.writer);
+        let is_ours = |(writer, _): (Actor, u64)| writer == actor || earlier.contains(&writer);
         let ours: Vec<Element> =
-            elements.extract_if(.., |element| element.count().is_some_and(is_ours)).collect();
-        let mut combined = Count { writer: actor, generation: 0, total: 0 };
-        for count in ours.iter().filter_map(Element::count) {
-            combined.generation = combined.generation.max(count.generation.saturating_add(1));
-            combined.total = combined.total.saturating_add(count.total);
-        }
+            elements.extract_if(.., |element| element.count_owner().is_some_and(is_ours)).collect();
+        let generations = ours.iter().filter_map(Element::count_owner).map(|(_, generation)| generation);
+        let generation = generations.max().unwrap_or(0).saturating_add(1);
+        let value = if kind == Kind::SortedSet {
+            let totals = ours.iter().filter_map(Element::score_count).map(|count| count.total);
+            let total = totals.fold(ScoreSum::default(), ScoreSum::plus);
+            ElementValue::ScoreCount(Count { writer: actor, generation, total })
+        } else {
+            let totals = ours.iter().filter_map(Element::count).map(|count| count.total);
+            ElementValue::Count(Count {
+                writer: actor,
+                generation,
+                total: totals.fold(0, i128::saturating_add),
+            })
+        };
         let oldest = ours.into_iter().min_by_key(|element| (element.anchor, element.origin));
-        elements.extend(oldest.map(|oldest| Element { value: ElementValue::Count(combined), ..oldest }));
+        elements.extend(oldest.map(|oldest| Element { value, ..oldest }));
     }
 }
 

@@ -22,21 +22,24 @@
 //! | 4 | counter reset | `u64` expiry time |
 //! | 5 | deadline | `u64` expiry time, `u64` start time |
 //! | 6 | reserved: `Mark`, a name that a patch has changed | |
-//! | 7, 8 | reserved: `Score` and `ScoreCount`, for sorted sets | |
+//! | 7 | score | `u8` condition (0 for none, 1 for `GT`, 2 for `LT`), `f64` score |
+//! | 8 | score count | `varint` writer index, `varint` generation, `f64` rounded total, `f64` rounding error |
 //!
-//! The kind is that of the entries: 0 if there are none, 1 for a hash and 2 for a set. Kind 3 is reserved for
-//! sorted sets. Flag 1 is reserved for patches, which hold only the changes to a larger version. The decoder
-//! rejects reserved values.
+//! The kind is that of the entries: 0 if there are none, 1 for a hash, 2 for a set and 3 for a sorted set.
+//! Flag 1 is reserved for patches, which hold only the changes to a larger version. The decoder rejects reserved
+//! values.
 //!
-//! Fixed-width integers are little-endian, and varints are LEB128. Writers are in order of first use, so that
+//! Fixed-width numbers are little-endian, and varints are LEB128. Writers are in order of first use, so that
 //! adding one does not change the indexes in existing entries.
 
 use bytes::{Buf, BufMut, Bytes};
 use gramme_base::DecodeError;
 use gramme_vclock::Actor;
+use smallvec::SmallVec;
 
-use crate::crdt_element::{Count, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
-use crate::{Content, Timestamp, limits};
+use crate::crdt_element::{self, Count, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
+use crate::score::ScoreSum;
+use crate::{Content, Score, Timestamp, limits};
 
 const TAG_STRING: u8 = 0;
 const TAG_COUNT: u8 = 1;
@@ -44,11 +47,14 @@ const TAG_FIELD: u8 = 2;
 const TAG_MEMBER: u8 = 3;
 const TAG_COUNTER_RESET: u8 = 4;
 const TAG_DEADLINE: u8 = 5;
+const TAG_SCORE: u8 = 7;
+const TAG_SCORE_COUNT: u8 = 8;
 const TAG_HAS_ANCHOR: u8 = 0x80;
 
 const KIND_NONE: u8 = 0;
 const KIND_HASH: u8 = 1;
 const KIND_SET: u8 = 2;
+const KIND_SORTED_SET: u8 = 3;
 
 const WRITER_BYTES: usize = 24;
 const OFFSET_BYTES: usize = 4;
@@ -100,6 +106,7 @@ impl EncodedState {
             (0, KIND_NONE, true) => None,
             (0, KIND_HASH, false) => Some(Kind::Hash),
             (0, KIND_SET, false) => Some(Kind::Set),
+            (0, KIND_SORTED_SET, false) => Some(Kind::SortedSet),
             _ => return None,
         };
         let cleared_before = get_origin(&mut input)?;
@@ -146,9 +153,15 @@ impl EncodedState {
         self.writers.get(raw.writer).is_some_and(|writer| raw.timestamp <= writer.observed)
             && match raw.value {
                 RawValue::String(_) => kind == Kind::String,
-                RawValue::Count { writer, .. } => kind != Kind::Set && writer < self.writers.len(),
+                RawValue::Count { writer, .. } => {
+                    matches!(kind, Kind::String | Kind::Hash) && writer < self.writers.len()
+                }
                 RawValue::Field(_) => kind == Kind::Hash,
                 RawValue::Member => kind == Kind::Set,
+                RawValue::Score { .. } => kind == Kind::SortedSet,
+                RawValue::ScoreCount { writer, total, .. } => {
+                    kind == Kind::SortedSet && writer < self.writers.len() && total.is_finite()
+                }
                 RawValue::CounterReset(expires_at) | RawValue::Deadline { expires_at, .. } => {
                     kind == Kind::String && (expires_at <= limits::MAX_EXPIRY_MS || expires_at == NEVER)
                 }
@@ -164,6 +177,10 @@ impl EncodedState {
             }
             RawValue::Field(bytes) => ElementValue::Field(self.share(bytes)),
             RawValue::Member => ElementValue::Member,
+            RawValue::Score { score, if_greater } => ElementValue::Score { score, if_greater },
+            RawValue::ScoreCount { writer, generation, total } => {
+                ElementValue::ScoreCount(Count { writer: actor(writer)?, generation, total })
+            }
             RawValue::CounterReset(expires_at) => ElementValue::CounterReset(expires_at),
             RawValue::Deadline { expires_at, since } => ElementValue::Deadline { expires_at, since },
         };
@@ -182,6 +199,7 @@ impl EncodedState {
     }
 
     /// Returns the encoded entry at `index`.
+    #[inline]
     pub(crate) fn entry(&self, index: usize) -> Option<&[u8]> {
         let end = offset(&self.offsets, index + 1).unwrap_or(self.data.len());
         self.data.get(offset(&self.offsets, index)?..end)
@@ -207,6 +225,27 @@ impl EncodedState {
         raw_elements(entry).filter_map(|raw| self.resolve(&raw)).collect()
     }
 
+    /// Returns the score in one of this state's entries, which must be those of a sorted set.
+    #[inline]
+    pub(crate) fn score(&self, entry: &[u8]) -> Score {
+        let mut input = entry;
+        get_bytes(&mut input);
+        // Range queries call this for every member, and most members have one element.
+        match RawElement::parse(&mut input).map(|raw| raw.value) {
+            Some(RawValue::Score { score, .. }) if input.is_empty() => score,
+            Some(RawValue::ScoreCount { total, .. }) if input.is_empty() => {
+                ScoreSum::default().plus(total).to_score()
+            }
+            _ => self.combined_score(entry),
+        }
+    }
+
+    fn combined_score(&self, entry: &[u8]) -> Score {
+        let elements: SmallVec<[Element; 8]> =
+            raw_elements(entry).filter_map(|raw| self.resolve(&raw)).collect();
+        crdt_element::score_sum(&elements).to_score()
+    }
+
     /// Converts a part of one of this state's entries to `Bytes` without copying it.
     pub(crate) fn share(&self, part: &[u8]) -> Bytes {
         self.data.slice_ref(part)
@@ -230,7 +269,11 @@ pub(crate) fn entry_name(mut entry: &[u8]) -> &[u8] {
 /// Returns `true` if an encoded entry refers only to writer indexes below `limit`.
 pub(crate) fn has_writers_below(entry: &[u8], limit: usize) -> bool {
     raw_elements(entry).all(|raw| {
-        raw.writer < limit && !matches!(raw.value, RawValue::Count { writer, .. } if writer >= limit)
+        let count_writer = match raw.value {
+            RawValue::Count { writer, .. } | RawValue::ScoreCount { writer, .. } => writer,
+            _ => raw.writer,
+        };
+        raw.writer.max(count_writer) < limit
     })
 }
 
@@ -252,6 +295,8 @@ enum RawValue<'a> {
     Count { writer: usize, generation: u64, total: i128 },
     Field(&'a [u8]),
     Member,
+    Score { score: Score, if_greater: Option<bool> },
+    ScoreCount { writer: usize, generation: u64, total: ScoreSum },
     CounterReset(u64),
     Deadline { expires_at: u64, since: u64 },
 }
@@ -272,6 +317,20 @@ impl<'a> RawElement<'a> {
             }
             TAG_FIELD => RawValue::Field(get_bytes(input)?),
             TAG_MEMBER => RawValue::Member,
+            TAG_SCORE => {
+                let if_greater = match *input.split_off_first()? {
+                    0 => None,
+                    1 => Some(true),
+                    2 => Some(false),
+                    _ => return None,
+                };
+                RawValue::Score { score: Score::new(get_f64(input)?)?, if_greater }
+            }
+            TAG_SCORE_COUNT => RawValue::ScoreCount {
+                writer: get_varint(input)?,
+                generation: get_varint(input)?,
+                total: ScoreSum { rounded: get_f64(input)?, error: get_f64(input)? },
+            },
             TAG_COUNTER_RESET => RawValue::CounterReset(get_u64(input)?),
             TAG_DEADLINE => RawValue::Deadline { expires_at: get_u64(input)?, since: get_u64(input)? },
             _ => return None,
@@ -341,6 +400,8 @@ impl<'a> Encoder<'a> {
             ElementValue::Count(_) => TAG_COUNT,
             ElementValue::Field(_) => TAG_FIELD,
             ElementValue::Member => TAG_MEMBER,
+            ElementValue::Score { .. } => TAG_SCORE,
+            ElementValue::ScoreCount(_) => TAG_SCORE_COUNT,
             ElementValue::CounterReset(_) => TAG_COUNTER_RESET,
             ElementValue::Deadline { .. } => TAG_DEADLINE,
         };
@@ -359,6 +420,16 @@ impl<'a> Encoder<'a> {
             }
             ElementValue::Field(bytes) => put_bytes(out, bytes),
             ElementValue::Member => {}
+            ElementValue::Score { score, if_greater } => {
+                out.put_u8(if_greater.map_or(0, |greater| if greater { 1 } else { 2 }));
+                out.put_f64_le(score.get());
+            }
+            ElementValue::ScoreCount(Count { writer, generation, total }) => {
+                put_varint(out, index(*writer));
+                put_varint(out, (*generation).into());
+                out.put_f64_le(total.rounded);
+                out.put_f64_le(total.error);
+            }
             ElementValue::CounterReset(expires_at) => out.put_u64_le(*expires_at),
             ElementValue::Deadline { expires_at, since } => {
                 out.put_u64_le(*expires_at);
@@ -373,6 +444,7 @@ impl<'a> Encoder<'a> {
         out[CONTENT_PREFIX_BYTES + 1] = match kind {
             Kind::Hash if !offsets.is_empty() => KIND_HASH,
             Kind::Set if !offsets.is_empty() => KIND_SET,
+            Kind::SortedSet if !offsets.is_empty() => KIND_SORTED_SET,
             _ => KIND_NONE,
         };
         out.extend_from_slice(&offsets);
@@ -392,6 +464,11 @@ fn get_u64(input: &mut &[u8]) -> Option<u64> {
     let (bytes, rest) = input.split_first_chunk()?;
     *input = rest;
     Some(u64::from_le_bytes(*bytes))
+}
+
+#[inline]
+fn get_f64(input: &mut &[u8]) -> Option<f64> {
+    get_u64(input).map(f64::from_bits)
 }
 
 fn get_origin(input: &mut &[u8]) -> Option<WriteOrigin> {
@@ -471,11 +548,30 @@ mod tests {
         let body = encode(Kind::Set, &["a"], &ElementValue::Member);
         let tag = 22 + WRITER_BYTES + 2;
         assert_eq!(body[tag], TAG_MEMBER);
-        for (at, reserved) in [(0, 1), (1, 3), (tag, 6), (tag, 7), (tag, 8)] {
+        for (at, reserved) in [(0, 1), (1, 4), (tag, 6), (tag, 9)] {
             let mut body = body.clone();
             body[at] = reserved;
             assert!(!is_valid(&body), "byte {at} is {reserved}");
         }
+    }
+
+    #[test]
+    fn scores_must_be_numbers_in_a_sorted_set() {
+        let score = ElementValue::Score { score: Score::from(1), if_greater: Some(false) };
+        let count = |rounded| {
+            let total = ScoreSum { rounded, error: 0.0 };
+            ElementValue::ScoreCount(Count { writer: ORIGIN.actor, generation: 0, total })
+        };
+        for value in [&score, &count(1.0)] {
+            assert!(is_valid(&encode(Kind::SortedSet, &["a"], value)));
+            assert!(!is_valid(&encode(Kind::Hash, &["a"], value)));
+        }
+        assert!(!is_valid(&encode(Kind::SortedSet, &["a"], &ElementValue::Member)));
+        assert!(!is_valid(&encode(Kind::SortedSet, &["a"], &count(f64::INFINITY))));
+        let mut body = encode(Kind::SortedSet, &["a"], &score);
+        let end = body.len() - 2 * OFFSET_BYTES;
+        body[end - 8..end].copy_from_slice(&f64::NAN.to_le_bytes());
+        assert!(!is_valid(&body));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The CRDT state for strings, counters, hashes and sets (`docs/crdts.md`).
+//! The CRDT state for strings, counters, hashes, sets and sorted sets (`docs/crdts.md`).
 //!
 //! Two nodes may update one key concurrently. With last-write-wins, an increment or a set member would be
 //! lost. Each version therefore holds the whole value as [elements](crate::crdt_element), each with its actor
@@ -140,7 +140,8 @@ impl CrdtState {
             }
             let latest =
                 copies.filter_map(|(version, copy)| Some((version, copy?))).max_by_key(|(version, copy)| {
-                    copy.count().map(|count| (count.generation, version.observed(count.writer), count.writer))
+                    copy.count_owner()
+                        .map(|(writer, generation)| (generation, version.observed(writer), writer))
                 });
             merged.extend(latest.map(|(_, copy)| copy.clone()));
         }
@@ -429,8 +430,9 @@ impl CrdtState {
         if self.writers.iter().any(&may_remove) {
             self.decode_all();
             let elements = self.changes.values().flatten().chain(&self.key_elements);
-            let actors =
-                |element: &Element| [Some(element.origin.actor), element.count().map(|count| count.writer)];
+            let actors = |element: &Element| {
+                [Some(element.origin.actor), element.count_owner().map(|(writer, _)| writer)]
+            };
             let used: BTreeSet<Actor> = elements.flat_map(actors).flatten().collect();
             self.writers.retain(|writer| used.contains(&writer.actor) || !may_remove(writer));
         }
@@ -450,7 +452,11 @@ impl CrdtState {
             self.changes.values_mut().flatten().chain(&mut self.key_elements)
         {
             // Counts must stay later than the assignments to which they add.
-            let limit = if matches!(value, ElementValue::Count(_)) { to } else { to.prev() };
+            let limit = if matches!(value, ElementValue::Count(_) | ElementValue::ScoreCount(_)) {
+                to
+            } else {
+                to.prev()
+            };
             (origin.timestamp, anchor.timestamp) = (origin.timestamp.min(limit), anchor.timestamp.min(limit));
             if let ElementValue::Deadline { since, .. } = value {
                 *since = to.millis().min(*since);

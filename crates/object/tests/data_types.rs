@@ -1,11 +1,12 @@
-//! Tests of CRDT counters, hashes and sets that run without a node.
+//! Tests of CRDT counters, hashes, sets and sorted sets that run without a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use gramme_object::{
     Command, CommandContext, CommandError, CommandOutcome, ConflictResolution, Content, Expiry, Freshness,
-    Mutation, MutationError, NewVersion, Object, Replies, TimeBounds, Timestamp, Value, WriteOp,
+    MemberRange, Mutation, MutationError, NewVersion, Object, Replies, Reply, Score, ScoreBound,
+    ScoreCondition, TimeBounds, Timestamp, Value, WriteOp,
 };
 use gramme_vclock::{Actor, Dot};
 use rand::rngs::StdRng;
@@ -77,11 +78,18 @@ fn render_visible(object: &Object, now: u64) -> String {
         Value::String(content) => vec![pair(b"value", &content.body())],
         Value::Hash(fields) => fields.iter().map(|(field, value)| pair(field, value)).collect(),
         Value::Set(members) => members.iter().map(|member| pair(member, b"0")).collect(),
+        Value::SortedSet(members) => {
+            members.iter().map(|(member, score)| pair(member, score.get().to_string().as_bytes())).collect()
+        }
     };
     parts.extend(
         sibling.expires_at_ms.filter(|expires| *expires < 1_000).map(|expires| format!("~={expires}")),
     );
     parts.join(" ")
+}
+
+fn score(text: &str) -> Score {
+    Score::new(text.parse().expect("parse number")).expect("not NaN")
 }
 
 fn command(step: &str) -> Command {
@@ -117,6 +125,21 @@ fn command(step: &str) -> Command {
         ["hdel", field] => Command::RemoveFields(vec![named("f", field)]),
         ["sadd", member] => Command::AddMembers(vec![named("m", member)]),
         ["srem", member] => Command::RemoveMembers(vec![named("m", member)]),
+        [name @ ("zadd" | "zaddgt" | "zaddlt" | "zaddnx" | "zaddxx"), member, value] => Command::SetScores {
+            members: vec![(named("z", member), score(value))],
+            condition: ScoreCondition {
+                if_exists: name.ends_with('x').then_some(name == "zaddxx"),
+                if_greater: name.ends_with('t').then_some(name == "zaddgt"),
+            },
+            count_changed: false,
+        },
+        ["zincr", member, by] => Command::increment_score(named("z", member), score(by)),
+        ["zrem", member] => Command::RemoveScores(vec![named("z", member)]),
+        ["ztrim", max] => Command::RemoveScoreRange(MemberRange::Scores {
+            min: ScoreBound::Included(score("-inf")),
+            max: ScoreBound::Included(score(max)),
+        }),
+        ["zpopmin"] => Command::PopScores { count: 1, is_highest: false },
         _ => panic!("{step}"),
     }
 }
@@ -185,6 +208,13 @@ fn crdt_encoding_matches_golden_file() {
     let object = play("0 set 5 9,0 incr 0,0 getdel,1 hset 1 a,1 incr 2,2 sadd 1").merged();
     let hex: String = object.encode().iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, include_str!("golden/tables-1.hex").trim());
+}
+
+#[test]
+fn sorted_set_encoding_matches_golden_file() {
+    let object = play("0 zadd 1 0.1,0 zincr 1 1e9,1 zaddgt 2 inf,2 zaddlt 3 -2").merged();
+    let hex: String = object.encode().iter().map(|byte| format!("{byte:02x}")).collect();
+    assert_eq!(hex, include_str!("golden/sorted-set-1.hex").trim());
 }
 
 #[test]
@@ -300,6 +330,96 @@ fn removed_member_stays_removed_while_a_replica_is_behind() {
     assert_eq!(render_visible(&replicas.merged(), 100), "m1=0 m3=0");
 }
 
+#[test]
+fn concurrent_scores_merge_by_the_documented_rules() {
+    let start = play("0 zadd 1 10,0 zadd 2 20,1 merge 0,2 merge 0");
+    for (steps, expected) in [
+        ("0 zadd 1 90,1 zadd 1 50", "z1=50 z2=20"),
+        ("0 zincr 1 1,1 zincr 1 2,2 zincr 1 0.5", "z1=13.5 z2=20"),
+        ("0 zaddgt 1 90,1 zaddgt 1 50", "z1=90 z2=20"),
+        ("0 zaddlt 1 1,1 zaddlt 1 5", "z1=1 z2=20"),
+        ("0 zaddgt 1 90,1 zadd 1 50", "z1=50 z2=20"),
+        ("0 zincr 1 90,1 zadd 1 50", "z1=50 z2=20"),
+        ("0 zincr 1 90,1 zaddgt 1 50", "z1=140 z2=20"),
+        ("0 zadd 1 50,1 zincr 1 1", "z1=51 z2=20"),
+        ("0 zincr 1 1,1 zrem 1", "z1=1 z2=20"),
+        ("0 zadd 3 5,1 ztrim 15", "z2=20 z3=5"),
+        ("0 zpopmin,1 zpopmin", "z2=20"),
+        ("0 zincr 1 inf,1 zincr 1 1", "z1=inf z2=20"),
+        ("0 zincr 1 1e308,1 zincr 1 1e308,2 zincr 1 -1", "z1=inf z2=20"),
+    ] {
+        assert_eq!(render_visible(&play_on(start.clone(), steps).merged(), 100), expected, "{steps}");
+    }
+}
+
+#[test]
+fn successive_increments_round_like_a_single_number() {
+    let amounts = ["0.1", "0.2", "-0.3", "1", "1e20", "-1e20", "1e-300", "1e308", "-1e308", "inf", "-inf"];
+    let mut rng = StdRng::seed_from_u64(1);
+    for round in 0..200 {
+        let (mut replicas, mut expected) = (play("0 zadd 1 0.7"), score("0.7"));
+        for _ in 0..20 {
+            let (at, by) = (rng.random_range(0..3_usize), amounts[rng.random_range(0..4 + round % 8_usize)]);
+            replicas.objects[at] = replicas.merged();
+            let sum = Score::new(expected.get() + score(by).get());
+            let reply = sum.map(|sum| Reply::Score(Some(sum))).ok_or(CommandError::UndefinedScore);
+            assert_eq!(replicas.run(at, &[command(&format!("zincr 1 {by}"))]), Ok(vec![reply]));
+            expected = sum.unwrap_or(expected);
+            assert_eq!(render_visible(&replicas.merged(), 100), format!("z1={}", expected.get()));
+        }
+    }
+}
+
+#[test]
+fn concurrent_decimal_increments_are_all_kept() {
+    let round = "0 zincr 1 0.1,1 zincr 1 0.7,2 zincr 1 -0.3,0 merge 1,1 merge 2,2 merge 0,";
+    let visible = render_visible(&play(&round.repeat(100)).merged(), 100);
+    assert!((score(&visible["z1=".len()..]).get() - 50.0).abs() < 1e-9, "{visible}");
+}
+
+#[test]
+fn score_counts_do_not_accumulate_across_restarts() {
+    let replicas = play(&"0 restart now,0 complete zincr 1 0.5,1 merge 0,2 merge 0,".repeat(100));
+    assert_eq!(render_visible(&replicas.merged(), 100), "z1=50");
+    assert!(stored_bytes(&replicas) < 600);
+}
+
+#[test]
+fn scores_do_not_depend_on_the_order_of_merges() {
+    let commands = [
+        "zadd 1 0.1",
+        "zaddgt 1 7",
+        "zaddlt 1 -3",
+        "zaddnx 2 1",
+        "zaddxx 2 4",
+        "zincr 1 0.3",
+        "zincr 2 1e17",
+        "zrem 1",
+        "ztrim 2",
+        "zpopmin",
+    ];
+    let mut rng = StdRng::seed_from_u64(1);
+    for _ in 0..300 {
+        let step = |_| match (rng.random_range(0..3_u8), commands.get(rng.random_range(0..14_usize))) {
+            (at, Some(command)) => format!("{at} {command},"),
+            (at, None) => format!("{at} merge {},", rng.random_range(0..3_u8)),
+        };
+        let history: String = (0..15).map(step).collect();
+        let replicas = play(&history);
+        let expected = render_visible(&replicas.merged(), 100);
+        // The last write stores the merged state without changing a score.
+        for merges in
+            ["0 merge 2,0 merge 1,0 merge 2", "2 merge 1,0 merge 2", "0 merge 1,0 merge 2,0 persist"]
+        {
+            assert_eq!(
+                render_visible(&play_on(replicas.clone(), merges).objects[0], 100),
+                expected,
+                "{history}"
+            );
+        }
+    }
+}
+
 const COMMANDS: [&str; 25] = [
     "set 5",
     "set 0",
@@ -347,7 +467,10 @@ fn documented_exception(one: &str, other: &str) -> Option<Exception> {
         ("setnx", "set" | "setkeepttl" | "getset0") | ("hsetnx", "hset") => Some(Exception::LastWriterWins),
         ("setnx", "incr") if is_counter => Some(Exception::LastWriterWins),
         ("hsetnx", "incr") if !is_counter => Some(Exception::LastWriterWins),
-        ("del" | "getdel" | "hdel" | "srem", "getset0" | "hset" | "hsetnx" | "incr" | "sadd")
+        (
+            "del" | "getdel" | "hdel" | "srem" | "zrem",
+            "getset0" | "hset" | "hsetnx" | "incr" | "sadd" | "zadd" | "zincr",
+        )
         | ("setkeepttl", "set" | "getset0" | "del" | "getdel" | "expire" | "getex" | "persist") => {
             Some(Exception::Expiry)
         }
@@ -355,18 +478,40 @@ fn documented_exception(one: &str, other: &str) -> Option<Exception> {
     }
 }
 
-/// Runs every pair of commands concurrently on every state that up to two commands produce, and on random
-/// states with longer histories.
 #[test]
 fn concurrent_commands_merge_to_one_of_their_orders() {
+    assert_pairs_merge_to_one_order(COMMANDS);
+}
+
+#[test]
+fn concurrent_sorted_set_commands_merge_to_one_of_their_orders() {
+    assert_pairs_merge_to_one_order([
+        "zadd 1 3",
+        "zadd 1 5",
+        "zadd 2 4",
+        "zincr 1 2",
+        "zincr 2 2",
+        "zrem 1",
+        "zrem 2",
+        "set 5",
+        "del",
+        "expire 200",
+        "persist",
+        "sadd 1",
+    ]);
+}
+
+/// Runs every pair of commands concurrently on every state that up to two commands produce, and on random
+/// states with longer histories.
+fn assert_pairs_merge_to_one_order<const N: usize>(commands: [&str; N]) {
     let mut histories = vec![String::new()];
-    for first in COMMANDS {
-        histories.extend(COMMANDS.map(|second| format!("0 {first},2 merge 0,2 {second}")));
+    for first in commands {
+        histories.extend(commands.map(|second| format!("0 {first},2 merge 0,2 {second}")));
     }
     let mut rng = StdRng::seed_from_u64(1);
     histories.extend((0..100).map(|_| {
         let step = |_| {
-            let (at, command) = (rng.random_range(0..3), COMMANDS[rng.random_range(0..COMMANDS.len())]);
+            let (at, command) = (rng.random_range(0..3), commands[rng.random_range(0..commands.len())]);
             format!("{at} merge 0,{at} merge 1,{at} merge 2,{at} {command},")
         };
         (0..6).map(step).collect()
@@ -386,7 +531,7 @@ fn concurrent_commands_merge_to_one_of_their_orders() {
             let merged = play_on(start.clone(), &steps).merged();
             [101, 10 * 86_400_000].map(|now| render_visible(&merged, now))
         };
-        for (one, other) in COMMANDS.into_iter().flat_map(|one| COMMANDS.map(|other| (one, other))) {
+        for (one, other) in commands.into_iter().flat_map(|one| commands.map(|other| (one, other))) {
             let merged = result(format!("0 {one},1 {other}"));
             let orders =
                 [format!("0 {one},1 merge 0,1 {other}"), format!("1 {other},0 merge 1,0 {one}")].map(result);

@@ -74,7 +74,7 @@ impl Args<'_> {
         Ok(Plan::Steps(steps, fold))
     }
 
-    /// Parses the cursor and options of `SCAN`, `HSCAN` and `SSCAN`.
+    /// Parses the cursor and options of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN`.
     pub(crate) fn scan(&mut self) -> Outcome<(u64, ScanOptions)> {
         let cursor = parse_integer(&self.bytes()?).and_then(|cursor| u64::try_from(cursor).ok());
         let cursor = cursor.ok_or_else(|| error("invalid cursor"))?;

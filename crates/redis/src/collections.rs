@@ -7,9 +7,9 @@ use rand::RngExt;
 
 use crate::args::Args;
 use crate::error::{Outcome, error, not_a_float, syntax, too_large, wrong_type};
-use crate::plan::{Plan, Render, passthrough};
+use crate::plan::{Entry, Plan, Render, passthrough};
 
-/// The maximum number of members that `SRANDMEMBER` returns for a negative count, which allows repetition.
+/// The maximum number of members that `SRANDMEMBER` and `ZRANDMEMBER` return for a negative count, which allows repetition.
 const MAX_RANDOM_MEMBERS: i64 = 1 << 16;
 /// The maximum size of a set of integers that Redis keeps in numeric order (`set-max-intset-entries`).
 const MAX_INTSET_MEMBERS: usize = 512;
@@ -23,11 +23,16 @@ fn read_hash(key: Key, render: impl Fn(&Collection) -> Reply + Send + 'static) -
 }
 
 fn read_set(key: Key, render: impl Fn(&Collection) -> Reply + Send + 'static) -> Plan {
-    Plan::read(key, move |entry| match entry.map(|entry| &entry.value) {
+    Plan::read(key, move |entry| render_set(entry, &render))
+}
+
+/// Computes a reply from the set that a read has returned. An absent key is an empty set.
+pub(crate) fn render_set(entry: Option<&Entry>, render: impl Fn(&Collection) -> Reply) -> Outcome {
+    match entry.map(|entry| &entry.value) {
         None => Ok(render(&Collection::default())),
         Some(ValueView::Set(set)) => Ok(render(set)),
         Some(_) => Err(wrong_type()),
-    })
+    }
 }
 
 /// Builds the execution plan of a Redis command that reads a hash, whose reply `render` computes from the
@@ -63,7 +68,7 @@ pub(crate) fn smembers(set: &Collection, _: &[Bytes]) -> Reply {
 }
 
 /// Sorts all members of a small set of integers numerically, as Redis does. Keeps the order of other sets.
-fn in_redis_order(members: impl Iterator<Item = Bytes>) -> std::vec::IntoIter<Bytes> {
+pub(crate) fn in_redis_order(members: impl Iterator<Item = Bytes>) -> std::vec::IntoIter<Bytes> {
     let mut members: Vec<Bytes> = members.collect();
     if members.len() <= MAX_INTSET_MEMBERS && members.iter().all(|member| parse_integer(member).is_some()) {
         members.sort_by_cached_key(|member| parse_integer(member));
@@ -111,6 +116,12 @@ pub(crate) fn hincrbyfloat(args: &mut Args<'_>) -> Outcome<Plan> {
     }))
 }
 
+/// Parses the number of members that a command removes.
+pub(crate) fn pop_count(args: &mut Args<'_>) -> Outcome<u64> {
+    let count = args.integer().ok().and_then(|count| u64::try_from(count).ok());
+    count.ok_or_else(|| error("value is out of range, must be positive"))
+}
+
 pub(crate) fn spop(args: &mut Args<'_>) -> Outcome<Plan> {
     let (key, seed) = (args.key()?, rand::random());
     let (count, render): (u64, Render) = match args.arguments.len() {
@@ -118,16 +129,10 @@ pub(crate) fn spop(args: &mut Args<'_>) -> Outcome<Plan> {
             Reply::Array(mut members) => members.pop().unwrap_or(Reply::Null),
             other => other,
         }),
-        1 => {
-            let count = args.integer().ok().and_then(|count| u64::try_from(count).ok());
-            (
-                count.ok_or_else(|| error("value is out of range, must be positive"))?,
-                |reply| match passthrough(reply) {
-                    Reply::Array(members) => Reply::Set(members),
-                    other => other,
-                },
-            )
-        }
+        1 => (pop_count(args)?, |reply| match passthrough(reply) {
+            Reply::Array(members) => Reply::Set(members),
+            other => other,
+        }),
         _ => return Err(syntax()),
     };
     Ok(Plan::write(key, Command::PopMembers { count, seed }, render))
@@ -135,7 +140,7 @@ pub(crate) fn spop(args: &mut Args<'_>) -> Outcome<Plan> {
 
 /// Builds a scan reply with cursor 0. A hash or set is always read completely, so the first page is also the
 /// last.
-fn only_page(items: Vec<Reply>) -> Reply {
+pub(crate) fn only_page(items: Vec<Reply>) -> Reply {
     Reply::Array(vec![Reply::bulk("0"), Reply::Array(items)])
 }
 
@@ -159,22 +164,31 @@ pub(crate) fn srandmember(args: &mut Args<'_>) -> Outcome<Plan> {
         2 => (args.key()?, Some(args.integer()?)),
         _ => return Err(syntax()),
     };
+    check_sample_size(args, count)?;
+    Ok(read_set(key, move |set| {
+        let mut members =
+            sample(set.len(), count.unwrap_or(1)).into_iter().filter_map(|index| set.name_at(index));
+        if count.is_some() { Reply::Array(bulks(members)) } else { members.next().into() }
+    }))
+}
+
+/// Checks that a request for random members does not ask for too many repetitions.
+pub(crate) fn check_sample_size(args: &Args<'_>, count: Option<i64>) -> Outcome<()> {
     if count.is_some_and(|count| count < -MAX_RANDOM_MEMBERS) {
         let text = format!("value is out of range: at most {MAX_RANDOM_MEMBERS} members can be returned");
         return Err(too_large(&args.session.server, &args.session.peer.ip(), text));
     }
-    Ok(read_set(key, move |set| {
-        let (len, rng) = (set.len(), &mut rand::rng());
-        let mut any = || set.name_at(rng.random_range(0..len.max(1)));
-        match count {
-            None => any().into(),
-            Some(count @ ..0) => Reply::Array(bulks((count..0).filter_map(|_| any()))),
-            Some(count) => {
-                let indexes = rand::seq::index::sample(rng, len, len.min(count as usize));
-                Reply::Array(bulks(indexes.into_iter().filter_map(|index| set.name_at(index))))
-            }
-        }
-    }))
+    Ok(())
+}
+
+/// Chooses up to `count` distinct indexes below `len`. A negative count allows repetition.
+pub(crate) fn sample(len: usize, count: i64) -> Vec<usize> {
+    let rng = &mut rand::rng();
+    match count {
+        _ if len == 0 => Vec::new(),
+        ..0 => (count..0).map(|_| rng.random_range(0..len)).collect(),
+        _ => rand::seq::index::sample(rng, len, len.min(count as usize)).into_vec(),
+    }
 }
 
 #[cfg(test)]

@@ -112,6 +112,7 @@ pub(crate) fn from_command_error(command_error: CommandError) -> Reply {
         CommandError::Overflow => error("increment or decrement would overflow"),
         CommandError::NotAFloat => not_a_float(),
         CommandError::NotFinite => error("increment would produce NaN or Infinity"),
+        CommandError::UndefinedScore => error("resulting score is not a number (NaN)"),
         CommandError::TooLarge => coded(TOO_LARGE_CODE, command_error),
     }
 }

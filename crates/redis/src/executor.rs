@@ -455,8 +455,10 @@ impl<'a> Executor<'a> {
             let (mut uncounted, mut reserved) = (bytes, 0);
             while result.replies.len() < batch.queries.len() {
                 let (Ok(reply) | Err(reply)) = batch.queries[result.replies.len()](entry.as_ref());
-                let has_bytes =
-                    matches!(reply, Reply::BulkString(_) | Reply::Array(_) | Reply::Map(_) | Reply::Set(_));
+                let has_bytes = matches!(
+                    reply,
+                    Reply::BulkString(_) | Reply::Array(_) | Reply::Map(_) | Reply::Pairs(_) | Reply::Set(_)
+                );
                 let size = reply.size().max(if has_bytes { std::mem::take(&mut uncounted) } else { 0 });
                 if !self.try_reserve(size) {
                     result.missing_bytes = Some(size);

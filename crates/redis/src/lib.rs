@@ -16,6 +16,8 @@ mod plan;
 mod scripts;
 mod server;
 mod session;
+mod set_algebra;
+mod sorted;
 mod strings;
 mod table;
 mod transaction;

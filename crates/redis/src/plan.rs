@@ -12,6 +12,8 @@ use crate::error::{Outcome, from_command_error};
 use crate::info::InfoReport;
 use crate::scripts::commands::ScriptCommand;
 use crate::scripts::{ReadOnly, is_script};
+use crate::set_algebra::SetOperation;
+use crate::sorted::{score_reply, with_scores};
 use crate::transaction::{WatchedBlock, WatchedKey};
 
 /// The estimated memory for one single-key read or write of a Redis command and its small reply, in bytes.
@@ -104,6 +106,8 @@ pub(crate) enum Fold {
     First,
     Sum,
     Array,
+    /// Each step replies like `SMEMBERS`.
+    Sets(SetOperation),
 }
 
 impl Plan {
@@ -156,8 +160,8 @@ impl From<BarrierCommand> for Plan {
 }
 
 impl Fold {
-    /// Combines the replies of a Redis command's single-key operations into one reply: the first, their sum
-    /// or an array. If any step failed, returns the first error.
+    /// Combines the replies of a Redis command's single-key operations into one reply: the first, their sum,
+    /// an array or the result of a set operation. If any step failed, returns the first error.
     ///
     /// A step that ran in a transaction has the encoded reply of the same command with only that step's key.
     pub(crate) fn apply(self, mut replies: Vec<Reply>) -> Reply {
@@ -184,11 +188,12 @@ impl Fold {
             (None, Self::First) => replies.into_iter().next().unwrap_or(Reply::Null),
             (None, Self::Sum) => Reply::Integer(replies.iter().map(number).sum()),
             (None, Self::Array) => Reply::Array(replies.into_iter().map(element).collect()),
+            (None, Self::Sets(operation)) => operation.apply(replies),
         }
     }
 }
 
-/// Converts the integer or string result of a CRDT command directly to a Redis reply.
+/// Converts the result of a CRDT command directly to a Redis reply.
 pub(crate) fn passthrough(reply: Result<gramme_object::Reply, CommandError>) -> Reply {
     reply.map_or_else(from_command_error, |reply| match reply {
         gramme_object::Reply::Number(number) => Reply::Integer(number),
@@ -196,6 +201,8 @@ pub(crate) fn passthrough(reply: Result<gramme_object::Reply, CommandError>) -> 
         gramme_object::Reply::Strings(strings) => {
             Reply::Array(strings.into_iter().map(Reply::BulkString).collect())
         }
+        gramme_object::Reply::Score(score) => score_reply(score),
+        gramme_object::Reply::Scores(members) => with_scores(members),
     })
 }
 
@@ -209,6 +216,7 @@ pub(crate) fn type_reply(entry: Option<&Entry>) -> Outcome {
         ValueView::String(_) => "string",
         ValueView::Hash(_) => "hash",
         ValueView::Set(_) => "set",
+        ValueView::SortedSet(_) => "zset",
     })))
 }
 

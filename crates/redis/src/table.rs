@@ -14,6 +14,8 @@ use crate::keys::{self, ExpiryUnit};
 use crate::plan::{BarrierCommand, Plan, as_ok, passthrough};
 use crate::scripts::commands as scripts;
 use crate::session::Session;
+use crate::set_algebra::{self, SetOperation};
+use crate::sorted::{self, RangeBy};
 use crate::unsupported::unknown_command;
 use crate::{diagnostics, handshake, info, plan, strings, transaction};
 
@@ -118,6 +120,34 @@ static COMMANDS: &[CommandSpec] = &[
     CommandSpec("scard", 2, Read(ONE), |args| query_set(args, |set, _| set.len().into())),
     CommandSpec("sscan", -3, Read(ONE), collections::sscan),
     CommandSpec("srandmember", -2, Read(ONE), collections::srandmember),
+    CommandSpec("sinter", -2, Read(ALL), |args| set_algebra::combine(args, SetOperation::Intersection)),
+    CommandSpec("sunion", -2, Read(ALL), |args| set_algebra::combine(args, SetOperation::Union)),
+    CommandSpec("sdiff", -2, Read(ALL), |args| set_algebra::combine(args, SetOperation::Difference)),
+    CommandSpec("sintercard", -3, Read([2, 2, 1]), set_algebra::sintercard),
+
+    CommandSpec("zadd", -4, Write(ONE), |args| sorted::zadd(args, false)),
+    CommandSpec("zincrby", 4, Write(ONE), |args| sorted::zadd(args, true)),
+    CommandSpec("zrem", -3, Write(ONE), |args| with_names(args, Command::RemoveScores)),
+    CommandSpec("zremrangebyrank", 4, Write(ONE), |args| sorted::zremrange(args, RangeBy::Rank)),
+    CommandSpec("zremrangebyscore", 4, Write(ONE), |args| sorted::zremrange(args, RangeBy::Score)),
+    CommandSpec("zremrangebylex", 4, Write(ONE), |args| sorted::zremrange(args, RangeBy::Name)),
+    CommandSpec("zpopmin", -2, Write(ONE), |args| sorted::zpop(args, false)),
+    CommandSpec("zpopmax", -2, Write(ONE), |args| sorted::zpop(args, true)),
+    CommandSpec("zscore", 3, Read(ONE), |args| sorted::query(args, |set, named| sorted::score_reply(set.score(&named[0])))),
+    CommandSpec("zmscore", -3, Read(ONE), |args| sorted::query(args, sorted::zmscore)),
+    CommandSpec("zcard", 2, Read(ONE), |args| sorted::query(args, |set, _| set.len().into())),
+    CommandSpec("zcount", 4, Read(ONE), |args| sorted::zcount(args, RangeBy::Score)),
+    CommandSpec("zlexcount", 4, Read(ONE), |args| sorted::zcount(args, RangeBy::Name)),
+    CommandSpec("zrank", -3, Read(ONE), |args| sorted::zrank(args, false)),
+    CommandSpec("zrevrank", -3, Read(ONE), |args| sorted::zrank(args, true)),
+    CommandSpec("zrange", -4, Read(ONE), |args| sorted::zrange(args, None)),
+    CommandSpec("zrevrange", -4, Read(ONE), |args| sorted::zrange(args, Some((RangeBy::Rank, true)))),
+    CommandSpec("zrangebyscore", -4, Read(ONE), |args| sorted::zrange(args, Some((RangeBy::Score, false)))),
+    CommandSpec("zrevrangebyscore", -4, Read(ONE), |args| sorted::zrange(args, Some((RangeBy::Score, true)))),
+    CommandSpec("zrangebylex", -4, Read(ONE), |args| sorted::zrange(args, Some((RangeBy::Name, false)))),
+    CommandSpec("zrevrangebylex", -4, Read(ONE), |args| sorted::zrange(args, Some((RangeBy::Name, true)))),
+    CommandSpec("zscan", -3, Read(ONE), sorted::zscan),
+    CommandSpec("zrandmember", -2, Read(ONE), sorted::zrandmember),
 
     CommandSpec("evalsha", -3, NoScript(NONE), scripts::evalsha),
     CommandSpec("eval", -3, NoScript(NONE), scripts::eval),
@@ -262,6 +292,10 @@ fn command(args: &mut Args<'_>) -> Outcome<Plan> {
             match spec.flag_and_keys().1 {
                 NONE if spec.0.starts_with("eval") => {
                     let keys = scripts::split_keys(&words[2..]).map_or(&[][..], |(keys, _)| keys);
+                    Reply::Array(bulks(keys.iter().cloned()))
+                }
+                _ if spec.0 == "sintercard" => {
+                    let keys = scripts::split_keys(&words[1..]).map_or(&[][..], |(keys, _)| keys);
                     Reply::Array(bulks(keys.iter().cloned()))
                 }
                 NONE => error("The command has no key arguments"),

@@ -17,7 +17,7 @@ use gramme_resp::{Reply, Version};
 use crate::args::Args;
 use crate::error::{Outcome, coded, error, too_large};
 use crate::executor::Executor;
-use crate::plan::{Action, BarrierCommand, Plan, Step};
+use crate::plan::{Action, BarrierCommand, Fold, Plan, Step};
 use crate::scripts::commands::ScriptCommand;
 use crate::scripts::{ReadOnly, max_job_bytes, script_step};
 use crate::session::{Multi, Session};
@@ -119,9 +119,12 @@ pub(crate) fn make_atomic(
 ) -> Outcome<()> {
     let plans: Vec<&Plan> = block.iter().map(|(plan, _)| plan).collect();
     for group in split_groups(&plans, session.server.handle.shared.max_value_bytes) {
-        let own = group.positions.iter().map(|&(at, nth)| {
-            let count = if let Plan::Steps(steps, _) = &block[at].0 { steps.len() } else { 1 };
-            single_key_command(&commands[at], nth, count)
+        let own = group.positions.iter().map(|&(at, nth)| match &block[at].0 {
+            Plan::Steps(_, Fold::Sets(_)) => {
+                vec![Bytes::from_static(b"smembers"), Bytes::copy_from_slice(group.key.key())]
+            }
+            Plan::Steps(steps, _) => single_key_command(&commands[at], nth, steps.len()),
+            _ => commands[at].clone(),
         });
         let steps = transaction_steps(session, &group.key, group.multi, own.collect(), group.read_only)?;
         for ((at, nth), step) in group.positions.into_iter().zip(steps) {
@@ -313,7 +316,6 @@ mod tests {
 
     use super::*;
     use crate::executor::count_requests;
-    use crate::plan::Fold;
     use crate::plan::{passthrough, type_reply};
 
     const MAX_VALUE_BYTES: usize = 8;

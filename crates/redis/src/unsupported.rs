@@ -22,7 +22,7 @@ const MAX_COUNTED_NAME_BYTES: usize = 32;
 
 pub(crate) const PUBSUB_REASON: &str = "nodes replicate keys, but do not relay messages";
 
-const UNSUPPORTED_COMMANDS: [(&str, &str); 11] = [
+const UNSUPPORTED_COMMANDS: [(&str, &str); 12] = [
     (
         "lists and streams need a total order, and there is no leader to define one",
         "blmove blmpop blpop brpop brpoplpush lindex linsert llen lmove lmpop lpop lpos lpush lpushx lrange lrem lset ltrim rpop \
@@ -30,17 +30,19 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 11] = [
          xrevrange xsetid xtrim xackdel xdelex",
     ),
     (
-        "the only CRDT types are strings, counters, hashes and sets",
-        "bitcount bitfield bitfield_ro bitop bitpos bzmpop bzpopmax bzpopmin geoadd geodist geohash geopos georadius \
-         georadiusbymember geosearch geosearchstore getbit pfadd pfcount pfmerge zadd zcard zcount zdiff zdiffstore zincrby zinter \
-         zintercard zinterstore zlexcount zmpop zmscore zpopmax zpopmin zrandmember zrange zrangebylex zrangebyscore zrangestore \
-         zrank zrem zremrangebylex zremrangebyrank zremrangebyscore zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan \
-         zscore zunion zunionstore georadius_ro georadiusbymember_ro pfdebug pfselftest",
+        "the only CRDT types are strings, counters, hashes, sets and sorted sets",
+        "bitcount bitfield bitfield_ro bitop bitpos geoadd geodist geohash geopos georadius georadiusbymember geosearch \
+         geosearchstore getbit pfadd pfcount pfmerge georadius_ro georadiusbymember_ro pfdebug pfselftest",
+    ),
+    (
+        "a command cannot wait for a member or choose among keys; use ZPOPMIN or ZPOPMAX",
+        "bzmpop bzpopmax bzpopmin zmpop",
     ),
     ("nodes do not store function libraries; use EVAL or SCRIPT LOAD", "fcall fcall_ro function"),
     (
         "different keys have different coordinators, so a command cannot change several keys atomically",
-        "copy move msetnx renamenx sdiffstore sinterstore smove sunionstore swapdb",
+        "copy move msetnx renamenx sdiffstore sinterstore smove sunionstore swapdb zdiffstore zinterstore \
+         zrangestore zunionstore",
     ),
     ("use DELIFEQ, a transaction or a script", "delex hgetdel setbit"),
     (
@@ -50,7 +52,7 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 11] = [
     ("use one SET for each key", "msetex"),
     (
         "read the keys and compute the result in the application",
-        "digest hrandfield lcs randomkey sdiff sinter sintercard sunion",
+        "digest hrandfield lcs randomkey zdiff zinter zintercard zunion",
     ),
     (PUBSUB_REASON, "psubscribe publish pubsub punsubscribe spublish ssubscribe sunsubscribe"),
     (

@@ -6,7 +6,7 @@
 //! reply to an increment shows which earlier increments its coordinator had observed.
 
 use bytes::Bytes;
-use gramme_object::{Command, Content, Expiry, Reply, Value, parse_integer};
+use gramme_object::{Command, Content, Expiry, MemberRange, Reply, Score, ScoreBound, Value, parse_integer};
 use gramme_step::ClientRequestId;
 use rand::RngExt;
 
@@ -20,6 +20,8 @@ pub(crate) const MAX_COMMANDS: usize = 30;
 const TTL_US: u64 = 1_500_000;
 /// The name of the hash field that simulated clients increment.
 const COUNTER_FIELD: &[u8] = b"count";
+/// The number of commands that increment one score. A score has too few bits to track all commands.
+const COMMANDS_PER_SCORE: usize = 15;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Workload {
@@ -33,6 +35,10 @@ pub(crate) enum Workload {
     Cart,
     /// A CRDT workload on a set whose expiry is renewed with each added member.
     Timed,
+    /// A CRDT workload that adds members to a sorted set, and removes them by name or by score.
+    SortedSet,
+    /// A CRDT workload that increments the scores of a sorted set.
+    Scores,
     /// A CRDT workload on the hash that a node writes during a crash loop. The first command sets a field, the
     /// second removes it, and all others increment another field.
     CrashLoop,
@@ -40,8 +46,17 @@ pub(crate) enum Workload {
 
 impl Workload {
     /// The workloads whose commands are sent to random nodes at random times.
-    pub(crate) const RANDOM: [Self; 7] =
-        [Self::Counter, Self::Collected, Self::CountingField, Self::Set, Self::Hash, Self::Cart, Self::Timed];
+    pub(crate) const RANDOM: [Self; 9] = [
+        Self::Counter,
+        Self::Collected,
+        Self::CountingField,
+        Self::Set,
+        Self::Hash,
+        Self::Cart,
+        Self::Timed,
+        Self::SortedSet,
+        Self::Scores,
+    ];
 }
 
 /// The read and write quorums of a simulated command.
@@ -93,6 +108,10 @@ fn name(number: usize) -> Bytes {
     number.to_string().into()
 }
 
+fn score(number: usize) -> Score {
+    Score::from(number as i32)
+}
+
 fn digits(bytes: Option<&Bytes>) -> i64 {
     bytes.map_or(0, |bytes| parse_integer(bytes).unwrap_or(-1))
 }
@@ -126,7 +145,7 @@ impl CrdtModel {
         let op = match (self.workload, rng.random_range(0..12)) {
             (Workload::Collected, 0) => ModelOp::Collect,
             (Workload::Cart, 0) => ModelOp::Delete,
-            (Workload::Set | Workload::Hash, 0..4) if number > 0 => {
+            (Workload::Set | Workload::Hash | Workload::SortedSet, 0..4) if number > 0 => {
                 ModelOp::Remove(rng.random_range(0..number))
             }
             (Workload::CrashLoop, _) if number == 1 => ModelOp::Remove(0),
@@ -138,6 +157,16 @@ impl CrdtModel {
             (ModelOp::Add, Workload::Counter | Workload::Collected) => Command::Increment { field: None, by },
             (ModelOp::Add, _) if self.sets_field(number) => Command::SetFields(vec![(name(number), name(0))]),
             (ModelOp::Add, Workload::CountingField | Workload::CrashLoop) => increment_field(by),
+            (ModelOp::Add, Workload::SortedSet) => Command::set_scores(vec![(name(number), score(number))]),
+            (ModelOp::Add, Workload::Scores) => Command::increment_score(
+                name(number / COMMANDS_PER_SCORE),
+                score(1 << (2 * (number % COMMANDS_PER_SCORE))),
+            ),
+            (ModelOp::Remove(other), Workload::SortedSet) if number.is_multiple_of(2) => {
+                let bound = ScoreBound::Included(score(other));
+                Command::RemoveScoreRange(MemberRange::Scores { min: bound, max: bound })
+            }
+            (ModelOp::Remove(other), Workload::SortedSet) => Command::RemoveScores(vec![name(other)]),
             (ModelOp::Add, _) => Command::AddMembers(vec![name(number)]),
             (ModelOp::Remove(other), Workload::Hash | Workload::CrashLoop) => {
                 Command::RemoveFields(vec![name(other)])
@@ -207,6 +236,15 @@ impl CrdtModel {
         let times = |number: usize| match value {
             Some(Value::Hash(fields)) if self.sets_field(number) => fields.contains_key(&name(number)).into(),
             Some(Value::Set(members)) => members.contains(&name(number)).into(),
+            Some(Value::SortedSet(scores)) if self.workload == Workload::Scores => {
+                let sum =
+                    scores.get(&name(number / COMMANDS_PER_SCORE)).map_or(0, |score| score.get() as i64);
+                sum >> (2 * (number % COMMANDS_PER_SCORE)) & 3
+            }
+            // No command may be applied twice, so 2 reports a wrong score.
+            Some(Value::SortedSet(scores)) => {
+                scores.get(&name(number)).map_or(0, |found| if *found == score(number) { 1 } else { 2 })
+            }
             _ => sum >> (2 * number) & 3,
         };
         (0..=MAX_COMMANDS).find(|number| !self.allowed(*number, skew).contains(&times(*number)))

@@ -7,7 +7,10 @@
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, CoordinatorScope, Response};
-use gramme_object::{Command, Content, Expiry, Key, Object, REDIS_TYPE, Value, WriteOp};
+use gramme_object::{
+    Command, Content, Expiry, Key, MemberRange, Object, REDIS_TYPE, Score, ScoreBound, ScoreCondition, Value,
+    WriteOp,
+};
 use gramme_quorum::{GetOptions, PutOptions, Quorum};
 
 use crate::scenario::Scenario;
@@ -49,8 +52,9 @@ fn play(line: &str) -> Result<(), String> {
                 }
             }
             ["restart"] => restart(&mut nodes, node),
-            [read, _, how @ ("=" | ">"), ..] => {
-                let expected = if how == ">" { "some".to_owned() } else { words[3..].join(" ") };
+            [read, _, how @ ("=" | ">"), ref reply @ ..]
+            | [read @ "ZRANGE", _, "0", "-1", "WITHSCORES", how @ "=", ref reply @ ..] => {
+                let expected = if how == ">" { "some".to_owned() } else { reply.join(" ") };
                 let visible = [0, 1, 2]
                     .map(|node| get(&mut nodes, node, &key, 1).map(|found| format_reply(read, &found)));
                 if visible.iter().any(|visible| visible.as_ref() != Some(&expected)) {
@@ -143,6 +147,7 @@ fn number(word: &str) -> u64 {
 fn command(words: &[&str]) -> Option<Command> {
     let bytes = |word: &str| Bytes::from(word.to_owned());
     let after = |seconds| Expiry::After(1_000 * number(seconds));
+    let score = |word: &str| Score::from(number(word) as i32);
     Some(match *words {
         [name @ ("SET" | "GETSET"), _, value, ref options @ ..] => Command::Set {
             content: Content::from_body(value.as_bytes()),
@@ -160,6 +165,20 @@ fn command(words: &[&str]) -> Option<Command> {
         ["HDEL", _, field] => Command::RemoveFields(vec![bytes(field)]),
         ["SADD", _, member] => Command::AddMembers(vec![bytes(member)]),
         ["SREM", _, member] => Command::RemoveMembers(vec![bytes(member)]),
+        ["ZADD", _, ref options @ .., value, member] => Command::SetScores {
+            members: vec![(bytes(member), score(value))],
+            condition: ScoreCondition {
+                if_exists: None,
+                if_greater: options.first().map(|option| *option == "GT"),
+            },
+            count_changed: false,
+        },
+        ["ZINCRBY", _, by, member] => Command::increment_score(bytes(member), score(by)),
+        ["ZREM", _, member] => Command::RemoveScores(vec![bytes(member)]),
+        ["ZREMRANGEBYSCORE", _, min, max] => Command::RemoveScoreRange(MemberRange::Scores {
+            min: ScoreBound::Included(score(min)),
+            max: ScoreBound::Included(score(max)),
+        }),
         _ => return None,
     })
 }
@@ -176,6 +195,14 @@ fn format_reply(read: &str, found: &Object) -> String {
         ("GET", Some((Value::String(content), _))) => vec![content.body()],
         ("HGETALL", Some((Value::Hash(fields), _))) => fields.into_iter().flat_map(<[_; 2]>::from).collect(),
         ("SMEMBERS", Some((Value::Set(members), _))) => members.into_iter().collect(),
+        ("ZRANGE", Some((Value::SortedSet(scores), _))) => {
+            let mut members: Vec<_> = scores.into_iter().collect();
+            members.sort_by_key(|(_, score)| *score);
+            members
+                .into_iter()
+                .flat_map(|(member, score)| [member, Bytes::from(score.get().to_string())])
+                .collect()
+        }
         (_, other) => return format!("{other:?}"),
     };
     String::from_utf8_lossy(&words.join(&b' ')).into_owned()
