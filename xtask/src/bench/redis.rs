@@ -65,18 +65,49 @@ pub(super) fn run(gramme: &Path, rounds: usize) -> anyhow::Result<()> {
         );
     }
     println!("{}", table.trim_fmt());
+    sorted_set(&nodes, &address, rounds)
+}
+
+/// Measures queries that scan a large sorted set, and one that does not. One request is in flight, so that each
+/// needs its own quorum read.
+fn sorted_set(nodes: &[u32], address: &str, rounds: usize) -> anyhow::Result<()> {
+    const REQUESTS: u32 = 2_000;
+    let mut connection = Client::open(address)?.get_connection()?;
+    let members: Vec<(u32, String)> = (0..10_000)
+        .map(|number| (rand::random_range(0..1_000_000_u32), format!("user{number:06}")))
+        .collect();
+    redis::cmd("ZADD").arg("board").arg(&members).exec(&mut connection)?;
+    let mut table = markdown(["Sorted set of 10,000 members", "CPU µs/op, all server processes"]);
+    for query in ["ZSCORE board user005000", "ZREVRANGE board 0 9 WITHSCORES", "ZRANK board user005000"] {
+        let words: Vec<&str> = query.split(' ').collect();
+        let mut samples = Vec::new();
+        for _ in 0..rounds {
+            samples.push(cost(nodes, REQUESTS, || {
+                for _ in 0..REQUESTS {
+                    redis::cmd(words[0]).arg(&words[1..]).exec(&mut connection)?;
+                }
+                Ok(())
+            })?);
+        }
+        table.add_row([format!("`{query}`"), format!("{:.1}", median(samples))]);
+    }
+    println!("\n{}", table.trim_fmt());
     Ok(())
 }
 
 type Row<'a> = Box<dyn Fn(&str) -> anyhow::Result<f64> + 'a>;
 
 /// Runs `load` and returns the CPU time that `processes` used per operation, in microseconds.
-fn cost(processes: &[u32], load: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<f64> {
+fn cost(
+    processes: &[u32],
+    operations: u32,
+    load: impl FnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<f64> {
     let before: u64 = thread_cpu_times(processes)?.values().sum();
     load()?;
     Ok(thread_cpu_times(processes)?.values().sum::<u64>().saturating_sub(before) as f64
         / 1_000.0
-        / f64::from(OPERATIONS))
+        / f64::from(operations))
 }
 
 fn benchmark(processes: &[u32], address: &str, test: &str, keys: &str) -> anyhow::Result<f64> {
@@ -96,7 +127,7 @@ fn benchmark(processes: &[u32], address: &str, test: &str, keys: &str) -> anyhow
         "-d",
         "100",
     ];
-    cost(processes, || output("redis-benchmark", &args).map(drop))
+    cost(processes, OPERATIONS, || output("redis-benchmark", &args).map(drop))
 }
 
 /// A running Redis or Valkey primary and its replicas.
@@ -159,7 +190,7 @@ impl Servers {
             }
             Ok(())
         };
-        cost(&self.processes(), || {
+        cost(&self.processes(), OPERATIONS, || {
             std::thread::scope(|scope| {
                 let clients: Vec<_> = (0..64).map(|_| scope.spawn(client)).collect();
                 clients

@@ -147,6 +147,22 @@ fn over_http(dev: &DevCluster) -> anyhow::Result<()> {
         .assert_header("content-type", "application/json")?
         .assert_body(br#"{"members":["a","b","c"]}"#)?;
     http.get(&path("views"))?.assert_body(b"6")?;
+    let scores = r#"{"set_scores": {"a": 1, "b": "inf", "c": 0}, "increment_scores": {"a": 0.5}, "remove_scores": ["c"]}"#;
+    ensure!(
+        post("board", scores)?.json()?
+            == json!({ "set_scores": 3, "increment_scores": { "a": 1.5 }, "remove_scores": 1 })
+    );
+    client
+        .expect("ZINCRBY board 0.1 c\nZRANGE board 0 1 WITHSCORES", "$3|0.1|*4|$1|c|$3|0.1|$1|a|$3|1.5|")?;
+    http.get(&path("board"))?.assert_body(br#"{"scores":{"a":1.5,"b":"inf","c":0.1}}"#)?;
+    client.expect(
+        "SADD basket b d\nSINTER cart basket\nSDIFF cart basket absent\nSUNION absent basket\nSINTER cart board",
+        ":2|*1|$1|b|*2|$1|a|$1|c|*2|$1|b|$1|d|-WRONGTYPE Operation against a key holding the wrong kind of value|",
+    )?;
+    client.expect(
+        "MULTI\nSADD basket a\nSINTERCARD 2 cart basket\nDEL basket\nEXEC",
+        "+OK|+QUEUED|+QUEUED|+QUEUED|*3|:1|:2|:1|",
+    )?;
     ensure!(
         http.get(&path("ann"))?.json()?
             == json!({ "fields": { "Zg==": "/w==", "bg==": "Mg==" }, "base64": true })
@@ -167,11 +183,11 @@ fn backup_and_export(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()
     std::fs::write(&export, gramme(&["export"])?)?;
     let (mut client, reads) = (
         RawClient::connect(dev.redis(0))?,
-        "SMEMBERS cart\nPEXPIRETIME cart\nGET views\nHSTRLEN ann f\nHGET ann n",
+        "SMEMBERS cart\nPEXPIRETIME cart\nGET views\nHSTRLEN ann f\nHGET ann n\nZRANGE board 0 -1 WITHSCORES",
     );
     let before = client.query(reads)?;
     for back in [["restore", text(&backup)?], ["import", text(&export)?]] {
-        client.expect("DEL cart views ann", ":3|")?;
+        client.expect("DEL cart views ann board", ":4|")?;
         gramme(&back)?;
         client.expect(reads, &before)?;
     }

@@ -28,8 +28,14 @@ use crate::run::{ChildGuard, output};
 
 const NODES: usize = 3;
 const STEPS_PER_KEY: usize = 20;
-/// The words that older servers do not know, each with a command that fails on such a server.
-const OPTIONAL_WORDS: [(&str, &str); 2] = [("IFEQ", "SET probe a IFEQ b"), ("DELIFEQ", "DELIFEQ probe a")];
+/// The words that older servers do not know, each with a command that fails on such a server. `inexact` marks scores
+/// that servers before Redis 7.2 print with more digits.
+const OPTIONAL_WORDS: [(&str, &str); 4] = [
+    ("WITHSCORE", "ZRANK probe a WITHSCORE"),
+    ("inexact", "ZRANK probe a WITHSCORE"),
+    ("IFEQ", "SET probe a IFEQ b"),
+    ("DELIFEQ", "DELIFEQ probe a"),
+];
 
 /// Runs the corpus, and random commands on `keys` keys, in both versions of the protocol.
 pub(crate) fn run(programs: &Programs, reference: &str, seed: u64, keys: usize) -> anyhow::Result<()> {
