@@ -40,6 +40,10 @@ struct PeerState {
     ignored_timeouts: u8,
 }
 
+/// The state of a member that other members can reach, but this node cannot. Requests should avoid it.
+const REACHABLE_INDIRECTLY: PeerState =
+    PeerState { state: MemberState::Suspect, missed_probes: 0, ignored_timeouts: 0 };
+
 #[derive(Clone, Debug)]
 struct Probe {
     target: NodeId,
@@ -48,6 +52,8 @@ struct Probe {
     /// The members that were asked to ping the target on this node's behalf. `None` until the direct ping has
     /// timed out.
     helpers: Option<Vec<NodeId>>,
+    /// Whether a helper has reached the target.
+    has_indirect_ack: bool,
 }
 
 /// A ping on behalf of another member.
@@ -201,7 +207,8 @@ impl FailureDetector {
             return;
         }
         let seq = self.next_seq();
-        self.probes.insert(seq, Probe { target, deadline: now + self.config.probe_timeout, helpers: None });
+        let deadline = now + self.config.probe_timeout;
+        self.probes.insert(seq, Probe { target, deadline, helpers: None, has_indirect_ack: false });
         let suspicions = self.suspicions(now);
         out.push(Effect::Send { to: target, message: Message::Ping { seq, suspicions } });
     }
@@ -215,10 +222,14 @@ impl FailureDetector {
     pub(crate) fn handle_timeouts(&mut self, now: u64, rng: &mut impl Rng, out: &mut Vec<Effect>) {
         let is_due = |(seq, probe): (&u64, &Probe)| (probe.deadline <= now).then_some(*seq);
         for seq in self.probes.iter().filter_map(is_due).collect::<Vec<_>>() {
-            let Some(Probe { target, deadline, helpers }) = self.probes.remove(&seq) else { continue };
+            let Some(Probe { target, deadline, helpers, has_indirect_ack }) = self.probes.remove(&seq) else {
+                continue;
+            };
             if now >= deadline + self.config.probe_timeout / 2 && self.should_ignore_timeout(target) {
                 // This node was stalled and may have missed the response, so ping again.
                 self.schedule_probe(target);
+            } else if has_indirect_ack {
+                self.set_state(target, REACHABLE_INDIRECTLY, out);
             } else if helpers.is_some() {
                 self.on_probe_timeout(now, target, out);
             } else {
@@ -254,7 +265,12 @@ impl FailureDetector {
         out.extend(helpers.iter().map(ping_req));
         self.probes.insert(
             seq,
-            Probe { target, deadline: now + 2 * self.config.probe_timeout, helpers: Some(helpers) },
+            Probe {
+                target,
+                deadline: now + 2 * self.config.probe_timeout,
+                helpers: Some(helpers),
+                has_indirect_ack: false,
+            },
         );
     }
 
@@ -326,16 +342,19 @@ impl FailureDetector {
         });
     }
 
-    /// Handles a successful indirect probe by marking the target suspect. The target is alive but unreachable
-    /// from this node, so requests should avoid it.
+    /// Handles a successful indirect probe, which shows that the target is not down.
+    ///
+    /// A target that is considered alive stays so until the probe times out, because the repeated direct ping
+    /// may still be answered. Otherwise, one lost ping could move requests away from a healthy member.
     pub(crate) fn on_indirect_ack(&mut self, from: NodeId, seq: u64, out: &mut Vec<Effect>) {
         let is_helper =
-            |probe: &&Probe| probe.helpers.as_ref().is_some_and(|helpers| helpers.contains(&from));
-        let Some(target) = self.probes.get(&seq).filter(is_helper).map(|probe| probe.target) else {
-            return;
-        };
-        self.probes.remove(&seq);
-        self.set_state(target, PeerState { state: MemberState::Suspect, ..PeerState::default() }, out);
+            |probe: &&mut Probe| probe.helpers.as_ref().is_some_and(|helpers| helpers.contains(&from));
+        let Some(probe) = self.probes.get_mut(&seq).filter(is_helper) else { return };
+        probe.has_indirect_ack = true;
+        let target = probe.target;
+        if self.state(target) != MemberState::Alive {
+            self.set_state(target, REACHABLE_INDIRECTLY, out);
+        }
     }
 
     /// Schedules a ping for each member that peers newly suspect.

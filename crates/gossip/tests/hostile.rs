@@ -122,15 +122,31 @@ fn indirect_ack_is_accepted_only_from_helpers() {
         deliver(&mut gossip, 1_000_100, liar, Message::IndirectAck { seq });
     }
     assert_eq!(gossip.state(target), MemberState::Alive);
-    // The direct ping times out, which starts an indirect probe.
+    let due = start_indirect_probe(&mut gossip, seq);
+    step(&mut gossip, due + 2 * Config::new(A, 1).probe_timeout, Input::Timer);
+    assert_eq!(gossip.state(target), MemberState::Suspect);
+}
+
+#[test]
+fn one_lost_ping_causes_no_suspicion() {
+    let mut gossip = gossip(10);
+    let (target, seq) = pings(&step(&mut gossip, 1_000_000, Input::Timer))[0];
+    let due = start_indirect_probe(&mut gossip, seq);
+    assert_eq!(gossip.state(target), MemberState::Alive);
+    deliver(&mut gossip, due + 2, target, Message::Ack { seq, suspicions: Vec::new() });
+    step(&mut gossip, due + 2 * Config::new(A, 1).probe_timeout, Input::Timer);
+    assert_eq!(gossip.state(target), MemberState::Alive);
+}
+
+/// Lets the direct ping `seq` time out, and delivers a helper's ack. Returns the time of the timeout.
+fn start_indirect_probe(gossip: &mut Gossip, seq: u64) -> u64 {
     let due = gossip.next_timer();
-    let effects = step(&mut gossip, due, Input::Timer);
-    let helper = effects.iter().find_map(|effect| match effect {
+    let helper = step(gossip, due, Input::Timer).iter().find_map(|effect| match effect {
         Effect::Send { to, message: Message::PingReq { .. } } => Some(*to),
         _ => None,
     });
-    deliver(&mut gossip, due + 1, helper.expect("a helper"), Message::IndirectAck { seq });
-    assert_eq!(gossip.state(target), MemberState::Suspect);
+    deliver(gossip, due + 1, helper.expect("a helper"), Message::IndirectAck { seq });
+    due
 }
 
 #[test]

@@ -1,7 +1,5 @@
 //! Tests that commands which depend on a key's value are atomic, although their clients use different nodes.
 
-use std::time::{Duration, Instant};
-
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
 
@@ -55,7 +53,6 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let rounds = if programs.is_filtered { 300 } else { 15 };
     for nodes in [3, 5] {
         let dev = DevCluster::bootstrap(&programs.gramme, nodes)?;
-        wait_until_settled(&dev)?;
         let mut clients = connect(&dev, 0..nodes)?;
         for round in 0..rounds {
             commands(&mut clients, round).with_context(|| format!("with {nodes} nodes"))?;
@@ -86,24 +83,6 @@ pub(crate) fn failover(programs: &Programs) -> anyhow::Result<()> {
 
     dev.kill(owner)?;
     continue_counting(&mut clients, 102).context("after the owner was killed")
-}
-
-/// Waits until no node has suspected another for two seconds.
-///
-/// Just after a new cluster has become ready, two owners occasionally coordinate the same key.
-fn wait_until_settled(dev: &DevCluster) -> anyhow::Result<()> {
-    let mut since = Instant::now();
-    wait_for("no node suspects another", || {
-        let sees_all = |at| {
-            let status =
-                dev.http(at).get("/admin/status").and_then(|response| response.json()).unwrap_or_default();
-            status["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(|node| node["state"] == "alive"))
-        };
-        if !(0..dev.nodes()).all(sees_all) {
-            since = Instant::now();
-        }
-        since.elapsed() >= Duration::from_secs(2)
-    })
 }
 
 fn connect(dev: &DevCluster, nodes: impl Iterator<Item = usize>) -> anyhow::Result<Vec<RawClient>> {
