@@ -76,6 +76,9 @@ pub struct MemberStatus {
     pub id: String,
     pub name: String,
     pub http: String,
+    /// The URL of the member's Redis port, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub redis: Option<String>,
     pub version: String,
     /// The member's failure domain. Empty if it has none.
     pub zone: String,

@@ -60,6 +60,10 @@ pub struct Config {
     pub tls_key_file: PathBuf,
     /// The listen address for Redis clients, or `None` to disable the Redis interface.
     pub redis_addr: Option<SocketAddr>,
+    /// The `HOST:PORT` at which clients reach `redis_addr`, if it is set explicitly.
+    pub redis_advertise_addr: Option<String>,
+    /// The master names that `SENTINEL MASTERS` lists.
+    pub sentinel_master_names: Vec<String>,
     /// Whether remote Redis clients can connect without TLS, and without authentication while there are no
     /// users.
     pub insecure_redis: bool,
@@ -86,7 +90,7 @@ const fn setting(name: &'static str, default: &'static str) -> Setting {
     Setting { name, default }
 }
 
-const SETTINGS: [Setting; 31] = [
+const SETTINGS: &[Setting] = &[
     setting("name", ""),
     setting("data_dir", "data"),
     setting("http_addr", "127.0.0.1:8098"),
@@ -115,6 +119,8 @@ const SETTINGS: [Setting; 31] = [
     setting("tls_key_file", "node.key"),
     setting("http_allowed_hosts", ""),
     setting("redis_addr", ""),
+    setting("redis_advertise_addr", ""),
+    setting("sentinel_master_names", "mymaster"),
     setting("redis_tls", ""),
     setting("insecure_redis", "false"),
     setting("seeds", ""),
@@ -171,6 +177,26 @@ impl Config {
         }
     }
 
+    /// Returns the URL at which clients reach the Redis port, or `None` if it is disabled.
+    ///
+    /// The host is that of `advertise_addr` if the port listens on all interfaces, or if it serves other machines
+    /// with TLS, because the node's certificate names that host.
+    #[must_use]
+    pub fn redis_url(&self) -> Option<String> {
+        let bound = self.redis_addr?;
+        let needs_name = bound.ip().is_unspecified() || self.redis_tls && !bound.ip().is_loopback();
+        let advertised = self.advertise_addr.iter().flatten().find_map(|address| address.rsplit_once(':'));
+        let address = match (&self.redis_advertise_addr, advertised) {
+            (Some(address), _) => address.clone(),
+            (None, Some((host, _))) if needs_name => format!("{host}:{}", bound.port()),
+            _ if bound.ip().is_unspecified() && !self.quic_addr.ip().is_loopback() => {
+                SocketAddr::new(self.quic_addr.ip(), bound.port()).to_string()
+            }
+            _ => bound.to_string(),
+        };
+        Some(format!("{}://{address}", if self.redis_tls { "rediss" } else { "redis" }))
+    }
+
     /// Loads a node's settings from the file at `path`, the environment, and the command-line `overrides`.
     pub fn load(
         path: &Path,
@@ -183,7 +209,7 @@ impl Config {
         if path != Path::new(DEFAULT_CONFIG_FILE) || path.exists() || !env_configures_node(&environment) {
             reader.read_file(path);
         }
-        for Setting { name, .. } in &SETTINGS {
+        for Setting { name, .. } in SETTINGS {
             let variable = format!("GRAMME_{}", name.to_uppercase());
             if let Some(value) = environment(&variable) {
                 reader.raw_settings.insert(name, RawSetting { value, source: variable });
@@ -273,6 +299,13 @@ impl ConfigReader {
         let scrub_interval_hours = self.parse("scrub_interval_hours", |value| number(value, 1, 24 * 366));
         let redis_addr =
             self.parse("redis_addr", |value| (!value.is_empty()).then(|| address(value)).transpose());
+        let redis_advertise_addr = self.parse("redis_advertise_addr", |value| match advertised(value)? {
+            Some(addresses) if addresses.len() > 1 => Err("expected one address".to_owned()),
+            addresses => Ok(addresses.and_then(|mut addresses| addresses.pop())),
+        });
+        let sentinel_master_names = self.parse("sentinel_master_names", |value| {
+            Ok(text(value)?.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
+        });
         let (insecure_http, http_tls) = self.security_settings("http", http_addr, "use --insecure-http");
         let (insecure_redis, redis_tls) =
             self.security_settings("redis", redis_addr.flatten(), "set insecure_redis = true");
@@ -312,6 +345,8 @@ impl ConfigReader {
             tls_key_file: tls_key_file?,
             http_allowed_hosts: http_allowed_hosts?,
             redis_addr: redis_addr?,
+            redis_advertise_addr: redis_advertise_addr?,
+            sentinel_master_names: sentinel_master_names?,
             insecure_redis: insecure_redis?,
             redis_tls: redis_tls?,
             seeds: seeds?,
@@ -508,6 +543,18 @@ mod tests {
     }
 
     const MINIMAL: &str = "http_addr = \"127.0.0.1:1\"\nquic_addr = \"127.0.0.1:2\"\n";
+
+    #[test]
+    fn redis_url_has_reachable_host() {
+        let url = |settings: &[(&str, &str)]| load(MINIMAL, settings, &[]).expect("valid").redis_url();
+        let (local, any) = (("redis_addr", "127.0.0.1:3"), ("redis_addr", "0.0.0.0:3"));
+        let named = ("advertise_addr", "n1:2");
+        assert_eq!(url(&[]), None);
+        assert_eq!(url(&[local, named]).as_deref(), Some("redis://127.0.0.1:3"));
+        assert_eq!(url(&[any, named]).as_deref(), Some("rediss://n1:3"));
+        assert_eq!(url(&[any, ("quic_addr", "10.0.0.1:2")]).as_deref(), Some("rediss://10.0.0.1:3"));
+        assert_eq!(url(&[any, named, ("redis_advertise_addr", "nat:4")]).as_deref(), Some("rediss://nat:4"));
+    }
 
     #[test]
     fn flags_override_environment_and_environment_overrides_file() {

@@ -224,11 +224,13 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus) -> MemberStatus {
     // For an unreachable node, report its last known metrics together with their age.
     let last_seen_ago_ms = (node.state != MemberState::Alive)
         .then(|| millis(node.heartbeat_age_us.unwrap_or(node.state_age_us)));
-    let NodeInfo { name, http, version, cert_expires_at, tls_cert_expires_at } = node_info(node.id, status);
+    let NodeInfo { name, http, version, cert_expires_at, tls_cert_expires_at, redis } =
+        node_info(node.id, status);
     MemberStatus {
         id: node.id.to_string(),
         name,
         http,
+        redis: Some(redis).filter(|url| !url.is_empty()),
         version,
         zone: node.zone.clone(),
         is_self: node.id == status.node,

@@ -608,6 +608,7 @@ components:
         id: { $ref: "#/components/schemas/NodeId" }
         name: { type: string }
         http: { type: string }
+        redis: { type: string, description: "The URL of a member's Redis port, if it has one" }
         version: { type: string }
         state: { $ref: "#/components/schemas/MemberState" }
         quorum_eligible: { type: [boolean, "null"] }

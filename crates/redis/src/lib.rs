@@ -14,6 +14,7 @@ mod keyspace;
 mod listing;
 mod plan;
 mod scripts;
+mod sentinel;
 mod server;
 mod session;
 mod set_algebra;

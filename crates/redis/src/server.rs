@@ -23,6 +23,7 @@ pub struct Server {
     pub(crate) scripts: Scripts,
     /// Whether remote Redis clients may run commands without authentication while no users are configured.
     pub(crate) is_insecure: bool,
+    pub(crate) sentinel_master_names: Vec<String>,
     /// A semaphore that limits concurrent gets and puts. Under load, Redis clients expect to wait rather than
     /// be rejected.
     pub(crate) permits: Semaphore,
@@ -54,6 +55,7 @@ impl Server {
             internal_handle: handle,
             scripts: Scripts::new(config.worker_threads.into()),
             is_insecure: config.insecure_redis,
+            sentinel_master_names: config.sentinel_master_names.clone(),
             permits: Semaphore::new(permits),
             script_permits: Semaphore::new(permits.div_ceil(2)),
             max_permits_per_connection: permits.div_ceil(8).min(128),

@@ -177,6 +177,7 @@ static COMMANDS: &[CommandSpec] = &[
     CommandSpec("memory", -2, NoScript([2, 2, 1]), diagnostics::memory),
     CommandSpec("time", 1, Authenticated, info::time),
     CommandSpec("role", 1, Authenticated, info::role),
+    CommandSpec("sentinel", -2, Authenticated, crate::sentinel::sentinel),
     CommandSpec("command", -1, Authenticated, command),
 ];
 

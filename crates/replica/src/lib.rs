@@ -8,9 +8,11 @@ mod global;
 mod heartbeat;
 mod rebalance;
 mod replica;
+mod routes;
 mod shard;
 mod start;
 mod status;
 
 pub use replica::{Replica, ShardGuard};
+pub use routes::{ClientRoute, ClientRoutes};
 pub use start::StartError;

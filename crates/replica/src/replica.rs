@@ -129,6 +129,12 @@ impl Replica {
         self.lock_all().global().is_ready()
     }
 
+    /// Returns the members to which clients can connect, and their health.
+    #[must_use]
+    pub fn client_routes(&self) -> crate::ClientRoutes {
+        self.lock_all().global().client_routes()
+    }
+
     /// Returns the statistics aggregated over all shards.
     #[must_use]
     pub fn stats(&self) -> Stats {

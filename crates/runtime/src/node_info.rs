@@ -1,11 +1,12 @@
-//! Descriptive node metadata that gossip distributes: name, HTTP address, version and certificate expiry.
+//! Descriptive node metadata that gossip distributes: name, addresses, version and certificate expiry.
 
 use gramme_base::{Codec, structs};
 use gramme_config::certificates;
 use gramme_config::config::Config;
 use gramme_gossip::MAX_METADATA_BYTES;
+pub use gramme_replica::{ClientRoute, ClientRoutes};
 
-/// The name, HTTP address, version and certificate expiry of a node, shown in status output.
+/// The name, client addresses, version and certificate expiry of a node, shown in status output.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeInfo {
     pub name: String,
@@ -16,9 +17,13 @@ pub struct NodeInfo {
     pub cert_expires_at: u64,
     /// The expiry of the separate certificate for HTTP and Redis clients, or 0 if there is none.
     pub tls_cert_expires_at: u64,
+    /// The URL of the node's Redis port, or an empty string if it has none.
+    pub redis: String,
 }
 
-structs! { NodeInfo { name: String, http: String, version: String, cert_expires_at: u64, tls_cert_expires_at: u64 } }
+structs! {
+    NodeInfo { name: String, http: String, version: String, cert_expires_at: u64, tls_cert_expires_at: u64, redis: String }
+}
 
 impl NodeInfo {
     /// Creates the local node's metadata from its configuration and certificates.
@@ -36,6 +41,7 @@ impl NodeInfo {
             version,
             cert_expires_at: certificates::not_after(config).unwrap_or(0),
             tls_cert_expires_at: certificates::tls_not_after(config).unwrap_or(0),
+            redis: config.redis_url().unwrap_or_default(),
         }
     }
 
@@ -78,11 +84,12 @@ mod tests {
             version: "0.1.0".into(),
             cert_expires_at: 7,
             tls_cert_expires_at: 5,
+            redis: "r".into(),
         };
         let bytes = node_info.to_metadata();
         assert_eq!(
             &bytes[..],
-            b"\x02\0\0\0n1\x03\0\0\0h:1\x05\0\0\x000.1.0\x07\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0"
+            b"\x02\0\0\0n1\x03\0\0\0h:1\x05\0\0\x000.1.0\x07\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x01\0\0\0r"
         );
         assert_eq!(node_info.first_cert_expiry(), 5);
         let extended = [&bytes[..], b"more"].concat();

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use gramme_api::{ClientRequest, Response, StrictKeys};
 use gramme_diagnostics::{History, SlowLog};
-use gramme_replica::Replica;
+use gramme_replica::{ClientRoutes, Replica};
 use gramme_wire::client::RingReply;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -75,6 +75,8 @@ pub struct Shared {
     stats: Mutex<StatsSnapshot>,
     /// The time at which the node's event loop (driver) last reported that the node is ready.
     ready_at: Mutex<Option<std::time::Instant>>,
+    /// The members to which clients can connect, with the time at which the driver published them.
+    client_routes: Mutex<Option<(std::time::Instant, Arc<ClientRoutes>)>>,
     identity_conflict: Mutex<Option<(std::time::Instant, String)>>,
     pub history: History,
     pub slow_log: SlowLog,
@@ -131,6 +133,7 @@ impl Shared {
             snapshot_version: AtomicU64::new(0),
             stats: Mutex::default(),
             ready_at: Mutex::default(),
+            client_routes: Mutex::default(),
             identity_conflict: Mutex::default(),
             history: History::default(),
             slow_log: SlowLog::new(slow_log_threshold),
@@ -158,6 +161,17 @@ impl Shared {
     pub fn is_ready(&self) -> bool {
         let at = *self.ready_at.lock().unwrap_or_else(PoisonError::into_inner);
         at.is_some_and(|at| at.elapsed() < READY_TTL) && !self.stopping.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_client_routes(&self, routes: ClientRoutes) {
+        let routes = Some((std::time::Instant::now(), Arc::new(routes)));
+        *self.client_routes.lock().unwrap_or_else(PoisonError::into_inner) = routes;
+    }
+
+    /// Returns the members to which clients can connect, or `None` if the driver has not reported them recently.
+    pub fn client_routes(&self) -> Option<Arc<ClientRoutes>> {
+        let routes = self.client_routes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        routes.filter(|(at, _)| at.elapsed() < READY_TTL).map(|(_, routes)| routes)
     }
 
     /// Returns the current snapshot of the connections to other nodes.

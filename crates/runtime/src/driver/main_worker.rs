@@ -257,6 +257,7 @@ impl MainWorker {
             reopen_reason.as_ref().map(|_| self.reopen_needed_since.unwrap_or_else(Instant::now));
         self.reopen_reason = reopen_reason.filter(may_reopen);
         self.worker.disk.set_live_bytes(&stats);
+        self.worker.shared.set_client_routes(self.worker.replica.client_routes());
         let is_eligible = stats.partitions_recovering + stats.partitions_unverified == 0;
         self.worker.shared.publish(stats, self.worker.disk.stats(), is_ready && is_eligible);
     }
