@@ -18,7 +18,7 @@ const LAYERS: [&[&str]; 15] = [
     &["wire"],
     &["api", "transport"],
     &["step", "client", "config", "diagnostics"],
-    &["cluster", "admin", "bench"],
+    &["cluster", "admin", "bench", "migrate"],
     &["shard", "cli"],
     &["coordinator", "repair"],
     &["replica"],

@@ -118,14 +118,14 @@ pub(crate) enum Command {
     ///
     /// Skips values that already exist or are superseded, so you can safely repeat this command.
     Restore(RestoreArgs),
-    /// Print all values as JSON Lines
+    /// Print all values as JSON Lines, or copy the Redis databases to a Redis server
     ///
     /// Each line has the fields `type`, `bucket`, `key`, `value` (or `collection` for a hash or set),
     /// `content_type`, `headers`, `expires` and `modified`. Data that is not UTF-8 is in `bucket_base64`,
     /// `key_base64` or `value_base64`. Siblings are consecutive lines with the same key. Exits with 5 if some
     /// nodes did not respond.
     Export(ExportArgs),
-    /// Write values from JSON Lines in the format of `gramme export`
+    /// Write values from JSON Lines in the format of `gramme export`, or copy the keys of a Redis server
     ///
     /// Each line needs `bucket`, `key` and `value`. A value that is not a string is stored as JSON. If some
     /// lines are rejected, reports them, writes the rest and exits with 6. You can safely repeat this

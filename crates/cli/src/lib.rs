@@ -14,6 +14,7 @@ use gramme_config::{environment, exit};
 
 pub use crate::cli::NodeArgs;
 use crate::cli::{Cli, Command};
+use crate::commands::migrate::Direction;
 
 /// Parses the process's arguments, runs the command and returns its exit code.
 ///
@@ -55,8 +56,14 @@ pub fn main(run_node: fn(&NodeArgs) -> anyhow::Result<()>) -> ExitCode {
         Command::Transfers(args) => commands::plan::transfers(&args),
         Command::Backup(args) => commands::backup::run(&args),
         Command::Restore(args) => commands::backup::restore::run(&args),
-        Command::Export(args) => commands::backup::lines::export(&args),
-        Command::Import(args) => commands::backup::lines::import(&args),
+        Command::Export(args) => match &args.to {
+            Some(url) => commands::migrate::run(Direction::Export, url, &args.migration, &args.endpoint),
+            None => commands::backup::lines::export(&args),
+        },
+        Command::Import(args) => match &args.from {
+            Some(url) => commands::migrate::run(Direction::Import, url, &args.migration, &args.endpoint),
+            None => commands::backup::lines::import(&args),
+        },
         Command::Bench(args) => commands::bench::run(&args),
         Command::Man { dir } => std::fs::create_dir_all(&dir)
             .and_then(|()| clap_mangen::generate_to(Cli::command(), &dir))

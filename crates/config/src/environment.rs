@@ -12,8 +12,15 @@ use crate::ports::PORT_RANGE_ENV;
 
 const PREFIX: &str = "GRAMME_";
 /// The names of the environment variables that the command-line client and `gramme dev` read.
-const CLI_VARIABLES: [&str; 6] =
-    ["GRAMME_ENDPOINT", "GRAMME_CACERT", "GRAMME_SECRET", PORT_RANGE_ENV, DEV_PARENT_ENV, PATH_ENV];
+const CLI_VARIABLES: [&str; 7] = [
+    "GRAMME_ENDPOINT",
+    "GRAMME_CACERT",
+    "GRAMME_SECRET",
+    "GRAMME_REDIS_PASSWORD",
+    PORT_RANGE_ENV,
+    DEV_PARENT_ENV,
+    PATH_ENV,
+];
 
 /// A `GRAMME_*` variable that Gramme does not read. It displays as a warning.
 ///

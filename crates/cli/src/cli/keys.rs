@@ -214,13 +214,23 @@ pub(crate) struct RestoreArgs {
     pub(crate) endpoint: Endpoint,
 }
 
+/// The IDs of the options in `MigrationArgs`. clap ignores their `requires` if the URL conflicts with another argument.
+const MIGRATION_OPTIONS: [&str; 4] = ["dry_run", "databases", "redis_cacert", "via"];
+
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
     /// The bucket to export (default: all buckets)
+    #[arg(conflicts_with_all = MIGRATION_OPTIONS)]
     pub(crate) bucket: Option<String>,
     /// The bucket type of BUCKET
     #[arg(long = "type", default_value = "default", requires = "bucket")]
     pub(crate) bucket_type: String,
+    /// Copy to the Redis server at this redis:// or rediss:// URL, and replace keys with the same names. Set
+    /// GRAMME_REDIS_PASSWORD to authenticate
+    #[arg(id = "redis_url", long = "to", value_name = "URL", conflicts_with = "bucket")]
+    pub(crate) to: Option<String>,
+    #[command(flatten)]
+    pub(crate) migration: MigrationArgs,
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
 }
@@ -228,10 +238,33 @@ pub(crate) struct ExportArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
     /// The file to read, or - for standard input
-    #[arg(default_value = "-")]
+    #[arg(default_value = "-", conflicts_with_all = MIGRATION_OPTIONS)]
     pub(crate) file: PathBuf,
+    /// Copy from the Redis server at this redis:// or rediss:// URL, and replace keys with the same names. Set
+    /// GRAMME_REDIS_PASSWORD to authenticate
+    #[arg(id = "redis_url", long = "from", value_name = "URL", conflicts_with = "file")]
+    pub(crate) from: Option<String>,
+    #[command(flatten)]
+    pub(crate) migration: MigrationArgs,
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
+}
+
+// The options of a copy from or to Redis. A doc comment would replace the help text of the commands.
+#[derive(Debug, Args)]
+pub(crate) struct MigrationArgs {
+    /// Change nothing, and list the keys that cannot be copied
+    #[arg(long, requires = "redis_url")]
+    pub(crate) dry_run: bool,
+    /// Comma-separated numbers of the databases to copy (default: the one in the URL, or all)
+    #[arg(long = "db", value_name = "NUMBER", value_delimiter = ',', requires = "redis_url")]
+    pub(crate) databases: Vec<u32>,
+    /// The CA certificate of the Redis server (default: the public CAs)
+    #[arg(long, value_name = "FILE", requires = "redis_url")]
+    pub(crate) redis_cacert: Option<PathBuf>,
+    /// Comma-separated URLs of the cluster's own Redis ports (default: those that the nodes advertise)
+    #[arg(long, value_name = "URL", value_delimiter = ',', requires = "redis_url")]
+    pub(crate) via: Vec<String>,
 }
 
 #[derive(Clone, Debug, Args)]

@@ -13,6 +13,7 @@ pub(crate) mod http_client;
 pub(crate) mod init;
 pub(crate) mod join;
 pub(crate) mod keys;
+pub(crate) mod migrate;
 pub(crate) mod names;
 pub(crate) mod plan;
 pub(crate) mod put;

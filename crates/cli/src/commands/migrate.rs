@@ -1,0 +1,81 @@
+//! `gramme import --from` and `gramme export --to`: copy keys between Redis and the cluster.
+//!
+//! Both use the cluster's Redis ports, so the nodes apply their usual rules for permissions and strict keys.
+
+use anyhow::ensure;
+use gramme_admin::status::NodeState;
+use gramme_config::config::load;
+use gramme_config::exit::{USAGE, exit_error};
+use gramme_migrate::{Address, Migration, Server};
+
+use crate::cli::{Endpoint, MigrationArgs};
+use crate::commands::get::write_stdout;
+use crate::commands::http_client::{HttpClient, record_change};
+
+const STATUS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
+
+/// The direction of a copy, as seen from the cluster.
+pub(crate) enum Direction {
+    Import,
+    Export,
+}
+
+/// Copies keys between the Redis server at `url` and the cluster.
+pub(crate) fn run(
+    direction: Direction,
+    url: &str,
+    args: &MigrationArgs,
+    endpoint: &Endpoint,
+) -> anyhow::Result<()> {
+    let address = Address {
+        password: variable("GRAMME_REDIS_PASSWORD"),
+        ca_file: args.redis_cacert.clone(),
+        ..Address::new(url)
+    };
+    let databases = match (address.database(), &args.databases[..]) {
+        (None, databases) => databases.to_vec(),
+        (Some(database), []) => vec![database],
+        (Some(_), _) => return Err(exit_error(USAGE, "name databases either in the URL or with --db")),
+    };
+    let (redis, cluster) = (Server::connect(&address)?, Server::connect(&cluster_address(args, endpoint)?)?);
+    ensure!(cluster.is_gramme(), "the cluster's Redis address belongs to another server; check --via");
+    let migration = match direction {
+        Direction::Import => Migration::new(&redis, &cluster, args.dry_run),
+        Direction::Export => Migration::new(&cluster, &redis, args.dry_run),
+    };
+    let result = migration.run(&databases, &mut std::io::stdout());
+    let context = match migration.may_have_written() {
+        true => {
+            record_change();
+            "each key was copied completely or not at all, and you can repeat this command; the copy stopped"
+        }
+        false => "nothing was changed",
+    };
+    let summary = anyhow::Context::context(result, context)?;
+    write_stdout(summary.to_string().as_bytes())?;
+    ensure!(summary.skipped == 0, "{} keys cannot be copied, for the reasons above", summary.skipped);
+    Ok(())
+}
+
+/// Returns the Redis URLs of the cluster's reachable nodes, with the credentials of the other commands.
+fn cluster_address(args: &MigrationArgs, endpoint: &Endpoint) -> anyhow::Result<Address> {
+    let mut urls = args.via.clone();
+    if urls.is_empty() {
+        let nodes = HttpClient::new(endpoint, STATUS_TIMEOUT)?.status()?.nodes;
+        let alive = nodes.into_iter().filter(|node| node.state == NodeState::Alive);
+        urls.extend(alive.filter_map(|node| node.redis));
+    }
+    ensure!(
+        !urls.is_empty(),
+        "no node has a Redis port; set `redis_addr` in gramme.toml and restart the nodes"
+    );
+    let ca_file = match (&endpoint.cacert, &endpoint.config) {
+        (None, Some(config)) => Some(load(config)?.ca_file),
+        (given, _) => given.clone(),
+    };
+    Ok(Address { urls, password: variable("GRAMME_SECRET"), ca_file })
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}

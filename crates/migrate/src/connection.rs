@@ -1,0 +1,167 @@
+//! A connection that sends pipelines and reconnects, and the rules for retries.
+//!
+//! All commands of a migration can be repeated, so a write with an unknown outcome is simply sent again.
+
+use std::time::{Duration, Instant};
+
+use anyhow::anyhow;
+use redis::{Client, Pipeline, RedisError, RedisResult, ServerError, Value, cmd};
+
+use crate::server::Server;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time after which a server that neither reads nor replies counts as disconnected.
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for which transient errors are retried without any progress.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(20);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The error codes after which a retry can succeed. `WRONGTYPE` means that a key has just changed its type.
+const TRANSIENT_CODES: [&str; 6] = ["TRYAGAIN", "UNAVAILABLE", "LOADING", "BUSY", "MASTERDOWN", "WRONGTYPE"];
+
+/// The reason that a step of a migration failed.
+#[derive(Debug)]
+pub(crate) enum Failure {
+    /// A retry can succeed.
+    Transient(String),
+    /// The migration must stop.
+    Fatal(anyhow::Error),
+}
+
+pub(crate) fn open(client: &Client) -> RedisResult<redis::Connection> {
+    let connection = client.get_connection_with_timeout(CONNECT_TIMEOUT)?;
+    connection.set_read_timeout(Some(IO_TIMEOUT))?;
+    connection.set_write_timeout(Some(IO_TIMEOUT))?;
+    Ok(connection)
+}
+
+/// A connection to a server that is opened on demand, and reopened at the next node after a failure.
+pub(crate) struct Connection<'a> {
+    pub(crate) server: &'a Server,
+    /// The index of the node to use, modulo the number of nodes.
+    node: usize,
+    /// The open connection and its selected database.
+    open: Option<(redis::Connection, u32)>,
+}
+
+impl<'a> Connection<'a> {
+    pub(crate) const fn new(server: &'a Server, node: usize) -> Self {
+        Self { server, node, open: None }
+    }
+
+    /// Sends a pipeline to a database, and returns one reply for each command. A reply can be an error.
+    pub(crate) fn send(&mut self, database: u32, pipeline: &Pipeline) -> Result<Vec<Value>, Failure> {
+        if pipeline.is_empty() {
+            return Ok(Vec::new());
+        }
+        let server = self.server;
+        let failure = |error: RedisError| match error.code() {
+            Some(code) if !TRANSIENT_CODES.contains(&code) => {
+                Failure::Fatal(anyhow!("{}: {error}", server.name))
+            }
+            _ => Failure::Transient(format!("{}: {error}", server.name)),
+        };
+        // After an error, the connection may have unread replies. It is therefore put back only on success.
+        let (mut connection, selected) = match self.open.take() {
+            Some(open) => open,
+            None => {
+                self.node += 1;
+                let mut connection =
+                    open(&server.clients[self.node % server.clients.len()]).map_err(failure)?;
+                let info: String = cmd("INFO").arg("server").query(&mut connection).map_err(failure)?;
+                server.check_same_process(&info).map_err(Failure::Fatal)?;
+                (connection, 0)
+            }
+        };
+        if selected != database {
+            cmd("SELECT").arg(database).exec(&mut connection).map_err(failure)?;
+        }
+        connection.send_packed_command(&pipeline.get_packed_pipeline()).map_err(failure)?;
+        let replies: RedisResult<Vec<Value>> =
+            (0..pipeline.len()).map(|_| connection.recv_response()).collect();
+        let replies = replies.map_err(failure)?;
+        self.open = Some((connection, database));
+        Ok(replies)
+    }
+
+    /// Converts an error reply to a failure. After a transient one, the next pipeline goes to another node.
+    pub(crate) fn fail(&mut self, error: &ServerError) -> Failure {
+        let message = format!("{}: {}", self.server.name, describe(error));
+        if !TRANSIENT_CODES.contains(&error.code()) {
+            return Failure::Fatal(anyhow!(message));
+        }
+        self.open = None;
+        Failure::Transient(message)
+    }
+
+    /// Returns the failure for a reply that is an error or has the wrong type.
+    pub(crate) fn unexpected(&mut self, reply: &Value) -> Failure {
+        match reply {
+            Value::ServerError(error) => self.fail(error),
+            _ => Failure::Fatal(anyhow!("{} sent a reply of an unexpected type", self.server.name)),
+        }
+    }
+}
+
+/// The exponential backoff of a step that has failed.
+#[derive(Default)]
+pub(crate) struct Backoff {
+    /// The time of the first failure, and the previous delay.
+    state: Option<(Instant, Duration)>,
+}
+
+impl Backoff {
+    /// Waits before a retry. Returns an error if the failure is fatal or has lasted too long.
+    pub(crate) fn wait(&mut self, failure: Failure) -> anyhow::Result<()> {
+        let (since, delay) = self.state.get_or_insert_with(|| (Instant::now(), FIRST_RETRY_DELAY));
+        match failure {
+            Failure::Fatal(error) => Err(error),
+            Failure::Transient(message) if since.elapsed() > RETRY_TIMEOUT => {
+                Err(anyhow!("{message} (retried for {} seconds)", RETRY_TIMEOUT.as_secs()))
+            }
+            Failure::Transient(_) => {
+                std::thread::sleep(*delay);
+                *delay = (*delay * 2).min(MAX_RETRY_DELAY);
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Returns the first error among `replies`, including the replies inside that of `EXEC`.
+pub(crate) fn first_error(replies: &[Value]) -> Option<&ServerError> {
+    replies.iter().find_map(|reply| match reply {
+        Value::ServerError(error) => Some(error),
+        Value::Array(inner) => first_error(inner),
+        _ => None,
+    })
+}
+
+pub(crate) fn describe(error: &ServerError) -> String {
+    format!("{} {}", error.code(), error.details().unwrap_or_default())
+}
+
+/// Returns the number in an integer reply or a string reply.
+pub(crate) fn integer(reply: &Value) -> Option<i64> {
+    match reply {
+        Value::Int(number) => Some(*number),
+        Value::BulkString(text) => std::str::from_utf8(text).ok()?.parse().ok(),
+        _ => None,
+    }
+}
+
+/// Converts the reply to `TIME` to Unix time in milliseconds.
+pub(crate) fn time_ms(reply: &Value) -> Option<i64> {
+    let Value::Array(parts) = reply else { return None };
+    integer(parts.first()?)?.checked_mul(1_000)?.checked_add(integer(parts.get(1)?)? / 1_000)
+}
+
+/// Returns the strings of a string reply or an array reply. A null reply has none.
+pub(crate) fn strings(reply: Value) -> Option<Vec<Vec<u8>>> {
+    let string = |reply| if let Value::BulkString(bytes) = reply { Some(bytes) } else { None };
+    match reply {
+        Value::Nil => Some(Vec::new()),
+        Value::Array(items) => items.into_iter().map(string).collect(),
+        other => string(other).map(|bytes| vec![bytes]),
+    }
+}

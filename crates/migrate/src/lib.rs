@@ -1,0 +1,11 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+mod batch;
+mod connection;
+mod key;
+mod migration;
+mod server;
+
+pub use migration::{Migration, Summary};
+pub use server::{Address, Server};

@@ -1,0 +1,248 @@
+//! Connects to a server for the first time, and determines its capabilities and its clock.
+//!
+//! A URL can contain a password, so messages name a server only by its host and port.
+
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, anyhow, bail};
+use gramme_api::REDIS_DATABASES;
+use gramme_config::exit::{REJECTED, UNREACHABLE, USAGE, exit_error};
+use redis::{Client, IntoConnectionInfo, RedisError, TlsCertificates, Value, cmd};
+
+use crate::connection::{self, time_ms};
+
+/// The clock difference below which expiry times are copied unchanged, in milliseconds.
+const CLOCK_TOLERANCE_MS: i64 = 100;
+/// The key that is read to test whether a server has a command.
+const PROBE_KEY: &str = "gramme:probe";
+
+/// The location and credentials of a Redis server or a Gramme cluster.
+#[derive(Clone, Default)]
+pub struct Address {
+    /// The `redis://` or `rediss://` URLs of the server, or of several nodes of one cluster.
+    pub urls: Vec<String>,
+    /// The password for URLs that contain none.
+    pub password: Option<String>,
+    /// The file with the CA certificate for `rediss://` URLs, or `None` to trust the public CAs.
+    pub ca_file: Option<PathBuf>,
+}
+
+impl Address {
+    /// Creates an address from one URL.
+    #[must_use]
+    pub fn new(url: &str) -> Self {
+        Self { urls: vec![url.to_owned()], ..Self::default() }
+    }
+
+    /// Returns the database number in the path of the first URL, if it has one.
+    #[must_use]
+    pub fn database(&self) -> Option<u32> {
+        redis::parse_redis_url(self.urls.first()?)?.path().trim_matches('/').parse().ok()
+    }
+
+    fn client(&self, url: &str) -> anyhow::Result<Client> {
+        let info = url.into_connection_info().map_err(|_| {
+            let message = "expected a URL like redis://HOST:PORT or rediss://USER:PASSWORD@HOST:PORT, with special \
+                 characters in the password percent-encoded";
+            exit_error(USAGE, message)
+        })?;
+        // Replies are parsed as RESP2, and each batch selects its own database.
+        let mut settings =
+            info.redis_settings().clone().set_db(0).set_protocol(redis::ProtocolVersion::RESP2);
+        if let (None, Some(password)) = (info.redis_settings().password(), &self.password) {
+            settings = settings.set_password(password);
+        }
+        // With a user name, `AUTH` also succeeds on a server that needs no password.
+        if settings.password().is_some() && settings.username().is_none() {
+            settings = settings.set_username("default");
+        }
+        let info = info.set_redis_settings(settings);
+        let Some(path) = self.ca_file.as_ref().filter(|_| url.starts_with("rediss://")) else {
+            return Ok(Client::open(info)?);
+        };
+        let invalid = |error: &dyn std::fmt::Display| {
+            exit_error(USAGE, format!("cannot read the CA certificate {}: {error}", path.display()))
+        };
+        let root_cert = Some(std::fs::read(path).map_err(|error| invalid(&error))?);
+        Client::build_with_tls(info, TlsCertificates { client_tls: None, root_cert })
+            .map_err(|error| invalid(&error))
+    }
+}
+
+/// A Redis server or a Gramme cluster that has accepted a connection.
+pub struct Server {
+    /// The host and port.
+    pub(crate) name: String,
+    pub(crate) clients: Vec<Client>,
+    /// The reply to `INFO` at the first connection.
+    info: String,
+    /// The `max_value_bytes` of a Gramme cluster, or `None` if the server is Redis.
+    pub(crate) max_value_bytes: Option<usize>,
+    /// Whether the server has `PEXPIRETIME`, and therefore also `SET` with `PXAT`.
+    pub(crate) has_absolute_expiry: bool,
+    /// Whether the fields of a hash can have their own expiry times.
+    pub(crate) has_field_expiry: bool,
+    /// The lowest and highest possible lead of the server's clock over the local clock, in milliseconds.
+    clock_lead_ms: (i64, i64),
+}
+
+impl Server {
+    /// Connects to the first URL of `address` that responds. Changes nothing on the server.
+    ///
+    /// # Errors
+    /// Fails if the address is invalid, if no URL is reachable, if the server rejects the credentials, or if it is
+    /// a Sentinel or part of a Redis Cluster.
+    pub fn connect(address: &Address) -> anyhow::Result<Self> {
+        let clients: Vec<Client> =
+            address.urls.iter().map(|url| address.client(url)).collect::<Result<_, _>>()?;
+        let mut errors = Vec::new();
+        for client in &clients {
+            let name = client.get_connection_info().addr().to_string();
+            match Self::inspect(client, name.clone()) {
+                Ok(server) => return Ok(Self { clients: clients.clone(), ..server }),
+                Err(error) if error.downcast_ref().is_some_and(RedisError::is_io_error) => {
+                    errors.push(format!("{name}: {error}"));
+                }
+                Err(error) => return Err(exit_error(REJECTED, format!("{name}: {error}"))),
+            }
+        }
+        Err(exit_error(UNREACHABLE, format!("cannot connect to {}", errors.join("; "))))
+    }
+
+    fn inspect(client: &Client, name: String) -> anyhow::Result<Self> {
+        let connection = &mut connection::open(client)?;
+        let info: String = cmd("INFO").query(connection)?;
+        match field(&info, "redis_mode").or_else(|| field(&info, "server_mode")) {
+            Some("cluster") => bail!(
+                "Redis Cluster is not supported; first copy its keys to a standalone server with \
+                 RedisShake or a similar tool"
+            ),
+            Some("sentinel") => bail!("this is a Sentinel; use the address of its master"),
+            _ => {}
+        }
+        // If `MULTI` were denied later, the commands after it would run separately.
+        cmd("MULTI").exec(connection)?;
+        cmd("DISCARD").exec(connection)?;
+        let mut max_value_bytes = None;
+        if field(&info, "gramme_version").is_some() {
+            let (_, limit): (String, usize) =
+                cmd("CONFIG").arg("GET").arg("proto-max-bulk-len").query(connection)?;
+            max_value_bytes = Some(limit);
+        }
+        let mut has_command = |words: &[&str]| {
+            let reply = cmd(words[0]).arg(&words[1..]).exec(connection);
+            !reply.is_err_and(|error| error.to_string().contains("unknown command"))
+        };
+        let has_absolute_expiry = has_command(&["PEXPIRETIME", PROBE_KEY]);
+        // Gramme would count the probe as an unsupported command.
+        let has_field_expiry =
+            max_value_bytes.is_none() && has_command(&["HPTTL", PROBE_KEY, "FIELDS", "1", "f"]);
+        let before = local_time_ms();
+        let time: Value = cmd("TIME").query(connection)?;
+        let time = time_ms(&time).context("unexpected reply to TIME")?;
+        Ok(Self {
+            name,
+            clients: Vec::new(),
+            info,
+            max_value_bytes,
+            has_absolute_expiry,
+            has_field_expiry,
+            clock_lead_ms: (time - local_time_ms(), time - before),
+        })
+    }
+
+    /// Returns `true` if the server is a Gramme cluster.
+    #[must_use]
+    pub const fn is_gramme(&self) -> bool {
+        self.max_value_bytes.is_some()
+    }
+
+    /// Returns the random ID of the server's process.
+    pub(crate) fn run_id(&self) -> Option<&str> {
+        field(&self.info, "run_id")
+    }
+
+    /// Checks that a new connection has reached the same Redis process as the first one.
+    ///
+    /// Another process would interpret a `SCAN` cursor differently, or might lack keys that were already written.
+    /// Neither applies to Gramme.
+    pub(crate) fn check_same_process(&self, info: &str) -> anyhow::Result<()> {
+        match self.is_gramme() || field(info, "run_id") == self.run_id() {
+            true => Ok(()),
+            false => Err(anyhow!("{} has restarted or failed over", self.name)),
+        }
+    }
+
+    /// Returns the databases that may contain keys, each with its approximate number of keys.
+    pub(crate) fn databases(&self) -> Vec<(u32, u64)> {
+        let counted = keyspace(&self.info);
+        if !self.is_gramme() {
+            return counted;
+        }
+        // Gramme's counts are estimates, so a database without one may still have keys.
+        let count = |database| counted.iter().find(|(own, _)| *own == database).map_or(0, |(_, keys)| *keys);
+        (0..REDIS_DATABASES.len() as u32).map(|database| (database, count(database))).collect()
+    }
+
+    /// Returns the number of milliseconds to add to an expiry time of `source`, so that the key expires at the same
+    /// moment on this server.
+    pub(crate) fn clock_offset_from(&self, source: &Self) -> i64 {
+        clock_offset(source.clock_lead_ms, self.clock_lead_ms)
+    }
+}
+
+/// Returns the offset between two clocks, or 0 if the measurements do not show that it exceeds the tolerance.
+fn clock_offset(source: (i64, i64), destination: (i64, i64)) -> i64 {
+    let (lowest, highest) = (destination.0 - source.1, destination.1 - source.0);
+    if lowest > CLOCK_TOLERANCE_MS || highest < -CLOCK_TOLERANCE_MS { lowest.midpoint(highest) } else { 0 }
+}
+
+fn local_time_ms() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO).as_millis() as i64
+}
+
+fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+}
+
+/// Parses the lines of `INFO` that have the form `db0:keys=5,expires=1`.
+fn keyspace(info: &str) -> Vec<(u32, u64)> {
+    let parse = |line: &str| {
+        let (database, counts) = line.strip_prefix("db")?.split_once(":keys=")?;
+        Some((database.parse().ok()?, counts.split(',').next()?.parse().ok()?))
+    };
+    info.lines().filter_map(parse).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_measurable_clock_offsets_are_applied() {
+        assert_eq!(clock_offset((-1, 1), (40, 42)), 0);
+        assert_eq!(clock_offset((-400, 400), (300, 302)), 0);
+        assert_eq!(clock_offset((59_999, 60_001), (-1, 1)), -60_000);
+    }
+
+    #[test]
+    fn keyspace_lists_databases() {
+        let info = "dbfilename:x\r\ndb0:keys=5,expires=1\r\ndb20:keys=7,expires=0\r\n";
+        assert_eq!(keyspace(info), [(0, 5), (20, 7)]);
+    }
+
+    #[test]
+    fn url_selects_database_only_if_it_has_path() {
+        let databases = ["redis://h", "redis://h/", "redis://h/0"].map(|url| Address::new(url).database());
+        assert_eq!(databases, [None, None, Some(0)]);
+    }
+
+    #[test]
+    fn errors_do_not_contain_password() {
+        for url in ["redis://:hunter2@127.0.0.1:1", "redis://:hunter2@h:port", "http://:hunter2@h"] {
+            let error = Server::connect(&Address::new(url)).err().expect("no server");
+            assert!(!format!("{error:#}").contains("hunter2"), "{error:#}");
+        }
+    }
+}
