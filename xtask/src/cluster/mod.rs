@@ -56,6 +56,7 @@ use crate::run::build;
 
 #[derive(Debug, ClapArgs)]
 #[command(group = clap::ArgGroup::new("timed").args(["jepsen", "linearizability"]))]
+#[command(group = clap::ArgGroup::new("with_redis").args(["differential", "migration"]))]
 pub(crate) struct Args {
     /// Test optimized builds (the `dist` profile)
     #[arg(long)]
@@ -101,15 +102,19 @@ pub(crate) struct Args {
     /// scripts with those of Redis or Valkey
     #[arg(long, conflicts_with_all = ["only", "jepsen", "recipes", "upgrade_from"])]
     differential: bool,
+    /// Run only the migration of many keys from Redis or Valkey to Gramme and back
+    #[arg(long, conflicts_with_all = ["only", "jepsen", "linearizability", "recipes", "upgrade_from"])]
+    migration: bool,
     /// Redis or Valkey server to compare with
-    #[arg(long, requires = "differential", value_name = "PROGRAM", default_value = "redis-server")]
+    #[arg(long, requires = "with_redis", value_name = "PROGRAM", default_value = "redis-server")]
     reference: String,
     /// Seed of the random commands (default: a random seed)
     #[arg(long, requires = "differential")]
     seed: Option<u64>,
-    /// Number of keys that receive random commands in each version of the protocol
-    #[arg(long, requires = "differential", default_value_t = 300)]
-    keys: usize,
+    /// Number of keys that receive random commands in each version of the protocol (default: 300), or that
+    /// are migrated (default: 1,000,000)
+    #[arg(long, requires = "with_redis")]
+    keys: Option<usize>,
     /// Run only a rolling upgrade from this tag or commit, under client load
     #[arg(long, value_name = "REVISION", conflicts_with_all = ["only", "jepsen"])]
     upgrade_from: Option<String>,
@@ -127,6 +132,8 @@ const TESTS: &[(&str, Test)] = &[
     ("redis-diagnostics", redis::diagnostics::run),
     ("redis-races", redis::races::run),
     ("redis-failover", redis::races::failover),
+    ("redis-sentinel", redis::sentinel::run),
+    ("redis-migration", redis::migration::short),
     ("redis-scripts", redis::scripts::run),
     ("redis-script-limits", redis::scripts::limits),
     ("one-client", redis::limits::one_client),
@@ -197,7 +204,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     }
     if args.differential {
         let seed = args.seed.unwrap_or_else(rand::random);
-        return redis::differential::run(&programs, &args.reference, seed, args.keys);
+        return redis::differential::run(&programs, &args.reference, seed, args.keys.unwrap_or(300));
+    }
+    if args.migration {
+        return redis::migration::long(&programs, &args.reference, args.keys.unwrap_or(1_000_000));
     }
     if args.jepsen {
         let (duration, keep) = (Duration::from_secs(args.seconds), args.history.as_deref());

@@ -42,6 +42,7 @@ pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
         &["install", "--prefix", at, "openapi-typescript", "openapi-fetch", "typescript@5", "@types/node@20"],
     )?;
     libraries(programs, at)?;
+    super::redis::sentinel::clients(programs, at)?;
     super::redis::strict_lock::run(programs, &bin.join("python"))?;
     generated_clients(programs, at)?;
     let path =

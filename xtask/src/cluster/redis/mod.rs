@@ -3,11 +3,13 @@
 pub(super) mod diagnostics;
 pub(super) mod differential;
 pub(super) mod limits;
+pub(super) mod migration;
 pub(super) mod network_partitions;
 pub(super) mod races;
 pub(crate) mod raw;
 pub(super) mod replies;
 pub(super) mod scripts;
+pub(super) mod sentinel;
 pub(super) mod strict_keys;
 pub(super) mod strict_lock;
 

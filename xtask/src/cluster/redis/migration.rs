@@ -1,0 +1,248 @@
+//! Tests `gramme import --from` and `gramme export --to`.
+//!
+//! The short test uses a second Gramme cluster in place of Redis, so it needs no other program. The long test
+//! copies keys from a real Redis server to Gramme and back.
+
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use anyhow::{Context, ensure};
+use redis::{Connection, Value, cmd};
+
+use super::raw::RawClient;
+use super::set_strict_keys;
+use crate::cluster::dev::{DevCluster, rss_bytes, wait_for};
+use crate::cluster::ports::free_port;
+use crate::cluster::programs::Programs;
+use crate::run::{ChildGuard, output};
+
+/// The databases that receive keys.
+const DATABASES: [usize; 2] = [0, 5];
+/// The expiry time of the first key, in the year 2096.
+const FIRST_EXPIRY_MS: i64 = 4_000_000_000_000;
+const PIPELINE_KEYS: usize = 200;
+const MAX_MEMORY_BYTES: u64 = 256 << 20;
+
+/// A generated key, whose name, type, contents and expiry time follow from its number.
+struct Sample {
+    name: Vec<u8>,
+    write: (&'static str, Vec<Vec<u8>>),
+    read: Vec<&'static str>,
+    expires_at_ms: i64,
+}
+
+impl Sample {
+    fn new(number: usize) -> Self {
+        let words = |text: String| -> Vec<Vec<u8>> { text.split(' ').map(Vec::from).collect() };
+        let (write, read) = match number % 5 {
+            0 => (("SET", vec![[&number.to_le_bytes()[..], &[0xfe; 92]].concat()]), vec!["GET"]),
+            1 => (("INCRBY", words(number.to_string())), vec!["GET"]),
+            2 => (("HSET", words(format!("id {number} name user-{number} empty "))), vec!["HGETALL"]),
+            3 => (("SADD", words(format!("a b {number}"))), vec!["SMEMBERS"]),
+            _ => (
+                ("ZADD", words(format!("-inf low {number}.5 high"))),
+                vec!["ZRANGE", "0", "-1", "WITHSCORES"],
+            ),
+        };
+        let prefix = if number.is_multiple_of(101) { "lock" } else { "key" };
+        let name = [format!("{prefix}:{number}:").as_bytes(), &b"\xff\0\r\n"[..]].concat();
+        let expires_at_ms = if number.is_multiple_of(3) { FIRST_EXPIRY_MS + number as i64 } else { -1 };
+        Self { name, write, read, expires_at_ms }
+    }
+}
+
+/// Sends the commands that `append` generates for each sample, and passes each pipeline's replies to `check`.
+fn for_samples(
+    address: &str,
+    keys: usize,
+    append: impl Fn(&Sample, &mut redis::Pipeline),
+    mut check: impl FnMut(&[Sample], Vec<Value>) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    for (at, database) in DATABASES.into_iter().enumerate() {
+        let mut connection = connect(address, database)?;
+        let numbers: Vec<usize> = (at..keys).step_by(DATABASES.len()).collect();
+        for numbers in numbers.chunks(PIPELINE_KEYS) {
+            let samples: Vec<Sample> = numbers.iter().copied().map(Sample::new).collect();
+            let mut pipeline = redis::pipe();
+            for sample in &samples {
+                append(sample, &mut pipeline);
+            }
+            check(&samples, pipeline.query(&mut connection)?)?;
+        }
+    }
+    Ok(())
+}
+
+fn fill(address: &str, keys: usize) -> anyhow::Result<()> {
+    let append = |sample: &Sample, pipeline: &mut redis::Pipeline| {
+        pipeline.cmd(sample.write.0).arg(&sample.name).arg(&sample.write.1);
+        if sample.expires_at_ms > 0 {
+            pipeline.cmd("PEXPIREAT").arg(&sample.name).arg(sample.expires_at_ms);
+        }
+    };
+    for_samples(address, keys, append, |_, _| Ok(()))
+}
+
+/// Checks that a server has exactly the samples, with their contents and expiry times.
+fn verify(address: &str, keys: usize) -> anyhow::Result<()> {
+    let append = |sample: &Sample, pipeline: &mut redis::Pipeline| {
+        pipeline.cmd(sample.read[0]).arg(&sample.name).arg(&sample.read[1..]);
+        pipeline.cmd("PEXPIRETIME").arg(&sample.name);
+    };
+    for_samples(address, keys, append, |samples, replies| {
+        for (sample, replies) in samples.iter().zip(replies.chunks(2)) {
+            let items = if let Value::Array(items) = &replies[0] { &items[..] } else { &replies[..1] };
+            let mut expected: Vec<Value> = sample.write.1.iter().cloned().map(Value::BulkString).collect();
+            if sample.write.0 == "ZADD" {
+                expected.reverse();
+            }
+            let width = if matches!(sample.write.0, "HSET" | "ZADD") { 2 } else { 1 };
+            let is_equal = items.len() == expected.len()
+                && expected.chunks(width).all(|element| items.chunks(width).any(|found| found == element));
+            ensure!(
+                is_equal && replies[1] == Value::Int(sample.expires_at_ms),
+                "{} at {address} is {replies:?}",
+                sample.name.escape_ascii()
+            );
+        }
+        Ok(())
+    })?;
+    let mut count = 0;
+    for database in DATABASES {
+        count += cmd("DBSIZE").query::<usize>(&mut connect(address, database)?)?;
+    }
+    ensure!(count == keys, "{address} has {count} keys instead of {keys}");
+    Ok(())
+}
+
+fn connect(address: &str, database: usize) -> anyhow::Result<Connection> {
+    Ok(redis::Client::open(format!("redis://{address}/{database}"))?.get_connection()?)
+}
+
+/// Returns a `gramme` command that finds `dev` as the cluster that was started last.
+fn gramme(programs: &Programs, dev: &DevCluster, args: &[&str]) -> Command {
+    let mut command = Command::new(&programs.gramme);
+    command.args(args).env("XDG_STATE_HOME", dev.state.path()).stdin(Stdio::null());
+    command
+}
+
+/// Runs a command, checks its exit code, and returns all its output.
+fn expect_exit(command: &mut Command, code: i32) -> anyhow::Result<String> {
+    let result = command.output()?;
+    let printed = String::from_utf8_lossy(&[result.stdout, result.stderr].concat()).into_owned();
+    ensure!(result.status.code() == Some(code), "{command:?} ended with {}:\n{printed}", result.status);
+    Ok(printed)
+}
+
+pub(crate) fn short(programs: &Programs) -> anyhow::Result<()> {
+    const KEYS: usize = 320;
+    let (old, mut new) =
+        (DevCluster::bootstrap(&programs.gramme, 1)?, DevCluster::bootstrap(&programs.gramme, 1)?);
+    new.kill(0)?;
+    new.restart_with(0, &["--set", "max_value_bytes=2000"])?;
+    new.wait_until_ready()?;
+    set_strict_keys(&new.http(0), "lock:*")?;
+    fill(old.redis(0), KEYS)?;
+    let (mut source, mut destination) =
+        (RawClient::connect(old.redis(0))?, RawClient::connect(new.redis(0))?);
+    let large = "x".repeat(1_500);
+    source.expect(&format!("SET string {large}{large}\nHSET hash a {large} b {large}"), "+OK|:2|")?;
+    let url = format!("redis://{}", old.redis(0));
+    let import =
+        |more: &[&str]| gramme(programs, &new, &[&["import", "--from", url.as_str()][..], more].concat());
+
+    let printed = expect_exit(&mut import(&["--dry-run"]), 4)?;
+    for line in
+        ["key \"string\": it needs at least 3000 bytes", "key \"hash\": it needs", "would copy 320 keys"]
+    {
+        ensure!(printed.contains(line), "{printed}");
+    }
+    destination.expect("DBSIZE", ":0|")?;
+    expect_exit(&mut import(&[]), 6)?;
+    verify(new.redis(0), KEYS)?;
+
+    // A second import replaces keys that have changed, also if they have another type or an expiry time.
+    source.expect("DEL string hash", ":2|")?;
+    let mut changes = redis::pipe();
+    changes.cmd("INCR").arg(Sample::new(6).name).cmd("HSET").arg(Sample::new(2).name).arg("extra").arg(1);
+    changes.cmd("SET").arg(Sample::new(8).name).arg("string").arg("EX").arg(1_000);
+    let (incremented, ..): (i64, Value, Value) = changes.query(&mut connect(new.redis(0), 0)?)?;
+    ensure!(incremented == 7, "an imported counter was incremented to {incremented}");
+    expect_exit(&mut import(&[]), 0)?;
+    verify(new.redis(0), KEYS)?;
+
+    source.expect("FLUSHALL", "+OK|")?;
+    expect_exit(&mut gramme(programs, &new, &["export", "--to", &url, "--db", "5"]), 0)?;
+    source.expect("DBSIZE", ":0|")?;
+    expect_exit(&mut gramme(programs, &new, &["export", "--to", &url]), 0)?;
+    verify(old.redis(0), KEYS)?;
+
+    let config = old.node_dir(0).join("gramme.toml").display().to_string();
+    let add_user = ["user", "add", "ada", "--role", "admin", "--config", &config];
+    let secret = output(crate::run::text(&programs.gramme)?, &add_user)?;
+    let printed = expect_exit(import(&["--dry-run"]).env("GRAMME_REDIS_PASSWORD", "hunter2"), 4)?;
+    ensure!(!printed.contains("hunter2"), "{printed}");
+    expect_exit(import(&["--dry-run"]).env("GRAMME_REDIS_PASSWORD", secret.trim()), 0)?;
+    expect_exit(&mut gramme(programs, &new, &["import", "--from", &format!("redis://{}", new.redis(0))]), 2)?;
+    expect_exit(&mut gramme(programs, &new, &["import", "--from", "redis://127.0.0.1:1"]), 3)?;
+    expect_exit(&mut gramme(programs, &new, &["import", "file", "--dry-run"]), 2).map(drop)
+}
+
+/// Copies `keys` keys from the Redis server `reference` to three nodes and back, and reports rates and memory.
+pub(crate) fn long(programs: &Programs, reference: &str, keys: usize) -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let start_redis = || {
+        let port = free_port()?.to_string();
+        let mut server = Command::new(reference);
+        server.args(["--bind", "127.0.0.1", "--port", &port, "--save", ""]).current_dir(directory.path());
+        let server =
+            server.stdout(Stdio::null()).spawn().with_context(|| format!("cannot start {reference}"))?;
+        let (server, address) = (ChildGuard(server), format!("127.0.0.1:{port}"));
+        wait_for("Redis accepts connections", || RawClient::connect(&address).is_ok())?;
+        anyhow::Ok((server, address))
+    };
+    let ((_source, source), (_destination, destination)) = (start_redis()?, start_redis()?);
+    let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+    set_strict_keys(&dev.http(0), "lock:*")?;
+    let (from, to) = (format!("redis://{source}"), format!("redis://{destination}"));
+
+    let mut client = RawClient::connect(&source)?;
+    client.expect("RPUSH list a\nSETRANGE string 400000000 x\nSET  empty", ":1|:400000001|+OK|")?;
+    // Only Redis 7.4, Valkey 9 and later versions have `HEXPIRE`.
+    let has_field_expiry = client.query("HSET fields a 1\nHEXPIRE fields 1000 FIELDS 1 a")? == ":1|*1|:1|";
+    let printed = expect_exit(&mut gramme(programs, &dev, &["import", "--from", &from, "--dry-run"]), 4)?;
+    ensure!(printed.contains(&format!("\n{} cannot be copied", 3 + u8::from(has_field_expiry))), "{printed}");
+    client.expect("FLUSHALL", "+OK|")?;
+
+    fill(&source, keys)?;
+    let mut interrupted = ChildGuard(gramme(programs, &dev, &["import", "--from", &from]).spawn()?);
+    let mut node = connect(dev.redis(0), 0)?;
+    let names: Vec<Vec<u8>> = (0..keys.min(400)).step_by(2).map(|number| Sample::new(number).name).collect();
+    wait_for("the import has copied some keys", || {
+        cmd("EXISTS").arg(&names).query::<usize>(&mut node).is_ok_and(|found| found > names.len() / 20)
+    })?;
+    ensure!(interrupted.0.try_wait()?.is_none(), "the import finished before it was killed; use more keys");
+    drop(interrupted);
+    measure("import", keys, &mut gramme(programs, &dev, &["import", "--from", &from]))?;
+    measure("export", keys, &mut gramme(programs, &dev, &["export", "--to", &to]))?;
+    verify(&destination, keys)?;
+    for at in 0..dev.nodes() {
+        println!("node {at} uses {} MB", rss_bytes(dev.node_pid(at))? / 1_000_000);
+    }
+    println!("{keys} keys have the same contents and expiry times after the round trip");
+    Ok(())
+}
+
+/// Runs a migration, and prints its rate and its peak memory use.
+fn measure(label: &str, keys: usize, command: &mut Command) -> anyhow::Result<()> {
+    let (mut child, started_at, mut peak) = (ChildGuard(command.spawn()?), Instant::now(), 0);
+    while child.0.try_wait()?.is_none() {
+        // The process may have just exited.
+        peak = rss_bytes(child.0.id()).unwrap_or(0).max(peak);
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+    ensure!(child.0.wait()?.success() && peak < MAX_MEMORY_BYTES, "the {label} failed, or used {peak} bytes");
+    let rate = keys as f64 / started_at.elapsed().as_secs_f64();
+    println!("{label}: {rate:.0} keys/s, peak memory {} MB", peak / 1_000_000);
+    Ok(())
+}
