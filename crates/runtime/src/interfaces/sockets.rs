@@ -16,8 +16,12 @@ use crate::startup_wait::cannot_listen;
 
 /// The number of connections that may wait to be accepted. The kernel may apply a lower limit.
 const LISTEN_BACKLOG: u32 = 16_384;
-/// The idle time after which TCP checks that the client's machine is still reachable, as in Redis.
-const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
+/// The checks that an idle client's machine is still reachable. They are frequent enough to keep a subscriber's
+/// connection open through load balancers, some of which forget a connection after four idle minutes.
+const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
+    .with_time(Duration::from_secs(60))
+    .with_interval(Duration::from_secs(20))
+    .with_retries(3);
 /// The amount of unsent data that the kernel buffers for a connection, in bytes.
 #[cfg(target_os = "linux")]
 const MAX_UNSENT_BYTES: u32 = 128 << 10;
@@ -96,7 +100,7 @@ pub async fn open(
     // Disable Nagle's algorithm, which would delay small responses. A failure only makes them slower.
     let _ = stream.set_nodelay(true);
     // Without keepalive, the connections of a machine that has crashed would count toward the limit forever.
-    let _ = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME));
+    let _ = SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE);
     // By default, a write can block until the client has read megabytes, so a steady reader would look stalled.
     #[cfg(target_os = "linux")]
     let _ = SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
