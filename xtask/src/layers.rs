@@ -17,7 +17,7 @@ const LAYERS: [&[&str]; 15] = [
     &["gossip", "paxos", "quorum", "router"],
     &["wire"],
     &["api", "transport"],
-    &["step", "client", "config", "diagnostics"],
+    &["step", "client", "config", "diagnostics", "pubsub"],
     &["cluster", "admin", "bench", "migrate"],
     &["shard", "cli"],
     &["coordinator", "repair"],
@@ -51,10 +51,11 @@ const EXCLUSIVE_DEPENDENCIES: [(&str, &str); 8] = [
 ];
 
 /// The only crates that may depend on one of [`IO_DEPENDENCIES`]. All others are sans-IO.
-const IO_CRATES: [&str; 14] = [
+const IO_CRATES: [&str; 15] = [
     "log",
     "storage",
     "transport",
+    "pubsub",
     "client",
     "config",
     "admin",

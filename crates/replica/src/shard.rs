@@ -311,7 +311,10 @@ impl Shard {
             | PeerMessage::Roots(_)
             | PeerMessage::Leaves(_) => cx.defer_to_global(Input::Message { from, id, message }),
             // Handled by the driver, which owns the connections.
-            PeerMessage::DuplicateIdentity(_) => {}
+            PeerMessage::DuplicateIdentity(_)
+            | PeerMessage::Publish(_)
+            | PeerMessage::CountSubscribers(_)
+            | PeerMessage::CountSubscribersReply(_) => {}
         }
     }
 

@@ -201,13 +201,24 @@ impl Connection {
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> Result<(), SendError> {
         self.inner.is_used.store(true, Ordering::Relaxed);
-        let buffer = match priority {
-            Priority::Foreground => &self.inner.foreground,
-            Priority::Background => &self.inner.background,
-        };
-        match buffer.push_with(header, encode)? {
+        match self.send_buffer(priority).push_with(header, encode)? {
             Some(large) => self.send_on_own_stream(large),
             None => Ok(()),
+        }
+    }
+
+    /// Returns `true` if the send buffer for `priority` is at least half full.
+    ///
+    /// A sender of expendable frames can use this to leave capacity for other frames.
+    #[must_use]
+    pub fn is_half_full(&self, priority: Priority) -> bool {
+        self.send_buffer(priority).is_half_full()
+    }
+
+    fn send_buffer(&self, priority: Priority) -> &SendBuffer {
+        match priority {
+            Priority::Foreground => &self.inner.foreground,
+            Priority::Background => &self.inner.background,
         }
     }
 

@@ -49,6 +49,12 @@ impl SendBuffer {
         self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns `true` if the buffer holds at least half of its maximum number of bytes or frames.
+    pub(crate) fn is_half_full(&self) -> bool {
+        let buffer = self.buffer();
+        buffer.bytes.len() >= self.max_bytes / 2 || buffer.frames >= self.max_frames / 2
+    }
+
     /// Appends a frame to the stream's send buffer. If this fails, no part of the frame is sent.
     pub(crate) fn push(&self, frame: &Frame) -> Result<(), SendError> {
         self.push_with(frame.header(), |out| out.extend_from_slice(&frame.body)).map(drop)

@@ -3,6 +3,7 @@
 mod change;
 mod exchange;
 mod header;
+mod pubsub;
 mod strict;
 
 use bytes::Bytes;
@@ -21,6 +22,9 @@ pub use exchange::{
 };
 pub use header::{
     DiskPressure, Durability, LogPosition, Priority, RangeDigest, ReplicaStatus, ReplyHeader, RequestHeader,
+};
+pub use pubsub::{
+    ChannelMessage, CountSubscribers, CountSubscribersReply, Publish, SubscriptionFilter, SubscriptionKind,
 };
 pub use strict::{PartitionBallots, StrictReply, StrictRequest};
 
@@ -437,6 +441,9 @@ message_enum! {
         LayoutDeltas(LayoutDeltas) = 33,
         Strict(Box<StrictRequest>) = 34,
         StrictReply(Box<StrictReply>) = 35,
+        Publish(Publish) = 36,
+        CountSubscribers(CountSubscribers) = 37,
+        CountSubscribersReply(CountSubscribersReply) = 38,
     }
 }
 
@@ -476,11 +483,20 @@ impl PeerMessage {
         }
     }
 
+    /// Returns `true` if this message belongs to publish/subscribe, which does not involve the replica.
+    #[must_use]
+    pub const fn is_pubsub(&self) -> bool {
+        matches!(self, Self::Publish(_) | Self::CountSubscribers(_) | Self::CountSubscribersReply(_))
+    }
+
     /// Returns the message's priority. Background messages are sent on a separate stream.
     #[must_use]
     pub const fn priority(&self) -> Priority {
         match self {
             Self::Repair(_)
+            | Self::Publish(_)
+            | Self::CountSubscribers(_)
+            | Self::CountSubscribersReply(_)
             | Self::Hint(_)
             | Self::Roots(_)
             | Self::RootsReply(_)
@@ -509,6 +525,7 @@ impl PeerMessage {
                 | Self::StrictReply(_)
                 | Self::PropertiesReply(_)
                 | Self::Unsupported(_)
+                | Self::CountSubscribersReply(_)
                 | Self::ListKeysReply(_)
                 | Self::HintReply(_)
                 | Self::RootsReply(_)

@@ -283,6 +283,29 @@ fn peer_messages() -> Vec<PeerMessage> {
         }),
         PeerMessage::Unsupported(Unsupported { method: 99 }),
         PeerMessage::DuplicateIdentity(DuplicateIdentity { boot: Some(9) }),
+        PeerMessage::Publish(gramme_wire::peer::Publish {
+            run: 7,
+            sequence: 8,
+            message: gramme_wire::peer::ChannelMessage {
+                database: 2,
+                is_sharded: true,
+                channel: "c".into(),
+                payload: "m".into(),
+            },
+        }),
+        PeerMessage::CountSubscribers(gramme_wire::peer::CountSubscribers {
+            id: 9,
+            filter: gramme_wire::peer::SubscriptionFilter {
+                kind: gramme_wire::peer::SubscriptionKind::Pattern,
+                databases: 5,
+                names: vec!["c".into()],
+                pattern: "*".into(),
+            },
+        }),
+        PeerMessage::CountSubscribersReply(gramme_wire::peer::CountSubscribersReply {
+            id: 9,
+            counts: Some(vec![("c".into(), 3)]),
+        }),
         PeerMessage::Gossip(Gossip { message: gossip_message() }),
         PeerMessage::Hint(Hint { header: header(), key: key(), object: "o".into() }),
         PeerMessage::HintReply(HintReply { header: reply(ReplicaStatus::HintsFull) }),
@@ -654,7 +677,7 @@ fn newer_version_decodes_known_fields() {
 proptest! {
     /// Arbitrary bytes are either rejected or decode to a message that survives a round trip.
     #[test]
-    fn arbitrary_bytes_are_rejected_or_round_trip(method in 0..36_u16, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_are_rejected_or_round_trip(method in 0..39_u16, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let body = Bytes::from([&[1], &bytes[..]].concat());
         if let Ok(message) = PeerMessage::decode(method, body.clone()) {
             let mut reencoded = Vec::new();

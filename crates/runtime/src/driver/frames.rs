@@ -101,6 +101,17 @@ impl Worker {
             let (connection, message) = (connection.clone(), Box::new(message));
             return self.control_events.push_back(ControlEvent::Message { connection, id, message });
         }
+        self.route_peer_message(node, id, message);
+    }
+
+    /// Passes a message from an accepted connection to its shard, or to the pub/sub broker.
+    pub(super) fn route_peer_message(&mut self, node: NodeId, id: u64, message: PeerMessage) {
+        if message.is_pubsub() {
+            if !self.peer_snapshot.layout.is_removed(node) {
+                self.shared.pubsub.receive(node, message);
+            }
+            return;
+        }
         let id = RequestId(id);
         let shard = self.replica.shard_for(id, &message);
         self.dispatch(shard, WorkerMessage::Input(Input::Message { from: node, id, message }));

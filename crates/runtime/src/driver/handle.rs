@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use gramme_api::{ClientRequest, Response, StrictKeys};
 use gramme_diagnostics::{History, SlowLog};
+use gramme_pubsub::Broker;
 use gramme_replica::{ClientRoutes, Replica};
 use gramme_wire::client::RingReply;
 use tokio::sync::mpsc;
@@ -61,6 +62,8 @@ pub struct Shared {
     pub connections: Arc<Connections>,
     /// The memory for in-flight HTTP and Redis requests and responses.
     pub memory: Arc<ClientMemory>,
+    /// The subscriptions at this node, and the messages that wait for them.
+    pub pubsub: Arc<Broker>,
     /// The permits that limit the number of listing pages that are read concurrently.
     pub(crate) listing_pool: ListingPool,
     /// The expiry of the node's certificate as Unix time in seconds.
@@ -125,6 +128,7 @@ impl Shared {
             open_connections: counts,
             connections,
             memory,
+            pubsub: Broker::new(rand::random(), memory_limit / 2),
             listing_pool: ListingPool::new(),
             cert_expires_at: AtomicU64::new(0),
             last_served_at: Mutex::new(std::time::Instant::now()),
@@ -194,6 +198,8 @@ impl Shared {
     }
 
     pub(super) fn set_peer_snapshot(&self, snapshot: Arc<PeerSnapshot>) {
+        let members = snapshot.nodes.iter().filter(|(node, _)| !snapshot.layout.is_removed(**node));
+        self.pubsub.set_links(members.map(|(node, peer)| (*node, peer.connection.clone())));
         *self.peer_snapshot.lock().unwrap_or_else(PoisonError::into_inner) = snapshot;
         self.snapshot_version.fetch_add(1, Ordering::Release);
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use gramme_api::HostStatus;
 use gramme_ring::NodeId;
-use gramme_step::{Effect, Input, RequestId};
+use gramme_step::{Effect, Input};
 use gramme_storage::ReopenReason;
 use gramme_transport::{Connection, ConnectionEvent, Endpoint, Protocol, Role};
 use gramme_wire::PeerMessage;
@@ -22,7 +22,7 @@ use super::peers::{DUPLICATE_IDENTITY_REASON, IdentityConflict, PeerEvent, PeerS
 use super::readers::ReaderPool;
 use super::reconnect::{ConnectionManager, Target};
 use super::ring_file_writer::RingFileWriter;
-use super::worker::{ControlEvent, Sources, Worker, WorkerMessage};
+use super::worker::{ControlEvent, Sources, Worker};
 use crate::metrics::Interface;
 
 /// The interval at which the main worker checks free disk space and publishes metrics.
@@ -412,9 +412,7 @@ impl MainWorker {
             tracing::error!(peer = %node, description);
             return self.worker.shared.record_identity_conflict(format!("{node} reports: {description}"));
         }
-        let id = RequestId(id);
-        let shard = self.worker.replica.shard_for(id, &message);
-        self.worker.dispatch(shard, WorkerMessage::Input(Input::Message { from: node, id, message }));
+        self.worker.route_peer_message(node, id, message);
     }
 
     /// Publishes the current connections, layout and addresses to all workers.

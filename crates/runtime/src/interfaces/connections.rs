@@ -122,11 +122,20 @@ impl ConnectionSet {
     }
 
     /// Removes the longest-idle connection of the client with the most connections, if that client has more
-    /// than `threshold`. Takes time linear in the number of connections.
+    /// than `threshold`. Subscribers are chosen last, because they are idle while in use. Takes time linear in the
+    /// number of connections.
     fn remove_idlest(&mut self, threshold: usize) -> Option<Arc<Activity>> {
         let heaviest =
             self.by_client.values().max_by_key(|own| own.len()).filter(|own| own.len() > threshold)?;
-        let id = heaviest.values().min_by_key(|activity| activity.last_used_us.load(Ordering::Relaxed))?.id;
+        let id = heaviest
+            .values()
+            .min_by_key(|activity| {
+                (
+                    activity.is_subscribed.load(Ordering::Relaxed),
+                    activity.last_used_us.load(Ordering::Relaxed),
+                )
+            })?
+            .id;
         self.remove(id)
     }
 }
@@ -155,6 +164,7 @@ impl Connections {
             started_at: self.started_at,
             last_used_us: AtomicU64::new(0),
             is_authenticated: AtomicBool::new(false),
+            is_subscribed: AtomicBool::new(false),
             slow_at_us: AtomicU64::new(0),
             evict: Notify::new(),
         });
@@ -230,6 +240,7 @@ pub struct Activity {
     /// The time of the last read or write, in microseconds.
     last_used_us: AtomicU64,
     is_authenticated: AtomicBool,
+    is_subscribed: AtomicBool,
     /// The time at which the credit of the current transfer runs out, in microseconds.
     slow_at_us: AtomicU64,
     evict: Notify,
@@ -249,6 +260,16 @@ impl Activity {
         self.is_authenticated.load(Ordering::Relaxed)
     }
 
+    /// Sets whether the connection waits for pub/sub messages. Such connections are evicted last.
+    pub fn set_subscribed(&self, is_subscribed: bool) {
+        self.is_subscribed.store(is_subscribed, Ordering::Relaxed);
+    }
+
+    /// Makes [`ConnectionPermit::evicted`] complete. The connection counts toward the limit until it closes.
+    pub fn interrupt(&self) {
+        self.evict.notify_one();
+    }
+
     /// Sets the time for which the client may make the node wait from now on, in microseconds.
     pub(super) fn set_credit_us(&self, credit_us: u64) {
         self.slow_at_us.store(self.now_us() + credit_us, Ordering::Relaxed);
@@ -260,7 +281,7 @@ impl Activity {
     }
 
     /// Returns the time since the last read or write, in microseconds.
-    pub(super) fn idle_us(&self) -> u64 {
+    pub fn idle_us(&self) -> u64 {
         self.now_us().saturating_sub(self.last_used_us.load(Ordering::Relaxed))
     }
 
@@ -342,6 +363,15 @@ mod tests {
         drop((users, probe, flood));
         let open = connections.lock();
         assert!(open.authenticated.by_client.is_empty() && open.unauthenticated.by_client.is_empty());
+    }
+
+    #[test]
+    fn subscribers_are_evicted_last() {
+        let connections = Connections::new(4, Arc::default(), Arc::default());
+        let first: Vec<_> = std::iter::from_fn(|| log_in(&connections, "first")).collect();
+        first[..3].iter().for_each(|permit| permit.activity().set_subscribed(true));
+        assert!(log_in(&connections, "second").is_some());
+        assert_eq!(first.iter().map(is_evicted).collect::<Vec<_>>(), [false, false, false, true]);
     }
 
     #[test]

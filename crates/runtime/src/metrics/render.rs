@@ -70,7 +70,13 @@ fn all_metrics(shared: &Shared) -> Vec<Metric> {
         ready: shared.is_ready().into(),
         identity_conflict: shared.identity_conflict().is_some().into(),
     };
-    [snapshot.replica.metrics(), snapshot.storage.metrics(), process.metrics()].concat()
+    [
+        snapshot.replica.metrics(),
+        snapshot.storage.metrics(),
+        shared.pubsub.stats().metrics(),
+        process.metrics(),
+    ]
+    .concat()
 }
 
 /// Returns the exported name of a metric, without the `gramme_` prefix and the `_total` suffix.
@@ -166,7 +172,13 @@ mod tests {
             open_connections: connections.snapshot(),
             ..ProcessStats::default()
         };
-        [replica.metrics(), gramme_storage::Stats::default().metrics(), process.metrics()].concat()
+        [
+            replica.metrics(),
+            gramme_storage::Stats::default().metrics(),
+            gramme_pubsub::Stats::default().metrics(),
+            process.metrics(),
+        ]
+        .concat()
     }
 
     fn sample_text() -> String {

@@ -1,0 +1,189 @@
+//! Counts the subscribers at all nodes.
+//!
+//! Socket.IO's adapter uses the number of subscribers to decide how many responses to expect. A count for only one
+//! node would make it ignore the servers that are connected to other nodes.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use gramme_resp::Pattern;
+use gramme_ring::NodeId;
+use gramme_wire::PeerMessage;
+use gramme_wire::peer::{CountSubscribers, CountSubscribersReply};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::Instant;
+
+use crate::broker::WorkQueue;
+use crate::subscriptions::Topic;
+use crate::{Broker, Pacer, SubscriptionFilter, lock};
+
+/// The time for which a query waits for other nodes.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum size of the names in a result, in bytes.
+const MAX_RESULT_BYTES: usize = 8 << 20;
+/// The estimated memory of a name in a query or result in addition to its bytes.
+const NAME_OVERHEAD_BYTES: usize = 64;
+/// The maximum number of concurrent queries that list names, whose results can be large.
+const MAX_LISTINGS: usize = 4;
+/// The number of names that a listing reads each time that it locks the subscriptions.
+const PAGE_NAMES: usize = 256;
+
+/// Error returned if the names that match a query are too large for one reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the names of the channels or patterns exceed {} bytes; use a narrower pattern", MAX_RESULT_BYTES)]
+pub struct TooManyNames;
+
+/// The queries that this node has sent and received.
+pub(crate) struct Queries {
+    next_id: AtomicU64,
+    pending: Mutex<BTreeMap<u64, mpsc::Sender<CountSubscribersReply>>>,
+    listings: Semaphore,
+    received: WorkQueue<(NodeId, CountSubscribers)>,
+}
+
+/// A guard that stops collecting the replies to a query when it is dropped.
+struct PendingQuery<'a>(&'a Queries, u64);
+
+impl Drop for PendingQuery<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.pending).remove(&self.1);
+    }
+}
+
+impl Queries {
+    /// Creates the state of one run. IDs start at `run`, so that a late reply to an earlier run matches no query.
+    pub(crate) fn new(run: u64) -> Self {
+        let (pending, listings) = (Mutex::default(), Semaphore::new(MAX_LISTINGS));
+        Self { next_id: AtomicU64::new(run), pending, listings, received: WorkQueue::new() }
+    }
+
+    pub(crate) fn on_reply(&self, reply: CountSubscribersReply) {
+        if let Some(replies) = lock(&self.pending).get(&reply.id) {
+            // The channel has capacity for one reply from each node.
+            let _ = replies.try_send(reply);
+        }
+    }
+}
+
+/// The number of subscribers for each name, with a bounded size.
+#[derive(Default)]
+struct Counts {
+    by_name: BTreeMap<Bytes, u64>,
+    bytes: usize,
+}
+
+impl Counts {
+    fn add(&mut self, name: &[u8], count: u64) -> Result<(), TooManyNames> {
+        if let Some(total) = self.by_name.get_mut(name) {
+            *total = total.saturating_add(count);
+        } else if count > 0 {
+            self.bytes += name.len() + NAME_OVERHEAD_BYTES;
+            self.by_name.insert(Bytes::copy_from_slice(name), count);
+        }
+        if self.bytes > MAX_RESULT_BYTES { Err(TooManyNames) } else { Ok(()) }
+    }
+}
+
+impl Broker {
+    /// Returns the number of subscribers in the cluster for each name that matches `filter` and has any.
+    ///
+    /// The result omits nodes that are not connected or do not reply within one second.
+    ///
+    /// # Errors
+    /// Returns [`TooManyNames`] if the result is too large.
+    pub async fn count(&self, filter: SubscriptionFilter) -> Result<BTreeMap<Bytes, u64>, TooManyNames> {
+        let _permit = if filter.names.is_empty() { self.queries.listings.acquire().await.ok() } else { None };
+        let links: Vec<_> = lock(&self.peers).by_node.values().map(|peer| peer.link.clone()).collect();
+        let (sender, mut replies) = mpsc::channel(links.len().max(1));
+        let id = self.queries.next_id.fetch_add(1, Ordering::Relaxed);
+        lock(&self.queries.pending).insert(id, sender);
+        let (_pending, deadline) = (PendingQuery(&self.queries, id), Instant::now() + QUERY_TIMEOUT);
+        let query = PeerMessage::CountSubscribers(CountSubscribers { id, filter: filter.clone() });
+        let asked = links.iter().filter(|link| link.try_send(&query)).count();
+        let mut counts = self.count_locally(&filter).await?;
+        for _ in 0..asked {
+            let Ok(Some(reply)) = tokio::time::timeout_at(deadline, replies.recv()).await else { break };
+            for (name, count) in reply.counts.ok_or(TooManyNames)? {
+                counts.add(&name, count)?;
+            }
+        }
+        Ok(counts.by_name)
+    }
+
+    async fn count_locally(&self, filter: &SubscriptionFilter) -> Result<Counts, TooManyNames> {
+        let (mut counts, mut pacer) = (Counts::default(), Pacer::default());
+        if !filter.names.is_empty() {
+            for name in &filter.names {
+                let count = self.count_name(filter, name);
+                if !counts.by_name.contains_key(name) {
+                    counts.add(name, count)?;
+                }
+                if pacer.is_due(NAME_OVERHEAD_BYTES * (1 + count as usize)) {
+                    tokio::task::yield_now().await;
+                }
+            }
+            return Ok(counts);
+        }
+        let Ok(pattern) = Pattern::new(filter.pattern.clone()) else { return Ok(counts) };
+        let mut page = self.page(filter, Bound::Unbounded);
+        while let Some((last, _)) = page.last() {
+            for (name, count) in &page {
+                if pattern.matches(name) {
+                    counts.add(name, *count)?;
+                }
+                if pacer.is_due(NAME_OVERHEAD_BYTES + name.len() * filter.pattern.len()) {
+                    tokio::task::yield_now().await;
+                }
+            }
+            page = self.page(filter, Bound::Excluded(last.clone()));
+        }
+        Ok(counts)
+    }
+
+    fn count_name(&self, filter: &SubscriptionFilter, name: &Bytes) -> u64 {
+        lock(&self.registry).topics[filter.kind as usize].get(name).map_or(0, |topic| visible(topic, filter))
+    }
+
+    /// Returns the next names from `start`, each with its number of subscribers.
+    fn page(&self, filter: &SubscriptionFilter, start: Bound<Bytes>) -> Vec<(Bytes, u64)> {
+        let registry = lock(&self.registry);
+        let topics = registry.topics[filter.kind as usize].range::<Bytes, _>((start, Bound::Unbounded));
+        topics.take(PAGE_NAMES).map(|(name, topic)| (name.clone(), visible(topic, filter))).collect()
+    }
+
+    pub(crate) fn on_query(&self, from: NodeId, query: CountSubscribers) {
+        // A node without a Redis interface has no task that could respond.
+        if !self.has_subscribers() {
+            return self.reply(from, CountSubscribersReply { id: query.id, counts: Some(Vec::new()) });
+        }
+        let names = query.filter.names.iter().chain([&query.filter.pattern]);
+        let bytes = names.map(|name| name.len() + NAME_OVERHEAD_BYTES).sum();
+        // If the queue is full, the query times out.
+        let _ = self.queries.received.try_push((from, query), bytes);
+    }
+
+    pub(crate) async fn respond_to_queries(&self) {
+        let mut received = self.queries.received.receiver.lock().await;
+        while let Some(((from, query), _permit)) = received.recv().await {
+            let counts = self.count_locally(&query.filter).await.ok();
+            let counts = counts.map(|counts| counts.by_name.into_iter().collect());
+            self.reply(from, CountSubscribersReply { id: query.id, counts });
+        }
+    }
+
+    fn reply(&self, to: NodeId, reply: CountSubscribersReply) {
+        let link = lock(&self.peers).by_node.get(&to).map(|peer| peer.link.clone());
+        if let Some(link) = link {
+            link.try_send(&PeerMessage::CountSubscribersReply(reply));
+        }
+    }
+}
+
+/// Returns the number of a topic's subscribers that may read one of the filter's databases.
+fn visible(topic: &Topic, filter: &SubscriptionFilter) -> u64 {
+    topic.inboxes.values().filter(|inbox| inbox.may_read(filter.databases)).count() as u64
+}

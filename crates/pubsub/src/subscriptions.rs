@@ -1,0 +1,243 @@
+//! The subscriptions at one node.
+//!
+//! Subscriptions last for a long time, so they do not use the memory for requests, where they could make a put wait.
+//! They have their own pool with fair shares. A second pool limits the number of different patterns, because each of
+//! them is matched against every message.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use gramme_admission::{FairPool, Permit};
+use gramme_resp::{Pattern, PatternTooLong};
+
+use crate::inbox::{Delivery, Inbox, SharedMessage};
+use crate::{Broker, MAX_NAME_BYTES, Message, SubscriptionKind, lock};
+
+/// The maximum number of different patterns at one node.
+pub(crate) const MAX_PATTERNS: u64 = 4_096;
+/// The estimated memory of a subscriber, and of a subscription in addition to its name, in bytes.
+const OVERHEAD_BYTES: u64 = 512;
+
+/// Error returned if a subscription exceeds a limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SubscribeError {
+    #[error("a channel name or pattern must have at most {} bytes", MAX_NAME_BYTES)]
+    NameTooLong,
+    #[error(transparent)]
+    Pattern(#[from] PatternTooLong),
+    #[error("the node's memory for subscriptions is in use; unsubscribe from others, or use another node")]
+    Memory,
+    #[error("the node has too many different patterns; subscribe to channels by name, or use another node")]
+    TooManyPatterns,
+}
+
+/// The subscribers of one channel or pattern.
+pub(crate) struct Topic {
+    pub(crate) inboxes: BTreeMap<u64, Arc<Inbox>>,
+    /// For a pattern, the permit of the client that first subscribed to it.
+    _permit: Option<Permit<String>>,
+}
+
+/// All subscribers and subscriptions at one node.
+pub(crate) struct Registry {
+    last_id: u64,
+    pub(crate) inboxes: BTreeMap<u64, Arc<Inbox>>,
+    /// The topics of each [`SubscriptionKind`], by name.
+    pub(crate) topics: [BTreeMap<Bytes, Topic>; 3],
+    /// The patterns in `topics`. They are shared, so that they can be matched without holding the lock.
+    pub(crate) patterns: Arc<Vec<Pattern>>,
+    memory: Arc<FairPool<String>>,
+    pattern_pool: Arc<FairPool<String>>,
+}
+
+impl Registry {
+    pub(crate) fn new(memory_bytes: u64) -> Self {
+        let (inboxes, topics, patterns) = Default::default();
+        let (memory, pattern_pool) = (FairPool::new(memory_bytes), FairPool::new(MAX_PATTERNS));
+        Self { last_id: 0, inboxes, topics, patterns, memory, pattern_pool }
+    }
+
+    /// Queues a message for the subscribers of its channel and of `patterns`. Returns the number of deliveries.
+    pub(crate) fn deliver(&self, shared: &Arc<SharedMessage>, patterns: &[&[u8]]) -> usize {
+        let message = &shared.message;
+        let database = 1_u16.checked_shl(message.database.into()).unwrap_or(0);
+        let by_name =
+            self.topics[channel_kind(message) as usize].get(&message.channel).map(|topic| (None, topic));
+        let by_pattern = patterns.iter().filter_map(|pattern| {
+            let (name, topic) = self.topics[SubscriptionKind::Pattern as usize].get_key_value(*pattern)?;
+            Some((Some(name), topic))
+        });
+        let mut count = 0;
+        for (pattern, topic) in by_name.into_iter().chain(by_pattern) {
+            for inbox in topic.inboxes.values().filter(|inbox| inbox.may_read(database)) {
+                count += usize::from(
+                    inbox.push(Delivery { shared: Arc::clone(shared), pattern: pattern.cloned() }),
+                );
+            }
+        }
+        count
+    }
+
+    fn insert(
+        &mut self,
+        kind: SubscriptionKind,
+        name: &Bytes,
+        by: &Subscriber,
+    ) -> Result<(), SubscribeError> {
+        let topics = &mut self.topics[kind as usize];
+        let mut permit = None;
+        if kind == SubscriptionKind::Pattern && !topics.contains_key(name) {
+            let pattern = Pattern::new(name.clone())?;
+            permit = Some(
+                self.pattern_pool.try_acquire(by.client.clone(), 1).ok_or(SubscribeError::TooManyPatterns)?,
+            );
+            Arc::make_mut(&mut self.patterns).push(pattern);
+        }
+        let topic =
+            topics.entry(name.clone()).or_insert_with(|| Topic { inboxes: BTreeMap::new(), _permit: permit });
+        topic.inboxes.insert(by.id, Arc::clone(&by.inbox));
+        Ok(())
+    }
+
+    fn remove(&mut self, kind: SubscriptionKind, name: &[u8], id: u64) {
+        let topics = &mut self.topics[kind as usize];
+        let Some(topic) = topics.get_mut(name) else { return };
+        topic.inboxes.remove(&id);
+        if topic.inboxes.is_empty() {
+            topics.remove(name);
+            if kind == SubscriptionKind::Pattern {
+                Arc::make_mut(&mut self.patterns).retain(|pattern| pattern.as_bytes() != name);
+            }
+        }
+    }
+}
+
+const fn channel_kind(message: &Message) -> SubscriptionKind {
+    if message.is_sharded { SubscriptionKind::ShardChannel } else { SubscriptionKind::Channel }
+}
+
+/// The subscriptions of one connection. They end when it is dropped.
+pub struct Subscriber {
+    broker: Arc<Broker>,
+    id: u64,
+    client: String,
+    inbox: Arc<Inbox>,
+    /// The subscribed names of each [`SubscriptionKind`].
+    names: [BTreeSet<Bytes>; 3],
+    memory: Permit<String>,
+}
+
+impl Broker {
+    /// Creates a subscriber without subscriptions, whose memory is charged to `client`. It receives the messages of
+    /// `databases`, which has one bit for each.
+    ///
+    /// # Errors
+    /// Returns [`SubscribeError::Memory`] if the client has used up its share of the memory for subscriptions.
+    pub fn subscriber(
+        self: &Arc<Self>,
+        client: String,
+        databases: u16,
+    ) -> Result<Subscriber, SubscribeError> {
+        let mut registry = lock(&self.registry);
+        let memory =
+            registry.memory.try_acquire(client.clone(), OVERHEAD_BYTES).ok_or(SubscribeError::Memory)?;
+        registry.last_id += 1;
+        let (id, inbox) = (registry.last_id, Arc::new(Inbox::new(databases, Arc::clone(&self.backlog))));
+        registry.inboxes.insert(id, Arc::clone(&inbox));
+        self.set_subscribers(registry.inboxes.len());
+        Ok(Subscriber { broker: Arc::clone(self), id, client, inbox, names: Default::default(), memory })
+    }
+}
+
+impl Subscriber {
+    /// Returns the queue of this subscriber's messages.
+    #[must_use]
+    pub const fn inbox(&self) -> &Arc<Inbox> {
+        &self.inbox
+    }
+
+    /// Returns the channels or patterns to which this subscriber is subscribed.
+    #[must_use]
+    pub const fn names(&self, kind: SubscriptionKind) -> &BTreeSet<Bytes> {
+        &self.names[kind as usize]
+    }
+
+    /// Subscribes to channels or patterns. Returns the number of subscriptions of this kind after each.
+    ///
+    /// # Errors
+    /// Returns a [`SubscribeError`] if a limit is exceeded. None of the subscriptions is added in that case.
+    pub fn subscribe(
+        &mut self,
+        kind: SubscriptionKind,
+        names: &[Bytes],
+    ) -> Result<Vec<usize>, SubscribeError> {
+        let (mut counts, mut added) = (Vec::with_capacity(names.len()), Vec::<&Bytes>::new());
+        for name in names {
+            if !self.names(kind).contains(name) {
+                if let Err(error) = self.add(kind, name) {
+                    for name in added {
+                        self.unsubscribe(kind, name);
+                    }
+                    return Err(error);
+                }
+                added.push(name);
+            }
+            counts.push(self.names(kind).len());
+        }
+        Ok(counts)
+    }
+
+    fn add(&mut self, kind: SubscriptionKind, name: &[u8]) -> Result<(), SubscribeError> {
+        if name.len() > MAX_NAME_BYTES {
+            return Err(SubscribeError::NameTooLong);
+        }
+        if !self.memory.try_grow(OVERHEAD_BYTES + name.len() as u64) {
+            return Err(SubscribeError::Memory);
+        }
+        let name = Bytes::copy_from_slice(name);
+        let inserted = lock(&self.broker.registry).insert(kind, &name, self);
+        match inserted {
+            Ok(()) => self.names[kind as usize].extend([name]),
+            Err(_) => self.release(&name),
+        }
+        inserted
+    }
+
+    /// Ends a subscription, if it exists. Its waiting messages are not delivered.
+    pub fn unsubscribe(&mut self, kind: SubscriptionKind, name: &[u8]) {
+        if self.names[kind as usize].remove(name) {
+            lock(&self.broker.registry).remove(kind, name, self.id);
+            self.release(name);
+        }
+    }
+
+    fn release(&mut self, name: &[u8]) {
+        // Shrinking cannot fail.
+        let _ = self.memory.resize(self.memory.amount() - OVERHEAD_BYTES - name.len() as u64);
+    }
+
+    /// Receives the next message, or returns `None` if none is waiting.
+    #[must_use]
+    pub fn try_recv(&self) -> Option<Delivery> {
+        std::iter::from_fn(|| self.inbox.pop()).find(|delivery| match &delivery.pattern {
+            Some(pattern) => self.names(SubscriptionKind::Pattern).contains(pattern),
+            None => self.names(channel_kind(delivery.message())).contains(&delivery.message().channel),
+        })
+    }
+}
+
+impl Drop for Subscriber {
+    fn drop(&mut self) {
+        for kind in SubscriptionKind::ALL {
+            // Publishers must not wait until all subscriptions are removed.
+            for name in self.names(kind) {
+                lock(&self.broker.registry).remove(kind, name, self.id);
+            }
+        }
+        self.inbox.close();
+        let mut registry = lock(&self.broker.registry);
+        registry.inboxes.remove(&self.id);
+        self.broker.set_subscribers(registry.inboxes.len());
+    }
+}
