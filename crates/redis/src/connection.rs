@@ -34,7 +34,7 @@ use crate::executor::{BatchState, DeferredSteps, Executor, RecentWrites};
 use crate::plan::{Plan, STEP_BYTES};
 use crate::session::{ConnectionState, KeyTypes, Multi, Session};
 use crate::table::CommandSpec;
-use crate::{scripts, transaction};
+use crate::{clients, pubsub, scripts, transaction};
 
 /// The size of one socket read, in bytes.
 const READ_CHUNK_BYTES: usize = 16 << 10;
@@ -128,7 +128,7 @@ impl Connection {
         mut stream: Box<dyn Stream>,
         mut stop: watch::Receiver<()>,
     ) -> io::Result<()> {
-        while !self.session.is_closing {
+        while !self.session.is_closing && !self.session.is_killed() {
             if self.input.is_empty() {
                 if std::mem::replace(&mut self.input_bytes, READ_CHUNK_BYTES) != READ_CHUNK_BYTES
                     || !self.input.try_reclaim(READ_CHUNK_BYTES)
@@ -145,8 +145,16 @@ impl Connection {
                     _ = stop.changed() => break,
                     () = self.connection_permit.evicted() => break,
                     read = stream.read_buf(&mut self.input) => if read? == 0 { break },
+                    () = pubsub::ready(&self.session), if self.session.subscriptions.is_some() => {}
                 }
-                self.connection_permit.activity().record_io(self.input.len());
+                if !self.input.is_empty() {
+                    self.connection_permit.activity().record_io(self.input.len());
+                }
+            }
+            if self.session.subscriptions.is_some()
+                && !Box::pin(self.send_messages(&mut stream, &mut stop)).await?
+            {
+                break;
             }
             self.parse_requests().await;
             if self.batch.is_empty() {
@@ -160,6 +168,7 @@ impl Connection {
             {
                 self.session.state = *state;
             }
+            clients::update(&self.session, Some(self.memory.bytes()));
             if std::mem::take(&mut self.session.has_auth_failure) {
                 tokio::select! {
                     () = tokio::time::sleep(AUTH_FAILURE_DELAY) => {}
@@ -176,7 +185,46 @@ impl Connection {
                 break;
             }
         }
-        tokio::time::timeout(AUTH_FAILURE_DELAY, stream.shutdown()).await?
+        let is_killed = self.session.is_killed();
+        let closing = async {
+            stream.shutdown().await?;
+            // Closing a socket with unread input resets the connection, which can discard the last replies.
+            if is_killed {
+                tokio::io::copy(&mut stream, &mut tokio::io::sink()).await?;
+            }
+            io::Result::Ok(())
+        };
+        tokio::time::timeout(AUTH_FAILURE_DELAY, closing).await?
+    }
+
+    /// Sends the pub/sub messages that are waiting now, so that they precede the replies to later commands. Returns
+    /// `false` if the connection must close.
+    async fn send_messages(
+        &mut self,
+        stream: &mut Box<dyn Stream>,
+        stop: &mut watch::Receiver<()>,
+    ) -> io::Result<bool> {
+        let Some(subscriptions) = &self.session.subscriptions else { return Ok(true) };
+        let inbox = Arc::clone(subscriptions.subscriber.inbox());
+        let (mut due, _) = inbox.waiting();
+        while let Some(out) = pubsub::encode_messages(&mut self.session, &mut due) {
+            tokio::select! {
+                biased;
+                () = inbox.closed() => {
+                    if !self.session.is_killed() {
+                        let rejections = &self.session.server.handle.shared.rejections;
+                        rejections.record(Rejection::SlowClient, &self.session.peer.ip());
+                    }
+                    break;
+                }
+                sent = self.send(stream, &out) => sent?,
+                _ = stop.changed() => break,
+            }
+            if due == 0 || self.has_dropped_input {
+                return Ok(!self.has_dropped_input);
+            }
+        }
+        Ok(false)
     }
 
     /// Parses buffered Redis requests into execution plans until the connection's batch is full or the input
@@ -230,7 +278,7 @@ impl Connection {
             }
             reads += self.batch[before.0..].iter().map(|(plan, _)| plan.reads()).sum::<usize>();
             // Later commands could not run concurrently with the batch.
-            if self.batch[before.0..].iter().any(|(plan, _)| plan.is_barrier()) {
+            if self.batch[before.0..].iter().any(|(plan, _)| plan.ends_batch()) {
                 break;
             }
         }
@@ -273,7 +321,9 @@ impl Connection {
             return Err(error("this port speaks the Redis protocol, not HTTP"));
         }
         let mut spec = CommandSpec::lookup_authorized(&mut self.session, &words)
+            .and_then(|spec| pubsub::check_mode(&self.session, spec.name(), &words).map(|()| spec))
             .inspect_err(|_| record_rejected(&self.session, CommandSpec::by_name(&words[0])))?;
+        self.session.last_command = spec.name();
         if self.session.state.multi.is_none() || matches!(spec.name(), "exec" | "discard") {
             self.trace.planned(self.batch.len(), spec);
         }
@@ -286,7 +336,7 @@ impl Connection {
             + size_of::<[Bytes; 4]>();
         match (spec.name(), &mut self.session.state.multi) {
             ("exec", Some(_)) => self.plan_exec(),
-            ("auth" | "hello" | "subscribe" | "unsubscribe", Some(_)) => {
+            (name, Some(_)) if matches!(name, "auth" | "hello") || pubsub::changes_subscriptions(name) => {
                 Err(error("Command not allowed inside a transaction"))
             }
             ("multi" | "discard" | "watch" | "quit" | "reset", _) | (_, None) => {
@@ -436,6 +486,10 @@ impl Connection {
                 let reply = match std::mem::replace(plan, Reply::Null.into()) {
                     Plan::Done(reply) => reply,
                     Plan::Steps(_, fold) => fold.apply(own.collect()),
+                    Plan::PubSub(command) => {
+                        let Self { session, batch_state, memory, .. } = self;
+                        Box::pin(command.run(session, batch_state, memory)).await
+                    }
                     // `run_alone` has replaced each barrier with its reply.
                     Plan::Barrier(_) => Reply::Null,
                 };
@@ -460,7 +514,7 @@ impl Connection {
             match &mut plan {
                 Plan::Steps(own, _) => steps.append(own),
                 Plan::Barrier(_) => barrier_at = barrier_at.or(Some(start)),
-                Plan::Done(_) => {}
+                Plan::Done(_) | Plan::PubSub(_) => {}
             }
             self.trace.started(commands.len(), &plan, start..steps.len());
             commands.push((plan, version, start..steps.len()));
@@ -534,7 +588,10 @@ impl Connection {
             tokio::select! {
                 biased;
                 sent = &mut sent => break sent,
-                () = self.connection_permit.evicted() => return Err(io::ErrorKind::ConnectionAborted.into()),
+                // A killed connection closes after its replies.
+                () = self.connection_permit.evicted() => if !self.session.is_killed() {
+                    return Err(io::ErrorKind::ConnectionAborted.into());
+                },
                 () = async {}, if may_read && is_full && may_grow => may_grow = self.grow_input(),
                 // The client can receive an error only after it has sent the rest of its pipeline.
                 () = stalled(&progress), if may_read && is_full => {

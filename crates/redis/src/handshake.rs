@@ -9,12 +9,9 @@ use crate::args::Args;
 use crate::error::{Outcome, arity, coded, error, from_auth_error, syntax};
 use crate::info::VERSION;
 use crate::plan::Plan;
-use crate::session::{ConnectionState, DATABASES, Session};
-use crate::unsupported::{PUBSUB_REASON, unsupported};
+use crate::session::{ConnectionState, DATABASES};
+use crate::{clients, pubsub};
 
-/// The Pub/Sub channel to which StackExchange.Redis must subscribe in order to connect. Nothing is ever
-/// published to it.
-const STACKEXCHANGE_CHANNEL: &str = "__Booksleeve_MasterChanged";
 /// The maximum length of a client name or client library name, in bytes.
 const MAX_NAME_BYTES: usize = 1_024;
 
@@ -64,7 +61,12 @@ fn log_in(args: &mut Args<'_>, has_name: bool) -> Outcome<()> {
         args.session.log_in(hash_secret(&String::from_utf8_lossy(&secret))),
         name.as_deref(),
     ) {
-        (Ok(true), _) | (Ok(false), Some(b"default")) => return Ok(()),
+        (Ok(true), _) | (Ok(false), Some(b"default")) => {
+            if args.session.subscriptions.is_some() {
+                pubsub::check_user(args.session);
+            }
+            return Ok(());
+        }
         (Ok(false), None) => {
             return Err(error(
                 "AUTH <password> called without any password configured for the default user. Are you sure your \
@@ -88,10 +90,9 @@ fn name(args: &mut Args<'_>, label: &str) -> Outcome<String> {
 }
 
 pub(crate) fn ping(args: &mut Args<'_>) -> Outcome<Plan> {
-    let ConnectionState { is_subscribed, version, .. } = args.session.state;
     Ok(Plan::Done(match args.arguments.next() {
         _ if args.arguments.len() > 0 => arity("ping"),
-        message if is_subscribed && version == Version::Resp2 => {
+        message if args.session.is_in_subscribed_mode() => {
             Reply::Array(vec![Reply::bulk("pong"), Reply::BulkString(message.unwrap_or_default())])
         }
         message => message.map_or(Reply::SimpleString("PONG"), Reply::BulkString),
@@ -111,19 +112,8 @@ pub(crate) fn quit(args: &mut Args<'_>) -> Outcome<Plan> {
 
 pub(crate) fn reset(args: &mut Args<'_>) -> Outcome<Plan> {
     args.session.state = ConnectionState::default();
+    args.session.subscriptions = None;
     Ok(Reply::SimpleString("RESET").into())
-}
-
-/// Handles `SUBSCRIBE` if `is_subscribe` is set, and `UNSUBSCRIBE` otherwise.
-pub(crate) fn subscribe(args: &mut Args<'_>, is_subscribe: bool) -> Outcome<Plan> {
-    let channel = args.arguments.next();
-    if args.arguments.len() > 0
-        || channel.as_ref().is_some_and(|name| !name.ends_with(STACKEXCHANGE_CHANNEL.as_bytes()))
-    {
-        return Err(unsupported(args.session, args.name, PUBSUB_REASON));
-    }
-    args.session.state.is_subscribed = is_subscribe;
-    Ok(Reply::Push(vec![Reply::bulk(args.name), channel.into(), is_subscribe.into()]).into())
 }
 
 pub(crate) fn client(args: &mut Args<'_>) -> Outcome<Plan> {
@@ -146,27 +136,12 @@ pub(crate) fn client(args: &mut Args<'_>) -> Outcome<Plan> {
         }
         // Nothing is ever evicted.
         ("no-evict" | "no-touch", 1) => Reply::OK,
-        ("info", 0) | ("list", _) => Reply::VerbatimString(describe(args.session, &word.lower)),
+        ("info", 0) => clients::info(args.session),
+        ("list", _) => clients::list(args)?,
+        ("kill", 1..) => clients::kill(args)?,
         _ => args.bad_subcommand(
             &word,
-            &["id", "getname", "setname", "setinfo", "no-evict", "no-touch", "info", "list"],
+            &["id", "getname", "setname", "setinfo", "no-evict", "no-touch", "info", "list", "kill"],
         ),
     }))
-}
-
-fn describe(session: &Session, subcommand: &str) -> String {
-    let Session {
-        id,
-        peer,
-        local_addr,
-        state: ConnectionState { name, database, library: [library, release], .. },
-        ..
-    } = session;
-    let (age, user, version) =
-        (session.started_at.elapsed().as_secs(), session.user(), session.state.version as u8);
-    format!(
-        "id={id} addr={peer} laddr={local_addr} fd=0 name={name} age={age} idle=0 flags=N db={database} sub=0 psub=0 multi=-1 qbuf=0 \
-         qbuf-free=0 argv-mem=0 obl=0 oll=0 omem=0 tot-mem=0 cmd=client|{subcommand} user={user} resp={version} \
-         lib-name={library} lib-ver={release}\n"
-    )
 }

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod args;
+mod clients;
 mod collections;
 mod connection;
 mod diagnostics;
@@ -13,6 +14,7 @@ mod keys;
 mod keyspace;
 mod listing;
 mod plan;
+mod pubsub;
 mod scripts;
 mod sentinel;
 mod server;
@@ -24,6 +26,7 @@ mod table;
 mod transaction;
 mod unsupported;
 
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
 use gramme_runtime::interfaces::connections::{Connections, client_network};
@@ -34,6 +37,7 @@ use gramme_transport::TlsServer;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
+use clients::Registration;
 use connection::Connection;
 pub use server::Server;
 use session::Session;
@@ -51,13 +55,22 @@ pub async fn serve(
     stop: impl Future<Output = ()>,
 ) {
     let stopping = watch::Sender::new(());
+    let (broker, mut stopped) = (Arc::clone(&server.handle.shared.pubsub), stopping.subscribe());
+    threads.next().spawn(async move {
+        tokio::select! {
+            () = broker.run() => {}
+            _ = stopped.changed() => {}
+        }
+    });
     let accepting = async {
         sockets::warm_up(&server.handle.shared).await;
         loop {
             let (stream, peer) = sockets::accept(&listener).await;
             let (Ok(local_addr), Ok(stream)) = (stream.local_addr(), stream.into_std()) else { continue };
             let permit = connections.admit(client_network(peer.ip()), Interface::Redis);
-            let session = Session::new(&server, peer, local_addr);
+            let mut session = Session::new(&server, peer, local_addr);
+            session.registration =
+                Some(Registration::new(&session, stream.as_raw_fd(), Arc::clone(permit.activity())));
             let (tls, stopping) = (tls.clone(), stopping.subscribe());
             let pause_signal = Arc::clone(&server.handle.shared.pause_signal);
             threads.next().spawn(async move {

@@ -10,6 +10,7 @@ use gramme_resp::{Pattern, Reply};
 
 use crate::error::{Outcome, from_command_error};
 use crate::info::InfoReport;
+use crate::pubsub::PubSubCommand;
 use crate::scripts::commands::ScriptCommand;
 use crate::scripts::{ReadOnly, is_script};
 use crate::set_algebra::SetOperation;
@@ -30,6 +31,8 @@ pub(crate) enum Plan {
     /// A Redis command, such as `RENAME` or `SCAN`, that runs after all earlier commands in the pipeline and
     /// before all later ones.
     Barrier(Box<BarrierCommand>),
+    /// A publish/subscribe command, which runs after all earlier commands and after the rest of its `MULTI` block.
+    PubSub(Box<PubSubCommand>),
 }
 
 pub(crate) enum BarrierCommand {
@@ -123,13 +126,22 @@ impl Plan {
         matches!(self, Self::Barrier(_))
     }
 
+    /// Returns `true` if no later command may be planned until this one has run.
+    pub(crate) fn ends_batch(&self) -> bool {
+        match self {
+            // Subscriptions determine which commands are allowed, and a count can have a large reply.
+            Self::PubSub(command) => !matches!(**command, PubSubCommand::Publish(_)),
+            other => other.is_barrier(),
+        }
+    }
+
     /// Returns the memory used by a Redis command's execution plan in bytes, excluding the command's
     /// arguments.
     pub(crate) fn memory(&self) -> usize {
         match self {
             Self::Done(reply) => reply.size(),
             Self::Steps(steps, _) => steps.len() * STEP_BYTES,
-            Self::Barrier(_) => STEP_BYTES,
+            Self::Barrier(_) | Self::PubSub(_) => STEP_BYTES,
         }
     }
 
@@ -140,7 +152,7 @@ impl Plan {
             Action::Read(_) => false,
         };
         match self {
-            Self::Done(_) => 0,
+            Self::Done(_) | Self::PubSub(_) => 0,
             Self::Steps(steps, _) => steps.len() - steps.iter().filter(is_small).count(),
             Self::Barrier(_) => 1,
         }

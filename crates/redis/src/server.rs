@@ -11,6 +11,7 @@ use gramme_runtime::metrics::Interface;
 use tokio::sync::Semaphore;
 
 use crate::keyspace::Keyspace;
+use crate::clients::Clients;
 use crate::scripts::Scripts;
 use crate::table::CommandSpec;
 use crate::unsupported::UnsupportedCounts;
@@ -21,6 +22,7 @@ pub struct Server {
     /// The handle for requests that are not counted as those of clients.
     pub(crate) internal_handle: Handle,
     pub(crate) scripts: Scripts,
+    pub(crate) clients: Clients,
     /// Whether remote Redis clients may run commands without authentication while no users are configured.
     pub(crate) is_insecure: bool,
     pub(crate) sentinel_master_names: Vec<String>,
@@ -54,6 +56,7 @@ impl Server {
             handle: handle.clone().with_interface(Interface::Redis),
             internal_handle: handle,
             scripts: Scripts::new(config.worker_threads.into()),
+            clients: Clients::default(),
             is_insecure: config.insecure_redis,
             sentinel_master_names: config.sentinel_master_names.clone(),
             permits: Semaphore::new(permits),

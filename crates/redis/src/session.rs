@@ -8,13 +8,16 @@ use std::time::Instant;
 use bytes::Bytes;
 use gramme_api::{Role, StrictKeys};
 use gramme_object::{Key, REDIS_TYPE, STRICT_TYPE};
+use gramme_pubsub::SubscriptionKind;
 use gramme_resp::Version;
 use gramme_runtime::access::{AuthError, Permission};
 use gramme_runtime::driver::ClientId;
 use gramme_runtime::interfaces::connections::client_network;
 use gramme_runtime::interfaces::sockets::is_local;
 
+use crate::clients::Registration;
 use crate::error::{Outcome, try_again};
+use crate::pubsub::Subscriptions;
 use crate::server::Server;
 use crate::transaction::Watch;
 
@@ -71,6 +74,10 @@ pub(crate) struct Session {
     pub(crate) local_addr: SocketAddr,
     pub(crate) started_at: Instant,
     pub(crate) state: ConnectionState,
+    pub(crate) subscriptions: Option<Box<Subscriptions>>,
+    /// The entry in `CLIENT LIST`, or `None` if this is a script's session.
+    pub(crate) registration: Option<Registration>,
+    pub(crate) last_command: &'static str,
     /// Whether authentication or authorization has failed since the last replies were sent.
     pub(crate) has_auth_failure: bool,
     /// Whether the connection closes after the current reply.
@@ -92,7 +99,6 @@ pub(crate) struct ConnectionState {
     pub(crate) name: String,
     /// The name and version of the client library.
     pub(crate) library: [String; 2],
-    pub(crate) is_subscribed: bool,
     pub(crate) multi: Option<Multi>,
     pub(crate) watch: Option<Watch>,
 }
@@ -128,6 +134,9 @@ impl Session {
             local_addr,
             started_at: Instant::now(),
             state: ConnectionState::default(),
+            subscriptions: None,
+            registration: None,
+            last_command: "NULL",
             has_auth_failure: false,
             is_closing: false,
             script_time_ms: None,
@@ -137,6 +146,21 @@ impl Session {
 
     pub(crate) const fn bucket(&self) -> &'static str {
         DATABASES[self.state.database]
+    }
+
+    pub(crate) fn subscription_count(&self, kind: SubscriptionKind) -> usize {
+        self.subscriptions.as_ref().map_or(0, |own| own.subscriber.names(kind).len())
+    }
+
+    /// Returns `true` if the connection may run only a few commands, because RESP2 cannot distinguish their replies
+    /// from messages.
+    pub(crate) fn is_in_subscribed_mode(&self) -> bool {
+        self.subscriptions.is_some() && self.state.version == Version::Resp2
+    }
+
+    /// Returns `true` if `CLIENT KILL` has selected the connection.
+    pub(crate) fn is_killed(&self) -> bool {
+        self.registration.as_ref().is_some_and(Registration::is_killed)
     }
 
     /// Returns the user or address to which the connection's memory is charged.

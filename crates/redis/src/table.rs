@@ -4,6 +4,7 @@ use Access::{Authenticated, NoScript, Public, Read, Write};
 use bytes::Bytes;
 use gramme_api::Role;
 use gramme_object::Command;
+use gramme_pubsub::SubscriptionKind::{Channel, Pattern, ShardChannel};
 use gramme_resp::Reply;
 use gramme_runtime::access::Permission;
 
@@ -12,6 +13,7 @@ use crate::collections::{self, bulks, query_hash, query_set, with_names};
 use crate::error::{Outcome, arity, error, from_auth_error, syntax};
 use crate::keys::{self, ExpiryUnit};
 use crate::plan::{BarrierCommand, Plan, as_ok, passthrough};
+use crate::pubsub;
 use crate::scripts::commands as scripts;
 use crate::session::Session;
 use crate::set_algebra::{self, SetOperation};
@@ -155,6 +157,16 @@ static COMMANDS: &[CommandSpec] = &[
     CommandSpec("eval_ro", -3, NoScript(NONE), scripts::eval),
     CommandSpec("script", -2, NoScript(NONE), scripts::script),
 
+    CommandSpec("publish", 3, Write(NONE), |args| pubsub::publish(args, false)),
+    CommandSpec("spublish", 3, Write(NONE), |args| pubsub::publish(args, true)),
+    CommandSpec("subscribe", -2, Authenticated, |args| pubsub::subscribe(args, Channel)),
+    CommandSpec("psubscribe", -2, Authenticated, |args| pubsub::subscribe(args, Pattern)),
+    CommandSpec("ssubscribe", -2, Authenticated, |args| pubsub::subscribe(args, ShardChannel)),
+    CommandSpec("unsubscribe", -1, Authenticated, |args| pubsub::unsubscribe(args, Channel)),
+    CommandSpec("punsubscribe", -1, Authenticated, |args| pubsub::unsubscribe(args, Pattern)),
+    CommandSpec("sunsubscribe", -1, Authenticated, |args| pubsub::unsubscribe(args, ShardChannel)),
+    CommandSpec("pubsub", -2, Authenticated, pubsub::pubsub),
+
     CommandSpec("multi", 1, Authenticated, transaction::multi),
     CommandSpec("exec", 1, Authenticated, |_| Err(error("EXEC without MULTI"))),
     CommandSpec("discard", 1, Authenticated, transaction::discard),
@@ -168,8 +180,6 @@ static COMMANDS: &[CommandSpec] = &[
     CommandSpec("echo", 2, Authenticated, |args| Ok(Reply::BulkString(args.bytes()?).into())),
     CommandSpec("select", 2, Authenticated, handshake::select),
     CommandSpec("client", -2, Authenticated, handshake::client),
-    CommandSpec("subscribe", -2, Authenticated, |args| handshake::subscribe(args, true)),
-    CommandSpec("unsubscribe", -1, Authenticated, |args| handshake::subscribe(args, false)),
     CommandSpec("info", -1, Authenticated, info::info),
     CommandSpec("config", -2, Authenticated, info::config),
     CommandSpec("slowlog", -2, Authenticated, diagnostics::slowlog),
@@ -210,6 +220,8 @@ impl CommandSpec {
 
     pub(crate) fn in_script(&self) -> InScript {
         match self.2 {
+            // The sandbox rejects the plan with a more specific error.
+            Write(NONE) if self.0.ends_with("publish") => InScript::Allowed,
             Read(NONE) | Write(NONE) => InScript::AllKeys,
             Read(_) | Write(_) => InScript::Allowed,
             Authenticated if matches!(self.0, "ping" | "echo" | "time" | "select") => InScript::Allowed,

@@ -12,12 +12,14 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use gramme_object::{Command, ETag, Key, Precondition, Program, Script, limits};
+use gramme_pubsub::Message;
 use gramme_resp::{Reply, Version};
 
 use crate::args::Args;
 use crate::error::{Outcome, coded, error, too_large};
 use crate::executor::Executor;
 use crate::plan::{Action, BarrierCommand, Fold, Plan, Step};
+use crate::pubsub::{self, PubSubCommand};
 use crate::scripts::commands::ScriptCommand;
 use crate::scripts::{ReadOnly, max_job_bytes, script_step};
 use crate::session::{Multi, Session};
@@ -52,6 +54,8 @@ pub(crate) struct WatchedBlock {
     /// The reply to each command, or `None` if the next step provides it.
     replies: Vec<Option<Reply>>,
     steps: Vec<Step>,
+    /// The messages to publish if the block runs, each with the index of its reply.
+    messages: Vec<(usize, Message)>,
 }
 
 pub(crate) fn multi(args: &mut Args<'_>) -> Outcome<Plan> {
@@ -159,6 +163,7 @@ pub(crate) fn plan_watched(
         Watch::Rejected => return Err(second_key(session)),
     };
     let (mut replies, mut commands, mut read_only) = (Vec::new(), Vec::new(), Some(ReadOnly::Script));
+    let mut messages = Vec::new();
     for (plan, words) in block {
         match plan {
             Plan::Done(reply) => {
@@ -181,6 +186,18 @@ pub(crate) fn plan_watched(
                 _ => return Err(second_key(session)),
             },
             Plan::Steps(..) => return Err(second_key(session)),
+            Plan::PubSub(command) => {
+                let PubSubCommand::Publish(message) = *command else {
+                    return Err(unsupported(
+                        session,
+                        "watch|pubsub",
+                        "run PUBSUB outside the transaction; nothing was changed",
+                    ));
+                };
+                messages.push((replies.len(), message));
+                replies.push(Some(Reply::Null));
+                continue;
+            }
         }
         replies.push(None);
         commands.push(words);
@@ -190,7 +207,7 @@ pub(crate) fn plan_watched(
         commands.push(vec![Bytes::from_static(b"ping")]);
     }
     let steps = transaction_steps(session, &watched.key, Some(0), commands, read_only)?;
-    Ok(BarrierCommand::Exec(WatchedBlock { watched, replies, steps }).into())
+    Ok(BarrierCommand::Exec(WatchedBlock { watched, replies, steps, messages }).into())
 }
 
 /// Returns one step for each command. The executor sends them as one script.
@@ -297,7 +314,8 @@ impl Executor<'_> {
     }
 
     /// Runs a block if its watched key is unchanged, and returns the reply to `EXEC`.
-    pub(crate) async fn exec(&mut self, WatchedBlock { watched, replies, steps }: WatchedBlock) -> Outcome {
+    pub(crate) async fn exec(&mut self, block: WatchedBlock) -> Outcome {
+        let WatchedBlock { watched, mut replies, steps, messages } = block;
         (self.watched, self.is_guarded) = (Some(watched), true);
         let mut results = self.run(steps).await;
         // The replies of a transaction that has run are encoded, including its errors.
@@ -305,6 +323,9 @@ impl Executor<'_> {
             return Err(results.swap_remove(failed));
         }
         self.state.has_run_watched_block = true;
+        for (at, message) in messages {
+            replies[at] = Some(pubsub::send(self.server, self.state, message).await);
+        }
         let mut results = results.into_iter();
         Ok(Reply::Array(replies.into_iter().filter_map(|reply| reply.or_else(|| results.next())).collect()))
     }

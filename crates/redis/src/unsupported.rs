@@ -20,9 +20,7 @@ const MAX_COUNTED_NAMES: usize = 128;
 /// The maximum length of an unknown command's name that is counted separately, in bytes.
 const MAX_COUNTED_NAME_BYTES: usize = 32;
 
-pub(crate) const PUBSUB_REASON: &str = "nodes replicate keys, but do not relay messages";
-
-const UNSUPPORTED_COMMANDS: [(&str, &str); 12] = [
+const UNSUPPORTED_COMMANDS: &[(&str, &str)] = &[
     (
         "lists and streams need a total order, and there is no leader to define one",
         "blmove blmpop blpop brpop brpoplpush lindex linsert llen lmove lmpop lpop lpos lpush lpushx lrange lrem lset ltrim rpop \
@@ -54,7 +52,6 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 12] = [
         "read the keys and compute the result in the application",
         "digest hrandfield lcs randomkey zdiff zinter zintercard zunion",
     ),
-    (PUBSUB_REASON, "psubscribe publish pubsub punsubscribe spublish ssubscribe sunsubscribe"),
     (
         "a write is acknowledged once it has reached the number of replicas in the bucket property w",
         "wait waitaof",
@@ -68,10 +65,7 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 12] = [
 
 /// The subcommands that Redis has and Gramme does not, by reason.
 const UNSUPPORTED_SUBCOMMANDS: &[(&str, &str)] = &[
-    (
-        "a connection cannot control other connections",
-        "client|kill client|pause client|unblock client|unpause",
-    ),
+    ("a connection cannot pause other connections", "client|pause client|unblock client|unpause"),
     (
         "a node does not see all writes, so it cannot invalidate a client's cache",
         "client|caching client|getredir client|tracking client|trackinginfo",

@@ -41,7 +41,7 @@ const MAX_LOG_CHARS: usize = 1_024;
 const REPLY_EXPANSION: usize = 5;
 /// The commands that Redis does not allow in scripts, and that are not in the command table.
 const FORBIDDEN_COMMANDS: &str = "acl bgrewriteaof bgsave debug failover fcall fcall_ro function latency module \
-    monitor psubscribe psync punsubscribe replconf replicaof save shutdown slaveof ssubscribe sunsubscribe sync wait";
+    monitor psync replconf replicaof save shutdown slaveof sync wait";
 
 impl ScriptRunner for Server {
     fn submit(self: Arc<Self>, job: ScriptJob, completion: ScriptCompletion) {
@@ -384,6 +384,11 @@ impl Host for ScriptHost<'_, '_> {
                 Ok(fold.apply(replies?))
             }
             Plan::Barrier(_) => Err(self.sandbox.second_key()),
+            Plan::PubSub(_) => {
+                let reason = "a script can run more than once, and before its write is stored; send PUBLISH after the script, \
+                              or in the same MULTI block; nothing was changed";
+                Err(Abort::Host(unsupported(&self.sandbox.session, "eval|publish", reason)))
+            }
         }
     }
 

@@ -155,7 +155,7 @@ fn unsupported_commands(dev: &DevCluster) -> anyhow::Result<()> {
         "FCALL_RO x 0",
         "CONFIG SET a b",
         "CONFIG REWRITE",
-        "CLIENT KILL x",
+        "CLIENT PAUSE 1",
         "SET k v IFNE w",
         "HTTL h FIELDS 1 f",
     ] {

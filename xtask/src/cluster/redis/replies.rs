@@ -17,7 +17,7 @@ use crate::run::{output, text};
 const UNSUPPORTED: &str = "is not supported by Gramme";
 /// The commands whose replies differ from Redis, each with a substring of the expected reply.
 /// `docs/redis-clients.md` lists the differences.
-const DIFFERENT_REPLIES: [(&str, &str); 15] = [
+const DIFFERENT_REPLIES: [(&str, &str); 12] = [
     ("CLIENT ID", ":"),
     ("CLIENT INFO", " name=a "),
     ("CLIENT SETINFO", "+OK"),
@@ -27,9 +27,6 @@ const DIFFERENT_REPLIES: [(&str, &str); 15] = [
     ("COMMAND INFO get", "|+readonly|:1|:1|:1|"),
     ("TIME", "*2|$10|"),
     ("SCRIPT LOAD", "-ERR Error compiling script"),
-    ("SUBSCRIBE", UNSUPPORTED),
-    ("PSUBSCRIBE", UNSUPPORTED),
-    ("PU", UNSUPPORTED),
     ("OBJECT", UNSUPPORTED),
     ("DEBUG", UNSUPPORTED),
     ("WAIT", UNSUPPORTED),
@@ -51,15 +48,11 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 fn as_redis(dev: &DevCluster, version: u8) -> anyhow::Result<()> {
     let mut client = RawClient::connect(dev.redis(0))?;
     client.expect(&format!("HELLO {version}"), if version == 2 { "*14|" } else { "%7|" })?;
-    let mut lines = include_str!("replies.txt").lines();
-    while let Some((command, replies)) = lines.next().and_then(|line| line.split_once(" => ")) {
+    for (command, replies) in include_str!("replies.txt").lines().map_while(|line| line.split_once(" => ")) {
         let (two, three) = replies.split_once("    [3] ").unwrap_or((replies, replies));
         let (expected, mut reply) = (if version == 2 { two } else { three }, client.query(command)?);
-        match command {
-            "QUIT" => reply += &client.reply()?,
-            // Skip the recorded replies in subscriber mode.
-            "SUBSCRIBE ch" => drop(lines.find(|line| line.starts_with("UNSUBSCRIBE"))),
-            _ => {}
+        if command == "QUIT" {
+            reply += &client.reply()?;
         }
         let is_right = match DIFFERENT_REPLIES.iter().find(|(other, _)| command.starts_with(other)) {
             Some((_, part)) => reply.contains(part),

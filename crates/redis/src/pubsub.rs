@@ -1,0 +1,326 @@
+//! The publish/subscribe commands, such as `PUBLISH` and `SUBSCRIBE`.
+//!
+//! These commands run when their reply is due, which is after the earlier commands of the pipeline, and after all
+//! reads and writes of their `MULTI` block. A subscriber can therefore read what the publisher wrote. Unlike a barrier,
+//! `PUBLISH` does not delay later commands, and does not split a block's transaction on a key.
+//!
+//! A connection sends its waiting messages only between batches, so they never appear inside a reply.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use gramme_api::Role;
+use gramme_pubsub::SubscriptionKind::{self, Channel, Pattern, ShardChannel};
+use gramme_pubsub::{
+    Delivery, MAX_MESSAGE_BYTES, MAX_NAME_BYTES, Message, SubscribeError, Subscriber, SubscriptionFilter,
+};
+use gramme_resp::{Reply, Version};
+use gramme_runtime::access::Permission;
+use gramme_runtime::interfaces::reservation::Reservation;
+use gramme_runtime::metrics::Rejection;
+
+use crate::args::Args;
+use crate::error::{Outcome, coded, error, escape_truncated, out_of_memory, syntax, too_large};
+use crate::executor::BatchState;
+use crate::plan::{Plan, STEP_BYTES};
+use crate::server::Server;
+use crate::session::{DATABASES, Session};
+
+/// The interval at which the user of an idle subscriber is checked. Messages are also checked when they are sent.
+const USER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The size of the encoded messages at which a connection writes them, in bytes.
+const WRITE_CHUNK_BYTES: usize = 16 << 10;
+/// The maximum number of channels in one `PUBSUB NUMSUB` command.
+const MAX_COUNTED_CHANNELS: usize = 1_024;
+/// The commands whose first argument is a subcommand.
+const CONTAINER_COMMANDS: [&str; 5] = ["client", "command", "config", "pubsub", "script"];
+
+/// A planned publish/subscribe command.
+pub(crate) enum PubSubCommand {
+    Publish(Message),
+    /// A command such as `SUBSCRIBE`, with its name.
+    Subscribe(&'static str, SubscriptionKind, Vec<Bytes>),
+    /// A command such as `UNSUBSCRIBE`, with its name. Without names, it ends all subscriptions of the kind.
+    Unsubscribe(&'static str, SubscriptionKind, Vec<Bytes>),
+    Count(SubscriptionFilter),
+}
+
+/// The state of a connection that has at least one subscription.
+pub(crate) struct Subscriptions {
+    pub(crate) subscriber: Subscriber,
+    user_checked_at: Instant,
+}
+
+impl From<PubSubCommand> for Plan {
+    fn from(command: PubSubCommand) -> Self {
+        Self::PubSub(Box::new(command))
+    }
+}
+
+pub(crate) fn publish(args: &mut Args<'_>, is_sharded: bool) -> Outcome<Plan> {
+    let (channel, payload) = (args.bytes()?, args.bytes()?);
+    if channel.len() > MAX_NAME_BYTES || channel.len() + payload.len() > MAX_MESSAGE_BYTES {
+        let text = format!(
+            "a channel name must have at most {MAX_NAME_BYTES} bytes, and at most {MAX_MESSAGE_BYTES} together with \
+             its message; nothing was published. Store the data in a key, and publish the key's name"
+        );
+        return Err(too_large(&args.session.server, &args.session.peer.ip(), text));
+    }
+    let database = args.session.state.database as u8;
+    Ok(PubSubCommand::Publish(Message { database, is_sharded, channel, payload }).into())
+}
+
+pub(crate) fn subscribe(args: &mut Args<'_>, kind: SubscriptionKind) -> Outcome<Plan> {
+    Ok(PubSubCommand::Subscribe(args.name, kind, args.rest()).into())
+}
+
+pub(crate) fn unsubscribe(args: &mut Args<'_>, kind: SubscriptionKind) -> Outcome<Plan> {
+    Ok(PubSubCommand::Unsubscribe(args.name, kind, args.rest()).into())
+}
+
+pub(crate) fn pubsub(args: &mut Args<'_>) -> Outcome<Plan> {
+    let word = args.word().ok_or_else(syntax)?;
+    let mut filter = SubscriptionFilter {
+        kind: if word.lower.starts_with("shard") { ShardChannel } else { Channel },
+        databases: readable_databases(args.session),
+        names: Vec::new(),
+        pattern: Bytes::from_static(b"*"),
+    };
+    match (&*word.lower, args.arguments.len()) {
+        ("channels" | "shardchannels", 0) => {}
+        ("channels" | "shardchannels", 1) => filter.pattern = args.pattern()?.as_bytes().to_vec().into(),
+        ("channels" | "shardchannels", _) => {
+            return Err(error(format_args!(
+                "unknown subcommand or wrong number of arguments for '{}'. Try PUBSUB HELP.",
+                word.original
+            )));
+        }
+        ("numpat", 0) => filter.kind = Pattern,
+        ("numsub" | "shardnumsub", 0) => return Ok(Reply::Array(Vec::new()).into()),
+        ("numsub" | "shardnumsub", _) => filter.names = args.rest(),
+        _ => {
+            return Err(
+                args.bad_subcommand(&word, &["channels", "numpat", "numsub", "shardchannels", "shardnumsub"])
+            );
+        }
+    }
+    if filter.names.len() > MAX_COUNTED_CHANNELS
+        || filter.names.iter().any(|name| name.len() > MAX_NAME_BYTES)
+    {
+        let text =
+            format!("the command takes at most {MAX_COUNTED_CHANNELS} channels of {MAX_NAME_BYTES} bytes");
+        return Err(too_large(&args.session.server, &args.session.peer.ip(), text));
+    }
+    Ok(PubSubCommand::Count(filter).into())
+}
+
+/// Returns `true` if `command` adds or removes subscriptions.
+pub(crate) fn changes_subscriptions(command: &str) -> bool {
+    command.ends_with("subscribe")
+}
+
+/// Returns an error if the connection is in RESP2's subscribed mode, and that mode does not allow the command.
+pub(crate) fn check_mode(session: &Session, command: &str, words: &[Bytes]) -> Outcome<()> {
+    if !session.is_in_subscribed_mode()
+        || changes_subscriptions(command)
+        || matches!(command, "ping" | "quit" | "reset")
+    {
+        return Ok(());
+    }
+    let subcommand = words.get(1).filter(|_| CONTAINER_COMMANDS.contains(&command));
+    let subcommand = subcommand.map(|word| format!("|{}", escape_truncated(word)).to_ascii_lowercase());
+    Err(error(format_args!(
+        "Can't execute '{command}{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in \
+         this context",
+        subcommand.unwrap_or_default()
+    )))
+}
+
+/// Publishes a message, and returns the reply to its command.
+pub(crate) async fn send(server: &Server, state: &mut BatchState, message: Message) -> Reply {
+    // If the client retried the pipeline, subscribers would receive the message twice.
+    state.has_written = true;
+    server.handle.shared.pubsub.publish(message).await.into()
+}
+
+impl PubSubCommand {
+    /// Runs the command, and returns its reply. `memory` grows if the reply is large.
+    pub(crate) async fn run(
+        self,
+        session: &mut Session,
+        state: &mut BatchState,
+        memory: &mut Reservation,
+    ) -> Reply {
+        let outcome = match self {
+            Self::Publish(message) => Ok(send(&session.server, state, message).await),
+            Self::Count(filter) => count(session, filter, memory).await,
+            Self::Subscribe(command, kind, names) => add(session, command, kind, names),
+            Self::Unsubscribe(command, kind, names) => Ok(remove(session, command, kind, names)),
+        };
+        if SubscriptionKind::ALL.into_iter().all(|kind| session.subscription_count(kind) == 0) {
+            session.subscriptions = None;
+        }
+        outcome.unwrap_or_else(|failed| failed)
+    }
+}
+
+async fn count(session: &Session, filter: SubscriptionFilter, memory: &mut Reservation) -> Outcome {
+    let (shared, peer) = (&session.server.handle.shared, session.peer.ip());
+    let (kind, names) = (filter.kind, filter.names.clone());
+    let counts =
+        shared.pubsub.count(filter).await.map_err(|limit| too_large(&session.server, &peer, limit))?;
+    let reply = if kind == Pattern {
+        counts.len().into()
+    } else if names.is_empty() {
+        Reply::Array(counts.into_keys().map(Reply::BulkString).collect())
+    } else {
+        let pair = |name: Bytes| {
+            let count = counts.get(&name).map_or(0, |count| *count as i64);
+            [Reply::BulkString(name), Reply::Integer(count)]
+        };
+        Reply::Array(names.into_iter().flat_map(pair).collect())
+    };
+    let bytes = reply.size().saturating_sub(STEP_BYTES);
+    if memory.bytes() + bytes > shared.memory.max_request_bytes() || !memory.try_grow(bytes) {
+        shared.rejections.record(Rejection::Memory, &peer);
+        return Err(out_of_memory());
+    }
+    Ok(reply)
+}
+
+fn add(session: &mut Session, command: &'static str, kind: SubscriptionKind, names: Vec<Bytes>) -> Outcome {
+    let counts = match session.subscriptions.as_mut() {
+        Some(subscriptions) => subscriptions.subscriber.subscribe(kind, &names),
+        None => add_first(session, kind, &names),
+    };
+    let counts = counts.map_err(|limit| match limit {
+        SubscribeError::NameTooLong | SubscribeError::Pattern(_) => {
+            too_large(&session.server, &session.peer.ip(), limit)
+        }
+        SubscribeError::Memory | SubscribeError::TooManyPatterns => {
+            session.server.handle.shared.rejections.record(Rejection::Memory, &session.client_id());
+            coded("OOM", limit)
+        }
+    })?;
+    let mut out = Vec::new();
+    for (name, count) in names.into_iter().zip(counts) {
+        confirm(session, command, kind, Some(name), count, &mut out);
+    }
+    Ok(Reply::Encoded(out.into()))
+}
+
+fn add_first(
+    session: &mut Session,
+    kind: SubscriptionKind,
+    names: &[Bytes],
+) -> Result<Vec<usize>, SubscribeError> {
+    let broker = &session.server.handle.shared.pubsub;
+    let mut subscriber = broker.subscriber(session.client_id().to_string(), readable_databases(session))?;
+    let counts = subscriber.subscribe(kind, names)?;
+    session.subscriptions = Some(Box::new(Subscriptions { subscriber, user_checked_at: Instant::now() }));
+    Ok(counts)
+}
+
+fn remove(
+    session: &mut Session,
+    command: &'static str,
+    kind: SubscriptionKind,
+    mut names: Vec<Bytes>,
+) -> Reply {
+    let mut out = Vec::new();
+    if let Some(subscriptions) = session.subscriptions.as_ref().filter(|_| names.is_empty()) {
+        names = subscriptions.subscriber.names(kind).iter().cloned().collect();
+    }
+    if names.is_empty() {
+        confirm(session, command, kind, None, 0, &mut out);
+    }
+    for name in names {
+        if let Some(subscriptions) = &mut session.subscriptions {
+            subscriptions.subscriber.unsubscribe(kind, &name);
+        }
+        confirm(session, command, kind, Some(name), session.subscription_count(kind), &mut out);
+    }
+    Reply::Encoded(out.into())
+}
+
+/// Appends the confirmation for one name. `count` is the number of subscriptions of `kind` after the change.
+fn confirm(
+    session: &Session,
+    command: &'static str,
+    kind: SubscriptionKind,
+    name: Option<Bytes>,
+    count: usize,
+    out: &mut Vec<u8>,
+) {
+    // Redis counts channels and patterns together, and shard channels separately.
+    let others = match kind {
+        Channel => session.subscription_count(Pattern),
+        Pattern => session.subscription_count(Channel),
+        ShardChannel => 0,
+    };
+    Reply::Push(vec![Reply::bulk(command), name.into(), (count + others).into()])
+        .encode(session.state.version, out);
+}
+
+fn may_read(session: &Session, database: Option<&str>) -> bool {
+    session.authorize(Permission::Bucket(Role::Read, database.map(str::as_bytes))).is_ok()
+}
+
+/// Returns one bit for each database that the session's user may read.
+fn readable_databases(session: &Session) -> u16 {
+    if may_read(session, None) {
+        return u16::MAX;
+    }
+    let readable = DATABASES.into_iter().enumerate().filter(|(_, name)| may_read(session, Some(*name)));
+    readable.fold(0, |databases, (number, _)| databases | (1 << number))
+}
+
+/// Applies the current permissions of the session's user to its subscriptions. Returns `false` if the user's secret
+/// is no longer valid.
+pub(crate) fn check_user(session: &mut Session) -> bool {
+    let databases = readable_databases(session);
+    if let Some(subscriptions) = &mut session.subscriptions {
+        subscriptions.subscriber.inbox().set_databases(databases);
+        subscriptions.user_checked_at = Instant::now();
+    }
+    session.authorize(Permission::Cluster(Role::Read)).is_ok()
+}
+
+/// Waits until the session has messages to send, or its user must be checked.
+pub(crate) async fn ready(session: &Session) {
+    if let Some(subscriptions) = &session.subscriptions {
+        let _ = tokio::time::timeout(USER_CHECK_INTERVAL, subscriptions.subscriber.inbox().ready()).await;
+    }
+}
+
+/// Encodes the next waiting messages, and subtracts their number from `due`. Returns `None` if the user's secret is no
+/// longer valid, so that the connection must close.
+pub(crate) fn encode_messages(session: &mut Session, due: &mut usize) -> Option<Vec<u8>> {
+    let subscriptions = session.subscriptions.as_ref()?;
+    let mut should_check = subscriptions.user_checked_at.elapsed() >= USER_CHECK_INTERVAL;
+    let (mut out, mut allowed) = (Vec::new(), None);
+    while *due > 0 && out.len() < WRITE_CHUNK_BYTES {
+        *due -= 1;
+        let Some(delivery) = subscriptions.subscriber.try_recv() else { continue };
+        // The user may have lost access since the message was queued.
+        let database = DATABASES.get(usize::from(delivery.message().database)).copied();
+        if allowed == Some(database) || may_read(session, database) {
+            allowed = Some(database);
+            encode(&delivery, session.state.version, &mut out);
+        } else {
+            should_check = true;
+        }
+    }
+    (!should_check || check_user(session)).then_some(out)
+}
+
+fn encode(delivery: &Delivery, version: Version, out: &mut Vec<u8>) {
+    let Message { is_sharded, channel, payload, .. } = delivery.message();
+    let kind = match delivery.pattern {
+        Some(_) => "pmessage",
+        None if *is_sharded => "smessage",
+        None => "message",
+    };
+    let parts = delivery.pattern.iter().chain([channel, payload]).cloned().map(Reply::BulkString);
+    Reply::Push(std::iter::once(Reply::bulk(kind)).chain(parts).collect()).encode(version, out);
+}
