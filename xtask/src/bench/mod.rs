@@ -9,6 +9,7 @@ mod failover;
 mod groups;
 mod instructions;
 mod nodes;
+mod pubsub;
 mod rebalance;
 mod redis;
 mod shards;
@@ -82,6 +83,8 @@ enum BenchCommand {
     /// Compare the Redis interface with the native client, and with Redis and Valkey if installed (needs
     /// redis-benchmark)
     Redis,
+    /// Measure pub/sub at 10,000 messages per second, during a flood, and with a subscriber that never reads
+    Pubsub,
     /// Measure a Lua script on one key, and the cost of routing INCR to the key's coordinator
     Atomic {
         /// Also compare the CPU time of plain SET and GET with this `gramme` binary
@@ -147,6 +150,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         }
         Some(BenchCommand::Groups { seconds }) => groups::run(&gramme()?, *seconds),
         Some(BenchCommand::Redis) => redis::run(&gramme()?, 3),
+        Some(BenchCommand::Pubsub) => pubsub::run(&gramme()?),
         Some(BenchCommand::Atomic { against }) => atomic::run(&gramme()?, against.as_deref()),
         Some(BenchCommand::Strict { etcd }) => strict::run(&gramme()?, etcd),
         Some(BenchCommand::Failover) => failover::run(&gramme()?),

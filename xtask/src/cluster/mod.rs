@@ -134,6 +134,7 @@ const TESTS: &[(&str, Test)] = &[
     ("redis-failover", redis::races::failover),
     ("redis-sentinel", redis::sentinel::run),
     ("redis-migration", redis::migration::short),
+    ("redis-pubsub", redis::pubsub::run),
     ("redis-scripts", redis::scripts::run),
     ("redis-script-limits", redis::scripts::limits),
     ("one-client", redis::limits::one_client),

@@ -43,6 +43,7 @@ pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
     )?;
     libraries(programs, at)?;
     super::redis::sentinel::clients(programs, at)?;
+    socket_io(programs, at)?;
     super::redis::strict_lock::run(programs, &bin.join("python"))?;
     generated_clients(programs, at)?;
     let path =
@@ -73,6 +74,19 @@ fn libraries(programs: &Programs, packages: &str) -> anyhow::Result<()> {
     let expected = include_str!("../../applications/expected.txt");
     ensure!(printed == expected, "the libraries printed:\n{printed}\nwith Redis, they print:\n{expected}");
     println!("third-party locks and rate limiters have the same results as with Redis");
+    Ok(())
+}
+
+/// Runs three Socket.IO servers whose Redis adapters are connected to different nodes.
+fn socket_io(programs: &Programs, packages: &str) -> anyhow::Result<()> {
+    const PACKAGES: [&str; 3] =
+        ["@socket.io/redis-adapter@8.3.0", "socket.io@4.8.4", "socket.io-client@4.8.4"];
+    const SCRIPT: &str = r#"NODE_PATH="$0/node_modules" node xtask/applications/socketio.js "$@""#;
+    output("npm", &[&["install", "--save-exact", "--prefix", packages], &PACKAGES[..]].concat())?;
+    let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+    dev.wait_until_ready()?;
+    let printed = output("sh", &["-ec", SCRIPT, packages, dev.redis(0), dev.redis(1), dev.redis(2)])?;
+    println!("{}", printed.trim_end());
     Ok(())
 }
 

@@ -5,6 +5,7 @@ pub(super) mod differential;
 pub(super) mod limits;
 pub(super) mod migration;
 pub(super) mod network_partitions;
+pub(crate) mod pubsub;
 pub(super) mod races;
 pub(crate) mod raw;
 pub(super) mod replies;

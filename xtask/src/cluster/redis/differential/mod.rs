@@ -59,6 +59,7 @@ pub(crate) fn run(programs: &Programs, reference: &str, seed: u64, keys: usize) 
     let dev = DevCluster::bootstrap(&programs.gramme, NODES)?;
     let (mut rng, mut mismatches) = (StdRng::seed_from_u64(seed), BTreeMap::new());
     for version in [2, 3] {
+        super::pubsub::compare(dev.redis(0), &address, version)?;
         let mut clients = Vec::new();
         for at in 0..NODES {
             clients.push([Connection::open(dev.redis(at), version)?, Connection::open(&address, version)?]);
