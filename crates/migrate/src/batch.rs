@@ -46,7 +46,7 @@ pub(crate) struct Copier<'a> {
 
 impl<'a> Copier<'a> {
     /// Creates the copier of the thread with the number `thread`, which determines the nodes that it uses.
-    pub(crate) const fn new(migration: &'a Migration<'a>, thread: usize) -> Self {
+    pub(crate) fn new(migration: &'a Migration<'a>, thread: usize) -> Self {
         let (source, destination) =
             (Connection::new(migration.source, thread), Connection::new(migration.destination, thread));
         Self { migration, source, destination }
