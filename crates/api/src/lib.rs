@@ -18,11 +18,11 @@ pub use properties::{
     PropertiesError, PropertiesPatch, PropertyValue, Scope, USERS,
 };
 pub use request::{
-    ClientGet, ClientListKeys, ClientPut, ClientRequest, ClusterStatus, Cursor, DataLossReport,
+    ClientGet, ClientListKeys, ClientPut, ClientRequest, ClientWatch, ClusterStatus, Cursor, DataLossReport,
     ExchangeProgress, ExplainResult, ExportPage, GcBlocker, GetResult, HintBacklog, HostStatus, KeysPage,
-    LeafDigests, MAX_PLAN_CHANGES, NodeStatus, PlanChange, PlanCommand, PlanError, PlanNode, PlanView,
-    PutResult, RangeResult, RecoveringPartition, ReplicaContent, ReplicaInfo, Response, ScrubProgress,
-    TransferNode, TransfersView,
+    LeafDigests, MAX_PLAN_CHANGES, MAX_WAIT_MS, NodeStatus, PlanChange, PlanCommand, PlanError, PlanNode,
+    PlanView, PutResult, RangeResult, RecoveringPartition, ReplicaContent, ReplicaInfo, Response,
+    ScrubProgress, TransferNode, TransfersView,
 };
 pub use signing::SigningKeys;
 pub use stats::Stats;

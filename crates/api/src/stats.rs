@@ -10,6 +10,12 @@ gramme_base::stats! {
             gets_coordinated,
             /// Range queries on key groups that this node coordinated.
             range_queries_coordinated,
+            /// Gets and range queries that this node ran for watches. They also count as coordinated.
+            watch_reads,
+            /// Notifications that this node received because a watched key or key group changed on a replica.
+            watch_notifications,
+            /// Watches that were rejected because too many were waiting.
+            watches_rejected,
             /// Client gets that failed after they had started, for example because the read quorum was not met.
             gets_failed,
             /// Additional rounds of requests that gets needed because replicas disagreed or lacked a session's writes.
@@ -128,6 +134,8 @@ gramme_base::stats! {
             gets_by_siblings { siblings: ["0", "1", "2", "3", "4+"] },
         }
         gauges {
+            /// Reads that are waiting on this node for a key or a page to change.
+            watches,
             /// Keys stored on this node, including tombstones and excluding hints.
             keys,
             /// Size of the objects stored on this node, excluding hints.

@@ -165,6 +165,10 @@ bugs! {
     EndPageAtHash,
     /// return a key group's range query from one owner only
     RangeFromOneOwner,
+    /// watches: notify when a write is staged instead of when it is durable
+    WakeAtStage,
+    /// watches: ignore a notification that arrives during a read
+    IgnoreWakeDuringRead,
     /// list the keys of a partition from one owner only
     ListFromOneOwner,
     /// data types: keep an element that the other replica has removed
@@ -270,7 +274,9 @@ impl Bug {
     pub const fn has_scripted_test(self) -> bool {
         matches!(
             self,
-            Self::StrictOwnPromiseLate
+            Self::WakeAtStage
+                | Self::IgnoreWakeDuringRead
+                | Self::StrictOwnPromiseLate
                 | Self::StrictNoGuard
                 | Self::StrictUnsyncedPromise
                 | Self::StrictVersionKeepsPromise

@@ -13,6 +13,7 @@ mod put;
 mod range;
 mod route;
 mod strict;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,6 +31,7 @@ use crate::list::PendingList;
 use crate::put::{PendingPut, PutQueues, ScriptLocks};
 use crate::range::PendingRange;
 use crate::strict::{ProposalEvent, Proposals};
+use crate::watch::Watches;
 
 pub use export::{ClientExport, ExportKind, hash_range_in};
 pub use memory::RequestMemory;
@@ -52,6 +54,7 @@ pub struct Coordinator {
     forwards: BTreeMap<RequestId, PendingForward>,
     lists: BTreeMap<RequestId, PendingList>,
     ranges: BTreeMap<RequestId, PendingRange>,
+    watches: Watches,
     explains: BTreeMap<RequestId, PendingExplain>,
     exports: BTreeMap<RequestId, PendingExport>,
     /// The earliest time at which the background throttle allows the next export response.
@@ -130,6 +133,7 @@ impl Coordinator {
         for id in self.waiting_for(node) {
             self.on_undelivered(local, node, id, ReplicaError::Timeout);
         }
+        self.wake_watches_at(local, node);
     }
 
     /// Returns the requests that are waiting for a reply from `node`, excluding forwarded puts.
@@ -152,6 +156,7 @@ impl Coordinator {
         self.restart_proposals(local, |_, partition| changed.binary_search(&partition).is_ok());
         self.restart_lists(local);
         self.on_export_layout(local);
+        self.wake_watches(local, |partition| changed.binary_search(&partition).is_ok());
     }
 
     /// Recomputes the partition of each in-flight request, because partitions may have been split.

@@ -12,21 +12,37 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// their memory limit. Small replies carry a request's outcome.
 const SMALL_REPLY_BYTES: u64 = 4 << 10;
 
-/// A node-wide counter of the bytes held by in-flight requests.
+/// The maximum number of watches that wait on one node.
+const MAX_WATCHES: u64 = 65_536;
+/// The memory that is charged for a watch, in bytes, unless its key, tags and contexts are larger.
+const WATCH_BYTES: u64 = 1 << 10;
+
+/// Node-wide counters of the bytes held by in-flight requests and by waiting watches.
 #[derive(Clone, Debug, Default)]
-pub struct RequestMemory(Arc<AtomicU64>);
+pub struct RequestMemory {
+    requests: Arc<AtomicU64>,
+    watches: Arc<AtomicU64>,
+}
 
 impl RequestMemory {
     /// Returns `true` if in-flight requests hold at least `max_bytes` of memory.
     pub(crate) fn is_full(&self, max_bytes: u64) -> bool {
-        self.0.load(Ordering::Relaxed) >= max_bytes
+        self.requests.load(Ordering::Relaxed) >= max_bytes
     }
 
     /// Counts `bytes` of memory as held by one request until the returned permit is dropped.
     pub(crate) fn acquire(&self, bytes: usize) -> MemoryPermit {
-        let mut permit = MemoryPermit { total: Arc::clone(&self.0), bytes: 0 };
+        let mut permit = MemoryPermit { total: Arc::clone(&self.requests), bytes: 0 };
         permit.add(bytes as u64);
         permit
+    }
+
+    /// Counts a watch that holds `bytes` until the returned permit is dropped. Returns `None` if the node's limit
+    /// for watches is reached.
+    pub(crate) fn try_acquire_watch(&self, bytes: usize) -> Option<MemoryPermit> {
+        let mut permit = MemoryPermit { total: Arc::clone(&self.watches), bytes: 0 };
+        permit.add(WATCH_BYTES.max(bytes as u64));
+        (self.watches.load(Ordering::Relaxed) <= MAX_WATCHES * WATCH_BYTES).then_some(permit)
     }
 }
 
@@ -63,5 +79,21 @@ impl MemoryPermit {
 impl Drop for MemoryPermit {
     fn drop(&mut self) {
         self.release();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn watches_have_their_own_limit() {
+        let memory = RequestMemory::default();
+        let mut permits: Vec<_> = std::iter::from_fn(|| memory.try_acquire_watch(10)).collect();
+        assert_eq!(permits.len() as u64, MAX_WATCHES);
+        assert!(!memory.is_full(1));
+        permits.pop();
+        assert!(memory.try_acquire_watch(2_000).is_none());
+        assert!(memory.try_acquire_watch(10).is_some());
     }
 }

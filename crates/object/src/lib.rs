@@ -40,7 +40,7 @@ pub use mutation::{
     WriteOp,
 };
 pub use object::{Object, clock_bytes};
-pub use precondition::{ETag, Precondition, PreconditionFailed, object_etag, version_etag};
+pub use precondition::{ETag, Precondition, PreconditionFailed, object_etag, page_etag, version_etag};
 pub use score::{Score, ScoreCondition};
 pub use script::{Program, Script};
 pub use sibling::{Content, ContentError, Sibling, write_id};

@@ -2,7 +2,7 @@
 
 use gramme_vclock::{Context, Dot};
 
-use crate::Object;
+use crate::{Key, Object};
 
 /// Returns the ETag of a single version.
 #[must_use]
@@ -26,6 +26,23 @@ pub fn object_etag(object: &Object) -> String {
             short_hash(siblings.iter().map(part).collect::<String>().as_bytes())
         }
     }
+}
+
+/// Returns the ETag of a page of a key group: a hash of its keys, their ETags and the key after which the next
+/// page starts.
+#[must_use]
+pub fn page_etag<'a>(items: impl Iterator<Item = (&'a Key, &'a Object)>, next: Option<&Key>) -> String {
+    let mut bytes = Vec::new();
+    let mut push = |part: &[u8]| {
+        bytes.extend((part.len() as u32).to_le_bytes());
+        bytes.extend_from_slice(part);
+    };
+    for (key, object) in items {
+        push(key.key());
+        push(object_etag(object).as_bytes());
+    }
+    push(next.map(Key::key).unwrap_or_default());
+    short_hash(&bytes)
 }
 
 fn short_hash(bytes: &[u8]) -> String {
@@ -138,13 +155,19 @@ impl Precondition {
         }
     }
 
+    /// Returns `true` if `if_none_match` is set and one of its ETags matches `tag`.
+    #[must_use]
+    pub fn excludes(&self, tag: &str) -> bool {
+        self.if_none_match.iter().flatten().any(|wanted| etag_matches(wanted, tag, true))
+    }
+
     /// Returns `true` if the client's cached copy is current (HTTP 304). `tag` is the ETag of the current
     /// state.
     #[must_use]
     pub fn is_not_modified(&self, visible: &Object, tag: &str) -> bool {
         match (&self.if_none_match, self.modified_since) {
             _ if !visible.has_value() => false,
-            (Some(tags), _) => tags.iter().any(|wanted| etag_matches(wanted, tag, true)),
+            (Some(_), _) => self.excludes(tag),
             (None, Some(since)) => last_modified_secs(visible) <= since,
             (None, None) => false,
         }

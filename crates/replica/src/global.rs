@@ -229,6 +229,7 @@ impl GlobalStep<'_> {
             | Input::Scanned { .. }
             | Input::Committed { .. }
             | Input::ScriptsFinished(_)
+            | Input::CancelWatch(_)
             | Input::CommitFailed
             | Input::Timer => debug_assert!(false, "shard input reached a global step"),
         }
@@ -340,6 +341,7 @@ impl GlobalStep<'_> {
             | ClientRequest::Put(_)
             | ClientRequest::ListKeys(_)
             | ClientRequest::Range(_)
+            | ClientRequest::Watch(_)
             | ClientRequest::Explain { .. }
             | ClientRequest::Leaves { .. }
             | ClientRequest::ExportRange { .. } => {

@@ -84,6 +84,7 @@ impl Replica {
             ClientRequest::Get(get) => for_key(&get.key),
             ClientRequest::Put(put) => for_key(&put.key),
             ClientRequest::Range(page) => for_key(&page.prefix),
+            ClientRequest::Watch(watch) => for_key(&watch.key),
             ClientRequest::Explain { key, .. } => for_key(key),
             ClientRequest::ListKeys(keys) => keys
                 .after
@@ -251,9 +252,9 @@ impl ShardGuard<'_> {
     /// Commits must reach the log in the order of their steps. The caller must submit all of them before
     /// dropping this guard, and before the next step if this step was [global](Self::is_global).
     ///
-    /// Peer messages may be passed to any shard. Client requests must go to the shard given by
-    /// [`Replica::shard_of`], and the results of a shard's effects must go to that shard. All other inputs go
-    /// to shard 0.
+    /// Peer messages may be passed to any shard. Client requests and their cancellations must go to the shard
+    /// given by [`Replica::shard_of`], and the results of a shard's effects must go to that shard. All other
+    /// inputs go to shard 0.
     pub fn step(&mut self, now: Now, input: Input, out: &mut Vec<Effect>) {
         let replica = self.replica;
         if !matches!(self.lock_state, LockState::Shard(..)) {

@@ -11,7 +11,7 @@ use gramme_coordinator::{ClientExport, Coordinator, ExportKind, RequestMemory, h
 use gramme_gossip::MemberState;
 use gramme_quorum::{GetError, ReplicaError};
 use gramme_repair::{AntiEntropy, HintedHandoff, Scrub};
-use gramme_ring::{NodeId, PartitionId};
+use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_shard::{ShardContext, ShardStore, to_replica_error};
 use gramme_step::{
     ClientRequestId, Completion, Effect, GlobalTask, Input, LoadFailed, Now, RequestId, ScanPage, ScanWaiter,
@@ -79,6 +79,7 @@ impl Shard {
                 cx.open_requests += 1;
                 self.on_client(cluster, request_id, request);
             }
+            Input::CancelWatch(request_id) => self.coordinator.cancel_watch(cx, request_id),
             Input::Message { from, id, message } => self.on_message(cluster, from, id, message),
             Input::Undelivered { to, id, busy } => {
                 self.on_failed(
@@ -112,8 +113,8 @@ impl Shard {
         }
     }
 
-    /// Processes a shard's queued storage completions, stale-replica notices and messages from this node to
-    /// itself until none remain.
+    /// Processes a shard's queued storage completions, stale-replica notices, messages from this node to
+    /// itself and reads of watches until none remain.
     pub(crate) fn run_until_idle(&mut self, cluster: &ClusterState) {
         loop {
             if let Some(peer) = self.cx.stale_replicas.pop() {
@@ -122,6 +123,9 @@ impl Shard {
                 self.dispatch_completion(cluster, completion);
             } else if let Some((id, message)) = self.cx.loopback.pop_front() {
                 self.handle(cluster, self.cx.local_id(), id, message);
+            } else if let Some((request_id, response)) = self.cx.captured_replies.pop_front() {
+                let Self { cx, store, coordinator, .. } = self;
+                coordinator.on_watch_read(&mut ShardContext { cx, cluster, store }, request_id, response);
             } else {
                 break;
             }
@@ -160,6 +164,7 @@ impl Shard {
             ClientRequest::Get(get) => coordinator.start_client_get(local, request_id, get),
             ClientRequest::Put(put) => coordinator.start_client_put(local, request_id, *put),
             ClientRequest::Range(page) => coordinator.start_range(local, request_id, *page),
+            ClientRequest::Watch(watch) => coordinator.start_watch(local, request_id, *watch),
             ClientRequest::ListKeys(keys) => coordinator.start_list(local, request_id, keys),
             ClientRequest::Explain { key, timeout_ms } => {
                 coordinator.start_explain(local, request_id, key, timeout_ms);
@@ -264,6 +269,8 @@ impl Shard {
         match message {
             PeerMessage::Read(read) => local.on_read(from, id, read),
             PeerMessage::ReadReply(reply) => coordinator.on_read_reply(local, from, id, reply),
+            PeerMessage::Watch(watched) => local.store.watch(local.cx, from, KeyHash(watched.hash)),
+            PeerMessage::Changed(watched) => coordinator.on_changed(local, KeyHash(watched.hash)),
             PeerMessage::Write(write) => local.on_write(from, id, write),
             PeerMessage::WriteReply(reply) => {
                 if !anti_entropy.on_write_reply(local, from, id, &reply) {
@@ -389,8 +396,9 @@ impl Shard {
     // Node-wide events.
 
     pub(crate) fn on_peer_up(&mut self, cluster: &ClusterState, peer: NodeId) {
-        let Self { cx, store, handoff, anti_entropy, .. } = self;
+        let Self { cx, store, coordinator, handoff, anti_entropy, .. } = self;
         let local = &mut ShardContext { cx, cluster, store };
+        coordinator.wake_watches_at(local, peer);
         handoff.on_peer_up(local, peer);
         anti_entropy.on_peer_up(local, peer);
     }
@@ -529,6 +537,7 @@ impl Shard {
             Timer::GetValue(id) => coordinator.on_get_value_timeout(local, id),
             Timer::GetRetry(id) => coordinator.on_get_retry(local, id),
             Timer::Get(id) => coordinator.on_get_deadline(local, id),
+            Timer::Watch(id) => coordinator.on_watch_timer(local, id),
             Timer::Put(id) => coordinator.on_put_deadline(local, id),
             Timer::PutBatch(id) => coordinator.on_put_batch_timer(local, id),
             Timer::Strict(id) => coordinator.on_strict_timer(local, id),

@@ -90,6 +90,8 @@ pub(crate) const fn timeout_of(request: &ClientRequest) -> u32 {
     match request {
         ClientRequest::Get(get) => get.options.timeout_ms,
         ClientRequest::Range(page) => page.options.timeout_ms,
+        // The last read of a watch may have to wait for those of other watches.
+        ClientRequest::Watch(watch) => watch.wait_ms + 60_000,
         ClientRequest::ListKeys(keys) => keys.timeout_ms,
         ClientRequest::Explain { timeout_ms, .. }
         | ClientRequest::Leaves { timeout_ms, .. }
@@ -488,10 +490,10 @@ pub(crate) fn protocol_violation(
         }
     }
     let retry_class = match (request, response) {
-        (ClientRequest::Get { .. }, Response::Get(result)) => {
+        (ClientRequest::Get(_) | ClientRequest::Watch(_), Response::Get(result)) => {
             result.as_ref().err().map(gramme_quorum::GetError::retry_class)
         }
-        (ClientRequest::Range(_), Response::Range(result)) => {
+        (ClientRequest::Range(_) | ClientRequest::Watch(_), Response::Range(result)) => {
             result.as_ref().err().map(gramme_quorum::GetError::retry_class)
         }
         (ClientRequest::ListKeys { .. }, Response::ListKeys(result)) => {

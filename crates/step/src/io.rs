@@ -40,6 +40,8 @@ pub enum Input {
         request_id: ClientRequestId,
         request: ClientRequest,
     },
+    /// The client of a watch no longer waits for it. The watch ends early, with a response that may be an error.
+    CancelWatch(ClientRequestId),
     /// A message from another node.
     Message {
         /// The sender, as authenticated by its certificate.

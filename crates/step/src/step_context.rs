@@ -1,14 +1,14 @@
 //! The environment shared by a shard's components: configuration, time, randomness, statistics, timers, the
 //! commit tracker and the current step's effects.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use gramme_admission::AdaptiveThrottle;
 use gramme_api::{HostStatus, MAX_SHARDS, Response, Stats, is_within, shard_of};
 use gramme_base::planted;
 use gramme_object::Timestamp;
-use gramme_ring::{NodeId, PartitionId};
+use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{DiskPressure, Priority, ReplicaStatus};
 use rand::RngExt;
@@ -65,6 +65,10 @@ pub struct StepContext {
     pub oldest_unsynced_at: Option<Instant>,
     /// The number of client requests that have not received a response yet.
     pub open_requests: usize,
+    /// The client requests whose next response is queued in `captured_replies` instead of being sent.
+    capturing: BTreeSet<ClientRequestId>,
+    /// The responses that [`Self::capture_reply`] has held back, which are waiting to be dispatched.
+    pub captured_replies: VecDeque<(ClientRequestId, Response)>,
     /// The finished store operations that are waiting to be dispatched to their requests.
     pub completions: VecDeque<Completion>,
     /// The peers that are missing data. The shard schedules an early anti-entropy exchange with each.
@@ -84,8 +88,13 @@ pub struct StepContext {
 ///
 /// A request goes to the shard of its partition, and a reply goes to the shard that sent the request.
 pub fn shard_for(bits: u8, id: RequestId, message: &PeerMessage) -> usize {
+    if bits == 0 {
+        return 0;
+    }
+    if let PeerMessage::Watch(watched) | PeerMessage::Changed(watched) = message {
+        return shard_of(PartitionId::from_hash(KeyHash(watched.hash), bits), bits);
+    }
     match message.request_header() {
-        _ if bits == 0 => 0,
         Some(header) => shard_of(header.partition, bits),
         // These replies are node-wide. Any other shard would forward them to shard 0, which would forward
         // them back indefinitely.
@@ -122,6 +131,8 @@ impl StepContext {
             timestamp: Timestamp::default(),
             oldest_unsynced_at: None,
             open_requests: 0,
+            capturing: BTreeSet::new(),
+            captured_replies: VecDeque::new(),
             completions: VecDeque::new(),
             stale_replicas: Vec::new(),
             peer_positions: BTreeMap::new(),
@@ -223,8 +234,18 @@ impl StepContext {
         self.send(reply_to.node, reply_to.id, REPLY_TTL_US, message);
     }
 
-    /// Sends the response to a client request.
+    /// Makes the next response to `request_id` go to `captured_replies` instead of the client.
+    ///
+    /// This lets one client request run ordinary requests under its ID.
+    pub fn capture_reply(&mut self, request_id: ClientRequestId) {
+        self.capturing.insert(request_id);
+    }
+
+    /// Sends the response to a client request, unless it is [captured](Self::capture_reply).
     pub fn reply(&mut self, request_id: ClientRequestId, response: Response) {
+        if self.capturing.remove(&request_id) {
+            return self.captured_replies.push_back((request_id, response));
+        }
         // Each request gets exactly one response.
         debug_assert!(self.open_requests > 0, "responded to {request_id:?}, but no request is open");
         self.open_requests = self.open_requests.saturating_sub(1);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::ids::{Instant, RequestId};
+use crate::io::ClientRequestId;
 
 /// The event that a timer triggers. Variants with only a request ID are request deadlines unless documented
 /// otherwise.
@@ -40,6 +41,8 @@ pub enum Timer {
     /// A timer that makes a get request a large value from another owner because the owner asked first has
     /// not yet returned it.
     GetValue(RequestId),
+    /// A timer that starts the next read of a watch.
+    Watch(ClientRequestId),
     Put(RequestId),
     /// A timer that starts the next batch of the CRDT commands that are waiting for one key.
     PutBatch(RequestId),

@@ -73,6 +73,21 @@ messages! {
         pub outcome: Result<RangeResult, GetError>,
     }
 
+    /// A read that waits until a key, or a page of a key group, differs from the state that the client has.
+    ///
+    /// The reply is a [`GetReply`] for a key, and a [`RangeQueryReply`] for a page.
+    pub struct Watch {
+        /// The key, or the prefix of the page.
+        pub key: Key,
+        /// The range of the page, or `None` to watch a single key.
+        pub key_range: Option<KeyRange>,
+        pub options: GetOptions,
+        /// The ETag of the client's state. If `None`, the read waits until there is a value.
+        pub tag: Option<String>,
+        /// The time after which the node replies even if nothing has changed, in milliseconds.
+        pub wait_ms: u32,
+    }
+
     /// A client's request to write or delete a key.
     pub struct Put {
         /// The random ID that the client chose for itself.
@@ -143,5 +158,6 @@ message_enum! {
         RangeQueryReply(RangeQueryReply) = 9,
         GetTime(GetTime) = 10,
         TimeReply(TimeReply) = 11,
+        Watch(Watch) = 12,
     }
 }

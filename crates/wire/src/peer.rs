@@ -102,6 +102,15 @@ messages! {
         pub range_rows: RangeRows,
     }
 
+    /// The hash of a watched key or key group.
+    ///
+    /// A coordinator sends it as [`PeerMessage::Watch`] before each read of a watch. The replica sends it back as
+    /// [`PeerMessage::Changed`] once a row with that hash has changed. Neither message has a reply, and both may be
+    /// lost.
+    pub struct WatchedHash {
+        pub hash: u64,
+    }
+
     /// A request that a replica store a new version of a key, with the context of the versions that it
     /// supersedes.
     pub struct Write {
@@ -439,6 +448,8 @@ message_enum! {
         Drain(Drain) = 31,
         DrainReply(DrainReply) = 32,
         LayoutDeltas(LayoutDeltas) = 33,
+        Watch(WatchedHash) = 40,
+        Changed(WatchedHash) = 41,
         Strict(Box<StrictRequest>) = 34,
         StrictReply(Box<StrictReply>) = 35,
         Publish(Publish) = 36,

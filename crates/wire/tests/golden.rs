@@ -18,7 +18,7 @@ use gramme_ring::{
 use gramme_vclock::{Actor, Context, Dot, SeenSet};
 use gramme_wire::client::{
     Get, GetReply, GetResult, GetRing, GetTime, Put as ClientPut, PutReply, PutResult, RangeQuery,
-    RangeQueryReply, RangeResult, RingReply, TimeReply, Unsupported as ClientUnsupported,
+    RangeQueryReply, RangeResult, RingReply, TimeReply, Unsupported as ClientUnsupported, Watch,
 };
 use gramme_wire::join::{Join, JoinError, JoinReply};
 use gramme_wire::peer::{
@@ -28,7 +28,7 @@ use gramme_wire::peer::{
     PartitionLeaves, PartitionSeenSet, PaxosMessage, Progress, Properties, PropertiesReply,
     PropertiesVersion, Put, RangeDigest, Read, ReadExtras, ReadReply, ReadReplyExtras, Repair, ReplicaStatus,
     ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Roots, RootsReply, SignedPosition,
-    StrictReply, StrictRequest, Timeline, Unsupported, Write, WriteReply,
+    StrictReply, StrictRequest, Timeline, Unsupported, WatchedHash, Write, WriteReply,
 };
 use gramme_wire::{ClientMessage, JoinMessage, PeerMessage, VERSION, WireError};
 use proptest::prelude::*;
@@ -189,6 +189,8 @@ fn peer_messages() -> Vec<PeerMessage> {
             ballot: promise,
             write: Some("o".into()),
         })),
+        PeerMessage::Watch(WatchedHash { hash: 7 }),
+        PeerMessage::Changed(WatchedHash { hash: 7 }),
         PeerMessage::StrictReply(Box::new(StrictReply {
             header: reply(ReplicaStatus::DoneSynced),
             promise,
@@ -545,6 +547,13 @@ fn client_messages() -> Vec<ClientMessage> {
             }),
         }),
         ClientMessage::Unsupported(ClientUnsupported { method: 99 }),
+        ClientMessage::Watch(Watch {
+            key: key(),
+            key_range: None,
+            options: GetOptions::default(),
+            tag: Some("t".into()),
+            wait_ms: 60_000,
+        }),
         ClientMessage::GetTime(GetTime {}),
         ClientMessage::TimeReply(TimeReply { wall_clock_ms: 1_700_000_000_000 }),
     ];

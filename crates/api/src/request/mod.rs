@@ -3,6 +3,7 @@
 mod objects;
 mod ring;
 mod status;
+mod watch;
 
 use bytes::Bytes;
 use gramme_object::Key;
@@ -22,6 +23,7 @@ pub use ring::{
 pub use status::{
     ClusterStatus, ExchangeProgress, HintBacklog, HostStatus, NodeStatus, RecoveringPartition, ScrubProgress,
 };
+pub use watch::{ClientWatch, MAX_WAIT_MS};
 
 /// A client's request to this node.
 #[derive(Clone, Debug)]
@@ -33,6 +35,8 @@ pub enum ClientRequest {
     /// Reads a range of keys and their values, in key order, from a key group (keys stored together in one
     /// partition).
     Range(Box<gramme_wire::client::RangeQuery>),
+    /// Reads a key or a page of a key group once it has changed.
+    Watch(Box<ClientWatch>),
     /// Lists one page of the keys of a bucket type, in hash order.
     ///
     /// The listing is weakly consistent, because only one owner of each partition is queried. It is
@@ -107,6 +111,7 @@ impl ClientRequest {
             Self::Get(_) => "Get",
             Self::Put(_) => "Put",
             Self::Range(_) => "Range",
+            Self::Watch(_) => "Watch",
             Self::ListKeys(_) => "ListKeys",
             Self::Properties(_) => "Properties",
             Self::SetProperties { .. } => "SetProperties",

@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use gramme_gossip::MemberState;
-use gramme_object::{Content, Expiry, Key, Mutation, Object, Precondition, Rank, Replies, WriteOp};
+use gramme_object::{
+    Content, Expiry, Key, Mutation, Object, Precondition, Rank, Replies, WriteOp, page_etag,
+};
 use gramme_quorum::{ContextError, GetOptions, PutOptions, Receipt, ReplicaError};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_wire::peer::{self, RangeDigest};
@@ -122,6 +124,14 @@ pub struct RangeResult {
     pub items: Vec<(Key, GetResult)>,
     /// The key after which the next page begins, or `None` on the last page.
     pub next: Option<Key>,
+}
+
+impl RangeResult {
+    /// Returns the ETag of the page, which changes with its keys, their values and `next`.
+    #[must_use]
+    pub fn etag(&self) -> String {
+        page_etag(self.items.iter().map(|(key, found)| (key, &found.object)), self.next.as_ref())
+    }
 }
 
 /// The position at which a key listing resumes.

@@ -30,3 +30,4 @@ mod throttle;
 mod tombstone_gc;
 mod unsafe_recovery;
 mod values;
+mod watches;

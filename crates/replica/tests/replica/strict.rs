@@ -24,6 +24,8 @@ use crate::peers::*;
 
 /// The planted bugs that a script detects, each with that script.
 const SCRIPTS: &[(Bug, fn())] = &[
+    (Bug::WakeAtStage, crate::watches::replica_reports_change_once_it_is_durable),
+    (Bug::IgnoreWakeDuringRead, crate::watches::change_during_read_causes_another_read),
     (Bug::KeepActorEpoch, ballot_is_not_reused_after_restart),
     (Bug::StrictOwnPromiseLate, proposer_promises_before_it_sends),
     (Bug::StrictNoGuard, write_below_promise_is_rejected),

@@ -14,6 +14,9 @@ use super::worker::{ControlEvent, Requester, Worker, WorkerMessage};
 use crate::interfaces::native::{self, NativeRequest};
 use crate::metrics::Rejection;
 
+/// The reason for closing the connection of a client that may no longer use the cluster.
+const REMOVED: &str = "this node or client was removed from the cluster";
+
 impl Worker {
     /// Sends a message to a peer. Returns an `Undelivered` input for the replica if a request cannot be sent.
     ///
@@ -120,7 +123,7 @@ impl Worker {
     fn on_client_frame(&mut self, connection: &Connection, frame: Frame) {
         if self.peer_snapshot.layout.is_removed(connection.role_id()) {
             // The certificate is still valid, so it must be rejected here.
-            return connection.close("this node or client was removed from the cluster");
+            return connection.close(REMOVED);
         }
         let Frame { kind, method, id, body, .. } = frame;
         match kind {
@@ -134,8 +137,13 @@ impl Worker {
                     connection.close("undecodable message");
                 }
             },
-            // A request that has started cannot be canceled. The client discards the response.
-            Kind::Cancel | Kind::Reply | Kind::Ping | Kind::Pong => {}
+            // Only a watch can be canceled, and the frame does not identify its shard.
+            Kind::Cancel => {
+                for shard in 0..self.replica.shards() {
+                    self.dispatch(shard, WorkerMessage::Cancel(connection.id(), id));
+                }
+            }
+            Kind::Reply | Kind::Ping | Kind::Pong => {}
         }
     }
 
@@ -168,6 +176,10 @@ impl Worker {
     }
 
     pub(super) fn respond_native(&self, connection: &Connection, id: u64, response: Response) {
+        if self.peer_snapshot.layout.is_removed(connection.role_id()) {
+            // The client was removed while its watch was waiting.
+            return connection.close(REMOVED);
+        }
         let Some(message) = native::to_reply(self.peer_snapshot.layout.version(), response) else { return };
         if let Err(SendError::Busy | SendError::TooLarge) = try_reply(connection, id, &message) {
             self.shared.rejections.record(Rejection::Memory, &connection.remote_address());

@@ -68,6 +68,11 @@ pub(super) async fn send_request(
 }
 
 impl Reply {
+    /// Returns `true` if the requesting task no longer waits for the response.
+    pub(super) fn is_closed(&self) -> bool {
+        self.to.is_closed()
+    }
+
     pub(super) fn send(self, response: Response) {
         Envelope::Response(self.to, response).send(self.via.as_ref());
     }

@@ -39,6 +39,7 @@ impl StepLabel {
     pub(super) const fn from_input(input: &Input) -> Self {
         let (kind, message) = match input {
             Input::Client { request, .. } => ("client", request.name()),
+            Input::CancelWatch(_) => ("client", "CancelWatch"),
             Input::Message { message, .. } => ("message", message.name()),
             Input::Undelivered { .. } => ("undelivered", ""),
             Input::PeerUp(_) | Input::PeerSuspect(_) | Input::PeerDown(_) => ("peer", ""),

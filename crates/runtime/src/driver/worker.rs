@@ -15,7 +15,7 @@ use gramme_object::MutationError;
 use gramme_quorum::PutError;
 use gramme_replica::Replica;
 use gramme_step::{BatchSeq, ClientRequestId, Effect, Input, Now};
-use gramme_transport::{Connection, ConnectionEvent, RecvPermit};
+use gramme_transport::{Connection, ConnectionEvent, ConnectionId, RecvPermit};
 use gramme_wire::PeerMessage;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -37,6 +37,8 @@ const RECV_BATCH_SIZE: usize = 256;
 /// The maximum number of messages for another idle shard that a worker thread processes itself instead of
 /// waking that shard's thread.
 const MAX_INLINE_MESSAGES: usize = 4;
+/// The minimum interval between two searches for watches whose client has gone.
+const WATCH_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The destination of a response: a task in this process, or a native client connection.
 pub(super) enum Requester {
@@ -44,11 +46,21 @@ pub(super) enum Requester {
     Native { connection: Connection, id: u64 },
 }
 
+impl Requester {
+    fn is_gone(&self) -> bool {
+        match self {
+            Self::Local(reply) => reply.is_closed(),
+            Self::Native { connection, .. } => connection.is_closed(),
+        }
+    }
+}
+
 struct PendingRequest {
     requester: Requester,
     operation: Operation,
     /// The description of a native client's request for the slow log.
     subject: Option<Subject>,
+    is_watch: bool,
     started_at: Instant,
 }
 
@@ -62,6 +74,8 @@ pub(super) enum WorkerMessage {
     /// it until they are handled bounds the queue.
     Permit(Arc<RecvPermit>),
     Request(ClientRequest, Requester),
+    /// A native client has canceled the call with this ID.
+    Cancel(ConnectionId, u64),
     Control(ControlEvent),
     /// Another worker has changed the shard's timer deadline.
     TimerChanged,
@@ -116,6 +130,10 @@ pub(super) struct ShardIoState {
     reported_progress: (u64, u64),
     timer: Option<u64>,
     pending: BTreeMap<ClientRequestId, PendingRequest>,
+    /// The pending watches of native clients, by connection and call ID.
+    native_watches: BTreeMap<(ConnectionId, u64), ClientRequestId>,
+    /// The time of the next search for watches whose client has gone, or `None` if there are no watches.
+    next_watch_sweep: Option<Instant>,
     next_request_id: u64,
 }
 
@@ -231,7 +249,10 @@ impl Worker {
             !should_defer
                 || !matches!(
                     queued.request,
-                    ClientRequest::Get(_) | ClientRequest::Put(_) | ClientRequest::Range(_)
+                    ClientRequest::Get(_)
+                        | ClientRequest::Put(_)
+                        | ClientRequest::Range(_)
+                        | ClientRequest::Watch(_)
                 )
         };
         let due = self.deferred_requests.extract_if(.., is_due);
@@ -319,12 +340,18 @@ impl Worker {
                 WorkerMessage::Request(request, requester) => {
                     inputs.push_back(io_state.register(request, requester, started_at));
                 }
+                WorkerMessage::Cancel(connection, id) => {
+                    inputs.extend(
+                        io_state.native_watches.get(&(connection, id)).copied().map(Input::CancelWatch),
+                    );
+                }
                 WorkerMessage::Control(control_event) => self.control_events.push_back(control_event),
                 // `poll_sources` reads the new deadline in the next iteration.
                 WorkerMessage::TimerChanged => {}
                 WorkerMessage::Batch(_) => unreachable!("`dispatch` unpacks batches"),
             }
         }
+        io_state.cancel_abandoned_watches(started_at, inputs);
         self.report_commit_progress(shard, io_state, inputs);
         if inputs.is_empty() {
             return;
@@ -450,8 +477,28 @@ impl ShardIoState {
         let request_id = ClientRequestId(self.next_request_id);
         let operation = Operation::from_request(&request);
         let subject = matches!(requester, Requester::Native { .. }).then(|| Subject::of(&request)).flatten();
-        self.pending.insert(request_id, PendingRequest { requester, operation, subject, started_at });
+        let is_watch = matches!(request, ClientRequest::Watch(_));
+        if is_watch {
+            self.next_watch_sweep.get_or_insert(started_at + WATCH_SWEEP_INTERVAL);
+            if let Requester::Native { connection, id } = &requester {
+                self.native_watches.insert((connection.id(), *id), request_id);
+            }
+        }
+        self.pending.insert(request_id, PendingRequest { requester, operation, subject, is_watch, started_at });
         Input::Client { request_id, request }
+    }
+
+    /// Queues the cancellation of the watches whose client has gone, if a search is due.
+    fn cancel_abandoned_watches(&mut self, now: Instant, inputs: &mut VecDeque<Input>) {
+        if self.next_watch_sweep.take_if(|due| *due <= now).is_none() {
+            return;
+        }
+        for (request_id, pending) in self.pending.iter().filter(|(_, pending)| pending.is_watch) {
+            self.next_watch_sweep = Some(now + WATCH_SWEEP_INTERVAL);
+            if pending.requester.is_gone() {
+                inputs.push_back(Input::CancelWatch(*request_id));
+            }
+        }
     }
 
     /// Completes a pending client request and records its latency, delivering the response to a local task or
@@ -465,13 +512,17 @@ impl ShardIoState {
         request_id: ClientRequestId,
         response: Response,
     ) -> Option<(Connection, u64, Response)> {
-        let PendingRequest { requester, operation, subject, started_at } =
+        let PendingRequest { requester, operation, subject, is_watch, started_at } =
             self.pending.remove(&request_id)?;
+        if is_watch && let Requester::Native { connection, id } = &requester {
+            self.native_watches.remove(&(connection.id(), *id));
+        }
         let interface = match &requester {
             Requester::Local(reply) => reply.interface,
             Requester::Native { .. } => Some(Interface::Native),
         };
-        if let Some(interface) = interface {
+        // The time for which a watch waits is not latency.
+        if let Some(interface) = interface.filter(|_| !is_watch) {
             let latency = started_at.elapsed();
             shared.metrics.observe(interface, operation, &response, latency);
             if operation != Operation::other {

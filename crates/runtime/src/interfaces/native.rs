@@ -1,7 +1,7 @@
 //! The native protocol: converts between its messages and the replica's requests and responses.
 
 use bytes::Bytes;
-use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
+use gramme_api::{ClientGet, ClientPut, ClientRequest, ClientWatch, Response};
 use gramme_object::{Command, ETag, Object, Precondition, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions};
 use gramme_wire::ClientMessage;
@@ -11,7 +11,7 @@ use crate::requests::clamp_timeout;
 
 /// A request decoded from a native client's message.
 pub(crate) enum NativeRequest {
-    /// A native client's get, put or range query, to be passed to the node's replica for execution.
+    /// A native client's get, put, range query or watch, to be passed to the node's replica for execution.
     Request(ClientRequest),
     /// A request for the cluster layout and node addresses.
     Ring,
@@ -33,6 +33,13 @@ pub(crate) fn parse_request(message: ClientMessage, max_value: usize) -> Option<
         ClientMessage::RangeQuery(mut page) => {
             page.options.timeout_ms = clamp_timeout(page.options.timeout_ms);
             NativeRequest::Request(ClientRequest::Range(Box::new(page)))
+        }
+        ClientMessage::Watch(client::Watch { key, key_range, options, tag, wait_ms }) => {
+            let options = GetOptions { timeout_ms: clamp_timeout(options.timeout_ms), ..options };
+            let if_none_match = tag.map(|tag| vec![ETag::Strong(tag)]);
+            let precondition = Precondition { if_none_match, ..Precondition::default() };
+            let watch = ClientWatch { key, key_range, options, precondition, wait_ms };
+            NativeRequest::Request(ClientRequest::Watch(Box::new(watch)))
         }
         ClientMessage::Put(put) => {
             let largest = match &put.change {

@@ -30,6 +30,7 @@ impl Operation {
             ClientRequest::Put(_) => Self::put,
             ClientRequest::Properties { .. }
             | ClientRequest::Range(_)
+            | ClientRequest::Watch(_)
             | ClientRequest::ListKeys(_)
             | ClientRequest::SetProperties { .. }
             | ClientRequest::RecoveryStatus

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use gramme_api::{
-    ClientGet, ClientListKeys, ClientPut, ClientRequest, GetResult, KeysPage, PutResult, RangeResult,
-    Response,
+    ClientGet, ClientListKeys, ClientPut, ClientRequest, ClientWatch, GetResult, KeysPage, PutResult,
+    RangeResult, Response,
 };
-use gramme_object::{Key, PreconditionFailed};
+use gramme_object::{Key, Precondition, PreconditionFailed};
 use gramme_quorum::{GetError, PutError};
 use gramme_wire::client::RangeQuery;
 
@@ -31,7 +31,23 @@ pub enum RequestError {
 
 /// Reads a key.
 pub async fn read(handle: &Handle, get: ClientGet) -> Result<GetResult, RequestError> {
-    match handle.request(ClientRequest::Get(get)).await {
+    get_result(handle.request(ClientRequest::Get(get)).await)
+}
+
+/// Reads a key once it differs from the state that `precondition` describes, or after `wait_ms` milliseconds.
+/// Dropping the future cancels the watch.
+pub async fn watch_key(
+    handle: &Handle,
+    get: ClientGet,
+    precondition: Precondition,
+    wait_ms: u32,
+) -> Result<GetResult, RequestError> {
+    let watch = ClientWatch { key: get.key, key_range: None, options: get.options, precondition, wait_ms };
+    get_result(handle.request(ClientRequest::Watch(Box::new(watch))).await)
+}
+
+fn get_result(response: Option<Response>) -> Result<GetResult, RequestError> {
+    match response {
         Some(Response::Get(result)) => result.map_err(RequestError::Get),
         _ => Err(RequestError::ShuttingDown { is_write: false }),
     }
@@ -64,7 +80,24 @@ pub async fn keys_page(handle: &Handle, keys: ClientListKeys) -> Result<KeysPage
 
 /// Runs a range query on a group of keys that share a partition key, and returns one page of results.
 pub async fn range(handle: &Handle, query: RangeQuery) -> Result<RangeResult, RequestError> {
-    match handle.request(ClientRequest::Range(Box::new(query))).await {
+    range_result(handle.request(ClientRequest::Range(Box::new(query))).await)
+}
+
+/// Reads a page once it differs from the state that `precondition` describes, or after `wait_ms` milliseconds.
+/// Dropping the future cancels the watch.
+pub async fn watch_page(
+    handle: &Handle,
+    query: RangeQuery,
+    precondition: Precondition,
+    wait_ms: u32,
+) -> Result<RangeResult, RequestError> {
+    let RangeQuery { prefix, key_range, options } = query;
+    let watch = ClientWatch { key: prefix, key_range: Some(key_range), options, precondition, wait_ms };
+    range_result(handle.request(ClientRequest::Watch(Box::new(watch))).await)
+}
+
+fn range_result(response: Option<Response>) -> Result<RangeResult, RequestError> {
+    match response {
         Some(Response::Range(result)) => result.map_err(RequestError::Get),
         _ => Err(RequestError::ShuttingDown { is_write: false }),
     }

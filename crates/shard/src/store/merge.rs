@@ -270,6 +270,9 @@ impl ShardStore {
         let cached =
             CachedObject { object, stored, digest: Some(digest), staged: Some((sequence, visible_level)) };
         self.cache.set(hashed_key, cached);
+        if planted!(WakeAtStage) {
+            self.watched.notify(cx, hashed_key.hash);
+        }
         cx.commits.wait(sequence, visible_level, CommitWaiter::CacheEntry(hashed_key.clone(), sequence));
         sequence
     }

@@ -23,6 +23,7 @@ mod retired;
 mod strict;
 mod summary;
 mod sweep;
+mod watched;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,6 +46,7 @@ use by_partition::ByPartition;
 use cache::ObjectCache;
 use gc::TombstoneGc;
 use hints::Hints;
+use watched::Watched;
 
 pub use delete::ChangeMarker;
 pub use gc::OwnerReport;
@@ -85,6 +87,7 @@ pub struct ShardStore {
     /// The total size of all objects in partitions, in bytes. After a split, this includes estimates.
     bytes: i64,
     cache: ObjectCache,
+    watched: Watched,
     scans: BTreeMap<u64, ScanWaiter>,
     next_scan: u64,
 }
@@ -125,6 +128,7 @@ impl ShardStore {
             actor_epoch,
             bytes: 0,
             cache: ObjectCache::new(seed),
+            watched: Watched::default(),
             scans: BTreeMap::new(),
             next_scan: 0,
         }
@@ -270,7 +274,14 @@ impl ShardStore {
                 CommitWaiter::Write(writer, status, superseded) => {
                     cx.notify_superseded(writer, status, superseded);
                 }
-                CommitWaiter::CacheEntry(hashed_key, sequence) => self.cache.mark_idle(&hashed_key, sequence),
+                CommitWaiter::CacheEntry(hashed_key, sequence) => {
+                    self.cache.mark_idle(&hashed_key, sequence);
+                    // A scan of a key group does not wait for staged batches. If staging notified the watches, one
+                    // that started just afterwards would miss the change.
+                    if !planted!(WakeAtStage) {
+                        self.watched.notify(cx, hashed_key.hash);
+                    }
+                }
                 CommitWaiter::Scan(scan, rows, after, limit) => {
                     cx.out.push(Effect::Scan { scan, rows, after, limit });
                 }
