@@ -378,9 +378,9 @@ pub(crate) fn duration(millis: u32) -> Duration {
 #[derive(Clone, Debug)]
 #[must_use = "the read is not sent until it is awaited"]
 pub struct Get {
-    bucket: Bucket,
-    key: Bytes,
-    options: GetOptions,
+    pub(crate) bucket: Bucket,
+    pub(crate) key: Bytes,
+    pub(crate) options: GetOptions,
 }
 
 impl Get {

@@ -2,6 +2,7 @@
 //! safe.
 
 mod put;
+mod wait;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

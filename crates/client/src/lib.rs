@@ -9,6 +9,7 @@ mod error;
 mod range;
 mod response;
 mod session;
+mod watch;
 
 pub use bucket::{Bucket, Get, Put};
 pub use client::{Client, Config, ConfigError};
@@ -24,6 +25,7 @@ pub use gramme_transport::{CertificateAuthority, CredentialError, Credentials, I
 pub use range::{Page, RangeQuery};
 pub use response::{Context, GetResponse, PutResponse, Sibling};
 pub use session::Session;
+pub use watch::{KeyWatch, PageWatch};
 
 // Re-exported because public signatures use types from these crates.
 pub use bytes;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use gramme_object::page_etag;
 use gramme_quorum::{GetOptions, Quorum};
 use gramme_router::Operation;
 use gramme_wire::peer::KeyRange;
@@ -45,7 +46,7 @@ impl Bucket {
 #[derive(Clone, Debug)]
 #[must_use = "the query is not sent until it is awaited"]
 pub struct RangeQuery {
-    bucket: Bucket,
+    pub(crate) bucket: Bucket,
     prefix: Bytes,
     after: Option<Bytes>,
     is_reversed: bool,
@@ -93,30 +94,41 @@ impl RangeQuery {
         self
     }
 
-    async fn send(self) -> Result<Page, Error> {
-        let Self { bucket, prefix, after, is_reversed, limit, options } = self;
-        let (prefix, timeout) = (bucket.key(&prefix)?, duration(options.timeout_ms));
-        let range =
-            KeyRange { after: after.map(|after| bucket.key(&after)).transpose()?, is_reversed, limit };
-        let message = ClientMessage::RangeQuery(client::RangeQuery {
-            prefix: prefix.clone(),
-            key_range: range,
-            options,
-        });
-        let page = match bucket.client.request(Operation::Read, &prefix, &message, timeout).await? {
-            ClientMessage::RangeQueryReply(reply) => reply.outcome?,
-            other => {
-                return Err(Error::Protocol(format!("expected a range query reply, got {}", other.name())));
-            }
-        };
-        let items = page.items.into_iter().map(|(key, found)| {
-            Ok((to_bytes(key.key()), GetResponse::new(found.context, decode(&found.object)?)))
-        });
-        Ok(Page {
-            items: items.collect::<Result<_, Error>>()?,
-            next: page.next.map(|key| to_bytes(key.key())),
+    pub(crate) fn to_message(&self) -> Result<client::RangeQuery, Error> {
+        let after = self.after.as_ref().map(|after| self.bucket.key(after)).transpose()?;
+        let key_range = KeyRange { after, is_reversed: self.is_reversed, limit: self.limit };
+        Ok(client::RangeQuery {
+            prefix: self.bucket.key(&self.prefix)?,
+            key_range,
+            options: self.options.clone(),
         })
     }
+
+    async fn send(self) -> Result<Page, Error> {
+        let query = self.to_message()?;
+        let (prefix, timeout) = (query.prefix.clone(), duration(query.options.timeout_ms));
+        let message = ClientMessage::RangeQuery(query);
+        decode_page(self.bucket.client.request(Operation::Read, &prefix, &message, timeout).await?)
+    }
+}
+
+/// Converts the reply to a range query into a page.
+pub(crate) fn decode_page(reply: ClientMessage) -> Result<Page, Error> {
+    let page = match reply {
+        ClientMessage::RangeQueryReply(reply) => reply.outcome?,
+        other => return Err(Error::Protocol(format!("expected a range query reply, got {}", other.name()))),
+    };
+    let items = page.items.into_iter().map(|(key, found)| {
+        Ok((to_bytes(key.key()), GetResponse::new(found.context, decode(&found.object)?)))
+    });
+    Ok(Page { items: items.collect::<Result<_, Error>>()?, next: page.next.map(|key| to_bytes(key.key())) })
+}
+
+/// Returns the ETag of a page of `bucket`.
+pub(crate) fn page_tag(bucket: &Bucket, page: &Page) -> Result<String, Error> {
+    let keys = page.items.iter().map(|(key, _)| bucket.key(key)).collect::<Result<Vec<_>, _>>()?;
+    let next = page.next.as_ref().map(|key| bucket.key(key)).transpose()?;
+    Ok(page_etag(keys.iter().zip(page.items.iter().map(|(_, found)| &found.object)), next.as_ref()))
 }
 
 impl IntoFuture for RangeQuery {

@@ -39,7 +39,7 @@ pub struct GetResponse {
     /// The CRDT hash or set, if the key holds one.
     pub(crate) collection: Option<Value>,
     /// The versions as the node sent them. Most reads need no tag, so it is computed from these on demand.
-    object: Object,
+    pub(crate) object: Object,
 }
 
 /// One of the concurrent versions of a key.

@@ -7,6 +7,7 @@ use gramme_admin::local_admin::LocalAdminAuth;
 use gramme_runtime::driver::Handle;
 
 use crate::origin::OriginCheck;
+use crate::watch::Interrupts;
 
 /// The node handle, security settings and client address available to every HTTP request handler.
 #[derive(Clone)]
@@ -19,4 +20,6 @@ pub struct RequestContext {
     pub peer: IpAddr,
     pub is_local: bool,
     pub local_admin: Arc<LocalAdminAuth>,
+    /// The events that end a waiting request early, which [`serve`](crate::serve) sets.
+    pub interrupts: Interrupts,
 }

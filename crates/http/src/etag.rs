@@ -1,8 +1,9 @@
 //! Parses the headers of conditional requests, such as `If-Match`.
 
+use axum_core::response::Response;
 use bytes::Bytes;
 use gramme_object::{ETag, Precondition};
-use hyper::http::{HeaderMap, HeaderName, header};
+use hyper::http::{HeaderMap, HeaderName, HeaderValue, header};
 
 use crate::error::HttpError;
 use crate::params::decode_context;
@@ -13,6 +14,14 @@ const RIAK_IF_NOT_MODIFIED: HeaderName = HeaderName::from_static("x-riak-if-not-
 /// Wraps an entity tag in double quotes, as HTTP headers require.
 pub(crate) fn quoted(tag: &str) -> String {
     ["\"", tag, "\""].concat()
+}
+
+/// Sets the `ETag` header of a response.
+pub(crate) fn with_etag(mut response: Response, tag: &str) -> Response {
+    if let Ok(tag) = HeaderValue::from_str(&quoted(tag)) {
+        response.headers_mut().insert(header::ETAG, tag);
+    }
+    response
 }
 
 /// Parses the `X-Gramme-If-Not-Modified` header or its Riak alias: a causal context that must include every
@@ -76,8 +85,6 @@ fn bad(name: &HeaderName) -> HttpError {
 
 #[cfg(test)]
 mod tests {
-    use hyper::http::HeaderValue;
-
     use super::*;
 
     #[test]

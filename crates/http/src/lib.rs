@@ -28,6 +28,7 @@ mod render;
 mod ring;
 mod server;
 mod users;
+mod watch;
 
 use axum_core::body::Body;
 use axum_core::extract::Request;
@@ -44,6 +45,7 @@ use crate::path::{Page, Resource};
 pub use crate::context::RequestContext;
 pub use crate::origin::OriginCheck;
 pub use crate::server::serve;
+pub use crate::watch::Interrupts;
 
 async fn handle_request(context: &RequestContext, request: Request) -> Response {
     let wants_text = error::wants_text(request.headers());
@@ -78,7 +80,8 @@ async fn route(context: &RequestContext, request: Request) -> Result<Response, H
     }
     let resource = path::parse(parts.uri.path())?;
     let signed = context.local_admin.verify(&parts);
-    let user = auth::check(context, &parts, &resource, signed.is_some()).await?;
+    let is_local_admin = signed.is_some();
+    let user = auth::check(context, &parts, &resource, is_local_admin).await?;
     let body = match signed {
         Some(hash) => {
             body::verify_signed(&context.handle, PendingBody::new(&parts.headers, body), &hash).await?
@@ -87,8 +90,11 @@ async fn route(context: &RequestContext, request: Request) -> Result<Response, H
     };
     let user_handle = user.map(|user| context.handle.for_client(ClientId::User(user.into())));
     let handle = user_handle.as_ref().unwrap_or(&context.handle);
+    if let Some(wait_ms) = watch::wait_ms(&parts, &resource)? {
+        return Box::pin(watch::get(context, handle, &resource, &parts, is_local_admin, wait_ms)).await;
+    }
     match (&resource, &parts.method) {
-        (Resource::Object(name), &Method::GET | &Method::HEAD) => object::get(handle, name, &parts).await,
+        (Resource::Object(name), &Method::GET | &Method::HEAD) => object::get(handle, name, &parts, 0).await,
         (Resource::Object(name), &Method::PUT) => object::put(handle, name, &parts, body).await,
         // Box the less common routes, because a future is as large as its largest state and is copied for
         // each request.
@@ -114,7 +120,9 @@ async fn route_others(
         (Resource::Object(name), Method::POST) => object::put(handle, &name, &parts, body).await,
         (Resource::Object(name), Method::DELETE) => object::delete(handle, &name, &parts).await,
         (Resource::Object(_), _) => Err(HttpError::method("GET, HEAD, PUT, POST, DELETE")),
-        (Resource::Keys(bucket), Method::GET | Method::HEAD) => listing::keys(handle, &bucket, &parts).await,
+        (Resource::Keys(bucket), Method::GET | Method::HEAD) => {
+            listing::keys(handle, &bucket, &parts, 0).await
+        }
         (Resource::Keys(bucket), Method::POST) => object::post(handle, &bucket, &parts, body).await,
         (Resource::Keys(_), _) => Err(HttpError::method("GET, HEAD, POST")),
         (Resource::Buckets(bucket_type), Method::GET | Method::HEAD) => {

@@ -5,13 +5,14 @@
 //! exception: they are stored together and read in order.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use axum_core::body::Body;
 use axum_core::response::Response;
 use bytes::Bytes;
 use gramme_admin::sanitize::encode_segment;
 use gramme_api::ClientListKeys;
-use gramme_object::{GROUPED_TYPE, Key, limits};
+use gramme_object::{GROUPED_TYPE, Key, Precondition, limits};
 use gramme_quorum::GetError;
 use gramme_runtime::driver::Handle;
 use gramme_runtime::requests::{self, RequestError};
@@ -19,11 +20,13 @@ use gramme_wire::client::RangeQuery;
 use gramme_wire::peer::KeyRange;
 use http_body_util::channel::{Channel, Sender};
 use hyper::http::request::Parts;
-use hyper::http::{HeaderValue, Version, header};
+use hyper::http::{HeaderValue, StatusCode, Version, header};
 use serde::Serialize;
 use serde_json::json;
 
+use crate::body::empty;
 use crate::error::HttpError;
+use crate::etag::{precondition, with_etag};
 use crate::item::Item;
 use crate::memory;
 use crate::params::Params;
@@ -44,17 +47,29 @@ type BodySender = Sender<Bytes, std::io::Error>;
 /// partition key (a key group).
 ///
 /// `?keys=true` returns one JSON object, and `?keys=stream` returns a sequence of objects. Both are sent page
-/// by page.
-pub(crate) async fn keys(handle: &Handle, bucket: &BucketName, parts: &Parts) -> Result<Response, HttpError> {
+/// by page. A range query waits for up to `wait_ms` milliseconds for a change.
+pub(crate) async fn keys(
+    handle: &Handle,
+    bucket: &BucketName,
+    parts: &Parts,
+    wait_ms: u32,
+) -> Result<Response, HttpError> {
     let params = Params::parse(&parts.uri)?;
     let is_paged = params.reverse || params.limit.is_some() || params.after.is_some();
     let is_stream = match params.keys.as_deref() {
+        Some(_) if wait_ms > 0 => {
+            return Err(HttpError::bad_request(
+                "bad-parameter",
+                "wait: a listing cannot wait; omit `keys` to watch a page of a key group",
+            ));
+        }
         Some("true") => false,
         // In HTTP/1.0, closing the connection ends the body, so a client could not distinguish an interrupted
         // stream from a complete one.
         Some("stream") => parts.version >= Version::HTTP_11,
         None if bucket.bucket_type == GROUPED_TYPE || is_paged => {
-            return page(handle, range_query(bucket, &params)?).await;
+            let known = precondition(&parts.headers)?;
+            return page(handle, range_query(bucket, &params)?, &known, wait_ms).await;
         }
         _ => {
             let message = "listing keys reads all data; confirm with ?keys=true or ?keys=stream";
@@ -154,27 +169,54 @@ fn range_query(bucket: &BucketName, params: &Params) -> Result<RangeQuery, HttpE
 }
 
 /// Runs a range query, and responds with one JSON page of keys with their values and causal contexts.
-async fn page(handle: &Handle, query: RangeQuery) -> Result<Response, HttpError> {
-    let (body, permit) =
-        memory::read_reserved(handle, || render_page(handle, query.clone()), Bytes::len).await?;
-    Ok(memory::attach(json_response(body.into()), permit).await)
+async fn page(
+    handle: &Handle,
+    query: RangeQuery,
+    known: &Precondition,
+    wait_ms: u32,
+) -> Result<Response, HttpError> {
+    // A read that is repeated for lack of memory does not wait again.
+    let wait_ms = AtomicU32::new(wait_ms);
+    let read = || render_page(handle, query.clone(), known, wait_ms.swap(0, Ordering::Relaxed));
+    let size = |page: &RenderedPage| page.body.as_ref().map_or(0, Bytes::len);
+    let (RenderedPage { tag, body }, permit) = memory::read_reserved(handle, read, size).await?;
+    let response = body.map_or_else(|| empty(StatusCode::NOT_MODIFIED), |body| json_response(body.into()));
+    Ok(memory::attach(with_etag(response, &tag), permit).await)
 }
 
-async fn render_page(handle: &Handle, query: RangeQuery) -> Result<Bytes, HttpError> {
+struct RenderedPage {
+    tag: String,
+    /// The page as JSON, or `None` if the client already has it.
+    body: Option<Bytes>,
+}
+
+async fn render_page(
+    handle: &Handle,
+    query: RangeQuery,
+    known: &Precondition,
+    wait_ms: u32,
+) -> Result<RenderedPage, HttpError> {
     #[derive(Serialize)]
     struct RangeResponse<'a> {
         items: Vec<Item<'a>>,
         #[serde(skip_serializing_if = "Option::is_none")]
         next: Option<String>,
     }
-    let page = requests::range(handle, query).await?;
+    let page = match wait_ms {
+        0 => requests::range(handle, query).await?,
+        _ => requests::watch_page(handle, query, known.clone(), wait_ms).await?,
+    };
+    let tag = page.etag();
+    if known.excludes(&tag) {
+        return Ok(RenderedPage { tag, body: None });
+    }
     let items =
         page.items.iter().map(|(key, found)| Item::new(Some(text(key.key())), &found.object, &found.context));
     let range_response =
         RangeResponse { items: items.collect(), next: page.next.as_ref().map(|key| text(key.key())) };
     // Serializing strings and lists cannot fail.
     let body = serde_json::to_vec(&range_response).unwrap_or_default().into_boxed_slice();
-    Ok(Bytes::from(body))
+    Ok(RenderedPage { tag, body: Some(Bytes::from(body)) })
 }
 
 /// Aborts the connection, so that the client notices that the listing is incomplete.

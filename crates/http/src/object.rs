@@ -1,5 +1,6 @@
 //! HTTP handlers that get, put and delete a single key.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::UNIX_EPOCH;
 
 use axum_core::body::Body;
@@ -15,7 +16,7 @@ use hyper::http::{HeaderValue, Method, StatusCode, header};
 
 use crate::body::{self, empty};
 use crate::error::HttpError;
-use crate::etag::{covered_by, precondition, quoted};
+use crate::etag::{covered_by, precondition, with_etag};
 use crate::expires::expiry;
 use crate::memory;
 use crate::params::{Params, context, reject_quorums, session};
@@ -31,12 +32,35 @@ fn key_of(name: &ObjectName, parts: &Parts) -> Result<Key, HttpError> {
     Ok(key)
 }
 
-pub(crate) async fn get(handle: &Handle, name: &ObjectName, parts: &Parts) -> Result<Response, HttpError> {
+/// Handles a read of a key, which waits for up to `wait_ms` milliseconds for a change.
+pub(crate) async fn get(
+    handle: &Handle,
+    name: &ObjectName,
+    parts: &Parts,
+    wait_ms: u32,
+) -> Result<Response, HttpError> {
     let params = Params::parse(&parts.uri)?;
     let precondition = precondition(&parts.headers)?;
     let options = GetOptions { session: session(&parts.headers)?, ..params.get };
     let key = key_of(name, parts)?;
-    let read = || requests::read(handle, ClientGet::new(key.clone(), options.clone()));
+    if wait_ms > 0 && params.vtag.is_some() {
+        return Err(HttpError::bad_request(
+            "bad-parameter",
+            "wait: a single version never changes; omit `vtag`",
+        ));
+    }
+    // A read that is repeated for lack of memory does not wait again.
+    let (wait_ms, known) = (AtomicU32::new(wait_ms), &precondition);
+    let read = || {
+        let (get, wait_ms) =
+            (ClientGet::new(key.clone(), options.clone()), wait_ms.swap(0, Ordering::Relaxed));
+        async move {
+            match wait_ms {
+                0 => requests::read(handle, get).await,
+                _ => Box::pin(requests::watch_key(handle, get, known.clone(), wait_ms)).await,
+            }
+        }
+    };
     let (found, permit) =
         memory::read_reserved(handle, read, |found: &GetResult| size(&found.object)).await?;
     let visible = match &params.vtag {
@@ -51,11 +75,7 @@ pub(crate) async fn get(handle: &Handle, name: &ObjectName, parts: &Parts) -> Re
         .map_err(|failed| render::with_token(RequestError::Precondition(failed).into(), visible))?;
     let tag = (precondition != Precondition::default()).then(|| object_etag(visible));
     if let Some(tag) = tag.filter(|tag| precondition.is_not_modified(visible, tag)) {
-        let mut response = empty(StatusCode::NOT_MODIFIED);
-        if let Ok(tag) = HeaderValue::from_str(&quoted(&tag)) {
-            response.headers_mut().insert(header::ETAG, tag);
-        }
-        return Ok(response);
+        return Ok(with_etag(empty(StatusCode::NOT_MODIFIED), &tag));
     }
     let response = render::object(
         &found.object,

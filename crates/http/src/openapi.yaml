@@ -30,6 +30,8 @@ paths:
         - { $ref: "#/components/parameters/sloppy" }
         - { name: r_zones, in: query, schema: { type: integer, minimum: 0, maximum: 255 } }
         - { name: vtag, in: query, description: Return only the sibling with this tag, schema: { type: string } }
+        - { $ref: "#/components/parameters/wait" }
+        - &known { name: If-None-Match, in: header, description: The ETag of the state that the client has, schema: { type: string } }
         - { name: X-Gramme-Session, in: header, description: A context from an earlier response. The read reflects at least the writes that it covers, schema: { type: string, minLength: 1 } }
       responses:
         "200":
@@ -155,8 +157,14 @@ paths:
         - { name: after, in: query, description: The value of the next field in the previous page, schema: { type: string } }
         - { $ref: "#/components/parameters/r" }
         - { $ref: "#/components/parameters/timeout" }
+        - { $ref: "#/components/parameters/wait" }
+        - *known
       responses:
-        "200": { description: One page of keys with their values, content: { application/json: { schema: { $ref: "#/components/schemas/Page" } } } }
+        "200":
+          description: One page of keys with their values
+          headers: { ETag: { description: "A hash of the page's keys, their ETags and next", schema: { type: string } } }
+          content: { application/json: { schema: { $ref: "#/components/schemas/Page" } } }
+        "304": { description: Not modified. If-None-Match matches the page }
         default: { $ref: "#/components/responses/error" }
     post: { operationId: appendToGroup, <<: *post, summary: "Append a value to a key group under a generated, time-ordered key", parameters: [*group] }
   /types/redis/buckets/{bucket}/keys/{key}:
@@ -467,6 +475,7 @@ components:
     key: { name: key, in: path, required: true, description: "1 to 1,024 bytes, percent-encoded", schema: { type: string, minLength: 1 } }
     type: { name: type, in: path, required: true, schema: { enum: [default, lww, redis, grouped, strict] } }
     timeout: { name: timeout, in: query, description: The request timeout in milliseconds, schema: { type: integer, minimum: 1, maximum: 600000, default: 5000 } }
+    wait: { name: wait, in: query, description: "The time in milliseconds for which the read waits while If-None-Match matches or, without that header, while there is no value", schema: { type: integer, minimum: 0, maximum: 300000, default: 0 } }
     sloppy: { name: sloppy, in: query, description: Whether fallback nodes may replace unreachable owners in the quorum, schema: { type: boolean } }
     r: { name: r, in: query, description: The number of replicas that must respond to a read, schema: { $ref: "#/components/schemas/Quorum" } }
     pr: { name: pr, in: query, description: The number of responding replicas that must be owners (primaries), schema: { $ref: "#/components/schemas/Threshold" } }

@@ -3,6 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use gramme_api::MAX_WAIT_MS;
 use gramme_quorum::{GetOptions, PutOptions};
 use gramme_runtime::requests::MAX_TIMEOUT;
 use hyper::http::{HeaderMap, HeaderName, HeaderValue, Uri};
@@ -22,6 +23,8 @@ pub(crate) struct Params {
     /// Whether a write only changes the value's expiry.
     pub(crate) touch: bool,
     pub(crate) vtag: Option<String>,
+    /// The time for which a read may wait for a change, in milliseconds.
+    pub(crate) wait_ms: u32,
     /// The prefix of the keys to list, or of the key that the node generates.
     pub(crate) prefix: Vec<u8>,
     /// The key after which a page of a range query or backup begins.
@@ -43,6 +46,7 @@ impl Params {
             put: PutOptions::default(),
             touch: false,
             vtag: None,
+            wait_ms: 0,
             prefix: Vec::new(),
             after: None,
             reverse: false,
@@ -79,6 +83,7 @@ impl Params {
                 self.get.timeout_ms = parse_timeout(value)?;
                 self.put.timeout_ms = self.get.timeout_ms;
             }
+            "wait" => self.wait_ms = parse_wait(value)?,
             "returnbody" => self.put.return_body = parse_bool(name, value)?,
             "touch" => self.touch = parse_bool(name, value)?,
             "sloppy" => {
@@ -125,6 +130,12 @@ fn parse_bool(name: &str, value: &str) -> Result<bool, HttpError> {
 
 fn parse_zones(name: &str, value: &str) -> Result<u8, HttpError> {
     value.parse().map_err(|_| bad(name, &format!("expected a number of zones, not '{value}'")))
+}
+
+fn parse_wait(value: &str) -> Result<u32, HttpError> {
+    let parsed = value.parse().ok().filter(|millis| *millis <= MAX_WAIT_MS);
+    parsed
+        .ok_or_else(|| bad("wait", &format!("expected milliseconds from 0 to {MAX_WAIT_MS}, not '{value}'")))
 }
 
 fn parse_timeout(value: &str) -> Result<u32, HttpError> {
@@ -209,6 +220,7 @@ mod tests {
             "w=many",
             "timeout=0",
             "timeout=soon",
+            "wait=300001",
             "returnbody=yes",
             "sloppy=",
             "r=%ff",

@@ -10,7 +10,7 @@ use gramme_runtime::driver::ClientId;
 use gramme_runtime::interfaces::connections::{
     ConnectionPermit, Connections, READ_BUFFER_BYTES, client_network,
 };
-use gramme_runtime::interfaces::sockets::{self, DRAIN_TIMEOUT, Stream, WRITE_TIMEOUT};
+use gramme_runtime::interfaces::sockets::{self, DRAIN_TIMEOUT, WRITE_TIMEOUT};
 use gramme_runtime::interfaces::threads::ClientThreads;
 use gramme_runtime::metrics::Interface;
 use gramme_transport::TlsServer;
@@ -25,6 +25,7 @@ use tokio::task::JoinSet;
 use tokio_io_timeout::TimeoutStream;
 use tokio_util::io::{InspectReader, InspectWriter};
 
+use crate::watch::SharedStream;
 use crate::{RequestContext, handle_request};
 
 /// The timeout for receiving a request's headers, which is also the idle timeout of a connection.
@@ -50,11 +51,13 @@ const PLAINTEXT_ERROR_RESPONSE: &[u8] =
 pub async fn serve(
     listener: TcpListener,
     tls: Option<Arc<TlsServer>>,
-    context: RequestContext,
+    mut context: RequestContext,
     (connections, threads): (Arc<Connections>, Arc<ClientThreads>),
     stop: impl Future<Output = ()> + Send + 'static,
 ) {
     let graceful = GracefulShutdown::new();
+    let stop_waiting = tokio::sync::watch::Sender::new(());
+    context.interrupts.stop = Some(stop_waiting.subscribe());
     tokio::pin!(stop);
     tokio::select! {
         () = sockets::warm_up(&context.handle.shared) => {}
@@ -75,7 +78,7 @@ pub async fn serve(
             () = &mut stop => break,
         }
     }
-    drop((listener, idle));
+    drop((listener, idle, stop_waiting));
     tokio::select! {
         () = graceful.shutdown() => {}
         () = tokio::time::sleep(DRAIN_TIMEOUT) => tracing::warn!("aborted requests that were still in progress"),
@@ -120,14 +123,16 @@ async fn serve_connection(
     let mut handle =
         context.handle.for_client(ClientId::Address(client_network(peer))).with_interface(Interface::Http);
     handle.connection = Some(Arc::clone(permit.activity()));
-    let context = Arc::new(RequestContext { handle, peer, is_local, ..context });
+    let mut context = RequestContext { handle, peer, is_local, ..context };
     let permit = Arc::new(permit);
     let task_permit = Arc::clone(&permit);
     // Use a separate task, so that eviction is not polled for each request. Dropping the set aborts the task.
     let mut task = JoinSet::from_iter([async move {
         let pause_signal = Arc::clone(&context.handle.shared.pause_signal);
         let opened = sockets::open(stream, tls.as_deref(), PLAINTEXT_ERROR_RESPONSE, pause_signal).await;
-        if let Some(stream) = opened {
+        if let Some(stream) = opened.map(SharedStream::new) {
+            context.interrupts.stream = Some(stream.clone());
+            let context = Arc::new(context);
             // An error means that the client aborted the connection.
             let _ = watcher.watch(connection(stream, context, task_permit, !is_health_check)).await;
         }
@@ -142,7 +147,7 @@ async fn serve_connection(
 ///
 /// `keep_alive` is `false` for health checks, so that later requests cannot run on the health check thread.
 fn connection(
-    stream: Box<dyn Stream>,
+    stream: SharedStream,
     context: Arc<RequestContext>,
     permit: Arc<ConnectionPermit>,
     keep_alive: bool,

@@ -261,6 +261,7 @@ fn listen(
         peer: config.http_addr.ip(),
         is_local: false,
         local_admin: Arc::new(LocalAdminAuth::new(local_admin_key(config)?)),
+        interrupts: gramme_http::Interrupts::default(),
     };
     let tls = tls.filter(|_| config.http_tls).cloned();
     serving.spawn(gramme_http::serve(listener, tls, context, clients, stopped(stop.subscribe())));

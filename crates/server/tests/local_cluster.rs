@@ -104,3 +104,38 @@ async fn concurrent_updates_of_strict_key_are_not_lost() {
     let read = bucket.get("next").await.unwrap();
     assert_eq!((read.json::<u32>().unwrap(), read.tag()), (vec![8], last_tag));
 }
+
+#[tokio::test]
+async fn watches_return_changes_and_survive_node_failures() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = LocalCluster::start(dir.path(), 3).await.unwrap();
+    let client = cluster.client().await.unwrap();
+    for bucket_type in ["default", "lww", "redis", "strict"] {
+        let bucket = client.typed_bucket(bucket_type, "0");
+        let mut watch = bucket.watch("key");
+        assert_eq!(watch.next().await.unwrap().tag(), None);
+        let (changed, _) = tokio::try_join!(watch.next(), bucket.put("key", "one").into_future()).unwrap();
+        assert_eq!(changed.values().collect::<Vec<_>>(), ["one"], "{bucket_type}");
+        let (changed, _) = tokio::try_join!(watch.next(), bucket.delete("key").into_future()).unwrap();
+        assert_eq!(changed.tag(), None, "{bucket_type}");
+    }
+
+    let chats = client.typed_bucket("grouped", "chats");
+    let mut watch = chats.range("lobby/").watch();
+    assert!(watch.next().await.unwrap().items.is_empty());
+    // The watch waits at the first node of its route.
+    let first = client.route(&gramme_client::Key::new("grouped", "chats", "lobby/").unwrap())[0];
+    let index = cluster.nodes().iter().position(|node| node.id() == first).unwrap();
+    let (page, ()) = tokio::join!(watch.next(), async {
+        cluster.stop_node(index).await.unwrap();
+        cluster
+            .client()
+            .await
+            .unwrap()
+            .typed_bucket("grouped", "chats")
+            .put("lobby/1", "hello")
+            .await
+            .unwrap();
+    });
+    assert_eq!(page.unwrap().items.len(), 1);
+}

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{Semaphore, oneshot};
 
 use crate::connection::Connection;
 use crate::error::SendError;
@@ -70,10 +70,26 @@ impl RpcClient {
         body: Bytes,
         timeout: Duration,
     ) -> Result<ServerMessage, CallError> {
-        let permit = Arc::clone(&self.permits).try_acquire_owned().map_err(|_| SendError::Busy)?;
+        let _permit = self.permits.try_acquire().map_err(|_| SendError::Busy)?;
+        self.call_unlimited(method, body, timeout).await
+    }
+
+    /// Sends a request like [`call`](Self::call), without counting it toward the limit on concurrent calls.
+    ///
+    /// This is for requests that the server holds for a long time, and whose number it limits itself.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CallError`] that indicates whether the request may have been executed.
+    pub async fn call_unlimited(
+        &self,
+        method: u16,
+        body: Bytes,
+        timeout: Duration,
+    ) -> Result<ServerMessage, CallError> {
         let (reply_tx, reply_rx) = oneshot::channel();
         let id = self.register(reply_tx)?;
-        let guard = CallGuard { rpc: self, id, done: false, _permit: permit };
+        let guard = CallGuard { rpc: self, id, done: false };
         // A timeout of more than about an hour does not fit, and is sent as 0 (no limit).
         let ttl = u32::try_from(timeout.as_micros().max(1)).unwrap_or(0);
         self.connection.send(Frame { kind: Kind::Request, method, id, ttl, body })?;
@@ -124,7 +140,6 @@ struct CallGuard<'a> {
     rpc: &'a RpcClient,
     id: u64,
     done: bool,
-    _permit: OwnedSemaphorePermit,
 }
 
 impl CallGuard<'_> {

@@ -44,6 +44,9 @@ pub(crate) struct GetArgs {
     /// The sibling to print, numbered from 1
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) sibling: Option<u16>,
+    /// Keep running, and print the value again whenever it changes
+    #[arg(long, conflicts_with = "sibling")]
+    pub(crate) watch: bool,
     /// The output format
     #[arg(long, value_enum, default_value_t = Output::Raw)]
     pub(crate) output: Output,

@@ -14,6 +14,12 @@ use serde_json::json;
 use crate::cli::{GetArgs, KeyArgs, Output};
 use crate::commands::http_client::{HttpClient, HttpRequest, HttpResponse, key_request};
 
+/// The time for which a node holds one request of `--watch`. A node that hangs is noticed only after this time and
+/// the timeout.
+const WATCH_WAIT: Duration = Duration::from_secs(4);
+/// The delay before `--watch` repeats a request that failed.
+const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// One version of a key, from an HTTP response.
 pub(crate) struct Version {
     pub(crate) tag: String,
@@ -67,23 +73,34 @@ pub(crate) fn read(
     r: Option<String>,
     session: &[String],
 ) -> anyhow::Result<Versions> {
+    parse_versions(&client.send(&read_request(key, r, session)?)?)
+}
+
+fn read_request(
+    key: &KeyArgs,
+    r: Option<String>,
+    session: &[String],
+) -> anyhow::Result<HttpRequest<'static>> {
     let mut path = key_request(key)?;
     if let Some(r) = r {
         path += &format!("&r={r}");
     }
     let mut headers = vec![("accept", "multipart/mixed, application/json".to_owned())];
     headers.extend(session.iter().map(|context| ("x-gramme-session", context.clone())));
-    let response = client.send(&HttpRequest { method: "GET", path, headers, body: Vec::new() })?;
+    Ok(HttpRequest { method: "GET", path, headers, body: Vec::new() })
+}
+
+fn parse_versions(response: &HttpResponse) -> anyhow::Result<Versions> {
     let context = response.header("x-gramme-context").map(str::to_owned);
     match response.status {
-        200 => Ok(Versions { context, versions: vec![parse_single(&response)] }),
+        200 => Ok(Versions { context, versions: vec![parse_single(response)] }),
         300 => {
             let versions =
-                parse_multipart(&response).context("cannot parse the siblings that the node sent")?;
+                parse_multipart(response).context("cannot parse the siblings that the node sent")?;
             Ok(Versions { context, versions })
         }
         404 if response.header("x-riak-deleted").is_some() => {
-            Ok(Versions { context, versions: vec![Version { value: None, ..parse_single(&response) }] })
+            Ok(Versions { context, versions: vec![Version { value: None, ..parse_single(response) }] })
         }
         404 if response.has_error_code("not-found") => Ok(Versions { context, versions: Vec::new() }),
         _ => Err(response.error()),
@@ -145,6 +162,9 @@ fn parse_part(part: &[u8]) -> Option<Version> {
 }
 
 pub(crate) fn run(args: &GetArgs) -> anyhow::Result<()> {
+    if args.watch {
+        return watch(args);
+    }
     let client = HttpClient::new(&args.key.endpoint, Duration::from_millis(args.key.timeout.into()))?;
     let read = read(&client, &args.key, args.r.map(|r| r.to_string()), &args.session)?;
     match args.output {
@@ -159,6 +179,67 @@ pub(crate) fn run(args: &GetArgs) -> anyhow::Result<()> {
         return Err(exit_error(NOT_FOUND, format!("{}: {message}", args.key.key)));
     }
     if args.output == Output::Raw { print_value(args, &read) } else { Ok(()) }
+}
+
+/// Prints the key's state, and then each new state. Once the first read has succeeded, unavailable nodes are retried
+/// indefinitely.
+fn watch(args: &GetArgs) -> anyhow::Result<()> {
+    let timeout = Duration::from_millis(args.key.timeout.into()) + WATCH_WAIT;
+    let client = HttpClient::new(&args.key.endpoint, timeout)?;
+    // The ETag of the last printed state is `None` if that state had no value.
+    let (mut has_started, mut tag, mut session) = (false, None::<String>, args.session.clone());
+    loop {
+        let mut request = read_request(&args.key, args.r.map(|r| r.to_string()), &session)?;
+        if has_started {
+            request.path += &format!("&wait={}", WATCH_WAIT.as_millis());
+            request.headers.extend(tag.clone().map(|tag| ("if-none-match", tag)));
+        }
+        let response = client.send(&request).and_then(|response| match response.status {
+            // The last state may have been lost with its only replica.
+            _ if response.has_error_code("session-behind") => {
+                session.clear();
+                Err(response.error())
+            }
+            429 | 500.. => Err(response.error()),
+            _ => Ok(response),
+        });
+        let response = match response {
+            Ok(response) if response.status == 304 => continue,
+            Ok(response) => response,
+            Err(error) if has_started => {
+                eprintln!("{error:#}; retrying");
+                client.prefer_next_node();
+                std::thread::sleep(WATCH_RETRY_DELAY);
+                continue;
+            }
+            Err(error) => return Err(error),
+        };
+        let read = parse_versions(&response)?;
+        let new_tag = response.header("etag").filter(|_| !read.is_absent()).map(str::to_owned);
+        if !has_started || new_tag != tag {
+            print_state(args, &read)?;
+        }
+        (has_started, tag) = (true, new_tag);
+        if let Some(context) = read.context.filter(|context| !context.is_empty()) {
+            session = vec![context];
+        }
+    }
+}
+
+/// Prints one state of a watched key. Raw output has one line for each value, including siblings.
+fn print_state(args: &GetArgs, read: &Versions) -> anyhow::Result<()> {
+    match args.output {
+        Output::Json => write_stdout(format!("{}\n", as_json(read)).as_bytes()),
+        _ if read.is_absent() => {
+            eprintln!("{}: not found", args.key.key);
+            Ok(())
+        }
+        Output::Table => write_stdout(format!("{}\n", read.table().trim_fmt()).as_bytes()),
+        Output::Raw => read.versions.iter().flat_map(|version| &version.value).try_for_each(|value| {
+            write_stdout(value)?;
+            write_stdout(if value.ends_with(b"\n") { b"" } else { b"\n" })
+        }),
+    }
 }
 
 fn print_value(args: &GetArgs, read: &Versions) -> anyhow::Result<()> {

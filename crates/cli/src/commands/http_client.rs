@@ -239,6 +239,12 @@ impl HttpClient {
         self.addresses.len() == 1
     }
 
+    /// Makes the next request start at the node after the one that responded last.
+    pub(crate) fn prefer_next_node(&self) {
+        let next = (self.first_to_try() + 1).checked_rem(self.addresses.len()).unwrap_or_default();
+        self.preferred.store(next, Ordering::Relaxed);
+    }
+
     /// Sends a request to the first reachable node. A sent write is never retried on another node.
     pub(crate) fn send(&self, request: &HttpRequest<'_>) -> anyhow::Result<HttpResponse> {
         // Without a leading slash, the path could change the host. Some paths are read from files.

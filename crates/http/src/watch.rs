@@ -1,0 +1,198 @@
+//! Reads with the `wait` parameter, which wait until a key or a page changes (`docs/watches.md`).
+//!
+//! The coordinator does the waiting. This module handles what can happen to a request that lasts for minutes: the
+//! client leaves, loses its permission, or the node shuts down.
+//!
+//! A client may close its sending side and still expect a response, so hyper does not read from a connection while a
+//! request is in progress. A waiting request therefore reads from the connection itself to notice the end.
+
+use std::future::{pending, poll_fn};
+use std::io::{self, IoSlice};
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum_core::response::Response;
+use gramme_runtime::driver::Handle;
+use gramme_runtime::interfaces::sockets::Stream;
+use hyper::http::Method;
+use hyper::http::request::Parts;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::watch::Receiver;
+
+use crate::context::RequestContext;
+use crate::error::HttpError;
+use crate::params::Params;
+use crate::path::Resource;
+use crate::{auth, listing, object};
+
+/// The interval at which a waiting request is authorized again, and marks its connection as used.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The sources of the events that end a waiting request early. The default has none.
+#[derive(Clone, Default)]
+pub struct Interrupts {
+    /// A channel that closes when the node begins to shut down.
+    pub(crate) stop: Option<Receiver<()>>,
+    pub(crate) stream: Option<SharedStream>,
+}
+
+impl Interrupts {
+    async fn stopped(&self) {
+        match self.stop.clone() {
+            Some(mut stop) => stop.changed().await.unwrap_or(()),
+            None => pending().await,
+        }
+    }
+
+    async fn disconnected(&self) {
+        match &self.stream {
+            Some(stream) => poll_fn(|cx| stream.poll_closed(cx)).await,
+            None => pending().await,
+        }
+    }
+}
+
+/// Returns the time in milliseconds for which a request asks to wait, or `None` if it is not a waiting read.
+pub(crate) fn wait_ms(parts: &Parts, resource: &Resource) -> Result<Option<u32>, HttpError> {
+    // Avoid parsing the parameters of other requests twice.
+    if !parts.uri.query().is_some_and(|query| query.contains("wait="))
+        || !matches!(parts.method, Method::GET | Method::HEAD)
+        || !matches!(resource, Resource::Object(_) | Resource::Keys(_))
+    {
+        return Ok(None);
+    }
+    Ok(Some(Params::parse(&parts.uri)?.wait_ms).filter(|wait_ms| *wait_ms > 0))
+}
+
+/// Handles a read of a key or a page that waits for up to `wait_ms` milliseconds.
+pub(crate) async fn get(
+    context: &RequestContext,
+    handle: &Handle,
+    resource: &Resource,
+    parts: &Parts,
+    is_local_admin: bool,
+    wait_ms: u32,
+) -> Result<Response, HttpError> {
+    let mut waiting = pin!(read(handle, resource, parts, wait_ms));
+    let response = loop {
+        tokio::select! {
+            response = &mut waiting => break response,
+            () = context.interrupts.stopped() => return Err(HttpError::shutting_down(false)),
+            // The client may have closed only its sending side.
+            () = context.interrupts.disconnected() => break read(handle, resource, parts, 0).await,
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+        }
+        auth::check(context, parts, resource, is_local_admin).await?;
+        // At the connection limit, the longest-idle connection is closed.
+        if let Some(activity) = &handle.connection {
+            activity.record_io(0);
+        }
+    };
+    // The result may have been written after the permission was revoked.
+    auth::check(context, parts, resource, is_local_admin).await?;
+    response
+}
+
+async fn read(
+    handle: &Handle,
+    resource: &Resource,
+    parts: &Parts,
+    wait_ms: u32,
+) -> Result<Response, HttpError> {
+    match resource {
+        Resource::Object(name) => object::get(handle, name, parts, wait_ms).await,
+        Resource::Keys(bucket) => listing::keys(handle, bucket, parts, wait_ms).await,
+        _ => Err(HttpError::no_such_resource(parts.uri.path())),
+    }
+}
+
+/// A client's byte stream that both hyper and a waiting request read. Both run in the same task.
+#[derive(Clone)]
+pub(crate) struct SharedStream(Arc<Mutex<Peekable>>);
+
+struct Peekable {
+    stream: Box<dyn Stream>,
+    /// A byte that a waiting request has read, and that hyper has not received yet.
+    peeked: Option<u8>,
+}
+
+impl SharedStream {
+    pub(crate) fn new(stream: Box<dyn Stream>) -> Self {
+        Self(Arc::new(Mutex::new(Peekable { stream, peeked: None })))
+    }
+
+    /// Checks whether the client has closed the stream. Remains pending if the client has sent more data.
+    fn poll_closed(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut this = self.lock();
+        if this.peeked.is_none() {
+            let mut byte = [0];
+            let mut buf = ReadBuf::new(&mut byte);
+            let result = ready!(Pin::new(&mut this.stream).poll_read(cx, &mut buf));
+            this.peeked = result.ok().and_then(|()| buf.filled().first().copied());
+        }
+        if this.peeked.is_some() { Poll::Pending } else { Poll::Ready(()) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Peekable> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl AsyncRead for SharedStream {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let mut this = self.lock();
+        if let Some(byte) = this.peeked.take_if(|_| buf.remaining() > 0) {
+            buf.put_slice(&[byte]);
+            return Poll::Ready(Ok(()));
+        }
+        Pin::new(&mut this.stream).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for SharedStream {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.lock().stream).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.lock().stream).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.lock().stream.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.lock().stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.lock().stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn check_for_closed_stream_keeps_pipelined_bytes() {
+        let (mut client, server) = tokio::io::duplex(16);
+        let mut stream = SharedStream::new(Box::new(server));
+        client.write_all(b"GET").await.expect("a write");
+        drop(client);
+        assert!(poll_fn(|cx| Poll::Ready(stream.poll_closed(cx))).await.is_pending());
+        let mut received = Vec::new();
+        stream.read_to_end(&mut received).await.expect("a read");
+        assert_eq!(received, b"GET");
+        poll_fn(|cx| stream.poll_closed(cx)).await;
+    }
+}
