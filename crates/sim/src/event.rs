@@ -68,6 +68,8 @@ pub(crate) enum Event {
     Register(usize),
     /// The client of the given expiring counter takes its next step.
     ExpiringCounter(usize),
+    /// The given watcher sends its next request, unless it is waiting for a response.
+    Watcher(usize),
     /// The crash loop takes its next step.
     CrashLoop,
     /// An operation on a strict key starts.

@@ -247,6 +247,7 @@ impl Cluster {
         }
         self.run_until(self.now + DRAIN_TIMEOUT_US);
         self.assert_converged();
+        self.assert_watchers_caught_up();
         self.assert_logged_out();
         self.assert_registers();
         self.assert_counts_compacted();

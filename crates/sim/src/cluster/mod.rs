@@ -25,6 +25,7 @@ mod split_brain;
 mod strict;
 mod traffic;
 mod views;
+mod watchers;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -39,6 +40,7 @@ use self::pending::{
     ClonedNode, CrashLoop, ExpiringCounter, Group, Listing, PendingRequest, Register, Sessions,
 };
 use self::strict::StrictWorkload;
+use self::watchers::Watchers;
 use crate::clients::{self, Client, NamedKey};
 use crate::crdt_model::CrdtModel;
 use crate::disk::Disk;
@@ -184,6 +186,7 @@ pub(crate) struct Cluster {
     sessions: Sessions,
     group: Group,
     strict: StrictWorkload,
+    watchers: Watchers,
     registers: Vec<Register>,
     expiring_counters: Vec<ExpiringCounter>,
     crash_loop: Option<CrashLoop>,
@@ -214,11 +217,13 @@ pub fn run(settings: Settings) -> Outcome {
     let mut cluster = Cluster::new(settings);
     cluster.bootstrap();
     cluster.choose_coordinators();
+    cluster.maybe_enable_watchers();
     cluster.inject_faults();
     cluster.assert_progress();
     cluster.heal_all();
     cluster.read_all();
     cluster.assert_routed_puts_atomic();
+    cluster.assert_watchers_are_woken();
     cluster.outcome()
 }
 
@@ -300,6 +305,7 @@ impl Cluster {
             sessions: Sessions::default(),
             group: Group::default(),
             strict: StrictWorkload::default(),
+            watchers: Watchers::new(seed),
             registers: Vec::new(),
             expiring_counters: Vec::new(),
             crash_loop: None,
@@ -368,6 +374,7 @@ impl Cluster {
             Event::ClientTimeout { client, operation } => self.on_client_timeout(client, operation),
             Event::Register(number) => self.advance_register(number),
             Event::ExpiringCounter(number) => self.advance_expiring_counter(number),
+            Event::Watcher(index) => self.advance_watcher(index),
             Event::CrashLoop => self.advance_crash_loop(),
             Event::StrictOperation => self.start_strict_op(),
             Event::InjectFault(fault) => {

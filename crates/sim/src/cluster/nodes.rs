@@ -217,6 +217,10 @@ impl Cluster {
         let shard_count = self.nodes[node].replica.as_ref().map_or(1, Replica::shards);
         let shard = match (&input, &self.nodes[node].replica) {
             (Input::Client { request, .. }, Some(replica)) => replica.shard_of(request),
+            // A detour through another shard would let the read overtake it, which the driver does not allow.
+            (Input::Message { id, message: message @ PeerMessage::Watch(_), .. }, Some(replica)) => {
+                replica.shard_for(*id, message)
+            }
             (Input::Message { .. }, _) if shard_count > 1 => self.random.shards.random_range(0..shard_count),
             _ => 0,
         };
@@ -502,6 +506,9 @@ impl Cluster {
     }
 
     fn send(&mut self, (from, shard): (usize, usize), to: NodeId, id: RequestId, message: PeerMessage) {
+        if self.watchers.drops_notifications && matches!(message, PeerMessage::Changed(_)) {
+            return;
+        }
         let to_node = self.process_of(from, to);
         self.record_repair_message(&message);
         match self.network.send(from, to_node, self.now, &mut self.counts) {

@@ -17,6 +17,8 @@ pub(super) enum Requester {
     Driver,
     /// The workload on strict keys, with the index of the key.
     Strict(usize),
+    /// The watcher with the given index.
+    Watcher(usize),
     /// No recipient: the response is discarded, as for a duplicate request or a flood of requests.
     None,
 }

@@ -200,6 +200,7 @@ impl Cluster {
     ) {
         if self.nodes[node].replica.is_some() {
             self.note_unsafe_request(node, &request);
+            self.maybe_watch(&request);
             let pending = PendingRequest { requester, node, at: self.now, request: request.clone() };
             self.pending_requests.insert(request_id, pending);
             self.input(node, Input::Client { request_id, request });
@@ -218,7 +219,10 @@ impl Cluster {
             self.submit(Requester::None, node, request_id, request);
         }
         let is_limited = |pending: &PendingRequest| {
-            !matches!(pending.request, ClientRequest::SetProperties { .. } | ClientRequest::Plan(_))
+            !matches!(
+                pending.request,
+                ClientRequest::SetProperties { .. } | ClientRequest::Plan(_) | ClientRequest::Watch(_)
+            )
         };
         let open = self
             .pending_requests
@@ -275,6 +279,7 @@ impl Cluster {
             Requester::None => {}
             Requester::Driver => drop(self.responses.insert(request_id, response)),
             Requester::Strict(index) => self.on_strict_response(index, request_id, &response),
+            Requester::Watcher(index) => self.on_watch_response(index, request_id, &response),
             Requester::Client(_) if self.happens(Fault::LostReply, 20) => {}
             Requester::Client(client) => {
                 let after = self.random.clients.random_range(10..200);
