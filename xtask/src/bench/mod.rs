@@ -16,6 +16,7 @@ mod shards;
 mod store;
 mod strict;
 mod table;
+mod watch;
 
 use std::path::PathBuf;
 
@@ -103,6 +104,12 @@ enum BenchCommand {
         #[arg(long, default_value_t = 600)]
         seconds: u64,
     },
+    /// Measure the delay of watches, and the CPU usage of 10,000 idle watches
+    Watch {
+        /// Also compare puts that nobody watches with this `gramme` binary
+        #[arg(long, value_name = "PROGRAM")]
+        against: Option<PathBuf>,
+    },
     /// Measure client latency and errors when one of three nodes is killed or paused
     Failover,
     /// Measure inserts, cold reads and node startup with a large data set
@@ -149,6 +156,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             shards::run(&gramme()?, worker_threads, *nodes, *rounds)
         }
         Some(BenchCommand::Groups { seconds }) => groups::run(&gramme()?, *seconds),
+        Some(BenchCommand::Watch { against }) => watch::run(&gramme()?, against.as_deref()),
         Some(BenchCommand::Redis) => redis::run(&gramme()?, 3),
         Some(BenchCommand::Pubsub) => pubsub::run(&gramme()?),
         Some(BenchCommand::Atomic { against }) => atomic::run(&gramme()?, against.as_deref()),

@@ -43,6 +43,7 @@ mod syscalls;
 mod tombstone_gc;
 mod unsafe_recovery;
 mod upgrade;
+mod watches;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -144,6 +145,7 @@ const TESTS: &[(&str, Test)] = &[
     ("data-types", operations::data_types),
     ("groups", groups::run),
     ("groups-docs", operations::groups),
+    ("watches", watches::run),
     ("protocol", protocol::run),
     ("errors", errors::run),
     ("causality", causality::run),
