@@ -10,8 +10,8 @@ use gramme_runtime::driver::{Handle, ScriptRunner};
 use gramme_runtime::metrics::Interface;
 use tokio::sync::Semaphore;
 
-use crate::keyspace::Keyspace;
 use crate::clients::Clients;
+use crate::keyspace::Keyspace;
 use crate::scripts::Scripts;
 use crate::table::CommandSpec;
 use crate::unsupported::UnsupportedCounts;

@@ -484,7 +484,8 @@ impl ShardIoState {
                 self.native_watches.insert((connection.id(), *id), request_id);
             }
         }
-        self.pending.insert(request_id, PendingRequest { requester, operation, subject, is_watch, started_at });
+        self.pending
+            .insert(request_id, PendingRequest { requester, operation, subject, is_watch, started_at });
         Input::Client { request_id, request }
     }
 
