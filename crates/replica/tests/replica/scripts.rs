@@ -209,3 +209,29 @@ fn result_after_start_limit_is_discarded() {
     harness.finish_job(job);
     harness.assert_overloaded();
 }
+
+/// Splitting the batch would slow the key down, and so make more puts late.
+#[test]
+fn late_put_does_not_split_its_batch() {
+    let (mut harness, job) = running(script());
+    let start_by_ms = Some(WALL_CLOCK_US / 1_000 + 10);
+    harness.put(2, script());
+    harness.put(3, ClientPut { options: PutOptions { start_by_ms, ..options() }, ..script() });
+    harness.put(4, script());
+    harness.finish_job(job);
+    assert_eq!(harness.replicate(), 1);
+    assert!(matches!(harness.take_response(), Response::Put(Ok(_))));
+
+    let batch = harness.take_job();
+    assert_eq!(batch.mutation.commands().len(), 3);
+    harness.now += 10_000;
+    harness.finish_job(batch);
+    harness.assert_overloaded();
+
+    harness.step(Input::Timer);
+    let rest = harness.take_job();
+    assert_eq!(rest.mutation.commands().len(), 2);
+    harness.finish_job(rest);
+    assert_eq!(harness.replicate(), 1);
+    harness.assert_string("3");
+}

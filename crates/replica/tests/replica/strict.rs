@@ -4,6 +4,8 @@
 //! interleaving, and plays it for the node whose decision prevents the violation. [`SCRIPTS`] names the planted bug
 //! with which each script must fail.
 
+use std::collections::BTreeSet;
+
 use gramme_api::{ClientPut, Response};
 use gramme_base::plant::{Bug, plant};
 use gramme_object::{
@@ -412,6 +414,36 @@ fn rejected_write_takes_effect_once() {
 fn failure_after_write_has_unknown_outcome() {
     let response = Owner::new().abandon_increment();
     assert!(matches!(response, Response::Put(Err(PutError::Unavailable(_)))), "{response:?}");
+}
+
+/// A client whose `ETag` also covered another client's write could overwrite that write without having seen it.
+#[test]
+fn waiting_writes_share_token_only_if_they_allow_it() {
+    for (may_share_token, expected) in [(false, 3), (true, 2)] {
+        let mut owner = Owner::new();
+        let options = PutOptions { may_share_token, ..options() };
+        for request in 1..=3 {
+            owner
+                .node
+                .put(request, ClientPut { key: owner.key.clone(), options, ..commands(vec![INCREMENT]) });
+        }
+        owner.sync();
+        // Each batch needs at most a read and a write.
+        for _ in 0..4 {
+            for (id, StrictRequest { ballot: promise, .. }) in owner.take_requests(B) {
+                let header = header(ReplicaStatus::DoneSynced);
+                owner.reply(B, id, StrictReply { header, promise, version: None });
+            }
+            owner.advance(1);
+        }
+        assert_eq!(owner.node.replies.len(), 3);
+        let token = |(_, response): &(ClientRequestId, Response)| match response {
+            Response::Put(Ok(done)) => done.token.expect("a token"),
+            other => panic!("the increment failed: {other:?}"),
+        };
+        let tokens: BTreeSet<Rank> = owner.node.replies.iter().map(token).collect();
+        assert_eq!(tokens.len(), expected);
+    }
 }
 
 /// A version that has reached only old owners must not be shown, because the new owners may never get it.
