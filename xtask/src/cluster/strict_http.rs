@@ -1,6 +1,6 @@
 //! Tests strict keys through HTTP and the command line: conditions, fencing tokens, explain, backup and export.
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use serde_json::json;
 
 use super::backup::run_command;
@@ -20,7 +20,8 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let token = conditions(&dev)?;
     let token = restart(&mut dev, &token)?;
     command_line(programs, &dev, &token)?;
-    backup_and_export(programs, &dev)
+    backup_and_export(programs, &dev)?;
+    restore_stops_at_rejected_patterns(programs, &dev)
 }
 
 /// Returns the fencing token of a response with the expected status, including its quotes.
@@ -116,6 +117,25 @@ fn backup_and_export(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()
         copy.get(COUNTER)?.assert_body(b"6")?;
     }
     Ok(())
+}
+
+/// A restore that continued without the patterns would write strict keys that Redis clients cannot see.
+fn restore_stops_at_rejected_patterns(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
+    let (node, props) = (dev.http(0), "/types/redis/buckets/0/props");
+    node.send("PUT", props, &[], br#"{"props":{"strict_keys":"lock:*"}}"#)?.assert_status(204)?;
+    let directory = tempfile::tempdir()?;
+    let backup = text(directory.path());
+    run_command(programs, dev, &["backup", &backup])?;
+    node.send("DELETE", props, &[], &[])?.assert_status(204)?;
+    node.put("/types/redis/buckets/0/keys/lock:plain", &[], b"1")?.assert_status(204)?;
+    node.send("DELETE", COUNTER, &[], &[])?.assert_status(204)?;
+
+    let Err(error) = run_command(programs, dev, &["restore", &backup]) else {
+        bail!("the restore succeeded without its patterns")
+    };
+    let printed = error.to_string();
+    ensure!(printed.contains("lock:plain") && printed.contains("no values were written"), "{printed}");
+    node.get(COUNTER)?.assert_status(404).map(drop)
 }
 
 fn compare(original: &HttpClient, copy: &HttpClient) -> anyhow::Result<()> {
