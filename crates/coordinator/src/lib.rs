@@ -17,7 +17,7 @@ mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gramme_quorum::ReplicaError;
+use gramme_quorum::{QuorumNotMet, ReplicaError};
 use gramme_ring::{Layout, NodeId, PartitionId};
 use gramme_shard::ShardContext;
 use gramme_step::{Instant, LoadFailed, ReplyTo, RequestId, StepContext};
@@ -39,6 +39,11 @@ pub use put::{CurrentValue, PutEvent};
 
 /// The time that a request waits for late replies after reaching its quorum, in microseconds.
 const LINGER_US: u64 = 2_000_000;
+
+/// Returns the error of a request that needed only `node`, and failed there.
+fn failed_at(node: NodeId, failure: ReplicaError) -> QuorumNotMet {
+    QuorumNotMet { required: 1, responded: Vec::new(), failed: vec![(node, failure)] }
+}
 
 /// The state of all requests that one shard coordinates or forwards, by request ID.
 #[derive(Debug, Default)]

@@ -33,7 +33,7 @@ use gramme_object::{
 };
 use gramme_quorum::{
     Ack, ActorEpoch, GetError, GetOptions, PutAction, PutError, PutFsm, PutOptions, PutRequirements, Quorum,
-    QuorumNotMet, Receipt, ReplicaError, ReplicaPosition,
+    Receipt, ReplicaError, ReplicaPosition,
 };
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{Ineligible, ShardContext, request_header, to_replica_error};
@@ -58,7 +58,7 @@ use crate::get::GetRequester;
 use crate::memory::MemoryPermit;
 use crate::route::prefers_other_owner;
 use crate::strict::{check_can_propose, is_strict_read};
-use crate::{Coordinator, LINGER_US};
+use crate::{Coordinator, LINGER_US, failed_at};
 
 /// The time for which a put stays in the deduplication table after its deadline, in microseconds. A duplicate
 /// may arrive late.
@@ -405,10 +405,7 @@ impl Coordinator {
         put: &peer::Put,
     ) -> Result<(), PutError> {
         let ShardContext { cx, store, .. } = local;
-        let no_coordinator = |failure| {
-            let failed = vec![(cx.local_id(), failure)];
-            PutError::NoCoordinator(QuorumNotMet { required: 1, responded: Vec::new(), failed })
-        };
+        let no_coordinator = |failure| PutError::NoCoordinator(failed_at(cx.local_id(), failure));
         if !store.owns(hashed_key.partition) {
             return Err(no_coordinator(ReplicaError::NotOwner));
         }

@@ -28,10 +28,10 @@ use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ForwardResult, Put, StrictReply, StrictRequest};
 
 use self::decide::{Decision, decide};
-use crate::Coordinator;
 use crate::dedup::{PutId, PutRequester};
 use crate::memory::MemoryPermit;
 use crate::route::prefers_other_owner;
+use crate::{Coordinator, failed_at};
 
 /// The longest wait after an operation's first conflict, in microseconds. It doubles with each further one.
 const FIRST_BACKOFF_US: u64 = 4_000;
@@ -223,9 +223,11 @@ impl Coordinator {
         let Some(proposal) = self.proposals.running.get_mut(&id) else { return };
         let (partition, local_id) = (proposal.hashed_key.partition, local.cx.local_id());
         if let Err(failure) = check_can_propose(local, partition) {
-            let not_met =
-                QuorumNotMet { required: 1, responded: Vec::new(), failed: vec![(local_id, failure)] };
-            return self.fail_proposal(local, id, Some(PutError::NoCoordinator(not_met)));
+            return self.fail_proposal(
+                local,
+                id,
+                Some(PutError::NoCoordinator(failed_at(local_id, failure))),
+            );
         }
         let has_read = match event {
             ProposalEvent::Started => {
@@ -555,15 +557,13 @@ pub(crate) fn get_response(cx: &mut StepContext, key: &Key, outcome: Answer) -> 
 }
 
 fn read_error(error: PutError) -> GetError {
-    let failed =
-        |node, failure| QuorumNotMet { required: 1, responded: Vec::new(), failed: vec![(node, failure)] };
     match error {
         PutError::Overloaded => GetError::Overloaded,
         PutError::ClockSkew => GetError::ClockSkew,
         PutError::NoCoordinator(not_met)
         | PutError::ReadQuorumNotMet(not_met)
         | PutError::Unavailable(not_met) => GetError::Unavailable(not_met),
-        PutError::OutcomeUnknown(node) => GetError::Unavailable(failed(node, ReplicaError::Timeout)),
+        PutError::OutcomeUnknown(node) => GetError::Unavailable(failed_at(node, ReplicaError::Timeout)),
         _ => GetError::Unavailable(QuorumNotMet { required: 1, ..QuorumNotMet::default() }),
     }
 }
