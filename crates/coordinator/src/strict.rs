@@ -174,6 +174,19 @@ impl Proposal {
         self.accepted.iter().any(|(node, _)| *node == owner)
     }
 
+    /// Records that `owner` has accepted the current request, or that it has failed if keeping its `version` would
+    /// exceed the node's request memory of `max_bytes`. Owners that return the same version share one copy.
+    fn accept(&mut self, owner: NodeId, version: Option<(Rank, Bytes)>, max_bytes: u64) {
+        let Some((rank, bytes)) = version else { return self.accepted.push((owner, None)) };
+        let mut versions = self.accepted.iter().filter_map(|(_, version)| version.as_ref());
+        let same = versions.find(|(other, _)| *other == rank).cloned();
+        if same.is_some() || self.memory.try_grow(bytes.len(), max_bytes) {
+            self.accepted.push((owner, Some(same.unwrap_or((rank, bytes)))));
+        } else {
+            self.failed.push((owner, ReplicaError::Overloaded));
+        }
+    }
+
     fn has_failed(&self, owner: NodeId) -> bool {
         self.failed.iter().any(|(node, _)| *node == owner)
     }
@@ -279,7 +292,6 @@ impl Coordinator {
                     .put_id
                     .into_iter()
                     .for_each(|put_id| self.put_queues.record_write(put_id, stored.len()));
-                proposal.memory = self.memory.acquire(proposal.put.mutation.size() + stored.len());
                 self.send_requests(local, id, Stage::Writing(answer), Some(stored));
             }
             Err(error) => self.fail_proposal(local, id, Some(error)),
@@ -353,6 +365,8 @@ impl Coordinator {
         (proposal.stage, proposal.is_preempted) = (stage, false);
         proposal.accepted.clear();
         proposal.failed.clear();
+        proposal.memory =
+            self.memory.acquire(proposal.put.mutation.size() + write.as_ref().map_or(0, Bytes::len));
         let (header, key) = (request_header(cluster, partition), proposal.put.key.clone());
         let request = StrictRequest { header, key, ballot: proposal.ballot, write };
         let ttl_us = proposal.deadline.since(cx.now.monotonic).max(1);
@@ -383,7 +397,7 @@ impl Coordinator {
         let failure = to_replica_error(reply.header.status)
             .filter(|failure| *failure != ReplicaError::Recovering || !planted!(StrictCountRecovering));
         match failure {
-            None => proposal.accepted.push((from, reply.version)),
+            None => proposal.accept(from, reply.version, local.cx.limits.in_flight_bytes),
             Some(failure) => proposal.failed.push((from, failure)),
         }
         if reply.promise > proposal.ballot {

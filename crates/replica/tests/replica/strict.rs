@@ -416,6 +416,20 @@ fn failure_after_write_has_unknown_outcome() {
     assert!(matches!(response, Response::Put(Err(PutError::Unavailable(_)))), "{response:?}");
 }
 
+#[test]
+fn reply_beyond_request_memory_does_not_count() {
+    let mut owner = Owner::with_promise();
+    owner.start_get();
+    let (id, StrictRequest { ballot: promise, .. }) = owner.take_request(B);
+    let rank = Rank { ballot: ballot(2), counter: 1 };
+    let version = Some((rank, vec![0_u8; LIMITS.in_flight_bytes as usize + 1].into()));
+    owner.reply(B, id, StrictReply { header: header(ReplicaStatus::DoneSynced), promise, version });
+    owner.assert_waiting();
+    owner.accept(C, Some(&counter(2, 10)));
+    owner.accept(C, None);
+    assert_eq!(owner.take_number(), 10);
+}
+
 /// A client whose `ETag` also covered another client's write could overwrite that write without having seen it.
 #[test]
 fn waiting_writes_share_token_only_if_they_allow_it() {
