@@ -261,8 +261,18 @@ impl Coordinator {
             PutEvent::Loaded(Ok(())) => match apply_mutation(local, put) {
                 Ok(Applied::NeedsInterpreter(write)) => {
                     let Some(mutation) = put.mutation.clone() else { return };
-                    let key = put.hashed_key.key.clone();
-                    return self.script_locks.run_scripts(local.cx, id, key, mutation, put.deadline, *write);
+                    let started = self.script_locks.run_scripts(
+                        local,
+                        id,
+                        &put.hashed_key,
+                        mutation,
+                        put.deadline,
+                        *write,
+                    );
+                    if let Err(error) = started {
+                        self.abandon_put(local.cx, id, error);
+                    }
+                    return;
                 }
                 Ok(Applied::Outdated) => return self.retry_from_start(local, id, None),
                 Ok(Applied::Done(CommandOutcome::WantsCompleteRead)) => {

@@ -283,8 +283,18 @@ impl Coordinator {
             Ok(Decision::Read) => self.send_requests(local, id, Stage::Reading, None),
             Ok(Decision::Retry) => self.preempt(local.cx, id),
             Ok(Decision::RunScripts(write)) => {
-                let (put, deadline) = (proposal.put.clone(), proposal.deadline);
-                self.script_locks.run_scripts(local.cx, id, put.key, put.mutation, deadline, *write);
+                let (mutation, deadline) = (proposal.put.mutation.clone(), proposal.deadline);
+                let started = self.script_locks.run_scripts(
+                    local,
+                    id,
+                    &proposal.hashed_key,
+                    mutation,
+                    deadline,
+                    *write,
+                );
+                if let Err(error) = started {
+                    self.fail_proposal(local, id, Some(error));
+                }
             }
             Ok(Decision::Answer(answer)) => self.answer_proposal(local, id, *answer),
             Ok(Decision::Write(stored, answer)) => {

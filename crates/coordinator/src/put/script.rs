@@ -4,46 +4,87 @@
 //! copy of the key. The key is locked in the meantime: this node's other puts of the key wait, and then see the
 //! script's result. Writes from other nodes are not delayed. They become concurrent with the script's write,
 //! which has the timestamp of the moment at which the copy was made.
+//!
+//! A copy keeps its value in memory while the script waits for a thread. Copies have their own limit, because
+//! slow scripts that used up the memory for requests would make other requests fail.
 
 use std::collections::BTreeMap;
 
+use gramme_api::HashedKey;
 use gramme_base::planted;
 use gramme_object::{CrdtWrite, Key, Mutation};
+use gramme_quorum::PutError;
 use gramme_shard::ShardContext;
-use gramme_step::{Effect, Instant, RequestId, ScriptJob, ScriptResult, StepContext};
+use gramme_step::{Effect, Instant, RequestId, ScriptJob, ScriptResult};
 
 use super::PutEvent;
 use crate::Coordinator;
+use crate::memory::{MemoryPermit, RequestMemory};
 use crate::strict::ProposalEvent;
 
-/// The keys on which scripts are running, each with the time at which they started and the puts that wait for them.
+/// The maximum size in bytes of a value whose scripts run even if the copies have reached their memory limit.
+const SMALL_COPY_BYTES: usize = 4 << 10;
+
+/// The keys of one shard on which scripts are running.
 #[derive(Debug, Default)]
-pub(crate) struct ScriptLocks(BTreeMap<Key, (Instant, Vec<RequestId>)>);
+pub(crate) struct ScriptLocks {
+    locks: BTreeMap<Key, ScriptLock>,
+    /// The total size of the values of those keys.
+    copies: RequestMemory,
+}
+
+#[derive(Debug)]
+struct ScriptLock {
+    started_at: Instant,
+    /// The puts that wait for the key.
+    waiting: Vec<RequestId>,
+    _copy: MemoryPermit,
+}
 
 impl ScriptLocks {
     pub(crate) fn is_locked(&self, key: &Key) -> bool {
-        self.0.contains_key(key)
+        self.locks.contains_key(key)
     }
 
     /// Makes put `id` wait and returns `true` if scripts are running on `key`.
     pub(crate) fn wait_if_locked(&mut self, key: &Key, id: RequestId) -> bool {
-        self.0.get_mut(key).filter(|_| !planted!(NoScriptLock)).map(|(_, waiting)| waiting.push(id)).is_some()
+        self.locks
+            .get_mut(key)
+            .filter(|_| !planted!(NoScriptLock))
+            .map(|lock| lock.waiting.push(id))
+            .is_some()
     }
 
-    /// Locks a key, and asks the driver to run the commands of put `id` on `write`.
+    /// Locks a loaded key, and asks the driver to run the commands of put `id` on `write`.
+    ///
+    /// # Errors
+    /// Returns [`PutError::Overloaded`] if the value is not small and the copies have reached their memory limit.
     pub(crate) fn run_scripts(
         &mut self,
-        cx: &mut StepContext,
+        local: &mut ShardContext<'_>,
         id: RequestId,
-        key: Key,
+        hashed_key: &HashedKey,
         mutation: Mutation,
         deadline: Instant,
         write: CrdtWrite,
-    ) {
-        let ttl_us = deadline.since(cx.now.monotonic);
-        self.0.insert(key.clone(), (cx.now.monotonic, Vec::new()));
+    ) -> Result<(), PutError> {
+        let bytes = local.store.cached(hashed_key).map_or(0, |cached| cached.stored.len());
+        let cx = &mut *local.cx;
+        let max_bytes = cx.limits.in_flight_bytes / 2 / u64::from(cx.config.shard_count.max(1));
+        if bytes > SMALL_COPY_BYTES && self.copies.is_full(max_bytes) {
+            cx.stats.requests_overloaded += 1;
+            return Err(PutError::Overloaded);
+        }
+        let (key, ttl_us) = (hashed_key.key.clone(), deadline.since(cx.now.monotonic));
+        let lock = ScriptLock {
+            started_at: cx.now.monotonic,
+            waiting: Vec::new(),
+            _copy: self.copies.acquire(bytes),
+        };
+        self.locks.insert(key.clone(), lock);
         cx.stats.script_batches += 1;
         cx.out.push(Effect::RunScripts(Box::new(ScriptJob { put: id, key, ttl_us, mutation, write })));
+        Ok(())
     }
 }
 
@@ -51,7 +92,12 @@ impl Coordinator {
     /// Continues a put whose scripts have finished, and then the puts that were waiting for its key.
     pub fn on_scripts_finished(&mut self, local: &mut ShardContext<'_>, result: ScriptResult) {
         let ScriptResult { put: id, key, outcome } = result;
-        let (started_at, waiting) = self.script_locks.0.remove(&key).unwrap_or_default();
+        let (started_at, waiting) = self
+            .script_locks
+            .locks
+            .remove(&key)
+            .map(|lock| (lock.started_at, lock.waiting))
+            .unwrap_or_default();
         if let Some(put_id) =
             self.puts.get(&id).map(|put| put.put_id).or_else(|| self.proposals.put_id_of(id))
         {

@@ -2,7 +2,8 @@
 
 use gramme_api::{ClientPut, Response};
 use gramme_object::{
-    Command, Content, Expiry, MutationError, Object, Program, Reply, Script, Sibling, Timestamp, Value,
+    Command, Content, Expiry, Key, MutationError, Object, Program, REDIS_TYPE, Reply, Script, Sibling,
+    Timestamp, Value,
 };
 use gramme_quorum::{PutError, ReplicaPosition};
 use gramme_step::{ClientRequestId, Input, RequestId, ScriptJob, ScriptResult};
@@ -234,4 +235,34 @@ fn late_put_does_not_split_its_batch() {
     harness.finish_job(rest);
     assert_eq!(harness.replicate(), 1);
     harness.assert_string("3");
+}
+
+#[test]
+fn copies_of_large_values_are_limited() {
+    const VALUE_BYTES: usize = 512 << 10;
+    let max_copies = LIMITS.in_flight_bytes / 2 / VALUE_BYTES as u64;
+    let mut harness = with_owners([LOCAL_ID, B, C]);
+    let set = Command::set(Content::from_body(&vec![b'x'; VALUE_BYTES]), Expiry::Never);
+    let large_key = |number: u64| Key::new(REDIS_TYPE, "0", format!("{number}")).expect("valid parts");
+    for number in 0..=max_copies {
+        harness.put(2 * number, ClientPut { key: large_key(number), ..commands(vec![set.clone()]) });
+        assert_eq!(harness.replicate(), 1);
+        assert!(matches!(harness.take_response(), Response::Put(Ok(_))));
+        harness.put(2 * number + 1, ClientPut { key: large_key(number), ..script() });
+    }
+    assert_eq!(harness.script_jobs.len() as u64, max_copies);
+    harness.assert_overloaded();
+    harness.put(1_000, script());
+    assert_eq!(
+        harness.script_jobs.pop().map(|job| job.key),
+        Some(crdt_key()),
+        "small values are not limited"
+    );
+
+    let ScriptJob { put, key, .. } = harness.script_jobs.remove(0);
+    let outcome = Err(PutError::Overloaded);
+    harness.step(Input::ScriptsFinished(Box::new(ScriptResult { put, key, outcome })));
+    harness.assert_overloaded();
+    harness.put(1_001, ClientPut { key: large_key(max_copies), ..script() });
+    assert_eq!(harness.script_jobs.pop().map(|job| job.key), Some(large_key(max_copies)));
 }
