@@ -17,7 +17,7 @@ const LAYERS: [&[&str]; 15] = [
     &["gossip", "paxos", "quorum", "router"],
     &["wire"],
     &["api", "transport"],
-    &["step", "client", "config", "diagnostics", "pubsub"],
+    &["step", "client", "config", "diagnostics", "pubsub", "connections"],
     &["cluster", "admin", "bench", "migrate"],
     &["shard", "cli"],
     &["coordinator", "repair"],
@@ -51,11 +51,12 @@ const EXCLUSIVE_DEPENDENCIES: [(&str, &str); 8] = [
 ];
 
 /// The only crates that may depend on one of [`IO_DEPENDENCIES`]. All others are sans-IO.
-const IO_CRATES: [&str; 15] = [
+const IO_CRATES: [&str; 16] = [
     "log",
     "storage",
     "transport",
     "pubsub",
+    "connections",
     "client",
     "config",
     "admin",

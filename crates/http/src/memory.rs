@@ -2,15 +2,15 @@
 //!
 //! A body is counted until its request completes, and a response until it is sent. The number of connections
 //! is limited, but thousands of clients that slowly send or read large values could still exhaust memory. All
-//! clients therefore reserve memory from [`gramme_runtime::interfaces::reservation`], and wait if there is
+//! clients therefore reserve memory from [`gramme_connections::reservation`], and wait if there is
 //! none. A request that waits too long is rejected with a response that is too small to need a reservation.
 //! Reservations count allocated bytes, not received bytes.
 
 use axum_core::body::Body;
 use axum_core::response::Response;
 use bytes::Bytes;
+use gramme_connections::reservation::{MemoryTimeout, Reservation};
 use gramme_runtime::driver::Handle;
-use gramme_runtime::interfaces::reservation::{MemoryTimeout, Reservation};
 use gramme_runtime::metrics::Rejection;
 use http_body_util::BodyExt;
 use hyper::body::Body as _;

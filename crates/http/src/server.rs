@@ -6,12 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum_core::body::Body;
+use gramme_connections::registry::{ConnectionPermit, Connections, READ_BUFFER_BYTES, client_network};
+use gramme_connections::sockets::{self, DRAIN_TIMEOUT, WRITE_TIMEOUT};
 use gramme_runtime::driver::ClientId;
-use gramme_runtime::interfaces::connections::{
-    ConnectionPermit, Connections, READ_BUFFER_BYTES, client_network,
-};
-use gramme_runtime::interfaces::sockets::{self, DRAIN_TIMEOUT, WRITE_TIMEOUT};
 use gramme_runtime::interfaces::threads::ClientThreads;
+use gramme_runtime::interfaces::warm_up;
 use gramme_runtime::metrics::Interface;
 use gramme_transport::TlsServer;
 use hyper::body::Incoming;
@@ -60,7 +59,7 @@ pub async fn serve(
     context.interrupts.stop = Some(stop_waiting.subscribe());
     tokio::pin!(stop);
     tokio::select! {
-        () = sockets::warm_up(&context.handle.shared) => {}
+        () = warm_up(&context.handle.shared) => {}
         () = &mut stop => return,
     }
     let mut idle = JoinSet::new();

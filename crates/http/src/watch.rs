@@ -14,8 +14,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum_core::response::Response;
+use gramme_connections::sockets::Stream;
 use gramme_runtime::driver::Handle;
-use gramme_runtime::interfaces::sockets::Stream;
 use hyper::http::Method;
 use hyper::http::request::Parts;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};

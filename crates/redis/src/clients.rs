@@ -15,11 +15,11 @@ use std::time::Instant;
 use bytes::Bytes;
 use gramme_api::Role;
 use gramme_config::config::AUDIT_TARGET;
+use gramme_connections::registry::Activity;
 use gramme_object::parse_integer;
 use gramme_pubsub::{Inbox, SubscriptionKind};
 use gramme_resp::{Reply, Version};
 use gramme_runtime::access::Permission;
-use gramme_runtime::interfaces::connections::Activity;
 
 use crate::args::Args;
 use crate::error::{Outcome, error, escape_truncated, syntax};

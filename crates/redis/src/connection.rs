@@ -19,11 +19,11 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
 use gramme_api::Role;
+use gramme_connections::registry::{CONNECTION_BYTES, ConnectionPermit};
+use gramme_connections::reservation::Reservation;
+use gramme_connections::sockets::{Stream, WRITE_TIMEOUT};
 use gramme_resp::{Limits, Parser, Reply, Request, Version};
 use gramme_runtime::access::{AUTH_FAILURE_DELAY, Permission};
-use gramme_runtime::interfaces::connections::{CONNECTION_BYTES, ConnectionPermit};
-use gramme_runtime::interfaces::reservation::Reservation;
-use gramme_runtime::interfaces::sockets::{Stream, WRITE_TIMEOUT};
 use gramme_runtime::metrics::Rejection;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Notify, watch};

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use gramme_api::{ClientGet, ClientPut};
+use gramme_connections::reservation::{MemoryTimeout, Reservation};
 use gramme_object::{Command, Expiry, Key, MutationError, WriteOp, limits};
 use gramme_quorum::{GetError, GetOptions, PutError, RetryClass};
 use gramme_resp::Reply;
 use gramme_runtime::driver::ClientId;
-use gramme_runtime::interfaces::reservation::{MemoryTimeout, Reservation};
 use gramme_runtime::metrics::Rejection;
 use gramme_runtime::requests::{self, RequestError};
 

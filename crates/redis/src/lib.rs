@@ -29,9 +29,10 @@ mod unsupported;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
-use gramme_runtime::interfaces::connections::{Connections, client_network};
-use gramme_runtime::interfaces::sockets::{self, DRAIN_TIMEOUT};
+use gramme_connections::registry::{Connections, client_network};
+use gramme_connections::sockets::{self, DRAIN_TIMEOUT};
 use gramme_runtime::interfaces::threads::ClientThreads;
+use gramme_runtime::interfaces::warm_up;
 use gramme_runtime::metrics::Interface;
 use gramme_transport::TlsServer;
 use tokio::net::TcpListener;
@@ -63,7 +64,7 @@ pub async fn serve(
         }
     });
     let accepting = async {
-        sockets::warm_up(&server.handle.shared).await;
+        warm_up(&server.handle.shared).await;
         loop {
             let (stream, peer) = sockets::accept(&listener).await;
             let (Ok(local_addr), Ok(stream)) = (stream.local_addr(), stream.into_std()) else { continue };

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use gramme_api::Role;
+use gramme_connections::reservation::Reservation;
 use gramme_pubsub::SubscriptionKind::{self, Channel, Pattern, ShardChannel};
 use gramme_pubsub::{
     Delivery, MAX_MESSAGE_BYTES, MAX_NAME_BYTES, Message, SubscribeError, Subscriber, SubscriptionFilter,
 };
 use gramme_resp::{Reply, Version};
 use gramme_runtime::access::Permission;
-use gramme_runtime::interfaces::reservation::Reservation;
 use gramme_runtime::metrics::Rejection;
 
 use crate::args::Args;

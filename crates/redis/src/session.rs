@@ -7,13 +7,13 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use gramme_api::{Role, StrictKeys};
+use gramme_connections::registry::client_network;
+use gramme_connections::sockets::is_local;
 use gramme_object::{Key, REDIS_TYPE, STRICT_TYPE};
 use gramme_pubsub::SubscriptionKind;
 use gramme_resp::Version;
 use gramme_runtime::access::{AuthError, Permission};
 use gramme_runtime::driver::ClientId;
-use gramme_runtime::interfaces::connections::client_network;
-use gramme_runtime::interfaces::sockets::is_local;
 
 use crate::clients::Registration;
 use crate::error::{Outcome, try_again};

@@ -6,11 +6,12 @@
 //! is in use, and the new process would exit. Startup therefore waits a few seconds for their release, and
 //! fails only after that timeout.
 
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{TcpListener, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use gramme_config::config::Config;
+use gramme_connections::sockets::cannot_listen;
 use gramme_storage::Store;
 
 /// The time for which startup waits for a previous process to exit. A large process takes seconds to free its
@@ -39,12 +40,6 @@ pub(crate) fn wait_for_previous_process(config: &Config) -> anyhow::Result<()> {
             .with_context(|| cannot_listen("http_addr", config.http_addr))
     };
     retry_while_in_use(deadline, http)
-}
-
-/// Returns the error message for an address that cannot be bound, including the name of its configuration
-/// setting.
-pub(crate) fn cannot_listen(setting: &str, address: SocketAddr) -> String {
-    format!("cannot listen on {address} (setting `{setting}`)")
 }
 
 /// Retries a startup `attempt` until `deadline` while it fails because the store or a port is in use. Other

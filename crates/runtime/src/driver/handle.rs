@@ -1,13 +1,15 @@
 //! The request handle and shared state through which other threads access the driver.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use gramme_api::{ClientRequest, Response, StrictKeys};
+use gramme_connections::registry::{Activity, Connections};
+use gramme_connections::reservation::ClientMemory;
+use gramme_connections::{ClientId, PauseSignal};
 use gramme_diagnostics::{History, SlowLog};
 use gramme_pubsub::Broker;
 use gramme_replica::{ClientRoutes, Replica};
@@ -17,33 +19,13 @@ use tokio::time::Instant;
 
 use super::disk::Commits;
 use super::listing_pool::ListingPool;
-use super::pause_detector::PauseSignal;
 use super::peers::PeerSnapshot;
 use super::request_queue::{self, QueuedRequest};
 use super::scripts::ScriptRunner;
 use super::slow_requests::Subject;
 use crate::access::Authorizer;
 use crate::clock::ClusterClock;
-use crate::interfaces::connections::{Activity, Connections};
-use crate::interfaces::reservation::ClientMemory;
 use crate::metrics::{ConnectionCounts, Interface, Metrics, Rejections};
-
-/// The identity to which a client's request memory and key listings are charged: the user if authenticated,
-/// otherwise the IP address.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ClientId {
-    Address(IpAddr),
-    User(Arc<str>),
-}
-
-impl fmt::Display for ClientId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Address(address) => write!(f, "{address}"),
-            Self::User(name) => f.write_str(name),
-        }
-    }
-}
 
 /// The node state that the driver, which runs the replica's event loops, shares with other threads.
 pub struct Shared {

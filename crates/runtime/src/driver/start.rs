@@ -16,6 +16,7 @@ use gramme_config::certificates;
 use gramme_config::config::Config;
 use gramme_config::network_partition::NetworkPartition;
 use gramme_config::ring_file::RingFile;
+use gramme_connections::registry::max_connections;
 use gramme_object::DecodeError::{Checksum, Malformed};
 use gramme_object::{Object, limits};
 use gramme_replica::Replica;
@@ -39,7 +40,6 @@ use super::readers::ReaderPool;
 use super::reconnect::{ConnectionManager, Target};
 use super::ring_file_writer::RingFileWriter;
 use super::worker::{ControlEvent, Inbox, Sources, WallClock, Worker, WorkerMessage};
-use crate::interfaces::connections::max_connections;
 use crate::memory::{self, MemoryBudget};
 use crate::node_info::NodeInfo;
 use crate::startup_wait;
@@ -164,7 +164,8 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
     let node = node_id_from_cert(config, &credentials, &ring)?;
     let memory_bytes = env.memory_bytes.unwrap_or_else(memory::available);
     let budget = MemoryBudget::from_available(memory_bytes);
-    let connections = max_connections(config.max_connections, memory_bytes);
+    let connections =
+        max_connections(config.max_connections, memory_bytes, gramme_storage::max_engine_files());
     let shared = Arc::new(Shared::new(
         ring.clone(),
         config.max_value_bytes,

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use gramme_api::{ClientRequest, Response};
+use gramme_connections::PauseDetector;
 use gramme_object::MutationError;
 use gramme_quorum::PutError;
 use gramme_replica::Replica;
@@ -22,7 +23,6 @@ use tokio::time::Instant;
 
 use super::disk::Disk;
 use super::handle::Shared;
-use super::pause_detector::PauseDetector;
 use super::peers::PeerSnapshot;
 use super::readers::{ReadHandle, ReadJob};
 use super::request_queue::{QueuedRequest, Reply};

@@ -1,9 +1,7 @@
-//! The native protocol, and the sockets, threads and limits that HTTP and Redis share.
+//! The native protocol, and the threads and startup delay that HTTP and Redis share.
 
-mod client_socket;
-pub mod connections;
 pub(crate) mod native;
-pub mod reservation;
-mod slow_clients;
-pub mod sockets;
 pub mod threads;
+mod warm_up;
+
+pub use warm_up::warm_up;

@@ -16,10 +16,9 @@ use std::time::Duration;
 use gramme_admission::{FairPool, Permit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::connections::{Activity, Connections, MAX_CREDIT_US};
+use super::registry::{Activity, Connections, MAX_CREDIT_US};
 use super::slow_clients::{CHECK_INTERVAL, Claim, ClaimGuard, Claims, Transfer};
-use crate::driver::ClientId;
-use crate::metrics::{Rejection, Rejections};
+use crate::{ClientId, Rejection, Rejections};
 
 /// The maximum time for which a request waits for memory.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,7 +38,8 @@ pub struct ClientMemory {
 }
 
 impl ClientMemory {
-    pub(crate) fn new(
+    /// Creates a pool of `pool_bytes`, whose slow clients are evicted from `connections`.
+    pub fn new(
         pool_bytes: u64,
         max_value_bytes: usize,
         connections: Arc<Connections>,
@@ -271,7 +271,7 @@ mod tests {
     use tokio::task::JoinHandle;
 
     use super::*;
-    use crate::metrics::Interface;
+    use crate::Interface;
 
     fn memory() -> Arc<ClientMemory> {
         let rejections = Arc::new(Rejections::default());

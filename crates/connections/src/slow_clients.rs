@@ -16,8 +16,8 @@ use std::time::Duration;
 use gramme_admission::FairPool;
 use tokio::time::Instant;
 
-use super::connections::Activity;
-use crate::driver::ClientId;
+use super::registry::Activity;
+use crate::ClientId;
 
 /// The minimum interval between two searches for slow transfers.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);

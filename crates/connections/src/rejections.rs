@@ -24,7 +24,7 @@ macro_rules! rejections {
             #[cfg(test)]
             const ALL: [Self; Self::COUNT] = [$(Self::$variant),+];
             /// The values of the `reason` label, in the order of the variants.
-            pub(super) const NAMES: [&'static str; Self::COUNT] = [$($name),+];
+            pub const NAMES: [&'static str; Self::COUNT] = [$($name),+];
 
             const fn message(self) -> &'static str {
                 match self {
@@ -84,7 +84,8 @@ impl Rejections {
         self.snapshot()[reason as usize]
     }
 
-    pub(super) fn snapshot(&self) -> [u64; Rejection::COUNT] {
+    /// Returns the number of rejections for each reason, in the order of [`Rejection::NAMES`].
+    pub fn snapshot(&self) -> [u64; Rejection::COUNT] {
         self.lock().map(|tally| tally.count)
     }
 

@@ -11,8 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::client_socket::ClientSocket;
-use crate::driver::{PauseSignal, Shared};
-use crate::startup_wait::cannot_listen;
+use crate::PauseSignal;
 
 /// The number of connections that may wait to be accepted. The kernel may apply a lower limit.
 const LISTEN_BACKLOG: u32 = 16_384;
@@ -33,12 +32,6 @@ pub const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 /// The time for which in-flight requests may continue after the node begins to shut down.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum time for which the first requests wait for a newly started node to become ready.
-///
-/// Without its peers, the node would reject requests that succeed a moment later.
-const WARM_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval at which `warm_up` checks whether the node is ready.
-const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The backoff after a failure to accept a connection, usually for lack of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -53,14 +46,10 @@ pub fn bind(setting: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
     listen().with_context(|| cannot_listen(setting, address))
 }
 
-/// Waits up to `WARM_UP_TIMEOUT` for a newly started node to become ready.
-///
-/// New connections remain in the listen backlog during this time.
-pub async fn warm_up(shared: &Shared) {
-    let started_at = tokio::time::Instant::now();
-    while !shared.is_ready() && started_at.elapsed() < WARM_UP_TIMEOUT {
-        tokio::time::sleep(READY_POLL_INTERVAL).await;
-    }
+/// Returns the error message for an address that cannot be bound, including the name of its configuration
+/// setting.
+pub fn cannot_listen(setting: &str, address: SocketAddr) -> String {
+    format!("cannot listen on {address} (setting `{setting}`)")
 }
 
 /// Accepts the next connection, retrying after errors, and returns it with the client's address.

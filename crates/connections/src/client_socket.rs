@@ -16,7 +16,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
-use crate::driver::PauseSignal;
+use crate::PauseSignal;
 
 /// The socket of an HTTP or Redis client, whose reads fail if the client closed it during a pause.
 pub(super) struct ClientSocket {

@@ -18,15 +18,17 @@ const DISCONNECT_DETECTION_DELAY: Duration = Duration::from_millis(500);
 /// The maximum time for which requests wait for other nodes to reconnect after a pause.
 const MAX_REQUEST_DEFERRAL: Duration = Duration::from_secs(3);
 
+/// Decides whether an event loop defers requests, because the process has just resumed from a pause.
 #[derive(Debug)]
-pub(super) struct PauseDetector {
+pub struct PauseDetector {
     last_tick: Instant,
     /// The time at which the process resumed from a pause, while requests are deferred.
     resumed_at: Option<Instant>,
 }
 
 impl PauseDetector {
-    pub(super) const fn new(now: Instant) -> Self {
+    /// Creates a detector whose first iteration is at `now`.
+    pub const fn new(now: Instant) -> Self {
         Self { last_tick: now, resumed_at: None }
     }
 
@@ -34,7 +36,7 @@ impl PauseDetector {
     /// container. Returns `true` if requests should be deferred.
     ///
     /// `is_ready` indicates whether the other nodes are reachable.
-    pub(super) fn tick(&mut self, now: Instant, is_ready: bool) -> bool {
+    pub fn tick(&mut self, now: Instant, is_ready: bool) -> bool {
         if now - std::mem::replace(&mut self.last_tick, now) > PAUSE_THRESHOLD {
             // A second pause immediately afterward does not extend the deferral.
             self.resumed_at.get_or_insert(now);
@@ -57,12 +59,13 @@ pub struct PauseSignal {
 }
 
 impl PauseSignal {
-    pub(crate) const fn new(now: Instant) -> Self {
+    /// Creates a signal that reports no pause until it is first renewed.
+    pub const fn new(now: Instant) -> Self {
         Self { created_at: now, expires_at_ms: AtomicU64::new(u64::MAX) }
     }
 
     /// Records that the event loop is running, and is not deferring requests.
-    pub(crate) fn renew(&self, now: Instant) {
+    pub fn renew(&self, now: Instant) {
         let expires_at = now + PAUSE_THRESHOLD - self.created_at;
         self.expires_at_ms.store(expires_at.as_millis() as u64, Ordering::Relaxed);
     }

@@ -16,7 +16,7 @@ pub enum Interface {
 
 impl Interface {
     /// Returns the client protocol's name, as used in the `interface` metric label.
-    pub(crate) const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Http => "http",
             Self::Redis => "redis",
@@ -37,12 +37,12 @@ pub struct ConnectionCounts([AtomicU64; 3]);
 
 impl ConnectionCounts {
     /// Records that a client has connected.
-    pub(crate) fn record_open(&self, interface: Interface) {
+    pub fn record_open(&self, interface: Interface) {
         self.0[interface as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Decrements the count of open client connections for a protocol, because one has closed.
-    pub(crate) fn record_close(&self, interface: Interface) {
+    pub fn record_close(&self, interface: Interface) {
         self.0[interface as usize].fetch_sub(1, Ordering::Relaxed);
     }
 

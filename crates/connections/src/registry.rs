@@ -18,8 +18,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::driver::ClientId;
-use crate::metrics::{ConnectionCounts, Interface, Rejection, Rejections};
+use crate::{ClientId, ConnectionCounts, Interface, Rejection, Rejections};
 
 /// The size of a connection's read buffer. The headers of a request must fit in it.
 ///
@@ -58,11 +57,10 @@ pub fn raise_fd_limit() {
 /// Returns the `configured` connection limit, or logs and returns a lower one if there are too few file
 /// descriptors or the connections could use more than a quarter of `memory_bytes`.
 ///
-/// Some descriptors are reserved, because the process would exit if the store could not open a file.
-pub(crate) fn max_connections(configured: usize, memory_bytes: u64) -> usize {
+/// `store_files` descriptors are reserved, because the process would exit if the store could not open a file.
+pub fn max_connections(configured: usize, memory_bytes: u64, store_files: u64) -> usize {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let by_files =
-        files.saturating_sub(gramme_storage::max_engine_files() + RESERVED_FDS + SPARE_CONNECTIONS as u64);
+    let by_files = files.saturating_sub(store_files + RESERVED_FDS + SPARE_CONNECTIONS as u64);
     let by_memory = memory_bytes / 4 / CONNECTION_BYTES as u64;
     let limit = (configured as u64).min(by_files.min(by_memory).max(64)) as usize;
     if limit < configured {
@@ -142,7 +140,7 @@ impl ConnectionSet {
 
 impl Connections {
     /// Creates an empty registry that allows `limit` authenticated connections.
-    pub(crate) fn new(limit: usize, counts: Arc<ConnectionCounts>, rejections: Arc<Rejections>) -> Arc<Self> {
+    pub fn new(limit: usize, counts: Arc<ConnectionCounts>, rejections: Arc<Rejections>) -> Arc<Self> {
         Arc::new(Self { limit, counts, rejections, started_at: Instant::now(), open: Mutex::default() })
     }
 
