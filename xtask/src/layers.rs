@@ -19,8 +19,8 @@ const LAYERS: [&[&str]; 15] = [
     &["api", "transport"],
     &["step", "client", "config", "diagnostics", "pubsub", "connections"],
     &["cluster", "admin", "bench", "migrate"],
-    &["shard", "cli"],
-    &["coordinator", "repair"],
+    &["shard", "cli-client"],
+    &["coordinator", "repair", "cli"],
     &["replica"],
     &["runtime", "sim"],
     &["http", "redis"],
@@ -51,7 +51,7 @@ const EXCLUSIVE_DEPENDENCIES: [(&str, &str); 8] = [
 ];
 
 /// The only crates that may depend on one of [`IO_DEPENDENCIES`]. All others are sans-IO.
-const IO_CRATES: [&str; 16] = [
+const IO_CRATES: [&str; 17] = [
     "log",
     "storage",
     "transport",
@@ -61,6 +61,7 @@ const IO_CRATES: [&str; 16] = [
     "config",
     "admin",
     "bench",
+    "cli-client",
     "cli",
     "runtime",
     "sim",

@@ -1,6 +1,5 @@
 //! Command-line arguments and their help texts.
 
-mod endpoint;
 mod keys;
 mod time;
 
@@ -11,7 +10,7 @@ use clap::{Args, Parser, Subcommand};
 use gramme_admin::ring_change::{Change, DEFAULT_WEIGHT};
 use gramme_config::bootstrap::DEFAULT_PARTITIONS;
 
-pub(crate) use endpoint::Endpoint;
+pub(crate) use gramme_cli_client::Endpoint;
 pub(crate) use keys::*;
 pub(crate) use time::parse_duration;
 

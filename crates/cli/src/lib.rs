@@ -89,5 +89,5 @@ fn report(error: &anyhow::Error) -> ExitCode {
         logging::print_stderr(&format!("gramme: {message}"));
     }
     logging::flush();
-    ExitCode::from(exit::code(error, commands::http_client::may_have_written()))
+    ExitCode::from(exit::code(error, gramme_cli_client::http_client::may_have_written()))
 }

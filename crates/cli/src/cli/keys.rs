@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use gramme_bench::LatencySlo;
+use gramme_cli_client::Endpoint;
 use gramme_quorum::Quorum;
 
-use crate::cli::endpoint::Endpoint;
 use crate::cli::time::{parse_duration, parse_expiry, parse_timeout};
 
 #[derive(Clone, Debug, Args)]

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
+use gramme_cli_client::http_client::record_change;
 use gramme_config::certificates;
 use gramme_config::config::{Config, load};
 use gramme_config::files::{create_private_dir, write_private};
@@ -11,7 +12,6 @@ use gramme_config::time::format_duration;
 
 use crate::cli::{CertificateArgs, CertificateCommand};
 use crate::commands::get::write_stdout;
-use crate::commands::http_client::record_change;
 use crate::commands::join;
 
 pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {

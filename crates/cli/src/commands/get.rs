@@ -8,11 +8,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use comfy_table::{Table, presets};
 use gramme_admin::sanitize::is_control;
+use gramme_cli_client::http_client::{HttpClient, HttpRequest, HttpResponse};
 use gramme_config::exit::{NOT_FOUND, REJECTED, exit_error};
 use serde_json::json;
 
 use crate::cli::{GetArgs, KeyArgs, Output};
-use crate::commands::http_client::{HttpClient, HttpRequest, HttpResponse, key_request};
+use crate::commands::key_path::key_request;
 
 /// The time for which a node holds one request of `--watch`. A node that hangs is noticed only after this time and
 /// the timeout.

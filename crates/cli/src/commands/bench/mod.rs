@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use gramme_bench::{ErrorCounts, LoadWorker, SharedConfig, search_rate};
+use gramme_cli_client::cluster_file::ClusterFile;
+use gramme_cli_client::http_client::{HttpClient, HttpRequest};
 use gramme_client::{Client, Config};
 use gramme_config::exit::{UNREACHABLE, USAGE, exit_error};
 use gramme_object::limits;
@@ -20,9 +22,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::cli::{BenchArgs, Endpoint, Interface, Workload};
-use crate::commands::cluster_file::ClusterFile;
 use crate::commands::get::write_stdout;
-use crate::commands::http_client::{HttpClient, HttpRequest};
 
 use self::keys::Keys;
 

@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use gramme_admin::ring::RingResponse;
 use gramme_admin::status::NodeState;
+use gramme_cli_client::cluster_file::{ClusterFile, NodeEntry};
+use gramme_cli_client::http_client::HttpClient;
 use gramme_config::exit::{NOT_FOUND, REJECTED, UNREACHABLE, exit_error};
 use gramme_config::network_partition::{self, NetworkPartition};
 use rustix::fs::{FlockOperation, flock};
@@ -17,8 +19,6 @@ use serde::Deserialize;
 
 use super::directory::{LOCK_FILE, REQUEST_EXTENSION, lock, log_tail};
 use crate::cli::Endpoint;
-use crate::commands::cluster_file::{ClusterFile, NodeEntry};
-use crate::commands::http_client::HttpClient;
 
 /// Timeout for a node to start or exit.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(30);

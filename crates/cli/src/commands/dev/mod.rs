@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use comfy_table::{Table, presets};
 use gramme_admin::status::NodeState;
+use gramme_cli_client::cluster_file::{ClientFiles, ClusterFile, NodeEntry, clear_last, record_last};
+use gramme_cli_client::http_client::{HttpClient, HttpRequest};
 use gramme_ring::Layout;
 use rustix::fs::FlockOperation;
 use rustix::process::{Signal, kill_process};
@@ -34,9 +36,7 @@ use gramme_config::{certificates, ports};
 
 use crate::cli::{DevArgs, DevCommand, Endpoint};
 use crate::commands::buckets::BUILTIN_TYPES;
-use crate::commands::cluster_file::{ClientFiles, ClusterFile, NodeEntry, clear_last, record_last};
 use crate::commands::get::write_stdout;
-use crate::commands::http_client::{HttpClient, HttpRequest};
 use directory::{LOCK_FILE, QUORUM_FILE, REQUEST_EXTENSION, log_tail, node_directories};
 use topology::Topology;
 

@@ -5,18 +5,19 @@ use std::time::{Duration, Instant};
 use gramme_admin::names::NodeNames;
 use gramme_admin::ring_change::Change;
 
-use crate::commands::http_client::HttpClient;
+use crate::http_client::HttpClient;
 
 /// How long to retry resolving an unknown node name.
 const NAME_RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(crate) fn fetch(client: &HttpClient) -> anyhow::Result<NodeNames> {
+/// Fetches the names of the cluster's nodes.
+pub fn fetch(client: &HttpClient) -> anyhow::Result<NodeNames> {
     Ok(NodeNames::from_status(&client.status()?))
 }
 
 /// Resolves the node names in a layout change to IDs, retrying for nodes that have just started.
-pub(crate) fn resolve(names: &mut NodeNames, client: &HttpClient, change: &Change) -> anyhow::Result<Change> {
+pub fn resolve(names: &mut NodeNames, client: &HttpClient, change: &Change) -> anyhow::Result<Change> {
     let started_at = Instant::now();
     loop {
         let mut resolved = change.clone();

@@ -6,7 +6,7 @@ use clap::Args;
 
 /// Connection options. The user's secret is read from the environment, because other users can see arguments.
 #[derive(Clone, Debug, Default, Args)]
-pub(crate) struct Endpoint {
+pub struct Endpoint {
     /// Comma-separated HTTP addresses of nodes, tried in order (default: the cluster that `gramme dev`
     /// started last). Set GRAMME_SECRET to authenticate
     #[arg(
@@ -17,23 +17,24 @@ pub(crate) struct Endpoint {
         env = "GRAMME_ENDPOINT",
         value_delimiter = ','
     )]
-    pub(crate) nodes: Vec<String>,
+    pub nodes: Vec<String>,
     /// The CA certificate from `gramme certificate show-ca`, or from the issuer of `tls_cert_file`. Enables TLS
     #[arg(id = "cacert", long = "cacert", global = true, value_name = "FILE", env = "GRAMME_CACERT")]
-    pub(crate) cacert: Option<PathBuf>,
+    pub cacert: Option<PathBuf>,
     /// The configuration file of a local node to connect to as an admin. Requires read access to the node's
     /// key instead of a secret. Overrides --endpoint
     #[arg(id = "config", long = "config", global = true, value_name = "FILE")]
-    pub(crate) config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
 }
 
 impl Endpoint {
-    pub(crate) fn from_address(node: &str) -> Self {
+    /// Creates an endpoint for the node with this HTTP address.
+    pub fn from_address(node: &str) -> Self {
         Self { nodes: vec![node.to_owned()], ..Self::default() }
     }
 
     /// Creates an endpoint that connects as local admin to the node with this configuration file.
-    pub(crate) fn local_admin(config: PathBuf) -> Self {
+    pub fn local_admin(config: PathBuf) -> Self {
         Self { config: Some(config), ..Self::default() }
     }
 }

@@ -10,48 +10,52 @@ use serde::{Deserialize, Serialize};
 
 /// The contents of `cluster.json`: the nodes and client credentials of a `gramme dev` cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct ClusterFile {
-    pub(crate) cluster: String,
-    pub(crate) client: ClientFiles,
-    pub(crate) nodes: Vec<NodeEntry>,
+pub struct ClusterFile {
+    pub cluster: String,
+    pub client: ClientFiles,
+    pub nodes: Vec<NodeEntry>,
 }
 
+/// The paths of the credentials for native clients.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct ClientFiles {
-    pub(crate) ca: PathBuf,
-    pub(crate) cert: PathBuf,
-    pub(crate) key: PathBuf,
+pub struct ClientFiles {
+    pub ca: PathBuf,
+    pub cert: PathBuf,
+    pub key: PathBuf,
 }
 
+/// The addresses, directory and process of one node of a `gramme dev` cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct NodeEntry {
-    pub(crate) id: String,
-    pub(crate) http: String,
-    pub(crate) redis: Option<String>,
-    pub(crate) quic: Vec<String>,
-    pub(crate) dir: PathBuf,
-    pub(crate) pid: u32,
-    pub(crate) command: Vec<String>,
+pub struct NodeEntry {
+    pub id: String,
+    pub http: String,
+    pub redis: Option<String>,
+    pub quic: Vec<String>,
+    pub dir: PathBuf,
+    pub pid: u32,
+    pub command: Vec<String>,
 }
 
 impl ClusterFile {
-    pub(crate) fn write(&self, path: &Path) -> anyhow::Result<()> {
+    /// Writes the file to `path`, readable only by the current user.
+    pub fn write(&self, path: &Path) -> anyhow::Result<()> {
         write_private(path, format!("{:#}\n", serde_json::to_value(self)?).as_bytes())
     }
 
-    pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
+    /// Reads the file at `path`.
+    pub fn read(path: &Path) -> anyhow::Result<Self> {
         let text = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
         serde_json::from_slice(&text)
             .with_context(|| format!("{} is not a valid cluster.json", path.display()))
     }
 
     /// Reads the `cluster.json` of the cluster that the current user started last with `gramme dev`.
-    pub(crate) fn last() -> anyhow::Result<Self> {
+    pub fn last() -> anyhow::Result<Self> {
         Self::read(&Self::last_path()?).map_err(|_| no_cluster())
     }
 
     /// Returns the path of the `cluster.json` of the cluster that was started last.
-    pub(crate) fn last_path() -> anyhow::Result<PathBuf> {
+    pub fn last_path() -> anyhow::Result<PathBuf> {
         let record = last_record_path().ok_or_else(no_cluster)?;
         let path = fs::read_to_string(&record).map_err(|_| no_cluster())?;
         Ok(PathBuf::from(path.trim()))
@@ -67,14 +71,14 @@ fn no_cluster() -> anyhow::Error {
 }
 
 /// Returns the path of `gramme/last-cluster` under `$XDG_STATE_HOME` or `~/.local/state`.
-pub(crate) fn last_record_path() -> Option<PathBuf> {
+pub fn last_record_path() -> Option<PathBuf> {
     let state = std::env::var_os("XDG_STATE_HOME").filter(|state| !state.is_empty()).map(PathBuf::from);
     let state = state.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".local/state")))?;
     Some(state.join("gramme").join("last-cluster"))
 }
 
 /// Records `path` as the `gramme dev` cluster that was started last. Without a home directory, does nothing.
-pub(crate) fn record_last(path: &Path) -> anyhow::Result<()> {
+pub fn record_last(path: &Path) -> anyhow::Result<()> {
     let Some(record) = last_record_path() else { return Ok(()) };
     if let Some(directory) = record.parent() {
         fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
@@ -83,7 +87,7 @@ pub(crate) fn record_last(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Deletes the record of the most recently started `gramme dev` cluster, if it is `path`.
-pub(crate) fn clear_last(path: &Path) {
+pub fn clear_last(path: &Path) {
     if let Some(record) = last_record_path()
         && fs::read_to_string(&record).is_ok_and(|last| Path::new(last.trim()) == path)
     {

@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use gramme_admin::error::ErrorBody;
 use gramme_admin::local_admin::{LocalAdminKey, local_admin_key, random_nonce};
-use gramme_admin::sanitize::encode_segment;
 use gramme_admin::status::StatusResponse;
 use gramme_config::config::{DEFAULT_CONFIG_FILE, env_configures_node, load};
 use gramme_config::exit::{NOT_FOUND, OUTCOME_UNKNOWN, REJECTED, UNREACHABLE, USAGE, exit_error};
@@ -19,8 +18,8 @@ use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
 use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
 
-use crate::cli::{Endpoint, KeyArgs};
-use crate::commands::cluster_file::ClusterFile;
+use crate::Endpoint;
+use crate::cluster_file::ClusterFile;
 
 /// The extra time that the CLI waits beyond the request timeout for the node's response.
 const TIMEOUT_GRACE: Duration = Duration::from_millis(500);
@@ -44,25 +43,27 @@ static MAY_HAVE_WRITTEN: AtomicBool = AtomicBool::new(false);
 /// Returns `true` if any request of this process has changed the cluster, or may have.
 ///
 /// Many commands send several requests, so the last error alone does not show whether the command changed anything.
-pub(crate) fn may_have_written() -> bool {
+pub fn may_have_written() -> bool {
     MAY_HAVE_WRITTEN.load(Ordering::Relaxed)
 }
 
 /// Records that this command may have changed state, so a later failure means "outcome unknown".
-pub(crate) fn record_change() {
+pub fn record_change() {
     MAY_HAVE_WRITTEN.store(true, Ordering::Relaxed);
 }
 
-pub(crate) struct HttpResponse {
+/// A node's complete response.
+pub struct HttpResponse {
     /// Whether the request could change the cluster.
     is_write: bool,
-    pub(crate) status: u16,
+    pub status: u16,
     headers: ureq::http::HeaderMap,
-    pub(crate) body: Vec<u8>,
+    pub body: Vec<u8>,
 }
 
 impl HttpResponse {
-    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+    /// Returns the value of a header, or `None` if it is absent or not ASCII.
+    pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
 
@@ -85,17 +86,17 @@ impl HttpResponse {
     }
 
     /// Returns the JSON error body, or `None` if the body has another format.
-    pub(crate) fn error_body(&self) -> Option<ErrorBody> {
+    pub fn error_body(&self) -> Option<ErrorBody> {
         serde_json::from_slice(&self.body).ok()
     }
 
     /// Returns `true` if the body is a JSON error with this code.
-    pub(crate) fn has_error_code(&self, code: &str) -> bool {
+    pub fn has_error_code(&self, code: &str) -> bool {
         self.error_body().is_some_and(|body| body.error == code)
     }
 
     /// Converts an unsuccessful HTTP response to an error with the matching CLI exit code.
-    pub(crate) fn error(&self) -> anyhow::Error {
+    pub fn error(&self) -> anyhow::Error {
         let body = self.error_body();
         let text = String::from_utf8_lossy(&self.body);
         let message = body.as_ref().map_or(text.trim(), |body| body.message.as_str());
@@ -111,13 +112,13 @@ impl HttpResponse {
 }
 
 /// Deserializes the JSON body of a successful admin response.
-pub(crate) fn parse_json<T: DeserializeOwned>(body: &[u8]) -> anyhow::Result<T> {
+pub fn parse_json<T: DeserializeOwned>(body: &[u8]) -> anyhow::Result<T> {
     serde_json::from_slice(body)
         .context("cannot parse the response; the node may be running a different version of Gramme")
 }
 
 /// A blocking HTTP client that tries a list of nodes in order.
-pub(crate) struct HttpClient {
+pub struct HttpClient {
     addresses: Vec<String>,
     scheme: &'static str,
     auth: Auth,
@@ -153,16 +154,18 @@ enum Auth {
     LocalAdmin(LocalAdminKey),
 }
 
+/// A request that can be sent to any node. The path includes the query.
 #[derive(Default)]
-pub(crate) struct HttpRequest<'a> {
-    pub(crate) method: &'a str,
-    pub(crate) path: String,
-    pub(crate) headers: Vec<(&'a str, String)>,
-    pub(crate) body: Vec<u8>,
+pub struct HttpRequest<'a> {
+    pub method: &'a str,
+    pub path: String,
+    pub headers: Vec<(&'a str, String)>,
+    pub body: Vec<u8>,
 }
 
 impl HttpRequest<'_> {
-    pub(crate) fn json(path: &str, body: Vec<u8>) -> Self {
+    /// Creates a `POST` request with a JSON body.
+    pub fn json(path: &str, body: Vec<u8>) -> Self {
         let headers = vec![("content-type", "application/json".to_owned())];
         Self { method: "POST", path: path.to_owned(), headers, body }
     }
@@ -173,7 +176,8 @@ impl HttpRequest<'_> {
 }
 
 impl HttpClient {
-    pub(crate) fn new(endpoint: &Endpoint, timeout: Duration) -> anyhow::Result<Self> {
+    /// Creates a client for the nodes of `endpoint`, whose requests time out shortly after `timeout`.
+    pub fn new(endpoint: &Endpoint, timeout: Duration) -> anyhow::Result<Self> {
         let own = endpoint.config.clone().or_else(|| local_node_config(endpoint));
         let local_admin = own.as_deref().map(local_admin_endpoint).transpose()?;
         let given_ca = endpoint.cacert.as_ref();
@@ -235,18 +239,19 @@ impl HttpClient {
         })
     }
 
-    pub(crate) const fn is_single_node(&self) -> bool {
+    /// Returns `true` if the client has no other node to fail over to.
+    pub const fn is_single_node(&self) -> bool {
         self.addresses.len() == 1
     }
 
     /// Makes the next request start at the node after the one that responded last.
-    pub(crate) fn prefer_next_node(&self) {
+    pub fn prefer_next_node(&self) {
         let next = (self.first_to_try() + 1).checked_rem(self.addresses.len()).unwrap_or_default();
         self.preferred.store(next, Ordering::Relaxed);
     }
 
     /// Sends a request to the first reachable node. A sent write is never retried on another node.
-    pub(crate) fn send(&self, request: &HttpRequest<'_>) -> anyhow::Result<HttpResponse> {
+    pub fn send(&self, request: &HttpRequest<'_>) -> anyhow::Result<HttpResponse> {
         // Without a leading slash, the path could change the host. Some paths are read from files.
         ensure!(request.path.starts_with('/'), "invalid request path '{}'", request.path);
         let mut errors = Vec::new();
@@ -354,17 +359,19 @@ impl HttpClient {
         first
     }
 
-    pub(crate) fn admin(&self, method: &str, path: &str) -> anyhow::Result<Vec<u8>> {
+    /// Sends an admin request without a body, and returns the response body. Fails unless the status is 200.
+    pub fn admin(&self, method: &str, path: &str) -> anyhow::Result<Vec<u8>> {
         let response = self.send(&HttpRequest { method, ..HttpRequest::json(path, Vec::new()) })?;
         if response.status == 200 { Ok(response.body) } else { Err(response.error()) }
     }
 
     /// Sends an admin `GET` request and deserializes the response.
-    pub(crate) fn get_json<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
+    pub fn get_json<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
         parse_json(&self.admin("GET", path)?)
     }
 
-    pub(crate) fn status(&self) -> anyhow::Result<StatusResponse> {
+    /// Fetches the status of the cluster.
+    pub fn status(&self) -> anyhow::Result<StatusResponse> {
         self.get_json("/admin/status")
     }
 
@@ -477,31 +484,6 @@ fn is_not_sent(error: &ureq::Error) -> bool {
         ureq::Error::Timeout(which) => matches!(which, ureq::Timeout::Connect | ureq::Timeout::Resolve),
         _ => false,
     }
-}
-
-/// Splits `BUCKET/KEY` and percent-encodes both parts.
-fn split_bucket_key(input: &str) -> anyhow::Result<(String, String)> {
-    let Some((bucket, key)) = input.split_once('/') else {
-        return Err(exit_error(USAGE, format!("'{input}': expected BUCKET/KEY")));
-    };
-    if bucket.is_empty() || key.is_empty() {
-        return Err(exit_error(USAGE, format!("'{input}': bucket and key must not be empty")));
-    }
-    Ok((encode_segment(bucket.as_bytes()), encode_segment(key.as_bytes())))
-}
-
-pub(crate) fn explain_path(bucket_type: &str, input: &str) -> anyhow::Result<String> {
-    let (bucket, key) = split_bucket_key(input)?;
-    Ok(format!("/admin/explain/types/{}/{bucket}/{key}", encode_segment(bucket_type.as_bytes())))
-}
-
-/// Returns the request path for a key, including the query parameters that reads and writes share.
-pub(crate) fn key_request(args: &KeyArgs) -> anyhow::Result<String> {
-    let (bucket, key) = split_bucket_key(&args.key)?;
-    let bucket_type = encode_segment(args.bucket_type.as_bytes());
-    let sloppy = args.sloppy.map(|sloppy| format!("&sloppy={sloppy}")).unwrap_or_default();
-    let zones = args.zones.map(|zones| format!("&r_zones={zones}&w_zones={zones}")).unwrap_or_default();
-    Ok(format!("/types/{bucket_type}/buckets/{bucket}/keys/{key}?timeout={}{sloppy}{zones}", args.timeout))
 }
 
 #[cfg(test)]
