@@ -14,7 +14,7 @@ const LAYERS: [&[&str]; 15] = [
     &["base"],
     &["vclock", "ring", "merkle", "admission", "resp", "log"],
     &["object", "storage", "lua"],
-    &["gossip", "paxos", "quorum", "router"],
+    &["gossip", "paxos", "quorum", "router", "redis-data", "script-threads"],
     &["wire"],
     &["api", "transport"],
     &["step", "client", "config", "diagnostics", "pubsub", "connections"],
@@ -51,9 +51,10 @@ const EXCLUSIVE_DEPENDENCIES: [(&str, &str); 8] = [
 ];
 
 /// The only crates that may depend on one of [`IO_DEPENDENCIES`]. All others are sans-IO.
-const IO_CRATES: [&str; 17] = [
+const IO_CRATES: [&str; 18] = [
     "log",
     "storage",
+    "script-threads",
     "transport",
     "pubsub",
     "connections",

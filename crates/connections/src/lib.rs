@@ -5,6 +5,7 @@ mod client_id;
 mod client_socket;
 mod interface;
 mod pause_detector;
+pub mod rate_limit;
 pub mod registry;
 mod rejections;
 pub mod reservation;

@@ -21,10 +21,9 @@ use gramme_pubsub::{Inbox, SubscriptionKind};
 use gramme_resp::{Reply, Version};
 use gramme_runtime::access::Permission;
 
-use crate::args::Args;
 use crate::error::{Outcome, error, escape_truncated, syntax};
 use crate::server::Server;
-use crate::session::Session;
+use crate::session::{Args, Session};
 
 /// The open Redis connections of a node, by ID.
 #[derive(Default)]

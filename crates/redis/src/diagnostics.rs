@@ -14,10 +14,9 @@ use gramme_object::Key;
 use gramme_resp::Reply;
 use gramme_runtime::access::Permission;
 
-use crate::args::Args;
 use crate::error::{Outcome, error, from_auth_error, syntax};
 use crate::plan::Plan;
-use crate::session::Session;
+use crate::session::{Args, Session};
 use crate::table::CommandSpec;
 
 /// The number of entries that `SLOWLOG GET` returns by default.

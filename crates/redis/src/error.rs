@@ -10,8 +10,12 @@
 use std::fmt::Display;
 
 use gramme_config::config::AUDIT_TARGET;
-use gramme_object::{CommandError, MutationError};
+use gramme_object::MutationError;
 use gramme_quorum::{PutError, ReplicaError, RetryClass};
+use gramme_redis_data::error::TOO_LARGE_CODE;
+pub(crate) use gramme_redis_data::error::{
+    Outcome, arity, coded, error, escape_truncated, not_an_integer, syntax,
+};
 use gramme_resp::Reply;
 use gramme_runtime::access::AuthError;
 use gramme_runtime::metrics::Rejection;
@@ -22,38 +26,6 @@ use crate::session::Session;
 
 const TRY_AGAIN_CODE: &str = "TRYAGAIN";
 const UNAVAILABLE_CODE: &str = "UNAVAILABLE";
-const TOO_LARGE_CODE: &str = "TOOLARGE";
-
-/// The result of parsing or running a Redis command, whose error is a Redis error reply.
-pub(crate) type Outcome<T = Reply> = Result<T, Reply>;
-
-pub(crate) fn coded(code: &str, text: impl Display) -> Reply {
-    Reply::Error(format!("{code} {text}"))
-}
-
-pub(crate) fn error(text: impl Display) -> Reply {
-    coded("ERR", text)
-}
-
-pub(crate) fn syntax() -> Reply {
-    error("syntax error")
-}
-
-pub(crate) fn arity(name: impl Display) -> Reply {
-    error(format_args!("wrong number of arguments for '{name}' command"))
-}
-
-pub(crate) fn not_an_integer() -> Reply {
-    error("value is not an integer or out of range")
-}
-
-pub(crate) fn not_a_float() -> Reply {
-    error("value is not a valid float")
-}
-
-pub(crate) fn wrong_type() -> Reply {
-    coded("WRONGTYPE", "Operation against a key holding the wrong kind of value")
-}
 
 pub(crate) fn try_again(text: impl Display) -> Reply {
     coded(TRY_AGAIN_CODE, text)
@@ -97,23 +69,6 @@ pub(crate) fn forbid_retry(reply: &mut Reply) {
         && let Some(reason) = text.strip_prefix(TRY_AGAIN_CODE)
     {
         *text = format!("{UNAVAILABLE_CODE}{reason}; other writes in the same pipeline may be stored");
-    }
-}
-
-/// Escapes the first 128 bytes of client input for use in an error message.
-pub(crate) fn escape_truncated(bytes: &[u8]) -> impl Display {
-    bytes[..bytes.len().min(128)].escape_ascii()
-}
-
-pub(crate) fn from_command_error(command_error: CommandError) -> Reply {
-    match command_error {
-        CommandError::WrongType => wrong_type(),
-        CommandError::NotAnInteger => not_an_integer(),
-        CommandError::Overflow => error("increment or decrement would overflow"),
-        CommandError::NotAFloat => not_a_float(),
-        CommandError::NotFinite => error("increment would produce NaN or Infinity"),
-        CommandError::UndefinedScore => error("resulting score is not a number (NaN)"),
-        CommandError::TooLarge => coded(TOO_LARGE_CODE, command_error),
     }
 }
 

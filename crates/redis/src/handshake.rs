@@ -5,11 +5,10 @@ use gramme_api::{Role, hash_secret};
 use gramme_resp::{Reply, Version};
 use gramme_runtime::access::{AuthError, Permission};
 
-use crate::args::Args;
 use crate::error::{Outcome, arity, coded, error, from_auth_error, syntax};
 use crate::info::VERSION;
 use crate::plan::Plan;
-use crate::session::{ConnectionState, DATABASES};
+use crate::session::{Args, ConnectionState, DATABASES};
 use crate::{clients, pubsub};
 
 /// The maximum length of a client name or client library name, in bytes.

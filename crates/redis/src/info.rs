@@ -8,12 +8,11 @@ use gramme_diagnostics::{CommandCounts, CommandStats, SlowLog};
 use gramme_resp::{Pattern, Reply};
 use gramme_runtime::metrics::{Interface, Rejection};
 
-use crate::args::Args;
 use crate::error::{Outcome, error, syntax};
 use crate::keyspace::DatabaseSize;
 use crate::plan::{BarrierCommand, Plan};
 use crate::server::Server;
-use crate::session::{DATABASES, Session};
+use crate::session::{Args, DATABASES, Session};
 use crate::table::CommandSpec;
 
 /// The Redis version that the server reports and whose replies it imitates.

@@ -1,16 +1,14 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod args;
 mod clients;
-mod collections;
 mod connection;
+mod database;
 mod diagnostics;
 mod error;
 mod executor;
 mod handshake;
 mod info;
-mod keys;
 mod keyspace;
 mod listing;
 mod plan;
@@ -19,12 +17,8 @@ mod scripts;
 mod sentinel;
 mod server;
 mod session;
-mod set_algebra;
-mod sorted;
-mod strings;
 mod table;
 mod transaction;
-mod unsupported;
 
 use std::os::fd::AsRawFd;
 use std::sync::Arc;

@@ -19,12 +19,11 @@ use gramme_resp::{Reply, Version};
 use gramme_runtime::access::Permission;
 use gramme_runtime::metrics::Rejection;
 
-use crate::args::Args;
 use crate::error::{Outcome, coded, error, escape_truncated, out_of_memory, syntax, too_large};
 use crate::executor::BatchState;
 use crate::plan::{Plan, STEP_BYTES};
 use crate::server::Server;
-use crate::session::{DATABASES, Session};
+use crate::session::{Args, DATABASES, Session};
 
 /// The interval at which the user of an idle subscriber is checked. Messages are also checked when they are sent.
 const USER_CHECK_INTERVAL: Duration = Duration::from_secs(5);

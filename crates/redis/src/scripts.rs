@@ -9,25 +9,21 @@
 //! | `commands` | plans `EVAL`, `EVALSHA` and `SCRIPT` |
 //! | `store` | stores scripts by their SHA-1 hash, for all nodes |
 //! | `execute` | sends a connection's scripts to the coordinator, or to this node's script threads |
-//! | `threads` | schedules jobs and limits their CPU time |
+//! | `jobs` | submits jobs to the script threads, which limit their CPU time |
 //! | `sandbox` | runs a job, and the Redis commands that it calls |
 
 pub(crate) mod commands;
 mod execute;
-mod rate_limit;
+mod jobs;
 mod sandbox;
 mod store;
-mod threads;
 
-use bytes::Bytes;
-use gramme_object::{Command, CommandError, Key, Program, Script};
-use gramme_resp::Reply;
+use gramme_connections::rate_limit::RateLimit;
+pub(crate) use gramme_redis_data::script::{ReadOnly, is_script, render, script_step, transaction_commands};
+use gramme_script_threads::ScriptThreads;
 
-use crate::error::{error, from_command_error};
-use crate::plan::{Action, Step};
-use rate_limit::RateLimit;
+use crate::server::Server;
 use store::ScriptStore;
-use threads::ScriptThreads;
 
 /// The number of bytes by which a job's commands, writes or replies may exceed the maximum value size.
 const JOB_OVERHEAD_BYTES: usize = 8 << 20;
@@ -36,7 +32,7 @@ const LOG_LIMIT: (usize, usize) = (100, 10);
 
 /// The script state of a node.
 pub(crate) struct Scripts {
-    threads: ScriptThreads,
+    threads: ScriptThreads<Server>,
     store: ScriptStore,
     log_limit: RateLimit,
 }
@@ -51,45 +47,7 @@ impl Scripts {
     }
 }
 
-/// The reason that a script may not write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReadOnly {
-    /// The script was sent with `EVAL_RO`, or has the flag `no-writes`.
-    Script,
-    /// The user may only read the database.
-    User,
-    /// The bucket's `read_only` property is set.
-    Bucket,
-}
-
 /// Returns the limit for each of a transaction's commands, a job's writes and a job's replies, in bytes.
 pub(crate) const fn max_job_bytes(max_value_bytes: usize) -> usize {
     max_value_bytes + JOB_OVERHEAD_BYTES
-}
-
-/// Creates the step that runs a script with one reply.
-pub(crate) fn script_step(key: Key, script: Script, read_only: Option<ReadOnly>) -> Step {
-    Step { read_only, ..Step::new(key, Action::Write(Command::Script(script), render)) }
-}
-
-pub(crate) const fn is_script(command: &Command) -> bool {
-    matches!(command, Command::Script(_))
-}
-
-/// Returns the commands of a transaction, or `None` if `command` is not a transaction.
-pub(crate) fn transaction_commands(command: &Command) -> Option<&[Vec<Bytes>]> {
-    match command {
-        Command::Script(Script { program: Program::Transaction(commands), .. }) => Some(commands),
-        _ => None,
-    }
-}
-
-fn render(reply: Result<gramme_object::Reply, CommandError>) -> Reply {
-    match reply {
-        Ok(gramme_object::Reply::Strings(mut replies)) if replies.len() == 1 => {
-            Reply::Encoded(replies.swap_remove(0))
-        }
-        Ok(_) => error("the script's coordinator sent a malformed reply"),
-        Err(failed) => from_command_error(failed),
-    }
 }

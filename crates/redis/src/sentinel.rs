@@ -16,10 +16,9 @@ use gramme_resp::Reply;
 use gramme_ring::NodeId;
 use gramme_runtime::node_info::{ClientRoute, ClientRoutes, NodeInfo};
 
-use crate::args::Args;
 use crate::error::{Outcome, coded, syntax, try_again};
 use crate::plan::Plan;
-use crate::session::Session;
+use crate::session::{Args, Session};
 
 const SUBCOMMANDS: [&str; 9] = [
     "get-master-addr-by-name",

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use gramme_config::config::Config;
 use gramme_diagnostics::CommandStats;
+use gramme_redis_data::unsupported::UnsupportedCounts;
 use gramme_runtime::driver::{Handle, ScriptRunner};
 use gramme_runtime::metrics::Interface;
 use tokio::sync::Semaphore;
@@ -14,7 +15,6 @@ use crate::clients::Clients;
 use crate::keyspace::Keyspace;
 use crate::scripts::Scripts;
 use crate::table::CommandSpec;
-use crate::unsupported::UnsupportedCounts;
 
 /// The node handle, limits and statistics shared by all Redis connections of a node.
 pub struct Server {

@@ -11,9 +11,11 @@ use gramme_connections::registry::client_network;
 use gramme_connections::sockets::is_local;
 use gramme_object::{Key, REDIS_TYPE, STRICT_TYPE};
 use gramme_pubsub::SubscriptionKind;
+use gramme_redis_data::{Caller, Clock};
 use gramme_resp::Version;
 use gramme_runtime::access::{AuthError, Permission};
 use gramme_runtime::driver::ClientId;
+use gramme_runtime::metrics::Rejection;
 
 use crate::clients::Registration;
 use crate::error::{Outcome, try_again};
@@ -22,6 +24,9 @@ use crate::server::Server;
 use crate::transaction::Watch;
 
 pub(crate) use gramme_api::REDIS_DATABASES as DATABASES;
+
+/// The arguments of a command that can use the whole session.
+pub(crate) type Args<'a> = gramme_redis_data::args::Args<'a, Session>;
 
 /// The rule that decides whether a name refers to a plain or a strict key.
 pub(crate) enum KeyTypes {
@@ -218,6 +223,38 @@ impl Session {
                 self.server.is_insecure || is_local(self.peer.ip(), self.local_addr.ip()),
             )
             .map(map)
+    }
+}
+
+impl Caller for Session {
+    fn locate(&self, name: &[u8]) -> Outcome<(&'static str, &'static str)> {
+        Ok((self.key_types.bucket_type(self.state.database, name)?, self.bucket()))
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.script_time_ms.unwrap_or_else(|| self.server.handle.shared.clock.unix_time().as_millis() as u64)
+    }
+
+    fn clock(&self) -> Clock {
+        let (clock, script_time_ms) = (self.server.handle.shared.clock.clone(), self.script_time_ms);
+        Box::new(move || script_time_ms.unwrap_or_else(|| clock.unix_time().as_millis() as u64))
+    }
+
+    fn count_too_large(&self) {
+        self.server.handle.shared.rejections.record(Rejection::TooLarge, &self.peer.ip());
+    }
+
+    fn count_unsupported(&self, name: &str, is_known: bool) {
+        // Otherwise, a port scanner could use up the names.
+        if self.script_time_ms.is_none() && self.authorize(Permission::Cluster(Role::Read)).is_err() {
+            return;
+        }
+        let (command, is_first) = self.server.unsupported.record(name, is_known);
+        if is_first {
+            let (peer, user) = (self.peer, self.user());
+            tracing::warn!(%command, %peer, user, "a client sent an unsupported Redis command; later calls are only counted");
+        }
+        self.server.handle.shared.metrics.record_unsupported_command(command);
     }
 }
 

@@ -13,17 +13,16 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use gramme_object::{Command, ETag, Key, Precondition, Program, Script, limits};
 use gramme_pubsub::Message;
+use gramme_redis_data::unsupported::unsupported;
 use gramme_resp::{Reply, Version};
 
-use crate::args::Args;
 use crate::error::{Outcome, coded, error, too_large};
 use crate::executor::Executor;
 use crate::plan::{Action, BarrierCommand, Fold, Plan, Step};
 use crate::pubsub::{self, PubSubCommand};
 use crate::scripts::commands::ScriptCommand;
 use crate::scripts::{ReadOnly, max_job_bytes, script_step};
-use crate::session::{Multi, Session};
-use crate::unsupported::unsupported;
+use crate::session::{Args, Multi, Session};
 
 /// The effect of a connection's `WATCH` commands on its next `EXEC`.
 #[derive(Clone)]
@@ -335,9 +334,10 @@ impl Executor<'_> {
 mod tests {
     use gramme_object::{Content, Expiry, REDIS_TYPE};
 
+    use gramme_redis_data::plan::{passthrough, type_reply};
+
     use super::*;
     use crate::executor::count_requests;
-    use crate::plan::{passthrough, type_reply};
 
     const MAX_VALUE_BYTES: usize = 8;
 

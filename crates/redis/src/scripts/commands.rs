@@ -12,10 +12,9 @@ use gramme_resp::Version;
 use gramme_runtime::access::Permission;
 
 use super::{ReadOnly, script_step, store};
-use crate::args::Args;
 use crate::error::{Outcome, coded, error, from_auth_error, not_an_integer, syntax};
 use crate::plan::{BarrierCommand, Fold, Plan};
-use crate::session::Session;
+use crate::session::{Args, Session};
 use crate::table::CommandSpec;
 
 /// A command that needs the script store or the script threads, and has no key.

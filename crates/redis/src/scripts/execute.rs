@@ -7,8 +7,8 @@ use gramme_resp::Reply;
 use gramme_runtime::requests::RequestError;
 
 use super::commands::ScriptCommand;
+use super::jobs::{self, Attempt};
 use super::sandbox::{Data, Sandbox};
-use super::threads::{self, Attempt};
 use super::{ReadOnly, is_script, render, script_step, store, transaction_commands};
 use crate::error::{Outcome, from_request_error};
 use crate::executor::Executor;
@@ -64,7 +64,7 @@ impl Executor<'_> {
             }
             Ok(replies)
         };
-        threads::run(self.server, work).await.map_err(RequestError::Put)
+        jobs::run(self.server, work).await.map_err(RequestError::Put)
     }
 
     /// Runs a `SCRIPT` command, or a script without keys.
@@ -105,7 +105,7 @@ impl Executor<'_> {
                 sandbox.run(attempt.interpreter, &first_run, Data::Snapshot(None, ReadOnly::Script))?;
             Ok((encoded, sandbox.wanted_key))
         };
-        let finished = threads::run(self.server, work).await;
+        let finished = jobs::run(self.server, work).await;
         match finished.map_err(|failed| from_request_error(&RequestError::Put(failed)))? {
             (_, Some(key)) => {
                 Ok(Fold::First.apply(self.run(vec![script_step(key, script, read_only)]).await))

@@ -18,20 +18,22 @@ use gramme_config::config::AUDIT_TARGET;
 use gramme_lua::{Abort, Host, Interpreter, Invocation, Limits, LogLevel};
 use gramme_object::{Command, CrdtWrite, Key, MutationError, Program, Script};
 use gramme_quorum::PutError;
+use gramme_redis_data::Caller;
+use gramme_redis_data::unsupported::{is_unsupported, known_unsupported, unsupported};
 use gramme_resp::{Reply, Version};
 use gramme_runtime::driver::{ScriptCompletion, ScriptRunner};
 use gramme_runtime::requests::RequestError;
+use gramme_script_threads::Budget;
 use gramme_step::ScriptJob;
 
 use super::commands::{self, Eval};
-use super::threads::{self, Attempt, Budget};
+use super::jobs::{self, Attempt};
 use super::{ReadOnly, max_job_bytes};
 use crate::error::{Outcome, coded, error, escape_truncated, from_request_error, too_large};
 use crate::plan::{Action, Entry, Plan};
 use crate::server::Server;
 use crate::session::{DATABASES, KeyTypes, Session};
 use crate::table::{CommandSpec, InScript};
-use crate::unsupported::{count_unsupported, is_unsupported, known_unsupported, unsupported};
 
 /// The memory that a Lua script may allocate, in bytes.
 const MEMORY_BYTES: usize = 32 << 20;
@@ -54,7 +56,7 @@ impl ScriptRunner for Server {
                 .run_all(&mutation, |script, copy| sandbox.run(interpreter, script, Data::Copy(copy)))
         };
         let deadline = Instant::now() + Duration::from_micros(ttl_us);
-        threads::submit(&self, deadline, work, move |result| {
+        jobs::submit(&self, deadline, work, move |result| {
             completion.send(result.map_err(PutError::Rejected));
         });
     }
@@ -211,7 +213,7 @@ impl Sandbox {
             return not_allowed();
         }
         known_unsupported(&self.session, &name).unwrap_or_else(|| {
-            count_unsupported(&self.session, &name, false);
+            self.session.count_unsupported(&name, false);
             error("Unknown Redis command called from script")
         })
     }

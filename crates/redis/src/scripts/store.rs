@@ -15,15 +15,15 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut};
+use gramme_connections::rate_limit::ClientRateLimit;
 use gramme_lua::{MAX_SOURCE_BYTES, sha1_hex};
 use gramme_object::{Command, Content, Expiry, Key, REDIS_TYPE, ValueView, WriteOp};
 use gramme_quorum::GetOptions;
 use gramme_runtime::driver::ClientId;
 use gramme_runtime::requests::{self, RequestError};
 
-use super::rate_limit::ClientRateLimit;
+use super::jobs::{self, Attempt};
 use super::sandbox;
-use super::threads::{self, Attempt};
 use crate::error::{Outcome, from_request_error};
 use crate::plan::Entry;
 use crate::server::Server;
@@ -204,7 +204,7 @@ pub(super) async fn load(
 
 async fn compile(server: &Arc<Server>, source: Bytes) -> Outcome<()> {
     let work = move |attempt: &mut Attempt<'_>| Ok(sandbox::compile(attempt, &source));
-    threads::run(server, work).await.map_err(|failed| from_request_error(&RequestError::Put(failed)))?
+    jobs::run(server, work).await.map_err(|failed| from_request_error(&RequestError::Put(failed)))?
 }
 
 /// Writes a script to the bucket if possible, and starts its lease in any case.

@@ -49,7 +49,8 @@ pub(crate) fn query_set(args: &mut Args<'_>, render: fn(&Collection, &[Bytes]) -
     Ok(read_set(key, move |set| render(set, &members)))
 }
 
-pub(crate) fn bulks(all: impl Iterator<Item = Bytes>) -> Vec<Reply> {
+/// Converts each element to a bulk string.
+pub fn bulks(all: impl Iterator<Item = Bytes>) -> Vec<Reply> {
     all.map(Reply::BulkString).collect()
 }
 
@@ -176,7 +177,7 @@ pub(crate) fn srandmember(args: &mut Args<'_>) -> Outcome<Plan> {
 pub(crate) fn check_sample_size(args: &Args<'_>, count: Option<i64>) -> Outcome<()> {
     if count.is_some_and(|count| count < -MAX_RANDOM_MEMBERS) {
         let text = format!("value is out of range: at most {MAX_RANDOM_MEMBERS} members can be returned");
-        return Err(too_large(&args.session.server, &args.session.peer.ip(), text));
+        return Err(too_large(args.session, text));
     }
     Ok(())
 }

@@ -9,8 +9,8 @@
 //!
 //! The limits count the thread's CPU time, so that a busy or paused machine does not fail short scripts.
 //!
-//! Threads start on demand, and exit when the [`Server`] is dropped. Neither they nor the queued jobs keep it
-//! alive.
+//! Threads start on demand, and exit when [`ScriptThreads`] is dropped. Neither they nor the queued jobs keep
+//! the server that owns it alive.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -21,11 +21,7 @@ use std::time::{Duration, Instant};
 
 use gramme_lua::{Interpreter, sha1_hex};
 use gramme_object::MutationError;
-use gramme_quorum::{DEFAULT_TIMEOUT_MS, PutError};
 use rustix::time::{ClockId, clock_gettime};
-use tokio::sync::oneshot;
-
-use crate::server::Server;
 
 const FAST_LIMITS: CpuLimits = CpuLimits { script_ms: 20, job_ms: 250 };
 const SLOW_LIMITS: CpuLimits = CpuLimits { script_ms: 1_000, job_ms: 1_000 };
@@ -35,18 +31,18 @@ const MAX_RUNAWAY_SOURCES: usize = 256;
 const MAX_QUEUED_JOBS: usize = 4_096;
 const STACK_BYTES: usize = 8 << 20;
 
-/// The fast and slow script threads of a node.
-pub(super) struct ScriptThreads {
-    fast: Arc<Pool>,
-    slow: Arc<Pool>,
+/// The fast and slow script threads of a node. Each job can use the node's server, of type `S`.
+pub struct ScriptThreads<S: Send + Sync + 'static> {
+    fast: Arc<Pool<S>>,
+    slow: Arc<Pool<S>>,
 }
 
 /// The resources with which a job runs once.
-pub(super) struct Attempt<'a> {
-    pub(super) server: &'a Arc<Server>,
+pub struct Attempt<'a, S> {
+    pub server: &'a Arc<S>,
     /// The thread's interpreter, which the first Lua script creates.
-    pub(super) interpreter: &'a mut Option<Interpreter>,
-    pub(super) budget: Budget,
+    pub interpreter: &'a mut Option<Interpreter>,
+    pub budget: Budget,
     is_last: bool,
 }
 
@@ -59,7 +55,7 @@ struct CpuLimits {
 
 /// The time that one attempt of a job may take.
 #[derive(Clone)]
-pub(super) struct Budget {
+pub struct Budget {
     job: CpuTimer,
     script: CpuTimer,
     limits: CpuLimits,
@@ -76,32 +72,31 @@ struct CpuTimer {
 }
 
 /// A function that makes one attempt, and returns `false` if the job needs more time.
-type RunJob = Box<dyn FnMut(&mut Attempt<'_>) -> bool + Send>;
+type RunJob<S> = Box<dyn FnMut(&mut Attempt<'_, S>) -> bool + Send>;
 
-struct Job {
+struct Job<S> {
     /// The time after which the result is no longer needed.
     deadline: Instant,
-    run: RunJob,
+    run: RunJob<S>,
     /// The hash of the Lua script at which the previous attempt ran out of time.
     source_hash: Option<String>,
 }
 
 /// A queue of jobs, and the threads that serve it.
-struct Pool {
+struct Pool<S> {
     name: &'static str,
     max_threads: usize,
     limits: CpuLimits,
     /// The pool in which a job starts again if it needs more time.
     next: Option<Arc<Self>>,
-    queue: Mutex<Queue>,
+    queue: Mutex<Queue<S>>,
     changed: Condvar,
 }
 
-#[derive(Default)]
-struct Queue {
-    jobs: VecDeque<Job>,
+struct Queue<S> {
+    jobs: VecDeque<Job<S>>,
     /// The jobs that run only while `jobs` is empty.
-    postponed: VecDeque<Job>,
+    postponed: VecDeque<Job<S>>,
     /// The hashes of the sources that reached the time limit, oldest first.
     runaway_sources: VecDeque<String>,
     threads: usize,
@@ -109,61 +104,51 @@ struct Queue {
     is_closed: bool,
 }
 
-impl ScriptThreads {
-    pub(super) fn new(worker_threads: usize) -> Self {
+impl<S: Send + Sync + 'static> ScriptThreads<S> {
+    /// Creates the pools for a node with `worker_threads` workers, without starting any thread.
+    pub fn new(worker_threads: usize) -> Self {
         let slow = Pool::new("script-slow", 1, SLOW_LIMITS, None);
         let fast = Pool::new("script", worker_threads.clamp(2, 4), FAST_LIMITS, Some(Arc::clone(&slow)));
         Self { fast, slow }
     }
+
+    /// Runs `work` on a script thread, and passes its result to `done`. `work` may run twice.
+    ///
+    /// Drops `done` without calling it if the queue is full, the deadline passes, or `work` panics.
+    pub fn submit<T: 'static>(
+        &self,
+        server: &Arc<S>,
+        deadline: Instant,
+        mut work: impl FnMut(&mut Attempt<'_, S>) -> Result<T, MutationError> + Send + 'static,
+        done: impl FnOnce(&S, Result<T, MutationError>) + Send + 'static,
+    ) {
+        let mut done = Some(done);
+        let run = move |attempt: &mut Attempt<'_, S>| {
+            let result = work(attempt);
+            if matches!(result, Err(MutationError::ScriptTimeout { .. }))
+                && (!attempt.is_last || !attempt.budget.is_cpu_time_used())
+            {
+                return false;
+            }
+            if let Some(done) = done.take() {
+                done(attempt.server, result);
+            }
+            true
+        };
+        self.fast.push(Job { deadline, run: Box::new(run), source_hash: None }, server);
+    }
 }
 
-impl Drop for ScriptThreads {
+impl<S: Send + Sync + 'static> Drop for ScriptThreads<S> {
     fn drop(&mut self) {
         self.fast.close();
         self.slow.close();
     }
 }
 
-/// Runs `work` on a script thread, and passes its result to `done`. `work` may run twice.
-///
-/// Drops `done` without calling it if the queue is full, the deadline passes, or `work` panics.
-pub(super) fn submit<T: 'static>(
-    server: &Arc<Server>,
-    deadline: Instant,
-    mut work: impl FnMut(&mut Attempt<'_>) -> Result<T, MutationError> + Send + 'static,
-    done: impl FnOnce(Result<T, MutationError>) + Send + 'static,
-) {
-    let mut done = Some(done);
-    let run = move |attempt: &mut Attempt<'_>| {
-        let result = work(attempt);
-        if matches!(result, Err(MutationError::ScriptTimeout { .. })) {
-            if !attempt.is_last || !attempt.budget.is_cpu_time_used() {
-                return false;
-            }
-            attempt.server.handle.shared.metrics.record_script_timeout();
-        }
-        if let Some(done) = done.take() {
-            done(result);
-        }
-        true
-    };
-    server.scripts.threads.fast.push(Job { deadline, run: Box::new(run), source_hash: None }, server);
-}
-
-/// Runs `work` on a script thread, and waits for its result. `work` may run twice.
-pub(super) async fn run<T: Send + 'static>(
-    server: &Arc<Server>,
-    work: impl FnMut(&mut Attempt<'_>) -> Result<T, MutationError> + Send + 'static,
-) -> Result<T, PutError> {
-    let (sender, receiver) = oneshot::channel();
-    let deadline = Instant::now() + Duration::from_millis(DEFAULT_TIMEOUT_MS.into());
-    submit(server, deadline, work, move |result| drop(sender.send(result)));
-    receiver.await.map_err(|_| PutError::Overloaded)?.map_err(PutError::Rejected)
-}
-
-impl Attempt<'_> {
+impl<S> Attempt<'_, S> {
     /// Returns `true` if the attempt runs on a fast thread.
-    pub(super) const fn is_quick(&self) -> bool {
+    pub const fn is_quick(&self) -> bool {
         !self.is_last
     }
 }
@@ -175,17 +160,17 @@ impl Budget {
     }
 
     /// Starts the time of the job's next script.
-    pub(super) fn start_script(&mut self) {
+    pub fn start_script(&mut self) {
         self.script = CpuTimer::start();
     }
 
     /// Records the source of the current script, which has run out of time.
-    pub(super) fn record_stopped(&self, source: &[u8]) {
+    pub fn record_stopped(&self, source: &[u8]) {
         self.stopped.set(Some((sha1_hex(source), self.script.used())));
     }
 
     /// Returns `true` if the job must stop.
-    pub(super) fn is_exhausted(&self) -> bool {
+    pub fn is_exhausted(&self) -> bool {
         let now = Instant::now();
         now >= self.deadline
             || self.script.has_used(self.limits.script_ms, now)
@@ -193,7 +178,7 @@ impl Budget {
     }
 
     /// Returns the error with which a job reports that it has stopped.
-    pub(super) const fn timeout(&self) -> MutationError {
+    pub const fn timeout(&self) -> MutationError {
         MutationError::ScriptTimeout { limit_ms: self.limits.script_ms }
     }
 
@@ -218,9 +203,22 @@ impl CpuTimer {
     }
 }
 
-impl Queue {
+impl<S> Default for Queue<S> {
+    fn default() -> Self {
+        Self {
+            jobs: VecDeque::new(),
+            postponed: VecDeque::new(),
+            runaway_sources: VecDeque::new(),
+            threads: 0,
+            idle_threads: 0,
+            is_closed: false,
+        }
+    }
+}
+
+impl<S> Queue<S> {
     /// Removes the next job, preferring those whose source has not reached the time limit.
-    fn next_job(&mut self) -> Option<Job> {
+    fn next_job(&mut self) -> Option<Job<S>> {
         let now = Instant::now();
         // Expired jobs must not pile up while other jobs keep the thread busy.
         self.postponed.retain(|job| job.deadline > now);
@@ -247,17 +245,17 @@ fn thread_cpu_time() -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-impl Pool {
+impl<S: Send + Sync + 'static> Pool<S> {
     fn new(name: &'static str, max_threads: usize, limits: CpuLimits, next: Option<Arc<Self>>) -> Arc<Self> {
         Arc::new(Self { name, max_threads, limits, next, queue: Mutex::default(), changed: Condvar::new() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Queue> {
+    fn lock(&self) -> MutexGuard<'_, Queue<S>> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Queues a job, or drops it if the queue is full or has no thread.
-    fn push(self: &Arc<Self>, job: Job, server: &Arc<Server>) {
+    fn push(self: &Arc<Self>, job: Job<S>, server: &Arc<S>) {
         let mut queue = self.lock();
         if queue.jobs.len() >= queue.idle_threads && queue.threads < self.max_threads {
             let (pool, server) = (Arc::clone(self), Arc::downgrade(server));
@@ -275,7 +273,7 @@ impl Pool {
     }
 
     /// Waits for the next job whose result is still needed. Returns `None` once the pool is closed.
-    fn pop(&self) -> Option<Job> {
+    fn pop(&self) -> Option<Job<S>> {
         let mut queue = self.lock();
         while !queue.is_closed {
             match queue.next_job() {
@@ -299,7 +297,7 @@ impl Pool {
         self.changed.notify_all();
     }
 
-    fn serve(&self, server: &Weak<Server>) {
+    fn serve(&self, server: &Weak<S>) {
         let mut interpreter = None;
         while let Some(mut job) = self.pop() {
             let Some(server) = server.upgrade() else { return };
@@ -342,9 +340,9 @@ mod tests {
     }
 
     /// Queues a job that holds a reference to `token`.
-    fn enqueue(pool: &Pool, deadline: Instant, token: &Arc<()>) {
+    fn enqueue(pool: &Pool<()>, deadline: Instant, token: &Arc<()>) {
         let token = Arc::clone(token);
-        let run = move |_: &mut Attempt<'_>| Arc::strong_count(&token) > 0;
+        let run = move |_: &mut Attempt<'_, ()>| Arc::strong_count(&token) > 0;
         pool.lock().jobs.push_back(Job { deadline, run: Box::new(run), source_hash: None });
     }
 
@@ -386,7 +384,7 @@ mod tests {
     fn runaway_sources_run_last() {
         let mut queue = Queue::default();
         for hash in ["endless", "a", "endless", "b"] {
-            let run = |_: &mut Attempt<'_>| true;
+            let run = |_: &mut Attempt<'_, ()>| true;
             queue.jobs.push_back(Job {
                 deadline: in_an_hour(),
                 run: Box::new(run),

@@ -16,7 +16,7 @@ use crate::plan::{Action, Entry, Fold, Plan, Step};
 
 /// The way in which a command combines sets.
 #[derive(Clone, Copy)]
-pub(crate) enum SetOperation {
+pub enum SetOperation {
     Intersection,
     /// The number of members in the intersection, up to a limit.
     IntersectionSize(usize),
@@ -91,7 +91,7 @@ fn keys(args: &mut Args<'_>, count: usize) -> Outcome<Vec<Key>> {
 
 fn plan(keys: Vec<Key>, operation: SetOperation) -> Plan {
     let steps = keys.into_iter().map(|key| Step::new(key, Action::Read(Box::new(read_members))));
-    Plan::Steps(steps.collect(), Fold::Sets(operation))
+    Plan { steps: steps.collect(), fold: Fold::Sets(operation) }
 }
 
 /// Plans a set operation whose arguments are all keys.

@@ -7,12 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use gramme_api::Role;
 use gramme_resp::Reply;
-use gramme_runtime::access::Permission;
 
+use crate::Caller;
 use crate::error::{coded, error, escape_truncated};
-use crate::session::Session;
 
 const UNSUPPORTED_CODE: &str = "UNSUPPORTED";
 /// The number of counted names beyond which unknown commands are counted as `other`.
@@ -85,14 +83,14 @@ const UNSUPPORTED_SUBCOMMANDS: &[(&str, &str)] = &[
 
 /// The number of calls of each unsupported or unknown command.
 #[derive(Default)]
-pub(crate) struct UnsupportedCounts(Mutex<BTreeMap<String, u64>>);
+pub struct UnsupportedCounts(Mutex<BTreeMap<String, u64>>);
 
 impl UnsupportedCounts {
     /// Counts a call. Returns the name under which it was counted, and whether it was the first such call.
     ///
     /// Unless `is_known` is set, a client chose the name. Such names must not be able to break the format of
     /// the metrics or to create any number of time series.
-    fn record(&self, name: &str, is_known: bool) -> (String, bool) {
+    pub fn record(&self, name: &str, is_known: bool) -> (String, bool) {
         let mut counts = self.lock();
         let is_plain = (1..=MAX_COUNTED_NAME_BYTES).contains(&name.len())
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-|".contains(&byte));
@@ -105,7 +103,7 @@ impl UnsupportedCounts {
     }
 
     /// Returns the space-separated fields of the `INFO` section.
-    pub(crate) fn info_fields(&self) -> String {
+    pub fn info_fields(&self) -> String {
         let counts = self.lock();
         let total = format!("total_unsupported_commands:{}", counts.values().sum::<u64>());
         counts
@@ -118,25 +116,10 @@ impl UnsupportedCounts {
     }
 }
 
-/// Counts a call of an unsupported command, and logs it if it is the first. `is_known` is `false` if the name
-/// can be any text.
-pub(crate) fn count_unsupported(session: &Session, name: &str, is_known: bool) {
-    // Otherwise, a port scanner could use up the names.
-    if session.script_time_ms.is_none() && session.authorize(Permission::Cluster(Role::Read)).is_err() {
-        return;
-    }
-    let (command, is_first) = session.server.unsupported.record(name, is_known);
-    if is_first {
-        let (peer, user) = (session.peer, session.user());
-        tracing::warn!(%command, %peer, user, "a client sent an unsupported Redis command; later calls are only counted");
-    }
-    session.server.handle.shared.metrics.record_unsupported_command(command);
-}
-
 /// Counts a call of an unsupported command, and returns its error. `name` may include a subcommand or an option
 /// after a `|`.
-pub(crate) fn unsupported(session: &Session, name: &str, reason: &str) -> Reply {
-    count_unsupported(session, name, true);
+pub fn unsupported(session: &(impl Caller + ?Sized), name: &str, reason: &str) -> Reply {
+    session.count_unsupported(name, true);
     coded(
         UNSUPPORTED_CODE,
         format_args!("'{name}' is not supported by Gramme: {reason} (docs/redis-clients.md)"),
@@ -144,25 +127,25 @@ pub(crate) fn unsupported(session: &Session, name: &str, reason: &str) -> Reply 
 }
 
 /// Returns `true` if `reply` is an error that [`unsupported`] has returned.
-pub(crate) fn is_unsupported(reply: &Reply) -> bool {
+pub fn is_unsupported(reply: &Reply) -> bool {
     matches!(reply, Reply::Error(text) if text.starts_with(UNSUPPORTED_CODE))
 }
 
 /// Counts a call and returns its error if `name` is a command or `command|subcommand` that only Redis has.
-pub(crate) fn known_unsupported(session: &Session, name: &str) -> Option<Reply> {
+pub fn known_unsupported(session: &(impl Caller + ?Sized), name: &str) -> Option<Reply> {
     let mut all = UNSUPPORTED_COMMANDS.iter().chain(UNSUPPORTED_SUBCOMMANDS);
     let (reason, _) = all.find(|(_, names)| names.split(' ').any(|known| known == name))?;
     Some(unsupported(session, name, reason))
 }
 
 /// Counts a call of an unknown or unsupported command, and returns its error.
-pub(crate) fn unknown_command(session: &Session, words: &[Bytes]) -> Reply {
+pub fn unknown_command(session: &(impl Caller + ?Sized), words: &[Bytes]) -> Reply {
     let original = escape_truncated(&words[0]).to_string();
     let name = original.to_ascii_lowercase();
     if let Some(reply) = known_unsupported(session, &name) {
         return reply;
     }
-    count_unsupported(session, &name, false);
+    session.count_unsupported(&name, false);
     // Clients recognize these two errors by their text.
     if matches!(&*name, "cluster" | "readonly" | "readwrite" | "asking") {
         return error("This instance has cluster support disabled");

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-use gramme_runtime::driver::ClientId;
+use crate::ClientId;
 
 /// The maximum number of clients that have their own token bucket.
 const MAX_CLIENTS: usize = 256;
 
 /// A token bucket that starts full.
-pub(super) struct RateLimit {
+pub struct RateLimit {
     burst: f64,
     per_second: f64,
     /// The available tokens, and the time at which they were counted.
@@ -18,13 +18,14 @@ pub(super) struct RateLimit {
 }
 
 impl RateLimit {
-    pub(super) fn new((burst, per_second): (usize, usize)) -> Self {
+    /// Creates a limit from the size of a burst and the number of tokens per second.
+    pub fn new((burst, per_second): (usize, usize)) -> Self {
         let (burst, per_second) = (burst as f64, per_second as f64);
         Self { burst, per_second, state: Mutex::new((burst, Instant::now())) }
     }
 
     /// Takes `amount` tokens. Returns `false` and takes none if there are fewer.
-    pub(super) fn try_take(&self, amount: usize, now: Instant) -> bool {
+    pub fn try_take(&self, amount: usize, now: Instant) -> bool {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let (tokens, counted_at) = *state;
         let tokens = self.burst.min(tokens + self.per_second * now.duration_since(counted_at).as_secs_f64());
@@ -41,19 +42,20 @@ impl RateLimit {
 }
 
 /// A token bucket for each client. If there are too many clients, the additional ones share a bucket.
-pub(super) struct ClientRateLimit {
+pub struct ClientRateLimit {
     limit: (usize, usize),
     clients: Mutex<BTreeMap<ClientId, RateLimit>>,
     overflow: RateLimit,
 }
 
 impl ClientRateLimit {
-    pub(super) fn new(limit: (usize, usize)) -> Self {
+    /// Creates a limit from the size of a burst and the number of tokens per second.
+    pub fn new(limit: (usize, usize)) -> Self {
         Self { limit, clients: Mutex::default(), overflow: RateLimit::new(limit) }
     }
 
     /// Takes `amount` of a client's tokens. Returns `false` and takes none if there are fewer.
-    pub(super) fn try_take(&self, client: &ClientId, amount: usize, now: Instant) -> bool {
+    pub fn try_take(&self, client: &ClientId, amount: usize, now: Instant) -> bool {
         let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
         // A full bucket is the same as a new one.
         clients.retain(|_, bucket| !bucket.is_full(now));

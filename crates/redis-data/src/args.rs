@@ -4,58 +4,64 @@ use bytes::Bytes;
 use gramme_object::{Key, limits, parse_integer};
 use gramme_resp::{Pattern, Reply};
 
+use crate::Caller;
 use crate::error::{Outcome, arity, error, escape_truncated, not_an_integer, syntax, too_large};
 use crate::plan::{Action, Fold, Plan, ScanOptions, Step};
-use crate::session::Session;
-use crate::unsupported::{count_unsupported, known_unsupported, unsupported};
+use crate::unsupported::{known_unsupported, unsupported};
 
-pub(crate) struct Args<'a> {
-    pub(crate) session: &'a mut Session,
+/// The remaining arguments of a Redis command, and the session that sent it.
+pub struct Args<'a, S: ?Sized = dyn Caller> {
+    pub session: &'a mut S,
     /// The command name in lowercase.
-    pub(crate) name: &'static str,
-    pub(crate) arguments: std::vec::IntoIter<Bytes>,
+    pub name: &'static str,
+    pub arguments: std::vec::IntoIter<Bytes>,
 }
 
 /// An option or subcommand name of a Redis command, both in lowercase and as the client sent it.
-pub(crate) struct Word {
-    pub(crate) lower: String,
-    pub(crate) original: String,
+pub struct Word {
+    pub lower: String,
+    pub original: String,
 }
 
-impl Args<'_> {
-    pub(crate) fn bytes(&mut self) -> Outcome<Bytes> {
+impl<S: Caller + ?Sized> Args<'_, S> {
+    /// Consumes the next argument.
+    pub fn bytes(&mut self) -> Outcome<Bytes> {
         self.arguments.next().ok_or_else(syntax)
     }
 
-    pub(crate) fn rest(&mut self) -> Vec<Bytes> {
+    /// Consumes all remaining arguments.
+    pub fn rest(&mut self) -> Vec<Bytes> {
         self.arguments.by_ref().collect()
     }
 
-    pub(crate) fn integer(&mut self) -> Outcome<i64> {
+    /// Parses the next argument as an integer.
+    pub fn integer(&mut self) -> Outcome<i64> {
         parse_integer(&self.bytes()?).ok_or_else(not_an_integer)
     }
 
-    pub(crate) fn word(&mut self) -> Option<Word> {
+    /// Consumes the next argument, if there is one, as the name of an option or subcommand.
+    pub fn word(&mut self) -> Option<Word> {
         let original = escape_truncated(&self.arguments.next()?).to_string();
         Some(Word { lower: original.to_ascii_lowercase(), original })
     }
 
     /// Parses a key name, and returns the plain or strict key that it refers to.
-    pub(crate) fn key(&mut self) -> Outcome<Key> {
+    pub fn key(&mut self) -> Outcome<Key> {
         let name = self.bytes()?;
         let is_empty = name.is_empty();
-        let bucket_type = self.session.key_types.bucket_type(self.session.state.database, &name)?;
-        let key = Key::new(bucket_type, self.session.bucket(), name);
+        let (bucket_type, bucket) = self.session.locate(&name)?;
+        let key = Key::new(bucket_type, bucket, name);
         key.map_err(|_| match is_empty {
             true => unsupported(self.session, "empty-key", "a key must have at least 1 byte"),
             false => {
                 let text = format!("a key must have 1 to {} bytes", limits::MAX_NAME_BYTES);
-                too_large(&self.session.server, &self.session.peer.ip(), text)
+                too_large(self.session, text)
             }
         })
     }
 
-    pub(crate) fn pattern(&mut self) -> Outcome<Pattern> {
+    /// Parses the next argument as a glob pattern.
+    pub fn pattern(&mut self) -> Outcome<Pattern> {
         Pattern::new(self.bytes()?).map_err(error)
     }
 
@@ -71,11 +77,11 @@ impl Args<'_> {
         while self.arguments.len() > 0 {
             steps.push(Step::new(self.key()?, action(self)?));
         }
-        Ok(Plan::Steps(steps, fold))
+        Ok(Plan { steps, fold })
     }
 
     /// Parses the cursor and options of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN`.
-    pub(crate) fn scan(&mut self) -> Outcome<(u64, ScanOptions)> {
+    pub fn scan(&mut self) -> Outcome<(u64, ScanOptions)> {
         let cursor = parse_integer(&self.bytes()?).and_then(|cursor| u64::try_from(cursor).ok());
         let cursor = cursor.ok_or_else(|| error("invalid cursor"))?;
         let mut options = ScanOptions { pattern: Pattern::ANY, count: 10, type_filter: None };
@@ -100,7 +106,7 @@ impl Args<'_> {
 
     /// Returns the reply for an unhandled subcommand: an arity error if it is in `known`, help for `HELP`, or
     /// the error for an unsupported or unknown subcommand.
-    pub(crate) fn bad_subcommand(&self, word: &Word, known: &[&str]) -> Reply {
+    pub fn bad_subcommand(&self, word: &Word, known: &[&str]) -> Reply {
         match known.contains(&&*word.lower) {
             true => arity(format_args!("{}|{}", self.name, word.lower)),
             false if word.lower == "help" => {
@@ -111,7 +117,7 @@ impl Args<'_> {
                 if let Some(reply) = known_unsupported(self.session, &name) {
                     return reply;
                 }
-                count_unsupported(self.session, &name, false);
+                self.session.count_unsupported(&name, false);
                 // Clients recognize this error by its text.
                 error(format_args!(
                     "unknown subcommand '{}'. Try {} HELP.",

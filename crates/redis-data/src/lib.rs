@@ -1,0 +1,19 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+pub mod args;
+mod caller;
+mod collections;
+pub mod error;
+mod keys;
+pub mod plan;
+pub mod script;
+mod set_algebra;
+mod sorted;
+mod strings;
+pub mod table;
+pub mod unsupported;
+
+pub use caller::{Caller, Clock};
+pub use collections::bulks;
+pub use set_algebra::SetOperation;

@@ -1,0 +1,183 @@
+//! Execution plans, which describe the reads and writes of a Redis command as data.
+//!
+//! Because plans are data, the commands of a pipeline can share gets and puts.
+
+use bytes::Bytes;
+use gramme_object::{Command, CommandError, Key, Object, ValueView, parse_integer};
+use gramme_resp::{Pattern, Reply};
+
+use crate::error::{Outcome, from_command_error};
+use crate::script::ReadOnly;
+use crate::set_algebra::SetOperation;
+use crate::sorted::{score_reply, with_scores};
+
+/// The encoded header of an array with one element.
+const ONE_ELEMENT: &[u8] = b"*1\r\n";
+
+/// The single-key reads or writes of a Redis command, and the rule that combines their replies.
+pub struct Plan {
+    pub steps: Vec<Step>,
+    pub fold: Fold,
+}
+
+/// The options of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN`.
+pub struct ScanOptions {
+    pub pattern: Pattern,
+    pub count: usize,
+    /// The `TYPE` option of `SCAN`, which selects only keys of this data type.
+    pub type_filter: Option<Bytes>,
+}
+
+/// One read or write of one key.
+pub struct Step {
+    pub key: Key,
+    pub action: Action,
+    /// The `MULTI` block to which this step of a Redis command belongs, if any.
+    ///
+    /// A block's writes to one key are stored together, and separately from other writes.
+    pub multi: Option<usize>,
+    /// The reason that the step's script may not write. Such a script runs on this node instead of in a put.
+    pub read_only: Option<ReadOnly>,
+}
+
+impl Step {
+    /// Creates a step that is not part of a `MULTI` block.
+    pub const fn new(key: Key, action: Action) -> Self {
+        Self { key, action, multi: None, read_only: None }
+    }
+}
+
+/// The operation of a step, and the function that computes its reply.
+pub enum Action {
+    Read(Query),
+    Write(Command, Render),
+}
+
+/// The value and expiry of an existing key.
+pub struct Entry {
+    pub value: ValueView,
+    /// The key's expiry as Unix time in milliseconds.
+    pub expires: Option<u64>,
+    /// The stored size of the value in bytes. A reply that references any part of the value keeps all of it
+    /// in memory.
+    pub bytes: usize,
+}
+
+impl Entry {
+    /// Returns the value and expiry in the result of a get, or `None` if the key is absent.
+    pub fn from_object(object: &Object) -> Option<Self> {
+        object.siblings().iter().find_map(|(_, sibling)| {
+            let content = sibling.content.as_ref()?;
+            Some(Self {
+                value: content.view(),
+                expires: sibling.expires_at_ms,
+                bytes: content.as_bytes().len(),
+            })
+        })
+    }
+}
+
+/// A function that computes the reply to a read. It runs again if there was no memory for the reply.
+pub type Query = Box<dyn Fn(Option<&Entry>) -> Outcome + Send>;
+/// A function that converts the result of a write to a reply.
+pub type Render = fn(Result<gramme_object::Reply, CommandError>) -> Reply;
+
+/// The rule that combines the replies of a command's steps.
+#[derive(Clone, Copy)]
+pub enum Fold {
+    First,
+    Sum,
+    Array,
+    /// Each step replies like `SMEMBERS`.
+    Sets(SetOperation),
+}
+
+impl Plan {
+    /// Creates a plan that reads one key.
+    pub fn read(key: Key, query: impl Fn(Option<&Entry>) -> Outcome + Send + 'static) -> Self {
+        Self { steps: vec![Step::new(key, Action::Read(Box::new(query)))], fold: Fold::First }
+    }
+
+    /// Creates a plan that writes one key.
+    pub fn write(key: Key, command: Command, render: Render) -> Self {
+        Self { steps: vec![Step::new(key, Action::Write(command, render))], fold: Fold::First }
+    }
+}
+
+impl Fold {
+    /// Combines the replies of a Redis command's single-key operations into one reply: the first, their sum,
+    /// an array or the result of a set operation. If any step failed, returns the first error.
+    ///
+    /// A step that ran in a transaction has the encoded reply of the same command with only that step's key.
+    pub fn apply(self, mut replies: Vec<Reply>) -> Reply {
+        let number = |reply: &Reply| match reply {
+            Reply::Integer(number) => *number,
+            Reply::Encoded(bytes) => bytes
+                .strip_prefix(b":")
+                .and_then(|digits| parse_integer(digits.trim_ascii_end()))
+                .unwrap_or(0),
+            _ => 0,
+        };
+        let element = |reply: Reply| match reply {
+            Reply::Encoded(bytes) if bytes.starts_with(ONE_ELEMENT) => {
+                Reply::Encoded(bytes.slice(ONE_ELEMENT.len()..))
+            }
+            other => other,
+        };
+        let is_error = |reply: &Reply| match reply {
+            Reply::Encoded(bytes) => bytes.starts_with(b"-"),
+            other => matches!(other, Reply::Error(_)),
+        };
+        match (replies.iter().position(is_error), self) {
+            (Some(failed), _) => replies.swap_remove(failed),
+            (None, Self::First) => replies.into_iter().next().unwrap_or(Reply::Null),
+            (None, Self::Sum) => Reply::Integer(replies.iter().map(number).sum()),
+            (None, Self::Array) => Reply::Array(replies.into_iter().map(element).collect()),
+            (None, Self::Sets(operation)) => operation.apply(replies),
+        }
+    }
+}
+
+/// Converts the result of a CRDT command directly to a Redis reply.
+pub fn passthrough(reply: Result<gramme_object::Reply, CommandError>) -> Reply {
+    reply.map_or_else(from_command_error, |reply| match reply {
+        gramme_object::Reply::Number(number) => Reply::Integer(number),
+        gramme_object::Reply::String(string) => string.into(),
+        gramme_object::Reply::Strings(strings) => {
+            Reply::Array(strings.into_iter().map(Reply::BulkString).collect())
+        }
+        gramme_object::Reply::Score(score) => score_reply(score),
+        gramme_object::Reply::Scores(members) => with_scores(members),
+    })
+}
+
+/// Converts any successful result of a CRDT command to `OK`.
+pub fn as_ok(reply: Result<gramme_object::Reply, CommandError>) -> Reply {
+    reply.map_or_else(from_command_error, |_| Reply::OK)
+}
+
+/// Returns the reply to the `TYPE` command.
+pub fn type_reply(entry: Option<&Entry>) -> Outcome {
+    Ok(Reply::SimpleString(entry.map_or("none", |entry| match entry.value {
+        ValueView::String(_) => "string",
+        ValueView::Hash(_) => "hash",
+        ValueView::Set(_) => "set",
+        ValueView::SortedSet(_) => "zset",
+    })))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replies_of_transactions_are_folded() {
+        let encoded = |text: &'static str| Reply::Encoded(Bytes::from(text));
+        assert_eq!(Fold::Sum.apply(vec![encoded(":1\r\n"), Reply::Integer(1)]), Reply::Integer(2));
+        assert_eq!(
+            Fold::Array.apply(vec![encoded("*1\r\n$-1\r\n"), Reply::Null]),
+            Reply::Array(vec![encoded("$-1\r\n"), Reply::Null])
+        );
+        assert_eq!(Fold::First.apply(vec![Reply::OK, encoded("-ERR\r\n")]), encoded("-ERR\r\n"));
+    }
+}
