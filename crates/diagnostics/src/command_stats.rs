@@ -65,11 +65,12 @@ impl CommandStats {
 
     /// Counts an error reply under the first word of its text.
     ///
-    /// A script can return any text, so unusual words and those beyond the first 128 are counted as `OTHER`.
+    /// A script can return any text, including key names. Words that are not in uppercase, and those beyond the
+    /// first 128, are therefore counted as `OTHER`.
     pub fn record_error(&self, text: &[u8]) {
         let word = text.split(u8::is_ascii_whitespace).next().unwrap_or_default();
         let is_plain = (1..=MAX_CODE_BYTES).contains(&word.len())
-            && word.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_');
+            && word.iter().all(|byte| byte.is_ascii_uppercase() || *byte == b'_');
         let mut errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
         let code = str::from_utf8(word)
             .ok()
@@ -105,10 +106,11 @@ mod tests {
     #[test]
     fn error_codes_are_bounded_and_plain() {
         let stats = CommandStats::new(0);
-        stats.record_error(b"a:b,c injected");
-        (0..1_000).for_each(|number| stats.record_error(format!("E{number} text").as_bytes()));
-        stats.record_error(b"E0\r\n");
+        stats.record_error(b"alice is locked");
+        let code = |number: u32| format!("{number:b} text").replace('0', "A").replace('1', "B");
+        (0..1_000).for_each(|number| stats.record_error(code(number).as_bytes()));
+        stats.record_error(b"A\r\n");
         let errors = stats.errors();
-        assert_eq!((errors.len(), errors["E0"], errors.values().sum::<u64>()), (MAX_ERROR_CODES, 2, 1_002));
+        assert_eq!((errors.len(), errors["A"], errors.values().sum::<u64>()), (MAX_ERROR_CODES, 2, 1_002));
     }
 }

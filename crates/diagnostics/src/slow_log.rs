@@ -19,12 +19,22 @@ pub struct SlowRequest {
     pub command: &'static str,
     /// The key, or the slowest of several keys.
     pub key: Option<Key>,
+    /// The database that a Redis client had selected.
+    pub database: &'static str,
     /// The size of the data that was read or written for `key`, in bytes.
     pub bytes: usize,
     /// The client's address or user name.
     pub client: String,
     /// The name that the client set with `CLIENT SETNAME`.
     pub client_name: String,
+}
+
+impl SlowRequest {
+    /// Returns the bucket that a user must be allowed to read in order to see the request.
+    #[must_use]
+    pub fn bucket(&self) -> &[u8] {
+        self.key.as_ref().map_or(self.database.as_bytes(), Key::bucket)
+    }
 }
 
 /// An entry of the slow log.

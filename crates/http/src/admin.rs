@@ -309,12 +309,12 @@ fn index() -> Value {
     })
 }
 
-/// Returns `true` if the client, which is authenticated, may read `key` and therefore see its name.
-pub(crate) fn may_read(handle: &Handle, key: &Key) -> bool {
+/// Returns `true` if the client, which is authenticated, may read `bucket` and therefore see the names of its keys.
+pub(crate) fn may_read(handle: &Handle, bucket: &[u8]) -> bool {
     // A client without a user name is the node's operator, or there are no users.
     let ClientId::User(name) = &handle.client_id else { return true };
     let users = handle.shared.users().unwrap_or_default();
-    users.all().get(&**name).is_some_and(|user| user.can_access(Some(key.bucket())))
+    users.all().get(&**name).is_some_and(|user| user.can_access(Some(bucket)))
 }
 
 /// Formats a key as `BUCKET/KEY`, with escapes for bytes that are not printable ASCII.
@@ -330,7 +330,7 @@ fn large_collections(status: &ClusterStatus, handle: &Handle) -> Vec<LargeCollec
     let mut seen = BTreeSet::new();
     all.retain(|size| seen.insert(&size.key));
     let render = |peer::CollectionSize { key, bytes, limit }: &peer::CollectionSize| LargeCollection {
-        key: may_read(handle, key).then(|| key_name(key)),
+        key: may_read(handle, key.bucket()).then(|| key_name(key)),
         bytes: *bytes,
         limit: *limit,
     };
@@ -343,7 +343,7 @@ fn large_collections(status: &ClusterStatus, handle: &Handle) -> Vec<LargeCollec
 /// A group name is part of its keys, so it is visible only to users who may read the bucket.
 fn large_groups(status: &ClusterStatus, handle: &Handle) -> Vec<LargeGroup> {
     let all = status.nodes.iter().flat_map(|node| &node.large_groups);
-    let visible = all.filter(|group| may_read(handle, &group.key));
+    let visible = all.filter(|group| may_read(handle, group.key.bucket()));
     let each: BTreeMap<_, _> = visible.map(|group| (group.key.partition_key(), group)).collect();
     let render = |peer::GroupSize { key, keys, bytes }: &peer::GroupSize| {
         let [bucket, group] =

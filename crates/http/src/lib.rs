@@ -190,7 +190,7 @@ async fn route_others(
         (Resource::Admin(Page::Index), Method::GET | Method::HEAD)
             if console::prefers_html(&parts.headers) =>
         {
-            console::get(context, &parts).await
+            console::get(context, handle, &parts).await
         }
         (Resource::Admin(Page::Style), Method::GET | Method::HEAD) => Ok(console::style()),
         (Resource::Admin(Page::Script), Method::GET | Method::HEAD) => Ok(console::script()),

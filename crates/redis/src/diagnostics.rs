@@ -109,6 +109,7 @@ impl BatchTrace {
                 SlowRequest {
                     finished_at: shared.clock.unix_time(),
                     interface: "redis",
+                    database: session.bucket(),
                     command: owner.or(barrier).unwrap_or(last).spec.name(),
                     bytes: slowest.as_ref().map_or(0, |slowest| slowest.bytes),
                     key: slowest.map(|slowest| slowest.key),
@@ -149,10 +150,10 @@ pub(crate) fn slowlog(args: &mut Args<'_>) -> Outcome<Plan> {
     }))
 }
 
-/// Returns the entries of the slow log, except for those with a key that the client may not read.
+/// Returns the entries of the slow log, except for those in buckets that the client may not read.
 fn visible_entries(session: &Session) -> Vec<SlowEntry> {
     let mut entries = session.server.handle.shared.slow_log.entries();
-    entries.retain(|entry| entry.request.key.as_ref().is_none_or(|key| session.may_read(key.bucket())));
+    entries.retain(|entry| session.may_read(entry.request.bucket()));
     entries
 }
 

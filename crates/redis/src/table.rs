@@ -100,7 +100,7 @@ static SESSION_COMMANDS: &[Row] = &[
     Row("config", -2, Authenticated, info::config),
     Row("slowlog", -2, Authenticated, diagnostics::slowlog),
     Row("latency", -2, Authenticated, diagnostics::latency),
-    Row("memory", -2, NoScript([2, 2, 1]), diagnostics::memory),
+    Row("memory", -2, Read([2, 2, 1]), diagnostics::memory),
     Row("time", 1, Authenticated, info::time),
     Row("role", 1, Authenticated, info::role),
     Row("sentinel", -2, Authenticated, crate::sentinel::sentinel),

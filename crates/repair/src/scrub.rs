@@ -58,6 +58,14 @@ const MAX_LARGE_GROUPS: usize = 8;
 /// The maximum number of collections near the size limit that the scrub tracks for the cluster status.
 const MAX_LARGE_COLLECTIONS: usize = 8;
 
+/// A collection that has at least half of the maximum size.
+#[derive(Debug)]
+struct LargeCollection {
+    hashed_key: HashedKey,
+    size: CollectionSize,
+    expires_at_ms: Option<u64>,
+}
+
 /// One background scan of a set of partitions that verifies rows, purges expired values and collects
 /// tombstones.
 #[derive(Debug)]
@@ -104,7 +112,7 @@ struct ScrubCursor {
     /// leaf, followed by the group being read.
     groups: Vec<GroupSize>,
     /// The collections near the size limit that the scrub found in the current Merkle leaf.
-    collections: Vec<(HashedKey, CollectionSize)>,
+    collections: Vec<LargeCollection>,
 }
 
 /// The background scrub of one shard, which verifies rows, purges expired values and collects tombstones.
@@ -128,7 +136,7 @@ pub struct Scrub {
     /// scanned them.
     oversized_groups: Vec<(HashedKey, GroupSize)>,
     /// The largest collections that had at least half of the maximum size when the scrub last scanned them.
-    large_collections: Vec<(HashedKey, CollectionSize)>,
+    large_collections: Vec<LargeCollection>,
 }
 
 impl Default for Scrub {
@@ -172,9 +180,11 @@ impl Scrub {
     }
 
     /// Returns the largest collections in this shard that have at least half of the maximum size.
-    pub fn large_collections(&self, store: &ShardStore) -> Vec<CollectionSize> {
-        let owned = self.large_collections.iter().filter(|(hashed_key, _)| store.owns(hashed_key.partition));
-        owned.map(|(_, size)| size.clone()).collect()
+    pub fn large_collections(&self, store: &ShardStore, now_ms: u64) -> Vec<CollectionSize> {
+        let is_current = |large: &&LargeCollection| {
+            store.owns(large.hashed_key.partition) && large.expires_at_ms.is_none_or(|at| at > now_ms)
+        };
+        self.large_collections.iter().filter(is_current).map(|large| large.size.clone()).collect()
     }
 
     /// Starts the garbage collection that is due, and continues the scrub as far as the rate limit allows.
@@ -354,9 +364,9 @@ impl Scrub {
         let is_elsewhere = |hashed_key: &HashedKey| {
             (hashed_key.partition, local.store.leaf_of(hashed_key)) != (partition, number)
         };
-        self.large_collections.retain(|(hashed_key, _)| is_elsewhere(hashed_key));
+        self.large_collections.retain(|large| is_elsewhere(&large.hashed_key));
         self.large_collections.append(&mut cursor.collections);
-        self.large_collections.sort_by_key(|(_, size)| std::cmp::Reverse(size.bytes));
+        self.large_collections.sort_by_key(|large| std::cmp::Reverse(large.size.bytes));
         self.large_collections.truncate(MAX_LARGE_COLLECTIONS);
         self.oversized_groups.retain(|(hashed_key, _)| is_elsewhere(hashed_key));
         let oversized_groups = cursor.groups.drain(..).filter(is_large);
@@ -415,10 +425,10 @@ impl ScrubCursor {
         };
         let digest = self.sum.map(|_| digest_of(&hashed_key.key, &object));
         let (bytes, limit) = (object.collection_bytes() as u64, local.cx.limits.collection_bytes as u64);
-        let now_ms = local.cluster.clock.now_ms(local.cx.now);
-        if 2 * bytes >= limit && object.fully_expires_at().is_none_or(|at| at > now_ms) {
-            self.collections
-                .push((hashed_key.clone(), CollectionSize { key: hashed_key.key.clone(), bytes, limit }));
+        if 2 * bytes >= limit {
+            let (size, expires_at_ms) =
+                (CollectionSize { key: hashed_key.key.clone(), bytes, limit }, object.fully_expires_at());
+            self.collections.push(LargeCollection { hashed_key: hashed_key.clone(), size, expires_at_ms });
         }
         let key_count =
             |store: &ShardStore, leaf| store.leaf(hashed_key.partition, leaf).map(|leaf| leaf.count);

@@ -473,7 +473,7 @@ impl Shard {
         let Self { cx, store, anti_entropy, .. } = self;
         let mut progress = progress(&ShardContext { cx, cluster, store }, anti_entropy);
         progress.health.large_groups = self.scrub.large_groups(store);
-        progress.health.large_collections = self.scrub.large_collections(store);
+        progress.health.large_collections = self.scrub.large_collections(store, cluster.clock.now_ms(cx.now));
         progress
     }
 

@@ -15,6 +15,7 @@ use gramme_admin::explain::ExplainResponse;
 use gramme_api::{ClientRequest, PlanCommand, Response as NodeResponse, Role};
 use gramme_object::Key;
 use gramme_runtime::access::Permission;
+use gramme_runtime::driver::Handle;
 use hyper::http::request::Parts;
 use hyper::http::{HeaderMap, HeaderValue, header};
 
@@ -36,8 +37,12 @@ pub(crate) fn prefers_html(headers: &HeaderMap) -> bool {
         && accept::weight(headers, "text", "html") > accept::weight(headers, "application", "json")
 }
 
-pub(crate) async fn get(context: &RequestContext, parts: &Parts) -> Result<Response, HttpError> {
-    let handle = &context.handle;
+/// Renders the console. `handle` identifies the user, who sees only the names of keys that they may read.
+pub(crate) async fn get(
+    context: &RequestContext,
+    handle: &Handle,
+    parts: &Parts,
+) -> Result<Response, HttpError> {
     let status = admin::status(handle).await?;
     let ring = match handle.request(ClientRequest::Ring).await {
         Some(NodeResponse::Ring { layout, .. }) => strip::ring_health(&layout, &status),
@@ -55,7 +60,7 @@ pub(crate) async fn get(context: &RequestContext, parts: &Parts) -> Result<Respo
     };
     let samples = handle.shared.history.samples();
     let mut slow_log = handle.shared.slow_log.entries();
-    slow_log.retain(|entry| entry.request.key.as_ref().is_none_or(|key| admin::may_read(handle, key)));
+    slow_log.retain(|entry| admin::may_read(handle, entry.request.bucket()));
     let page = page::render(&page::PageModel {
         status: &status,
         ring: &ring,

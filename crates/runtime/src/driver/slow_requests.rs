@@ -55,7 +55,7 @@ impl Subject {
                 _ => self.written,
             },
             client: client.to_string(),
-            client_name: String::new(),
+            ..SlowRequest::default()
         });
     }
 }

@@ -211,7 +211,7 @@ impl ShardStore {
     }
 
     /// Schedules a scan of a key's Merkle leaf whenever a collection that has at least half of the maximum size
-    /// grows or shrinks by an eighth of it, so that the cluster status stays current.
+    /// grows or shrinks by an eighth of it or gets a new expiry, so that the cluster status stays current.
     fn check_collection_size(
         &mut self,
         cx: &StepContext,
@@ -221,7 +221,9 @@ impl ShardStore {
     ) {
         let [before, after] =
             [old, new].map(|object| object.collection_bytes() * 8 / cx.limits.collection_bytes.max(1));
-        if before != after && before.max(after) >= 4 {
+        // Keys that are renewed constantly are scanned once per quarter of an hour.
+        let expiry = |object: &Object| object.fully_expires_at().map(|at| at / 900_000);
+        if before.max(after) >= 4 && (before != after || expiry(old) != expiry(new)) {
             let leaf = self.leaf_of(hashed_key);
             if let Some(state) = self.gc.partitions.get_mut(&hashed_key.partition) {
                 state.schedule.force(leaf);

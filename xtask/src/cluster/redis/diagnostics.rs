@@ -26,13 +26,14 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 fn statistics(client: &mut RawClient) -> anyhow::Result<()> {
     client.expect("SET a confidential\nSET b 2 EX 1000", "+OK|+OK|")?;
     client.expect("MEMORY USAGE absent\nMEMORY USAGE a SAMPLES 0", "$-1|:")?;
+    client.expect("MULTI\nSET c 1\nMEMORY USAGE c\nDEL c\nEXEC", "+OK|+QUEUED|+QUEUED|+QUEUED|*3|+OK|:")?;
     client.expect("HGET a field", "-WRONGTYPE")?;
     let log = client.query("SLOWLOG GET -1")?;
     ensure!(log.contains("|*3|$4|hget|$1|a|") && !log.contains("confidential"), "{log}");
     client.expect("HGET a", "-ERR wrong number")?;
     let info = client.query("INFO commandstats errorstats")?;
     for expected in
-        ["|cmdstat_set:calls=2,", "rejected_calls=1,failed_calls=1|", "|errorstat_WRONGTYPE:count=1|"]
+        ["|cmdstat_set:calls=3,", "rejected_calls=1,failed_calls=1|", "|errorstat_WRONGTYPE:count=1|"]
     {
         ensure!(info.contains(expected), "{expected} is not in {info}");
     }
