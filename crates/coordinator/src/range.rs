@@ -284,7 +284,8 @@ pub(crate) fn rows_bytes(range_rows: &RangeRows) -> usize {
     range_rows.rows.iter().map(|(key, stored)| key.as_bytes().len() + stored.len()).sum()
 }
 
-fn bytes(result: &GetResult) -> usize {
+/// Returns the total size of the values in `result`, in bytes.
+pub(crate) fn bytes(result: &GetResult) -> usize {
     result
         .object
         .versions()

@@ -79,7 +79,10 @@ impl Shard {
                 cx.open_requests += 1;
                 self.on_client(cluster, request_id, request);
             }
-            Input::CancelWatch(request_id) => self.coordinator.cancel_watch(cx, request_id),
+            Input::CancelWatch(request_id) => {
+                let local = &mut ShardContext { cx, cluster, store: &mut self.store };
+                self.coordinator.cancel_watch(local, request_id);
+            }
             Input::Message { from, id, message } => self.on_message(cluster, from, id, message),
             Input::Undelivered { to, id, busy } => {
                 self.on_failed(
@@ -125,7 +128,7 @@ impl Shard {
                 self.handle(cluster, self.cx.local_id(), id, message);
             } else if let Some((request_id, response)) = self.cx.captured_replies.pop_front() {
                 let Self { cx, store, coordinator, .. } = self;
-                coordinator.on_watch_read(&mut ShardContext { cx, cluster, store }, request_id, response);
+                coordinator.on_watch_read(&mut ShardContext { cx, cluster, store }, request_id, &response);
             } else {
                 break;
             }

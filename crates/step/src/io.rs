@@ -27,7 +27,7 @@ pub struct Now {
 }
 
 /// The ID of a client request, chosen by the I/O layer that drives the replica state machine and valid until
-/// the response is sent.
+/// the response is sent. The upper half of the range is reserved for the reads of watches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientRequestId(pub u64);
 

@@ -236,7 +236,7 @@ impl StepContext {
 
     /// Makes the next response to `request_id` go to `captured_replies` instead of the client.
     ///
-    /// This lets one client request run ordinary requests under its ID.
+    /// This lets the node run ordinary requests on its own behalf.
     pub fn capture_reply(&mut self, request_id: ClientRequestId) {
         self.capturing.insert(request_id);
     }

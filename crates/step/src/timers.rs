@@ -41,7 +41,7 @@ pub enum Timer {
     /// A timer that makes a get request a large value from another owner because the owner asked first has
     /// not yet returned it.
     GetValue(RequestId),
-    /// A timer that starts the next read of a watch.
+    /// The deadline of a watch, or a timer that starts the next read of a group of watches or releases its slot.
     Watch(ClientRequestId),
     Put(RequestId),
     /// A timer that starts the next batch of the CRDT commands that are waiting for one key.

@@ -27,23 +27,32 @@ pub struct ClientWatch {
 }
 
 impl ClientWatch {
+    /// Returns the ETag of the key or page in `response`, or an empty string if the read failed.
+    #[must_use]
+    pub fn etag_of(response: &Response) -> String {
+        match response {
+            Response::Get(Ok(found)) => object_etag(&found.object),
+            Response::Range(Ok(page)) => page.etag(),
+            _ => String::new(),
+        }
+    }
+
     /// Returns `true` if `response` tells the client nothing new, so that the read must keep waiting.
     ///
     /// This is the case if HTTP would respond with 304. Without `if_none_match`, it is also the case if the key has
-    /// no value or the page is empty.
+    /// no value or the page is empty. `etag` is the result of [`Self::etag_of`], which many watches can share.
     #[must_use]
-    pub fn is_unchanged(&self, response: &Response) -> bool {
+    pub fn is_unchanged(&self, response: &Response, etag: &str) -> bool {
         let precondition = &self.precondition;
         let has_no_tags = precondition.if_none_match.is_none();
         match response {
             Response::Get(Ok(found)) => {
                 let object = &found.object;
                 precondition.check_read(object).is_ok()
-                    && (has_no_tags && !object.has_value()
-                        || precondition.is_not_modified(object, &object_etag(object)))
+                    && (has_no_tags && !object.has_value() || precondition.is_not_modified(object, etag))
             }
             Response::Range(Ok(page)) if has_no_tags => page.items.is_empty() && page.next.is_none(),
-            Response::Range(Ok(page)) => precondition.excludes(&page.etag()),
+            Response::Range(Ok(_)) => precondition.excludes(etag),
             _ => false,
         }
     }

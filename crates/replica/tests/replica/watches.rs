@@ -2,7 +2,7 @@
 
 use gramme_api::{ClientRequest, ClientWatch, Response};
 use gramme_object::{Precondition, StoredObject};
-use gramme_quorum::{GetOptions, Quorum};
+use gramme_quorum::{GetError, GetOptions, Quorum};
 use gramme_ring::NodeId;
 use gramme_step::{ClientRequestId, Input, RequestId};
 use gramme_vclock::{Actor, Dot};
@@ -21,10 +21,33 @@ fn watched() -> WatchedHash {
 fn watching(r: u8, wait_ms: u32) -> Harness {
     let mut harness = harness(3);
     harness.connect();
-    let options = GetOptions { r: Quorum::Count(r), ..GetOptions::default() };
+    start(&mut harness, WATCH.0, GetOptions { r: Quorum::Count(r), ..GetOptions::default() }, wait_ms);
+    harness
+}
+
+fn start(harness: &mut Harness, id: u64, options: GetOptions, wait_ms: u32) {
     let watch =
         ClientWatch { key: key(), key_range: None, options, precondition: Precondition::default(), wait_ms };
-    harness.step(Input::Client { request_id: WATCH, request: ClientRequest::Watch(Box::new(watch)) });
+    harness.step(Input::Client {
+        request_id: ClientRequestId(id),
+        request: ClientRequest::Watch(Box::new(watch)),
+    });
+}
+
+/// Returns options for reads that need a reply from another owner. Watches with different timeouts share no reads.
+fn quorum(timeout_ms: u32) -> GetOptions {
+    GetOptions { r: Quorum::Count(2), timeout_ms, ..GetOptions::default() }
+}
+
+/// Returns a node on which the reads of the watches 1 to 7 hold all slots, and watch 8 waits for one.
+fn with_full_slots(last: GetOptions, wait_ms: u32) -> Harness {
+    let mut harness = harness(3);
+    harness.connect();
+    for id in 1..=7_u32 {
+        start(&mut harness, id.into(), quorum(600_000 - id), 60_000);
+    }
+    start(&mut harness, 8, last, wait_ms);
+    assert_eq!(reads(&harness), 7);
     harness
 }
 
@@ -137,4 +160,104 @@ fn canceled_watch_responds_once() {
         pass_time(&mut harness, 10_000);
         assert_eq!((reads(&harness), harness.replica.stats().watches), (1, 0));
     }
+}
+
+#[test]
+fn equal_watches_share_reads_that_start_after_them() {
+    let mut harness = harness(3);
+    harness.connect();
+    start(&mut harness, 1, quorum(5_000), 60_000);
+    start(&mut harness, 2, quorum(5_000), 0);
+    for id in 3..=300 {
+        start(&mut harness, id, quorum(5_000), 60_000);
+    }
+    reply_absent(&mut harness);
+    assert!(harness.replies.is_empty(), "the read is older than the watch that does not wait");
+    pass_time(&mut harness, 20);
+    reply_absent(&mut harness);
+    assert!(matches!(harness.take_response(), Response::Get(Ok(_))));
+
+    pass_time(&mut harness, 100);
+    receive(&mut harness, C, PeerMessage::Changed(watched()));
+    reply_absent(&mut harness);
+    pass_time(&mut harness, 100);
+    assert_eq!((reads(&harness), harness.replica.stats().watches), (3, 299));
+}
+
+#[test]
+fn large_results_limit_concurrent_reads_and_responses() {
+    // Every result exceeds its share of this limit.
+    let limits = gramme_step::Limits { in_flight_bytes: 2_000, ..LIMITS };
+    let mut harness = start_harness(3, gramme_step::StoredState::default(), limits);
+    harness.verify_startup();
+    harness.connect();
+    for id in 1..=3_u32 {
+        start(&mut harness, id.into(), quorum(5_000 + id), 60_000);
+        reply_absent(&mut harness);
+    }
+    pass_time(&mut harness, 100);
+    receive(&mut harness, C, PeerMessage::Changed(watched()));
+    for expected in 4..=6 {
+        assert_eq!(reads(&harness), expected);
+        reply_absent(&mut harness);
+    }
+
+    start(&mut harness, 4, quorum(5_001), 0);
+    start(&mut harness, 5, quorum(5_001), 0);
+    for _ in 0..2 {
+        pass_time(&mut harness, 20);
+        reply_absent(&mut harness);
+        assert!(matches!(harness.take_response(), Response::Get(Ok(_))));
+    }
+}
+
+#[test]
+fn overload_ends_watch_only_before_its_first_successful_read() {
+    for has_read in [true, false] {
+        let mut harness = watching(2, 60_000);
+        if has_read {
+            reply_absent(&mut harness);
+            pass_time(&mut harness, 9_500);
+        }
+        let id = harness.last_id("Read");
+        for to in [B, C] {
+            harness.step(Input::Undelivered { to, id, busy: true });
+        }
+        pass_time(&mut harness, 40);
+        assert_eq!((reads(&harness), harness.replies.len()), if has_read { (3, 0) } else { (1, 1) });
+    }
+}
+
+#[test]
+fn slow_read_releases_its_slot() {
+    let mut harness = with_full_slots(quorum(5_000), 60_000);
+    pass_time(&mut harness, 250);
+    assert_eq!(reads(&harness), 8);
+}
+
+#[test]
+fn canceled_watch_releases_its_slot() {
+    let mut harness = with_full_slots(quorum(5_000), 60_000);
+    harness.step(Input::CancelWatch(WATCH));
+    assert_eq!((reads(&harness), harness.replies.len()), (8, 1));
+}
+
+#[test]
+fn queued_watch_fails_after_wait_and_timeout() {
+    let mut harness = with_full_slots(quorum(50), 50);
+    pass_time(&mut harness, 99);
+    assert!(harness.replies.is_empty());
+    pass_time(&mut harness, 1);
+    assert!(matches!(harness.take_response(), Response::Get(Err(GetError::Overloaded))));
+}
+
+#[test]
+fn long_timeout_is_spread_over_several_reads() {
+    let mut harness = harness(3);
+    harness.connect();
+    start(&mut harness, 1, quorum(10_000), 60_000);
+    pass_time(&mut harness, 9_000);
+    assert_eq!((reads(&harness), harness.replies.len()), (2, 0));
+    pass_time(&mut harness, 1_000);
+    assert!(matches!(harness.take_response(), Response::Get(Err(GetError::Unavailable(_)))));
 }
