@@ -239,6 +239,11 @@ impl HttpClient {
         })
     }
 
+    /// Returns the number of nodes that the client can send requests to.
+    pub const fn node_count(&self) -> usize {
+        self.addresses.len()
+    }
+
     /// Returns `true` if the client has no other node to fail over to.
     pub const fn is_single_node(&self) -> bool {
         self.addresses.len() == 1

@@ -49,8 +49,8 @@ impl RangeQuery {
 
 /// A watch that returns each new state of a key.
 ///
-/// It does not return a state older than the previous one, unless no replica with that state responds within the
-/// timeout. Only its first read is part of the bucket's [session](Bucket::with_session).
+/// It does not return a state older than the previous one, unless none of the nodes that it tries finds that state
+/// within the timeout. Only its first read is part of the bucket's [session](Bucket::with_session).
 #[derive(Clone, Debug)]
 #[must_use = "a watch does nothing until `next` is awaited"]
 pub struct KeyWatch {

@@ -189,6 +189,7 @@ fn watch(args: &GetArgs) -> anyhow::Result<()> {
     let client = HttpClient::new(&args.key.endpoint, timeout)?;
     // The ETag of the last printed state is `None` if that state had no value.
     let (mut has_started, mut tag, mut session) = (false, None::<String>, args.session.clone());
+    let mut nodes_behind = 0;
     loop {
         let mut request = read_request(&args.key, args.r.map(|r| r.to_string()), &session)?;
         if has_started {
@@ -196,14 +197,21 @@ fn watch(args: &GetArgs) -> anyhow::Result<()> {
             request.headers.extend(tag.clone().map(|tag| ("if-none-match", tag)));
         }
         let response = client.send(&request).and_then(|response| match response.status {
-            // The last state may have been lost with its only replica.
             _ if response.has_error_code("session-behind") => {
-                session.clear();
+                nodes_behind += 1;
                 Err(response.error())
             }
-            429 | 500.. => Err(response.error()),
-            _ => Ok(response),
+            500.. => Err(response.error()),
+            // A busy node may have the last state.
+            status => {
+                nodes_behind = 0;
+                if status == 429 { Err(response.error()) } else { Ok(response) }
+            }
         });
+        // Each retry goes to the next node. If none has the last state, it may have been lost with its only replica.
+        if nodes_behind >= client.node_count() {
+            session.clear();
+        }
         let response = match response {
             Ok(response) if response.status == 304 => continue,
             Ok(response) => response,

@@ -20,7 +20,8 @@ use crate::error::Error;
 impl Client {
     /// Sends the request of a watch, and returns the first successful reply.
     ///
-    /// Fails if the request is invalid, or if several nodes have kept failing for the request's timeout.
+    /// Fails if the request is invalid, or if several nodes have kept failing for the request's timeout. Fails with
+    /// [`GetError::SessionNotSatisfied`] only after it has tried every node.
     pub(crate) async fn wait(&self, watch: Watch) -> Result<ClientMessage, Error> {
         let (key, timeout) = (watch.key.clone(), duration(watch.options.timeout_ms) + TIMEOUT_GRACE);
         let limit = duration(watch.wait_ms) + timeout;
@@ -30,20 +31,36 @@ impl Client {
         let (mut failing_since, mut backoff) = (Instant::now(), MIN_BUSY_BACKOFF);
         loop {
             self.refresh_topology();
-            let mut error = Error::Unreachable("the cluster has no nodes".to_owned());
-            for node in self.route(&key).into_iter().take(MAX_ATTEMPTS) {
+            let mut error = None;
+            // Whether a node lacks the session's state, and whether another attempt might still find that state.
+            let (mut is_behind, mut is_inconclusive) = (false, false);
+            for (attempt, node) in self.route(&key).into_iter().enumerate() {
+                if attempt >= MAX_ATTEMPTS && !is_behind {
+                    break;
+                }
                 let sent_at = Instant::now();
-                error = match self.wait_at(node, request.clone(), timeout, limit).await {
-                    Err(error) if is_transient(&error) => error,
+                match self.wait_at(node, request.clone(), timeout, limit).await {
+                    Err(Error::Get(GetError::SessionNotSatisfied)) => is_behind = true,
+                    Err(failure) if is_transient(&failure) => {
+                        is_inconclusive |= matches!(&failure, Error::Get(failure) if failure.is_overload());
+                        error = Some(failure);
+                    }
                     result => return result,
-                };
-                // A node that held the request for this long was working until now.
+                }
+                // A node that held the request for this long was working until now, and the responses of the
+                // nodes before it are out of date.
                 if sent_at.elapsed() > 2 * timeout {
                     (failing_since, backoff) = (Instant::now(), MIN_BUSY_BACKOFF);
+                    is_inconclusive = true;
                 }
             }
-            if failing_since.elapsed() >= timeout {
-                return Err(error);
+            if is_behind && !is_inconclusive {
+                return Err(GetError::SessionNotSatisfied.into());
+            }
+            if failing_since.elapsed() >= timeout && (error.is_some() || !is_behind) {
+                return Err(
+                    error.unwrap_or_else(|| Error::Unreachable("the cluster has no nodes".to_owned()))
+                );
             }
             tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
             backoff = MAX_BUSY_BACKOFF.min(2 * backoff);
@@ -81,8 +98,6 @@ impl Client {
 /// Returns `true` if the same request may succeed at another node or later.
 fn is_transient(error: &Error) -> bool {
     match error {
-        // The watch continues without its context instead.
-        Error::Get(GetError::SessionNotSatisfied) => false,
         Error::Get(error) => error.retry_class() != RetryClass::InvalidRequest,
         _ => matches!(error, Error::Unreachable(_)),
     }
