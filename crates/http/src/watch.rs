@@ -6,6 +6,7 @@
 //! A client may close its sending side and still expect a response, so hyper does not read from a connection while a
 //! request is in progress. A waiting request therefore reads from the connection itself to notice the end.
 
+use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
@@ -29,6 +30,8 @@ use crate::{auth, listing, object};
 
 /// The interval at which a waiting request is authorized again, and marks its connection as used.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of bytes that a client may send behind a waiting request before that request stops waiting.
+const MAX_PEEKED_BYTES: usize = 8 << 10;
 
 /// The sources of the events that end a waiting request early. The default has none.
 #[derive(Clone, Default)]
@@ -114,25 +117,28 @@ pub(crate) struct SharedStream(Arc<Mutex<Peekable>>);
 
 struct Peekable {
     stream: Box<dyn Stream>,
-    /// A byte that a waiting request has read, and that hyper has not received yet.
-    peeked: Option<u8>,
+    /// The bytes that a waiting request has read, and that hyper has not received yet.
+    peeked: VecDeque<u8>,
 }
 
 impl SharedStream {
     pub(crate) fn new(stream: Box<dyn Stream>) -> Self {
-        Self(Arc::new(Mutex::new(Peekable { stream, peeked: None })))
+        Self(Arc::new(Mutex::new(Peekable { stream, peeked: VecDeque::new() })))
     }
 
-    /// Checks whether the client has closed the stream. Remains pending if the client has sent more data.
+    /// Checks whether the client has closed the stream, or has sent so much data that a close would go unnoticed.
     fn poll_closed(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut this = self.lock();
-        if this.peeked.is_none() {
-            let mut byte = [0];
-            let mut buf = ReadBuf::new(&mut byte);
+        let mut chunk = [0; 512];
+        while this.peeked.len() < MAX_PEEKED_BYTES {
+            let mut buf = ReadBuf::new(&mut chunk);
             let result = ready!(Pin::new(&mut this.stream).poll_read(cx, &mut buf));
-            this.peeked = result.ok().and_then(|()| buf.filled().first().copied());
+            if result.is_err() || buf.filled().is_empty() {
+                break;
+            }
+            this.peeked.extend(buf.filled());
         }
-        if this.peeked.is_some() { Poll::Pending } else { Poll::Ready(()) }
+        Poll::Ready(())
     }
 
     fn lock(&self) -> MutexGuard<'_, Peekable> {
@@ -143,8 +149,11 @@ impl SharedStream {
 impl AsyncRead for SharedStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut this = self.lock();
-        if let Some(byte) = this.peeked.take_if(|_| buf.remaining() > 0) {
-            buf.put_slice(&[byte]);
+        if !this.peeked.is_empty() {
+            let (front, _) = this.peeked.as_slices();
+            let count = front.len().min(buf.remaining());
+            buf.put_slice(&front[..count]);
+            this.peeked.drain(..count);
             return Poll::Ready(Ok(()));
         }
         Pin::new(&mut this.stream).poll_read(cx, buf)
@@ -188,11 +197,21 @@ mod tests {
         let (mut client, server) = tokio::io::duplex(16);
         let mut stream = SharedStream::new(Box::new(server));
         client.write_all(b"GET").await.expect("a write");
-        drop(client);
         assert!(poll_fn(|cx| Poll::Ready(stream.poll_closed(cx))).await.is_pending());
+        drop(client);
+        assert!(poll_fn(|cx| Poll::Ready(stream.poll_closed(cx))).await.is_ready());
         let mut received = Vec::new();
         stream.read_to_end(&mut received).await.expect("a read");
         assert_eq!(received, b"GET");
         poll_fn(|cx| stream.poll_closed(cx)).await;
+    }
+
+    #[tokio::test]
+    async fn too_many_pipelined_bytes_end_the_wait() {
+        let (mut client, server) = tokio::io::duplex(4 * MAX_PEEKED_BYTES);
+        let stream = SharedStream::new(Box::new(server));
+        client.write_all(&vec![0; 2 * MAX_PEEKED_BYTES]).await.expect("a write");
+        poll_fn(|cx| stream.poll_closed(cx)).await;
+        assert_eq!(stream.lock().peeked.len(), MAX_PEEKED_BYTES);
     }
 }
