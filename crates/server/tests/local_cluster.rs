@@ -139,3 +139,33 @@ async fn watches_return_changes_and_survive_node_failures() {
     });
     assert_eq!(page.unwrap().items.len(), 1);
 }
+
+async fn wait_until_watches(node: &LocalNode, count: u64) {
+    loop {
+        let mut stream = TcpStream::connect(node.http_url().trim_start_matches("http://")).unwrap();
+        stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
+        let mut metrics = String::new();
+        stream.read_to_string(&mut metrics).unwrap();
+        let value = metrics.lines().find_map(|line| line.strip_prefix("gramme_watches ")).unwrap();
+        if value == count.to_string() {
+            return;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+}
+
+#[tokio::test]
+async fn dropped_watch_is_freed_on_the_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = LocalCluster::start(dir.path(), 1).await.unwrap();
+    let client = cluster.client().await.unwrap();
+    let mut watch = client.bucket("carts").watch("ann");
+    watch.next().await.unwrap();
+    tokio::select! {
+        result = watch.next() => panic!("the key has not changed: {result:?}"),
+        () = wait_until_watches(cluster.node(0), 1) => {}
+    }
+    // The connection stays open, so only the cancellation can end the watch.
+    let freed = wait_until_watches(cluster.node(0), 0);
+    tokio::time::timeout(std::time::Duration::from_secs(60), freed).await.unwrap();
+}
