@@ -18,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use crate::inbox::{MAX_INBOX_BYTES, SharedMessage};
 use crate::link::{Incoming, Link, Outgoing};
 use crate::query::Queries;
-use crate::subscriptions::Registry;
+use crate::subscriptions::{Registry, database_bit};
 use crate::{Message, Pacer, SubscriptionKind, lock};
 
 /// The capacity of a queue of work from other nodes, in bytes.
@@ -211,11 +211,15 @@ impl Broker {
         let patterns = Arc::clone(&lock(&self.registry).patterns);
         let (message, mut matching) = (&shared.message, Vec::new());
         if !message.is_sharded {
-            for pattern in patterns.iter() {
+            let database = database_bit(message);
+            for (pattern, databases) in patterns.values() {
+                if databases & database == 0 {
+                    continue;
+                }
                 if pattern.matches(&message.channel) {
                     matching.push(pattern.as_bytes());
                 }
-                if pacer.is_due(pattern.as_bytes().len() * message.channel.len()) {
+                if pacer.is_due(pattern.max_steps(message.channel.len())) {
                     tokio::task::yield_now().await;
                 }
             }

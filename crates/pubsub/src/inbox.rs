@@ -93,14 +93,18 @@ impl Inbox {
         }
     }
 
-    /// Sets the databases whose messages the subscriber receives, as one bit for each.
-    pub fn set_databases(&self, databases: u16) {
+    /// Returns the databases whose messages the subscriber receives, as one bit for each.
+    pub(crate) fn databases(&self) -> u16 {
+        self.databases.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_databases(&self, databases: u16) {
         self.databases.store(databases, Ordering::Relaxed);
     }
 
     /// Returns `true` if the subscriber receives the messages of any of `databases`.
     pub(crate) fn may_read(&self, databases: u16) -> bool {
-        self.databases.load(Ordering::Relaxed) & databases != 0
+        self.databases() & databases != 0
     }
 
     /// Returns the number of waiting messages, and their size in bytes.

@@ -132,7 +132,7 @@ impl Broker {
         let mut page = self.page(filter, Bound::Unbounded);
         while let Some((last, _)) = page.last() {
             for (name, count) in &page {
-                if pattern.matches(name) {
+                if *count > 0 && pattern.matches(name) {
                     counts.add(name, *count)?;
                 }
                 if pacer.is_due(NAME_OVERHEAD_BYTES + name.len() * filter.pattern.len()) {

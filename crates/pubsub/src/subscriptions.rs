@@ -1,8 +1,8 @@
 //! The subscriptions at one node.
 //!
 //! Subscriptions last for a long time, so they do not use the memory for requests, where they could make a put wait.
-//! They have their own pool with fair shares. A second pool limits the number of different patterns, because each of
-//! them is matched against every message.
+//! They have their own pool with fair shares. A second pool limits the worst-case work of matching one message
+//! against all patterns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,8 +14,11 @@ use gramme_resp::{Pattern, PatternTooLong};
 use crate::inbox::{Delivery, Inbox, SharedMessage};
 use crate::{Broker, MAX_NAME_BYTES, Message, SubscriptionKind, lock};
 
-/// The maximum number of different patterns at one node.
+/// The maximum number of different patterns at one node. A pattern counts once for each `STEPS_PER_PATTERN` that it
+/// can take to match.
 pub(crate) const MAX_PATTERNS: u64 = 4_096;
+/// The matching steps that count as one pattern. They suffice for any pattern whose only `*` is at its end.
+const STEPS_PER_PATTERN: usize = MAX_NAME_BYTES;
 /// The estimated memory of a subscriber, and of a subscription in addition to its name, in bytes.
 const OVERHEAD_BYTES: u64 = 512;
 
@@ -28,7 +31,9 @@ pub enum SubscribeError {
     Pattern(#[from] PatternTooLong),
     #[error("the node's memory for subscriptions is in use; unsubscribe from others, or use another node")]
     Memory,
-    #[error("the node has too many different patterns; subscribe to channels by name, or use another node")]
+    #[error(
+        "the node has too many or too complex patterns; subscribe by name or by prefix, or use another node"
+    )]
     TooManyPatterns,
 }
 
@@ -46,7 +51,9 @@ pub(crate) struct Registry {
     /// The topics of each [`SubscriptionKind`], by name.
     pub(crate) topics: [BTreeMap<Bytes, Topic>; 3],
     /// The patterns in `topics`. They are shared, so that they can be matched without holding the lock.
-    pub(crate) patterns: Arc<Vec<Pattern>>,
+    ///
+    /// Each has one bit for every database that any of its present or past subscribers could read.
+    pub(crate) patterns: Arc<BTreeMap<Bytes, (Pattern, u16)>>,
     memory: Arc<FairPool<String>>,
     pattern_pool: Arc<FairPool<String>>,
 }
@@ -61,7 +68,7 @@ impl Registry {
     /// Queues a message for the subscribers of its channel and of `patterns`. Returns the number of deliveries.
     pub(crate) fn deliver(&self, shared: &Arc<SharedMessage>, patterns: &[&[u8]]) -> usize {
         let message = &shared.message;
-        let database = 1_u16.checked_shl(message.database.into()).unwrap_or(0);
+        let database = database_bit(message);
         let by_name =
             self.topics[channel_kind(message) as usize].get(&message.channel).map(|topic| (None, topic));
         let by_pattern = patterns.iter().filter_map(|pattern| {
@@ -89,15 +96,25 @@ impl Registry {
         let mut permit = None;
         if kind == SubscriptionKind::Pattern && !topics.contains_key(name) {
             let pattern = Pattern::new(name.clone())?;
-            permit = Some(
-                self.pattern_pool.try_acquire(by.client.clone(), 1).ok_or(SubscribeError::TooManyPatterns)?,
-            );
-            Arc::make_mut(&mut self.patterns).push(pattern);
+            let weight = pattern.max_steps(MAX_NAME_BYTES).div_ceil(STEPS_PER_PATTERN).max(1) as u64;
+            let acquired = self.pattern_pool.try_acquire(by.client.clone(), weight);
+            permit = Some(acquired.ok_or(SubscribeError::TooManyPatterns)?);
+            Arc::make_mut(&mut self.patterns).insert(name.clone(), (pattern, 0));
         }
         let topic =
             topics.entry(name.clone()).or_insert_with(|| Topic { inboxes: BTreeMap::new(), _permit: permit });
         topic.inboxes.insert(by.id, Arc::clone(&by.inbox));
+        if kind == SubscriptionKind::Pattern {
+            self.enable_pattern(name, by.inbox.databases());
+        }
         Ok(())
+    }
+
+    /// Ensures that a pattern is matched against the messages of `databases`.
+    fn enable_pattern(&mut self, name: &[u8], databases: u16) {
+        if let Some((_, enabled)) = Arc::make_mut(&mut self.patterns).get_mut(name) {
+            *enabled |= databases;
+        }
     }
 
     fn remove(&mut self, kind: SubscriptionKind, name: &[u8], id: u64) {
@@ -107,10 +124,15 @@ impl Registry {
         if topic.inboxes.is_empty() {
             topics.remove(name);
             if kind == SubscriptionKind::Pattern {
-                Arc::make_mut(&mut self.patterns).retain(|pattern| pattern.as_bytes() != name);
+                Arc::make_mut(&mut self.patterns).remove(name);
             }
         }
     }
+}
+
+/// Returns the bit that stands for the database of `message`.
+pub(crate) fn database_bit(message: &Message) -> u16 {
+    1_u16.checked_shl(message.database.into()).unwrap_or(0)
 }
 
 const fn channel_kind(message: &Message) -> SubscriptionKind {
@@ -155,6 +177,16 @@ impl Subscriber {
     #[must_use]
     pub const fn inbox(&self) -> &Arc<Inbox> {
         &self.inbox
+    }
+
+    /// Sets the databases whose messages the subscriber receives, as one bit for each.
+    pub fn set_databases(&self, databases: u16) {
+        if databases != self.inbox.databases() {
+            self.inbox.set_databases(databases);
+            for name in self.names(SubscriptionKind::Pattern) {
+                lock(&self.broker.registry).enable_pattern(name, databases);
+            }
+        }
     }
 
     /// Returns the channels or patterns to which this subscriber is subscribed.

@@ -148,3 +148,18 @@ async fn counts_include_nodes_that_reply_and_hide_other_databases() {
     assert_eq!(here.count(filter(&[], "n*", 1)).await.unwrap().len(), 600);
     assert!(here.count(filter(&[], "*", 2)).await.unwrap().is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn patterns_are_limited_by_cost_and_matched_only_for_readable_databases() {
+    let broker = Broker::new(1, MEMORY_BYTES);
+    let mut subscriber = broker.subscriber("other".to_owned(), 2).unwrap();
+    let costly = |number: usize| Bytes::from(format!("*{}b{number}", "?".repeat(240)));
+    let admitted = (0..3_000).take_while(|at| subscriber.subscribe(Pattern, &[costly(*at)]).is_ok()).count();
+    assert_eq!(admitted, 12);
+    // Matching these patterns would make the publisher yield.
+    let long = message(&format!("{}b0", "a".repeat(1_000)), "m");
+    let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+    assert!(std::pin::pin!(broker.publish(long.clone())).poll(&mut context).is_ready());
+    subscriber.set_databases(3);
+    assert_eq!(broker.publish(long).await, 1);
+}

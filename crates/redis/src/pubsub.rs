@@ -279,7 +279,7 @@ fn readable_databases(session: &Session) -> u16 {
 pub(crate) fn check_user(session: &mut Session) -> bool {
     let databases = readable_databases(session);
     if let Some(subscriptions) = &mut session.subscriptions {
-        subscriptions.subscriber.inbox().set_databases(databases);
+        subscriptions.subscriber.set_databases(databases);
         subscriptions.user_checked_at = Instant::now();
     }
     session.authorize(Permission::Cluster(Role::Read)).is_ok()

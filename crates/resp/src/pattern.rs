@@ -48,6 +48,18 @@ impl Pattern {
         &self.0
     }
 
+    /// Returns an upper bound on the steps that [`matches`](Self::matches) takes for a name of `name_bytes` bytes.
+    ///
+    /// ```
+    /// let steps = |text: &'static str| gramme_resp::Pattern::new(text.into()).map(|own| own.max_steps(100));
+    /// assert_eq!([steps("user:*"), steps("*:name")], [Ok(6), Ok(606)]);
+    /// ```
+    #[must_use]
+    pub fn max_steps(&self, name_bytes: usize) -> usize {
+        let repeated = self.0.iter().skip_while(|byte| **byte != b'*').count();
+        self.0.len() + if repeated > 1 { repeated * name_bytes } else { 0 }
+    }
+
     /// Returns `true` if the pattern matches all of `name`.
     ///
     /// Takes at most 256 steps for each byte of `name`.
@@ -56,6 +68,9 @@ impl Pattern {
         let (mut pattern, mut star) = (&self.0[..], None);
         while let Some((&byte, rest)) = name.split_first() {
             if let [b'*', after @ ..] = pattern {
+                if after.is_empty() {
+                    return true;
+                }
                 (pattern, star) = (after, Some((after, rest)));
             } else if let Some(after) = match_byte(pattern, byte) {
                 (pattern, name) = (after, rest);
