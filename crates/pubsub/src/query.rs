@@ -27,7 +27,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_RESULT_BYTES: usize = 8 << 20;
 /// The estimated memory of a name in a query or result in addition to its bytes.
 const NAME_OVERHEAD_BYTES: usize = 64;
-/// The maximum number of concurrent queries that list names, whose results can be large.
+/// The size in bytes up to which the result of a query that lists names needs no permit.
+const SMALL_RESULT_BYTES: usize = 64 << 10;
+/// The maximum number of concurrent queries that list names and may have a large result.
 const MAX_LISTINGS: usize = 4;
 /// The number of names that a listing reads each time that it locks the subscriptions.
 const PAGE_NAMES: usize = 256;
@@ -40,7 +42,8 @@ pub struct TooManyNames;
 /// The queries that this node has sent and received.
 pub(crate) struct Queries {
     next_id: AtomicU64,
-    pending: Mutex<BTreeMap<u64, mpsc::Sender<CountSubscribersReply>>>,
+    /// The channel for the replies to each query, and the maximum size of its result in bytes.
+    pending: Mutex<BTreeMap<u64, (mpsc::Sender<CountSubscribersReply>, usize)>>,
     listings: Semaphore,
     received: WorkQueue<(NodeId, CountSubscribers)>,
 }
@@ -61,8 +64,13 @@ impl Queries {
         Self { next_id: AtomicU64::new(run), pending, listings, received: WorkQueue::new() }
     }
 
-    pub(crate) fn on_reply(&self, reply: CountSubscribersReply) {
-        if let Some(replies) = lock(&self.pending).get(&reply.id) {
+    pub(crate) fn on_reply(&self, mut reply: CountSubscribersReply) {
+        let bytes: usize =
+            reply.counts.iter().flatten().map(|(name, _)| name.len() + NAME_OVERHEAD_BYTES).sum();
+        if let Some((replies, max_bytes)) = lock(&self.pending).get(&reply.id) {
+            if bytes > *max_bytes {
+                reply.counts = None;
+            }
             // The channel has capacity for one reply from each node.
             let _ = replies.try_send(reply);
         }
@@ -70,10 +78,10 @@ impl Queries {
 }
 
 /// The number of subscribers for each name, with a bounded size.
-#[derive(Default)]
 struct Counts {
     by_name: BTreeMap<Bytes, u64>,
     bytes: usize,
+    max_bytes: usize,
 }
 
 impl Counts {
@@ -84,7 +92,7 @@ impl Counts {
             self.bytes += name.len() + NAME_OVERHEAD_BYTES;
             self.by_name.insert(Bytes::copy_from_slice(name), count);
         }
-        if self.bytes > MAX_RESULT_BYTES { Err(TooManyNames) } else { Ok(()) }
+        if self.bytes > self.max_bytes { Err(TooManyNames) } else { Ok(()) }
     }
 }
 
@@ -96,15 +104,35 @@ impl Broker {
     /// # Errors
     /// Returns [`TooManyNames`] if the result is too large.
     pub async fn count(&self, filter: SubscriptionFilter) -> Result<BTreeMap<Bytes, u64>, TooManyNames> {
-        let _permit = if filter.names.is_empty() { self.queries.listings.acquire().await.ok() } else { None };
+        if !filter.names.is_empty() {
+            return self.collect(&filter, MAX_RESULT_BYTES).await;
+        }
+        let _permit = match self.queries.listings.try_acquire() {
+            Ok(permit) => Some(permit),
+            // A node that hangs delays the holders until their deadline. Waiting for them would either exceed this
+            // query's deadline, or leave the healthy nodes no time to reply.
+            Err(_) => match self.collect(&filter, SMALL_RESULT_BYTES).await {
+                Ok(counts) => return Ok(counts),
+                Err(TooManyNames) => self.queries.listings.acquire().await.ok(),
+            },
+        };
+        self.collect(&filter, MAX_RESULT_BYTES).await
+    }
+
+    /// Asks all nodes once, and adds up their counts. Fails if the result exceeds `max_bytes`.
+    async fn collect(
+        &self,
+        filter: &SubscriptionFilter,
+        max_bytes: usize,
+    ) -> Result<BTreeMap<Bytes, u64>, TooManyNames> {
         let links: Vec<_> = lock(&self.peers).by_node.values().map(|peer| peer.link.clone()).collect();
         let (sender, mut replies) = mpsc::channel(links.len().max(1));
         let id = self.queries.next_id.fetch_add(1, Ordering::Relaxed);
-        lock(&self.queries.pending).insert(id, sender);
+        lock(&self.queries.pending).insert(id, (sender, max_bytes));
         let (_pending, deadline) = (PendingQuery(&self.queries, id), Instant::now() + QUERY_TIMEOUT);
         let query = PeerMessage::CountSubscribers(CountSubscribers { id, filter: filter.clone() });
         let asked = links.iter().filter(|link| link.try_send(&query)).count();
-        let mut counts = self.count_locally(&filter).await?;
+        let mut counts = self.count_locally(filter, max_bytes).await?;
         for _ in 0..asked {
             let Ok(Some(reply)) = tokio::time::timeout_at(deadline, replies.recv()).await else { break };
             for (name, count) in reply.counts.ok_or(TooManyNames)? {
@@ -114,8 +142,13 @@ impl Broker {
         Ok(counts.by_name)
     }
 
-    async fn count_locally(&self, filter: &SubscriptionFilter) -> Result<Counts, TooManyNames> {
-        let (mut counts, mut pacer) = (Counts::default(), Pacer::default());
+    async fn count_locally(
+        &self,
+        filter: &SubscriptionFilter,
+        max_bytes: usize,
+    ) -> Result<Counts, TooManyNames> {
+        let (mut counts, mut pacer) =
+            (Counts { by_name: BTreeMap::new(), bytes: 0, max_bytes }, Pacer::default());
         if !filter.names.is_empty() {
             for name in &filter.names {
                 let count = self.count_name(filter, name);
@@ -169,7 +202,7 @@ impl Broker {
     pub(crate) async fn respond_to_queries(&self) {
         let mut received = self.queries.received.receiver.lock().await;
         while let Some(((from, query), _permit)) = received.recv().await {
-            let counts = self.count_locally(&query.filter).await.ok();
+            let counts = self.count_locally(&query.filter, MAX_RESULT_BYTES).await.ok();
             let counts = counts.map(|counts| counts.by_name.into_iter().collect());
             self.reply(from, CountSubscribersReply { id: query.id, counts });
         }

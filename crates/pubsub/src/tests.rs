@@ -163,3 +163,30 @@ async fn patterns_are_limited_by_cost_and_matched_only_for_readable_databases() 
     subscriber.set_databases(3);
     assert_eq!(broker.publish(long).await, 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_listings_wait_once_for_a_frozen_node_and_include_the_others() {
+    let [here, healthy, frozen] = [1, 2, 3].map(|run| Broker::new(run, MEMORY_BYTES));
+    let link = |from: u64, to: &Arc<Broker>| TestLink {
+        from: NodeId(from),
+        to: Arc::clone(to),
+        is_congested: Arc::default(),
+    };
+    here.set_links([(NodeId(1), link(0, &healthy)), (NodeId(2), link(0, &frozen))]);
+    healthy.set_links([(NodeId(0), link(1, &here))]);
+    start(&healthy);
+    let mut subscriber = subscribe(&healthy, Channel, "a");
+    subscriber
+        .subscribe(Channel, &(0..2_000).map(|number| format!("n{number}").into()).collect::<Vec<Bytes>>())
+        .unwrap();
+    // Large results take turns, but are complete.
+    for (pattern, names, max_seconds) in [("a", 1, 1), ("n*", 2_000, 3)] {
+        let (started_at, mut listings) = (tokio::time::Instant::now(), tokio::task::JoinSet::new());
+        for _ in 0..10 {
+            let here = Arc::clone(&here);
+            listings.spawn(async move { here.count(filter(&[], pattern, 1)).await.unwrap().len() });
+        }
+        assert_eq!(listings.join_all().await, [names; 10]);
+        assert!(started_at.elapsed().as_secs() <= max_seconds);
+    }
+}
