@@ -278,7 +278,8 @@ impl Connection {
             }
             reads += self.batch[before.0..].iter().map(|(plan, _)| plan.reads()).sum::<usize>();
             // Later commands could not run concurrently with the batch.
-            if self.batch[before.0..].iter().any(|(plan, _)| plan.ends_batch()) {
+            let is_subscribed = self.session.subscriptions.is_some();
+            if self.batch[before.0..].iter().any(|(plan, _)| plan.ends_batch(is_subscribed)) {
                 break;
             }
         }

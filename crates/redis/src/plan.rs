@@ -53,11 +53,13 @@ impl Plan {
         matches!(self, Self::Barrier(_))
     }
 
-    /// Returns `true` if no later command may be planned until this one has run.
-    pub(crate) fn ends_batch(&self) -> bool {
+    /// Returns `true` if no later command may be planned until this one has run. `is_subscribed` is whether
+    /// the connection has subscriptions.
+    pub(crate) fn ends_batch(&self, is_subscribed: bool) -> bool {
         match self {
-            // Subscriptions determine which commands are allowed, and a count can have a large reply.
-            Self::PubSub(command) => !matches!(**command, PubSubCommand::Publish(_)),
+            // Subscriptions determine which commands are allowed, and a count can have a large reply. A
+            // subscriber must receive its own message before a later command can end the subscription.
+            Self::PubSub(command) => is_subscribed || !matches!(**command, PubSubCommand::Publish(_)),
             other => other.is_barrier(),
         }
     }

@@ -97,6 +97,15 @@ fn across_nodes(dev: &DevCluster) -> anyhow::Result<()> {
     ensure!(named.reply()? == "*3|$7|message|$4|news|$1|k|");
     ensure!(by_pattern.reply()? == ">4|$8|pmessage|$2|n*|$4|news|$1|k|");
     by_pattern.expect("GET k", "$1|v|")?;
+    for (end, reply) in [("UNSUBSCRIBE a", ">3|$11|unsubscribe|"), ("RESET", "+RESET|")] {
+        let mut own = RawClient::connect(dev.redis(0))?;
+        own.query("HELLO 3")?;
+        own.send(&format!("SUBSCRIBE a\nPUBLISH a x\n{end}"))?;
+        for expected in [">3|$9|subscribe|", ":1|", ">3|$7|message|$1|a|$1|x|", reply] {
+            let received = own.reply()?;
+            ensure!(received.starts_with(expected), "before {end}: got {received}, expected {expected}");
+        }
+    }
     // None of these commands publishes anything.
     publisher.expect("EVAL redis.call('publish','news','never') 0", "-UNSUPPORTED 'eval|publish'")?;
     publisher.expect(&format!("PUBLISH news {}", "x".repeat(60 << 10)), "-TOOLARGE ")?;
