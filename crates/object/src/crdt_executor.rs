@@ -301,6 +301,9 @@ impl CommandExecutor {
     }
 
     /// Adds to this actor's count of a score. Returns the new score, or `None` if it does not meet `condition`.
+    ///
+    /// An increment that may only raise or only lower the score assigns its result instead. A concurrent assignment
+    /// with the same condition would remove the count, including the part that it has not observed.
     fn increment_score(
         &mut self,
         name: &Bytes,
@@ -315,6 +318,11 @@ impl CommandExecutor {
             Score::new(current.unwrap_or_default().get() + by.get()).ok_or(CommandError::UndefinedScore)?;
         if !condition.allows(current, score) {
             return Ok(None);
+        }
+        if condition.if_greater.is_some() {
+            let value = ElementValue::Score { score, if_greater: condition.if_greater };
+            self.replace(Kind::SortedSet, name, Some(value));
+            return Ok(Some(score));
         }
         self.take_over_counts(Kind::SortedSet, Some(name));
         let origin = self.origin;

@@ -134,6 +134,11 @@ fn command(step: &str) -> Command {
             count_changed: false,
         },
         ["zincr", member, by] => Command::increment_score(named("z", member), score(by)),
+        [name @ ("zincrgt" | "zincrlt"), member, by] => Command::IncrementScore {
+            member: named("z", member),
+            by: score(by),
+            condition: ScoreCondition { if_exists: None, if_greater: Some(name == "zincrgt") },
+        },
         ["zrem", member] => Command::RemoveScores(vec![named("z", member)]),
         ["ztrim", max] => Command::RemoveScoreRange(MemberRange::Scores {
             min: ScoreBound::Included(score("-inf")),
@@ -341,6 +346,10 @@ fn concurrent_scores_merge_by_the_documented_rules() {
         ("0 zaddgt 1 90,1 zadd 1 50", "z1=50 z2=20"),
         ("0 zincr 1 90,1 zadd 1 50", "z1=50 z2=20"),
         ("0 zincr 1 90,1 zaddgt 1 50", "z1=140 z2=20"),
+        ("0 zincr 1 1,1 merge 0,0 zincr 1 90,1 zaddgt 1 50", "z1=50 z2=20"),
+        ("0 zincrgt 1 1,1 merge 0,0 zincrgt 1 90,1 zaddgt 1 50", "z1=101 z2=20"),
+        ("0 zincrlt 1 -1,1 merge 0,0 zincrlt 1 -8,1 zaddlt 1 5", "z1=1 z2=20"),
+        ("0 zincrgt 1 5,1 zincrgt 1 2", "z1=15 z2=20"),
         ("0 zadd 1 50,1 zincr 1 1", "z1=51 z2=20"),
         ("0 zincr 1 1,1 zrem 1", "z1=1 z2=20"),
         ("0 zadd 3 5,1 ztrim 15", "z2=20 z3=5"),

@@ -165,6 +165,11 @@ fn command(words: &[&str]) -> Option<Command> {
         ["HDEL", _, field] => Command::RemoveFields(vec![bytes(field)]),
         ["SADD", _, member] => Command::AddMembers(vec![bytes(member)]),
         ["SREM", _, member] => Command::RemoveMembers(vec![bytes(member)]),
+        ["ZADD", _, order, "INCR", by, member] => Command::IncrementScore {
+            member: bytes(member),
+            by: score(by),
+            condition: ScoreCondition { if_exists: None, if_greater: Some(order == "GT") },
+        },
         ["ZADD", _, ref options @ .., value, member] => Command::SetScores {
             members: vec![(bytes(member), score(value))],
             condition: ScoreCondition {
