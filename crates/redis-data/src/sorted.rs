@@ -247,6 +247,10 @@ pub(crate) fn zrandmember(args: &mut Args<'_>) -> Outcome<Plan> {
         Some(word) if word.lower != "withscores" || args.arguments.len() > 0 => return Err(syntax()),
         word => word.is_some(),
     };
+    // Redis requires that the number of members and scores fits in 64 bits.
+    if has_scores && count.is_some_and(|count| count.saturating_abs() > i64::MAX / 2) {
+        return Err(error("value is out of range"));
+    }
     check_sample_size(args, count)?;
     Ok(read(key, move |set| {
         let mut members =

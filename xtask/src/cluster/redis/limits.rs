@@ -162,6 +162,7 @@ fn unsupported_commands(dev: &DevCluster) -> anyhow::Result<()> {
         client.expect(command, "-UNSUPPORTED ")?;
     }
     client.expect("JSON.GET k", "-ERR unknown command")?;
+    client.expect("ZRANDMEMBER k 9223372036854775807 WITHSCORES", "-ERR value is out of range|")?;
     let info = client.query("INFO unsupported")?;
     ensure!(
         info.contains("|unsupported_fcall:calls=2|") && info.contains("|unsupported_json.get:calls=1|"),
