@@ -28,6 +28,10 @@ pub(crate) use gramme_api::REDIS_DATABASES as DATABASES;
 /// The arguments of a command that can use the whole session.
 pub(crate) type Args<'a> = gramme_redis_data::args::Args<'a, Session>;
 
+/// The subcommands that clients try when they connect, and that Redis 7.2 also rejects. Clients ignore the error, so
+/// it does not indicate an incompatibility.
+const CONNECTION_PROBES: [&str; 2] = ["client|capa", "client|maint_notifications"];
+
 /// The rule that decides whether a name refers to a plain or a strict key.
 pub(crate) enum KeyTypes {
     /// The `strict_keys` properties, or `None` if this node has not received them.
@@ -245,6 +249,9 @@ impl Caller for Session {
     }
 
     fn count_unsupported(&self, name: &str, is_known: bool) {
+        if CONNECTION_PROBES.contains(&name) {
+            return;
+        }
         // Otherwise, a port scanner could use up the names.
         if self.script_time_ms.is_none() && self.authorize(Permission::Cluster(Role::Read)).is_err() {
             return;

@@ -163,7 +163,9 @@ fn unsupported_commands(dev: &DevCluster) -> anyhow::Result<()> {
     }
     client.expect("JSON.GET k", "-ERR unknown command")?;
     client.expect("ZRANDMEMBER k 9223372036854775807 WITHSCORES", "-ERR value is out of range|")?;
+    client.expect("CLIENT MAINT_NOTIFICATIONS ON", "-ERR unknown subcommand")?;
     let info = client.query("INFO unsupported")?;
+    ensure!(!info.contains("maint_notifications"), "{info}");
     ensure!(
         info.contains("|unsupported_fcall:calls=2|") && info.contains("|unsupported_json.get:calls=1|"),
         "{info}"
