@@ -5,13 +5,11 @@
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
-use redis::{Client, Pipeline, RedisError, RedisResult, ServerError, Value, cmd};
+use redis::{Pipeline, RedisError, RedisResult, ServerError, Value, cmd};
 
 use crate::server::Server;
+use crate::socket::Socket;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time after which a server that neither reads nor replies counts as disconnected.
-const IO_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for which transient errors are retried without any progress.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -28,20 +26,13 @@ pub(crate) enum Failure {
     Fatal(anyhow::Error),
 }
 
-pub(crate) fn open(client: &Client) -> RedisResult<redis::Connection> {
-    let connection = client.get_connection_with_timeout(CONNECT_TIMEOUT)?;
-    connection.set_read_timeout(Some(IO_TIMEOUT))?;
-    connection.set_write_timeout(Some(IO_TIMEOUT))?;
-    Ok(connection)
-}
-
 /// A connection to a server that is opened on demand, and reopened at the next node after a failure.
 pub(crate) struct Connection<'a> {
     pub(crate) server: &'a Server,
     /// The index of the node to use, modulo the number of nodes.
     node: usize,
     /// The open connection and its selected database.
-    open: Option<(redis::Connection, u32)>,
+    open: Option<(Socket, u32)>,
 }
 
 impl<'a> Connection<'a> {
@@ -67,18 +58,17 @@ impl<'a> Connection<'a> {
             None => {
                 self.node += 1;
                 let mut connection =
-                    open(&server.clients[self.node % server.clients.len()]).map_err(failure)?;
-                let info: String = cmd("INFO").arg("server").query(&mut connection).map_err(failure)?;
+                    server.clients[self.node % server.clients.len()].open().map_err(failure)?;
+                let info: String = connection.query(cmd("INFO").arg("server")).map_err(failure)?;
                 server.check_same_process(&info).map_err(Failure::Fatal)?;
                 (connection, 0)
             }
         };
         if selected != database {
-            cmd("SELECT").arg(database).exec(&mut connection).map_err(failure)?;
+            connection.query::<()>(cmd("SELECT").arg(database)).map_err(failure)?;
         }
-        connection.send_packed_command(&pipeline.get_packed_pipeline()).map_err(failure)?;
-        let replies: RedisResult<Vec<Value>> =
-            (0..pipeline.len()).map(|_| connection.recv_response()).collect();
+        connection.send(&pipeline.get_packed_pipeline()).map_err(failure)?;
+        let replies: RedisResult<Vec<Value>> = (0..pipeline.len()).map(|_| connection.receive()).collect();
         let replies = replies.map_err(failure)?;
         self.open = Some((connection, database));
         Ok(replies)

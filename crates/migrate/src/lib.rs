@@ -6,6 +6,7 @@ mod connection;
 mod key;
 mod migration;
 mod server;
+mod socket;
 
 pub use migration::{Migration, Summary};
 pub use server::{Address, Server};

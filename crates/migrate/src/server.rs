@@ -8,9 +8,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, anyhow, bail};
 use gramme_api::REDIS_DATABASES;
 use gramme_config::exit::{REJECTED, UNREACHABLE, USAGE, exit_error};
+use gramme_transport::TlsClient;
 use redis::{Client, IntoConnectionInfo, RedisError, TlsCertificates, Value, cmd};
 
-use crate::connection::{self, time_ms};
+use crate::connection::time_ms;
+use crate::socket::Connector;
 
 /// The clock difference below which expiry times are copied unchanged, in milliseconds.
 const CLOCK_TOLERANCE_MS: i64 = 100;
@@ -24,8 +26,10 @@ pub struct Address {
     pub urls: Vec<String>,
     /// The password for URLs that contain none.
     pub password: Option<String>,
-    /// The file with the CA certificate for `rediss://` URLs, or `None` to trust the public CAs.
-    pub ca_file: Option<PathBuf>,
+    /// The files with the CA certificates for `rediss://` URLs. If there are none, the public CAs are trusted.
+    pub ca_files: Vec<PathBuf>,
+    /// Whether to request a Gramme node's own certificate, instead of one for a URL's host. It needs `ca_files`.
+    pub uses_node_certificate: bool,
 }
 
 impl Address {
@@ -41,7 +45,7 @@ impl Address {
         redis::parse_redis_url(self.urls.first()?)?.path().trim_matches('/').parse().ok()
     }
 
-    fn client(&self, url: &str) -> anyhow::Result<Client> {
+    fn client(&self, url: &str) -> anyhow::Result<Connector> {
         let info = url.into_connection_info().map_err(|_| {
             let message = "expected a URL like redis://HOST:PORT or rediss://USER:PASSWORD@HOST:PORT, with special \
                  characters in the password percent-encoded";
@@ -58,15 +62,27 @@ impl Address {
             settings = settings.set_username("default");
         }
         let info = info.set_redis_settings(settings);
-        let Some(path) = self.ca_file.as_ref().filter(|_| url.starts_with("rediss://")) else {
-            return Ok(Client::open(info)?);
-        };
+        if self.ca_files.is_empty() || !url.starts_with("rediss://") {
+            return Ok(Connector::new(Client::open(info)?, None));
+        }
+        let mut roots = Vec::new();
+        for path in &self.ca_files {
+            roots.extend(std::fs::read(path).map_err(|error| {
+                exit_error(USAGE, format!("cannot read the CA certificate {}: {error}", path.display()))
+            })?);
+            roots.push(b'\n');
+        }
         let invalid = |error: &dyn std::fmt::Display| {
-            exit_error(USAGE, format!("cannot read the CA certificate {}: {error}", path.display()))
+            let paths: Vec<String> = self.ca_files.iter().map(|path| path.display().to_string()).collect();
+            exit_error(USAGE, format!("cannot read the CA certificate {}: {error}", paths.join(" or ")))
         };
-        let root_cert = Some(std::fs::read(path).map_err(|error| invalid(&error))?);
-        Client::build_with_tls(info, TlsCertificates { client_tls: None, root_cert })
-            .map_err(|error| invalid(&error))
+        if self.uses_node_certificate {
+            let tls = TlsClient::from_pem(&roots).map_err(|error| invalid(&error))?;
+            return Ok(Connector::new(Client::open(info)?, Some(tls)));
+        }
+        let client =
+            Client::build_with_tls(info, TlsCertificates { client_tls: None, root_cert: Some(roots) });
+        Ok(Connector::new(client.map_err(|error| invalid(&error))?, None))
     }
 }
 
@@ -74,7 +90,7 @@ impl Address {
 pub struct Server {
     /// The host and port.
     pub(crate) name: String,
-    pub(crate) clients: Vec<Client>,
+    pub(crate) clients: Vec<Connector>,
     /// The reply to `INFO` at the first connection.
     info: String,
     /// The `max_value_bytes` of a Gramme cluster, or `None` if the server is Redis.
@@ -94,11 +110,11 @@ impl Server {
     /// Fails if the address is invalid, if no URL is reachable, if the server rejects the credentials, or if it is
     /// a Sentinel or part of a Redis Cluster.
     pub fn connect(address: &Address) -> anyhow::Result<Self> {
-        let clients: Vec<Client> =
+        let clients: Vec<Connector> =
             address.urls.iter().map(|url| address.client(url)).collect::<Result<_, _>>()?;
         let mut errors = Vec::new();
         for client in &clients {
-            let name = client.get_connection_info().addr().to_string();
+            let name = client.name();
             match Self::inspect(client, name.clone()) {
                 Ok(server) => return Ok(Self { clients: clients.clone(), ..server }),
                 Err(error) if error.downcast_ref().is_some_and(RedisError::is_io_error) => {
@@ -110,9 +126,9 @@ impl Server {
         Err(exit_error(UNREACHABLE, format!("cannot connect to {}", errors.join("; "))))
     }
 
-    fn inspect(client: &Client, name: String) -> anyhow::Result<Self> {
-        let connection = &mut connection::open(client)?;
-        let info: String = cmd("INFO").query(connection)?;
+    fn inspect(client: &Connector, name: String) -> anyhow::Result<Self> {
+        let mut connection = client.open()?;
+        let info: String = connection.query(&cmd("INFO"))?;
         match field(&info, "redis_mode").or_else(|| field(&info, "server_mode")) {
             Some("cluster") => bail!(
                 "Redis Cluster is not supported; first copy its keys to a standalone server with \
@@ -122,16 +138,16 @@ impl Server {
             _ => {}
         }
         // If `MULTI` were denied later, the commands after it would run separately.
-        cmd("MULTI").exec(connection)?;
-        cmd("DISCARD").exec(connection)?;
+        connection.query::<()>(&cmd("MULTI"))?;
+        connection.query::<()>(&cmd("DISCARD"))?;
         let mut max_value_bytes = None;
         if field(&info, "gramme_version").is_some() {
             let (_, limit): (String, usize) =
-                cmd("CONFIG").arg("GET").arg("proto-max-bulk-len").query(connection)?;
+                connection.query(cmd("CONFIG").arg("GET").arg("proto-max-bulk-len"))?;
             max_value_bytes = Some(limit);
         }
         let mut has_command = |words: &[&str]| {
-            let reply = cmd(words[0]).arg(&words[1..]).exec(connection);
+            let reply = connection.query::<()>(cmd(words[0]).arg(&words[1..]));
             !reply.is_err_and(|error| error.to_string().contains("unknown command"))
         };
         let has_absolute_expiry = has_command(&["PEXPIRETIME", PROBE_KEY]);
@@ -139,7 +155,7 @@ impl Server {
         let has_field_expiry =
             max_value_bytes.is_none() && has_command(&["HPTTL", PROBE_KEY, "FIELDS", "1", "f"]);
         let before = local_time_ms();
-        let time: Value = cmd("TIME").query(connection)?;
+        let time: Value = connection.query(&cmd("TIME"))?;
         let time = time_ms(&time).context("unexpected reply to TIME")?;
         Ok(Self {
             name,

@@ -39,7 +39,7 @@ pub use rpc::{CallError, RpcClient, ServerMessage};
 pub use runtime_pool::RuntimePool;
 pub use server::{Request, Server};
 pub use settings::Protocol;
-pub use tls::{TlsServer, certificate_expiry};
+pub use tls::{TlsClient, TlsClientStream, TlsServer, certificate_expiry};
 
 // Re-exported because their types appear in public signatures.
 pub use bytes;

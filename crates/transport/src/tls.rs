@@ -6,13 +6,14 @@
 //! neither, so they request [`SERVER_NAME`] and receive the node's certificate from the cluster's CA instead.
 
 use std::io;
+use std::net::TcpStream;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, StreamOwned};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -90,6 +91,43 @@ impl TlsServer {
     /// Returns an error if the client does not use TLS or does not trust the certificate.
     pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> io::Result<TlsStream<S>> {
         TlsAcceptor::from(Arc::clone(&self.config)).accept(stream).await
+    }
+}
+
+/// A blocking TLS connection that a [`TlsClient`] has opened.
+pub type TlsClientStream = StreamOwned<ClientConnection, TcpStream>;
+
+/// A blocking TLS client that requests [`SERVER_NAME`], so that a [`TlsServer`] presents the node's certificate.
+#[derive(Clone, Debug)]
+pub struct TlsClient(Arc<ClientConfig>);
+
+impl TlsClient {
+    /// Creates a TLS client that trusts the PEM-encoded CA certificates in `roots`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CredentialError`] if a certificate is invalid.
+    pub fn from_pem(roots: &[u8]) -> Result<Self, CredentialError> {
+        let tls = |error: rustls::Error| CredentialError::Tls(error.to_string());
+        let mut store = RootCertStore::empty();
+        for root in CertificateDer::pem_slice_iter(roots) {
+            let root = root.map_err(|error| CredentialError::Pem { what: "CA certificate", error })?;
+            store.add(root).map_err(tls)?;
+        }
+        let builder = ClientConfig::builder_with_provider(ring_provider().into());
+        let builder = builder.with_safe_default_protocol_versions().map_err(tls)?;
+        Ok(Self(Arc::new(builder.with_root_certificates(store).with_no_client_auth())))
+    }
+
+    /// Starts a TLS connection on `stream`. The handshake takes place during the first read or write.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the handshake cannot be prepared.
+    pub fn connect(&self, stream: TcpStream) -> io::Result<TlsClientStream> {
+        let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
+        let connection = ClientConnection::new(Arc::clone(&self.0), name).map_err(io::Error::other)?;
+        Ok(StreamOwned::new(connection, stream))
     }
 }
 

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 
-use super::dev::{log_tails, wait_for};
+use super::dev::{DevCluster, log_tails, wait_for};
 use super::ports::free_port;
 use super::programs::Programs;
 use crate::run::{ChildGuard, output, succeeds, text};
@@ -44,7 +44,21 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
         .with_context(|| log_tails([log.clone()].into_iter()))?;
 
     let (company, cluster) = (directory.join("company.pem"), directory.join("ca.pem"));
-    gramme(&["user", "add", "ada", "--role", "admin"])?;
+    let secret = gramme(&["user", "add", "ada", "--role", "admin"])?;
+    let other = DevCluster::bootstrap(&programs.gramme, 1)?;
+    other.wait_until_ready()?;
+    let url = format!("redis://{}/0", other.redis(0));
+    for args in [
+        &["import", "--from", url.as_str()][..],
+        &["export", "--to", url.as_str(), "--cacert", text(&company)?],
+    ] {
+        let copy = Command::new(program)
+            .args(args)
+            .args(["--config", config])
+            .env("GRAMME_SECRET", secret.trim())
+            .output()?;
+        ensure!(copy.status.success(), "{args:?}: {}", String::from_utf8_lossy(&copy.stderr));
+    }
     gramme(&["user", "add", "bob", "--role", "admin", "--cacert", text(&company)?])?;
     for address in [&http, &redis] {
         ensure!(is_verified(address, "store.example", &company)?, "{address} does not present tls.pem");

@@ -29,7 +29,7 @@ pub(crate) fn run(
 ) -> anyhow::Result<()> {
     let address = Address {
         password: variable("GRAMME_REDIS_PASSWORD"),
-        ca_file: args.redis_cacert.clone(),
+        ca_files: args.redis_cacert.iter().cloned().collect(),
         ..Address::new(url)
     };
     let databases = match (address.database(), &args.databases[..]) {
@@ -69,11 +69,11 @@ fn cluster_address(args: &MigrationArgs, endpoint: &Endpoint) -> anyhow::Result<
         !urls.is_empty(),
         "no node has a Redis port; set `redis_addr` in gramme.toml and restart the nodes"
     );
-    let ca_file = match (&endpoint.cacert, &endpoint.config) {
-        (None, Some(config)) => Some(load(config)?.ca_file),
-        (given, _) => given.clone(),
-    };
-    Ok(Address { urls, password: variable("GRAMME_SECRET"), ca_file })
+    let cluster_ca = endpoint.config.as_deref().map(load).transpose()?.map(|config| config.ca_file);
+    // The cluster's CA cannot verify the certificate in `tls_cert_file`.
+    let uses_node_certificate = cluster_ca.is_some();
+    let ca_files = cluster_ca.into_iter().chain(endpoint.cacert.clone()).collect();
+    Ok(Address { urls, password: variable("GRAMME_SECRET"), ca_files, uses_node_certificate })
 }
 
 fn variable(name: &str) -> Option<String> {
