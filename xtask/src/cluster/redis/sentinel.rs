@@ -4,9 +4,10 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
+use rustix::process::Signal;
 
 use super::raw::RawClient;
-use crate::cluster::dev::{DevCluster, wait_for};
+use crate::cluster::dev::{DevCluster, send, wait_for};
 use crate::cluster::ports::free_port;
 use crate::cluster::programs::Programs;
 use crate::run::{ChildGuard, output, require_packages, root, succeeds, text};
@@ -74,13 +75,15 @@ pub(crate) fn clients(programs: &Programs, packages: &str) -> anyhow::Result<()>
         command.env("NODE_PATH", format!("{packages}/node_modules"));
         command
     };
-    for (label, program, script) in
-        [("redis-py", python.as_str(), "failover.py"), ("ioredis", "node", "failover.js")]
-    {
+    for (label, program, script, should_freeze) in [
+        ("redis-py", python.as_str(), "failover.py", false),
+        ("ioredis", "node", "failover.js", false),
+        ("ioredis", "node", "failover.js", true),
+    ] {
         let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
         let mut command = client(program, script);
         command.args((0..3).map(|at| dev.redis(at)));
-        fail_over(&format!("{label} in Sentinel mode"), &mut dev, &mut command)?;
+        fail_over(&format!("{label} in Sentinel mode"), &mut dev, &mut command, should_freeze)?;
     }
 
     let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
@@ -107,20 +110,34 @@ pub(crate) fn clients(programs: &Programs, packages: &str) -> anyhow::Result<()>
     std::fs::write(&path, config)?;
     let _haproxy = ChildGuard(Command::new("haproxy").args(["-db", "-f"]).arg(&path).spawn()?);
     wait_for_reply(&proxy, "PING", "+PONG")?;
-    fail_over("redis-py behind HAProxy", &mut dev, client(&python, "failover.py").arg(&proxy))
+    fail_over("redis-py behind HAProxy", &mut dev, client(&python, "failover.py").arg(&proxy), false)
 }
 
-/// Starts a client, kills the node whose port it prints, and waits until it has written to another node.
-fn fail_over(label: &str, dev: &mut DevCluster, client: &mut Command) -> anyhow::Result<()> {
+/// Starts a client, kills or freezes the node whose port it prints, and waits until it has written to another node.
+fn fail_over(
+    label: &str,
+    dev: &mut DevCluster,
+    client: &mut Command,
+    should_freeze: bool,
+) -> anyhow::Result<()> {
     let mut client = ChildGuard(client.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
     let mut lines = BufReader::new(client.0.stdout.take().context("stdout is not piped")?).lines();
     let used = lines.next().with_context(|| format!("{label} did not connect"))??;
     let victim =
         (0..dev.nodes()).find(|at| port(dev.redis(*at)) == used).context("the client uses no node")?;
-    dev.kill(victim)?;
+    let fault = if should_freeze {
+        send(dev.node_pid(victim), Signal::STOP)?;
+        "frozen"
+    } else {
+        dev.kill(victim)?;
+        "killed"
+    };
     writeln!(client.0.stdin.as_mut().context("stdin is not piped")?)?;
     let pause = lines.next().with_context(|| format!("{label} did not continue"))??;
     ensure!(client.0.wait()?.success(), "{label} failed");
-    println!("{label} continued {pause} ms after its node was killed");
+    println!("{label} continued {pause} ms after its node was {fault}");
+    if should_freeze {
+        dev.kill(victim)?;
+    }
     Ok(())
 }
