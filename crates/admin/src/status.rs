@@ -260,7 +260,10 @@ mod tests {
     #[test]
     fn deserialization_fails_without_safety_fields() {
         assert_eq!(optional_fields(""), ["scrub", "secret_expires_in_s"]);
-        assert_eq!(optional_fields("/nodes/0"), ["bytes", "exchange", "keys", "last_seen_ago_ms"]);
+        assert_eq!(
+            optional_fields("/nodes/0"),
+            ["bytes", "disk_free_bytes", "exchange", "keys", "last_seen_ago_ms"]
+        );
     }
 
     #[test]

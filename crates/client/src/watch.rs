@@ -104,7 +104,7 @@ impl KeyWatch {
                 }
                 // The last state may have been lost with its only replica.
                 Err(Error::Get(GetError::SessionNotSatisfied)) if self.context.is_some() => {
-                    self.context = None
+                    self.context = None;
                 }
                 Err(error) => return Err(error),
             }

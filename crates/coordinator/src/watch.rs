@@ -360,7 +360,7 @@ impl Coordinator {
             local.cx.capture_reply(id);
             match key_range {
                 Some(key_range) => {
-                    self.start_range(local, id, RangeQuery { prefix: key, key_range, options })
+                    self.start_range(local, id, RangeQuery { prefix: key, key_range, options });
                 }
                 None => self.start_client_get(local, id, ClientGet::new(key, options)),
             }

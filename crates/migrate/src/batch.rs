@@ -107,7 +107,7 @@ impl<'a> Copier<'a> {
             };
             match Kind::parse(name) {
                 Some(kind) => {
-                    keys.push(Candidate { at, kind, bytes: size(&replies[1]).unwrap_or(UNKNOWN_SIZE_BYTES) })
+                    keys.push(Candidate { at, kind, bytes: size(&replies[1]).unwrap_or(UNKNOWN_SIZE_BYTES) });
                 }
                 None if name == "none" => batch.outcomes[at] = Some(Outcome::Vanished),
                 None => {

@@ -33,7 +33,7 @@ impl SetOperation {
         for set in sets {
             match self {
                 Self::Intersection | Self::IntersectionSize(_) => {
-                    result.retain(|member| set.contains(member))
+                    result.retain(|member| set.contains(member));
                 }
                 Self::Union => result.extend(set),
                 Self::Difference => set.iter().for_each(|member| {

@@ -18,7 +18,6 @@ const MAX_COUNTED_NAMES: usize = 128;
 /// The maximum length of an unknown command's name that is counted separately, in bytes.
 const MAX_COUNTED_NAME_BYTES: usize = 32;
 
-
 const UNSUPPORTED_COMMANDS: &[(&str, &str)] = &[
     (
         "lists and streams need a total order, and there is no leader to define one",
