@@ -62,6 +62,9 @@ pub(crate) struct Args {
     /// Test optimized builds (the `dist` profile)
     #[arg(long)]
     release: bool,
+    /// Test this `gramme` binary instead of building one
+    #[arg(long, value_name = "PROGRAM")]
+    binary: Option<std::path::PathBuf>,
     /// Run only tests whose name contains NAME
     #[arg(long, value_name = "NAME")]
     only: Option<String>,
@@ -196,7 +199,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     }
     let previous = args.upgrade_from.as_deref().map(upgrade::build_previous).transpose()?;
     let programs = Programs {
-        gramme: build("gramme-node", &["--bin", "gramme"], args.release)?,
+        gramme: match &args.binary {
+            Some(binary) => binary.canonicalize()?,
+            None => build("gramme-node", &["--bin", "gramme"], args.release)?,
+        },
         files: build("gramme-client", &["--example", "files"], args.release)?,
         cart: build("gramme-client", &["--example", "cart"], args.release)?,
         sim: build("gramme-sim", &["--bin", "gramme-sim"], args.release)?,

@@ -153,6 +153,7 @@ fn query(client: &Client, command: &str) -> anyhow::Result<String> {
 fn format_value(value: Value) -> String {
     match value {
         Value::Int(number) => number.to_string(),
+        Value::Double(number) => number.to_string(),
         Value::BulkString(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Value::Array(items) | Value::Set(items) => {
             items.into_iter().map(format_value).collect::<Vec<_>>().join(" ")
