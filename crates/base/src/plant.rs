@@ -265,6 +265,16 @@ bugs! {
     CrdtPurgeVersion,
     /// data types: recreate a garbage-collected key without a clear timestamp
     CrdtNoClearAfterGc,
+    /// patches: merge a patch like a whole version
+    PatchAsWhole,
+    /// patches: omit the entries of the previous patch
+    PatchDropEarlier,
+    /// patches: leave no mark for a removed entry
+    PatchForgetRemoval,
+    /// patches: omit the entries of a patch that is concurrent with a fold or another patch
+    PatchDropConcurrentMark,
+    /// patches: store a patch whose withheld base is unknown
+    PatchWithoutBase,
 }
 
 impl Bug {

@@ -584,7 +584,9 @@ impl Coordinator {
             return;
         }
         for repair in get.fsm.read_repairs() {
-            let stored = Bytes::from(repair.object.encode());
+            // A replica that lacks a base rejects the repair, and leaves it to anti-entropy.
+            let stored =
+                Bytes::from(repair.object.encode_without_bases().unwrap_or_else(|| repair.object.encode()));
             if stored.len() as u64 > limits::MAX_STORED_OBJECT_BYTES {
                 // No replica could store or forward the object. A reader still sees all of it and can
                 // overwrite it.

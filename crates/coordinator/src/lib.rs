@@ -53,6 +53,8 @@ pub struct Coordinator {
     /// versions, by request ID.
     queries: BTreeMap<RequestId, Reading>,
     puts: BTreeMap<RequestId, Box<PendingPut>>,
+    /// Whether any put may be waiting for another one to send a base to a replica.
+    has_writes_awaiting_base: bool,
     put_queues: PutQueues,
     script_locks: ScriptLocks,
     proposals: Proposals,

@@ -18,6 +18,7 @@
 //! because even its local storage location may have changed.
 
 mod apply;
+mod bases;
 mod combine;
 mod response;
 mod script;
@@ -49,6 +50,7 @@ use gramme_wire::peer::{
 
 pub use self::apply::CurrentValue;
 use self::apply::{Applied, apply_mutation, can_read_completely, is_amplified};
+use self::bases::BaseTransfer;
 pub(crate) use self::combine::PutQueues;
 use self::response::{build_result, send_outcome, should_shorten_context};
 pub(crate) use self::script::ScriptLocks;
@@ -184,6 +186,10 @@ pub(crate) struct PreparedWrite {
     /// The causal context that the writer supplied with the put.
     writer_context: Context,
     object: Bytes,
+    /// Whether `object` has a patch, and leaves out its bases.
+    is_partial: bool,
+    /// The replicas that have rejected `object` because they lack a base.
+    missing_base: Vec<(NodeId, BaseTransfer)>,
     /// The key's state on this node after the put was applied.
     state: Arc<Object>,
     /// Whether the local write has reached the requested durability.
@@ -589,6 +595,10 @@ impl Coordinator {
         reply: WriteReply,
     ) {
         let id = if planted!(OldReply) { self.other_put(id, from) } else { id };
+        if reply.header.status == ReplicaStatus::MissingBase && self.supply_base(local, id, from) {
+            return;
+        }
+        self.resend_after_base(local, id, from);
         // A reply to a finished put can be ignored: the next heartbeat carries the same information.
         let Some(put) = self.puts.get_mut(&id) else { return };
         let partition = put.hashed_key.partition;
@@ -658,6 +668,7 @@ impl Coordinator {
         node: NodeId,
         failure: ReplicaError,
     ) {
+        self.resend_after_base(local, id, node);
         if let Some(put) = self.puts.get_mut(&id) {
             local.cx.mark_stale(node);
             let action = put.fsm.on_failure(node, failure);
@@ -902,12 +913,18 @@ fn store_and_replicate(
     let (ShardContext { cx, cluster, store }, partition) = (local, put.hashed_key.partition);
     let state = Arc::new(result.state);
     let stored = Bytes::from(state.encode());
-    let sent = result.delta.map_or_else(|| stored.clone(), |sent| sent.encode().into());
+    let is_patch = state.siblings().iter().any(|(dot, sibling)| *dot == result.dot && sibling.is_patch());
+    let partial = is_patch.then(|| state.encode_without_bases()).flatten();
+    let sent = partial
+        .or_else(|| result.delta.map(|delta| delta.encode()))
+        .map_or_else(|| stored.clone(), Bytes::from);
     let (dot, writer_context) = (result.dot, result.context);
     put.write = Some(PreparedWrite {
         dot,
         writer_context,
         object: sent,
+        is_partial: is_patch,
+        missing_base: Vec::new(),
         state: Arc::clone(&state),
         replies,
         is_stored: false,
@@ -933,7 +950,7 @@ fn send_write(cx: &mut StepContext, cluster: &ClusterState, id: RequestId, put: 
     let ttl = put.deadline.since(cx.now.monotonic);
     let header = request_header(cluster, put.hashed_key.partition);
     let position = put.fsm.position_of(to).unwrap_or_default();
-    let (key, object) = (put.hashed_key.key.clone(), prepared.object.clone());
+    let (key, object) = (put.hashed_key.key.clone(), prepared.object_for(to));
     let write = Write { header, key, position, durability, dot: prepared.dot, object };
     cx.send(to, id, ttl, PeerMessage::Write(write));
 }

@@ -1,14 +1,17 @@
 //! The binary encoding of an object, used on disk and on the wire.
 //!
 //! ```text
-//! u8 version = 1 | u8 flags = 0
+//! u8 version = 1 | u8 flags: 1 = partial
 //! context (see gramme-vclock)
 //! u32 siblings | (u64 actor, u64 counter, u8 flags: 1 = tombstone, 2 = expires, 4 = origin, 8 = CRDT,
 //!                 16 = strict, u64 timestamp, u64 write ID, with flag 2: u64 expiry in Unix milliseconds,
 //!                 with flag 4: a context, with flag 16: u64 round and a token (u64 round, u64 actor, u64 counter),
 //!                 u32 length, content)*
+//! if partial: u32 withheld | (u64 actor, u64 counter)*
 //! u32 CRC-32 of all preceding bytes
 //! ```
+//!
+//! A partial object lists the versions that the recipient must supply, and appears only in messages.
 //!
 //! Integers are little-endian. The decoder accepts exactly the byte strings that the encoder produces.
 
@@ -20,6 +23,8 @@ use crate::{Ballot, Content, ContentError, Object, Rank, Sibling, StrictVersion,
 
 /// The version of the object encoding. No other version exists yet.
 pub const FORMAT_VERSION: u8 = 1;
+
+const FLAG_PARTIAL: u8 = 1;
 
 const FLAG_TOMBSTONE: u8 = 1;
 const FLAG_EXPIRES: u8 = 2;
@@ -66,6 +71,11 @@ impl Object {
     /// Encodes the object for storage or transmission.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
+        self.encode_withholding(&[])
+    }
+
+    /// Encodes the object, and lists the versions that were removed from it for transmission.
+    pub(crate) fn encode_withholding(&self, withheld: &[Dot]) -> Vec<u8> {
         let values: usize = self.siblings().iter().map(|(_, sibling)| encoded_content(sibling).len()).sum();
         let siblings = self.siblings().len();
         let expiring = self.siblings().iter().filter(|(_, sibling)| sibling.expires_at_ms.is_some()).count();
@@ -77,10 +87,11 @@ impl Object {
                 + expiring * 8
                 + pasts
                 + values
+                + 20 * withheld.len()
                 + self.rank().map_or(0, |_| 32),
         );
         out.put_u8(FORMAT_VERSION);
-        out.put_u8(0);
+        out.put_u8(if withheld.is_empty() { 0 } else { FLAG_PARTIAL });
         self.context().encode(&mut out);
         // The casts cannot truncate: the sibling count and content size (`MAX_VALUE_BYTES`) are limited.
         out.put_u32_le(siblings as u32);
@@ -111,6 +122,10 @@ impl Object {
             out.put_u32_le(content.len() as u32);
             out.extend_from_slice(content);
         }
+        if !withheld.is_empty() {
+            out.put_u32_le(withheld.len() as u32);
+            withheld.iter().flat_map(|dot| [dot.actor.0, dot.counter]).for_each(|part| out.put_u64_le(part));
+        }
         let checksum = crc32fast::hash(&out);
         out.put_u32_le(checksum);
         out
@@ -123,6 +138,18 @@ impl Object {
     /// Returns [`DecodeError`] if the checksum does not match, the version is unknown or the encoding is not
     /// canonical.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
+        let (object, withheld) = Self::decode_partial(bytes)?;
+        if withheld.is_empty() { Ok(object) } else { Err(DecodeError::Malformed) }
+    }
+
+    /// Decodes an object that may lack its bases, and returns it with their dots.
+    ///
+    /// Merging the result would delete these versions. Each must first be [restored](Self::restore_base), unless it is
+    /// known to be superseded.
+    ///
+    /// # Errors
+    /// Returns [`DecodeError`] as [`Self::decode`] does.
+    pub fn decode_partial(bytes: &Bytes) -> Result<(Self, Vec<Dot>), DecodeError> {
         let (body, checksum) = bytes.split_last_chunk::<4>().ok_or(DecodeError::Malformed)?;
         if crc32fast::hash(body) != u32::from_le_bytes(*checksum) {
             return Err(DecodeError::Checksum);
@@ -132,7 +159,8 @@ impl Object {
         if version != FORMAT_VERSION {
             return Err(DecodeError::UnsupportedVersion(version));
         }
-        if rest.try_get_u8()? != 0 {
+        let flags = rest.try_get_u8()?;
+        if flags & !FLAG_PARTIAL != 0 {
             return Err(DecodeError::Malformed);
         }
         let context = Context::decode(&mut rest)?;
@@ -149,10 +177,17 @@ impl Object {
             }
             live.push((dot, sibling));
         }
-        if !rest.is_empty() {
+        let mut withheld = Vec::new();
+        for _ in 0..if flags == FLAG_PARTIAL { rest.try_get_u32_le()? } else { 0 } {
+            withheld.push(Dot::new(Actor(rest.try_get_u64_le()?), rest.try_get_u64_le()?));
+        }
+        if !rest.is_empty()
+            || (flags == FLAG_PARTIAL) == withheld.is_empty()
+            || !withheld.iter().all(|dot| context.covers(*dot))
+        {
             return Err(DecodeError::Malformed);
         }
-        Ok(Self::from_versions(VersionSet::from_parts(context, live)))
+        Ok((Self::from_versions(VersionSet::from_parts(context, live)), withheld))
     }
 }
 
@@ -177,7 +212,7 @@ fn decode_sibling(bytes: &Bytes, rest: &mut &[u8]) -> Result<(Dot, Sibling), Dec
     *rest = after;
     let content = match flags & !(FLAG_EXPIRES | FLAG_PAST | FLAG_STRICT) {
         0 => Some(Content::from_bytes(bytes.slice_ref(content))?),
-        FLAG_CRDT => Some(EncodedState::validate(Content::from_bytes(bytes.slice_ref(content))?)?),
+        FLAG_CRDT => Some(EncodedState::validate(Content::from_bytes(bytes.slice_ref(content))?, false)?),
         FLAG_TOMBSTONE if content.is_empty() => None,
         _ => return Err(DecodeError::Malformed),
     };

@@ -58,7 +58,7 @@ impl Collection {
     /// Returns the number of fields or members in O(1) time.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.0.as_ref().map_or(0, EncodedState::len)
+        self.0.as_ref().map_or(0, EncodedState::collection_len)
     }
 
     /// Returns `true` if there are no fields or members.

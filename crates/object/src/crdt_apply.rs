@@ -1,5 +1,5 @@
 //! The write path for CRDT keys: merges all versions, runs the commands, and replaces the versions with a
-//! single one.
+//! single one, or with a [patch](crate::crdt_patch) and its bases.
 //!
 //! A write has three stages: [`Object::begin_write`] makes a private copy of the key, [`CrdtWrite::run_all`]
 //! changes the copy, and [`Object::commit`] adds the result as a new version. The second stage needs no access
@@ -11,12 +11,13 @@ use gramme_vclock::{Actor, Context, Dot};
 
 use crate::crdt_element::WriteOrigin;
 use crate::crdt_executor::CommandExecutor;
+use crate::crdt_layout::EncodedState;
 use crate::crdt_state::CrdtState;
 use crate::strict::{ENDLESS_WRITE, HAD_VALUE};
 use crate::{
     Command, CommandError, ConflictResolution, Mutation, MutationError, MutationResult, NewVersion, Object,
-    PreconditionFailed, Replies, Reply, Script, Sibling, TimeBounds, Timestamp, ValueView, WriteOp, limits,
-    write_id,
+    PatchPolicy, PreconditionFailed, Projection, Replies, Reply, Script, Sibling, TimeBounds, Timestamp,
+    ValueView, WriteOp, limits, write_id,
 };
 
 /// The number of writers in a key's state from which a new writer tries to remove the idle ones.
@@ -42,6 +43,8 @@ pub struct CommandContext {
     pub ttl: u32,
     /// The maximum size of a hash, a set, or a string that a command extends, in bytes.
     pub max_collection_bytes: usize,
+    /// The conditions for a patch, or `None` if the write must create a whole version.
+    pub patches: Option<PatchPolicy>,
 }
 
 /// What the coordinator knows about the other replicas of a key, which determines whether a CRDT write may
@@ -84,6 +87,9 @@ pub struct CrdtWrite {
     freshness: Freshness,
     has_too_many_writers: bool,
     max_collection_bytes: usize,
+    patches: Option<PatchPolicy>,
+    /// The whole versions that a patch does not supersede.
+    bases: Vec<Dot>,
     can_grow: bool,
     /// For a strict key, whether it had a value before the write.
     strict_existed: Option<bool>,
@@ -104,6 +110,8 @@ pub enum CrdtOutcome {
 pub struct CrdtVersion {
     actor: Actor,
     context: Context,
+    /// The versions in `context` that remain, because the new version is a patch.
+    bases: Vec<Dot>,
     pub(crate) sibling: Sibling,
 }
 
@@ -119,7 +127,14 @@ impl CrdtWrite {
     /// Takes O(n) time for a hash or set of n elements that has changed or has concurrent versions.
     #[must_use]
     pub fn read(&self) -> Option<(ValueView, Option<u64>)> {
-        self.executor.read()
+        self.executor.read(None)
+    }
+
+    /// Returns the current value and its expiry time as [`Self::read`] does, but a collection may provide only
+    /// what `projection` selects. Takes O(log n) time per name.
+    #[must_use]
+    pub fn read_projected(&self, projection: &Projection) -> Option<(ValueView, Option<u64>)> {
+        self.executor.read(Some(projection))
     }
 
     /// Runs one command other than a script.
@@ -157,7 +172,7 @@ impl CrdtWrite {
         if mutation.has_expiry_for_commands() && replies.iter().any(Result::is_ok) {
             let _ = self.run(&Command::expire(mutation.expiry));
         }
-        let Self { executor, context, max_collection_bytes, .. } = self;
+        let Self { executor, context, max_collection_bytes, patches, mut bases, .. } = self;
         // A strict key needs no record of deleted elements or counts, and deleting it twice changes nothing.
         let is_strict_delete = self.strict_existed.is_some() && executor.state.kind().is_none();
         if !executor.is_changed || is_strict_delete && self.strict_existed == Some(false) {
@@ -171,7 +186,8 @@ impl CrdtWrite {
             return Ok(CrdtOutcome::WantsCompleteRead);
         }
         let WriteOrigin { actor, timestamp } = executor.origin;
-        let (content, expires_at_ms) = if is_strict_delete { (None, None) } else { executor.into_version() };
+        let (content, expires_at_ms) =
+            if is_strict_delete { (None, None) } else { executor.into_version(patches) };
         let bytes = content.as_ref().map_or(0, |content| content.body().len());
         // Merges can grow a key beyond the limit, and a restore must be able to write such a key back.
         let limit = if commands.first() == Some(&Command::Delete) && !mutation.has_scripts() {
@@ -184,7 +200,10 @@ impl CrdtWrite {
         }
         let write_id = write_id(self.random, false);
         let sibling = Sibling { timestamp, write_id, expires_at_ms, content, origin: None, strict: None };
-        Ok(CrdtOutcome::Changed(CrdtVersion { actor, context, sibling }, replies))
+        if !sibling.is_patch() {
+            bases.clear();
+        }
+        Ok(CrdtOutcome::Changed(CrdtVersion { actor, context, bases, sibling }, replies))
     }
 }
 
@@ -226,6 +245,7 @@ impl Object {
             stable_before_ms,
             ttl,
             max_collection_bytes,
+            patches,
         } = command_context;
         self.check_write(mutation, time, ttl)?;
         let next = self.newest_timestamp().next(0);
@@ -270,6 +290,11 @@ impl Object {
             max_string_bytes: max_collection_bytes,
             ..CommandExecutor::new(crdt, origin, now)
         };
+        let bases = self.siblings().iter().filter(|(_, sibling)| patches.is_some() && sibling.is_base());
+        let bases = bases.filter(|(dot, base)| {
+            EncodedState::from_sibling(dot.actor, base).has_writes_from(executor.state.cleared_before())
+        });
+        let bases = bases.map(|(dot, _)| *dot).collect();
         // The new version supersedes exactly the versions merged into it, regardless of the client's context.
         let (context, random) = (self.context().clone(), new_version.random);
         Ok(CrdtWrite {
@@ -279,6 +304,8 @@ impl Object {
             freshness,
             has_too_many_writers,
             max_collection_bytes,
+            patches,
+            bases,
             can_grow: false,
             strict_existed: None,
         })
@@ -316,6 +343,8 @@ impl Object {
             freshness: Freshness::Partial,
             has_too_many_writers: false,
             max_collection_bytes,
+            patches: None,
+            bases: Vec::new(),
             can_grow: false,
         })
     }
@@ -339,12 +368,29 @@ impl Object {
         match outcome {
             CrdtOutcome::WantsCompleteRead => CommandOutcome::WantsCompleteRead,
             CrdtOutcome::Unchanged(replies) => CommandOutcome::Unchanged(replies),
-            CrdtOutcome::Changed(CrdtVersion { actor, context, sibling }, replies) => {
+            CrdtOutcome::Changed(CrdtVersion { actor, context, bases, sibling }, replies) => {
                 debug_assert_eq!(actor, dot.actor);
-                let (state, delta) = self.apply_version(&context, dot, sibling);
+                let (state, delta) = match sibling.is_patch() {
+                    true => (self.apply_patch(&context, dot, sibling, &bases), None),
+                    false => self.apply_version(&context, dot, sibling),
+                };
                 CommandOutcome::Changed(MutationResult { dot, context, state, delta }, replies)
             }
         }
+    }
+
+    /// Returns the state with a patch that supersedes the versions in `read`, except for its `bases`.
+    ///
+    /// The patch cannot be sent by itself, because its context covers the bases.
+    fn apply_patch(&self, read: &Context, dot: Dot, patch: Sibling, bases: &[Dot]) -> Self {
+        let mut state = self.clone();
+        state.versions_mut().put(read, dot, patch);
+        for base in bases {
+            // A base is missing if a concurrent write has superseded it while a script ran.
+            let _ = state.restore_base(*base, self);
+        }
+        state.versions_mut().advance_own_entry(dot);
+        state
     }
 
     /// Checks the preconditions and the expiry time of a write to a CRDT key before its

@@ -83,6 +83,8 @@ pub(crate) enum ElementValue {
     /// The key's expiry time, and the time from which the writer has kept the key alive without interruption.
     /// Both are in Unix milliseconds.
     Deadline { expires_at: u64, since: u64 },
+    /// The record in a [patch](crate::crdt_patch) that a write has changed or removed an entry.
+    Mark,
 }
 
 /// The running total of one node's increments.
@@ -126,6 +128,10 @@ impl Element {
 
     pub(crate) const fn is_deadline(&self) -> bool {
         matches!(self.value, ElementValue::Deadline { .. })
+    }
+
+    pub(crate) const fn is_mark(&self) -> bool {
+        matches!(self.value, ElementValue::Mark)
     }
 
     pub(crate) const fn is_counter_reset(&self) -> bool {

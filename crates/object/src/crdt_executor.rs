@@ -17,6 +17,7 @@ use gramme_base::planted;
 use gramme_vclock::Actor;
 
 use crate::crdt_element::{self, Count, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
+use crate::crdt_patch::{PatchPolicy, Projection};
 use crate::crdt_state::CrdtState;
 use crate::score::ScoreSum;
 use crate::{
@@ -183,21 +184,24 @@ impl CommandExecutor {
     }
 
     /// Returns the content and expiry time of the version that the commands have produced.
-    pub(crate) fn into_version(self) -> (Option<Content>, Option<u64>) {
+    pub(crate) fn into_version(self, patches: Option<PatchPolicy>) -> (Option<Content>, Option<u64>) {
         let writer = self.writer();
-        self.state.into_version(writer)
+        self.state.into_version(writer, patches)
     }
 
-    /// Returns the current value and its expiry time, or `None` if the key is absent.
-    pub(crate) fn read(&self) -> Option<(ValueView, Option<u64>)> {
+    /// Returns the current value and its expiry time, or `None` if the key is absent. A collection may have only the
+    /// entries that `projection` selects.
+    pub(crate) fn read(&self, projection: Option<&Projection>) -> Option<(ValueView, Option<u64>)> {
         let mut state = self.state.clone();
         state.expire(self.origin.timestamp.millis());
         let expires_at = Some(state.deadline()).filter(|deadline| *deadline != NEVER);
         let value = match state.kind()? {
             Kind::String => ValueView::String(state.string()?),
-            Kind::Hash => ValueView::Hash(Collection::new(state.into_encoded(self.writer()))),
-            Kind::Set => ValueView::Set(Collection::new(state.into_encoded(self.writer()))),
-            Kind::SortedSet => ValueView::SortedSet(SortedSet::new(state.into_encoded(self.writer()))),
+            Kind::Hash => ValueView::Hash(Collection::new(state.into_encoded(self.writer(), projection))),
+            Kind::Set => ValueView::Set(Collection::new(state.into_encoded(self.writer(), projection))),
+            Kind::SortedSet => {
+                ValueView::SortedSet(SortedSet::new(state.into_encoded(self.writer(), projection)))
+            }
         };
         Some((value, expires_at))
     }
@@ -262,7 +266,7 @@ impl CommandExecutor {
 
     /// Removes up to `count` random members. Takes O(n) time if the set of n members has already changed.
     fn pop_members(&mut self, count: u64, seed: u64) -> Vec<Bytes> {
-        let Some((ValueView::Set(set), _)) = self.read() else { return Vec::new() };
+        let Some((ValueView::Set(set), _)) = self.read(None) else { return Vec::new() };
         let mut random = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
         // A Fisher-Yates shuffle of the indexes that stores only the moved ones.
         let (mut moved, mut members) = (BTreeMap::new(), Vec::new());
@@ -348,7 +352,7 @@ impl CommandExecutor {
 
     /// Removes up to `limit` members of a range by name, and returns them. Takes O(n) time for n members.
     fn remove_scores(&mut self, range: &MemberRange, is_reversed: bool, limit: usize) -> Vec<(Bytes, Score)> {
-        let Some((ValueView::SortedSet(set), _)) = self.read() else { return Vec::new() };
+        let Some((ValueView::SortedSet(set), _)) = self.read(None) else { return Vec::new() };
         let mut members = set.select(range, is_reversed, 0, limit);
         for (name, _) in &mut members {
             // A shared buffer would keep the whole set in memory.

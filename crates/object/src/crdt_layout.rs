@@ -5,7 +5,7 @@
 //! and a write copies the entries that it does not change without decoding them.
 //!
 //! ```text
-//! state   = u8 flags | u8 kind | u64 cleared timestamp | u64 cleared actor
+//! state   = u8 form | u8 kind | in an excerpt: u32 length | u64 cleared timestamp | u64 cleared actor
 //!           | u32 writers | (u64 actor, u64 node, u64 observed)*
 //!           | element* | entry* | u32 offset of each entry | u32 entries
 //! entry   = bytes name | element+
@@ -21,16 +21,18 @@
 //! | 3 | member | |
 //! | 4 | counter reset | `u64` expiry time |
 //! | 5 | deadline | `u64` expiry time, `u64` start time |
-//! | 6 | reserved: `Mark`, a name that a patch has changed | |
+//! | 6 | mark | |
 //! | 7 | score | `u8` condition (0 for none, 1 for `GT`, 2 for `LT`), `f64` score |
 //! | 8 | score count | `varint` writer index, `varint` generation, `f64` rounded total, `f64` rounding error |
 //!
 //! The kind is that of the entries: 0 if there are none, 1 for a hash, 2 for a set and 3 for a sorted set.
-//! Flag 1 is reserved for patches, which hold only the changes to a larger version. The decoder rejects reserved
-//! values.
+//! The form is 0 for a whole state, 1 for a patch and 2 for an excerpt (see [`crate::crdt_patch`]). A patch has a
+//! kind even if it has no entries, and each of its entries ends with at least one mark.
 //!
 //! Fixed-width numbers are little-endian, and varints are LEB128. Writers are in order of first use, so that
 //! adding one does not change the indexes in existing entries.
+
+use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
 use gramme_base::DecodeError;
@@ -47,9 +49,14 @@ const TAG_FIELD: u8 = 2;
 const TAG_MEMBER: u8 = 3;
 const TAG_COUNTER_RESET: u8 = 4;
 const TAG_DEADLINE: u8 = 5;
+const TAG_MARK: u8 = 6;
 const TAG_SCORE: u8 = 7;
 const TAG_SCORE_COUNT: u8 = 8;
 const TAG_HAS_ANCHOR: u8 = 0x80;
+
+const FORM_WHOLE: u8 = 0;
+const FORM_PATCH: u8 = 1;
+const FORM_EXCERPT: u8 = 2;
 
 const KIND_NONE: u8 = 0;
 const KIND_HASH: u8 = 1;
@@ -60,16 +67,31 @@ const WRITER_BYTES: usize = 24;
 const OFFSET_BYTES: usize = 4;
 /// The size of the empty header list that precedes the body of a [`Content`].
 const CONTENT_PREFIX_BYTES: usize = 2;
+/// The size of a score element that has no anchor and one of the first 128 writers.
+const PLAIN_SCORE_BYTES: usize = 19;
+
+/// The part of a collection's entries that an encoded state holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Form {
+    Whole,
+    /// The entries that have changed since the key's whole versions.
+    Patch,
+    /// The entries that a read has requested from a collection that has `length` entries.
+    Excerpt {
+        length: u32,
+    },
+}
 
 /// The CRDT state of one version, with a decoded header and encoded entries.
 #[derive(Clone, Debug)]
 pub(crate) struct EncodedState {
+    pub(crate) form: Form,
     /// All writes that precede this one are deleted.
     pub(crate) cleared_before: WriteOrigin,
     pub(crate) writers: Vec<Writer>,
     /// The elements of the key itself: its string, counts and deadline.
     pub(crate) key_elements: Vec<Element>,
-    /// The data type of the entries, or `None` if there are none.
+    /// The data type of the entries, or `None` if a whole state has none.
     pub(crate) kind: Option<Kind>,
     /// The encoded state up to the end of the last entry.
     data: Bytes,
@@ -79,15 +101,18 @@ pub(crate) struct EncodedState {
 impl EncodedState {
     /// Creates a state without entries.
     pub(crate) fn new(cleared_before: WriteOrigin, writers: Vec<Writer>, key_elements: Vec<Element>) -> Self {
-        Self { cleared_before, writers, key_elements, kind: None, data: Bytes::new(), offsets: Bytes::new() }
+        let (data, offsets) = (Bytes::new(), Bytes::new());
+        Self { form: Form::Whole, cleared_before, writers, key_elements, kind: None, data, offsets }
     }
 
-    /// Checks that `content` is a well-formed state, and marks it as CRDT state.
+    /// Checks that `content` is a well-formed state, and marks it as CRDT state. It must be an excerpt if and only
+    /// if `is_excerpt` is set, because an excerpt must never be stored.
     ///
     /// Takes O(n) time for n entries, and allocates nothing per entry.
-    pub(crate) fn validate(content: Content) -> Result<Content, DecodeError> {
-        let state = Self::parse(&content.body()).ok_or(DecodeError::Malformed)?;
-        state.validate_entries().ok_or(DecodeError::Malformed)?;
+    pub(crate) fn validate(content: Content, is_excerpt: bool) -> Result<Content, DecodeError> {
+        let state = Self::parse(&content.body());
+        let state = state.filter(|state| matches!(state.form, Form::Excerpt { .. }) == is_excerpt);
+        state.and_then(|state| state.validate_entries()).ok_or(DecodeError::Malformed)?;
         Ok(content.marked_as_crdt())
     }
 
@@ -102,11 +127,18 @@ impl EncodedState {
         let offsets_len = (u32::from_le_bytes(*entries) as usize).checked_mul(OFFSET_BYTES)?;
         let (data, offsets) = rest.split_at(rest.len().checked_sub(offsets_len)?);
         let mut input = data.get(..offset(offsets, 0).unwrap_or(data.len()))?;
-        let kind = match (input.try_get_u8().ok()?, input.try_get_u8().ok()?, offsets.is_empty()) {
-            (0, KIND_NONE, true) => None,
-            (0, KIND_HASH, false) => Some(Kind::Hash),
-            (0, KIND_SET, false) => Some(Kind::Set),
-            (0, KIND_SORTED_SET, false) => Some(Kind::SortedSet),
+        let (form, kind) = (input.try_get_u8().ok()?, input.try_get_u8().ok()?);
+        let form = match form {
+            FORM_WHOLE => Form::Whole,
+            FORM_PATCH => Form::Patch,
+            FORM_EXCERPT => Form::Excerpt { length: input.try_get_u32_le().ok()? },
+            _ => return None,
+        };
+        let kind = match (kind, form == Form::Patch || !offsets.is_empty()) {
+            (KIND_NONE, false) => None,
+            (KIND_HASH, true) => Some(Kind::Hash),
+            (KIND_SET, true) => Some(Kind::Set),
+            (KIND_SORTED_SET, true) => Some(Kind::SortedSet),
             _ => return None,
         };
         let cleared_before = get_origin(&mut input)?;
@@ -118,6 +150,7 @@ impl EncodedState {
         });
         let (data, offsets) = (body.slice_ref(data), body.slice_ref(offsets));
         let mut state = Self {
+            form,
             cleared_before,
             writers: writers.collect(),
             key_elements: Vec::new(),
@@ -140,10 +173,14 @@ impl EncodedState {
             if input.is_empty() || previous.replace(name).is_some_and(|previous| previous >= name) {
                 return None;
             }
+            let mut has_mark = false;
             while !input.is_empty() {
                 let raw = RawElement::parse(&mut input)?;
-                self.is_valid(&raw, self.kind?).then_some(())?;
+                let is_mark = matches!(raw.value, RawValue::Mark);
+                (self.is_valid(&raw, self.kind?) && (is_mark || !has_mark)).then_some(())?;
+                has_mark = is_mark;
             }
+            (has_mark == self.is_patch()).then_some(())?;
         }
         Some(())
     }
@@ -158,6 +195,7 @@ impl EncodedState {
                 }
                 RawValue::Field(_) => kind == Kind::Hash,
                 RawValue::Member => kind == Kind::Set,
+                RawValue::Mark => kind != Kind::String,
                 RawValue::Score { .. } => kind == Kind::SortedSet,
                 RawValue::ScoreCount { writer, total, .. } => {
                     kind == Kind::SortedSet && writer < self.writers.len() && total.is_finite()
@@ -177,6 +215,7 @@ impl EncodedState {
             }
             RawValue::Field(bytes) => ElementValue::Field(self.share(bytes)),
             RawValue::Member => ElementValue::Member,
+            RawValue::Mark => ElementValue::Mark,
             RawValue::Score { score, if_greater } => ElementValue::Score { score, if_greater },
             RawValue::ScoreCount { writer, generation, total } => {
                 ElementValue::ScoreCount(Count { writer: actor(writer)?, generation, total })
@@ -193,6 +232,15 @@ impl EncodedState {
         self.offsets.len() / OFFSET_BYTES
     }
 
+    /// Returns the number of fields or members of the collection, including those that an excerpt omits.
+    pub(crate) const fn collection_len(&self) -> usize {
+        if let Form::Excerpt { length } = self.form { length as usize } else { self.len() }
+    }
+
+    pub(crate) const fn is_patch(&self) -> bool {
+        matches!(self.form, Form::Patch)
+    }
+
     /// Returns the encoded size of the header and the entries in bytes.
     pub(crate) const fn size(&self) -> usize {
         self.data.len() + self.offsets.len()
@@ -207,17 +255,20 @@ impl EncodedState {
 
     /// Finds the encoded entry with the given name in O(log n) time.
     pub(crate) fn find(&self, name: &[u8]) -> Option<&[u8]> {
-        let (mut low, mut high) = (0, self.len());
+        self.entry(self.position(name, 0)).filter(|entry| entry_name(entry) == name)
+    }
+
+    /// Returns the index of the first entry from `low` on whose name does not precede `name`, in O(log n) time.
+    pub(crate) fn position(&self, name: &[u8], mut low: usize) -> usize {
+        let mut high = self.len();
         while low < high {
             let middle = usize::midpoint(low, high);
-            let entry = self.entry(middle)?;
-            match entry_name(entry).cmp(name) {
-                std::cmp::Ordering::Less => low = middle + 1,
-                std::cmp::Ordering::Equal => return Some(entry),
-                std::cmp::Ordering::Greater => high = middle,
+            match self.entry(middle).is_some_and(|entry| entry_name(entry) < name) {
+                true => low = middle + 1,
+                false => high = middle,
             }
         }
-        None
+        low
     }
 
     /// Decodes the elements of one of this state's entries.
@@ -231,8 +282,12 @@ impl EncodedState {
         let mut input = entry;
         get_bytes(&mut input);
         // Range queries call this for every member, and most members have one element.
+        if let Ok(&[TAG_SCORE, .., a, b, c, d, e, f, g, h]) = <&[u8; PLAIN_SCORE_BYTES]>::try_from(input)
+            && let Some(score) = Score::new(f64::from_le_bytes([a, b, c, d, e, f, g, h]))
+        {
+            return score;
+        }
         match RawElement::parse(&mut input).map(|raw| raw.value) {
-            Some(RawValue::Score { score, .. }) if input.is_empty() => score,
             Some(RawValue::ScoreCount { total, .. }) if input.is_empty() => {
                 ScoreSum::default().plus(total).to_score()
             }
@@ -266,6 +321,22 @@ pub(crate) fn entry_name(mut entry: &[u8]) -> &[u8] {
     get_bytes(&mut entry).unwrap_or_default()
 }
 
+/// Returns `true` if `content` is a patch.
+pub(crate) fn is_patch(content: &Content) -> bool {
+    content.is_crdt() && content.as_body().first() == Some(&FORM_PATCH)
+}
+
+/// Returns an encoded entry of a patch without its marks, or `None` if the patch has removed the entry.
+pub(crate) fn without_marks(entry: &[u8]) -> Option<&[u8]> {
+    let mut rest = entry;
+    get_bytes(&mut rest)?;
+    let elements_len = rest.len();
+    while *rest.first()? & !TAG_HAS_ANCHOR != TAG_MARK {
+        RawElement::parse(&mut rest)?;
+    }
+    (rest.len() < elements_len).then(|| &entry[..entry.len() - rest.len()])
+}
+
 /// Returns `true` if an encoded entry refers only to writer indexes below `limit`.
 pub(crate) fn has_writers_below(entry: &[u8], limit: usize) -> bool {
     raw_elements(entry).all(|raw| {
@@ -295,6 +366,7 @@ enum RawValue<'a> {
     Count { writer: usize, generation: u64, total: i128 },
     Field(&'a [u8]),
     Member,
+    Mark,
     Score { score: Score, if_greater: Option<bool> },
     ScoreCount { writer: usize, generation: u64, total: ScoreSum },
     CounterReset(u64),
@@ -317,6 +389,7 @@ impl<'a> RawElement<'a> {
             }
             TAG_FIELD => RawValue::Field(get_bytes(input)?),
             TAG_MEMBER => RawValue::Member,
+            TAG_MARK => RawValue::Mark,
             TAG_SCORE => {
                 let if_greater = match *input.split_off_first()? {
                     0 => None,
@@ -341,6 +414,7 @@ impl<'a> RawElement<'a> {
 
 /// A builder of an encoded CRDT state, to which entries must be added in ascending order of name.
 pub(crate) struct Encoder<'a> {
+    form: Form,
     writers: &'a [Writer],
     out: Vec<u8>,
     offsets: Vec<u8>,
@@ -350,14 +424,18 @@ impl<'a> Encoder<'a> {
     /// Starts a state of about `capacity` bytes. `writers` must include every actor that an element refers
     /// to.
     pub(crate) fn new(
+        form: Form,
         cleared_before: WriteOrigin,
         writers: &'a [Writer],
         key_elements: &[Element],
         capacity: usize,
     ) -> Self {
         let mut out = Vec::with_capacity(capacity);
-        // `finish` fills in the kind.
+        // `finish` fills in the form and the kind.
         out.put_bytes(0, CONTENT_PREFIX_BYTES + 2);
+        if let Form::Excerpt { length } = form {
+            out.put_u32_le(length);
+        }
         put_origin(&mut out, cleared_before);
         out.put_u32_le(writers.len() as u32);
         for writer in writers {
@@ -365,7 +443,7 @@ impl<'a> Encoder<'a> {
                 .into_iter()
                 .for_each(|part| out.put_u64_le(part));
         }
-        let mut encoder = Self { writers, out, offsets: Vec::new() };
+        let mut encoder = Self { form, writers, out, offsets: Vec::new() };
         key_elements.iter().for_each(|element| encoder.put_element(element));
         encoder
     }
@@ -374,6 +452,25 @@ impl<'a> Encoder<'a> {
     pub(crate) fn copy_entry(&mut self, entry: &[u8]) {
         self.start_entry();
         self.out.extend_from_slice(entry);
+    }
+
+    /// Appends a non-empty range of the entries of `state`, whose writer indexes must be valid for this state.
+    pub(crate) fn copy_entries(&mut self, state: &EncodedState, range: Range<usize>) {
+        let [start, end] =
+            [range.start, range.end].map(|index| offset(&state.offsets, index).unwrap_or(state.data.len()));
+        let shift = ((self.out.len() - CONTENT_PREFIX_BYTES) as u32).wrapping_sub(start as u32);
+        let first = self.offsets.len();
+        self.offsets.extend_from_slice(&state.offsets[range.start * OFFSET_BYTES..range.end * OFFSET_BYTES]);
+        for offset in self.offsets[first..].as_chunks_mut::<OFFSET_BYTES>().0 {
+            *offset = u32::from_le_bytes(*offset).wrapping_add(shift).to_le_bytes();
+        }
+        self.out.extend_from_slice(&state.data[start..end]);
+    }
+
+    /// Returns the size of the entries so far, in bytes.
+    pub(crate) fn entry_bytes(&self) -> usize {
+        offset(&self.offsets, 0)
+            .map_or(0, |first| self.out.len() - CONTENT_PREFIX_BYTES - first + self.offsets.len())
     }
 
     /// Appends an entry, which must have at least one element.
@@ -400,6 +497,7 @@ impl<'a> Encoder<'a> {
             ElementValue::Count(_) => TAG_COUNT,
             ElementValue::Field(_) => TAG_FIELD,
             ElementValue::Member => TAG_MEMBER,
+            ElementValue::Mark => TAG_MARK,
             ElementValue::Score { .. } => TAG_SCORE,
             ElementValue::ScoreCount(_) => TAG_SCORE_COUNT,
             ElementValue::CounterReset(_) => TAG_COUNTER_RESET,
@@ -419,7 +517,7 @@ impl<'a> Encoder<'a> {
                 put_varint(out, (total << 1 ^ total >> 127).cast_unsigned());
             }
             ElementValue::Field(bytes) => put_bytes(out, bytes),
-            ElementValue::Member => {}
+            ElementValue::Member | ElementValue::Mark => {}
             ElementValue::Score { score, if_greater } => {
                 out.put_u8(if_greater.map_or(0, |greater| if greater { 1 } else { 2 }));
                 out.put_f64_le(score.get());
@@ -440,12 +538,18 @@ impl<'a> Encoder<'a> {
 
     /// Completes a state whose entries, if it has any, are of type `kind`.
     pub(crate) fn finish(self, kind: Kind) -> Content {
-        let Self { mut out, offsets, .. } = self;
+        let Self { form, mut out, offsets, .. } = self;
+        out[CONTENT_PREFIX_BYTES] = match form {
+            Form::Whole => FORM_WHOLE,
+            Form::Patch => FORM_PATCH,
+            Form::Excerpt { .. } => FORM_EXCERPT,
+        };
         out[CONTENT_PREFIX_BYTES + 1] = match kind {
-            Kind::Hash if !offsets.is_empty() => KIND_HASH,
-            Kind::Set if !offsets.is_empty() => KIND_SET,
-            Kind::SortedSet if !offsets.is_empty() => KIND_SORTED_SET,
-            _ => KIND_NONE,
+            _ if offsets.is_empty() && form != Form::Patch => KIND_NONE,
+            Kind::String => KIND_NONE,
+            Kind::Hash => KIND_HASH,
+            Kind::Set => KIND_SET,
+            Kind::SortedSet => KIND_SORTED_SET,
         };
         out.extend_from_slice(&offsets);
         out.put_u32_le((offsets.len() / OFFSET_BYTES) as u32);
@@ -524,7 +628,7 @@ mod tests {
     const WRITERS: [Writer; 1] = [Writer { actor: ORIGIN.actor, node: 1, observed: ORIGIN.timestamp }];
 
     fn encode(kind: Kind, names: &[&str], value: &ElementValue) -> Vec<u8> {
-        let mut encoder = Encoder::new(ORIGIN, &WRITERS, &[], 0);
+        let mut encoder = Encoder::new(Form::Whole, ORIGIN, &WRITERS, &[], 0);
         for name in names {
             encoder.put_entry(name.as_bytes(), &[Element::new(ORIGIN, value.clone())]);
         }
@@ -532,7 +636,7 @@ mod tests {
     }
 
     fn is_valid(body: &[u8]) -> bool {
-        EncodedState::validate(Content::from_body(body)).is_ok()
+        EncodedState::validate(Content::from_body(body), false).is_ok()
     }
 
     #[test]
@@ -544,11 +648,12 @@ mod tests {
     }
 
     #[test]
-    fn reserved_flag_kind_and_tags_are_rejected() {
+    fn wrong_forms_kinds_and_tags_are_rejected() {
         let body = encode(Kind::Set, &["a"], &ElementValue::Member);
         let tag = 22 + WRITER_BYTES + 2;
         assert_eq!(body[tag], TAG_MEMBER);
-        for (at, reserved) in [(0, 1), (1, 4), (tag, 6), (tag, 9)] {
+        for (at, reserved) in [(0, FORM_PATCH), (0, FORM_EXCERPT), (0, 3), (1, 4), (tag, TAG_MARK), (tag, 9)]
+        {
             let mut body = body.clone();
             body[at] = reserved;
             assert!(!is_valid(&body), "byte {at} is {reserved}");

@@ -87,7 +87,7 @@ impl Object {
     #[must_use]
     pub fn fully_expires_at(&self) -> Option<u64> {
         match self.siblings() {
-            [(_, only)] if !only.is_tombstone() => only.expires_at_ms,
+            [(_, only)] if !only.is_tombstone() && !only.is_patch() => only.expires_at_ms,
             _ => self.merged_crdt().map_or(Some(0), |state| state.fully_expires_at()),
         }
     }

@@ -11,16 +11,19 @@
 //!
 //! The merge is lazy. [`CrdtState`] keeps the versions [encoded](crate::crdt_layout), merges a field or
 //! member when it is accessed, and holds changes in an overlay. A command on one of n fields therefore takes
-//! O(log n) time, and encoding the result mostly copies bytes.
+//! O(log n) time, and encoding the result mostly copies bytes. For a large collection, the result is
+//! only a [patch](crate::crdt_patch).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use bytes::Bytes;
 use gramme_base::planted;
 use gramme_vclock::Actor;
 
 use crate::crdt_element::{self, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
-use crate::crdt_layout::{EncodedState, Encoder, entry_name, has_writers_below};
+use crate::crdt_layout::{EncodedState, Encoder, Form, entry_name, has_writers_below, without_marks};
+use crate::crdt_patch::{PatchPolicy, Projection};
 use crate::{Content, Sibling, Timestamp, limits};
 
 /// The merged state of a CRDT key, with the changes of the current write.
@@ -33,16 +36,18 @@ pub(crate) struct CrdtState {
     key_elements: Vec<Element>,
     /// The data type of the entries, if there are any.
     entry_kind: Kind,
-    /// The concurrent versions whose entries are merged on access. `writers` starts with the writers of the
-    /// first one.
+    /// The versions whose entries are merged on access: the whole ones, followed by the patches. `writers` starts
+    /// with the writers of the first one.
     versions: Vec<EncodedState>,
     /// The entries that override those of `versions`. A removed entry has no elements.
     changes: BTreeMap<Bytes, Vec<Element>>,
 }
 
-/// A hash field or set member in the merged state.
+/// One or more hash fields or set members in the merged state.
 enum Entry<'a> {
-    /// An entry on which all versions agree, and that can be copied to the merged encoding.
+    /// Consecutive entries on which all versions agree, and that can be copied to the merged encoding.
+    Run(&'a EncodedState, Range<usize>),
+    /// An entry of a patch that can be copied to the merged encoding.
     Encoded(&'a [u8]),
     Decoded(&'a [u8], Vec<Element>),
 }
@@ -93,6 +98,9 @@ impl CrdtState {
         versions.retain(|version| version.has_writes_from(state.cleared_before));
         // All nodes must choose the same order of writers, or their encoded entries would keep differing.
         versions.sort_by(|one, other| {
+            if one.is_patch() != other.is_patch() {
+                return one.is_patch().cmp(&other.is_patch());
+            }
             let actors = |version: &EncodedState| version.writers.iter().map(|writer| writer.actor).collect();
             let (one, other): (Vec<_>, Vec<_>) = (actors(one), actors(other));
             (other.len(), other).cmp(&(one.len(), one))
@@ -104,7 +112,7 @@ impl CrdtState {
             .flat_map(|version| &version.writers)
             .for_each(|writer| state.observe(*writer));
         state.versions = versions;
-        state.key_elements = state.merge_elements(|version| version.key_elements.clone());
+        state.key_elements = state.merge_elements(|version| Some(version.key_elements.clone()));
         state.expire_lapsed_deadlines();
         state.keep_oldest_kind();
         Some(state)
@@ -120,14 +128,17 @@ impl CrdtState {
         }
     }
 
-    /// Merges the elements that `select` returns for each version.
+    /// Merges the elements that `select` returns for each version. A version for which it returns `None` is ignored.
     ///
     /// An element is kept unless it precedes a delete, or a version has observed it and no longer has it.
-    fn merge_elements(&self, select: impl FnMut(&EncodedState) -> Vec<Element>) -> Vec<Element> {
-        let selected: Vec<Vec<Element>> = self.versions.iter().map(select).collect();
+    fn merge_elements(&self, select: impl Fn(&EncodedState) -> Option<Vec<Element>>) -> Vec<Element> {
+        let selected: Vec<_> =
+            self.versions.iter().filter_map(|version| Some((version, select(version)?))).collect();
         let mut merged: Vec<Element> = Vec::new();
-        for element in selected.iter().flatten().filter(|element| !self.is_cleared(element)) {
-            let copies = self.versions.iter().zip(&selected).map(|(version, elements)| {
+        for element in
+            selected.iter().flat_map(|(_, elements)| elements).filter(|element| !self.is_cleared(element))
+        {
+            let copies = selected.iter().map(|(version, elements)| {
                 (version, elements.iter().find(|other| other.is_copy_of(element)))
             });
             let is_removed = copies.clone().any(|(version, copy)| {
@@ -236,11 +247,41 @@ impl CrdtState {
     pub(crate) fn elements(&self, name: Option<&[u8]>) -> Vec<Element> {
         let Some(name) = name else { return self.key_elements.clone() };
         self.changes.get(name).cloned().unwrap_or_else(|| {
-            let find = |version: &EncodedState| version.find(name).map(|entry| version.elements(entry));
-            let mut elements = self.merge_elements(|version| find(version).unwrap_or_default());
-            crdt_element::remove_overwritten_counts(&mut elements);
+            let mut elements = self.merge_entry(name);
+            elements.retain(|element| !element.is_mark());
             elements
         })
+    }
+
+    /// Merges the versions of an entry, including its marks. A patch takes part only if it has the entry.
+    fn merge_entry(&self, name: &[u8]) -> Vec<Element> {
+        let mut elements = self.merge_elements(|version| {
+            let elements = version.find(name).map(|entry| version.elements(entry));
+            elements.or_else(|| (!version.is_patch() || planted!(PatchAsWhole)).then(Vec::new))
+        });
+        crdt_element::remove_overwritten_counts(&mut elements);
+        elements
+    }
+
+    fn bases(&self) -> &[EncodedState] {
+        &self.versions[..self.versions.partition_point(|version| !version.is_patch())]
+    }
+
+    fn patches(&self) -> &[EncodedState] {
+        &self.versions[self.bases().len()..]
+    }
+
+    /// Returns the only patch if it has observed all whole versions, so that its entries need no merging.
+    fn current_patch(&self) -> Option<&EncodedState> {
+        let [patch] = self.patches() else { return None };
+        let is_observed = |writer: &Writer| patch.observed(writer.actor) >= Some(writer.observed);
+        let has_observed_all = self.bases().iter().flat_map(|base| &base.writers).all(is_observed);
+        (has_observed_all && self.first_differing_writer(patch).is_none()).then_some(patch)
+    }
+
+    /// Returns the first writer index that means something else in `version` than in the merged state.
+    fn first_differing_writer(&self, version: &EncodedState) -> Option<usize> {
+        version.writers.iter().zip(&self.writers).position(|(theirs, ours)| theirs.actor != ours.actor)
     }
 
     /// Returns the hash fields or set members in ascending order of name.
@@ -248,36 +289,48 @@ impl CrdtState {
     /// If `may_copy` is set, the entries that need no merging are returned without decoding them.
     fn entries(&self, may_copy: bool) -> impl Iterator<Item = Entry<'_>> {
         let may_copy = may_copy && self.can_copy_entries();
+        let current_patch = self.current_patch().filter(|_| may_copy);
         // An encoded entry means the same in all versions if it uses only the writer indexes that they share.
-        let shared_writers = self.versions.iter().filter_map(|version| {
-            version.writers.iter().zip(&self.writers).position(|(theirs, ours)| theirs.actor != ours.actor)
-        });
-        let shared_writers = shared_writers.min();
-        let mut cursors: Vec<_> =
-            self.versions.iter().map(|version| (version, 0, version.entry(0))).collect();
-        let mut changed = self.changes.keys().map(|name| &name[..]).peekable();
+        let shared_writers = self.bases().iter().filter_map(|base| self.first_differing_writer(base)).min();
+        let mut cursors: Vec<_> = self.versions.iter().map(|version| Cursor::new(version, 0)).collect();
+        let (mut changed, base_count) =
+            (self.changes.keys().map(|name| &name[..]).peekable(), self.bases().len());
         std::iter::from_fn(move || {
             loop {
-                let unanimous = cursors.first().and_then(|(_, _, entry)| *entry).filter(|entry| {
-                    may_copy
-                        && cursors[1..].iter().all(|(_, _, other)| *other == Some(*entry))
-                        && changed.peek().is_none_or(|changed| entry_name(entry) < *changed)
-                        && shared_writers.is_none_or(|limit| has_writers_below(entry, limit))
+                let (bases, patches) = cursors.split_at_mut(base_count);
+                let overridden = patches.iter().filter_map(Cursor::name).chain(changed.peek().copied()).min();
+                let unanimous = bases.first().copied().filter(|first| {
+                    first.entry.is_some_and(|entry| {
+                        may_copy
+                            && bases[1..].iter().all(|other| other.entry == Some(entry))
+                            && overridden.is_none_or(|name| entry_name(entry) < name)
+                            && shared_writers.is_none_or(|limit| has_writers_below(entry, limit))
+                    })
                 });
-                if let Some(entry) = unanimous {
-                    cursors.iter_mut().for_each(advance);
-                    return Some(Entry::Encoded(entry));
+                if let Some(Cursor { version, index, .. }) = unanimous {
+                    let end = match overridden {
+                        _ if base_count > 1 || shared_writers.is_some() => index + 1,
+                        Some(name) => version.position(name, index + 1),
+                        None => version.len(),
+                    };
+                    bases.iter_mut().for_each(|cursor| cursor.advance(end - index));
+                    return Some(Entry::Run(version, index..end));
                 }
-                let names = cursors.iter().filter_map(|(_, _, entry)| entry.map(entry_name));
-                let name = names.chain(changed.peek().copied()).min()?;
+                let name = bases.iter().filter_map(Cursor::name).chain(overridden).min()?;
+                let patched =
+                    current_patch.and_then(|_| patches[0].entry).filter(|entry| entry_name(entry) == name);
                 cursors
                     .iter_mut()
-                    .filter(|(_, _, entry)| entry.map(entry_name) == Some(name))
-                    .for_each(advance);
-                changed.next_if_eq(&name);
-                let elements = self.elements(Some(name));
-                if !elements.is_empty() {
-                    return Some(Entry::Decoded(name, elements));
+                    .filter(|cursor| cursor.name() == Some(name))
+                    .for_each(|cursor| cursor.advance(1));
+                let entry = match (changed.next_if_eq(&name), patched) {
+                    (None, Some(entry)) => without_marks(entry).map(Entry::Encoded),
+                    _ => Some(self.elements(Some(name)))
+                        .filter(|elements| !elements.is_empty())
+                        .map(|elements| Entry::Decoded(name, elements)),
+                };
+                if entry.is_some() {
+                    return entry;
                 }
             }
         })
@@ -286,15 +339,16 @@ impl CrdtState {
     fn decoded_entries(&self) -> impl Iterator<Item = (&[u8], Vec<Element>)> {
         self.entries(false).filter_map(|entry| match entry {
             Entry::Decoded(name, elements) => Some((name, elements)),
-            Entry::Encoded(_) => None,
+            Entry::Run(..) | Entry::Encoded(_) => None,
         })
     }
 
-    /// Returns `true` if every version has entries, and has applied the latest delete to them.
+    /// Returns `true` if there is a whole version, and every version has a data type and has applied the latest
+    /// delete.
     fn can_copy_entries(&self) -> bool {
         let is_current =
             |version: &EncodedState| version.kind.is_some() && version.cleared_before == self.cleared_before;
-        !self.versions.is_empty() && self.versions.iter().all(is_current)
+        !self.bases().is_empty() && self.versions.iter().all(is_current)
     }
 
     /// Returns the origins of the elements of all entries. Takes O(n log n) time for n entries.
@@ -383,6 +437,10 @@ impl CrdtState {
         self.versions.len() == 1 && self.can_copy_entries() && self.changes.is_empty()
     }
 
+    pub(crate) const fn cleared_before(&self) -> WriteOrigin {
+        self.cleared_before
+    }
+
     pub(crate) fn writers(&self) -> &[Writer] {
         &self.writers
     }
@@ -468,9 +526,13 @@ impl CrdtState {
 
     /// Converts the state to the content and expiry time of the version that `writer` creates.
     ///
-    /// The content is a plain value if possible. Otherwise it is the encoded state, which expires at
-    /// [`Self::fully_expires_at`].
-    pub(crate) fn into_version(mut self, writer: Writer) -> (Option<Content>, Option<u64>) {
+    /// The content is a plain value if possible. Otherwise it is the encoded state, or a patch if `patches` allows
+    /// one, and expires at [`Self::fully_expires_at`].
+    pub(crate) fn into_version(
+        mut self,
+        writer: Writer,
+        patches: Option<PatchPolicy>,
+    ) -> (Option<Content>, Option<u64>) {
         let is_plain =
             |element: &Element| element.is_deadline() || matches!(element.value, ElementValue::String(_));
         if self.cleared_before == last_write(&writer)
@@ -485,31 +547,113 @@ impl CrdtState {
             let cleared_before = self.cleared_before;
             self.remove_idle_writers(|writer| last_write(writer) < cleared_before);
         }
-        (Some(self.encode()), self.fully_expires_at())
+        let patch = patches.and_then(|policy| self.encode_patch(last_write(&writer), policy));
+        (patch.or_else(|| Some(self.encode())), self.fully_expires_at())
+    }
+
+    /// Encodes the entries that differ from those of the whole versions, or returns `None` if the write at `origin`
+    /// must create a whole version. Takes O(p log p) time for p such entries.
+    fn encode_patch(&self, origin: WriteOrigin, policy: PatchPolicy) -> Option<Content> {
+        let max_bytes = policy.max_patch_bytes(self.bases().iter().map(EncodedState::size))?;
+        // Otherwise the write also changes entries that it does not name.
+        let has_same_kind = |version: &EncodedState| version.kind == Some(self.entry_kind);
+        if !self.can_copy_entries()
+            || !self.versions.iter().all(has_same_kind)
+            || self.kind() != Some(self.entry_kind)
+        {
+            return None;
+        }
+        let patched =
+            self.patches().iter().flat_map(|patch| (0..patch.len()).filter_map(|index| patch.entry(index)));
+        let patched = patched.map(entry_name).filter(|_| !planted!(PatchDropEarlier));
+        let names: BTreeSet<&[u8]> = patched.chain(self.changes.keys().map(|name| &name[..])).collect();
+        let capacity = self.patches().iter().map(EncodedState::size).sum::<usize>() + 256;
+        let (mut encoder, current) = (self.encoder(Form::Patch, capacity), self.current_patch());
+        for name in names {
+            if let Some(elements) = self.changes.get(name) {
+                if !(planted!(PatchForgetRemoval) && elements.is_empty()) {
+                    encoder.put_entry(
+                        name,
+                        &[&elements[..], &[Element::new(origin, ElementValue::Mark)]].concat(),
+                    );
+                }
+            } else if let Some(entry) = current.and_then(|patch| patch.find(name)) {
+                encoder.copy_entry(entry);
+            } else {
+                // A whole version that has observed a mark has removed it, and includes the change.
+                let mut elements = self.merge_entry(name);
+                elements.sort_by_key(Element::is_mark);
+                if elements.last().is_some_and(Element::is_mark) && !planted!(PatchDropConcurrentMark) {
+                    encoder.put_entry(name, &elements);
+                }
+            }
+            if encoder.entry_bytes() > max_bytes {
+                return None;
+            }
+        }
+        Some(encoder.finish(self.entry_kind))
+    }
+
+    /// Encodes the part of a collection that `projection` selects, or returns `None` if there are no entries.
+    pub(crate) fn encode_excerpt(&self, projection: &Projection) -> Option<Content> {
+        // One further entry shows that the key exists.
+        let first = match self.entries(true).next()? {
+            Entry::Run(version, range) => entry_name(version.entry(range.start)?),
+            Entry::Encoded(entry) => entry_name(entry),
+            Entry::Decoded(name, _) => name,
+        };
+        let count = |entry| if let Entry::Run(_, range) = entry { range.len() } else { 1 };
+        let length = if projection.needs_length { self.entries(true).map(count).sum() } else { 1 };
+        let mut encoder = self.encoder(Form::Excerpt { length: length as u32 }, 256);
+        for name in projection.names.iter().map(|name| &name[..]).chain([first]).collect::<BTreeSet<_>>() {
+            let elements = self.elements(Some(name));
+            if !elements.is_empty() {
+                encoder.put_entry(name, &elements);
+            }
+        }
+        Some(encoder.finish(self.entry_kind))
+    }
+
+    /// Returns `true` if the state is a collection whose entries all expire together, if at all.
+    pub(crate) fn is_uniform_collection(&self) -> bool {
+        let deadline = self.deadline();
+        self.can_copy_entries()
+            && !self.has_string_elements()
+            && self.writers.iter().all(|writer| writer.observed.millis() < deadline)
     }
 
     /// Returns the encoded entries, including the changes that `writer` has made. Takes O(1) time if there
-    /// is one unchanged version, and otherwise O(n) for n entries.
-    pub(crate) fn into_encoded(mut self, writer: Writer) -> Option<EncodedState> {
+    /// is one unchanged version, and otherwise O(n) for n entries unless there is a `projection`.
+    pub(crate) fn into_encoded(
+        mut self,
+        writer: Writer,
+        projection: Option<&Projection>,
+    ) -> Option<EncodedState> {
         if self.has_entries_of_one_version() {
             return self.versions.pop();
         }
         self.observe(writer);
-        EncodedState::from_content(&self.encode())
+        let excerpt = projection.and_then(|projection| self.encode_excerpt(projection));
+        EncodedState::from_content(&excerpt.unwrap_or_else(|| self.encode()))
     }
 
     /// Encodes the merged state. Takes O(n) time for n entries.
     pub(crate) fn encode(&self) -> Content {
-        let capacity = self.versions.iter().map(EncodedState::size).max().unwrap_or_default();
-        let capacity = capacity + 64 * (2 + self.changes.len());
-        let mut encoder = Encoder::new(self.cleared_before, &self.writers, &self.key_elements, capacity);
+        let largest = self.bases().iter().map(EncodedState::size).max().unwrap_or_default();
+        let patched: usize = self.patches().iter().map(EncodedState::size).sum();
+        let mut encoder = self.encoder(Form::Whole, largest + patched + 64 * (2 + self.changes.len()));
         for entry in self.entries(true) {
             match entry {
+                Entry::Run(version, range) => encoder.copy_entries(version, range),
                 Entry::Encoded(entry) => encoder.copy_entry(entry),
                 Entry::Decoded(name, elements) => encoder.put_entry(name, &elements),
             }
         }
         encoder.finish(self.entry_kind)
+    }
+
+    fn encoder(&self, form: Form, capacity: usize) -> Encoder<'_> {
+        Encoder::new(form, self.cleared_before, &self.writers, &self.key_elements, capacity)
     }
 }
 
@@ -517,8 +661,25 @@ const fn last_write(writer: &Writer) -> WriteOrigin {
     WriteOrigin { timestamp: writer.observed, actor: writer.actor }
 }
 
-/// Moves a cursor, which consists of a version, an index and the entry at that index, to the next entry.
-fn advance<'a>((version, index, entry): &mut (&'a EncodedState, usize, Option<&'a [u8]>)) {
-    *index += 1;
-    *entry = version.entry(*index);
+/// A position in the entries of a version.
+#[derive(Clone, Copy)]
+struct Cursor<'a> {
+    version: &'a EncodedState,
+    index: usize,
+    /// The entry at `index`, or `None` at the end.
+    entry: Option<&'a [u8]>,
+}
+
+impl<'a> Cursor<'a> {
+    fn new(version: &'a EncodedState, index: usize) -> Self {
+        Self { version, index, entry: version.entry(index) }
+    }
+
+    fn name(&self) -> Option<&'a [u8]> {
+        self.entry.map(entry_name)
+    }
+
+    fn advance(&mut self, count: usize) {
+        *self = Self::new(self.version, self.index + count);
+    }
 }

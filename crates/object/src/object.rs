@@ -62,7 +62,7 @@ impl Object {
     }
 
     /// Returns the key's version with the given ID (dot), if it is stored and has not been superseded.
-    fn sibling(&self, dot: Dot) -> Option<&Sibling> {
+    pub(crate) fn sibling(&self, dot: Dot) -> Option<&Sibling> {
         let at = self.siblings().binary_search_by_key(&dot, |(dot, _)| *dot).ok()?;
         Some(&self.siblings()[at].1)
     }

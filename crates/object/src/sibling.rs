@@ -106,7 +106,7 @@ pub const fn write_id(random: u64, needs_no_tombstone: bool) -> u64 {
 ///
 /// Encoded as `headers u16 | (name length u16, name, value length u16, value)* | body`. Cloning is cheap
 /// because all parts share one buffer.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Eq)]
 pub struct Content {
     encoded: Bytes,
     body_offset: u32,
@@ -211,6 +211,14 @@ impl Content {
     #[must_use]
     pub fn header(&self, name: &[u8]) -> Option<&[u8]> {
         self.headers().find(|(candidate, _)| candidate.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+    }
+}
+
+impl PartialEq for Content {
+    fn eq(&self, other: &Self) -> bool {
+        // Merges mostly compare a large value with a clone of itself.
+        self.is_crdt == other.is_crdt
+            && (std::ptr::eq(self.encoded.as_ref(), other.encoded.as_ref()) || self.encoded == other.encoded)
     }
 }
 

@@ -123,7 +123,7 @@ impl SortedSet {
     /// Returns the number of members in O(1) time.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.0.as_ref().map_or(0, EncodedState::len)
+        self.0.as_ref().map_or(0, EncodedState::collection_len)
     }
 
     /// Returns `true` if there are no members.

@@ -5,12 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use gramme_object::{
     Command, CommandContext, CommandError, CommandOutcome, ConflictResolution, Content, Expiry, Freshness,
-    MemberRange, Mutation, MutationError, NewVersion, Object, Replies, Reply, Score, ScoreBound,
-    ScoreCondition, TimeBounds, Timestamp, Value, WriteOp,
+    MemberRange, Mutation, MutationError, NewVersion, Object, PatchPolicy, Projection, Replies, Reply, Score,
+    ScoreBound, ScoreCondition, TimeBounds, Timestamp, Value, ValueView, WriteOp,
 };
 use gramme_vclock::{Actor, Dot};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+
+/// The number of random histories that compare patches with whole versions.
+const HISTORIES: usize = 500;
 
 /// Three replicas of one key with a shared clock.
 #[derive(Clone, Default)]
@@ -25,6 +28,10 @@ struct Replicas {
     ttl: u32,
     /// Whether all writes within a millisecond get the same timestamp, unless one observes the other.
     has_ties: bool,
+    /// Whether writes to collections of any size create patches.
+    has_patches: bool,
+    /// Whether the replicas have different positions, so that most do not fold concurrent bases.
+    keeps_several_bases: bool,
 }
 
 impl Replicas {
@@ -45,6 +52,11 @@ impl Replicas {
             stable_before_ms: 0,
             ttl: self.ttl,
             max_collection_bytes: 1_000,
+            patches: self.has_patches.then_some(PatchPolicy {
+                min_base_bytes: 0,
+                max_total_bytes: 1_000,
+                position: if self.keeps_several_bases { 1 + at } else { 1 },
+            }),
         };
         match self.objects[at]
             .apply_commands(&Mutation::new(WriteOp::Commands(commands.to_vec())), command_context)?
@@ -220,6 +232,107 @@ fn sorted_set_encoding_matches_golden_file() {
     let object = play("0 zadd 1 0.1,0 zincr 1 1e9,1 zaddgt 2 inf,2 zaddlt 3 -2").merged();
     let hex: String = object.encode().iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, include_str!("golden/sorted-set-1.hex").trim());
+}
+
+#[test]
+fn patch_encoding_matches_golden_file() {
+    let object = play_on(with_patches(), "0 hset 1 a,0 hset 2 b,0 expire 9,0 hdel 1").merged();
+    let partial = object.encode_without_bases().expect("has a patch");
+    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    assert_eq!(hex(&object.encode()) + " " + &hex(&partial), include_str!("golden/patch-1.hex").trim());
+    assert!(Object::decode(&partial.clone().into()).is_err(), "a partial object must never be stored");
+    let (mut decoded, withheld) = Object::decode_partial(&partial.into()).expect("valid encoding");
+    assert!(decoded.has_only_patches() && decoded.restore_base(withheld[0], &object) && decoded == object);
+}
+
+fn with_patches() -> Replicas {
+    Replicas { now: 100, has_patches: true, ..Replicas::default() }
+}
+
+/// Returns the length of a collection and one of its fields or members, as a read of `object` sees them.
+fn point_read(object: Object, now: u64, name: &[u8]) -> Option<(usize, Option<String>, Option<u64>)> {
+    let visible = object.visible(ConflictResolution::CrdtMerge, TimeBounds::exact(now))?;
+    let sibling = visible.versions().values().find(|sibling| !sibling.is_tombstone())?;
+    let (len, found) = match sibling.content.as_ref()?.view() {
+        ValueView::Hash(entries) | ValueView::Set(entries) => {
+            (entries.len(), entries.get(name).map(|value| format!("{value:?}")))
+        }
+        ValueView::SortedSet(set) => (set.len(), set.score(name).map(|score| format!("{score:?}"))),
+        ValueView::String(_) => return None,
+    };
+    Some((len, found, sibling.expires_at_ms))
+}
+
+/// Returns a random step that mostly changes a collection whose names start with `prefix`.
+///
+/// Unless `may_overwrite_counts` is set, increments and assignments use different names. A whole version discards the
+/// counts that a concurrent assignment hides in any entry, whereas a patch leaves those of its bases to the fold.
+fn random_step(rng: &mut StdRng, prefix: &str, may_overwrite_counts: bool) -> String {
+    let (name, number) = (rng.random_range(1..8_u8), rng.random_range(1..30_u8));
+    let (counted, assigned) = if may_overwrite_counts { (name, name) } else { (2 + name % 3, 5 + name % 3) };
+    let step = match (rng.random_range(0..100_u8), prefix) {
+        (..30, _) => format!("merge {}", number % 3),
+        (30..50, "f") => format!("hset {assigned} {number}"),
+        (50..62, "f") => format!("incr {counted}"),
+        (62..66, "f") => format!("complete incr {counted}"),
+        (66..80, "f") => format!("hdel {name}"),
+        (30..62, "m") => format!("sadd {name}"),
+        (62..80, "m") => format!("srem {name}"),
+        (30..45, _) => format!("zadd {assigned} {number}"),
+        (45..52, _) => format!("zaddgt {assigned} {number}"),
+        (52..64, _) => format!("zincr {counted} {number}"),
+        (64..68, _) => format!("complete zincr {counted} 1"),
+        (68..77, _) => format!("zrem {name}"),
+        (77..80, _) => "zpopmin".to_owned(),
+        (80..85, _) => format!("wait {}", number / 4),
+        (85..90, _) => format!("expire {number}"),
+        (90..92, _) => "persist".to_owned(),
+        (92..97, _) => "restart now".to_owned(),
+        _ => ["del", "set 5", "sadd 1", "hset 1 1", "zadd 1 1", "incr 0"][usize::from(number) % 6].to_owned(),
+    };
+    format!("{} {step}", rng.random_range(0..3_u8))
+}
+
+#[test]
+fn patches_and_excerpts_give_the_same_results_as_whole_versions() {
+    let (mut rng, mut concurrent_patches, mut excerpts) = (StdRng::seed_from_u64(1), 0, 0);
+    for round in 0..HISTORIES {
+        let (prefix, has_ties) = (["f", "m", "z"][round % 3], round % 2 == 0);
+        let mut patched = Replicas { has_ties, keeps_several_bases: round % 4 < 2, ..with_patches() };
+        let (mut whole, mut history) = (Replicas { has_patches: false, ..patched.clone() }, String::new());
+        for _ in 0..60 {
+            let step = random_step(&mut rng, prefix, !patched.keeps_several_bases);
+            history += &format!("{step},");
+            (patched, whole) = (play_on(patched, &step), play_on(whole, &step));
+            let (now, at) = (whole.now + rng.random_range(0..2_u64) * 9, rng.random_range(0..4_usize));
+            let [ours, expected] = [&patched, &whole]
+                .map(|replicas| replicas.objects.get(at).cloned().unwrap_or_else(|| replicas.merged()));
+            assert_eq!(
+                render_visible(&ours, now),
+                render_visible(&expected, now),
+                "{at} at {now}: {history}"
+            );
+            assert_eq!(
+                render_visible(&ours.gc_crdt(now), now),
+                render_visible(&expected.gc_crdt(now), now),
+                "GC: {history}"
+            );
+            assert!(!ours.has_only_patches(), "{history}");
+            concurrent_patches +=
+                usize::from(ours.versions().values().filter(|version| version.is_patch()).count() > 1);
+            let name = Bytes::from(format!("{prefix}{}", rng.random_range(1..8_u8)));
+            if let Some(excerpt) = ours.excerpt(&Projection { names: vec![name.clone()], needs_length: true })
+            {
+                assert_eq!(
+                    point_read(ours.with_excerpt(excerpt), now, &name),
+                    point_read(expected, now, &name),
+                    "{history}"
+                );
+                excerpts += 1;
+            }
+        }
+    }
+    assert!(concurrent_patches > HISTORIES && excerpts > HISTORIES);
 }
 
 #[test]

@@ -346,6 +346,7 @@ impl HintedHandoff {
             | ReplicaStatus::StaleEpoch
             | ReplicaStatus::NotOwner
             | ReplicaStatus::HintsFull
+            | ReplicaStatus::MissingBase
             | ReplicaStatus::Failed => DeliveryResult::Failed,
         };
         self.on_outcome(local, id, outcome);

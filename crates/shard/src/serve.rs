@@ -63,10 +63,9 @@ impl ShardContext<'_> {
         let writer =
             WriteWaiter::Peer { reply_to, partition, position: write.position, dot: Some(write.dot) };
         match self.admit_write(&hashed_key, &write) {
-            Ok((hashed_key, object, level)) => {
+            Ok((hashed_key, incoming, level)) => {
                 self.cx.stats.replica_writes +=
                     u64::from(hashed_key.namespace == Namespace::Data && from != self.cx.local_id());
-                let incoming = IncomingObject { object, stored: write.object };
                 let write_options = WriteOptions { writer, level, priority: Priority::Foreground };
                 self.store.merge(self.cx, &hashed_key, incoming, write_options);
             }
@@ -83,10 +82,9 @@ impl ShardContext<'_> {
         let hashed_key = self.cluster.map.hash_key(key);
         let writer =
             WriteWaiter::Hint { reply_to: ReplyTo { node: from, id }, partition: hashed_key.partition };
-        match self.admit_state(&header, &hashed_key, &stored) {
-            Ok(object) => {
+        match self.admit_state(&header, &hashed_key, stored) {
+            Ok(incoming) => {
                 self.cx.stats.hints_received += 1;
-                let incoming = IncomingObject { object, stored };
                 let write_options =
                     WriteOptions { writer, level: DurabilityLevel::Synced, priority: Priority::Background };
                 self.store.merge(self.cx, &hashed_key, incoming, write_options);
@@ -100,15 +98,15 @@ impl ShardContext<'_> {
         &mut self,
         header: &RequestHeader,
         hashed_key: &HashedKey,
-        stored: &Bytes,
-    ) -> Result<Object, ReplicaStatus> {
+        stored: Bytes,
+    ) -> Result<IncomingObject, ReplicaStatus> {
         self.admit(header, hashed_key)?;
         if !self.store.owns(hashed_key.partition) {
             return Err(ReplicaStatus::NotOwner);
         }
-        let object = Object::decode(stored).map_err(|_| ReplicaStatus::Rejected)?;
+        let incoming = decode_incoming(&hashed_key.key, stored)?;
         self.admit_bytes(Priority::Background)?;
-        Ok(object)
+        Ok(incoming)
     }
 
     /// Handles a read repair or an anti-entropy repair.
@@ -117,10 +115,9 @@ impl ShardContext<'_> {
         let hashed_key = self.cluster.map.hash_key(key);
         let (reply_to, partition) = (ReplyTo { node: from, id }, hashed_key.partition);
         let writer = WriteWaiter::Peer { reply_to, partition, position, dot: None };
-        match self.admit_state(&header, &hashed_key, &stored) {
-            Ok(object) => {
+        match self.admit_state(&header, &hashed_key, stored) {
+            Ok(incoming) => {
                 let level = repair_durability(self.cluster, &hashed_key.key);
-                let incoming = IncomingObject { object, stored };
                 let write_options = WriteOptions { writer, level, priority: Priority::Background };
                 self.store.merge(self.cx, &hashed_key, incoming, write_options);
             }
@@ -175,7 +172,7 @@ impl ShardContext<'_> {
         &mut self,
         hashed_key: &HashedKey,
         write: &Write,
-    ) -> Result<(HashedKey, Object, DurabilityLevel), ReplicaStatus> {
+    ) -> Result<(HashedKey, IncomingObject, DurabilityLevel), ReplicaStatus> {
         self.admit(&write.header, hashed_key)?;
         if hashed_key.key.is_strict() {
             return Err(ReplicaStatus::Rejected);
@@ -185,8 +182,8 @@ impl ShardContext<'_> {
             false => self.cluster.map.hint_key(hashed_key, write.position).ok_or(ReplicaStatus::NotOwner)?,
         };
         self.admit_hint(&hashed_key, write.object.len() as u64)?;
-        let incoming = Object::decode(&write.object).map_err(|_| ReplicaStatus::Rejected)?;
-        let mut siblings = incoming.siblings().iter();
+        let incoming = decode_incoming(&hashed_key.key, write.object.clone())?;
+        let mut siblings = incoming.object.siblings().iter();
         let Some((_, sibling)) = siblings.find(|(dot, _)| *dot == write.dot) else {
             return Err(ReplicaStatus::Rejected);
         };
@@ -303,6 +300,16 @@ impl ShardContext<'_> {
     pub fn respond_drain(&mut self, reply_to: ReplyTo, partition: PartitionId, status: ReplicaStatus) {
         let header = reply_header(self.cluster, self.store, partition, status);
         self.cx.respond(reply_to, PeerMessage::DrainReply(DrainReply { header }));
+    }
+}
+
+/// Decodes the object of a write, repair or hint.
+fn decode_incoming(key: &Key, stored: Bytes) -> Result<IncomingObject, ReplicaStatus> {
+    match Object::decode_partial(&stored) {
+        Ok((object, withheld)) if withheld.is_empty() || !key.is_strict() => {
+            Ok(IncomingObject { object, stored, withheld })
+        }
+        _ => Err(ReplicaStatus::Rejected),
     }
 }
 

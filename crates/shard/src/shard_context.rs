@@ -185,7 +185,7 @@ pub const fn to_replica_error(status: ReplicaStatus) -> Option<ReplicaError> {
         ReplicaStatus::DiskError => ReplicaError::Disk,
         ReplicaStatus::TooLarge => ReplicaError::TooLarge,
         ReplicaStatus::HintsFull => ReplicaError::HintsFull,
-        ReplicaStatus::Failed => ReplicaError::Other,
+        ReplicaStatus::MissingBase | ReplicaStatus::Failed => ReplicaError::Other,
     })
 }
 

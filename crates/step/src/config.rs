@@ -67,6 +67,8 @@ pub struct Limits {
     pub large_value_bytes: u32,
     /// The size in bytes beyond which no elements can be added to a CRDT hash or set.
     pub collection_bytes: usize,
+    /// The size in bytes from which a write to a collection stores a patch instead of a whole version.
+    pub patch_base_bytes: usize,
     /// The minimum age of a tombstone before it is collected, and the interval at which a partition is checked
     /// for garbage, in milliseconds. It must not be 0, and should be the same on all nodes.
     pub gc_interval_ms: u64,
@@ -100,6 +102,7 @@ impl Limits {
         hint_bytes: 1 << 30,
         large_value_bytes: 8_192,
         collection_bytes: gramme_object::limits::DEFAULT_MAX_VALUE_BYTES,
+        patch_base_bytes: 4 << 10,
         gc_interval_ms: 10_000,
     };
 }

@@ -286,8 +286,18 @@ pub struct StagedUpdate<'a> {
 #[derive(Clone, Debug)]
 pub struct IncomingObject {
     pub object: Object,
-    /// The encoded form of `object`.
+    /// The encoded form of `object`. It cannot be stored unless `withheld` is empty.
     pub stored: Bytes,
+    /// The bases of the object's patches that the sender has left out.
+    pub withheld: Vec<Dot>,
+}
+
+impl IncomingObject {
+    /// Creates an incoming object that has all its versions.
+    #[must_use]
+    pub const fn whole(object: Object, stored: Bytes) -> Self {
+        Self { object, stored, withheld: Vec::new() }
+    }
 }
 
 /// An operation on a key's object, which runs once the object is loaded.

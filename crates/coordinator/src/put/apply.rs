@@ -3,15 +3,17 @@
 use std::sync::Arc;
 
 use gramme_base::planted;
+use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
 use gramme_object::{
     CommandContext, CommandOutcome, CrdtOutcome, CrdtWrite, Freshness, Mutation, MutationError, NewVersion,
-    Object,
+    Object, PatchPolicy,
 };
 use gramme_quorum::{GetFsm, PutError};
 use gramme_ring::PartitionId;
 use gramme_shard::ShardContext;
-use gramme_step::SpaceUse;
+use gramme_step::{SpaceUse, StepContext};
+use gramme_wire::peer::DiskPressure;
 
 use super::PendingPut;
 
@@ -64,6 +66,22 @@ pub(super) fn can_read_completely(local: &ShardContext<'_>, partition: Partition
         && others.all(|owner| cluster.peers.state(owner) == MemberState::Alive)
         && cluster.is_handoff_complete(local_id, local.cx.boot, partition)
         && !local.has_pending_handoff(partition)
+}
+
+/// Returns the conditions for a patch, or `None` if an owner is low on disk space.
+///
+/// Such an owner accepts only writes that add no data, and a patch that removes a member is larger than none.
+fn patch_policy(cx: &StepContext, cluster: &ClusterState, partition: PartitionId) -> Option<PatchPolicy> {
+    let owners = || cluster.map.all_owners(partition);
+    let pressures = owners()
+        .filter_map(|owner| Some(cluster.peers.recent_heartbeat(owner, cx.now.monotonic)?.disk_pressure));
+    pressures.chain([cx.disk_pressure]).all(|pressure| pressure == DiskPressure::Normal).then(|| {
+        PatchPolicy {
+            min_base_bytes: cx.limits.patch_base_bytes,
+            max_total_bytes: cx.limits.collection_bytes,
+            position: 1 + owners().take_while(|owner| *owner != cx.local_id()).count(),
+        }
+    })
 }
 
 /// Applies a put's mutation to the newest local state of its key, which must be loaded.
@@ -134,6 +152,9 @@ pub(super) fn apply_mutation(
             stable_before_ms: if object.versions().is_empty() { stable_before_ms() } else { 0 },
             ttl: policy.ttl,
             max_collection_bytes: cx.limits.collection_bytes,
+            patches: (object.collection_bytes() >= cx.limits.patch_base_bytes)
+                .then(|| patch_policy(cx, cluster, partition))
+                .flatten(),
         };
         put.had_versions = !stored.versions().is_empty();
         let applied = match mutation.has_scripts() {

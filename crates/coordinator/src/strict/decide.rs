@@ -202,7 +202,7 @@ fn merge_replies(local: &mut ShardContext<'_>, proposal: &Proposal) -> Result<Ar
     for (rank, bytes) in &versions {
         if stored(local, proposal)?.rank() < Some(*rank) {
             let object = Object::decode(bytes).map_err(|_| PutError::Disk)?;
-            merge(local, proposal, IncomingObject { object, stored: bytes.clone() })?;
+            merge(local, proposal, IncomingObject::whole(object, bytes.clone()))?;
         }
     }
     if planted!(StrictIgnoreOwnCopy) {
@@ -226,7 +226,7 @@ fn next_rank(local: &mut ShardContext<'_>, proposal: &Proposal) -> Rank {
 /// Stages a new version on this node, and returns its encoding.
 fn stage(local: &mut ShardContext<'_>, proposal: &Proposal, object: Object) -> Result<Bytes, PutError> {
     let stored = Bytes::from(object.encode());
-    let merged = merge(local, proposal, IncomingObject { object, stored: stored.clone() });
+    let merged = merge(local, proposal, IncomingObject::whole(object, stored.clone()));
     debug_assert!(merged != Ok(false) || cfg!(gramme_planted), "a new version must outrank the stored one");
     if merged.is_err() {
         local.store.release_dot(proposal.hashed_key.partition);

@@ -166,7 +166,7 @@ impl LeafComparison {
         let writer = WriteWaiter::Exchange(comparison_id, self.peer);
         let write_options =
             WriteOptions { writer, level: repair_durability(cluster, key), priority: Priority::Background };
-        let incoming = IncomingObject { object, stored: stored.clone() };
+        let incoming = IncomingObject::whole(object, stored.clone());
         store.merge(cx, &hashed_key, incoming, write_options);
         true
     }

@@ -65,6 +65,7 @@ pub(crate) struct Harness {
 
 pub(crate) const LIMITS: Limits = Limits {
     collection_bytes: 1 << 20,
+    patch_base_bytes: Limits::DEFAULT.patch_base_bytes,
     staged_bytes: 1 << 20,
     in_flight_bytes: 1 << 26,
     staged_batches: 1_000,

@@ -265,7 +265,7 @@ mod tests {
     #[test]
     fn writes_queued_for_load_are_counted_in_bytes() {
         let merge = |bytes: usize| {
-            let incoming = IncomingObject { object: Object::new(), stored: vec![0; bytes].into() };
+            let incoming = IncomingObject::whole(Object::new(), vec![0; bytes].into());
             let (level, priority) = (DurabilityLevel::Written, gramme_wire::peer::Priority::Foreground);
             let write_options = WriteOptions { writer: WriteWaiter::None, level, priority };
             KeyOp::Merge { incoming: Box::new(incoming), write_options }

@@ -233,10 +233,12 @@ pub(super) fn last_change(hashed_key: &HashedKey, object: &Object, now: u64) -> 
     object.newest_timestamp().millis().max(end.filter(|end| *end <= now).unwrap_or(0))
 }
 
-/// Returns `true` if an object's only version has a value that has expired by `millis` (Unix time in
-/// milliseconds).
+/// Returns `true` if an object has one version, apart from patches, and all its values have expired by `millis`
+/// (Unix time in milliseconds).
 pub(super) fn is_single_expired_value(object: &Object, millis: u64) -> bool {
-    object.siblings().len() == 1 && object.next_expiry().is_some_and(|expires_ms| expires_ms <= millis)
+    let versions = || object.versions().values();
+    versions().filter(|sibling| !sibling.is_patch()).count() == 1
+        && versions().all(|sibling| sibling.has_expired(millis))
 }
 
 /// Returns `true` if an object has a tombstone, a causal context without any versions, or an overlong

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use gramme_api::{HashedKey, Namespace, digest_of};
 use gramme_base::planted;
-use gramme_object::{Object, limits};
+use gramme_object::{Object, Sibling, limits};
 use gramme_step::{
     BatchOp, BatchSeq, CachedObject, CommitWaiter, DurabilityLevel, IncomingObject, KeyOp, NewDots,
     RowSummary, SpaceUse, StagedUpdate, StepContext, Superseded, WriteOptions, WriteWaiter, done_status,
@@ -87,21 +87,28 @@ impl ShardStore {
             // Checked this late because the actor may have been retired while the key was loading.
             return cx.notify(writer, ReplicaStatus::ActorRetired);
         }
-        let IncomingObject { mut object, stored } = incoming;
-        let before = object.versions().len();
+        let IncomingObject { mut object, stored, withheld } = incoming;
         // A version that was seen locally but is no longer live was superseded, and is rejected from any
         // source.
         let owned = self.owned(hashed_key.partition).filter(|_| hashed_key.namespace == Namespace::Data);
-        let mut superseded = Vec::new();
+        let is_superseded = |dot| {
+            let is_seen = owned.is_some_and(|owned| owned.has_seen(dot)) && !planted!(AcceptSuperseded);
+            (is_seen || old.object.context().covers(dot)) && !old.object.versions().is_live(dot)
+        };
+        // A patch is useless without its base, or the version that has superseded the base.
+        if !withheld.iter().all(|dot| object.restore_base(*dot, &old.object) || is_superseded(*dot))
+            && !planted!(PatchWithoutBase)
+        {
+            return cx.notify(writer, ReplicaStatus::MissingBase);
+        }
+        let (before, mut superseded) = (object.versions().len(), Vec::new());
         // `has_ended` is set if there were versions and none of those being removed needs a tombstone.
         let had_versions = if old.stored.is_empty() { before > 0 } else { !old.object.versions().is_empty() };
         let mut has_ended = owned.is_some()
             && had_versions
             && old.object.siblings().iter().all(|(_, sibling)| sibling.needs_no_tombstone());
         object.versions_mut().retain(|dot, sibling| {
-            let is_seen = owned.is_some_and(|owned| owned.has_seen(dot)) && !planted!(AcceptSuperseded);
-            let was_seen = is_seen || old.object.context().covers(dot);
-            let is_superseded = was_seen && !old.object.versions().is_live(dot);
+            let is_superseded = is_superseded(dot);
             if is_superseded {
                 has_ended &= sibling.needs_no_tombstone();
                 superseded.push(dot);
@@ -131,7 +138,8 @@ impl ShardStore {
         let stored = match &merged {
             _ if is_same => old.stored.clone(),
             Some(merged) => merged.encode().into(),
-            None => stored,
+            None if withheld.is_empty() => stored,
+            None => object.encode().into(),
         };
         let superseded = match superseded.is_empty() {
             true => Superseded::default(),
@@ -240,6 +248,13 @@ impl ShardStore {
         update: StagedUpdate<'_>,
     ) -> BatchSeq {
         let StagedUpdate { old, object, stored, new_dots, level, priority } = update;
+        debug_assert!(
+            !object.has_only_patches()
+                || !old.object.versions().values().any(Sibling::is_base)
+                || old.object.fully_expires_at().is_some()
+                || self.check_eligible(hashed_key.partition).is_err(),
+            "a patch has lost its base"
+        );
         let digest = digest_of(&hashed_key.key, &object);
         let entries = (
             old.row_summary(&hashed_key.key),

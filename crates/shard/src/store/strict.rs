@@ -133,7 +133,7 @@ impl ShardStore {
         writer: &WriteWaiter,
         priority: Priority,
     ) -> Result<bool, ReplicaStatus> {
-        let IncomingObject { object, stored } = incoming;
+        let IncomingObject { object, stored, .. } = incoming;
         let owned = self.owned(hashed_key.partition).ok_or(ReplicaStatus::NotOwner)?;
         let old = self.cache.cached(hashed_key).cloned().ok_or(ReplicaStatus::DiskError)?;
         let rank = object.rank().filter(|_| object.siblings().len() == 1).ok_or(ReplicaStatus::Rejected)?;
@@ -226,7 +226,7 @@ impl ShardContext<'_> {
             }
             let Some(stored) = write else { return Ok(None) };
             let object = Object::decode(&stored).map_err(|_| ReplicaStatus::Rejected)?;
-            Ok(Some(Box::new(IncomingObject { object, stored })))
+            Ok(Some(Box::new(IncomingObject::whole(object, stored))))
         };
         match admit() {
             Ok(write) => self.store.submit(self.cx, &hashed_key, KeyOp::Strict { reply_to, ballot, write }),

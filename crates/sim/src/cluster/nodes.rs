@@ -99,6 +99,9 @@ impl Cluster {
             hint_bytes,
             large_value_bytes,
             gc_interval_ms,
+            // Patches start at one or at a few elements. The other runs use whole versions.
+            patch_base_bytes: [0, 0, 150, Limits::DEFAULT.patch_base_bytes]
+                [(self.settings.seed / 8 % 4) as usize],
             ..Limits::DEFAULT
         }
     }

@@ -89,6 +89,8 @@ pub enum ReplicaStatus {
     TooLarge,
     /// The fallback has reached its limit of hints for the owner.
     HintsFull,
+    /// The replica has never seen a base that the sender left out of a patched collection. Nothing was changed.
+    MissingBase,
     /// A replica failure status that was added in a later software version and that this version does not
     /// recognize.
     Failed,
@@ -143,6 +145,7 @@ gramme_base::enums! {
         Unverified = 12,
         TooLarge = 13,
         HintsFull = 14,
+        MissingBase = 15,
         Failed = 255,
     } | Failed
     Durability { Synced = 1, Buffered = 2 }
