@@ -9,14 +9,22 @@
 //!    | 5 partition delta  partition | u64 count | u128 sum | u32 length, delta
 //!    | 6 meta             u32 length, name | u32 length, value
 //!    | 7 split            partition
+//!    | 8 put by reference name | u128 digest | u64 XXH3 of the value | u32 length, head
+//!                         | u32 offset | u32 length | u32 length, tail
 //! name      = u8 namespace: 1 data, 2 hint (then u64 target) | u64 hash | u32 length, key
 //! partition = u32 prefix | u8 depth
 //! ```
+//!
+//! The value of operation 8 is the head, a range of the key's previous row, and the tail (`reference.rs`).
 
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 use gramme_base::Codec;
 use gramme_merkle::{Digest, Leaf};
 use gramme_ring::PartitionId;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::buffer::Buffer;
+use crate::reference::{PreviousRows, find_shared_range};
 
 const VERSION: u8 = 2;
 
@@ -49,7 +57,7 @@ impl RowKey {
     /// engine for absent keys.
     pub(crate) fn filter_hash(&self) -> u64 {
         // Many keys may share `self.hash`, so mix in the full key.
-        let hash = self.hash ^ xxhash_rust::xxh3::xxh3_64(&self.key);
+        let hash = self.hash ^ xxh3_64(&self.key);
         match self.namespace {
             Namespace::Data => hash,
             Namespace::Hint(target) => hash ^ target.rotate_left(32) ^ 0x68696e74,
@@ -111,7 +119,7 @@ pub struct WriteBatch {
     pub ops: Vec<BatchOp>,
 }
 
-/// Error returned if bytes are not a valid encoded write batch.
+/// Error returned if bytes are not a valid encoded write batch, or contain a reference that cannot be resolved.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct BatchDecodeError;
 
@@ -122,15 +130,30 @@ impl From<TryGetError> for BatchDecodeError {
 }
 
 impl WriteBatch {
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+    /// Returns the approximate size of the batch in bytes, with all rows counted in full.
+    pub(crate) fn size(&self) -> usize {
+        const OP_OVERHEAD_BYTES: usize = 40;
+        let payload = |op: &BatchOp| match op {
+            BatchOp::PutObject { name, value, .. } => name.key.len() + value.len(),
+            BatchOp::DeleteObject { name } => name.key.len(),
+            BatchOp::Partition { record, .. } => record.len(),
+            BatchOp::PartitionDelta { delta, .. } => delta.len(),
+            BatchOp::Meta { name, value } => name.len() + value.len(),
+            BatchOp::Leaf { .. } | BatchOp::Split { .. } => 0,
+        };
+        OP_OVERHEAD_BYTES * (1 + self.ops.len()) + self.ops.iter().map(payload).sum::<usize>()
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>, previous: &mut PreviousRows) {
         out.put_u8(VERSION);
         out.put_u32_le(self.ops.len() as u32);
         for op in &self.ops {
-            op.encode(out);
+            op.encode(out, previous);
         }
     }
 
-    pub(crate) fn decode(bytes: &Bytes) -> Result<Self, BatchDecodeError> {
+    /// Decodes a batch. `buffer` must contain the preceding batches, to which this one may refer.
+    pub(crate) fn decode(bytes: &Bytes, buffer: &Buffer) -> Result<Self, BatchDecodeError> {
         let mut rest = bytes.clone();
         if rest.try_get_u8()? != VERSION {
             return Err(BatchDecodeError);
@@ -139,21 +162,33 @@ impl WriteBatch {
         if count > rest.len() {
             return Err(BatchDecodeError);
         }
-        let ops = (0..count).map(|_| BatchOp::decode(&mut rest)).collect::<Result<_, _>>()?;
+        let mut ops = Vec::new();
+        for _ in 0..count {
+            let op = BatchOp::decode(&mut rest, &ops, buffer)?;
+            ops.push(op);
+        }
         if rest.is_empty() { Ok(Self { ops }) } else { Err(BatchDecodeError) }
     }
 }
 
 impl BatchOp {
-    fn encode(&self, out: &mut Vec<u8>) {
+    fn encode(&self, out: &mut Vec<u8>, previous: &mut PreviousRows) {
         match self {
             Self::PutObject { name, digest, value } => {
-                out.put_u8(1);
+                let shared =
+                    previous.replace(name, Some(value)).and_then(|old| find_shared_range(&old, value));
+                out.put_u8(if shared.is_some() { 8 } else { 1 });
                 name.encode_to(out);
                 out.put_u128_le(digest.0);
-                put_bytes(out, value);
+                let Some((offset, range)) = shared else { return put_bytes(out, value) };
+                out.put_u64_le(xxh3_64(value));
+                put_bytes(out, &value[..range.start]);
+                out.put_u32_le(offset as u32);
+                out.put_u32_le(range.len() as u32);
+                put_bytes(out, &value[range.end..]);
             }
             Self::DeleteObject { name } => {
+                previous.replace(name, None);
                 out.put_u8(2);
                 name.encode_to(out);
             }
@@ -179,7 +214,8 @@ impl BatchOp {
         }
     }
 
-    fn decode(rest: &mut Bytes) -> Result<Self, BatchDecodeError> {
+    /// Decodes the operation that follows `earlier` in its batch.
+    fn decode(rest: &mut Bytes, earlier: &[Self], buffer: &Buffer) -> Result<Self, BatchDecodeError> {
         Ok(match rest.try_get_u8()? {
             1 => Self::PutObject {
                 name: get(rest)?,
@@ -196,9 +232,30 @@ impl BatchOp {
             },
             6 => Self::Meta { name: get_bytes(rest)?, value: get_bytes(rest)? },
             7 => Self::Split { partition: get(rest)? },
+            8 => {
+                let (name, digest): (RowKey, _) = (get(rest)?, Digest(rest.try_get_u128_le()?));
+                let in_batch = earlier.iter().rev().find_map(|op| match op {
+                    Self::PutObject { name: other, value, .. } if *other == name => Some(Some(value)),
+                    Self::DeleteObject { name: other } if *other == name => Some(None),
+                    _ => None,
+                });
+                let old = in_batch.unwrap_or_else(|| buffer.active_row(&name)).ok_or(BatchDecodeError)?;
+                let value = resolve_reference(rest, old)?;
+                Self::PutObject { name, digest, value }
+            }
             _ => return Err(BatchDecodeError),
         })
     }
+}
+
+/// Decodes a value that refers to a range of the row `old`, and verifies its checksum.
+fn resolve_reference(rest: &mut Bytes, old: &[u8]) -> Result<Bytes, BatchDecodeError> {
+    let (checksum, head) = (rest.try_get_u64_le()?, get_bytes(rest)?);
+    let (offset, length) = (rest.try_get_u32_le()? as usize, rest.try_get_u32_le()? as usize);
+    let shared = old.get(offset..).and_then(|old| old.get(..length)).ok_or(BatchDecodeError)?;
+    let tail = get_bytes(rest)?;
+    let value = [&head[..], shared, &tail[..]].concat();
+    if xxh3_64(&value) == checksum { Ok(value.into()) } else { Err(BatchDecodeError) }
 }
 
 fn get<T: Codec>(rest: &mut Bytes) -> Result<T, BatchDecodeError> {
@@ -262,25 +319,84 @@ mod tests {
     #[test]
     fn batch_format_matches_golden_file() {
         let hex = |batch: WriteBatch| {
-            let mut bytes = Vec::new();
-            batch.encode(&mut bytes);
-            assert_eq!(WriteBatch::decode(&bytes.clone().into()), Ok(batch));
+            let bytes = encode(&batch, &Buffer::default());
+            assert_eq!(WriteBatch::decode(&bytes, &Buffer::default()), Ok(batch));
             bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         };
         assert_eq!(hex(batch()), include_str!("../tests/golden/batch-2.hex").trim());
         // `Split` is not in the golden file. Logs contain it only after a partition split.
         let split = BatchOp::Split { partition: PartitionId { prefix: 6, depth: 4 } };
         assert_eq!(hex(WriteBatch { ops: vec![split] }), "0201000000070600000004");
+        // A reference follows the row that it refers to.
+        let row = [&b"h"[..], &[0; 4_096][..], &b"t"[..]].concat();
+        let checksum = xxh3_64(&row).swap_bytes();
+        let reference = format!(
+            "08 01 0100000000000000 010000006b 04{:030} {checksum:016x} 0100000068 01000000 ff0f0000 020000000074",
+            0
+        );
+        let both =
+            hex(WriteBatch { ops: vec![put(Namespace::Data, &[0; 4_096]), put(Namespace::Data, &row)] });
+        assert!(both.ends_with(&reference.replace(' ', "")));
+    }
+
+    fn encode(batch: &WriteBatch, buffer: &Buffer) -> Bytes {
+        let mut bytes = Vec::new();
+        batch.encode(&mut bytes, &mut PreviousRows::new(buffer, std::iter::once(batch)));
+        bytes.into()
+    }
+
+    fn put(namespace: Namespace, value: &[u8]) -> BatchOp {
+        let name = RowKey { namespace, hash: 1, key: "k".into() };
+        BatchOp::PutObject { name, digest: Digest(4), value: Bytes::copy_from_slice(value) }
+    }
+
+    fn buffer_with(ops: Vec<BatchOp>) -> Buffer {
+        let mut buffer = Buffer::default();
+        buffer.apply(1, WriteBatch { ops });
+        buffer
+    }
+
+    #[test]
+    fn reference_is_rejected_without_its_row() {
+        let batch = WriteBatch { ops: vec![put(Namespace::Data, &[1; 5_000])] };
+        let buffer = buffer_with(batch.ops.clone());
+        let bytes = encode(&batch, &buffer);
+        assert!(bytes.len() < 100);
+        assert_eq!(WriteBatch::decode(&bytes, &buffer), Ok(batch));
+        for other in [
+            put(Namespace::Data, &[2; 5_000]),
+            put(Namespace::Data, &[1; 4_999]),
+            put(Namespace::Hint(9), &[1; 5_000]),
+        ] {
+            assert_eq!(WriteBatch::decode(&bytes, &buffer_with(vec![other])), Err(BatchDecodeError));
+        }
+    }
+
+    #[test]
+    fn replaced_or_frozen_row_is_not_referred_to() {
+        let large = put(Namespace::Data, &[1; 5_000]);
+        let mut buffer = buffer_with(vec![large.clone()]);
+        let name = RowKey { namespace: Namespace::Data, hash: 1, key: "k".into() };
+        for between in [BatchOp::DeleteObject { name }, put(Namespace::Data, b"small")] {
+            let batch = WriteBatch { ops: vec![between, large.clone()] };
+            assert_eq!(WriteBatch::decode(&encode(&batch, &buffer), &buffer), Ok(batch));
+        }
+        buffer.freeze();
+        let batch = WriteBatch { ops: vec![large] };
+        assert_eq!(WriteBatch::decode(&encode(&batch, &buffer), &Buffer::default()), Ok(batch));
     }
 
     #[test]
     fn truncated_batch_is_rejected() {
-        let mut bytes = Vec::new();
-        batch().encode(&mut bytes);
-        let bytes = Bytes::from(bytes);
-        assert_eq!(WriteBatch::decode(&bytes), Ok(batch()));
+        let buffer = Buffer::default();
+        let bytes = encode(&batch(), &buffer);
+        assert_eq!(WriteBatch::decode(&bytes, &buffer), Ok(batch()));
         for end in 0..bytes.len() {
-            assert_eq!(WriteBatch::decode(&bytes.slice(..end)), Err(BatchDecodeError), "truncated at {end}");
+            assert_eq!(
+                WriteBatch::decode(&bytes.slice(..end), &buffer),
+                Err(BatchDecodeError),
+                "truncated at {end}"
+            );
         }
     }
 }

@@ -45,6 +45,19 @@ pub(crate) struct Memtable {
     /// checkpoint.
     pub(crate) partitions: HashSet<PartitionId>,
     bytes: u64,
+    /// The total size of the objects that were written to this memtable, including overwritten ones.
+    written_bytes: u64,
+}
+
+/// The state that a checkpoint writes to the engine and the manifest.
+#[derive(Debug)]
+pub(crate) struct Snapshot {
+    pub(crate) frozen: Arc<Memtable>,
+    /// The sequence number of the last batch in the snapshot.
+    pub(crate) sequence: u64,
+    pub(crate) totals: BTreeMap<PartitionId, Leaf>,
+    /// The partitions that changed since the previous checkpoint, with `None` for those that were removed.
+    pub(crate) partitions: BTreeMap<PartitionId, Option<PartitionState>>,
 }
 
 #[derive(Debug, Default)]
@@ -123,6 +136,14 @@ impl Buffer {
         }
     }
 
+    /// Returns an object if it was written since the buffer was last frozen.
+    pub(crate) fn active_row(&self, name: &RowKey) -> Option<&Bytes> {
+        match self.active.objects.get(name)? {
+            BufferedRow::Data { value, .. } => Some(value),
+            BufferedRow::Removed => None,
+        }
+    }
+
     /// Returns the first `limit` rows in the key range from each memtable, or the last rows if `is_reversed`.
     ///
     /// If both memtables contain a key, the newer row comes first.
@@ -168,12 +189,13 @@ impl Buffer {
         self.frozen.iter().map(Arc::as_ref).chain([&self.active])
     }
 
-    /// Freezes the active memtable for a checkpoint.
-    pub(crate) fn freeze(&mut self) -> Arc<Memtable> {
+    /// Freezes the active memtable for a checkpoint. Only the committer may call this (see `reference.rs`).
+    pub(crate) fn freeze(&mut self) -> Snapshot {
         debug_assert!(self.frozen.is_none(), "one checkpoint at a time");
         let frozen = Arc::new(std::mem::take(&mut self.active));
         (self.frozen, self.checkpoint_progress) = (Some(Arc::clone(&frozen)), 0.0);
-        frozen
+        let partitions = frozen.partitions.iter().map(|id| (*id, self.partitions.get(id).cloned())).collect();
+        Snapshot { frozen, sequence: self.sequence, totals: self.totals(), partitions }
     }
 
     /// Drops the frozen memtable after a checkpoint has synced its rows to the storage engine.
@@ -205,6 +227,11 @@ impl Buffer {
         self.active.bytes
     }
 
+    /// Returns the total size of the objects that were written since the buffer was last frozen.
+    pub(crate) const fn written_bytes(&self) -> u64 {
+        self.active.written_bytes
+    }
+
     /// Returns `true` if the active memtable has changes for a checkpoint to write.
     pub(crate) fn is_dirty(&self) -> bool {
         let Memtable { objects, leaves, meta, partitions, .. } = &self.active;
@@ -229,6 +256,7 @@ impl Memtable {
         };
         let added = ROW_OVERHEAD_BYTES + name.key.len() as u64;
         self.bytes += added + cost(&row);
+        self.written_bytes += cost(&row);
         self.objects.insert(name, row).inspect(|old| self.bytes -= added + cost(old))
     }
 }

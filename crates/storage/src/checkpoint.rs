@@ -23,7 +23,7 @@ use gramme_log::raw::{persist_temp, write_temp};
 use gramme_ring::PartitionId;
 
 use crate::batch::RowKey;
-use crate::buffer::{Memtable, PartitionState};
+use crate::buffer::{Memtable, PartitionState, Snapshot};
 use crate::committer::CommitterCommand;
 use crate::defrag::{self, Defrag, DefragPolicy, ObsoleteEngine};
 use crate::engine::{BACKGROUND_NICE, EngineError, EngineOp, disk_bytes};
@@ -513,14 +513,8 @@ impl Checkpointer {
             self.call_committer(CommitterCommand::Rotate)?;
         }
         let stored = self.known_stored_bytes();
-        let (frozen, sequence, totals, partitions) = {
-            let mut buffer = self.shared.buffer();
-            let frozen = buffer.freeze();
-            let state = |id| (id, buffer.partitions.get(&id).cloned());
-            let partitions: BTreeMap<_, _> = frozen.partitions.iter().copied().map(state).collect();
-            (frozen, buffer.sequence, buffer.totals(), partitions)
-        };
-        self.sync_log()?;
+        let Snapshot { frozen, sequence, totals, partitions } =
+            self.call_committer(CommitterCommand::Freeze)?;
         self.flush_to_engine(&frozen, &partitions, sequence, throttled)?;
         let run = std::mem::take(&mut self.run);
         if let Some(defrag) = self.defrag.as_ref().filter(|_| !run.is_empty())
@@ -696,10 +690,6 @@ impl Checkpointer {
                 Ok(value.len())
             }
         }
-    }
-
-    fn sync_log(&self) -> Result<(), CheckpointError> {
-        self.call_committer(CommitterCommand::Sync)
     }
 
     fn call_committer<T>(

@@ -20,15 +20,17 @@ use gramme_log::AppendError;
 use gramme_log::raw::{LogWriter, encode_frame};
 
 use crate::batch::WriteBatch;
+use crate::buffer::Snapshot;
 use crate::checkpoint::CheckpointRequest;
 use crate::error::CommitError;
 use crate::events::CommitEvent;
+use crate::reference::PreviousRows;
 use crate::shared::Shared;
 use crate::stats::add;
 
 /// The maximum time until a batch that did not request a sync is synced.
 const MAX_SYNC_DELAY: Duration = Duration::from_secs(1);
-/// The maximum number of bytes collected for one write to the log.
+/// The maximum size of the batches that are collected for one write to the log.
 const MAX_GROUP_BYTES: usize = 4 << 20;
 /// How often the commit log's writer thread checks whether it can resume while the disk or the write buffer
 /// is full.
@@ -62,9 +64,9 @@ pub(crate) enum CommitterCommand {
     },
     /// Replies when all previously submitted batches are committed and synced.
     Barrier(Sender<()>),
-    /// Asks the commit log's writer thread to sync all written batches to disk and then reply. Handled ahead
-    /// of queued batches.
-    Sync(Sender<()>),
+    /// Freezes the buffer for a checkpoint, syncs all written batches, and then replies. Handled ahead of
+    /// queued batches.
+    Freeze(Sender<Snapshot>),
     /// Starts a new log segment, so that the next checkpoint can delete all earlier batches, then replies.
     /// Handled ahead of queued batches.
     Rotate(Sender<()>),
@@ -95,6 +97,7 @@ pub(crate) struct Committer {
     /// The error that stopped the commit log's writer thread. All later batches are rejected, because they
     /// depend on the failed batch.
     stopped: Option<CommitError>,
+    /// The encoded frames of the current group, or empty if the group has yet to be encoded.
     frames: Vec<u8>,
     /// The time at which free disk space was last checked.
     disk_checked_at: Option<Instant>,
@@ -215,14 +218,12 @@ impl Committer {
     /// Collects queued write batches into one group for a single log write, stopping at the size limit or at
     /// a barrier or stop command.
     fn collect_group(&mut self, commands: &Receiver<CommitterCommand>) -> CommitGroup {
-        self.frames.clear();
-        let mut group = CommitGroup::default();
-        while self.frames.len() < MAX_GROUP_BYTES {
+        let (mut group, mut bytes) = (CommitGroup::default(), 0);
+        while bytes < MAX_GROUP_BYTES {
             let Some(command) = self.backlog.pop_front().or_else(|| commands.try_recv().ok()) else { break };
             match command {
                 CommitterCommand::Submit { sequence, batch, sync } => {
-                    let store_id = &self.shared.store_id;
-                    encode_frame(&mut self.frames, store_id, sequence, self.synced, |out| batch.encode(out));
+                    bytes += batch.size();
                     group.batches.push((sequence, batch));
                     group.sync |= sync;
                 }
@@ -236,6 +237,18 @@ impl Committer {
         group
     }
 
+    fn encode(&mut self, group: &CommitGroup) {
+        self.frames.clear();
+        // The buffer is unlocked again before any rows are compared.
+        let mut previous =
+            PreviousRows::new(&self.shared.buffer(), group.batches.iter().map(|(_, batch)| batch));
+        for (sequence, batch) in &group.batches {
+            encode_frame(&mut self.frames, &self.shared.store_id, *sequence, self.synced, |out| {
+                batch.encode(out, &mut previous);
+            });
+        }
+    }
+
     fn handle_or_defer(&mut self, command: CommitterCommand) {
         match command {
             CommitterCommand::Submit { .. } | CommitterCommand::Barrier(_) | CommitterCommand::Stop => {
@@ -245,13 +258,16 @@ impl Committer {
         }
     }
 
-    /// Handles a checkpoint's request to sync or rotate the commit log, or to find or delete log segments, ahead of any
-    /// queued write batches.
+    /// Handles a checkpoint's request to freeze the buffer, or to rotate, find or delete log segments, ahead of
+    /// any queued write batches.
     fn handle_urgent(&mut self, command: CommitterCommand) {
         match command {
-            CommitterCommand::Sync(reply) => {
+            CommitterCommand::Freeze(reply) => {
+                let snapshot = self.shared.buffer().freeze();
+                // Waiting frames may refer to frozen rows, which replay will skip after this checkpoint.
+                self.frames.clear();
                 self.sync();
-                let _ = reply.send(());
+                let _ = reply.send(snapshot);
             }
             CommitterCommand::Rotate(reply) => {
                 self.sync();
@@ -276,6 +292,7 @@ impl Committer {
     fn commit(&mut self, group: CommitGroup, commands: &Receiver<CommitterCommand>) {
         let Some(&(last, _)) = group.batches.last() else { return };
         let first = group.batches[0].0;
+        self.encode(&group);
         loop {
             self.wait_for_capacity(commands);
             if self.shared.has_failed() {
@@ -287,6 +304,9 @@ impl Committer {
             if self.is_disk_full() {
                 // A barrier or a shutdown is waiting, so fail instead of waiting for disk space.
                 return self.stop(first, last, CommitError::DiskFull);
+            }
+            if self.frames.is_empty() {
+                self.encode(&group);
             }
             match self.log.append(&self.frames, last) {
                 Ok(()) => break,

@@ -2,16 +2,20 @@
 use bytes::Bytes;
 
 use crate::batch::WriteBatch;
+use crate::buffer::Buffer;
+use crate::reference::PreviousRows;
 use crate::{directory, manifest, rows};
 
 /// A fuzzing entry point that decodes arbitrary input as each of the store's on-disk formats: batch, log
 /// frames, manifest, identity file and rows.
 pub fn files(input: &[u8]) {
     let bytes = Bytes::copy_from_slice(input);
-    if let Ok(batch) = WriteBatch::decode(&bytes) {
+    let buffer = Buffer::default();
+    if let Ok(batch) = WriteBatch::decode(&bytes, &buffer) {
         let mut out = Vec::new();
-        batch.encode(&mut out);
-        assert_eq!(out, input);
+        batch.encode(&mut out, &mut PreviousRows::new(&buffer, std::iter::once(&batch)));
+        // The bytes may differ, because a row can be encoded with or without a reference.
+        assert_eq!(WriteBatch::decode(&out.into(), &buffer), Ok(batch));
     }
     gramme_log::raw::fuzz(&bytes);
     manifest::fuzz(&bytes);

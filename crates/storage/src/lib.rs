@@ -19,6 +19,7 @@ mod manifest;
 mod object_map;
 mod options;
 mod recovery;
+mod reference;
 mod rows;
 mod salvage;
 mod scan;

@@ -32,7 +32,8 @@ pub struct Options {
     /// detected.
     pub validate_object: fn(&Bytes) -> bool,
     /// The size in bytes of the in-memory write buffer that triggers a checkpoint, which flushes the buffer
-    /// to the storage engine. A checkpoint also starts when the log has grown by four times this size.
+    /// to the storage engine. A checkpoint also starts when the log has grown by four times this size, or
+    /// when the objects written, which the log may store as short references, total 128 times this size.
     pub checkpoint_bytes: u64,
     /// The object buffer size above which commits wait for a checkpoint.
     pub buffer_bytes: u64,

@@ -168,8 +168,9 @@ fn replay(
     let path = directory.log();
     let mut rewritten = BTreeSet::new();
     let replay = |frame: log::Frame| {
-        let batch = WriteBatch::decode(&frame.batch)
-            .map_err(|_| gramme_log::OpenError::corrupt(directory.log(), "malformed batch"))?;
+        let batch = WriteBatch::decode(&frame.batch, buffer).map_err(|_| {
+            gramme_log::OpenError::corrupt(directory.log(), "a batch is malformed or refers to a missing row")
+        })?;
         rewritten.extend(batch.ops.iter().filter_map(replaced_partition_record));
         buffer.apply(frame.sequence, batch);
         Ok(())

@@ -201,3 +201,25 @@ fn corrupt_block_seen_only_by_merge_is_found_on_restart() {
     }
     panic!("the corruption was not detected in four consecutive opens");
 }
+
+/// References that follow a corrupt batch are dropped with it, instead of being applied to an older row.
+#[test]
+fn references_after_corrupt_batch_are_dropped() {
+    each_on_disk(|engine| {
+        let mut fixture = TestStore::new(engine);
+        fixture.options.is_replicated = true;
+        (0..5).for_each(|_| fixture.patch("hash", 20_000));
+        fixture.crash();
+        let log = fixture.newest_segment();
+        let mut flipped = fs::read(&log).expect("the log");
+        let third =
+            flipped.windows(4).enumerate().filter(|(_, four)| four == b"GRFM").nth(2).expect("a frame").0;
+        flipped[third + 100] ^= 1;
+        fs::write(&log, flipped).expect("a corrupt log");
+        let opened = fixture.reopen_unchecked();
+        assert_eq!((opened.lost_metadata, opened.last_sequence), (true, 2));
+        let (hash, key) = object("hash");
+        let stored = opened.store.get(&name(hash, &key)).expect("readable");
+        assert!(stored == Some(common::patched_value(hash, 20_000, 2)));
+    });
+}

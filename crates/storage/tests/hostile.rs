@@ -24,7 +24,7 @@ use gramme_storage::{EngineKind, Options, Store};
 type ExpectedContents = BTreeMap<Bytes, (u64, Bytes)>;
 
 /// Creates a store with data in every file: chunks, overwritten and deleted rows, a checkpoint, and later log
-/// entries.
+/// entries, some of which refer to earlier ones.
 fn populated_store(engine: EngineKind) -> TestStore {
     let mut fixture = TestStore::new(engine);
     for round in 0..3 {
@@ -32,6 +32,8 @@ fn populated_store(engine: EngineKind) -> TestStore {
             fixture.put(&format!("key-{key}"), 300 + round * 40, true);
         }
         fixture.put("large", 150_000, true);
+        // The checks below recognize older values by their shorter length.
+        (0..3).for_each(|step| fixture.patch("patched", 7_000 + 1_700 * (3 * round + step)));
         fixture.put(&format!("gone-{round}"), 50, true);
         fixture.remove(&format!("gone-{round}"));
         if round < 2 {

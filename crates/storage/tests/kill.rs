@@ -14,13 +14,24 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use bytes::Bytes;
-use common::{CommitWatcher, digest, leaf_at, name, object, options, value};
+use common::{CommitWatcher, digest, leaf_at, name, object, options, patched_value, value};
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
 use gramme_storage::{BatchOp, EngineKind, Store, WriteBatch};
 
 const DIRECTORY: &str = "GRAMME_TEST_WRITER_DIRECTORY";
 const KEYS: u64 = 50;
+
+/// Returns the value that the writer stores under key `number` in a generation.
+fn value_of(number: u64, hash: u64, generation: u64) -> Bytes {
+    match (number % 5, generation % 11) {
+        // Some objects are stored in chunks.
+        (_, 0) => value(hash, 150_000, generation),
+        // Some are logged as references.
+        (0, _) => patched_value(hash, 8_000, generation),
+        _ => value(hash, 3_000, generation),
+    }
+}
 
 fn engine_of(directory: &Path) -> EngineKind {
     let name = directory.file_name().and_then(|name| name.to_str()).expect("the engine's name");
@@ -56,11 +67,10 @@ fn writer() {
     }
     let first = versions.values().map(generation).max().unwrap_or(0) + 1;
     for generation in first.. {
-        let number = generation * 7 % KEYS;
+        // Key 0 is written often, so that it has chains of references between any two checkpoints.
+        let number = if generation % 7 < 2 { 0 } else { generation * 7 % KEYS };
         let (hash, key) = object(&format!("key-{number}"));
-        // Some objects are stored in chunks.
-        let size = if generation % 11 == 0 { 150_000 } else { 3_000 };
-        let new = value(hash, size, generation);
+        let new = value_of(number, hash, generation);
         let old = versions.insert(number, new.clone());
         let ops = change(&mut leaves, hash, key, old.as_ref(), new);
         let sync = generation % 3 != 0;
@@ -142,7 +152,7 @@ fn check(directory: &Path, acked: &BTreeMap<u64, u64>, at: &str) {
             .unwrap_or_else(|| panic!("{number} at {at}"));
         let stored_generation = generation(&stored);
         assert!(stored_generation >= *acked, "key {number}: {stored_generation} < {acked} after {at}");
-        assert_eq!(stored, value(hash, stored.len() - 8, stored_generation), "key {number} after {at}");
+        assert_eq!(stored, value_of(*number, hash, stored_generation), "key {number} after {at}");
     }
 }
 

@@ -54,6 +54,15 @@ pub fn value(hash: u64, size: usize, generation: u64) -> Bytes {
     bytes.into()
 }
 
+/// Returns a value like a patched collection: a base of `size` bytes that depends only on `hash`, between two
+/// short parts whose content and length depend on the generation.
+pub fn patched_value(hash: u64, size: usize, generation: u64) -> Bytes {
+    let mut base = vec![0; size];
+    blake3::Hasher::new().update(&hash.to_le_bytes()).finalize_xof().fill(&mut base);
+    let patch = |step: u64| generation.to_le_bytes().repeat(1 + (generation * step % 101) as usize);
+    [patch(37), base, patch(59)].concat().into()
+}
+
 pub fn digest(key: &[u8], value: &[u8]) -> Digest {
     Digest::new(key, value)
 }
@@ -238,9 +247,18 @@ impl TestStore {
     }
 
     pub fn put(&mut self, name: &str, size: usize, sync: bool) {
+        self.put_with(name, sync, |hash, generation| value(hash, size, generation));
+    }
+
+    /// Writes and syncs a [`patched_value`].
+    pub fn patch(&mut self, name: &str, size: usize) {
+        self.put_with(name, true, |hash, generation| patched_value(hash, size, generation));
+    }
+
+    fn put_with(&mut self, name: &str, sync: bool, make: impl FnOnce(u64, u64) -> Bytes) {
         self.generation += 1;
         let (hash, key) = object(name);
-        let value = value(hash, size, self.generation);
+        let value = make(hash, self.generation);
         let old = self.expected.insert(key.clone(), (hash, value.clone()));
         let rows = self.change(hash, &key, old, Some(value));
         self.commit(rows, sync);
