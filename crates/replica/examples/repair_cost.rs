@@ -3,7 +3,10 @@
 //! Reports the encoded size of all messages in the exchange and the number of rows that both replicas read.
 //! Also compares the time spent updating the Merkle tree with the time of the whole write.
 //!
+//! A second table measures the leaf sizes of much larger nodes, using fewer partitions.
+//!
 //! `repair_cost KEYS…` overrides the default key counts of 10,000, 100,000 and 1,000,000.
+//! `repair_cost --large-leaves` prints only the second table.
 #![allow(clippy::print_stdout, reason = "command-line tool")]
 #![allow(clippy::disallowed_types, reason = "measures elapsed time")]
 
@@ -34,19 +37,39 @@ const DEPTH: u8 = 10;
 const CONVERGENCE_TIMEOUT_US: u64 = 600_000_000;
 
 fn main() -> Result<(), Box<dyn Error>> {
+    if std::env::args().nth(1).is_some_and(|argument| argument == "--large-leaves") {
+        return large_leaves();
+    }
     let mut sizes: Vec<u64> = std::env::args().skip(1).map(|text| text.parse()).collect::<Result<_, _>>()?;
     if sizes.is_empty() {
         sizes = vec![10_000, 100_000, 1_000_000];
     }
     println!("| keys | differing | bytes exchanged | rows read |\n|---|---|---|---|");
     for keys in sizes {
-        let mut pair = Pair::new(keys)?;
+        let mut pair = Pair::new(keys, DEPTH)?;
         for differing in [0, 1, 10, 100, 1_000] {
-            let RepairCost { bytes, rows } = pair.repair(differing)?;
+            let RepairCost { bytes, rows, .. } = pair.repair(differing)?;
             println!("| {keys} | {differing} | {bytes} | {rows} |");
         }
     }
-    println!("\n{}", tree_overhead()?);
+    println!("\n{}\n", tree_overhead()?);
+    large_leaves()
+}
+
+/// Measures the repair of 1,000 keys at the leaf sizes of nodes with 17, 68 and 273 million keys.
+///
+/// The trees have fewer leaves than such nodes, so several differing keys share a leaf.
+fn large_leaves() -> Result<(), Box<dyn Error>> {
+    println!(
+        "| keys per leaf | as with keys | leaves | requests per leaf digest | digest bytes | bytes exchanged \
+         | rows read |\n|---|---|---|---|---|---|---|"
+    );
+    for (leaf_keys, depth) in [(260_u64, 4_u8), (1_040, 2), (4_160, 0)] {
+        let (leaves, keys) = (1_u64 << (depth + LEAF_BITS), leaf_keys << (DEPTH + LEAF_BITS));
+        let RepairCost { bytes, rows, digest_bytes, max_requests } =
+            Pair::new(leaf_keys * leaves, depth)?.repair(1_000)?;
+        println!("| {leaf_keys} | {keys} | {leaves} | {max_requests} | {digest_bytes} | {bytes} | {rows} |");
+    }
     Ok(())
 }
 
@@ -54,12 +77,18 @@ struct Node {
     replica: Replica,
     rows: BTreeMap<HashedKey, Bytes>,
     timer: u64,
+    /// The number of requests for each partition's leaf digests in this node's current exchange.
+    requests: BTreeMap<PartitionId, usize>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct RepairCost {
     bytes: usize,
     rows: usize,
+    /// The size of the replies that contain leaf digests.
+    digest_bytes: usize,
+    /// The highest number of times that one exchange requested the same leaf digest.
+    max_requests: usize,
 }
 
 struct Pair {
@@ -72,9 +101,9 @@ struct Pair {
 }
 
 impl Pair {
-    fn new(keys: u64) -> Result<Self, Box<dyn Error>> {
+    fn new(keys: u64, depth: u8) -> Result<Self, Box<dyn Error>> {
         let members: Vec<_> = (1..=2).map(|id| Member::new(NodeId(id))).collect();
-        let request = PlanRequest { members: &members, replicas: 2, depth: DEPTH, previous: None };
+        let request = PlanRequest { members: &members, replicas: 2, depth, previous: None };
         let layout = plan(&request)?.layout;
         let cost = RepairCost::default();
         let mut pair = Self { nodes: Vec::new(), layout, now: 1, cost, inputs: VecDeque::new(), next: 0 };
@@ -96,7 +125,12 @@ impl Pair {
             let mut effects = Vec::new();
             let replica =
                 Replica::start(config, StoredState::default(), [at; 32], pair.time(), &mut effects)?;
-            pair.nodes.push(Node { replica, rows: BTreeMap::new(), timer: u64::MAX });
+            pair.nodes.push(Node {
+                replica,
+                rows: BTreeMap::new(),
+                timer: u64::MAX,
+                requests: BTreeMap::new(),
+            });
             effects.into_iter().for_each(|effect| pair.apply_effect(usize::from(at), effect));
         }
         for _ in 0..keys {
@@ -241,6 +275,18 @@ impl Pair {
                 | PeerMessage::Repair(_)
         );
         self.cost.bytes += if is_counted { body.len() } else { 0 };
+        match message {
+            PeerMessage::Roots(_) => self.nodes[from].requests.clear(),
+            PeerMessage::Leaves(request) => {
+                for partition in &request.partitions {
+                    let requests = self.nodes[from].requests.entry(*partition).or_default();
+                    *requests += 1;
+                    self.cost.max_requests = self.cost.max_requests.max(*requests);
+                }
+            }
+            PeerMessage::LeavesReply(_) => self.cost.digest_bytes += body.len(),
+            _ => {}
+        }
         let message = PeerMessage::decode(message.method(), body.into());
         let message =
             message.unwrap_or_else(|error| unreachable!("cannot decode an encoded message: {error}"));
@@ -286,7 +332,7 @@ fn sibling() -> Sibling {
 /// Measures one replica's time per write, and the share of that time spent updating the Merkle tree.
 fn tree_overhead() -> Result<String, Box<dyn Error>> {
     const ITERATIONS: u32 = 100_000;
-    let mut pair = Pair::new(1)?;
+    let mut pair = Pair::new(1, DEPTH)?;
     let writes: Vec<_> = (0..ITERATIONS).map(|_| pair.write().1).collect();
     let started_at = Instant::now();
     writes.iter().for_each(|write| pair.send(0, write));
