@@ -10,7 +10,8 @@
 //! keys of the differing leaves (`leaf.rs`). Only keys in differing leaves are read.
 //!
 //! There is at most one exchange per peer at a time, and `peer.rs` schedules the next one. All exchanges
-//! share a byte rate limit. The responding peer keeps no state (`shard/src/serve.rs`). Rows are read only
+//! share a byte rate limit, which covers the digests and rows that are compared as well as the rows that are
+//! transferred. The responding peer keeps no state (`shard/src/serve.rs`). Rows are read only
 //! after all staged writes are written, because a staged write may be about to be acknowledged.
 
 mod full_sync;
@@ -45,6 +46,7 @@ use gramme_wire::peer::{
 };
 
 use full_sync::FullSync;
+use hot_leaves::ordinary_leaf_keys;
 use leaf::{LeafComparison, RESPONSE_TIMEOUT_US, send_repair};
 use peer::{Exchange, MAX_CONCURRENT_LEAVES, PeerSchedule};
 use recovery::RecoveryProgress;
@@ -297,7 +299,8 @@ impl AntiEntropy {
             return;
         }
         let Some(exchange) = peer.on_reply(id) else { return };
-        local.cx.stats.anti_entropy_compared_bytes += DIGEST_ENTRY_BYTES * (1 + reply.roots.len() as u64);
+        let bytes = DIGEST_ENTRY_BYTES * (1 + reply.roots.len() as u64);
+        local.cx.stats.anti_entropy_compared_bytes += bytes;
         let differing = match reply.is_same {
             true => Vec::new(),
             false => differing(&local.shared_with(from), &reply.roots),
@@ -320,6 +323,10 @@ impl AntiEntropy {
             exchange.full_syncs.contains_key(id) || transfers.is_compared(local, from, *id)
         };
         let compared: Vec<_> = differing.into_iter().filter(is_compared).collect();
+        // An exchange that ends here never waits for the rate limit, so its debt could starve the others.
+        if !compared.is_empty() {
+            charge(&mut self.token_bucket, local.cx, bytes);
+        }
         exchange.partitions.extend(compared);
         peer.full_sync_cursor = last.or(peer.full_sync_cursor);
         self.finish_full_syncs(local, from);
@@ -344,13 +351,16 @@ impl AntiEntropy {
                 continue;
             }
             let (ours, bits) = (local.store.leaves(*partition), leaf_bits(local.cluster.map.layout()));
-            local.cx.stats.anti_entropy_compared_bytes += DIGEST_ENTRY_BYTES * theirs.len() as u64;
+            let bytes = DIGEST_ENTRY_BYTES * theirs.len() as u64;
+            local.cx.stats.anti_entropy_compared_bytes += bytes;
+            charge(&mut self.token_bucket, local.cx, bytes);
             let leaves = differing(&ours, theirs).into_iter().filter(|leaf| *leaf >> bits == 0);
             let leaves =
                 leaves.map(|leaf| (leaf, leaf_digest(&ours, leaf), leaf_digest(theirs, leaf))).collect();
             let Some(leaves) = peer.hot_leaves.filter_stable(
                 *partition,
                 leaves,
+                ordinary_leaf_keys(&ours, bits),
                 is_in_sync && sync.is_none(),
                 local.cx.now.monotonic,
             ) else {
@@ -388,10 +398,7 @@ impl AntiEntropy {
                 let is_unchanged = digests.is_some() && digests == peer.previous_digests.get(&leaf);
                 exchange.comparisons.extend([LeafComparison::start(local, id, leaf, is_unchanged)]);
             }
-            if exchange.pending_request.is_none()
-                && exchange.leaves.is_empty()
-                && !exchange.partitions.is_empty()
-            {
+            if exchange.needs_leaves() && self.token_bucket.has_tokens() {
                 let batch_len = exchange.partitions.len().min(MAX_PARTITIONS_PER_REQUEST);
                 let partitions = exchange.partitions.drain(..batch_len).collect();
                 exchange.send_request(local.cx, id, PeerMessage::Leaves(Leaves { partitions }));
@@ -438,8 +445,8 @@ impl AntiEntropy {
         let Some(comparison) = comparisons.get_mut(&number) else { return };
         let Ok(page) = result else { return self.skip(local, peer, number) };
         let ScanBound { hash: last, key: last_key } = through(&page, comparison.last);
-        local.cx.stats.anti_entropy_compared_bytes +=
-            page.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
+        let bytes = page.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
+        local.cx.stats.anti_entropy_compared_bytes += bytes;
         comparison.rows = page.rows;
         let key = |(hashed_key, stored): &(HashedKey, Bytes)| {
             Some((hashed_key.key.clone(), digest(hashed_key, stored).ok()??))
@@ -456,6 +463,8 @@ impl AntiEntropy {
             keys,
         };
         local.cx.send(peer, id, RESPONSE_TIMEOUT_US, PeerMessage::CompareRange(range));
+        // Charge now, because the rows have been read even if the peer never compares them.
+        charge(&mut self.token_bucket, local.cx, bytes);
     }
 
     /// Handles a peer's anti-entropy comparison of one page of keys: merges the objects that it sent, and
@@ -486,7 +495,7 @@ impl AntiEntropy {
         if !is_done {
             return self.fail(local, from);
         }
-        // Charge for every row read: repairing one key of a key group reads the whole group.
+        // A page costs the bytes read or the bytes transferred, whichever is more. The former are already charged.
         let compared = comparison.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
         comparison.on_reply(reply);
         for (hashed_key, stored) in comparison.take_requested(local, reply) {
@@ -495,7 +504,7 @@ impl AntiEntropy {
         }
         let bytes = std::mem::take(&mut comparison.bytes);
         comparison.deadline = Some(local.cx.now.monotonic + RESPONSE_TIMEOUT_US);
-        self.token_bucket.consume(bytes.max(compared));
+        charge(&mut self.token_bucket, local.cx, bytes.saturating_sub(compared));
         local.cx.stats.anti_entropy_transferred_bytes += bytes;
         self.advance(local, from, number);
     }
@@ -683,6 +692,13 @@ impl AntiEntropy {
             peer.on_in_sync(now);
         }
     }
+}
+
+/// Counts `bytes` toward the rate limit.
+fn charge(token_bucket: &mut TokenBucket, cx: &StepContext, bytes: u64) {
+    // Refill first, so that idle time while the bucket was full does not pay for these bytes.
+    token_bucket.refill(cx.now.monotonic.0);
+    token_bucket.consume(bytes);
 }
 
 /// Returns the partitions that have unused writer IDs (actors) to retire, or whose tombstone GC is blocked

@@ -228,6 +228,7 @@ impl PeerSchedule {
     pub(super) fn next_timer(&self, token_bucket: &TokenBucket) -> Option<Instant> {
         let Some(exchange) = &self.exchange else { return Some(self.next_exchange_at) };
         let has_work = !exchange.leaves.is_empty() && exchange.comparisons.len() < MAX_CONCURRENT_LEAVES
+            || exchange.needs_leaves()
             || exchange.comparisons.values().any(|comparison| comparison.deadline.is_none());
         exchange.deadline().into_iter().chain(has_work.then(|| Instant(token_bucket.ready_at()))).min()
     }
@@ -238,6 +239,11 @@ impl Exchange {
     pub(super) fn deadline(&self) -> Option<Instant> {
         let pending = self.pending_request.iter().map(|(_, deadline)| *deadline);
         pending.chain(self.comparisons.values().filter_map(|comparison| comparison.deadline)).min()
+    }
+
+    /// Returns `true` if the next step is to request the Merkle leaves of more partitions.
+    pub(super) fn needs_leaves(&self) -> bool {
+        self.pending_request.is_none() && self.leaves.is_empty() && !self.partitions.is_empty()
     }
 
     /// Sends a request for Merkle roots or leaves, and records it as pending.

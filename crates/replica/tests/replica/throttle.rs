@@ -317,3 +317,39 @@ fn exchange_resumes_soon_after_rate_is_raised() {
         "the exchange waited {fast} s at the full rate; {requests_before} ranges before, {requests} after"
     );
 }
+
+/// Comparing digests counts toward the rate limit, although no row is read or transferred.
+#[test]
+fn compared_digests_are_throttled() {
+    let mut harness =
+        harness_with_throttle(3, ThrottleConfig { min_rate: 100, max_rate: 100, target_p99: 20_000 });
+    slow_gets(&mut harness, 20);
+    let (partition, sum) = (harness.partition(), RangeDigest { count: 1, sum: 7 });
+    harness.sent.clear();
+    harness.step(Input::PeerUp(B));
+    let (mut digests_at, mut rows_at) = (None, None);
+    harness.drive(120 * SECOND, |harness, to, message| match message {
+        _ if to != B => None,
+        PeerMessage::Roots(_) => Some(PeerMessage::RootsReply(RootsReply {
+            is_same: false,
+            roots: vec![(partition, sum)],
+            ineligible: Vec::new(),
+            seen: Vec::new(),
+            fenced: LayoutId::new(1, 1),
+        })),
+        PeerMessage::Leaves(_) => {
+            digests_at = digests_at.or(Some(harness.now));
+            let leaves = (0..64).map(|leaf| (leaf, sum)).collect();
+            let leaves = vec![PartitionLeaves { partition, disk_id: 0, leaves }];
+            Some(PeerMessage::LeavesReply(LeavesReply { leaves }))
+        }
+        PeerMessage::CompareRange(_) => {
+            rows_at = rows_at.or(Some(harness.now));
+            None
+        }
+        _ => None,
+    });
+    // The 64 digests count as 1,792 bytes.
+    let waited = rows_at.expect("a comparison of rows") - digests_at.expect("a request for digests");
+    assert!(waited >= 15 * SECOND, "{waited}");
+}
