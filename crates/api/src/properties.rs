@@ -308,6 +308,9 @@ properties! {
     /// where writes that depend on the current value run. `cluster`: at one owner per key, which makes them
     /// [atomic in normal operation](atomic-commands.md). `zone`: at one owner per key and zone. `any`: at any owner
     coordinator: CoordinatorScope = CoordinatorScope::Cluster,
+    /// whether every read goes to all owners. If `false`, most reads start with [only as many as they
+    /// need](replication-and-repair.md#hedged-reads)
+    read_all: bool = false,
 }
 
 fn read<T: PropertyType>(value: &PropertyValue) -> Result<T, String> {

@@ -20,6 +20,10 @@ gramme_base::stats! {
             gets_failed,
             /// Additional rounds of requests that gets needed because replicas disagreed or lacked a session's writes.
             gets_second_round,
+            /// Gets, including the reads before writes, that started with only as many owners as their quorum needs.
+            gets_from_quorum,
+            /// Gets that queried the remaining owners because a reply was late.
+            gets_hedged,
             /// Gets that were restarted because the partition's owners changed.
             gets_restarted,
             /// Large values that this node omitted from read responses to coordinators.

@@ -109,6 +109,8 @@ bugs! {
     PurgeByOneClock,
     /// return or store a value that was omitted from a reply
     ReturnOmitted,
+    /// count an owner that a get has not queried toward its quorum
+    CountReserve,
     /// return an older state than the session has already seen
     IgnoreSession,
     /// become quorum-eligible after data loss before the full sync completes

@@ -1,12 +1,12 @@
 //! Coordinates get requests.
 //!
-//! [`Coordinator::on_get`] drives a get from start to finish. The coordinator queries all owners or their
-//! fallbacks, responds to the client after R replies, and sends read repairs to the owners whose replies,
-//! including late ones, show that they are out of date.
+//! [`Coordinator::on_get`] drives a get from start to finish. The coordinator queries the owners that
+//! [`gramme_cluster::ReadRouter`] chooses, responds to the client after R replies, and sends read repairs to the
+//! owners whose replies, including late ones, show that they are out of date.
 
 use bytes::Bytes;
 use gramme_api::{BucketProperties, ClientGet, GetResult, HashedKey, Response};
-use gramme_cluster::{ClusterState, QuorumSpec};
+use gramme_cluster::{ClusterState, QuorumSpec, ReadRoute};
 use gramme_gossip::MemberState;
 use gramme_object::{Key, Object, StoredObject, limits};
 use gramme_quorum::{DotQuery, GetAction, GetError, GetFsm, GetOptions, GetReply, ReplicaError, ReplyExtras};
@@ -68,6 +68,7 @@ struct GetParams {
     pr: u8,
     allow_mult: bool,
     sloppy: bool,
+    read_all: bool,
     session: Context,
 }
 
@@ -99,6 +100,9 @@ pub(crate) struct PendingGet {
     r: QuorumSpec,
     pr: u8,
     sloppy: bool,
+    /// Whether the get must query all replicas from the start.
+    read_all: bool,
+    route: ReadRoute,
     /// Whether the get has also queried the fallback nodes that may hold hints.
     includes_fallbacks: bool,
     /// The backoff before the get is retried to meet its session guarantee, in microseconds.
@@ -120,7 +124,7 @@ impl PendingGet {
     /// Discards all replies so that the get can be sent again.
     fn restart(&mut self, cluster: &ClusterState) {
         self.fsm = new_get_fsm(cluster, self.hashed_key.partition, self.r, self.pr);
-        self.includes_fallbacks = false;
+        (self.includes_fallbacks, self.read_all) = (false, true);
         self.last = StoredObject::default();
         self.key_range.iter_mut().for_each(|key_range| key_range.1.clear());
         self.memory.release();
@@ -178,7 +182,7 @@ impl Coordinator {
                 };
             }
         };
-        let GetParams { r, pr, allow_mult, sloppy, session } = params;
+        let GetParams { r, pr, allow_mult, sloppy, read_all, session } = params;
         local.cx.stats.gets_coordinated += u64::from(matches!(requester, GetRequester::Client(_)));
         let hashed_key = local.cluster.map.hash_key(key);
         let (id, deadline) = (local.cx.next_request_id(), local.cx.deadline_after(options.timeout_ms));
@@ -193,6 +197,9 @@ impl Coordinator {
             r,
             pr,
             sloppy,
+            // These requesters have already found that the replicas disagree.
+            read_all: read_all || matches!(requester, GetRequester::Item(_) | GetRequester::Listing(_)),
+            route: ReadRoute::default(),
             includes_fallbacks,
             backoff_us,
             fsm,
@@ -202,28 +209,54 @@ impl Coordinator {
             memory: self.memory.acquire(0),
         };
         self.gets.insert(id, Box::new(get));
-        self.read_from_all(local, id);
+        self.send_reads(local, id);
     }
 
-    /// Sends the read to all owners and assigned fallbacks.
-    fn read_from_all(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+    /// Chooses the replicas that a get queries first, and sends them the read.
+    fn send_reads(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(get) = self.gets.get_mut(&id) else { return };
         get.fsm.require_session(get.session.clone());
         if get.sloppy {
             get.fsm.allow_fallbacks(max_fallbacks(local.cluster, get.hashed_key.partition));
             assign_fallbacks_for_unreachable(local, get.hashed_key.partition, &mut get.fsm, None);
         }
-        let (local_id, get) = (local.cx.local_id(), &*get);
-        let source = value_source(local, get);
-        for to in get.fsm.participants() {
-            let may_omit = ![local_id, source].contains(&to) && get.fsm.is_owner(to);
-            let omit_above_bytes = if may_omit { local.cx.limits.large_value_bytes } else { 0 };
-            send_read(local, id, get, to, (omit_above_bytes, get.read_extras()));
+        let ShardContext { cx, cluster, store } = local;
+        let partition = get.hashed_key.partition;
+        let is_usable = store.check_eligible(partition).is_ok() && !store.is_overloaded(cx);
+        get.route = self.read_router.route(
+            cx,
+            cluster,
+            partition,
+            &mut get.fsm,
+            is_usable,
+            get.read_all,
+            get.deadline,
+        );
+        let get = &**get;
+        get.fsm.participants().for_each(|to| send_first_read(local, id, get, to));
+    }
+
+    /// Sends a get's read to the replicas that it has kept in reserve.
+    fn read_from_reserves(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(get) = self.gets.get_mut(&id) else { return };
+        for to in get.route.release_reserves(local.cluster, &mut get.fsm) {
+            send_first_read(local, id, get, to);
+        }
+    }
+
+    /// Sends the gets whose replies are late to the replicas that they have kept in reserve.
+    pub fn on_hedge_timer(&mut self, local: &mut ShardContext<'_>) {
+        let gets = self.gets.iter().map(|(id, get)| (*id, &get.route, &get.fsm));
+        for id in self.read_router.on_timer(local.cx, gets) {
+            self.read_from_reserves(local, id);
         }
     }
 
     /// Performs the next action of a get's state machine after a reply, failure or timeout.
     fn on_get(&mut self, local: &mut ShardContext<'_>, id: RequestId, action: GetAction) {
+        if self.gets.get(&id).is_some_and(|get| get.fsm.needs_reserves()) {
+            self.read_from_reserves(local, id);
+        }
         let Some(get) = self.gets.get_mut(&id) else { return };
         let cx = &mut *local.cx;
         match action {
@@ -314,7 +347,7 @@ impl Coordinator {
         // Ignore replies to earlier follow-up queries.
         self.queries.retain(|_, pending| pending.get != id);
         get.restart(local.cluster);
-        self.read_from_all(local, id);
+        self.send_reads(local, id);
     }
 
     /// Restarts the gets whose partitions changed owners, under new request IDs so that late replies are
@@ -335,7 +368,7 @@ impl Coordinator {
             let id = local.cx.next_request_id();
             local.cx.timers.set(get.deadline, Timer::Get(id));
             self.gets.insert(id, get);
-            self.read_from_all(local, id);
+            self.send_reads(local, id);
         }
     }
 
@@ -348,7 +381,7 @@ impl Coordinator {
     /// Sends a get's read to one node, which may be this node.
     fn read_from(&mut self, local: &mut ShardContext<'_>, id: RequestId, to: NodeId) {
         if let Some(get) = self.gets.get(&id) {
-            send_read(local, id, get, to, (0, get.read_extras()));
+            send_first_read(local, id, get, to);
         }
     }
 
@@ -369,6 +402,7 @@ impl Coordinator {
         let is_waiting = |get: &PendingGet| get.fsm.is_pending(node) && !get.fsm.has_responded();
         let waiting = self.gets.iter().filter(|(_, get)| is_waiting(get));
         for id in waiting.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.read_from_reserves(local, id);
             let Some(get) = self.gets.get_mut(&id) else { continue };
             let position = get.fsm.position_of(node);
             let to = position.and_then(|position| {
@@ -394,7 +428,8 @@ impl Coordinator {
         key: &Key,
         options: &GetOptions,
     ) -> Result<GetParams, GetError> {
-        let Some(BucketProperties { r, pr, allow_mult, sloppy, .. }) = cluster.properties(key) else {
+        let Some(BucketProperties { r, pr, allow_mult, sloppy, read_all, .. }) = cluster.properties(key)
+        else {
             return Err(GetError::UnknownType(key.bucket_type().to_owned()));
         };
         options.r.resolve_positive(cluster.map.replication_factor(), r)?;
@@ -407,7 +442,7 @@ impl Coordinator {
         }
         let sloppy = options.sloppy.unwrap_or(sloppy);
         let session = session_context(cx, key, &options.session)?;
-        Ok(GetParams { r, pr, allow_mult, sloppy, session })
+        Ok(GetParams { r, pr, allow_mult, sloppy, read_all, session })
     }
 
     /// Handles a replica's reply to a get, a follow-up query or an explain request.
@@ -429,6 +464,8 @@ impl Coordinator {
             // The get restarts once this node has the newer layout.
             return;
         }
+        let counts = to_replica_error(reply.header.status).is_none();
+        self.read_router.on_reply(local.cx.now.monotonic, &get.route, &get.fsm, from, counts);
         let rows = reply.extras.as_ref().map_or(0, |extras| rows_bytes(&extras.range_rows));
         if !self.reserve_memory(local.cx, id, reply.object.as_bytes().len() + rows) {
             return self.on_get_failure(local, id, from, ReplicaError::Overloaded);
@@ -437,8 +474,7 @@ impl Coordinator {
         if let (Some(key_range), Some(extras)) = (&mut get.key_range, &mut reply.extras)
             && get.fsm.is_pending(from)
         {
-            let is_eligible_owner = get.fsm.is_owner(from) && to_replica_error(reply.header.status).is_none();
-            key_range.1.push((std::mem::take(&mut extras.range_rows), is_eligible_owner));
+            key_range.1.push((std::mem::take(&mut extras.range_rows), counts && get.fsm.is_owner(from)));
         }
         // Most replicas return the same object, so it is decoded only once.
         if get.last != reply.object {
@@ -622,27 +658,6 @@ impl Coordinator {
     }
 }
 
-/// Chooses the owner that must send full values in its reply to a get, regardless of their size.
-///
-/// This is the local node if it is a quorum-eligible owner and not overloaded, and otherwise a live owner.
-fn value_source(local: &ShardContext<'_>, get: &PendingGet) -> NodeId {
-    let (local_id, request) = (local.cx.local_id(), &get.fsm);
-    let is_alive =
-        |node: &NodeId| *node != local_id && local.cluster.peers.state(*node) == MemberState::Alive;
-    let is_eligible =
-        local.store.check_eligible(get.hashed_key.partition).is_ok() && !local.store.is_overloaded(local.cx);
-    if request.is_owner(local_id) && request.is_pending(local_id) && is_eligible {
-        return local_id;
-    }
-    // Prefer owners in this node's zone, which have lower latency.
-    let (map, mut owners) =
-        (&local.cluster.map, request.participants().filter(|&node| request.is_owner(node)));
-    let is_same_zone = |node: &NodeId| map.zone(*node) == map.zone(local_id);
-    let near =
-        request.participants().filter(|&node| request.is_owner(node)).filter(is_same_zone).find(is_alive);
-    near.or_else(|| owners.find(is_alive)).unwrap_or(local_id)
-}
-
 /// Verifies the signed causal contexts of a client's session and merges them into one, failing if they exceed
 /// the size limits.
 fn session_context(cx: &StepContext, key: &Key, contexts: &[Bytes]) -> Result<Context, GetError> {
@@ -675,6 +690,14 @@ fn to_reply_extras(extras: Option<&peer::ReadReplyExtras>) -> ReplyExtras {
 
 fn superseded_dots(extras: Option<&peer::ReadReplyExtras>) -> Vec<Dot> {
     extras.map(|extras| extras.superseded.clone()).unwrap_or_default()
+}
+
+/// Sends a get's read to a replica that it has not queried yet.
+fn send_first_read(local: &mut ShardContext<'_>, id: RequestId, get: &PendingGet, to: NodeId) {
+    let is_remote_owner = to != local.cx.local_id() && get.fsm.is_owner(to);
+    let may_omit = is_remote_owner && get.route.value_source != Some(to);
+    let omit_above_bytes = if may_omit { local.cx.limits.large_value_bytes } else { 0 };
+    send_read(local, id, get, to, (omit_above_bytes, get.read_extras()));
 }
 
 fn send_read(

@@ -17,6 +17,7 @@ mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gramme_cluster::ReadRouter;
 use gramme_quorum::{QuorumNotMet, ReplicaError};
 use gramme_ring::{Layout, NodeId, PartitionId};
 use gramme_shard::ShardContext;
@@ -49,6 +50,8 @@ fn failed_at(node: NodeId, failure: ReplicaError) -> QuorumNotMet {
 #[derive(Debug, Default)]
 pub struct Coordinator {
     gets: BTreeMap<RequestId, Box<PendingGet>>,
+    /// Chooses the owners that each get queries first.
+    pub read_router: ReadRouter,
     /// The in-flight follow-up queries that gets sent to replicas to fetch values or check for superseded
     /// versions, by request ID.
     queries: BTreeMap<RequestId, Reading>,

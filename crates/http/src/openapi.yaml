@@ -555,6 +555,7 @@ components:
             ttl: { type: integer, minimum: 0, description: "The default time to live of new values in seconds, or 0 for no expiry" }
             read_only: { type: boolean }
             coordinator: { type: string, enum: [cluster, zone, any] }
+            read_all: { type: boolean }
             strict_keys: { type: string, description: "The glob patterns of a Redis database's linearizable keys, separated by spaces" }
     Status:
       type: object

@@ -1,5 +1,8 @@
-//! The state machine of a quorum read: queries all replicas, responds at R, collects late replies, and lists
+//! The state machine of a quorum read: queries the replicas, responds at R, collects late replies, and lists
 //! read repairs.
+//!
+//! A get may start with only as many owners as its quorum needs, and keep the other replicas in *reserve*. This
+//! changes which replies arrive, but not the conditions for a response.
 //!
 //! A fallback has only the writes since it started to act for an owner. An empty result is therefore returned
 //! only if an owner has replied that the key has no versions.
@@ -23,7 +26,7 @@ use gramme_object::Object;
 use gramme_ring::NodeId;
 use gramme_vclock::{Context, Dot};
 
-use crate::tracker::{Participant, QuorumTracker, ResponseState};
+use crate::tracker::{Participant, QuorumTracker, ResponseState, Round};
 use crate::{QuorumNotMet, QuorumSets, ReplicaError, ReplicaPosition};
 
 /// One replica's reply to a get.
@@ -272,9 +275,63 @@ impl GetFsm {
         self.tracker.responded
     }
 
-    /// Returns the replicas to query, without duplicates.
+    /// Returns the replicas to query, without duplicates. Replicas in reserve are not included.
     pub fn participants(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.tracker.nodes()
+        let queried = self.tracker.participants.iter().filter(|participant| !participant.is_reserve());
+        queried.map(|participant| participant.node)
+    }
+
+    /// Limits the read to the first of the `candidates` that satisfy R, PR and the zone requirement, and keeps
+    /// all other replicas in reserve. If the candidates are not enough, keeps none in reserve.
+    ///
+    /// Call this before the first reply. Afterward, call [`Self::release_reserves`] as soon as
+    /// [`Self::needs_reserves`] returns `true` or a reply is late.
+    pub fn query_quorum_of(&mut self, candidates: impl Iterator<Item = NodeId> + Clone) {
+        self.tracker.choose_first_round(candidates, self.pr);
+    }
+
+    /// Returns `true` if the read keeps replicas in reserve. They are dropped when the client gets its response.
+    #[must_use]
+    pub fn has_reserves(&self) -> bool {
+        self.tracker.participants.iter().any(Participant::is_reserve)
+    }
+
+    /// Returns `true` if the replicas in reserve must be queried now, because a reply does not count, the replies
+    /// disagree, or all replies have arrived without producing a response.
+    #[must_use]
+    pub fn needs_reserves(&self) -> bool {
+        let participants = || self.tracker.participants.iter();
+        let is_uncounted = |participant: &Participant<ReplicaResponse>| {
+            participant.response.is_some() && !is_eligible(participant.response.as_ref())
+        };
+        self.has_reserves()
+            && (participants().any(is_uncounted)
+                || !self.replicas_agree()
+                || participants()
+                    .all(|participant| participant.response.is_some() || participant.is_reserve()))
+    }
+
+    /// Returns the replicas that were kept in reserve, which the caller must now query.
+    pub fn release_reserves(&mut self) -> Vec<NodeId> {
+        let mut released = Vec::new();
+        for participant in self.tracker.participants.iter_mut().filter(|participant| participant.is_reserve())
+        {
+            participant.round = Round::Later;
+            released.push(participant.node);
+        }
+        released
+    }
+
+    /// Returns the replicas that were queried at the start of the read and have not replied.
+    pub fn pending_since_start(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let first = self.tracker.participants.iter().filter(|participant| participant.round == Round::First);
+        first.filter(|participant| participant.response.is_none()).map(|participant| participant.node)
+    }
+
+    /// Returns `true` if `node` has replied with its versions.
+    #[must_use]
+    pub fn has_versions_from(&self, node: NodeId) -> bool {
+        self.responses().any(|(participant, _)| participant.node == node)
     }
 
     /// Returns `true` if `node` takes part in the read as an owner (primary replica), not as a fallback or an
@@ -293,7 +350,7 @@ impl GetFsm {
             && (!self.is_fetching() || self.has_values())
     }
 
-    /// Returns `true` if the reply from `node` is pending.
+    /// Returns `true` if the reply from `node` is pending, or the node is in reserve.
     #[must_use]
     pub fn is_pending(&self, node: NodeId) -> bool {
         self.tracker.is_pending(node)
@@ -433,7 +490,7 @@ impl GetFsm {
                     return GetAction::Wait;
                 }
                 if self.has_values() {
-                    self.tracker.responded = true;
+                    self.mark_responded();
                     return GetAction::ReplicaResponse(self.merged());
                 }
                 if self.is_fetching() && !self.deadline_passed {
@@ -450,13 +507,20 @@ impl GetFsm {
             self.abandon_queries();
         }
         if self.cannot_succeed() {
-            self.tracker.responded = true;
-            return GetAction::Fail(self.quorum_not_met());
+            let not_met = self.quorum_not_met();
+            self.mark_responded();
+            return GetAction::Fail(not_met);
         }
         if self.is_complete() && !self.satisfies_session() {
             return GetAction::SessionNotSatisfied;
         }
         GetAction::Wait
+    }
+
+    /// Records that the client gets its response, after which the replicas in reserve are not needed.
+    fn mark_responded(&mut self) {
+        self.tracker.responded = true;
+        self.tracker.participants.retain(|participant| !participant.is_reserve());
     }
 
     /// Returns the get coordinator's next action after the client has received its response. Read repair may
@@ -524,7 +588,10 @@ impl GetFsm {
     fn is_satisfied(&self) -> bool {
         let owners = self.count_owners(is_eligible);
         let is_conclusive = owners > 0 || self.objects().any(|object| !object.versions().is_empty());
-        self.tracker.is_quorum_reached(|participant| is_eligible(participant.response.as_ref()))
+        let counts = |participant: &Participant<ReplicaResponse>| {
+            is_eligible(participant.response.as_ref()) || planted!(CountReserve) && participant.is_reserve()
+        };
+        self.tracker.is_quorum_reached(counts)
             && self.tracker.meets_zones(|participant| is_eligible(participant.response.as_ref()))
             && owners >= usize::from(self.pr)
             && is_conclusive

@@ -84,7 +84,19 @@ pub(crate) struct Participant<T> {
     /// Whether a node takes part in the request as an owner (primary replica), not as a fallback or an extra
     /// node outside the quorum.
     pub(crate) is_owner: bool,
+    pub(crate) round: Round,
     pub(crate) response: Option<ResponseState<T>>,
+}
+
+/// When a request is sent to a participant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Round {
+    /// At the start of the request.
+    First,
+    /// Only if the participants of the first round turn out not to be enough.
+    Reserve,
+    /// At some point after the start.
+    Later,
 }
 
 #[derive(Clone, Debug)]
@@ -106,6 +118,11 @@ pub(crate) struct QuorumTracker<T> {
 }
 
 impl<T> Participant<T> {
+    /// Returns `true` if the request has not been sent to this node, but still could be.
+    pub(crate) const fn is_reserve(&self) -> bool {
+        matches!(self.round, Round::Reserve) && self.response.is_none()
+    }
+
     /// Returns `true` if this node answers the request for a replica in the given set of owners.
     pub(crate) const fn is_in_set(&self, set: usize) -> bool {
         self.positions[set] != 0
@@ -142,10 +159,64 @@ impl<T> QuorumTracker<T> {
                             node,
                             positions,
                             is_owner: true,
+                            round: Round::First,
                             response: None,
                         });
                     }
                 }
+            }
+        }
+    }
+
+    /// Chooses the first of the `candidates` that together form a quorum of at least `min_owners` owners, and
+    /// keeps all other participants in reserve. If they form no quorum, keeps none in reserve.
+    pub(crate) fn choose_first_round(
+        &mut self,
+        candidates: impl Iterator<Item = NodeId> + Clone,
+        min_owners: u8,
+    ) {
+        let is_chosen = |participant: &Participant<T>| participant.round == Round::First;
+        let lacks_owners = |tracker: &Self| {
+            tracker.participants.iter().filter(|participant| is_chosen(participant)).count()
+                < usize::from(min_owners)
+        };
+        self.participants.iter_mut().for_each(|participant| participant.round = Round::Reserve);
+        // Zones come first, because the owners that add a zone also count toward the size of the quorum.
+        if self.needs_zones() {
+            self.choose_each(candidates.clone(), |tracker, candidate| {
+                tracker.sets().any(|set| {
+                    let zones = tracker.zones_in(set, is_chosen);
+                    zones < usize::from(tracker.zones.required)
+                        && zones
+                            < tracker.zones_in(set, |other| is_chosen(other) || other.node == candidate.node)
+                })
+            });
+        }
+        self.choose_each(candidates, |tracker, candidate| {
+            let chosen = tracker.positions_of(is_chosen);
+            let is_short = |set: usize| chosen[set].count_ones() < u32::from(tracker.required[set]);
+            (0..MAX_SETS).any(|set| candidate.is_in_set(set) && is_short(set)) || lacks_owners(tracker)
+        });
+        if !self.is_quorum_reached(is_chosen) || !self.meets_zones(is_chosen) || lacks_owners(self) {
+            self.participants.iter_mut().for_each(|participant| participant.round = Round::First);
+        }
+    }
+
+    /// Adds each owner among `candidates` to the first round if it `is_needed` in addition to the earlier ones.
+    fn choose_each(
+        &mut self,
+        candidates: impl Iterator<Item = NodeId>,
+        is_needed: impl Fn(&Self, &Participant<T>) -> bool,
+    ) {
+        for node in candidates {
+            let at = self
+                .participants
+                .iter()
+                .position(|participant| participant.node == node && participant.is_owner);
+            if let Some(at) = at
+                && is_needed(self, &self.participants[at])
+            {
+                self.participants[at].round = Round::First;
             }
         }
     }
@@ -193,7 +264,13 @@ impl<T> QuorumTracker<T> {
                 (0..MAX_SETS).for_each(|set| participant.positions[set] |= positions[set]);
                 participant.response = None;
             }
-            None => self.participants.push(Participant { node, positions, is_owner: false, response: None }),
+            None => self.participants.push(Participant {
+                node,
+                positions,
+                is_owner: false,
+                round: Round::Later,
+                response: None,
+            }),
         }
         self.fallbacks_left -= 1;
         self.check_invariants();
@@ -209,6 +286,7 @@ impl<T> QuorumTracker<T> {
                 node,
                 positions: [0; MAX_SETS],
                 is_owner: false,
+                round: Round::Later,
                 response: None,
             });
         }

@@ -100,6 +100,8 @@ impl Cluster {
                     cache_bytes: 1 << 20,
                     hint_bytes: 1 << 20,
                     large_value_bytes: 8_192,
+                    // Measure the gets of a cluster that has been up for a while.
+                    read_repair_window_ms: 0,
                     gc_interval_ms: 10_000,
                 },
                 background: ThrottleConfig::DEFAULT,

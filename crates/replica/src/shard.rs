@@ -401,6 +401,7 @@ impl Shard {
     pub(crate) fn on_peer_up(&mut self, cluster: &ClusterState, peer: NodeId) {
         let Self { cx, store, coordinator, handoff, anti_entropy, .. } = self;
         let local = &mut ShardContext { cx, cluster, store };
+        coordinator.read_router.on_stale_replica(local.cx, peer);
         coordinator.wake_watches_at(local, peer);
         handoff.on_peer_up(local, peer);
         anti_entropy.on_peer_up(local, peer);
@@ -425,9 +426,10 @@ impl Shard {
         anti_entropy.on_heartbeat(&mut ShardContext { cx, cluster, store });
     }
 
-    /// Schedules an early anti-entropy exchange with a peer that is missing data.
+    /// Schedules an early anti-entropy exchange with a peer that is missing data, and lets reads repair it.
     fn on_stale_replica(&mut self, cluster: &ClusterState, peer: NodeId) {
-        let Self { cx, store, anti_entropy, .. } = self;
+        let Self { cx, store, coordinator, anti_entropy, .. } = self;
+        coordinator.read_router.on_stale_replica(cx, peer);
         if peer != cx.local_id() {
             anti_entropy.on_stale_replica(&mut ShardContext { cx, cluster, store }, peer);
         }
@@ -537,6 +539,7 @@ impl Shard {
             }
             Timer::AntiEntropy => anti_entropy.on_timer(local),
             Timer::Handoff => handoff.on_timer(local),
+            Timer::Hedge => coordinator.on_hedge_timer(local),
             Timer::GetValue(id) => coordinator.on_get_value_timeout(local, id),
             Timer::GetRetry(id) => coordinator.on_get_retry(local, id),
             Timer::Get(id) => coordinator.on_get_deadline(local, id),

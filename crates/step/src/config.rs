@@ -65,6 +65,8 @@ pub struct Limits {
     /// The size in bytes above which a value is requested from only one owner. The other owners only report
     /// whether they have it.
     pub large_value_bytes: u32,
+    /// The time for which gets go to all owners after one of them came up or missed a write, in milliseconds.
+    pub read_repair_window_ms: u32,
     /// The size in bytes beyond which no elements can be added to a CRDT hash or set.
     pub collection_bytes: usize,
     /// The size in bytes from which a write to a collection stores a patch instead of a whole version.
@@ -101,6 +103,7 @@ impl Limits {
         cache_bytes: 16 << 20,
         hint_bytes: 1 << 30,
         large_value_bytes: 8_192,
+        read_repair_window_ms: 10_000,
         collection_bytes: gramme_object::limits::DEFAULT_MAX_VALUE_BYTES,
         patch_base_bytes: 4 << 10,
         gc_interval_ms: 10_000,

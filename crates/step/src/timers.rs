@@ -34,6 +34,8 @@ pub enum Timer {
     Handoff,
     /// A timer that ends a restarted node's wait for all owners to confirm that its data was not rolled back.
     VerifyDeadline,
+    /// Send the gets whose replies are late to the replicas that they have not queried yet.
+    Hedge,
     Get(RequestId),
     /// A timer that retries a get whose result did not yet include the writes that the client's session had
     /// already seen.

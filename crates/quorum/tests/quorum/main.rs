@@ -43,6 +43,7 @@ fn is_done(action: PutAction) -> bool {
 }
 
 mod gets;
+mod reserves;
 mod values;
 
 fn empty_reply() -> GetReply {

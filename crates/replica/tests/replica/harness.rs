@@ -73,6 +73,7 @@ pub(crate) const LIMITS: Limits = Limits {
     cache_bytes: 1 << 20,
     hint_bytes: 10_000,
     large_value_bytes: 8_192,
+    read_repair_window_ms: 10_000,
     gc_interval_ms: 10_000,
 };
 
@@ -701,9 +702,16 @@ impl Harness {
 
     /// Delivers a peer's change to the property `coordinator` of the bucket that contains `key`.
     pub(crate) fn set_coordinator(&mut self, key: &Key, coordinator: CoordinatorScope) {
+        self.set_properties(
+            key,
+            PropertiesPatch { coordinator: Some(coordinator), ..PropertiesPatch::default() },
+        );
+    }
+
+    /// Delivers a peer's change to the properties of the bucket that contains `key`.
+    pub(crate) fn set_properties(&mut self, key: &Key, patch: PropertiesPatch) {
         let bucket = Some(Bytes::copy_from_slice(key.bucket()));
         let scope = Scope { bucket_type: key.bucket_type().to_owned(), bucket };
-        let patch = PropertiesPatch { coordinator: Some(coordinator), ..PropertiesPatch::default() };
         let request =
             ClientRequest::SetProperties { scope, change: PropertiesChange::Set(patch), timeout_ms: 1_000 };
         let mut peer = harness(3);

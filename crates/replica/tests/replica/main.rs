@@ -9,6 +9,7 @@ mod gc_backlog;
 mod handoff;
 mod harness;
 mod health;
+mod hedging;
 mod hints;
 mod layouts;
 mod limits;

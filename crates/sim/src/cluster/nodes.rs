@@ -98,6 +98,9 @@ impl Cluster {
             cache_bytes,
             hint_bytes,
             large_value_bytes,
+            // A quarter of the seeds, and the scenarios, read from all owners. In the others, most gets start
+            // with a quorum even during faults.
+            read_repair_window_ms: [u32::MAX, 0, 0, 500][(self.settings.seed % 4) as usize],
             gc_interval_ms,
             // Patches start at one or at a few elements. The other runs use whole versions.
             patch_base_bytes: [0, 0, 150, Limits::DEFAULT.patch_base_bytes]

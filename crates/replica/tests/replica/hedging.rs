@@ -1,0 +1,126 @@
+//! Tests of which owners a get queries, and when it queries the others.
+
+use gramme_api::{PropertiesPatch, Response};
+use gramme_object::StoredObject;
+use gramme_quorum::Quorum;
+use gramme_ring::NodeId;
+use gramme_step::{ClientRequestId, Input, RequestId};
+use gramme_wire::PeerMessage;
+use gramme_wire::peer::{ReadReply, ReplicaStatus};
+
+use crate::harness::*;
+
+const MIN_HEDGE_DELAY_US: u64 = 5_000;
+const SAMPLE_INTERVAL: usize = 31;
+
+/// Returns an owner whose peers have been up for a while. B is in its zone, but last in the preference list.
+fn steady() -> Harness {
+    let mut harness = with_owners([C, LOCAL_ID, B]);
+    harness.now += u64::from(LIMITS.read_repair_window_ms) * 1_000;
+    harness
+}
+
+/// Drains the sent messages, and returns the recipients and IDs of the reads.
+fn take_reads(harness: &mut Harness) -> Vec<(NodeId, RequestId)> {
+    let reads = harness.sent.drain(..).filter(|(.., message)| message.name() == "Read");
+    reads.map(|(to, id, _)| (to, id)).collect()
+}
+
+fn start_get(harness: &mut Harness) -> Vec<(NodeId, RequestId)> {
+    let request = get_request_with_r(key(), Quorum::Majority);
+    harness.step(Input::Client { request_id: ClientRequestId(1), request });
+    take_reads(harness)
+}
+
+fn reply(harness: &mut Harness, (from, id): (NodeId, RequestId), status: ReplicaStatus) {
+    let reply = ReadReply { header: header(status), object: StoredObject::default(), extras: None };
+    harness.step(Input::Message { from, id, message: PeerMessage::ReadReply(reply) });
+}
+
+/// Answers `reads`, checks that their get succeeds, and returns their recipients.
+fn finish(harness: &mut Harness, reads: &[(NodeId, RequestId)]) -> Vec<NodeId> {
+    for read in reads {
+        reply(harness, *read, ReplicaStatus::DoneSynced);
+    }
+    assert!(matches!(harness.take_response(), Response::Get(Ok(_))));
+    reads.iter().map(|(to, _)| *to).collect()
+}
+
+/// Runs a get, and returns the peers that it queried.
+fn run_get(harness: &mut Harness) -> Vec<NodeId> {
+    let reads = start_get(harness);
+    finish(harness, &reads)
+}
+
+#[test]
+fn gets_query_closest_owner_except_for_sample() {
+    let mut harness = steady();
+    for _ in 1..SAMPLE_INTERVAL {
+        assert_eq!(run_get(&mut harness), [B]);
+    }
+    assert_eq!(run_get(&mut harness), [C, B]);
+}
+
+#[test]
+fn frozen_owner_is_hedged_and_avoided_until_it_replies() {
+    let mut harness = steady();
+    start_get(&mut harness);
+    harness.now += MIN_HEDGE_DELAY_US;
+    harness.step(Input::Timer);
+    let reads = take_reads(&mut harness);
+    assert_eq!(finish(&mut harness, &reads), [C]);
+    assert_eq!(harness.replica.stats().gets_hedged, 1);
+    for _ in 2..SAMPLE_INTERVAL {
+        assert_eq!(run_get(&mut harness), [C]);
+    }
+    assert_eq!(run_get(&mut harness), [C, B]);
+    assert_eq!(run_get(&mut harness), [B]);
+}
+
+#[test]
+fn gets_share_one_timer_but_not_its_time() {
+    let mut harness = steady();
+    run_get(&mut harness);
+    harness.now += 1_000;
+    start_get(&mut harness);
+    harness.now += MIN_HEDGE_DELAY_US - 1_000;
+    harness.step(Input::Timer);
+    assert!(take_reads(&mut harness).is_empty());
+    harness.now += 1_000;
+    harness.step(Input::Timer);
+    assert_eq!(take_reads(&mut harness).len(), 1);
+}
+
+#[test]
+fn rejection_is_hedged_at_once() {
+    let mut harness = steady();
+    let first = start_get(&mut harness);
+    reply(&mut harness, first[0], ReplicaStatus::Overloaded);
+    let reads = take_reads(&mut harness);
+    assert_eq!(finish(&mut harness, &reads), [C]);
+}
+
+#[test]
+fn suspect_owner_is_hedged_at_once_and_skipped() {
+    let mut harness = steady();
+    start_get(&mut harness);
+    harness.step(Input::PeerSuspect(B));
+    let reads = take_reads(&mut harness);
+    assert_eq!(finish(&mut harness, &reads), [C]);
+    assert_eq!(run_get(&mut harness), [C]);
+}
+
+#[test]
+fn gets_query_all_owners_after_one_was_down() {
+    let mut harness = steady();
+    harness.step(Input::PeerDown(C));
+    harness.step(Input::PeerUp(C));
+    assert_eq!(run_get(&mut harness), [C, B]);
+}
+
+#[test]
+fn bucket_can_read_from_all_owners() {
+    let mut harness = steady();
+    harness.set_properties(&key(), PropertiesPatch { read_all: Some(true), ..PropertiesPatch::default() });
+    assert_eq!(run_get(&mut harness), [C, B]);
+}
