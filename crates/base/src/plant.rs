@@ -109,6 +109,8 @@ bugs! {
     PurgeByOneClock,
     /// return or store a value that was omitted from a reply
     ReturnOmitted,
+    /// treat a value that was omitted from the reply to a follow-up query as received
+    ForgetOmitted,
     /// count an owner that a get has not queried toward its quorum
     CountReserve,
     /// return an older state than the session has already seen

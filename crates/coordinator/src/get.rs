@@ -13,7 +13,7 @@ use gramme_quorum::{DotQuery, GetAction, GetError, GetFsm, GetOptions, GetReply,
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
 use gramme_step::{ClientRequestId, Instant, RequestId, StepContext, Timer};
-use gramme_vclock::{Context, Dot};
+use gramme_vclock::Context;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{self, KeyRange, Read, ReadReply, Repair, ReplicaStatus, ReplyHeader};
 
@@ -54,10 +54,16 @@ pub(crate) struct Reading {
 
 impl Reading {
     /// Passes a replica's reply to a follow-up query about specific versions to the get's state machine.
-    fn apply_reply(&self, get: &mut GetFsm, reply: GetReply, superseded: &[Dot]) -> GetAction {
+    fn apply_reply(
+        &self,
+        get: &mut GetFsm,
+        reply: GetReply,
+        extras: Option<&peer::ReadReplyExtras>,
+    ) -> GetAction {
+        let superseded = extras.map(|extras| extras.superseded.as_slice()).unwrap_or_default();
         match self.is_value_fetch {
-            true => get.on_values(self.query.node, reply, superseded),
-            false => get.on_dots_checked(self.query.node, reply, superseded),
+            true => get.on_values(self.query.node, reply, superseded, &to_reply_extras(extras)),
+            false => get.on_dots_checked(self.query.node, reply, superseded, &to_reply_extras(extras)),
         }
     }
 }
@@ -135,8 +141,8 @@ impl PendingGet {
         let build = || {
             Box::new(peer::ReadExtras {
                 key_range: self.key_range.as_ref().map(|key_range| key_range.0.clone()),
-                dots: Vec::new(),
                 session: self.session.clone(),
+                ..peer::ReadExtras::default()
             })
         };
         (!self.session.is_empty() || self.key_range.is_some()).then(build)
@@ -512,9 +518,10 @@ impl Coordinator {
     fn send_query(&mut self, local: &mut ShardContext<'_>, pending: Reading) {
         let Some(get) = self.gets.get(&pending.get) else { return };
         let (query_id, to) = (local.cx.next_request_id(), pending.query.node);
-        let dots = pending.query.dots.clone();
-        let extras = Some(Box::new(peer::ReadExtras { key_range: None, dots, session: Context::new() }));
-        send_read(local, query_id, get, to, (0, extras));
+        let (dots, needs_values) = (pending.query.dots.clone(), pending.is_value_fetch);
+        let extras = Some(Box::new(peer::ReadExtras { dots, needs_values, ..peer::ReadExtras::default() }));
+        let omit_above_bytes = if to == local.cx.local_id() { 0 } else { local.cx.limits.large_value_bytes };
+        send_read(local, query_id, get, to, (omit_above_bytes, extras));
         self.queries.insert(query_id, pending);
     }
 
@@ -537,9 +544,8 @@ impl Coordinator {
         if !self.reserve_memory(local.cx, pending.get, reply.object.as_bytes().len()) {
             return self.fail_query(local, &pending, ReplicaError::Overloaded);
         }
-        let superseded = superseded_dots(reply.extras.as_deref());
         self.update_get(local, pending.get, |get| {
-            pending.apply_reply(get, to_get_reply(&reply.header, &mut reply.object), &superseded)
+            pending.apply_reply(get, to_get_reply(&reply.header, &mut reply.object), reply.extras.as_deref())
         });
     }
 
@@ -556,7 +562,7 @@ impl Coordinator {
     }
 
     fn fail_query(&mut self, local: &mut ShardContext<'_>, pending: &Reading, failure: ReplicaError) {
-        self.update_get(local, pending.get, |get| pending.apply_reply(get, GetReply::Failed(failure), &[]));
+        self.update_get(local, pending.get, |get| pending.apply_reply(get, GetReply::Failed(failure), None));
     }
 
     pub(crate) fn on_get_failure(
@@ -686,10 +692,6 @@ fn to_reply_extras(extras: Option<&peer::ReadReplyExtras>) -> ReplyExtras {
     extras
         .map(|extras| ReplyExtras { seen: extras.seen.clone(), omitted: extras.omitted.clone() })
         .unwrap_or_default()
-}
-
-fn superseded_dots(extras: Option<&peer::ReadReplyExtras>) -> Vec<Dot> {
-    extras.map(|extras| extras.superseded.clone()).unwrap_or_default()
 }
 
 /// Sends a get's read to a replica that it has not queried yet.

@@ -158,10 +158,19 @@ impl Object {
     /// must not be stored.
     #[must_use]
     pub fn omit_large_values(&self, limit: usize) -> (Self, Vec<Dot>) {
+        self.omit_large_values_except(limit, &[])
+    }
+
+    /// Like [`Self::omit_large_values`], but keeps the values of the versions `kept`.
+    #[must_use]
+    pub fn omit_large_values_except(&self, limit: usize, kept: &[Dot]) -> (Self, Vec<Dot>) {
         let is_large = |content: &Content| content.as_bytes().len() > limit;
         let large =
             self.siblings().iter().filter(|(_, sibling)| sibling.content.as_ref().is_some_and(is_large));
-        let large: Vec<_> = large.map(|(dot, sibling)| (*dot, sibling.clone())).collect();
+        let large: Vec<_> = large
+            .filter(|(dot, _)| !kept.contains(dot))
+            .map(|(dot, sibling)| (*dot, sibling.clone()))
+            .collect();
         let mut stripped = self.clone();
         let mut dots = Vec::with_capacity(large.len());
         for (dot, sibling) in large {

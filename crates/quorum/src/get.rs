@@ -17,7 +17,9 @@
 //! seen, unless it has expired.
 //!
 //! Only one owner has to send a large value. The others may omit it and list only their versions. If no reply
-//! contains the value, it is fetched from one of them, for the client or for read repair.
+//! contains the value, it is fetched from one of them, for the client or for read repair. Replies to
+//! follow-up queries omit large values too, so a large version that all replicas share is not transferred because
+//! they disagree about a small one.
 
 use std::sync::Arc;
 
@@ -109,9 +111,10 @@ struct ReplicaResponse {
     seen: Option<Box<Context>>,
     /// The versions that the replica holds but sent without their values.
     omitted: Vec<Dot>,
-    /// The versions that the get has already asked this replica about, to check for supersession or to fetch
-    /// values.
+    /// The versions that the get has already asked this replica about, to check for supersession.
     queried: Vec<Dot>,
+    /// The versions whose values the get has already requested from this replica.
+    fetched: Vec<Dot>,
     /// The number of pending queries that ask this replica whether versions were superseded.
     /// `pending_fetches` counts pending value fetches.
     pending_queries: u8,
@@ -131,6 +134,7 @@ impl ReplicaResponse {
             seen,
             omitted,
             queried: Vec::new(),
+            fetched: Vec::new(),
             pending_queries: 0,
             pending_fetches: 0,
             superseded: Vec::new(),
@@ -143,23 +147,32 @@ impl ReplicaResponse {
         if is_value_fetch { self.pending_fetches > 0 } else { self.pending_queries > 0 }
     }
 
+    /// Returns `true` if the replica holds the version `dot` and has sent its value.
+    fn has_value(&self, dot: Dot) -> bool {
+        self.object.versions().is_live(dot) && !self.omitted.contains(&dot)
+    }
+
     /// Merges a replica's reply to a get's follow-up request into its first response, adding its current
     /// versions and removing superseded ones.
     fn merge_reply(
         &mut self,
         object: &Object,
         superseded: &[Dot],
+        omitted: &[Dot],
         ineligible: Option<ReplicaError>,
         is_value_fetch: bool,
     ) {
         *(if is_value_fetch { &mut self.pending_fetches } else { &mut self.pending_queries }) -= 1;
         self.superseded.extend(superseded);
         self.ineligible = self.ineligible.or(ineligible);
+        let is_sent = |dot: Dot| object.versions().is_live(dot) && !omitted.contains(&dot);
+        let all = self.omitted.iter().chain(omitted).copied();
+        let mut lacking: Vec<Dot> = all.filter(|dot| !is_sent(*dot) && !self.has_value(*dot)).collect();
         let ours = Arc::make_mut(&mut self.object);
         ours.merge(object);
         ours.versions_mut().retain(|dot, _| !superseded.contains(&dot));
-        let versions = (self.object.versions(), object.versions());
-        self.omitted.retain(|dot| versions.0.is_live(*dot) && !versions.1.is_live(*dot));
+        lacking.retain(|dot| self.object.versions().is_live(*dot));
+        self.omitted = lacking;
     }
 }
 
@@ -378,8 +391,14 @@ impl GetFsm {
     ///
     /// `reply` holds the owner's current versions, and `superseded` the queried dots that it has seen but no
     /// longer holds. The reply is used even if the owner is not quorum-eligible.
-    pub fn on_dots_checked(&mut self, from: NodeId, reply: GetReply, superseded: &[Dot]) -> GetAction {
-        self.on_extras(from, reply, superseded, false)
+    pub fn on_dots_checked(
+        &mut self,
+        from: NodeId,
+        reply: GetReply,
+        superseded: &[Dot],
+        extras: &ReplyExtras,
+    ) -> GetAction {
+        self.on_extras(from, reply, superseded, extras, false)
     }
 
     fn on_extras(
@@ -387,8 +406,10 @@ impl GetFsm {
         from: NodeId,
         reply: GetReply,
         superseded: &[Dot],
+        extras: &ReplyExtras,
         is_value_fetch: bool,
     ) -> GetAction {
+        let omitted: &[Dot] = if planted!(ForgetOmitted) { &[] } else { &extras.omitted };
         let superseded = if planted!(ReadUncovered) { &[] } else { superseded };
         let before = self.merged();
         let Some(participant) =
@@ -400,9 +421,11 @@ impl GetFsm {
             Some(ResponseState::Ok(response)) if response.has_pending(is_value_fetch) => match reply {
                 // If the follow-up fails, the replica's first reply no longer counts toward R.
                 GetReply::Failed(failure) => abandon(participant, failure),
-                GetReply::Object(object) => response.merge_reply(&object, superseded, None, is_value_fetch),
+                GetReply::Object(object) => {
+                    response.merge_reply(&object, superseded, omitted, None, is_value_fetch)
+                }
                 GetReply::Ineligible(object, reason) => {
-                    response.merge_reply(&object, superseded, Some(reason), is_value_fetch);
+                    response.merge_reply(&object, superseded, omitted, Some(reason), is_value_fetch);
                 }
             },
             _ => return GetAction::Wait,
@@ -659,9 +682,15 @@ impl GetFsm {
         not_met
     }
 
-    /// Handles a replica's reply to a value fetch, which contains its current versions with all values.
-    pub fn on_values(&mut self, from: NodeId, reply: GetReply, superseded: &[Dot]) -> GetAction {
-        self.on_extras(from, reply, superseded, true)
+    /// Handles a replica's reply to a value fetch, which contains its current versions and the requested values.
+    pub fn on_values(
+        &mut self,
+        from: NodeId,
+        reply: GetReply,
+        superseded: &[Dot],
+        extras: &ReplyExtras,
+    ) -> GetAction {
+        self.on_extras(from, reply, superseded, extras, true)
     }
 
     /// Handles a quorum read's timeout while waiting for a large value that replies omitted, and fetches it
@@ -705,10 +734,7 @@ impl GetFsm {
 
     /// Returns the versions whose values were omitted by every replica that holds them.
     fn missing_values(&self) -> Vec<Dot> {
-        let has_value = |response: &ReplicaResponse, dot| {
-            response.object.versions().is_live(dot) && !response.omitted.contains(&dot)
-        };
-        let is_missing = |dot: &Dot| !self.responses().any(|(_, response)| has_value(response, *dot));
+        let is_missing = |dot: &Dot| !self.responses().any(|(_, response)| response.has_value(*dot));
         self.merged().versions().dots().filter(is_missing).collect()
     }
 
@@ -721,10 +747,10 @@ impl GetFsm {
             let Some(ResponseState::Ok(response)) = &mut participant.response else { continue };
             let (dots, rest) = missing
                 .into_iter()
-                .partition(|dot| response.omitted.contains(dot) && !response.queried.contains(dot));
+                .partition(|dot| response.omitted.contains(dot) && !response.fetched.contains(dot));
             missing = rest;
             if !Vec::is_empty(&dots) {
-                response.queried.extend(&dots);
+                response.fetched.extend(&dots);
                 response.pending_fetches = response.pending_fetches.saturating_add(1);
                 queries.push(DotQuery { node: participant.node, dots });
             }
@@ -732,13 +758,17 @@ impl GetFsm {
         queries
     }
 
-    /// Marks a replica as failed if it could neither supply an omitted value nor report that it was
+    /// Marks a replica as failed if it could neither supply a requested value nor report that it was
     /// superseded.
     fn fail_if_value_lost(&mut self, node: NodeId) {
-        let participants =
-            self.tracker.participants.iter_mut().filter(|participant| participant.node == node);
-        for participant in participants.filter(|participant| has_omitted_values(participant)) {
-            participant.response = Some(ResponseState::Failed(ReplicaError::Disk));
+        for participant in self.tracker.participants.iter_mut().filter(|participant| participant.node == node)
+        {
+            if let Some(ResponseState::Ok(response)) = &participant.response
+                && response.pending_fetches == 0
+                && response.omitted.iter().any(|dot| response.fetched.contains(dot))
+            {
+                participant.response = Some(ResponseState::Failed(ReplicaError::Disk));
+            }
         }
     }
 

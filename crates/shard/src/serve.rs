@@ -224,7 +224,9 @@ impl ShardContext<'_> {
             return self.send_read_reply(reply_to, hashed_key, ReplicaStatus::DiskError, None);
         };
         if omit_above_bytes > 0 {
-            self.cx.stats.values_omitted += snapshot.omit_large_values(omit_above_bytes as usize);
+            let fetch = reader.extras.as_deref().filter(|extras| extras.needs_values);
+            let wanted = fetch.map(|extras| extras.dots.as_slice()).unwrap_or_default();
+            self.cx.stats.values_omitted += snapshot.omit_large_values(omit_above_bytes as usize, wanted);
         }
         let status = status_if_eligible(self.store, hashed_key.partition, ReplicaStatus::DoneSynced);
         self.send_read_reply(reply_to, hashed_key, status, Some(snapshot));

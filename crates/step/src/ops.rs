@@ -9,7 +9,7 @@ use gramme_object::{Ballot, Key, Object};
 use gramme_quorum::ReplicaPosition;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_vclock::{Context, Dot};
+use gramme_vclock::Dot;
 use gramme_wire::peer::{
     KeyRange, ListKeys, ListedRow, Priority, Progress, RangeRows, ReadExtras, ReadReplyExtras, ReplicaStatus,
     RequestHeader, RootsReply, StrictReply,
@@ -97,28 +97,23 @@ impl ObjectSnapshot {
         Self { object, stored, extras: None }
     }
 
-    /// Omits the values that are larger than `limit` bytes, and lists them in the extras. Returns the number
-    /// omitted.
-    pub fn omit_large_values(&mut self, limit: usize) -> u64 {
-        if self.stored.len() <= limit {
+    /// Omits the values that are larger than `limit` bytes, except those of the versions `wanted`, and lists
+    /// them in the extras. Returns the number omitted.
+    ///
+    /// Omits nothing if a wanted version is no longer live. The reader then needs its successor, and if it had to
+    /// ask again, it might never catch up with a key that is written often.
+    pub fn omit_large_values(&mut self, limit: usize, wanted: &[Dot]) -> u64 {
+        if self.stored.len() <= limit || !wanted.iter().all(|dot| self.object.versions().is_live(*dot)) {
             return 0;
         }
-        let (stripped, omitted) = self.object.omit_large_values(limit);
+        let (stripped, omitted) = self.object.omit_large_values_except(limit, wanted);
         let count = omitted.len() as u64;
         if count == 0 {
             return 0;
         }
         self.stored = stripped.encode().into();
         self.object = Arc::new(stripped);
-        let empty = || {
-            Box::new(ReadReplyExtras {
-                range_rows: Default::default(),
-                superseded: Vec::new(),
-                seen: Context::new(),
-                omitted: Vec::new(),
-            })
-        };
-        self.extras.get_or_insert_with(empty).omitted = omitted;
+        self.extras.get_or_insert_default().omitted = omitted;
         count
     }
 }

@@ -44,6 +44,7 @@ messages! {
 
     /// The optional extra queries of a replica read: whether given versions are superseded, which session
     /// writes the replica has seen, and a key range.
+    #[derive(Default)]
     pub struct ReadExtras {
         /// The write IDs (dots) of the versions that the replica being read should check for having been
         /// superseded.
@@ -54,6 +55,8 @@ messages! {
         /// If set, the request's key is a prefix within a key group, and the replica returns the rows in this
         /// range that start with the prefix.
         pub key_range: Option<KeyRange>,
+        /// Whether the reply must contain the values of `dots` regardless of their size.
+        pub needs_values: bool,
     }
 
     /// The start, direction and limit of a range query within a key group.

@@ -234,6 +234,7 @@ fn peer_messages() -> Vec<PeerMessage> {
                 key_range: Some(key_range()),
                 dots: vec![Dot::new(Actor(1), 2)],
                 session: context(),
+                needs_values: true,
             })),
         }),
         PeerMessage::ReadReply(ReadReply {

@@ -17,8 +17,14 @@ fn version_superseded_at_owner_is_not_returned() {
     let (mut get, queries) = divergent_get();
     let dots = vec![Dot::new(Actor(1), 1)];
     assert_eq!(queries, [DotQuery { node: B, dots: dots.clone() }]);
-    assert_eq!(get.on_dots_checked(A, empty_reply(), &dots), GetAction::Wait, "A was not queried");
-    let GetAction::ReplicaResponse(object) = get.on_dots_checked(B, empty_reply(), &dots) else {
+    assert_eq!(
+        get.on_dots_checked(A, empty_reply(), &dots, &ReplyExtras::default()),
+        GetAction::Wait,
+        "A was not queried"
+    );
+    let GetAction::ReplicaResponse(object) =
+        get.on_dots_checked(B, empty_reply(), &dots, &ReplyExtras::default())
+    else {
         panic!("expected a response")
     };
     assert!(object.versions().is_empty() && object.context().covers(dots[0]));
@@ -35,7 +41,7 @@ fn response_contains_superseding_version_from_owner() {
     let (mut get, _) = divergent_get();
     let first = Dot::new(Actor(1), 1);
     let GetAction::ReplicaResponse(object) =
-        get.on_dots_checked(B, GetReply::Object(written(2, 1).into()), &[first])
+        get.on_dots_checked(B, GetReply::Object(written(2, 1).into()), &[first], &ReplyExtras::default())
     else {
         panic!("expected a response")
     };
@@ -52,10 +58,14 @@ fn superseded_dots_are_ignored_if_replica_fails_later() {
         panic!("expected dot queries")
     };
     // B returns the version that superseded the first one, and then stops responding.
-    assert_eq!(get.on_dots_checked(B, GetReply::Object(written(2, 1).into()), &[first]), GetAction::Wait);
-    assert_eq!(get.on_dots_checked(A, empty_reply(), &[]), GetAction::Wait);
-    assert_eq!(get.on_dots_checked(C, empty_reply(), &[]), GetAction::Wait);
-    let action = get.on_dots_checked(B, GetReply::Failed(ReplicaError::Timeout), &[]);
+    assert_eq!(
+        get.on_dots_checked(B, GetReply::Object(written(2, 1).into()), &[first], &ReplyExtras::default()),
+        GetAction::Wait
+    );
+    assert_eq!(get.on_dots_checked(A, empty_reply(), &[], &ReplyExtras::default()), GetAction::Wait);
+    assert_eq!(get.on_dots_checked(C, empty_reply(), &[], &ReplyExtras::default()), GetAction::Wait);
+    let action =
+        get.on_dots_checked(B, GetReply::Failed(ReplicaError::Timeout), &[], &ReplyExtras::default());
     let GetAction::ReplicaResponse(object) = action else { panic!("{action:?}") };
     assert_eq!(object.versions().dots().collect::<Vec<_>>(), [first, third]);
 }
@@ -94,10 +104,16 @@ fn owner_is_queried_once_per_version() {
     let (first, second) = (Dot::new(Actor(1), 1), Dot::new(Actor(2), 1));
     let query = |node, dots: &[Dot]| DotQuery { node, dots: dots.to_vec() };
     assert_eq!(queries, [query(A, &[second]), query(B, &[second]), query(C, &[first])]);
-    assert_eq!(get.on_dots_checked(A, empty_reply(), &[second]), GetAction::Wait);
-    assert_eq!(get.on_dots_checked(C, empty_reply(), &[]), GetAction::Wait);
-    assert_eq!(get.on_dots_checked(B, empty_reply(), &[]), GetAction::Wait, "B has a second query pending");
-    let GetAction::ReplicaResponse(object) = get.on_dots_checked(B, empty_reply(), &[]) else {
+    assert_eq!(get.on_dots_checked(A, empty_reply(), &[second], &ReplyExtras::default()), GetAction::Wait);
+    assert_eq!(get.on_dots_checked(C, empty_reply(), &[], &ReplyExtras::default()), GetAction::Wait);
+    assert_eq!(
+        get.on_dots_checked(B, empty_reply(), &[], &ReplyExtras::default()),
+        GetAction::Wait,
+        "B has a second query pending"
+    );
+    let GetAction::ReplicaResponse(object) =
+        get.on_dots_checked(B, empty_reply(), &[], &ReplyExtras::default())
+    else {
         panic!("expected a response")
     };
     assert_eq!(object.versions().dots().collect::<Vec<_>>(), [first]);
@@ -190,7 +206,9 @@ fn ineligible_owner_still_receives_dot_queries() {
             true => GetReply::Failed(ReplicaError::Timeout),
             false => GetReply::Ineligible(Object::new().into(), ReplicaError::Recovering),
         };
-        let GetAction::ReplicaResponse(object) = get.on_dots_checked(C, reply, &[dot]) else {
+        let GetAction::ReplicaResponse(object) =
+            get.on_dots_checked(C, reply, &[dot], &ReplyExtras::default())
+        else {
             panic!("expected a response")
         };
         assert_eq!(object.versions().is_live(dot), times_out);
@@ -202,11 +220,14 @@ fn ineligible_owner_still_receives_dot_queries() {
 fn owner_with_failed_dot_query_is_excluded_from_quorum() {
     let (mut get, _) = divergent_get();
     assert_eq!(
-        get.on_dots_checked(A, GetReply::Failed(ReplicaError::Timeout), &[]),
+        get.on_dots_checked(A, GetReply::Failed(ReplicaError::Timeout), &[], &ReplyExtras::default()),
         GetAction::Wait,
         "A was not queried"
     );
-    assert_eq!(get.on_dots_checked(B, GetReply::Failed(ReplicaError::Timeout), &[]), GetAction::Wait);
+    assert_eq!(
+        get.on_dots_checked(B, GetReply::Failed(ReplicaError::Timeout), &[], &ReplyExtras::default()),
+        GetAction::Wait
+    );
     let action = get.on_reply(C, GetReply::Object(written(1, 1).into()));
     assert!(matches!(action, GetAction::ReplicaResponse(_)), "A and C reach R");
     let (mut get, _) = divergent_get();

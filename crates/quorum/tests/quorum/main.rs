@@ -57,11 +57,11 @@ fn resolve_queries_as_unseen(get: &mut GetFsm, mut action: GetAction) -> GetActi
     while let GetAction::CheckDots(queries) = action {
         queried.extend(queries.into_iter().map(|query| query.node));
         let Some(next) = queried.pop() else { panic!("expected at least one dot query") };
-        action = get.on_dots_checked(next, empty_reply(), &[]);
+        action = get.on_dots_checked(next, empty_reply(), &[], &ReplyExtras::default());
         while action == GetAction::Wait
             && let Some(next) = queried.pop()
         {
-            action = get.on_dots_checked(next, empty_reply(), &[]);
+            action = get.on_dots_checked(next, empty_reply(), &[], &ReplyExtras::default());
         }
     }
     action

@@ -57,7 +57,10 @@ fn missing_value_is_requested_after_timeout() {
     reply_without_values(&mut get, B, &full(V));
     assert_eq!(reply_without_values(&mut get, C, &full(V)), GetAction::WaitForValue);
     assert_eq!(get.on_value_timeout(), fetch_action(B, &[V]));
-    assert_eq!(get.on_values(B, GetReply::Object(full(V).into()), &[]), GetAction::ReplicaResponse(full(V)));
+    assert_eq!(
+        get.on_values(B, GetReply::Object(full(V).into()), &[], &ReplyExtras::default()),
+        GetAction::ReplicaResponse(full(V))
+    );
 }
 
 #[test]
@@ -67,7 +70,7 @@ fn missing_value_is_requested_immediately_after_last_reply() {
     reply_without_values(&mut get, C, &full(V));
     assert_eq!(get.on_reply(A, GetReply::Failed(ReplicaError::Overloaded)), fetch_action(B, &[V]));
     // A failed fetch discards B's first reply too, which leaves too few replies for R.
-    let action = get.on_values(B, GetReply::Failed(ReplicaError::Timeout), &[]);
+    let action = get.on_values(B, GetReply::Failed(ReplicaError::Timeout), &[], &ReplyExtras::default());
     assert!(matches!(action, GetAction::Fail(_)), "{action:?}");
 }
 
@@ -77,8 +80,14 @@ fn failed_value_request_goes_to_next_replica() {
     reply_without_values(&mut get, B, &full(V));
     reply_without_values(&mut get, C, &full(V));
     assert_eq!(get.on_value_timeout(), fetch_action(B, &[V]));
-    assert_eq!(get.on_values(B, GetReply::Failed(ReplicaError::Timeout), &[]), fetch_action(C, &[V]));
-    assert_eq!(get.on_values(C, GetReply::Object(full(V).into()), &[]), GetAction::ReplicaResponse(full(V)));
+    assert_eq!(
+        get.on_values(B, GetReply::Failed(ReplicaError::Timeout), &[], &ReplyExtras::default()),
+        fetch_action(C, &[V])
+    );
+    assert_eq!(
+        get.on_values(C, GetReply::Object(full(V).into()), &[], &ReplyExtras::default()),
+        GetAction::ReplicaResponse(full(V))
+    );
 }
 
 /// The owner that should send the value hangs, and so does the first replica that it is fetched from.
@@ -90,7 +99,10 @@ fn slow_value_request_is_repeated_at_next_replica() {
     assert_eq!(get.on_value_timeout(), fetch_action(B, &[V]));
     assert_eq!(get.on_value_timeout(), fetch_action(C, &[V]));
     assert_eq!(get.on_value_timeout(), GetAction::Wait, "no replica remains to fetch from");
-    assert_eq!(get.on_values(C, GetReply::Object(full(V).into()), &[]), GetAction::ReplicaResponse(full(V)));
+    assert_eq!(
+        get.on_values(C, GetReply::Object(full(V).into()), &[], &ReplyExtras::default()),
+        GetAction::ReplicaResponse(full(V))
+    );
     assert!(!get.is_complete(), "A has not replied");
     assert_eq!(get.on_deadline(), GetAction::Finished);
 }
@@ -102,7 +114,7 @@ fn omitted_value_deleted_concurrently_reads_as_not_found() {
     reply_without_values(&mut get, B, &full(V));
     reply_without_values(&mut get, C, &full(V));
     assert_eq!(get.on_reply(A, GetReply::Failed(ReplicaError::Overloaded)), fetch_action(B, &[V]));
-    let action = get.on_values(B, empty_reply(), &[V]);
+    let action = get.on_values(B, empty_reply(), &[V], &ReplyExtras::default());
     let GetAction::ReplicaResponse(object) = action else { panic!("{action:?}") };
     assert!(object.versions().is_empty() && object.context().covers(V));
 }
@@ -115,7 +127,9 @@ fn omitted_value_superseded_concurrently_reads_as_new_version() {
     get.on_value_timeout();
     let mut newer = full(next);
     newer.merge(&Object::from_write(&[V].into_iter().collect(), next, full(next).siblings()[0].1.clone()));
-    let GetAction::ReplicaResponse(object) = get.on_values(B, GetReply::Object(newer.into()), &[V]) else {
+    let GetAction::ReplicaResponse(object) =
+        get.on_values(B, GetReply::Object(newer.into()), &[V], &ReplyExtras::default())
+    else {
         panic!("expected a response")
     };
     assert_eq!(object.versions().dots().collect::<Vec<_>>(), [next]);
@@ -128,7 +142,7 @@ fn lost_value_is_not_returned_as_empty() {
     let mut get = GetFsm::new(&quorum_sets(1), 0);
     reply_without_values(&mut get, B, &full(V));
     get.on_value_timeout();
-    assert_eq!(get.on_values(B, empty_reply(), &[]), GetAction::Wait);
+    assert_eq!(get.on_values(B, empty_reply(), &[], &ReplyExtras::default()), GetAction::Wait);
     assert_eq!(get.on_reply(A, empty_reply()), GetAction::ReplicaResponse(Object::new()));
 }
 
@@ -139,7 +153,10 @@ fn omitted_value_is_requested_for_read_repair() {
     reply_without_values(&mut get, B, &full(V));
     assert_eq!(reply_without_values(&mut get, C, &full(V)), fetch_action(B, &[V]));
     assert!(!get.is_complete());
-    assert_eq!(get.on_values(B, GetReply::Object(full(V).into()), &[]), GetAction::Finished);
+    assert_eq!(
+        get.on_values(B, GetReply::Object(full(V).into()), &[], &ReplyExtras::default()),
+        GetAction::Finished
+    );
     assert_eq!(
         get.read_repairs(),
         [gramme_quorum::ReadRepair { node: A, position: position(0, 0), object: full(V) }]
@@ -154,6 +171,36 @@ fn read_repair_never_sends_version_without_value() {
     assert_eq!(reply_without_values(&mut get, C, &full(V)), fetch_action(B, &[V]));
     assert_eq!(get.on_deadline(), GetAction::Finished);
     assert!(get.read_repairs().iter().all(|repair| has_all_values(&repair.object)));
+}
+
+/// The owner receives the version between its first reply and the dot query.
+#[test]
+fn value_omitted_from_dot_check_is_fetched() {
+    let mut get = GetFsm::new(&quorum_sets(2), 0);
+    get.on_reply(A, empty_reply());
+    assert!(matches!(reply_without_values(&mut get, B, &full(V)), GetAction::CheckDots(_)));
+    reply_without_values(&mut get, C, &full(V));
+    let (reply, extras) = omitted_reply(&full(V));
+    assert_eq!(get.on_dots_checked(A, reply, &[], &extras), fetch_action(A, &[V]));
+    let action = get.on_values(A, GetReply::Object(full(V).into()), &[], &ReplyExtras::default());
+    assert_eq!(action, GetAction::ReplicaResponse(full(V)));
+}
+
+#[test]
+fn value_that_was_received_is_not_lost_to_later_omission() {
+    let (mut get, both) = (GetFsm::new(&quorum_sets(2), 0), versions(0b11));
+    get.on_reply(A, GetReply::Object(full(V).into()));
+    let (reply, extras) = omitted_reply(&both);
+    assert!(matches!(get.on_reply_with(B, reply, extras), GetAction::CheckDots(_)));
+    get.on_reply(C, GetReply::Failed(ReplicaError::Down));
+    let ((reply, extras), other) = (omitted_reply(&full(V)), Dot::new(Actor(2), 1));
+    assert_eq!(get.on_dots_checked(A, reply, &[], &extras), fetch_action(B, &[other]));
+    let (stripped, omitted) = both.omit_large_values_except(8, &[other]);
+    let extras = ReplyExtras { omitted, ..ReplyExtras::default() };
+    assert_eq!(
+        get.on_values(B, GetReply::Object(stripped.into()), &[], &extras),
+        GetAction::ReplicaResponse(both)
+    );
 }
 
 /// A simulated replica: `(bitmask of four versions, is quorum-eligible, omits values, replies to
@@ -205,10 +252,10 @@ proptest! {
             while let Some(action) = queue.pop() {
                 match action {
                     GetAction::CheckDots(queries) => for DotQuery { node, .. } in queries {
-                        queue.push(get.on_dots_checked(node, query_reply(node), &[]));
+                        queue.push(get.on_dots_checked(node, query_reply(node), &[], &ReplyExtras::default()));
                     },
                     GetAction::FetchValues(queries) => for DotQuery { node, .. } in queries {
-                        queue.push(get.on_values(node, query_reply(node), &[]));
+                        queue.push(get.on_values(node, query_reply(node), &[], &ReplyExtras::default()));
                     },
                     GetAction::ReplicaResponse(object) => {
                         prop_assert!(returned.replace(object).is_none());

@@ -598,7 +598,7 @@ pub(crate) fn header(status: ReplicaStatus) -> ReplyHeader {
 
 /// Returns the read extras that query the status of the versions `dots`.
 pub(crate) fn dot_query(dots: Vec<Dot>) -> Option<Box<ReadExtras>> {
-    Some(Box::new(ReadExtras { key_range: None, dots, session: Context::new() }))
+    Some(Box::new(ReadExtras { dots, ..ReadExtras::default() }))
 }
 
 pub(crate) fn key() -> Key {

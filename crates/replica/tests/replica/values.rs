@@ -8,7 +8,7 @@ use gramme_ring::NodeId;
 use gramme_step::{ClientRequestId, Input, RequestId};
 use gramme_vclock::Dot;
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Read, ReadReply, ReplicaStatus};
+use gramme_wire::peer::{Read, ReadExtras, ReadReply, ReplicaStatus};
 
 use crate::harness::*;
 
@@ -82,6 +82,33 @@ fn only_values_over_size_limit_are_omitted() {
         assert!(complete.extras.is_none() && complete.object.as_bytes().len() > LARGE_VALUE_BYTES);
     }
     assert_eq!(harness.replica.stats().values_omitted, 1);
+}
+
+#[test]
+fn follow_up_query_omits_values_that_it_does_not_need() {
+    let mut harness = harness(3);
+    for request_id in 1..=2 {
+        harness.put(request_id, large());
+        harness.commit_all();
+    }
+    let dots: Vec<Dot> =
+        Object::decode(&harness.objects[&key()]).expect("an object").versions().dots().collect();
+    assert_eq!(dots.len(), 2);
+    let mut omitted = |dot: Dot, needs_values: bool| {
+        let extras = Some(Box::new(ReadExtras { dots: vec![dot], needs_values, ..ReadExtras::default() }));
+        let read = Read { header: harness.header(), key: key(), omit_above_bytes: 8_192, extras };
+        harness.step(Input::Message { from: B, id: RequestId(9), message: PeerMessage::Read(read) });
+        match harness.sent.pop() {
+            Some((B, RequestId(9), PeerMessage::ReadReply(reply))) => reply.extras.expect("extras").omitted,
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!(omitted(dots[0], false), dots);
+    assert_eq!(omitted(dots[0], true), [dots[1]]);
+    assert!(
+        omitted(Dot::new(gramme_vclock::Actor(2), 1), true).is_empty(),
+        "any version may be the successor"
+    );
 }
 
 /// If the local replica lacks a value that all peers omitted, the value is fetched once, returned and stored
