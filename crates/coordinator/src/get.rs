@@ -8,7 +8,7 @@ use bytes::Bytes;
 use gramme_api::{BucketProperties, ClientGet, GetResult, HashedKey, Response};
 use gramme_cluster::{ClusterState, QuorumSpec, ReadRoute};
 use gramme_gossip::MemberState;
-use gramme_object::{Key, Object, StoredObject, limits};
+use gramme_object::{Excerpt, Key, Object, Projection, StoredObject, limits};
 use gramme_quorum::{DotQuery, GetAction, GetError, GetFsm, GetOptions, GetReply, ReplicaError, ReplyExtras};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
@@ -129,23 +129,34 @@ impl PendingGet {
 
     /// Discards all replies so that the get can be sent again.
     fn restart(&mut self, cluster: &ClusterState) {
+        let projection = self.fsm.projection().cloned();
         self.fsm = new_get_fsm(cluster, self.hashed_key.partition, self.r, self.pr);
+        self.fsm.set_projection(projection);
         (self.includes_fallbacks, self.read_all) = (false, true);
         self.last = StoredObject::default();
         self.key_range.iter_mut().for_each(|key_range| key_range.1.clear());
         self.memory.release();
     }
 
-    /// Returns the session context and key range to include in replica reads, if there are any.
-    fn read_extras(&self) -> Option<Box<peer::ReadExtras>> {
+    /// Returns the projection to send to `to`. Excerpts are needed only from remote owners, and only if the local
+    /// replica does not provide the values.
+    fn projection_for(&self, cx: &StepContext, to: NodeId) -> Option<&Projection> {
+        let is_needed = to != cx.local_id() && self.route.value_source != Some(cx.local_id());
+        self.fsm.projection().filter(|_| is_needed && self.fsm.is_owner(to))
+    }
+
+    /// Returns the session context, key range and projection to include in the read from `to`, if there are any.
+    fn read_extras(&self, cx: &StepContext, to: NodeId) -> Option<Box<peer::ReadExtras>> {
+        let projection = self.projection_for(cx, to);
         let build = || {
             Box::new(peer::ReadExtras {
                 key_range: self.key_range.as_ref().map(|key_range| key_range.0.clone()),
                 session: self.session.clone(),
+                projection: projection.cloned(),
                 ..peer::ReadExtras::default()
             })
         };
-        (!self.session.is_empty() || self.key_range.is_some()).then(build)
+        (!self.session.is_empty() || self.key_range.is_some() || projection.is_some()).then(build)
     }
 }
 
@@ -160,7 +171,8 @@ impl Coordinator {
         if request.key.is_strict() {
             return self.start_strict_get(local, request_id, request);
         }
-        self.start_get(local, GetRequester::Client(request_id), request.key, &request.options);
+        let ClientGet { key, options, projection } = request;
+        self.start_projected_get(local, GetRequester::Client(request_id), key, &options, projection);
     }
 
     pub(crate) fn start_get(
@@ -169,6 +181,17 @@ impl Coordinator {
         requester: GetRequester,
         key: Key,
         options: &GetOptions,
+    ) {
+        self.start_projected_get(local, requester, key, options, None);
+    }
+
+    fn start_projected_get(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        requester: GetRequester,
+        key: Key,
+        options: &GetOptions,
+        projection: Option<Projection>,
     ) {
         let params = match self.check_get(local.cx, local.cluster, &key, options) {
             Ok(params) => params,
@@ -193,7 +216,8 @@ impl Coordinator {
         let hashed_key = local.cluster.map.hash_key(key);
         let (id, deadline) = (local.cx.next_request_id(), local.cx.deadline_after(options.timeout_ms));
         local.cx.timers.set(deadline, Timer::Get(id));
-        let fsm = new_get_fsm(local.cluster, hashed_key.partition, r, pr);
+        let mut fsm = new_get_fsm(local.cluster, hashed_key.partition, r, pr);
+        fsm.set_projection(projection);
         let (includes_fallbacks, backoff_us) = (false, SESSION_MIN_BACKOFF_US);
         let get = PendingGet {
             requester,
@@ -472,8 +496,7 @@ impl Coordinator {
         }
         let counts = to_replica_error(reply.header.status).is_none();
         self.read_router.on_reply(local.cx.now.monotonic, &get.route, &get.fsm, from, counts);
-        let rows = reply.extras.as_ref().map_or(0, |extras| rows_bytes(&extras.range_rows));
-        if !self.reserve_memory(local.cx, id, reply.object.as_bytes().len() + rows) {
+        if !self.reserve_memory(local.cx, id, reply_bytes(&reply)) {
             return self.on_get_failure(local, id, from, ReplicaError::Overloaded);
         }
         let Some(get) = self.gets.get_mut(&id) else { return };
@@ -519,7 +542,14 @@ impl Coordinator {
         let Some(get) = self.gets.get(&pending.get) else { return };
         let (query_id, to) = (local.cx.next_request_id(), pending.query.node);
         let (dots, needs_values) = (pending.query.dots.clone(), pending.is_value_fetch);
-        let extras = Some(Box::new(peer::ReadExtras { dots, needs_values, ..peer::ReadExtras::default() }));
+        // A check may reveal newer versions, which the earlier excerpts do not describe.
+        let projection = get.projection_for(local.cx, to).filter(|_| !needs_values).cloned();
+        let extras = Some(Box::new(peer::ReadExtras {
+            dots,
+            needs_values,
+            projection,
+            ..peer::ReadExtras::default()
+        }));
         let omit_above_bytes = if to == local.cx.local_id() { 0 } else { local.cx.limits.large_value_bytes };
         send_read(local, query_id, get, to, (omit_above_bytes, extras));
         self.queries.insert(query_id, pending);
@@ -541,7 +571,7 @@ impl Coordinator {
         {
             return;
         }
-        if !self.reserve_memory(local.cx, pending.get, reply.object.as_bytes().len()) {
+        if !self.reserve_memory(local.cx, pending.get, reply_bytes(&reply)) {
             return self.fail_query(local, &pending, ReplicaError::Overloaded);
         }
         self.update_get(local, pending.get, |get| {
@@ -688,9 +718,22 @@ pub(crate) fn to_get_reply(header: &ReplyHeader, object: &mut StoredObject) -> G
     }
 }
 
+/// Returns the size of the data in a replica's reply.
+fn reply_bytes(reply: &ReadReply) -> usize {
+    let extras = reply.extras.as_deref();
+    reply.object.as_bytes().len()
+        + extras.map_or(0, |extras| {
+            rows_bytes(&extras.range_rows) + extras.excerpt.as_ref().map_or(0, Excerpt::size)
+        })
+}
+
 fn to_reply_extras(extras: Option<&peer::ReadReplyExtras>) -> ReplyExtras {
     extras
-        .map(|extras| ReplyExtras { seen: extras.seen.clone(), omitted: extras.omitted.clone() })
+        .map(|extras| ReplyExtras {
+            seen: extras.seen.clone(),
+            omitted: extras.omitted.clone(),
+            excerpt: extras.excerpt.clone(),
+        })
         .unwrap_or_default()
 }
 
@@ -699,7 +742,8 @@ fn send_first_read(local: &mut ShardContext<'_>, id: RequestId, get: &PendingGet
     let is_remote_owner = to != local.cx.local_id() && get.fsm.is_owner(to);
     let may_omit = is_remote_owner && get.route.value_source != Some(to);
     let omit_above_bytes = if may_omit { local.cx.limits.large_value_bytes } else { 0 };
-    send_read(local, id, get, to, (omit_above_bytes, get.read_extras()));
+    let extras = get.read_extras(local.cx, to);
+    send_read(local, id, get, to, (omit_above_bytes, extras));
 }
 
 fn send_read(

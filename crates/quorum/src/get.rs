@@ -20,11 +20,15 @@
 //! contains the value, it is fetched from one of them, for the client or for read repair. Replies to
 //! follow-up queries omit large values too, so a large version that all replicas share is not transferred because
 //! they disagree about a small one.
+//!
+//! A read of part of a collection has a [`Projection`], and its result is an [`Excerpt`]. An owner may send an
+//! excerpt in place of its large values. It describes exactly that owner's versions, so it is used only if they
+//! are the versions of the merged replies.
 
 use std::sync::Arc;
 
 use gramme_base::planted;
-use gramme_object::Object;
+use gramme_object::{Excerpt, Object, Projection};
 use gramme_ring::NodeId;
 use gramme_vclock::{Context, Dot};
 
@@ -81,6 +85,8 @@ pub struct ReplyExtras {
     /// The versions whose large values a replica left out of its reply to a get, because only one replica has
     /// to send them.
     pub omitted: Vec<Dot>,
+    /// The part of the replica's collection that the get's projection selects.
+    pub excerpt: Option<Excerpt>,
 }
 
 /// A follow-up request to a replica, to check whether versions were superseded or to fetch their omitted
@@ -126,7 +132,7 @@ struct ReplicaResponse {
 
 impl ReplicaResponse {
     fn new(object: Arc<Object>, ineligible: Option<ReplicaError>, extras: ReplyExtras) -> Self {
-        let ReplyExtras { seen, omitted } = extras;
+        let ReplyExtras { seen, omitted, .. } = extras;
         let seen = (!seen.is_empty()).then(|| Box::new(seen));
         Self {
             object,
@@ -209,6 +215,10 @@ pub struct GetFsm {
     /// dot query.
     from_queries: Vec<Dot>,
     value_wait: ValueWait,
+    /// The part of a collection that the client needs, or `None` if it needs the whole object.
+    projection: Option<Projection>,
+    /// The excerpts that replicas have sent, each with the versions from which it was taken.
+    excerpts: Vec<(Arc<Object>, Excerpt)>,
     /// Whether the quorum read's deadline has passed, after which no follow-up requests are sent to replicas.
     deadline_passed: bool,
 }
@@ -225,6 +235,8 @@ impl GetFsm {
             session,
             from_queries,
             value_wait: ValueWait::NotStarted,
+            projection: None,
+            excerpts: Vec::new(),
             deadline_passed: false,
         }
     }
@@ -238,6 +250,19 @@ impl GetFsm {
     /// has read or written.
     pub fn require_session(&mut self, session: Context) {
         self.session = session;
+    }
+
+    /// Sets the part of a collection that the client needs.
+    ///
+    /// With a projection, the response may hold only an excerpt, and must not be stored or replicated.
+    pub fn set_projection(&mut self, projection: Option<Projection>) {
+        self.projection = projection;
+    }
+
+    /// Returns the part of a collection that the client needs, or `None` if it needs the whole object.
+    #[must_use]
+    pub const fn projection(&self) -> Option<&Projection> {
+        self.projection.as_ref()
     }
 
     /// Adds a node to a quorum read whose reply can supply versions that the client's session requires, but
@@ -376,7 +401,10 @@ impl GetFsm {
 
     /// Handles a replica's reply to a quorum read, including which of the client session's versions it has
     /// seen and which values it omitted.
-    pub fn on_reply_with(&mut self, from: NodeId, reply: GetReply, extras: ReplyExtras) -> GetAction {
+    pub fn on_reply_with(&mut self, from: NodeId, reply: GetReply, mut extras: ReplyExtras) -> GetAction {
+        if let Some(excerpt) = extras.excerpt.take().filter(|_| self.is_pending(from)) {
+            self.keep_excerpt(&reply, excerpt);
+        }
         let state = match reply {
             GetReply::Object(object) => ResponseState::Ok(ReplicaResponse::new(object, None, extras)),
             GetReply::Ineligible(object, reason) => {
@@ -412,6 +440,9 @@ impl GetFsm {
         let omitted: &[Dot] = if planted!(ForgetOmitted) { &[] } else { &extras.omitted };
         let superseded = if planted!(ReadUncovered) { &[] } else { superseded };
         let before = self.merged();
+        if let Some(excerpt) = &extras.excerpt {
+            self.keep_excerpt(&reply, excerpt.clone());
+        }
         let Some(participant) =
             self.tracker.participants.iter_mut().find(|participant| participant.node == from)
         else {
@@ -435,6 +466,28 @@ impl GetFsm {
         self.from_queries.extend(new);
         self.fail_if_value_lost(from);
         self.next_action()
+    }
+
+    fn keep_excerpt(&mut self, reply: &GetReply, excerpt: Excerpt) {
+        if let GetReply::Object(object) | GetReply::Ineligible(object, _) = reply
+            && self.projection.is_some()
+        {
+            self.excerpts.push((Arc::clone(object), excerpt));
+        }
+    }
+
+    /// Returns the response to the client, or `None` if it needs a value that no reply contains.
+    fn result(&self) -> Option<Object> {
+        let merged = self.merged();
+        if self.has_values() {
+            return Some(match self.projection().and_then(|projection| merged.excerpt(projection)) {
+                Some(excerpt) => merged.with_excerpt(excerpt),
+                None => merged,
+            });
+        }
+        let (_, excerpt) =
+            self.excerpts.iter().find(|(object, _)| object.versions().dots().eq(merged.versions().dots()))?;
+        Some(merged.with_excerpt(excerpt.clone()))
     }
 
     fn response_mut(&mut self, node: NodeId) -> Option<&mut ReplicaResponse> {
@@ -512,9 +565,9 @@ impl GetFsm {
                 if self.has_pending_queries() {
                     return GetAction::Wait;
                 }
-                if self.has_values() {
+                if let Some(object) = self.result() {
                     self.mark_responded();
-                    return GetAction::ReplicaResponse(self.merged());
+                    return GetAction::ReplicaResponse(object);
                 }
                 if self.is_fetching() && !self.deadline_passed {
                     return GetAction::Wait;
@@ -552,7 +605,8 @@ impl GetFsm {
         if !self.is_complete() {
             return GetAction::Wait;
         }
-        if self.deadline_passed || self.replicas_agree() || self.has_values() {
+        // A point read must not transfer a large collection only to repair it. Anti-entropy does that.
+        if self.deadline_passed || !self.excerpts.is_empty() || self.replicas_agree() || self.has_values() {
             return GetAction::Finished;
         }
         GetAction::FetchValues(self.value_queries())

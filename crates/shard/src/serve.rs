@@ -223,7 +223,11 @@ impl ShardContext<'_> {
         let Ok(mut snapshot) = result else {
             return self.send_read_reply(reply_to, hashed_key, ReplicaStatus::DiskError, None);
         };
-        if omit_above_bytes > 0 {
+        let limit = self.cx.limits.large_value_bytes as usize;
+        let projection = reader.extras.as_deref().and_then(|extras| extras.projection.as_ref());
+        let replaced = projection.map_or(0, |projection| snapshot.replace_with_excerpt(limit, projection));
+        self.cx.stats.values_omitted += replaced;
+        if replaced == 0 && omit_above_bytes > 0 {
             let fetch = reader.extras.as_deref().filter(|extras| extras.needs_values);
             let wanted = fetch.map(|extras| extras.dots.as_slice()).unwrap_or_default();
             self.cx.stats.values_omitted += snapshot.omit_large_values(omit_above_bytes as usize, wanted);

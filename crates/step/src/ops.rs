@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gramme_api::{HashedKey, Namespace, ScanBound, Scope, digest_of};
 use gramme_merkle::Digest;
-use gramme_object::{Ballot, Key, Object};
+use gramme_object::{Ballot, Key, Object, Projection};
 use gramme_quorum::ReplicaPosition;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
@@ -114,6 +114,20 @@ impl ObjectSnapshot {
         self.stored = stripped.encode().into();
         self.object = Arc::new(stripped);
         self.extras.get_or_insert_default().omitted = omitted;
+        count
+    }
+
+    /// Replaces the values that are larger than `limit` bytes with an excerpt for `projection`. Returns the number
+    /// of omitted values, which is 0 if there is no such value or the object has no excerpt.
+    pub fn replace_with_excerpt(&mut self, limit: usize, projection: &Projection) -> u64 {
+        if self.stored.len() <= limit {
+            return 0;
+        }
+        let Some(excerpt) = self.object.excerpt(projection) else { return 0 };
+        let count = self.omit_large_values(limit, &[]);
+        if count > 0 {
+            self.extras.get_or_insert_default().excerpt = Some(excerpt);
+        }
         count
     }
 }

@@ -7,7 +7,7 @@ mod pubsub;
 mod strict;
 
 use bytes::Bytes;
-use gramme_object::{Key, Mutation, Rank, Replies, StoredObject, Timestamp};
+use gramme_object::{Excerpt, Key, Mutation, Projection, Rank, Replies, StoredObject, Timestamp};
 use gramme_quorum::{GetOptions, PutError, PutOptions, Receipt, ReplicaPosition};
 use gramme_ring::{NodeId, PartitionId, change::LayoutId};
 use gramme_vclock::{Context, Dot};
@@ -57,6 +57,9 @@ messages! {
         pub key_range: Option<KeyRange>,
         /// Whether the reply must contain the values of `dots` regardless of their size.
         pub needs_values: bool,
+        /// The part of a collection that the client needs. The replica may send an excerpt in place of its large
+        /// values, even if `omit_above_bytes` is 0.
+        pub projection: Option<Projection>,
     }
 
     /// The start, direction and limit of a range query within a key group.
@@ -103,6 +106,8 @@ messages! {
         /// The versions whose values the replica omitted from the reply.
         pub omitted: Vec<Dot>,
         pub range_rows: RangeRows,
+        /// The part of the collection that the read's projection selects, taken from the versions in this reply.
+        pub excerpt: Option<Excerpt>,
     }
 
     /// The hash of a watched key or key group.

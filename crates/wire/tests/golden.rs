@@ -235,6 +235,7 @@ fn peer_messages() -> Vec<PeerMessage> {
                 dots: vec![Dot::new(Actor(1), 2)],
                 session: context(),
                 needs_values: true,
+                projection: Some(gramme_object::Projection { names: vec!["f".into()], needs_length: true }),
             })),
         }),
         PeerMessage::ReadReply(ReadReply {
@@ -248,6 +249,7 @@ fn peer_messages() -> Vec<PeerMessage> {
                 superseded: vec![Dot::new(Actor(1), 2)],
                 seen: context(),
                 omitted: vec![Dot::new(Actor(2), 3)],
+                excerpt: None,
             })),
         }),
         PeerMessage::Write(Write {

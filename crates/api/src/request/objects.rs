@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use gramme_gossip::MemberState;
 use gramme_object::{
-    Content, Expiry, Key, Mutation, Object, Precondition, Rank, Replies, WriteOp, page_etag,
+    Content, Expiry, Key, Mutation, Object, Precondition, Projection, Rank, Replies, WriteOp, page_etag,
 };
 use gramme_quorum::{ContextError, GetOptions, PutOptions, Receipt, ReplicaError};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
@@ -17,6 +17,9 @@ use crate::signing::SigningKeys;
 pub struct ClientGet {
     pub key: Key,
     pub options: GetOptions,
+    /// The part of a collection that the client needs, or `None` for the whole object. With a projection, the
+    /// result may describe only that part, and its ETag may differ from the key's. Strict keys ignore it.
+    pub projection: Option<Projection>,
 }
 
 /// A client request to list one page of keys from a quorum of their owners.
@@ -64,7 +67,7 @@ impl ClientGet {
     /// Creates a request to read `key`.
     #[must_use]
     pub const fn new(key: Key, options: GetOptions) -> Self {
-        Self { key, options }
+        Self { key, options, projection: None }
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod contexts;
 mod eligibility;
+mod excerpts;
 mod exchanges;
 mod expiry;
 mod export;

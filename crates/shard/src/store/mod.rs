@@ -518,12 +518,7 @@ impl ShardStore {
             let superseded = requested.dots.iter().copied().filter(is_superseded).collect();
             let owned = self.owned(hashed_key.partition);
             let seen = owned.map(|owned| owned.seen().intersection(&requested.session)).unwrap_or_default();
-            Box::new(ReadReplyExtras {
-                range_rows: Default::default(),
-                superseded,
-                seen,
-                omitted: Vec::new(),
-            })
+            Box::new(ReadReplyExtras { superseded, seen, ..ReadReplyExtras::default() })
         });
         ObjectSnapshot { extras, ..ObjectSnapshot::from_cached(cached) }
     }
