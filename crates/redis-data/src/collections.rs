@@ -8,6 +8,7 @@ use rand::RngExt;
 use crate::args::Args;
 use crate::error::{Outcome, error, not_a_float, syntax, too_large, wrong_type};
 use crate::plan::{Entry, Plan, Render, passthrough};
+use crate::query::Query;
 
 /// The maximum number of members that `SRANDMEMBER` and `ZRANDMEMBER` return for a negative count, which allows repetition.
 const MAX_RANDOM_MEMBERS: i64 = 1 << 16;
@@ -15,15 +16,16 @@ const MAX_RANDOM_MEMBERS: i64 = 1 << 16;
 const MAX_INTSET_MEMBERS: usize = 512;
 
 fn read_hash(key: Key, render: impl Fn(&Collection) -> Reply + Send + 'static) -> Plan {
-    Plan::read(key, move |entry| match entry.map(|entry| &entry.value) {
+    let query = Query::whole(move |entry| match entry.map(|entry| &entry.value) {
         None => Ok(render(&Collection::default())),
         Some(ValueView::Hash(hash)) => Ok(render(hash)),
         Some(_) => Err(wrong_type()),
-    })
+    });
+    Plan::read(key, query)
 }
 
 fn read_set(key: Key, render: impl Fn(&Collection) -> Reply + Send + 'static) -> Plan {
-    Plan::read(key, move |entry| render_set(entry, &render))
+    Plan::read(key, Query::whole(move |entry| render_set(entry, &render)))
 }
 
 /// Computes a reply from the set that a read has returned. An absent key is an empty set.
@@ -35,18 +37,9 @@ pub(crate) fn render_set(entry: Option<&Entry>, render: impl Fn(&Collection) -> 
     }
 }
 
-/// Builds the execution plan of a Redis command that reads a hash, whose reply `render` computes from the
-/// hash and the remaining arguments.
-pub(crate) fn query_hash(args: &mut Args<'_>, render: fn(&Collection, &[Bytes]) -> Reply) -> Outcome<Plan> {
-    let (key, fields) = (args.key()?, args.rest());
-    Ok(read_hash(key, move |hash| render(hash, &fields)))
-}
-
-/// Builds the execution plan of a Redis command that reads a set, whose reply `render` computes from the set
-/// and the remaining arguments.
-pub(crate) fn query_set(args: &mut Args<'_>, render: fn(&Collection, &[Bytes]) -> Reply) -> Outcome<Plan> {
-    let (key, members) = (args.key()?, args.rest());
-    Ok(read_set(key, move |set| render(set, &members)))
+/// Builds the execution plan of a Redis command whose reply `render` computes from a whole hash.
+pub(crate) fn query_hash(args: &mut Args<'_>, render: fn(&Collection) -> Reply) -> Outcome<Plan> {
+    Ok(read_hash(args.key()?, render))
 }
 
 /// Converts each element to a bulk string.
@@ -54,18 +47,14 @@ pub fn bulks(all: impl Iterator<Item = Bytes>) -> Vec<Reply> {
     all.map(Reply::BulkString).collect()
 }
 
-pub(crate) fn hmget(hash: &Collection, fields: &[Bytes]) -> Reply {
-    Reply::Array(fields.iter().map(|field| hash.get(field).into()).collect())
-}
-
-pub(crate) fn hgetall(hash: &Collection, _: &[Bytes]) -> Reply {
+pub(crate) fn hgetall(hash: &Collection) -> Reply {
     Reply::Map(
         hash.fields().map(|(field, value)| (Reply::BulkString(field), Reply::BulkString(value))).collect(),
     )
 }
 
-pub(crate) fn smembers(set: &Collection, _: &[Bytes]) -> Reply {
-    Reply::Set(bulks(in_redis_order(set.names())))
+pub(crate) fn smembers(args: &mut Args<'_>) -> Outcome<Plan> {
+    Ok(read_set(args.key()?, |set| Reply::Set(bulks(in_redis_order(set.names())))))
 }
 
 /// Sorts all members of a small set of integers numerically, as Redis does. Keeps the order of other sets.
@@ -75,10 +64,6 @@ pub(crate) fn in_redis_order(members: impl Iterator<Item = Bytes>) -> std::vec::
         members.sort_by_cached_key(|member| parse_integer(member));
     }
     members.into_iter()
-}
-
-pub(crate) fn smismember(set: &Collection, members: &[Bytes]) -> Reply {
-    Reply::Array(members.iter().map(|member| set.contains(member).into()).collect())
 }
 
 /// Builds the execution plan of a Redis write command whose arguments after the key are hash fields or set

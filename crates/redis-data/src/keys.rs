@@ -6,6 +6,7 @@ use gramme_resp::Reply;
 use crate::args::Args;
 use crate::error::{Outcome, error, not_an_integer};
 use crate::plan::{Action, Fold, Plan, passthrough};
+use crate::query::Query;
 
 /// The unit and reference point of an expiry argument (`EX`, `PX`, `EXAT` or `PXAT`).
 #[derive(Clone, Copy, PartialEq)]
@@ -53,7 +54,7 @@ pub(crate) fn del(args: &mut Args<'_>) -> Outcome<Plan> {
 }
 
 pub(crate) fn exists(args: &mut Args<'_>) -> Outcome<Plan> {
-    args.each_key(Fold::Sum, |_| Ok(Action::Read(Box::new(|entry| Ok(entry.is_some().into())))))
+    args.each_key(Fold::Sum, |_| Ok(Action::Read(Query::summary(|found| Ok(found.is_some().into())))))
 }
 
 pub(crate) fn expire(args: &mut Args<'_>, unit: ExpiryUnit) -> Outcome<Plan> {
@@ -82,7 +83,8 @@ pub(crate) fn ttl(args: &mut Args<'_>, unit: ExpiryUnit) -> Outcome<Plan> {
     let clock = args.session.clock();
     let rounded =
         move |expires: u64| ((expires as i64 - unit.origin(&clock)).max(0) + unit.millis / 2) / unit.millis;
-    Ok(Plan::read(args.key()?, move |entry| {
-        Ok(Reply::Integer(entry.map_or(-2, |entry| entry.expires.map_or(-1, &rounded))))
-    }))
+    let query = Query::summary(move |found| {
+        Ok(Reply::Integer(found.map_or(-2, |found| found.expires().map_or(-1, &rounded))))
+    });
+    Ok(Plan::read(args.key()?, query))
 }

@@ -7,6 +7,7 @@ mod collections;
 pub mod error;
 mod keys;
 pub mod plan;
+pub mod query;
 pub mod script;
 mod set_algebra;
 mod sorted;

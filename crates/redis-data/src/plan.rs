@@ -6,7 +6,8 @@ use bytes::Bytes;
 use gramme_object::{Command, CommandError, Key, Object, ValueView, parse_integer};
 use gramme_resp::{Pattern, Reply};
 
-use crate::error::{Outcome, from_command_error};
+use crate::error::from_command_error;
+use crate::query::Query;
 use crate::script::ReadOnly;
 use crate::set_algebra::SetOperation;
 use crate::sorted::{score_reply, with_scores};
@@ -53,7 +54,7 @@ pub enum Action {
     Write(Command, Render),
 }
 
-/// The value and expiry of an existing key.
+/// The value and expiry of an existing key. After a read with a projection, the value may be an excerpt.
 pub struct Entry {
     pub value: ValueView,
     /// The key's expiry as Unix time in milliseconds.
@@ -77,8 +78,6 @@ impl Entry {
     }
 }
 
-/// A function that computes the reply to a read. It runs again if there was no memory for the reply.
-pub type Query = Box<dyn Fn(Option<&Entry>) -> Outcome + Send>;
 /// A function that converts the result of a write to a reply.
 pub type Render = fn(Result<gramme_object::Reply, CommandError>) -> Reply;
 
@@ -94,8 +93,8 @@ pub enum Fold {
 
 impl Plan {
     /// Creates a plan that reads one key.
-    pub fn read(key: Key, query: impl Fn(Option<&Entry>) -> Outcome + Send + 'static) -> Self {
-        Self { steps: vec![Step::new(key, Action::Read(Box::new(query)))], fold: Fold::First }
+    pub fn read(key: Key, query: Query) -> Self {
+        Self { steps: vec![Step::new(key, Action::Read(query))], fold: Fold::First }
     }
 
     /// Creates a plan that writes one key.
@@ -154,16 +153,6 @@ pub fn passthrough(reply: Result<gramme_object::Reply, CommandError>) -> Reply {
 /// Converts any successful result of a CRDT command to `OK`.
 pub fn as_ok(reply: Result<gramme_object::Reply, CommandError>) -> Reply {
     reply.map_or_else(from_command_error, |_| Reply::OK)
-}
-
-/// Returns the reply to the `TYPE` command.
-pub fn type_reply(entry: Option<&Entry>) -> Outcome {
-    Ok(Reply::SimpleString(entry.map_or("none", |entry| match entry.value {
-        ValueView::String(_) => "string",
-        ValueView::Hash(_) => "hash",
-        ValueView::Set(_) => "set",
-        ValueView::SortedSet(_) => "zset",
-    })))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use crate::args::Args;
 use crate::collections::{bulks, in_redis_order, render_set};
 use crate::error::{Outcome, error, syntax};
 use crate::plan::{Action, Entry, Fold, Plan, Step};
+use crate::query::Query;
 
 /// The way in which a command combines sets.
 #[derive(Clone, Copy)]
@@ -90,7 +91,7 @@ fn keys(args: &mut Args<'_>, count: usize) -> Outcome<Vec<Key>> {
 }
 
 fn plan(keys: Vec<Key>, operation: SetOperation) -> Plan {
-    let steps = keys.into_iter().map(|key| Step::new(key, Action::Read(Box::new(read_members))));
+    let steps = keys.into_iter().map(|key| Step::new(key, Action::Read(Query::whole(read_members))));
     Plan { steps: steps.collect(), fold: Fold::Sets(operation) }
 }
 

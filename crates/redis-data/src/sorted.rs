@@ -13,6 +13,7 @@ use crate::args::Args;
 use crate::collections::{bulks, check_sample_size, only_page, pop_count, sample};
 use crate::error::{Outcome, arity, error, not_a_float, not_an_integer, syntax, wrong_type};
 use crate::plan::{Plan, Render, passthrough};
+use crate::query::Query;
 
 /// The meaning of the two bounds of a range.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -92,21 +93,12 @@ fn members_reply(members: Vec<(Bytes, Score)>, has_scores: bool) -> Reply {
 }
 
 fn read(key: Key, render: impl Fn(&SortedSet) -> Reply + Send + 'static) -> Plan {
-    Plan::read(key, move |entry| match entry.map(|entry| &entry.value) {
+    let query = Query::whole(move |entry| match entry.map(|entry| &entry.value) {
         None => Ok(render(&SortedSet::default())),
         Some(ValueView::SortedSet(set)) => Ok(render(set)),
         Some(_) => Err(wrong_type()),
-    })
-}
-
-/// Plans a command that reads a sorted set, whose reply `render` computes from the set and the remaining arguments.
-pub(crate) fn query(args: &mut Args<'_>, render: fn(&SortedSet, &[Bytes]) -> Reply) -> Outcome<Plan> {
-    let (key, members) = (args.key()?, args.rest());
-    Ok(read(key, move |set| render(set, &members)))
-}
-
-pub(crate) fn zmscore(set: &SortedSet, members: &[Bytes]) -> Reply {
-    Reply::Array(members.iter().map(|member| score_reply(set.score(member))).collect())
+    });
+    Plan::read(key, query)
 }
 
 /// Plans `ZADD`, or `ZINCRBY` if `is_increment` is set.

@@ -1,21 +1,18 @@
 //! Redis string and counter commands.
 
 use bytes::Bytes;
-use gramme_object::{Command, Content, Expiry, ValueView};
+use gramme_object::{Command, Content, Expiry};
 use gramme_resp::Reply;
 
 use crate::args::Args;
-use crate::error::{Outcome, error, syntax, wrong_type};
+use crate::error::{Outcome, error, syntax};
 use crate::keys::{ExpiryUnit, expiry, parse_expiry};
-use crate::plan::{Action, Entry, Fold, Plan, as_ok, passthrough};
+use crate::plan::{Action, Fold, Plan, as_ok, passthrough};
+use crate::query::{Query, Summary};
 use crate::unsupported::unsupported;
 
-fn string(entry: Option<&Entry>) -> Outcome<Option<Bytes>> {
-    match entry.map(|entry| &entry.value) {
-        None => Ok(None),
-        Some(ValueView::String(content)) => Ok(Some(content.body())),
-        Some(_) => Err(wrong_type()),
-    }
+fn string(found: Option<Summary<'_>>) -> Outcome<Option<Bytes>> {
+    found.map(Summary::string).transpose()
 }
 
 fn content(args: &mut Args<'_>) -> Outcome<Content> {
@@ -23,27 +20,28 @@ fn content(args: &mut Args<'_>) -> Outcome<Content> {
 }
 
 pub(crate) fn get(args: &mut Args<'_>) -> Outcome<Plan> {
-    Ok(Plan::read(args.key()?, |entry| Ok(string(entry)?.into())))
+    Ok(Plan::read(args.key()?, Query::summary(|found| Ok(string(found)?.into()))))
 }
 
 pub(crate) fn mget(args: &mut Args<'_>) -> Outcome<Plan> {
     args.each_key(Fold::Array, |_| {
-        Ok(Action::Read(Box::new(|entry| Ok(string(entry).unwrap_or(None).into()))))
+        Ok(Action::Read(Query::summary(|found| Ok(string(found).unwrap_or(None).into()))))
     })
 }
 
 pub(crate) fn strlen(args: &mut Args<'_>) -> Outcome<Plan> {
-    Ok(Plan::read(args.key()?, |entry| Ok(string(entry)?.unwrap_or_default().len().into())))
+    Ok(Plan::read(args.key()?, Query::summary(|found| Ok(string(found)?.unwrap_or_default().len().into()))))
 }
 
 pub(crate) fn getrange(args: &mut Args<'_>) -> Outcome<Plan> {
     let (key, first, last) = (args.key()?, args.integer()?, args.integer()?);
-    Ok(Plan::read(key, move |entry| {
-        let bytes = string(entry)?.filter(|_| !(last < first && first < 0)).unwrap_or_default();
+    let query = Query::summary(move |found| {
+        let bytes = string(found)?.filter(|_| !(last < first && first < 0)).unwrap_or_default();
         let from_front = |at: i64| if at < 0 { (at + bytes.len() as i64).max(0) } else { at } as usize;
         let end = bytes.len().min(from_front(last) + 1);
         Ok(Reply::BulkString(bytes.slice(from_front(first).min(end)..end)))
-    }))
+    });
+    Ok(Plan::read(key, query))
 }
 
 pub(crate) fn set(args: &mut Args<'_>) -> Outcome<Plan> {

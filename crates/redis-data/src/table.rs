@@ -5,10 +5,11 @@ use gramme_object::Command;
 use gramme_resp::Reply;
 
 use crate::args::Args;
-use crate::collections::{self, bulks, query_hash, query_set, with_names};
+use crate::collections::{self, bulks, query_hash, with_names};
 use crate::error::Outcome;
 use crate::keys::{self, ExpiryUnit};
-use crate::plan::{self, Plan, as_ok, passthrough};
+use crate::plan::{Plan, as_ok, passthrough};
+use crate::query::{CollectionType, Lookup, Query, type_reply};
 use crate::set_algebra::{self, SetOperation};
 use crate::sorted::{self, RangeBy};
 use crate::strings;
@@ -68,7 +69,7 @@ pub static KEY_COMMANDS: &[CommandSpec] = &[
     CommandSpec("unlink", -2, Write(ALL), keys::del),
     CommandSpec("exists", -2, Read(ALL), keys::exists),
     CommandSpec("touch", -2, Read(ALL), keys::exists),
-    CommandSpec("type", 2, Read(ONE), |args| Ok(Plan::read(args.key()?, plan::type_reply))),
+    CommandSpec("type", 2, Read(ONE), |args| Ok(Plan::read(args.key()?, Query::summary(type_reply)))),
     CommandSpec("expire", -3, Write(ONE), |args| keys::expire(args, ExpiryUnit::EX)),
     CommandSpec("pexpire", -3, Write(ONE), |args| keys::expire(args, ExpiryUnit::PX)),
     CommandSpec("expireat", -3, Write(ONE), |args| keys::expire(args, ExpiryUnit::EXAT)),
@@ -89,23 +90,23 @@ pub static COLLECTION_COMMANDS: &[CommandSpec] = &[
     CommandSpec("hincrby", 4, Write(ONE), collections::hincrby),
     CommandSpec("hincrbyfloat", 4, Write(ONE), collections::hincrbyfloat),
     CommandSpec("hdel", -3, Write(ONE), |args| with_names(args, Command::RemoveFields)),
-    CommandSpec("hget", 3, Read(ONE), |args| query_hash(args, |hash, named| hash.get(&named[0]).into())),
-    CommandSpec("hmget", -3, Read(ONE), |args| query_hash(args, collections::hmget)),
+    CommandSpec("hget", 3, Read(ONE), |args| Lookup::FieldValue.one(args)),
+    CommandSpec("hmget", -3, Read(ONE), |args| Lookup::FieldValue.many(args)),
     CommandSpec("hgetall", 2, Read(ONE), |args| query_hash(args, collections::hgetall)),
-    CommandSpec("hexists", 3, Read(ONE), |args| query_hash(args, |hash, named| hash.contains(&named[0]).into())),
-    CommandSpec("hstrlen", 3, Read(ONE), |args| query_hash(args, |hash, named| hash.get(&named[0]).map_or(0, |value| value.len()).into())),
-    CommandSpec("hlen", 2, Read(ONE), |args| query_hash(args, |hash, _| hash.len().into())),
-    CommandSpec("hkeys", 2, Read(ONE), |args| query_hash(args, |hash, _| Reply::Array(bulks(hash.names())))),
-    CommandSpec("hvals", 2, Read(ONE), |args| query_hash(args, |hash, _| Reply::Array(bulks(hash.fields().map(|(_, value)| value))))),
+    CommandSpec("hexists", 3, Read(ONE), |args| Lookup::HasField.one(args)),
+    CommandSpec("hstrlen", 3, Read(ONE), |args| Lookup::FieldLength.one(args)),
+    CommandSpec("hlen", 2, Read(ONE), |args| CollectionType::Hash.length(args)),
+    CommandSpec("hkeys", 2, Read(ONE), |args| query_hash(args, |hash| Reply::Array(bulks(hash.names())))),
+    CommandSpec("hvals", 2, Read(ONE), |args| query_hash(args, |hash| Reply::Array(bulks(hash.fields().map(|(_, value)| value))))),
     CommandSpec("hscan", -3, Read(ONE), collections::hscan),
 
     CommandSpec("sadd", -3, Write(ONE), |args| with_names(args, Command::AddMembers)),
     CommandSpec("srem", -3, Write(ONE), |args| with_names(args, Command::RemoveMembers)),
     CommandSpec("spop", -2, Write(ONE), collections::spop),
-    CommandSpec("smembers", 2, Read(ONE), |args| query_set(args, collections::smembers)),
-    CommandSpec("sismember", 3, Read(ONE), |args| query_set(args, |set, named| set.contains(&named[0]).into())),
-    CommandSpec("smismember", -3, Read(ONE), |args| query_set(args, collections::smismember)),
-    CommandSpec("scard", 2, Read(ONE), |args| query_set(args, |set, _| set.len().into())),
+    CommandSpec("smembers", 2, Read(ONE), collections::smembers),
+    CommandSpec("sismember", 3, Read(ONE), |args| Lookup::HasMember.one(args)),
+    CommandSpec("smismember", -3, Read(ONE), |args| Lookup::HasMember.many(args)),
+    CommandSpec("scard", 2, Read(ONE), |args| CollectionType::Set.length(args)),
     CommandSpec("sscan", -3, Read(ONE), collections::sscan),
     CommandSpec("srandmember", -2, Read(ONE), collections::srandmember),
     CommandSpec("sinter", -2, Read(ALL), |args| set_algebra::combine(args, SetOperation::Intersection)),
@@ -121,9 +122,9 @@ pub static COLLECTION_COMMANDS: &[CommandSpec] = &[
     CommandSpec("zremrangebylex", 4, Write(ONE), |args| sorted::zremrange(args, RangeBy::Name)),
     CommandSpec("zpopmin", -2, Write(ONE), |args| sorted::zpop(args, false)),
     CommandSpec("zpopmax", -2, Write(ONE), |args| sorted::zpop(args, true)),
-    CommandSpec("zscore", 3, Read(ONE), |args| sorted::query(args, |set, named| sorted::score_reply(set.score(&named[0])))),
-    CommandSpec("zmscore", -3, Read(ONE), |args| sorted::query(args, sorted::zmscore)),
-    CommandSpec("zcard", 2, Read(ONE), |args| sorted::query(args, |set, _| set.len().into())),
+    CommandSpec("zscore", 3, Read(ONE), |args| Lookup::Score.one(args)),
+    CommandSpec("zmscore", -3, Read(ONE), |args| Lookup::Score.many(args)),
+    CommandSpec("zcard", 2, Read(ONE), |args| CollectionType::SortedSet.length(args)),
     CommandSpec("zcount", 4, Read(ONE), |args| sorted::zcount(args, RangeBy::Score)),
     CommandSpec("zlexcount", 4, Read(ONE), |args| sorted::zcount(args, RangeBy::Name)),
     CommandSpec("zrank", -3, Read(ONE), |args| sorted::zrank(args, false)),

@@ -6,13 +6,16 @@ use gramme_resp::Reply;
 use gramme_runtime::access::Permission;
 
 use crate::error::{Outcome, error, from_auth_error, syntax};
-use crate::plan::{BarrierCommand, Plan};
+use crate::plan::{BarrierCommand, Plan, Query};
 use crate::session::{Args, DATABASES};
 
 pub(crate) fn rename(args: &mut Args<'_>) -> Outcome<Plan> {
     let (old, new) = (args.key()?, args.key()?);
     Ok(match old == new {
-        true => Plan::read(old, |entry| entry.map(|_| Reply::OK).ok_or_else(|| error("no such key"))),
+        true => Plan::read(
+            old,
+            Query::summary(|found| found.map(|_| Reply::OK).ok_or_else(|| error("no such key"))),
+        ),
         false => BarrierCommand::Rename(old, new).into(),
     })
 }

@@ -15,7 +15,7 @@ use gramme_resp::Reply;
 use gramme_runtime::access::Permission;
 
 use crate::error::{Outcome, error, from_auth_error, syntax};
-use crate::plan::Plan;
+use crate::plan::{Plan, Query};
 use crate::session::{Args, Session};
 use crate::table::CommandSpec;
 
@@ -193,7 +193,9 @@ pub(crate) fn memory(args: &mut Args<'_>) -> Outcome<Plan> {
         }
     }
     let name_bytes = key.key().len();
-    Ok(Plan::read(key, move |entry| Ok(entry.map_or(Reply::Null, |entry| (name_bytes + entry.bytes).into()))))
+    let query =
+        Query::whole(move |entry| Ok(entry.map_or(Reply::Null, |entry| (name_bytes + entry.bytes).into())));
+    Ok(Plan::read(key, query))
 }
 
 /// Replies as Redis does while its latency monitor is disabled. Exporters send these commands with every scrape.

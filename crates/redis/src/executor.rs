@@ -3,7 +3,7 @@
 //! A put waits for disk I/O, so running commands sequentially would defeat pipelining. Steps on different
 //! keys run concurrently. Steps on the same key keep their order: consecutive writes become one put, and
 //! consecutive reads become one get. A hash and its expiry are therefore stored together, and a hot counter
-//! needs only one put for many increments.
+//! needs only one put for many increments. A get asks for only those fields or members that its reads need.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use gramme_api::{ClientGet, ClientPut};
 use gramme_connections::reservation::{MemoryTimeout, Reservation};
-use gramme_object::{Command, Expiry, Key, MutationError, WriteOp, limits};
+use gramme_object::{Command, Expiry, Key, MutationError, Projection, WriteOp, limits};
 use gramme_quorum::{GetError, GetOptions, PutError, RetryClass};
 use gramme_resp::Reply;
 use gramme_runtime::driver::ClientId;
@@ -27,7 +27,7 @@ use crate::error::{
     Outcome, error, exceeds_memory_limit, from_request_error, is_disk_full, may_be_stored,
     reply_out_of_memory, try_again,
 };
-use crate::plan::{Action, Entry, Fold, Query, Render, STEP_BYTES, Step, as_ok};
+use crate::plan::{Action, Entry, Fold, Query, Render, STEP_BYTES, Step, as_ok, projection};
 use crate::scripts::{ReadOnly, is_script, transaction_commands};
 use crate::server::Server;
 use crate::session::{KeyTypes, Session};
@@ -352,7 +352,7 @@ impl<'a> Executor<'a> {
     /// Renames a key by writing `new` and then deleting `old`.
     pub(crate) async fn rename(&mut self, old: Key, new: Key) -> Outcome {
         let Entry { value, expires, .. } = loop {
-            let entry = self.read(&old).await.map_err(|failed| self.fail(&old, &failed))?;
+            let entry = self.read(&old, None).await.map_err(|failed| self.fail(&old, &failed))?;
             let entry = entry.ok_or_else(|| error("no such key"))?;
             let bytes = entry.bytes;
             if self.try_reserve(bytes) {
@@ -448,13 +448,14 @@ impl<'a> Executor<'a> {
     async fn send(&self, batch: &mut KeyBatch) -> Result<KeyBatchResult, RequestError> {
         let mut result = KeyBatchResult::default();
         if batch.commands.is_empty() {
-            let entry = self.read(&batch.key).await?;
+            let needed = projection(&batch.queries);
+            let entry = self.read(&batch.key, needed.as_ref()).await?;
             let bytes = entry.as_ref().map_or(0, |entry| entry.bytes);
             batch.bytes = bytes;
             // The replies of a batch share the same buffer, so count it only once.
             let (mut uncounted, mut reserved) = (bytes, 0);
             while result.replies.len() < batch.queries.len() {
-                let (Ok(reply) | Err(reply)) = batch.queries[result.replies.len()](entry.as_ref());
+                let reply = batch.queries[result.replies.len()].run(entry.as_ref());
                 let has_bytes = matches!(
                     reply,
                     Reply::BulkString(_) | Reply::Array(_) | Reply::Map(_) | Reply::Pairs(_) | Reply::Set(_)
@@ -489,7 +490,7 @@ impl<'a> Executor<'a> {
             if !self.try_reserve(reserved) {
                 // Most values are small, so find out the size instead of waiting for the maximum.
                 let written = earlier.iter().map(Command::size).max().unwrap_or(0);
-                let current = Box::pin(self.read(&batch.key)).await?.map_or(0, |entry| entry.bytes);
+                let current = Box::pin(self.read(&batch.key, None)).await?.map_or(0, |entry| entry.bytes);
                 reserved = current.max(written) + STEP_BYTES;
                 if !self.try_reserve(reserved) {
                     return Ok(KeyBatchResult { missing_bytes: Some(reserved), ..result });
@@ -559,15 +560,24 @@ impl<'a> Executor<'a> {
         }
     }
 
-    async fn read(&self, key: &Key) -> Result<Option<Entry>, RequestError> {
-        Ok(Entry::from_object(&self.get(key).await?.object))
+    async fn read(&self, key: &Key, projection: Option<&Projection>) -> Result<Option<Entry>, RequestError> {
+        Ok(Entry::from_object(&self.get(key, projection).await?.object))
     }
 
     /// Reads a key with one get, retrying while the node or the replicas are overloaded.
-    pub(crate) async fn get(&self, key: &Key) -> Result<gramme_api::GetResult, RequestError> {
+    ///
+    /// With a projection, the result may be an excerpt, whose size and ETag are not those of the key.
+    pub(crate) async fn get(
+        &self,
+        key: &Key,
+        projection: Option<&Projection>,
+    ) -> Result<gramme_api::GetResult, RequestError> {
         let mut tries = busy_retries();
         loop {
-            let get = ClientGet::new(key.clone(), self.read_options(key));
+            let get = ClientGet {
+                projection: projection.cloned(),
+                ..ClientGet::new(key.clone(), self.read_options(key))
+            };
             match requests::read(&self.server.handle, get).await {
                 Err(RequestError::Get(error)) if error.is_overload() => {
                     let backoff = tries.next().ok_or(RequestError::Get(error))?;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use gramme_api::ClientGet;
-use gramme_object::Key;
+use gramme_object::{Key, Projection};
 use gramme_quorum::GetOptions;
 use gramme_runtime::requests;
 use tokio::sync::{Mutex, watch};
@@ -112,7 +112,10 @@ async fn estimate(server: &Server, bucket: &'static str) -> Option<DatabaseSize>
 }
 
 async fn expiry(server: &Server, key: &Key) -> Result<Option<u64>, requests::RequestError> {
-    let result =
-        requests::read(&server.internal_handle, ClientGet::new(key.clone(), GetOptions::default())).await?;
+    let get = ClientGet {
+        projection: Some(Projection::default()),
+        ..ClientGet::new(key.clone(), GetOptions::default())
+    };
+    let result = requests::read(&server.internal_handle, get).await?;
     Ok(Entry::from_object(&result.object).and_then(|entry| entry.expires))
 }

@@ -21,7 +21,7 @@ use gramme_runtime::requests;
 
 use crate::error::{Outcome, abandoned, error, from_request_error};
 use crate::executor::Executor;
-use crate::plan::{Action, BarrierCommand, ScanOptions, Step};
+use crate::plan::{Action, BarrierCommand, Query, ScanOptions, Step};
 use crate::server::Server;
 use crate::session::DATABASES;
 use crate::{keyspace, plan};
@@ -215,8 +215,10 @@ impl Executor<'_> {
     }
 
     async fn filter_by_type(&mut self, keys: Vec<Key>, wanted: &[u8]) -> Outcome<Vec<Key>> {
-        let steps =
-            keys.iter().map(|key| Step::new(key.clone(), Action::Read(Box::new(plan::type_reply)))).collect();
+        let steps = keys
+            .iter()
+            .map(|key| Step::new(key.clone(), Action::Read(Query::summary(plan::type_reply))))
+            .collect();
         let kinds = self.run(steps).await;
         let matching = keys.into_iter().zip(kinds).filter_map(|(key, kind)| match kind {
             Reply::SimpleString(kind) => wanted.eq_ignore_ascii_case(kind.as_bytes()).then_some(Ok(key)),

@@ -4,12 +4,10 @@ use std::sync::Arc;
 
 use gramme_object::Key;
 use gramme_redis_data::plan as data;
-pub(crate) use gramme_redis_data::plan::{
-    Action, Entry, Fold, Query, Render, ScanOptions, Step, as_ok, type_reply,
-};
+pub(crate) use gramme_redis_data::plan::{Action, Entry, Fold, Render, ScanOptions, Step, as_ok};
+pub(crate) use gramme_redis_data::query::{Query, projection, type_reply};
 use gramme_resp::{Pattern, Reply};
 
-use crate::error::Outcome;
 use crate::info::InfoReport;
 use crate::pubsub::PubSubCommand;
 use crate::scripts::commands::ScriptCommand;
@@ -45,7 +43,7 @@ pub(crate) enum BarrierCommand {
 }
 
 impl Plan {
-    pub(crate) fn read(key: Key, query: impl Fn(Option<&Entry>) -> Outcome + Send + 'static) -> Self {
+    pub(crate) fn read(key: Key, query: Query) -> Self {
         data::Plan::read(key, query).into()
     }
 

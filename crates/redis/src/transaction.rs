@@ -300,7 +300,8 @@ impl Executor<'_> {
     /// Records the current version of a watched key, unless an earlier `WATCH` has done so.
     pub(crate) async fn watch(&mut self, watched: &WatchedKey) -> Outcome {
         if watched.version.get().is_none() {
-            let found = self.get(&watched.key).await.map_err(|failed| self.fail(&watched.key, &failed))?;
+            let found =
+                self.get(&watched.key, None).await.map_err(|failed| self.fail(&watched.key, &failed))?;
             let condition = Precondition {
                 covered_by: Some(found.object.context().clone()),
                 // Expiry creates no version.
@@ -334,10 +335,11 @@ impl Executor<'_> {
 mod tests {
     use gramme_object::{Content, Expiry, REDIS_TYPE};
 
-    use gramme_redis_data::plan::{passthrough, type_reply};
+    use gramme_redis_data::plan::passthrough;
 
     use super::*;
     use crate::executor::count_requests;
+    use crate::plan::{Query, type_reply};
 
     const MAX_VALUE_BYTES: usize = 8;
 
@@ -351,7 +353,7 @@ mod tests {
                 script_step(key.clone(), Script { program, is_resp3: false }, read_only)
             };
             let step = match &command[..1] {
-                "R" => Step::new(key.clone(), Action::Read(Box::new(type_reply))),
+                "R" => Step::new(key.clone(), Action::Read(Query::summary(type_reply))),
                 "D" => write(Command::Delete),
                 "G" => write(Command::GetDel),
                 "S" => write(Command::set(Content::from_body(b"12345"), Expiry::Never)),

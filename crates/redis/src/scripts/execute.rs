@@ -45,7 +45,7 @@ impl Executor<'_> {
         scripts: &[Command],
         reason: ReadOnly,
     ) -> Result<Replies, RequestError> {
-        let found = self.get(key).await?;
+        let found = self.get(key, None).await?;
         if let Some(version) = self.required_version() {
             let checked = version.condition.check_write(&found.object);
             checked.map_err(|changed| RequestError::Put(PutError::Rejected(changed.into())))?;

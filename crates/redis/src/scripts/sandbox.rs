@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use gramme_config::config::AUDIT_TARGET;
 use gramme_lua::{Abort, Host, Interpreter, Invocation, Limits, LogLevel};
-use gramme_object::{Command, CrdtWrite, Key, MutationError, Program, Script};
+use gramme_object::{Command, CrdtWrite, Key, MutationError, Program, Script, ValueView};
 use gramme_quorum::PutError;
 use gramme_redis_data::Caller;
 use gramme_redis_data::unsupported::{is_unsupported, known_unsupported, unsupported};
@@ -30,7 +30,7 @@ use super::commands::{self, Eval};
 use super::jobs::{self, Attempt};
 use super::{ReadOnly, max_job_bytes};
 use crate::error::{Outcome, coded, error, escape_truncated, from_request_error, too_large};
-use crate::plan::{Action, Entry, Plan};
+use crate::plan::{Action, Entry, Plan, Query, projection};
 use crate::server::Server;
 use crate::session::{DATABASES, KeyTypes, Session};
 use crate::table::{CommandSpec, InScript};
@@ -242,7 +242,7 @@ fn not_allowed() -> Reply {
 struct ScriptHost<'a, 'b> {
     sandbox: &'a mut Sandbox,
     data: Data<'b>,
-    /// The last value that was read from the private copy. Reading a collection is expensive.
+    /// The last whole value that was read from the private copy. Reading all of a collection is expensive.
     entry: Option<Entry>,
     /// Whether `entry` includes all writes.
     is_current: bool,
@@ -337,7 +337,7 @@ impl ScriptHost<'_, '_> {
             return Err(Abort::Timeout);
         }
         let (command, render) = match action {
-            Action::Read(query) => return Ok(query(self.read()).unwrap_or_else(|failed| failed)),
+            Action::Read(query) => return Ok(self.run_query(&query)),
             Action::Write(command, render) => (command, render),
         };
         let copy = match &mut self.data {
@@ -359,16 +359,19 @@ impl ScriptHost<'_, '_> {
         Ok(render(copy.run(&command)))
     }
 
-    fn read(&mut self) -> Option<&Entry> {
-        match &self.data {
-            Data::Snapshot(entry, _) => *entry,
-            Data::Copy(copy) => {
-                if !std::mem::replace(&mut self.is_current, true) {
-                    self.entry = copy.read().map(|(value, expires)| Entry { value, expires, bytes: 0 });
-                }
-                self.entry.as_ref()
+    fn run_query(&mut self, query: &Query) -> Reply {
+        let copy = match &self.data {
+            Data::Snapshot(entry, _) => return query.run(*entry),
+            Data::Copy(copy) => copy,
+        };
+        let to_entry = |(value, expires): (ValueView, Option<u64>)| Entry { value, expires, bytes: 0 };
+        if !self.is_current {
+            if let Some(needed) = projection(std::slice::from_ref(query)) {
+                return query.run(copy.read_projected(&needed).map(to_entry).as_ref());
             }
+            (self.entry, self.is_current) = (copy.read().map(to_entry), true);
         }
+        query.run(self.entry.as_ref())
     }
 }
 
