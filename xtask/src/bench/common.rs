@@ -140,19 +140,30 @@ impl Sample {
         processes: &[u32],
         attempt: impl Fn(&mut C) -> anyhow::Result<bool> + Sync,
     ) -> anyhow::Result<Self> {
+        Self::from_run(processes, || {
+            let started_at = Instant::now();
+            let latencies = concurrently(clients, |client| {
+                let mut latencies = Vec::new();
+                while latencies.is_empty() || started_at.elapsed() < SLICE {
+                    let sent_at = Instant::now();
+                    while !attempt(client)? {}
+                    latencies.push(sent_at.elapsed());
+                }
+                Ok(latencies)
+            })?;
+            Ok(latencies.concat())
+        })
+    }
+
+    /// Measures `run`, which performs at least one operation and returns the latency of each.
+    pub(super) fn from_run(
+        processes: &[u32],
+        run: impl FnOnce() -> anyhow::Result<Vec<Duration>>,
+    ) -> anyhow::Result<Self> {
         let cpu_ns = || anyhow::Ok(thread_cpu_times(processes)?.values().sum::<u64>());
         let (cpu_before, started_at) = (cpu_ns()?, Instant::now());
-        let latencies = concurrently(clients, |client| {
-            let mut latencies = Vec::new();
-            while latencies.is_empty() || started_at.elapsed() < SLICE {
-                let sent_at = Instant::now();
-                while !attempt(client)? {}
-                latencies.push(sent_at.elapsed());
-            }
-            Ok(latencies)
-        })?;
+        let mut latencies = run()?;
         let (elapsed, cpu_used) = (started_at.elapsed(), cpu_ns()?.saturating_sub(cpu_before));
-        let mut latencies: Vec<Duration> = latencies.concat();
         latencies.sort_unstable();
         let percentile = |percent: usize| latencies[latencies.len() * percent / 100].as_secs_f64() * 1e6;
         let operations = latencies.len() as f64;

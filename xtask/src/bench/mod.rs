@@ -2,27 +2,34 @@
 
 mod admission;
 mod atomic;
+mod collections;
 pub(crate) mod common;
 mod compare;
 mod engines;
 mod failover;
 mod groups;
 mod instructions;
+mod load;
 mod nodes;
 mod pubsub;
 mod rebalance;
 mod redis;
+mod requests;
+mod servers;
 mod shards;
 mod store;
 mod strict;
 mod table;
+mod tail;
 mod watch;
 
+use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;
 
 use clap::{Args as ClapArgs, Subcommand};
 
 use self::common::{RowSelection, example};
+use self::servers::Comparison;
 use crate::run::build;
 
 #[derive(Debug, ClapArgs)]
@@ -84,6 +91,33 @@ enum BenchCommand {
     /// Compare the Redis interface with the native client, and with Redis and Valkey if installed (needs
     /// redis-benchmark)
     Redis,
+    /// Measure tail latency at 4,000 requests per second, on a new cluster for each run
+    Tail {
+        #[command(flatten)]
+        comparison: Comparison,
+        /// Number of runs for each server
+        #[arg(long, default_value = "3")]
+        rounds: NonZeroUsize,
+        /// Duration of each run, in seconds. Runs of more than 30 seconds also report background work
+        #[arg(long, default_value = "6")]
+        seconds: NonZeroU32,
+    },
+    /// Measure the CPU time and thread wake-ups of GET and SET without pipelining
+    Requests {
+        #[command(flatten)]
+        comparison: Comparison,
+        /// Number of slices of each load
+        #[arg(long, default_value = "15")]
+        rounds: NonZeroUsize,
+    },
+    /// Compare the cost of commands on collections of 10 and 10,000 members
+    Collections {
+        #[command(flatten)]
+        comparison: Comparison,
+        /// Number of slices of each load
+        #[arg(long, default_value = "5")]
+        rounds: NonZeroUsize,
+    },
     /// Measure pub/sub at 10,000 messages per second, during a flood, and with a subscriber that never reads
     Pubsub,
     /// Measure a Lua script on one key, and the cost of routing INCR to the key's coordinator
@@ -158,6 +192,15 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Some(BenchCommand::Groups { seconds }) => groups::run(&gramme()?, *seconds),
         Some(BenchCommand::Watch { against }) => watch::run(&gramme()?, against.as_deref()),
         Some(BenchCommand::Redis) => redis::run(&gramme()?, 3),
+        Some(BenchCommand::Tail { comparison, rounds, seconds }) => {
+            tail::run(&comparison.programs(&gramme()?), rounds.get(), seconds.get())
+        }
+        Some(BenchCommand::Requests { comparison, rounds }) => {
+            requests::run(&comparison.programs(&gramme()?), rounds.get())
+        }
+        Some(BenchCommand::Collections { comparison, rounds }) => {
+            collections::run(&comparison.programs(&gramme()?), rounds.get())
+        }
         Some(BenchCommand::Pubsub) => pubsub::run(&gramme()?),
         Some(BenchCommand::Atomic { against }) => atomic::run(&gramme()?, against.as_deref()),
         Some(BenchCommand::Strict { etcd }) => strict::run(&gramme()?, etcd),

@@ -2,15 +2,14 @@
 //! if they are installed.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
 
 use anyhow::ensure;
 use redis::Client;
 
 use super::common::{BenchResult, median, thread_cpu_times};
-use crate::cluster::dev::{DevCluster, wait_for};
-use crate::cluster::ports::free_port;
-use crate::run::{ChildGuard, markdown, output, succeeds, text};
+use super::servers::RedisServers;
+use crate::cluster::dev::DevCluster;
+use crate::run::{markdown, output, succeeds};
 
 const OPERATIONS: u32 = 64_000;
 const KEYS: &str = "10000";
@@ -38,18 +37,19 @@ pub(super) fn run(gramme: &Path, rounds: usize) -> anyhow::Result<()> {
         ("Gramme, `-P 16 -c 50`, 10,000 keys", Box::new(|test| benchmark(&nodes, &address, test, KEYS))),
         ("Gramme, `-P 16 -c 50`, one key", Box::new(|test| benchmark(&nodes, &address, test, "1"))),
     ];
-    if let Some(redis) = Servers::start("redis-server", 1, "everysec")? {
-        let row = move |test: &str| benchmark(&redis.processes(), &redis.address, test, KEYS);
+    if let Some(redis) = RedisServers::start("redis-server", 1, "everysec")? {
+        let url = format!("redis://{}", redis.address);
+        let row = move |test: &str| benchmark(&redis.processes(), &url, test, KEYS);
         rows.push((
             "Redis and a replica, waiting for neither disk nor replica, `-P 16 -c 50`",
             Box::new(row),
         ));
     }
-    if let Some(valkey) = Servers::start("valkey-server", 2, "always")? {
+    if let Some(valkey) = RedisServers::start("valkey-server", 2, "always")? {
         rows.push(("Gramme, native client, 64 in flight", Box::new(|test| native(test, "64"))));
         rows.push((
             "Valkey and two replicas, waiting for two disks, 64 in flight",
-            Box::new(move |test| valkey.measure_durable(test)),
+            Box::new(move |test| measure_durable(&valkey, test)),
         ));
     }
     let mut samples = vec![[const { Vec::new() }; 3]; rows.len()];
@@ -65,33 +65,6 @@ pub(super) fn run(gramme: &Path, rounds: usize) -> anyhow::Result<()> {
         );
     }
     println!("{}", table.trim_fmt());
-    sorted_set(&nodes, &address, rounds)
-}
-
-/// Measures queries that scan a large sorted set, and one that does not. One request is in flight, so that each
-/// needs its own quorum read.
-fn sorted_set(nodes: &[u32], address: &str, rounds: usize) -> anyhow::Result<()> {
-    const REQUESTS: u32 = 2_000;
-    let mut connection = Client::open(address)?.get_connection()?;
-    let members: Vec<(u32, String)> = (0..10_000)
-        .map(|number| (rand::random_range(0..1_000_000_u32), format!("user{number:06}")))
-        .collect();
-    redis::cmd("ZADD").arg("board").arg(&members).exec(&mut connection)?;
-    let mut table = markdown(["Sorted set of 10,000 members", "CPU µs/op, all server processes"]);
-    for query in ["ZSCORE board user005000", "ZREVRANGE board 0 9 WITHSCORES", "ZRANK board user005000"] {
-        let words: Vec<&str> = query.split(' ').collect();
-        let mut samples = Vec::new();
-        for _ in 0..rounds {
-            samples.push(cost(nodes, REQUESTS, || {
-                for _ in 0..REQUESTS {
-                    redis::cmd(words[0]).arg(&words[1..]).exec(&mut connection)?;
-                }
-                Ok(())
-            })?);
-        }
-        table.add_row([format!("`{query}`"), format!("{:.1}", median(samples))]);
-    }
-    println!("\n{}", table.trim_fmt());
     Ok(())
 }
 
@@ -130,73 +103,28 @@ fn benchmark(processes: &[u32], address: &str, test: &str, keys: &str) -> anyhow
     cost(processes, OPERATIONS, || output("redis-benchmark", &args).map(drop))
 }
 
-/// A running Redis or Valkey primary and its replicas.
-struct Servers {
-    all: Vec<(ChildGuard, tempfile::TempDir)>,
-    address: String,
-}
-
-impl Servers {
-    /// Starts a primary and its replicas. Returns `None` if `program` is not installed.
-    fn start(program: &str, replicas: usize, sync: &str) -> anyhow::Result<Option<Self>> {
-        if !succeeds(program, &["--version"]) {
-            return Ok(None);
-        }
-        let (first, mut all) = (free_port()?.to_string(), Vec::new());
-        for at in 0..=replicas {
-            let (directory, mut command) = (tempfile::tempdir()?, Command::new(program));
-            command.args([
-                "--bind",
-                "127.0.0.1",
-                "--dir",
-                text(directory.path())?,
-                "--save",
-                "",
-                "--appendonly",
-                "yes",
-            ]);
-            command.args(["--appendfsync", sync, "--repl-diskless-sync-delay", "0", "--port"]);
-            match at {
-                0 => command.arg(&first),
-                _ => command.args([&free_port()?.to_string(), "--replicaof", "127.0.0.1", &first]),
+/// Returns the CPU time per operation in microseconds, when each write waits for an fsync on the primary
+/// and one replica.
+fn measure_durable(servers: &RedisServers, test: &str) -> anyhow::Result<f64> {
+    let client = || -> anyhow::Result<()> {
+        let mut connection = Client::open(format!("redis://{}", servers.address))?.get_connection()?;
+        for _ in 0..OPERATIONS / 64 {
+            let (mut pipeline, key) = (redis::pipe(), rand::random_range(0..10_000));
+            match test {
+                "get" => pipeline.get(key),
+                "set" => pipeline.set(key, "x".repeat(100)).cmd("WAITAOF").arg(&[1, 1, 0]),
+                _ => pipeline.incr(-1 - key, 1).cmd("WAITAOF").arg(&[1, 1, 0]),
             };
-            all.push((ChildGuard(command.stdout(Stdio::null()).spawn()?), directory));
+            pipeline.exec(&mut connection)?;
         }
-        let address = format!("redis://127.0.0.1:{first}");
-        let info = || redis::cmd("INFO").query::<String>(&mut Client::open(&*address)?.get_connection()?);
-        wait_for("the replicas are online", || {
-            info().is_ok_and(|info| info.matches("state=online").count() == replicas)
-        })?;
-        Ok(Some(Self { all, address }))
-    }
-
-    fn processes(&self) -> Vec<u32> {
-        self.all.iter().map(|(server, _)| server.0.id()).collect()
-    }
-
-    /// Returns the CPU time per operation in microseconds, when each write waits for an fsync on the primary
-    /// and one replica.
-    fn measure_durable(&self, test: &str) -> anyhow::Result<f64> {
-        let client = || -> anyhow::Result<()> {
-            let mut connection = Client::open(&*self.address)?.get_connection()?;
-            for _ in 0..OPERATIONS / 64 {
-                let (mut pipeline, key) = (redis::pipe(), rand::random_range(0..10_000));
-                match test {
-                    "get" => pipeline.get(key),
-                    "set" => pipeline.set(key, "x".repeat(100)).cmd("WAITAOF").arg(&[1, 1, 0]),
-                    _ => pipeline.incr(-1 - key, 1).cmd("WAITAOF").arg(&[1, 1, 0]),
-                };
-                pipeline.exec(&mut connection)?;
-            }
-            Ok(())
-        };
-        cost(&self.processes(), OPERATIONS, || {
-            std::thread::scope(|scope| {
-                let clients: Vec<_> = (0..64).map(|_| scope.spawn(client)).collect();
-                clients
-                    .into_iter()
-                    .try_for_each(|client| client.join().map_err(|_| anyhow::anyhow!("a client panicked"))?)
-            })
+        Ok(())
+    };
+    cost(&servers.processes(), OPERATIONS, || {
+        std::thread::scope(|scope| {
+            let clients: Vec<_> = (0..64).map(|_| scope.spawn(client)).collect();
+            clients
+                .into_iter()
+                .try_for_each(|client| client.join().map_err(|_| anyhow::anyhow!("a client panicked"))?)
         })
-    }
+    })
 }
