@@ -145,7 +145,11 @@ enum BenchCommand {
         against: Option<PathBuf>,
     },
     /// Measure client latency and errors when one of three nodes is killed or paused
-    Failover,
+    Failover {
+        /// Also measure this `gramme` binary
+        #[arg(long, value_name = "PROGRAM")]
+        against: Option<PathBuf>,
+    },
     /// Measure inserts, cold reads and node startup with a large data set
     Store {
         /// Number of keys
@@ -204,7 +208,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Some(BenchCommand::Pubsub) => pubsub::run(&gramme()?),
         Some(BenchCommand::Atomic { against }) => atomic::run(&gramme()?, against.as_deref()),
         Some(BenchCommand::Strict { etcd }) => strict::run(&gramme()?, etcd),
-        Some(BenchCommand::Failover) => failover::run(&gramme()?),
+        Some(BenchCommand::Failover { against }) => failover::run(&gramme()?, against.as_deref()),
         Some(BenchCommand::Store { keys }) => store::run(&gramme()?, *keys),
         Some(BenchCommand::Engines { keys, only }) => engines::run(&gramme()?, *keys, only.as_deref()),
         Some(BenchCommand::Against { program, own_load, rounds, rows }) => {
