@@ -51,6 +51,7 @@ pub(super) fn run(
     let memory = (0..3).map(|node| Ok([megabytes(0, node)?, megabytes(1, node)?]));
     add("idle node", "MB of memory", memory.collect::<anyhow::Result<_>>()?);
     for row in rows {
+        eprintln!("{}", row.name());
         let mut runs = Vec::new();
         for _ in 0..rounds {
             let other = row.spawn(if own_load { theirs } else { ours }, &clusters[1], selection.seconds)?;

@@ -15,6 +15,8 @@ use crate::run::{build, markdown};
 const IDLE_WATCHES: u64 = 10_000;
 /// The duration of a CPU measurement. It covers two periodic reads of each watch.
 const IDLE_DURATION: Duration = Duration::from_secs(18);
+/// The row of the throughput table that is compared with another build. Each row takes about 20 seconds.
+const COMPARED_ROW: &str = "native put fsync 100 64";
 
 pub(super) fn run(gramme: &Path, against: Option<&Path>) -> anyhow::Result<()> {
     let program = build("gramme-client", &["--example", "watch_load"], true)?;
@@ -43,7 +45,7 @@ pub(super) fn run(gramme: &Path, against: Option<&Path>) -> anyhow::Result<()> {
         ]);
     }
     println!("{}\n", table.trim_fmt());
-    let puts = RowSelection { seconds: 3, only: Some("put".to_owned()) };
+    let puts = RowSelection { seconds: 3, only: Some(COMPARED_ROW.to_owned()) };
     against.map_or(Ok(()), |other| compare::run(gramme, other, false, 5, &puts))
 }
 
