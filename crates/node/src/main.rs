@@ -20,6 +20,12 @@ use tokio::sync::mpsc;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
+    // The allocator requests transparent huge pages, and a thread that faults one in can stall for tens of
+    // milliseconds. Unlike the allocator's build options, this call does not depend on how the binary was
+    // built, and also overrides a host's `always` setting. It applies to existing mappings, except for the
+    // few pages that were touched before `main`. Child processes inherit it. A failure only adds latency.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
     gramme_cli::main(run_node)
 }
 

@@ -28,6 +28,8 @@ fn named_directory_persists_cluster(programs: &Programs) -> anyhow::Result<()> {
     let addresses: Vec<_> = (0..3).map(|at| dev.node(at)["http"].clone()).collect();
     dev.http(0).put("/buckets/kept/keys/k", &[], b"kept")?.assert_status(204)?;
     let pids: Vec<u32> = (0..3).map(|at| dev.node_pid(at)).collect();
+    let process = std::fs::read_to_string(format!("/proc/{}/status", pids[0]))?;
+    ensure!(process.contains("THP_enabled:\t0"), "the node uses transparent huge pages");
     let status = dev.shutdown(Signal::TERM)?;
     ensure!(status.success(), "gramme dev exited with {status}");
     ensure!(pids.iter().all(|&pid| has_exited(pid)), "a node outlived gramme dev");
