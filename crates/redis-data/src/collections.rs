@@ -133,14 +133,16 @@ pub(crate) fn only_page(items: Vec<Reply>) -> Reply {
 pub(crate) fn hscan(args: &mut Args<'_>) -> Outcome<Plan> {
     let (key, pattern) = (args.key()?, args.scan()?.1.pattern);
     Ok(read_hash(key, move |hash| {
-        only_page(bulks(hash.fields().filter(|(field, _)| pattern.matches(field)).flat_map(<[_; 2]>::from)))
+        let matches = pattern.matcher();
+        only_page(bulks(hash.fields().filter(|(field, _)| matches(field)).flat_map(<[_; 2]>::from)))
     }))
 }
 
 pub(crate) fn sscan(args: &mut Args<'_>) -> Outcome<Plan> {
     let (key, pattern) = (args.key()?, args.scan()?.1.pattern);
     Ok(read_set(key, move |set| {
-        only_page(bulks(in_redis_order(set.names()).filter(|member| pattern.matches(member))))
+        let matches = pattern.matcher();
+        only_page(bulks(in_redis_order(set.names()).filter(|member| matches(member))))
     }))
 }
 

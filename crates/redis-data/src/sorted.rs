@@ -227,7 +227,8 @@ pub(crate) fn zscan(args: &mut Args<'_>) -> Outcome<Plan> {
     };
     Ok(read(key, move |set| {
         let members = set.select(&MemberRange::ALL, false, 0, usize::MAX).into_iter();
-        let members = members.filter(|(name, _)| pattern.matches(name));
+        let matches = pattern.matcher();
+        let members = members.filter(|(name, _)| matches(name));
         only_page(members.flat_map(|(name, score)| [Reply::BulkString(name), text(score)]).collect())
     }))
 }

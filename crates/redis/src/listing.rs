@@ -206,7 +206,8 @@ impl Executor<'_> {
         }
         // Omit the keys at and after the next cursor, because the next call returns all of them.
         pages.retain_complete(&mut keys);
-        keys.retain(|key| options.pattern.matches(key.key()));
+        let matches = options.pattern.matcher();
+        keys.retain(|key| matches(key.key()));
         if let Some(wanted) = options.type_filter {
             keys = self.filter_by_type(keys, &wanted).await?;
         }
@@ -235,7 +236,8 @@ impl Executor<'_> {
 
     /// Returns the names of the keys that match `pattern`, and reserves memory for them.
     async fn names(&mut self, keys: &[Key], pattern: &Pattern) -> Outcome<Vec<Reply>> {
-        let names = keys.iter().map(Key::key).filter(|name| pattern.matches(name));
+        let matches = pattern.matcher();
+        let names = keys.iter().map(Key::key).filter(|name| matches(name));
         let names: Vec<Reply> = names.map(|name| Reply::bulk(name.to_vec())).collect();
         let bytes = names.iter().map(Reply::size).sum();
         self.reserve_memory(bytes).await?;

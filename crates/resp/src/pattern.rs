@@ -1,7 +1,11 @@
 //! Glob patterns for `KEYS` and `SCAN`.
 //!
 //! A matcher that backtracks over every `*` takes exponential time. Backtracking only to the last `*` is
-//! sufficient (Russ Cox, "Glob matching can be simple and fast too", 2017).
+//! sufficient (Russ Cox, "Glob matching can be simple and fast too", 2017). That still takes up to 256
+//! steps per byte, which is too slow for a whole collection. [`Pattern::matcher`] therefore tracks all
+//! positions in the pattern at once, as bits (Baeza-Yates and Gonnet's Shift-And algorithm).
+
+use alloc::vec::Vec;
 
 use bytes::Bytes;
 
@@ -82,6 +86,88 @@ impl Pattern {
         }
         pattern.iter().all(|byte| *byte == b'*')
     }
+
+    /// Returns a function that is equivalent to [`matches`](Self::matches), but takes one step for each byte of a
+    /// name. Creating it takes 256 steps for each byte of the pattern, so use it for many names.
+    pub fn matcher(&self) -> impl Fn(&[u8]) -> bool + use<> {
+        let automaton = Automaton::new(&self.0);
+        move |name: &[u8]| automaton.as_ref().is_some_and(|automaton| automaton.matches(name))
+    }
+}
+
+/// A set of numbers below 256.
+#[derive(Clone, Copy, Default)]
+struct Bits([u128; 2]);
+
+impl Bits {
+    const fn insert(&mut self, number: usize) {
+        self.0[number / 128] |= 1 << (number % 128);
+    }
+
+    const fn contains(&self, number: usize) -> bool {
+        (self.0[number / 128] >> (number % 128)) & 1 == 1
+    }
+}
+
+/// A compiled pattern. In state `n`, the first `n` elements after the first `*` have matched. Stars do not count
+/// as elements.
+struct Automaton {
+    /// The bytes that each element before the first `*` accepts.
+    prefix: Vec<Bits>,
+    /// The states that each byte advances.
+    advances: Vec<Bits>,
+    /// The states that follow a `*`, and therefore persist after any byte.
+    stars: Bits,
+    /// The accepting state, which `LENGTH_LIMITS` keeps below 256.
+    last: usize,
+}
+
+impl Automaton {
+    /// Compiles a pattern. Returns `None` if one of its elements accepts no byte.
+    fn new(mut pattern: &[u8]) -> Option<Self> {
+        let (mut prefix, mut advances) = (Vec::new(), alloc::vec![Bits::default(); 256]);
+        let (mut stars, mut last) = (Bits::default(), 0);
+        while let [first, rest @ ..] = pattern {
+            if *first == b'*' {
+                stars.insert(last);
+                pattern = rest;
+                continue;
+            }
+            let (mut accepted, mut after) = (Bits::default(), None);
+            for byte in 0..=u8::MAX {
+                if let Some(rest) = match_byte(pattern, byte) {
+                    accepted.insert(byte.into());
+                    after = Some(rest);
+                }
+            }
+            pattern = after?;
+            if stars.contains(0) {
+                (0..256).filter(|byte| accepted.contains(*byte)).for_each(|byte| advances[byte].insert(last));
+                last += 1;
+            } else {
+                prefix.push(accepted);
+            }
+        }
+        Some(Self { prefix, advances, stars, last })
+    }
+
+    fn matches(&self, name: &[u8]) -> bool {
+        let Some((start, rest)) = name.split_at_checked(self.prefix.len()) else { return false };
+        if !self.prefix.iter().zip(start).all(|(accepted, byte)| accepted.contains(usize::from(*byte))) {
+            return false;
+        }
+        if self.last == 0 {
+            return self.stars.contains(0) || rest.is_empty();
+        }
+        let ([mut low, mut high], stars) = ([1_u128, 0], self.stars.0);
+        for byte in rest {
+            let advances = self.advances[usize::from(*byte)].0;
+            let moved = low & advances[0];
+            high = ((high & advances[1]) << 1) | (moved >> 127) | (high & stars[1]);
+            low = (moved << 1) | (low & stars[0]);
+        }
+        Bits([low, high]).contains(self.last)
+    }
 }
 
 /// Matches the first element of `pattern` against `byte`, and returns the rest of the pattern if it matches.
@@ -106,5 +192,30 @@ fn match_class(mut pattern: &[u8], byte: u8, should_match: bool) -> Option<&[u8]
         };
         is_found |= (low.min(high)..=low.max(high)).contains(&&byte);
         pattern = rest;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn assert_equivalent(text: &[u8], names: &[&[u8]]) {
+        let pattern = Pattern::new(Bytes::copy_from_slice(text)).unwrap();
+        let matches = pattern.matcher();
+        for name in names {
+            assert_eq!(matches(name), pattern.matches(name), "{pattern:?} and {name:?}");
+        }
+    }
+
+    #[test]
+    fn matcher_agrees_with_backtracking() {
+        let pieces = ["", "*", "?", "a", "b", "[^a]", "[]", "[a-", "\\"];
+        let names = ["", "a", "*", "ab", "ba", "aab", "abab"].map(str::as_bytes);
+        for number in 0..pieces.len().pow(4) {
+            let chosen = [0, 1, 2, 3].map(|digit| pieces[number / pieces.len().pow(digit) % pieces.len()]);
+            assert_equivalent(chosen.concat().as_bytes(), &names);
+        }
+        let longest = [&b"*"[..], &[b'a'; 255]].concat();
+        assert_equivalent(&longest, &[&[b'a'; 254], &[b'a'; 255], &[b'a'; 300]]);
     }
 }
