@@ -16,7 +16,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
-use crate::PauseSignal;
+use crate::{PauseSignal, turns};
 
 /// The socket of an HTTP or Redis client, whose reads fail if the client closed it during a pause.
 pub(super) struct ClientSocket {
@@ -40,6 +40,7 @@ impl ClientSocket {
 impl AsyncRead for ClientSocket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        ready!(turns::poll_proceed(cx));
         ready!(this.stream.poll_read_ready(cx))?;
         if this.is_abandoned || this.pause_signal.is_resuming() && this.is_read_closed(cx) {
             this.is_abandoned = true;
@@ -51,6 +52,7 @@ impl AsyncRead for ClientSocket {
 
 impl AsyncWrite for ClientSocket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(turns::poll_proceed(cx));
         Pin::new(&mut self.get_mut().stream).poll_write(cx, buf)
     }
 
@@ -59,6 +61,7 @@ impl AsyncWrite for ClientSocket {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        ready!(turns::poll_proceed(cx));
         Pin::new(&mut self.get_mut().stream).poll_write_vectored(cx, bufs)
     }
 

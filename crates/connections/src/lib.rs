@@ -11,6 +11,7 @@ mod rejections;
 pub mod reservation;
 mod slow_clients;
 pub mod sockets;
+pub mod turns;
 
 pub use client_id::ClientId;
 pub use interface::{ConnectionCounts, Interface};

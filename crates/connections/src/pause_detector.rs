@@ -47,9 +47,9 @@ impl PauseDetector {
     }
 }
 
-/// Tells the threads that serve clients whether the process has just resumed from a pause.
+/// Tells the tasks that serve clients whether the process has just resumed from a pause.
 ///
-/// Those threads may resume before the event loop does. The event loop therefore does not announce a pause,
+/// Those tasks may resume before the event loop does. The event loop therefore does not announce a pause,
 /// but keeps renewing a lease that expires during one.
 #[derive(Debug)]
 pub struct PauseSignal {

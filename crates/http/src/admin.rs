@@ -64,7 +64,7 @@ pub(crate) async fn get(handle: &Handle, page: Page, headers: &HeaderMap) -> Res
                 rendered,
             ))
         }
-        // HTTP runs on its own thread, so this succeeds even if the node's thread is busy.
+        // This needs no shard, and runs on the main thread if it starts a plaintext connection.
         Page::Livez => Ok(text("text/plain; charset=utf-8", "OK\n".to_owned())),
         Page::Readyz => ready(handle),
     }

@@ -8,8 +8,9 @@ use std::time::Duration;
 use axum_core::body::Body;
 use gramme_connections::registry::{ConnectionPermit, Connections, READ_BUFFER_BYTES, client_network};
 use gramme_connections::sockets::{self, DRAIN_TIMEOUT, WRITE_TIMEOUT};
+use gramme_connections::turns;
 use gramme_runtime::driver::ClientId;
-use gramme_runtime::interfaces::threads::ClientThreads;
+use gramme_runtime::interfaces::threads::WorkerRuntimes;
 use gramme_runtime::interfaces::warm_up;
 use gramme_runtime::metrics::Interface;
 use gramme_transport::TlsServer;
@@ -19,7 +20,6 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulConnection, GracefulShutdown, Watcher};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio_io_timeout::TimeoutStream;
 use tokio_util::io::{InspectReader, InspectWriter};
@@ -45,13 +45,13 @@ const PLAINTEXT_ERROR_RESPONSE: &[u8] =
 /// Serves HTTP until `stop` resolves, and then waits for in-flight requests. Serves plaintext if `tls` is
 /// `None`.
 ///
-/// Requests run on `threads`, while plaintext health checks run on the caller's thread, so that load does not
+/// Requests run on `workers`, while plaintext health checks run on the caller's thread, so that load does not
 /// delay them.
 pub async fn serve(
     listener: TcpListener,
     tls: Option<Arc<TlsServer>>,
     mut context: RequestContext,
-    (connections, threads): (Arc<Connections>, Arc<ClientThreads>),
+    (connections, workers): (Arc<Connections>, Arc<WorkerRuntimes>),
     stop: impl Future<Output = ()> + Send + 'static,
 ) {
     let graceful = GracefulShutdown::new();
@@ -71,8 +71,13 @@ pub async fn serve(
             }
             Some(accepted) = idle.join_next() => {
                 let Ok(Some(accepted)) = accepted else { continue };
-                let thread = if accepted.is_health_check { Handle::current() } else { threads.next().clone() };
-                thread.spawn(serve_connection(accepted, context.clone(), tls.clone(), graceful.watcher()));
+                let is_health_check = accepted.is_health_check;
+                let task = serve_connection(accepted, context.clone(), tls.clone(), graceful.watcher());
+                if is_health_check {
+                    tokio::spawn(task);
+                } else {
+                    workers.spawn_client(task);
+                }
             }
             () = &mut stop => break,
         }
@@ -126,7 +131,7 @@ async fn serve_connection(
     let permit = Arc::new(permit);
     let task_permit = Arc::clone(&permit);
     // Use a separate task, so that eviction is not polled for each request. Dropping the set aborts the task.
-    let mut task = JoinSet::from_iter([async move {
+    let mut task = JoinSet::from_iter([turns::client_task(async move {
         let pause_signal = Arc::clone(&context.handle.shared.pause_signal);
         let opened = sockets::open(stream, tls.as_deref(), PLAINTEXT_ERROR_RESPONSE, pause_signal).await;
         if let Some(stream) = opened.map(SharedStream::new) {
@@ -135,7 +140,7 @@ async fn serve_connection(
             // An error means that the client aborted the connection.
             let _ = watcher.watch(connection(stream, context, task_permit, !is_health_check)).await;
         }
-    }]);
+    })]);
     tokio::select! {
         _ = task.join_next() => {}
         () = permit.evicted() => {}

@@ -1,8 +1,8 @@
 //! Publishes messages, and delivers those of other nodes.
 //!
-//! Matching patterns can be slow, so the threads that serve gets and puts never do it. They put the messages of other
-//! nodes in a bounded queue, which one task drains. A local message is matched by its publisher's task, which needs
-//! the number of receivers for its reply.
+//! Matching patterns can be slow, so the event loops that serve gets and puts never do it. They put the messages of
+//! other nodes in a bounded queue, which one task drains. A local message is matched by its publisher's task, which
+//! needs the number of receivers for its reply.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

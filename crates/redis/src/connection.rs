@@ -22,6 +22,7 @@ use gramme_api::Role;
 use gramme_connections::registry::{CONNECTION_BYTES, ConnectionPermit};
 use gramme_connections::reservation::Reservation;
 use gramme_connections::sockets::{Stream, WRITE_TIMEOUT};
+use gramme_connections::turns;
 use gramme_resp::{Limits, Parser, Reply, Request, Version};
 use gramme_runtime::access::{AUTH_FAILURE_DELAY, Permission};
 use gramme_runtime::metrics::Rejection;
@@ -244,6 +245,8 @@ impl Connection {
             && !self.session.is_closing
             && !self.session.has_auth_failure
         {
+            // Commands without keys, such as `CLIENT LIST`, run while they are planned.
+            turns::yield_if_due().await;
             let limits = Limits {
                 max_argument_bytes,
                 max_request_bytes: max_argument_bytes + REQUEST_OVERHEAD_BYTES,

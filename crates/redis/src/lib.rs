@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use gramme_connections::registry::{Connections, client_network};
 use gramme_connections::sockets::{self, DRAIN_TIMEOUT};
-use gramme_runtime::interfaces::threads::ClientThreads;
+use gramme_runtime::interfaces::threads::WorkerRuntimes;
 use gramme_runtime::interfaces::warm_up;
 use gramme_runtime::metrics::Interface;
 use gramme_transport::TlsServer;
@@ -46,12 +46,12 @@ pub async fn serve(
     listener: TcpListener,
     tls: Option<Arc<TlsServer>>,
     server: Arc<Server>,
-    (connections, threads): (Arc<Connections>, Arc<ClientThreads>),
+    (connections, workers): (Arc<Connections>, Arc<WorkerRuntimes>),
     stop: impl Future<Output = ()>,
 ) {
     let stopping = watch::Sender::new(());
     let (broker, mut stopped) = (Arc::clone(&server.handle.shared.pubsub), stopping.subscribe());
-    threads.next().spawn(async move {
+    workers.spawn_client(async move {
         tokio::select! {
             () = broker.run() => {}
             _ = stopped.changed() => {}
@@ -68,7 +68,7 @@ pub async fn serve(
                 Some(Registration::new(&session, stream.as_raw_fd(), Arc::clone(permit.activity())));
             let (tls, stopping) = (tls.clone(), stopping.subscribe());
             let pause_signal = Arc::clone(&server.handle.shared.pause_signal);
-            threads.next().spawn(async move {
+            workers.spawn_client(async move {
                 let open = sockets::open(stream, tls.as_deref(), PLAINTEXT_ERROR_REPLY, pause_signal);
                 let stream = tokio::select! {
                     stream = open => stream?,

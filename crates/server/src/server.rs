@@ -17,7 +17,6 @@ use gramme_config::network_partition::{DEV_PARENT_ENV, NetworkPartition};
 use gramme_connections::registry::raise_fd_limit;
 use gramme_connections::sockets;
 use gramme_runtime::driver::{self, ExitReason};
-use gramme_runtime::interfaces::threads::ClientThreads;
 use gramme_runtime::join_server;
 use gramme_runtime::metrics::Rejection;
 use gramme_runtime::node_info::NodeInfo;
@@ -51,7 +50,6 @@ pub struct Server {
     config: Config,
     renewer: CertRenewer,
     driver: driver::Driver,
-    threads: Arc<ClientThreads>,
     redis: Arc<gramme_redis::Server>,
 }
 
@@ -61,8 +59,7 @@ impl Server {
     /// # Errors
     /// Fails if the node belongs to no cluster, its store cannot be opened, or a port is in use.
     pub fn open(mut config: Config, options: StartOptions) -> anyhow::Result<Self> {
-        // Round down to a power of two as the replica does, so that the log and the client threads use the
-        // same count.
+        // Round down to a power of two as the replica does, so that the log shows the actual count.
         config.worker_threads = 1 << config.worker_threads.ilog2();
         if let Some(token) = &config.join_token_file {
             client::wait_for_cluster(&config, token)?;
@@ -86,12 +83,11 @@ impl Server {
         }
         raise_fd_limit();
         let renewer = CertRenewer::new(&config);
-        let threads = Arc::new(ClientThreads::start(config.worker_threads)?);
         let driver = driver::start(&config, options.memory_bytes)
             .map_err(|error| add_recovery_hint(error, &config))?;
         // A node coordinates the scripts of other nodes' clients even if it has no Redis port.
         let redis = gramme_redis::Server::start(driver.handle.clone(), &config);
-        Ok(Self { config, renewer, driver, threads, redis })
+        Ok(Self { config, renewer, driver, redis })
     }
 
     /// Returns a handle that sends requests to this node.
@@ -109,13 +105,13 @@ impl Server {
         mut controls: mpsc::Receiver<Control>,
         on_ready: impl FnOnce(),
     ) -> anyhow::Result<()> {
-        let Self { ref config, mut renewer, mut driver, threads, redis } = self;
+        let Self { ref config, mut renewer, mut driver, redis } = self;
         let tls = (config.http_tls || config.redis_tls)
             .then(|| certificates::https_server(config))
             .transpose()?
             .map(Arc::new);
         let stop = watch::Sender::new(());
-        let mut serving = match listen(config, &driver, &redis, tls.as_ref(), &threads, &stop) {
+        let mut serving = match listen(config, &driver, &redis, tls.as_ref(), &stop) {
             Ok(serving) => serving,
             Err(error) => return driver.stop().and(Err(error)),
         };
@@ -142,11 +138,11 @@ impl Server {
                     shared.history.record(Instant::now(), &shared.stats().replica);
                     let rejected = driver.endpoint.take_rejected_clients();
                     shared.rejections.record_many(Rejection::MaxConnections, rejected, &"native");
-                    // This thread only accepts connections, so check that the client threads are responsive
+                    // This thread only accepts connections, so check that the worker threads are responsive
                     // too.
-                    let threads = Arc::clone(&threads);
+                    let runtimes = Arc::clone(&driver.runtimes);
                     tokio::spawn(async move {
-                        threads.ping_all().await;
+                        runtimes.ping_all().await;
                         shared.mark_serving();
                     });
                     if renewer.poll(config) {
@@ -237,13 +233,12 @@ fn listen(
     driver: &driver::Driver,
     redis: &Arc<gramme_redis::Server>,
     tls: Option<&Arc<TlsServer>>,
-    threads: &Arc<ClientThreads>,
     stop: &watch::Sender<()>,
 ) -> anyhow::Result<JoinSet<()>> {
     let (listener, mut serving) = (sockets::bind("http_addr", config.http_addr)?, JoinSet::new());
     let (handle, shared) = (driver.handle.clone(), &driver.handle.shared);
     driver.endpoint.set_max_clients(shared.connections.limit());
-    let clients = (Arc::clone(&shared.connections), Arc::clone(threads));
+    let clients = (Arc::clone(&shared.connections), Arc::clone(&driver.runtimes));
     let stopped = |mut stop: watch::Receiver<()>| async move { stop.changed().await.unwrap_or(()) };
     if let Some(address) = config.redis_addr {
         let (listener, tls) =

@@ -16,6 +16,7 @@ mod errors;
 mod files;
 pub(crate) mod groups;
 mod healing;
+mod hostile_clients;
 pub(crate) mod http;
 mod interface;
 mod jepsen;
@@ -142,6 +143,7 @@ const TESTS: &[(&str, Test)] = &[
     ("redis-scripts", redis::scripts::run),
     ("redis-script-limits", redis::scripts::limits),
     ("one-client", redis::limits::one_client),
+    ("hostile-clients", hostile_clients::run),
     ("redis-network-partitions", redis::network_partitions::run),
     ("redis-own-writes", redis::network_partitions::own_writes),
     ("redis-strict-keys", redis::strict_keys::run),

@@ -9,18 +9,17 @@ use std::time::Duration;
 use gramme_api::{ClientRequest, Response, StrictKeys};
 use gramme_connections::registry::{Activity, Connections};
 use gramme_connections::reservation::ClientMemory;
-use gramme_connections::{ClientId, PauseSignal};
+use gramme_connections::{ClientId, PauseSignal, turns};
 use gramme_diagnostics::{History, SlowLog};
 use gramme_pubsub::Broker;
 use gramme_replica::{ClientRoutes, Replica};
 use gramme_wire::client::RingReply;
-use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::disk::Commits;
 use super::listing_pool::ListingPool;
 use super::peers::PeerSnapshot;
-use super::request_queue::{self, QueuedRequest};
+use super::request_queue::{self, RequestQueue};
 use super::scripts::ScriptRunner;
 use super::slow_requests::Subject;
 use crate::access::Authorizer;
@@ -191,7 +190,8 @@ impl Shared {
         *self.last_served_at.lock().unwrap_or_else(PoisonError::into_inner) = std::time::Instant::now();
     }
 
-    /// Returns `true` if a thread that serves HTTP is stuck, so that clients receive no responses.
+    /// Returns `true` if a worker thread or the thread that accepts connections is stuck, so that clients
+    /// receive no responses.
     pub(super) fn is_unresponsive(&self) -> bool {
         self.last_served_at.lock().unwrap_or_else(PoisonError::into_inner).elapsed() > UNRESPONSIVE_TIMEOUT
     }
@@ -234,8 +234,8 @@ impl Shared {
 /// How long the node counts as ready to serve requests after its event loop (driver) last reported readiness.
 /// The driver renews it several times per second.
 const READY_TTL: Duration = Duration::from_secs(3);
-/// The time without a report from the HTTP threads after which the node is unresponsive. They report every
-/// two seconds.
+/// The time without a report from the threads that serve clients after which the node is unresponsive.
+/// They report every two seconds.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the node's status keeps reporting two processes or clusters with the same identity after they
 /// were last observed. The duplicate process retries every few seconds.
@@ -245,7 +245,7 @@ const IDENTITY_CONFLICT_TTL: Duration = Duration::from_secs(15);
 #[derive(Clone)]
 pub(super) struct RequestQueues {
     pub(super) replica: Arc<Replica>,
-    pub(super) workers: Arc<[mpsc::Sender<QueuedRequest>]>,
+    pub(super) workers: Arc<[RequestQueue]>,
 }
 
 /// A handle for sending client requests to the node's driver. Cheap to clone.
@@ -288,14 +288,17 @@ impl Handle {
     /// Sends a client request to the local node's worker for the responsible shard, and waits for the
     /// response. Returns `None` if the node is shutting down.
     pub async fn request(&self, request: ClientRequest) -> Option<Response> {
-        let worker = &self.queues.workers[self.queues.replica.shard_of(&request)];
+        let shard = self.queues.replica.shard_of(&request);
         // The Redis interface logs whole commands instead.
         let subject = (self.interface == Some(Interface::Http)).then(|| Subject::of(&request)).flatten();
         let subject = subject.map(|subject| (subject, Instant::now()));
-        let response = request_queue::send_request(worker, request, self.interface).await?;
+        let response =
+            request_queue::send_request(&self.queues.workers, shard, request, self.interface).await?;
         if let Some((subject, started_at)) = subject {
             subject.observe(&self.shared, Interface::Http, &self.client_id, &response, started_at.elapsed());
         }
+        // One task can receive many responses at once, and each may take long to render.
+        turns::yield_if_due().await;
         Some(response)
     }
 }

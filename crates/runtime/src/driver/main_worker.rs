@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use gramme_api::HostStatus;
@@ -66,25 +65,8 @@ pub(super) struct MainWorker {
     /// Whether some partitions were recovering at the last check, tracked so that only changes are logged.
     pub(super) is_recovering: bool,
     pub(super) has_clock_skew: bool,
-    pub(super) worker_threads: WorkerThreads,
-}
-
-/// The worker threads for all shards other than shard 0.
-#[derive(Default)]
-pub(super) struct WorkerThreads {
-    pub(super) stop: watch::Sender<bool>,
-    pub(super) threads: Vec<JoinHandle<()>>,
-}
-
-impl WorkerThreads {
-    /// Signals all worker threads to stop, and waits for them to exit.
-    fn stop_and_join(self) {
-        self.stop.send_replace(true);
-        for thread in self.threads {
-            // A worker that panicked has already reported the panic.
-            let _ = thread.join();
-        }
-    }
+    /// The stop signal for the other workers. Each drops its receiver once it no longer uses the store.
+    pub(super) stop_workers: watch::Sender<bool>,
 }
 
 impl MainWorker {
@@ -301,9 +283,10 @@ pub(super) async fn run(
     }
     main_worker.worker.shared.stopping.store(true, Ordering::Release);
     endpoint.close().await;
-    let MainWorker { worker, readers, worker_threads, reopen_reason, fatal, removed, ring_path, .. } =
+    let MainWorker { worker, readers, stop_workers, reopen_reason, fatal, removed, ring_path, .. } =
         main_worker;
-    worker_threads.stop_and_join();
+    stop_workers.send_replace(true);
+    stop_workers.closed().await;
     let (disk, reads) = (worker.disk, worker.reads);
     // Corruption also causes commits to fail.
     let reopen_reason =

@@ -1,8 +1,9 @@
 //! The driver, which runs a replica's state machine by feeding it inputs and performing its effects.
 //!
-//! Each shard of the replica has a worker thread. Blocking work runs elsewhere: the commit log, checkpoints,
-//! disk reads and HTTP have their own threads. A worker collects all pending events, steps its shard through
-//! them, and then lets the connections send the results. One wakeup therefore serves many requests.
+//! Each shard of the replica has a worker thread. The thread also serves connections of peers and clients.
+//! Blocking work runs elsewhere: the commit log, checkpoints and disk reads have their own threads. A worker
+//! collects all pending events, steps its shard through them, and then lets the connections send the results.
+//! One wakeup therefore serves many requests.
 
 mod disk;
 mod frames;
@@ -25,6 +26,5 @@ mod worker;
 pub use gramme_connections::ClientId;
 pub use handle::{Handle, Shared, StatsSnapshot};
 pub use main_worker::ExitReason;
-pub(crate) use request_queue::run_request_queue;
 pub use scripts::{ScriptCompletion, ScriptRunner};
 pub use start::{Driver, start};

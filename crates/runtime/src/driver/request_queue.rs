@@ -1,30 +1,47 @@
-//! Batches requests and responses between a client-serving thread and the workers.
+//! Passes requests from client tasks to the workers, and their responses back.
 //!
-//! Waking a task on another thread takes a system call, even if that thread is running. A worker that is
-//! woken for each request also sends a separate packet for each. Each client thread therefore has one queue
-//! for both directions, which it drains after its other ready tasks have run. There is no batching delay, so
-//! a single request is sent immediately.
+//! Waking a task on another thread takes a system call, even if that thread is running. A task on a worker
+//! thread therefore gives each request to that thread's worker, which runs after the other ready tasks. The
+//! worker steps the requests together, and treats those for other shards like messages from a connection.
+//! Responses return through one queue per thread, so that a batch wakes the thread only once. There is no
+//! batching delay, so a single request is sent immediately.
 
 use std::cell::RefCell;
+use std::sync::Arc;
 
 use gramme_api::{ClientRequest, Response};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::metrics::Interface;
 
-/// The queue in which a thread that serves client connections batches its requests to the workers and their
-/// responses.
-///
-/// It needs no bound, because each request holds a permit for a worker's queue and each response belongs to a
-/// request.
-type Queue = mpsc::UnboundedSender<Envelope>;
+/// The maximum number of requests that are queued for one shard. Further senders wait.
+const MAX_QUEUED_REQUESTS: usize = 4_096;
+
+/// The queue of responses for the tasks of one thread. It needs no bound, because each belongs to a request.
+type ResponseQueue = mpsc::UnboundedSender<(oneshot::Sender<Response>, Response)>;
 
 thread_local! {
-    static QUEUE: RefCell<Option<Queue>> = const { RefCell::new(None) };
+    /// The index of this thread's worker and the thread's response queue, if this is a worker thread.
+    static WORKER: RefCell<Option<(usize, ResponseQueue)>> = const { RefCell::new(None) };
 }
 
-/// A client request sent to a worker from another thread, with its reply channel.
+/// The request queue of a worker, and the capacity of its shard.
+pub(super) struct RequestQueue {
+    sender: mpsc::UnboundedSender<QueuedRequest>,
+    /// The permits for the requests to this worker's shard, in whichever worker's queue they are.
+    capacity: Arc<Semaphore>,
+}
+
+impl RequestQueue {
+    pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<QueuedRequest>) {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        (Self { sender, capacity: Arc::new(Semaphore::new(MAX_QUEUED_REQUESTS)) }, receiver)
+    }
+}
+
+/// A client request on its way to a shard, with its reply channel.
 pub(super) struct QueuedRequest {
+    pub(super) shard: usize,
     pub(super) request: ClientRequest,
     pub(super) reply: Reply,
 }
@@ -32,38 +49,37 @@ pub(super) struct QueuedRequest {
 /// The channel that returns a response to the requesting task.
 pub(super) struct Reply {
     to: oneshot::Sender<Response>,
-    via: Option<Queue>,
+    via: Option<ResponseQueue>,
+    /// The request's share of the shard's queue capacity, until the shard takes the request.
+    pub(super) permit: Option<OwnedSemaphorePermit>,
     /// The interface on which the request arrived, or `None` if the node itself sent it.
     pub(super) interface: Option<Interface>,
 }
 
-enum Envelope {
-    Request(mpsc::Sender<QueuedRequest>, mpsc::OwnedPermit<QueuedRequest>, QueuedRequest),
-    Response(oneshot::Sender<Response>, Response),
-}
-
-/// Installs the current client-serving thread's queue, and keeps forwarding its requests to the workers and
-/// its responses to the waiting tasks. Never returns.
-pub(crate) async fn run_request_queue() {
+/// Directs the requests of the current thread to the worker with `index`, and spawns the task that delivers
+/// their responses.
+pub(super) fn attach_thread(index: usize) {
     let ((queue, mut receiver), mut batch) = (mpsc::unbounded_channel(), Vec::new());
-    QUEUE.set(Some(queue));
-    while receiver.recv_many(&mut batch, usize::MAX).await > 0 {
-        batch.drain(..).for_each(Envelope::deliver);
-    }
+    WORKER.set(Some((index, queue)));
+    tokio::spawn(async move {
+        while receiver.recv_many(&mut batch, usize::MAX).await > 0 {
+            batch.drain(..).for_each(deliver);
+        }
+    });
 }
 
-/// Sends a request to a worker and waits for the response. Returns `None` if the node is shutting down.
+/// Sends a request to a shard and waits for the response. Returns `None` if the node is shutting down.
 pub(super) async fn send_request(
-    worker: &mpsc::Sender<QueuedRequest>,
+    queues: &[RequestQueue],
+    shard: usize,
     request: ClientRequest,
     interface: Option<Interface>,
 ) -> Option<Response> {
-    let permit = worker.clone().reserve_owned().await.ok()?;
+    let permit = Some(Arc::clone(&queues[shard].capacity).acquire_owned().await.ok()?);
     let (to, response_rx) = oneshot::channel();
-    QUEUE.with_borrow(|queue| {
-        let reply = Reply { to, via: queue.clone(), interface };
-        Envelope::Request(worker.clone(), permit, QueuedRequest { request, reply }).send(queue.as_ref());
-    });
+    let (worker, via) = WORKER.with_borrow(Clone::clone).unzip();
+    let reply = Reply { to, via, permit, interface };
+    queues[worker.unwrap_or(shard)].sender.send(QueuedRequest { shard, request, reply }).ok()?;
     response_rx.await.ok()
 }
 
@@ -74,48 +90,35 @@ impl Reply {
     }
 
     pub(super) fn send(self, response: Response) {
-        Envelope::Response(self.to, response).send(self.via.as_ref());
+        match self.via {
+            Some(queue) => drop(queue.send((self.to, response))),
+            None => deliver((self.to, response)),
+        }
     }
 }
 
-/// Delivery of queued requests and responses, which ignores send errors because the recipient may have
-/// exited.
-impl Envelope {
-    fn send(self, via: Option<&Queue>) {
-        match via {
-            Some(queue) => drop(queue.send(self)),
-            None => self.deliver(),
-        }
-    }
-
-    fn deliver(self) {
-        match self {
-            // With a permit, the queue of an exited worker would still accept the request, which would never
-            // get a response.
-            Self::Request(worker, ..) if worker.is_closed() => {}
-            Self::Request(_, permit, queued) => drop(permit.send(queued)),
-            Self::Response(to, response) => drop(to.send(response)),
-        }
-    }
+/// Passes a response to the requesting task, unless that task has exited.
+fn deliver((to, response): (oneshot::Sender<Response>, Response)) {
+    drop(to.send(response));
 }
 
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
-    use std::time::Duration;
 
     use futures_util::FutureExt;
 
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn queued_request_resolves_when_worker_exits() {
-        tokio::spawn(run_request_queue());
-        tokio::task::yield_now().await;
-        let (worker, requests) = mpsc::channel(1);
-        let mut pending = pin!(send_request(&worker, ClientRequest::Status, None));
-        assert!(pending.as_mut().now_or_never().is_none() && requests.is_empty());
-        drop(requests);
-        assert!(matches!(tokio::time::timeout(Duration::from_secs(60), pending).await, Ok(None)));
+    #[tokio::test]
+    async fn request_goes_to_own_worker_and_resolves_when_it_exits() {
+        attach_thread(0);
+        let (queues, receivers): (Vec<_>, Vec<_>) = (0..2).map(|_| RequestQueue::new()).unzip();
+        let mut pending = pin!(send_request(&queues, 1, ClientRequest::Status, None));
+        assert!(pending.as_mut().now_or_never().is_none());
+        assert_eq!((receivers[0].len(), receivers[1].len()), (1, 0));
+        assert_eq!(queues[1].capacity.available_permits(), MAX_QUEUED_REQUESTS - 1);
+        drop(receivers);
+        assert!(pending.await.is_none());
     }
 }

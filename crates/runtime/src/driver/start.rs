@@ -17,6 +17,7 @@ use gramme_config::config::Config;
 use gramme_config::network_partition::NetworkPartition;
 use gramme_config::ring_file::RingFile;
 use gramme_connections::registry::max_connections;
+use gramme_connections::turns;
 use gramme_object::DecodeError::{Checksum, Malformed};
 use gramme_object::{Object, limits};
 use gramme_replica::Replica;
@@ -34,12 +35,14 @@ use tokio::time::Instant;
 
 use super::disk::{self, Disk};
 use super::handle::{Handle, RequestQueues, Shared};
-use super::main_worker::{ExitReason, MainWorker, WorkerThreads, run};
+use super::main_worker::{ExitReason, MainWorker, run};
 use super::peers::Peers;
 use super::readers::ReaderPool;
 use super::reconnect::{ConnectionManager, Target};
+use super::request_queue::{self, RequestQueue};
 use super::ring_file_writer::RingFileWriter;
 use super::worker::{ControlEvent, Inbox, Sources, WallClock, Worker, WorkerMessage};
+use crate::interfaces::threads::WorkerRuntimes;
 use crate::memory::{self, MemoryBudget};
 use crate::node_info::NodeInfo;
 use crate::startup_wait;
@@ -48,8 +51,12 @@ use crate::startup_wait;
 pub struct Driver {
     pub handle: Handle,
     pub endpoint: Endpoint,
-    stop: Option<oneshot::Sender<()>>,
-    /// A channel that resolves when the node's main event loop thread has exited.
+    pub runtimes: Arc<WorkerRuntimes>,
+    stop: oneshot::Sender<()>,
+    /// Keeps the worker threads serving clients until it is dropped. If the event loop exits on its own, the
+    /// requests in progress therefore still receive an error.
+    serving: watch::Sender<()>,
+    /// A channel that resolves when the node's main event loop has exited.
     pub exited: oneshot::Receiver<()>,
     thread: JoinHandle<Result<(), ExitReason>>,
 }
@@ -81,10 +88,9 @@ impl Driver {
     ///
     /// # Errors
     /// Returns an [`ExitReason`] if the driver had already exited on its own.
-    pub fn stop(mut self) -> anyhow::Result<()> {
-        if let Some(stop) = self.stop.take() {
-            let _ = stop.send(());
-        }
+    pub fn stop(self) -> anyhow::Result<()> {
+        let _ = self.stop.send(());
+        drop(self.serving);
         self.thread.join().map_or_else(|_| bail!("the node's thread panicked"), |exit| Ok(exit?))
     }
 }
@@ -99,18 +105,17 @@ pub fn start(config: &Config, memory_bytes: Option<u64>) -> anyhow::Result<Drive
         prepare(config, Environment::real(memory_bytes)?)?;
     let (exited_tx, exit) = oneshot::channel();
     let (bound, is_bound) = std::sync::mpsc::channel();
-    let quic = config.quic_addr;
-    let thread = std::thread::Builder::new().name("worker-0".to_owned()).spawn(move || {
-        let result = run_main_thread(main_worker, resources, quic, &bound);
-        // The receiver may be gone.
-        let _ = exited_tx.send(());
-        result
-    })?;
+    let (quic, (serving, serving_rx)) = (config.quic_addr, watch::channel(()));
+    let thread = std::thread::Builder::new()
+        .name("worker-0".to_owned())
+        .spawn(move || run_main_thread(main_worker, resources, quic, &bound, exited_tx, serving_rx))?;
     match is_bound.recv_timeout(BIND_TIMEOUT) {
-        Ok(Ok(endpoint)) => Ok(Driver {
+        Ok(Ok((endpoint, runtimes))) => Ok(Driver {
             handle: Handle::new(request_queues, shared),
             endpoint,
-            stop: Some(stop),
+            runtimes: Arc::new(runtimes),
+            stop,
+            serving,
             exited: exit,
             thread,
         }),
@@ -225,9 +230,6 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
     Ok(PreparedDriver { main_worker, resources, request_queues, stop, shared })
 }
 
-/// The capacity of a worker's request queue. Senders wait when the queue is full.
-const REQUEST_QUEUE_CAPACITY: usize = 4_096;
-
 /// The number of bytes by which a native client's message may exceed the maximum value size, for names,
 /// headers and the causal context.
 const CLIENT_FRAME_OVERHEAD_BYTES: usize = 1 << 20;
@@ -292,7 +294,7 @@ impl MainWorker {
         let replica = Arc::new(Replica::start(config, recovered, seed, now, &mut effects)?);
         let queue = |_| {
             let ((message_tx, message_rx), (request_tx, request_queues)) =
-                (mpsc::unbounded_channel(), mpsc::channel(REQUEST_QUEUE_CAPACITY));
+                (mpsc::unbounded_channel(), RequestQueue::new());
             ((message_tx, request_tx), Inbox { messages: message_rx, requests: request_queues })
         };
         let (queues, mut inboxes): (Vec<_>, VecDeque<_>) = (0..replica.shards()).map(queue).unzip();
@@ -330,7 +332,7 @@ impl MainWorker {
             host_status: HostStatus::default(),
             is_recovering: false,
             has_clock_skew: false,
-            worker_threads: WorkerThreads::default(),
+            stop_workers: watch::Sender::new(false),
         };
         main_worker.worker.perform_startup_effects(effects);
         main_worker.handle_control_events();
@@ -368,48 +370,70 @@ pub(super) struct ThreadResources {
 
 type WorkerRuntime = (runtime::Handle, mpsc::Sender<ConnectionEvent>);
 
-/// Spawns the thread of a worker other than the main worker.
+const WORKER_PANICKED: &str = "a worker thread panicked";
+
+/// Prepares the current thread to serve clients, and runs the event loop of the worker with `index` on it.
+/// Returns `None` if the loop panics.
+async fn run_event_loop<T: Send + 'static>(
+    index: usize,
+    event_loop: impl Future<Output = T> + Send + 'static,
+) -> Option<T> {
+    turns::enable();
+    request_queue::attach_thread(index);
+    // Waking the future that `block_on` runs costs a system call, while waking a task does not.
+    tokio::spawn(event_loop).await.ok()
+}
+
+/// Spawns the thread of a worker other than the main worker. The worker runs until `stop` is signaled, and the
+/// thread until `serving` closes.
 ///
 /// Returns the thread, and the runtime and event channel for the worker's connections.
 fn start_worker(
     worker: Worker,
     inbox: Inbox,
     stop: watch::Receiver<bool>,
+    mut serving: watch::Receiver<()>,
 ) -> std::io::Result<(JoinHandle<()>, WorkerRuntime)> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let (events, connection_events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
     let slot = (runtime.handle().clone(), events);
-    let (main_worker, name) = (worker.queues[0].clone(), format!("worker-{}", worker.index));
+    let (main_worker, index) = (worker.queues[0].clone(), worker.index);
     let work = move || {
-        let run = std::panic::AssertUnwindSafe(|| {
-            runtime.block_on(worker.run(Sources::new(connection_events, inbox), stop));
-        });
-        if std::panic::catch_unwind(run).is_err() {
+        let event_loop = worker.run(Sources::new(connection_events, inbox), stop.clone());
+        if runtime.block_on(run_event_loop(index, event_loop)).is_none() {
             // The node cannot continue without this shard's keys.
-            let _ = main_worker.send(WorkerMessage::Control(ControlEvent::Fatal("a worker thread panicked")));
+            let _ = main_worker.send(WorkerMessage::Control(ControlEvent::Fatal(WORKER_PANICKED)));
         }
+        // The worker has been dropped, so the main worker can close the store.
+        drop(stop);
+        let _ = runtime.block_on(serving.changed());
     };
-    Ok((std::thread::Builder::new().name(name).spawn(work)?, slot))
+    Ok((std::thread::Builder::new().name(format!("worker-{index}")).spawn(work)?, slot))
 }
 
-/// Runs the main worker thread, from binding the socket to closing the store.
+/// Runs the main worker thread, from binding the socket to closing the store. Then signals `exited`, and
+/// serves the remaining clients until `serving` closes.
 fn run_main_thread(
-    mut main_worker: MainWorker,
+    main_worker: MainWorker,
     mut resources: ThreadResources,
     quic: SocketAddr,
-    bound: &std::sync::mpsc::Sender<Result<Endpoint, String>>,
+    bound: &std::sync::mpsc::Sender<Result<(Endpoint, WorkerRuntimes), String>>,
+    exited: oneshot::Sender<()>,
+    mut serving: watch::Receiver<()>,
 ) -> Result<(), ExitReason> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| ExitReason::Failed(error.to_string()))?;
+    let mut threads = Vec::new();
     let exit = runtime.block_on(async {
         let (connection_events, event_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let mut runtimes = vec![(runtime::Handle::current(), connection_events)];
         for (worker, inbox) in std::mem::take(&mut resources.other_workers) {
-            let started = start_worker(worker, inbox, main_worker.worker_threads.stop.subscribe());
+            let started = start_worker(worker, inbox, main_worker.stop_workers.subscribe(), serving.clone());
             let (thread, slot) = started.map_err(|error| ExitReason::Failed(error.to_string()))?;
-            main_worker.worker_threads.threads.push(thread);
+            threads.push(thread);
             runtimes.push(slot);
         }
+        let for_clients = WorkerRuntimes::new(runtimes.iter().map(|(runtime, _)| runtime.clone()).collect());
         let runtimes = RuntimePool::from_iter(runtimes);
         let endpoint = Endpoint::bind(
             quic,
@@ -417,13 +441,21 @@ fn run_main_thread(
             Some(resources.max_client_frame),
             runtimes,
         );
-        let bind_result = endpoint.as_ref().map(Endpoint::clone).map_err(ToString::to_string);
+        let bind_result = endpoint.as_ref().map(|endpoint| (endpoint.clone(), for_clients));
         // If the receiver was dropped, the stop signal follows.
-        let _ = bound.send(bind_result);
+        let _ = bound.send(bind_result.map_err(ToString::to_string));
         let endpoint = endpoint.map_err(|error| ExitReason::Failed(error.to_string()))?;
         endpoint.block(NetworkPartition::current().unreachable_from(quic));
-        drive(main_worker, resources, endpoint, event_rx).await
+        let exit = run_event_loop(0, drive(main_worker, resources, endpoint, event_rx)).await;
+        exit.unwrap_or_else(|| Err(ExitReason::Failed(WORKER_PANICKED.to_owned())))
     });
+    // The receiver may be gone.
+    let _ = exited.send(());
+    let _ = runtime.block_on(serving.changed());
+    for thread in threads {
+        // A thread that panicked has already reported the panic.
+        let _ = thread.join();
+    }
     // Do not wait for an unresponsive DNS resolver, which can block a thread for longer.
     runtime.shutdown_timeout(Duration::from_millis(100));
     exit

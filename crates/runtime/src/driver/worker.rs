@@ -1,7 +1,7 @@
 //! The event loop of a worker thread, which collects pending events, steps shards through them and performs
 //! the effects.
 //!
-//! A worker receives the messages of its own connections, which may be for any shard. Waking another thread
+//! A worker receives the messages and requests of its own connections, for any shard. Waking another thread
 //! costs more than handling a message. A worker with only a few messages for another shard therefore steps
 //! that shard itself, if the shard is idle. It passes larger batches to the shard's own worker, so that all
 //! cores are used. Process-wide events go to the main worker (`main_worker.rs`).
@@ -116,10 +116,10 @@ impl Sources {
     }
 }
 
-/// The receivers for the messages and requests that other threads send to a worker.
+/// The receivers for the messages of other workers, and the requests of client tasks.
 pub(super) struct Inbox {
     pub(super) messages: mpsc::UnboundedReceiver<WorkerMessage>,
-    pub(super) requests: mpsc::Receiver<QueuedRequest>,
+    pub(super) requests: mpsc::UnboundedReceiver<QueuedRequest>,
 }
 
 /// The I/O state of a shard that persists across event loop iterations: commit progress, timer and pending
@@ -255,10 +255,9 @@ impl Worker {
                         | ClientRequest::Watch(_)
                 )
         };
-        let due = self.deferred_requests.extract_if(.., is_due);
-        let due = due
-            .map(|QueuedRequest { request, reply }| WorkerMessage::Request(request, Requester::Local(reply)));
-        self.outboxes[self.index].extend(due);
+        for QueuedRequest { shard, request, reply } in self.deferred_requests.extract_if(.., is_due) {
+            self.outboxes[shard].push(WorkerMessage::Request(request, Requester::Local(reply)));
+        }
     }
 
     /// Queues a message for `shard`, which may be this worker's own shard.
@@ -472,7 +471,11 @@ fn lock(io_state: &Mutex<ShardIoState>) -> MutexGuard<'_, ShardIoState> {
 }
 
 impl ShardIoState {
-    fn register(&mut self, request: ClientRequest, requester: Requester, started_at: Instant) -> Input {
+    fn register(&mut self, request: ClientRequest, mut requester: Requester, started_at: Instant) -> Input {
+        if let Requester::Local(reply) = &mut requester {
+            // The replica's own limits apply from here on.
+            drop(reply.permit.take());
+        }
         self.next_request_id += 1;
         let request_id = ClientRequestId(self.next_request_id);
         let operation = Operation::from_request(&request);

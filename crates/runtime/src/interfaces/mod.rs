@@ -1,4 +1,4 @@
-//! The native protocol, and the threads and startup delay that HTTP and Redis share.
+//! The native protocol, and the thread assignment and startup delay that HTTP and Redis share.
 
 pub(crate) mod native;
 pub mod threads;

@@ -1,49 +1,35 @@
-//! The threads that serve clients' TCP connections.
+//! Distributes clients' TCP connections among the worker threads.
 //!
-//! Parsing and responding account for a third of a request's cost, so there is one such thread per worker.
+//! Waking another thread costs more than parsing a request, so the workers serve the connections themselves.
+//! [`turns`] keeps clients from delaying a worker's other tasks.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use tokio::runtime::{Builder, Handle};
-use tokio::sync::oneshot;
+use gramme_connections::turns;
+use tokio::runtime::Handle;
 
-use crate::driver::run_request_queue;
-
-/// A pool of threads that serve HTTP and Redis connections, each with a single-threaded runtime.
-pub struct ClientThreads {
-    /// The runtime and stop signal of each thread. A thread exits when its sender is dropped.
-    threads: Vec<(Handle, oneshot::Sender<()>)>,
+/// The runtimes of a node's worker threads, which also serve HTTP and Redis connections.
+pub struct WorkerRuntimes {
+    runtimes: Vec<Handle>,
     next_index: AtomicUsize,
 }
 
-impl ClientThreads {
-    /// Starts `count` client threads.
-    pub fn start(count: u8) -> std::io::Result<Self> {
-        let start = |number| {
-            let runtime = Builder::new_current_thread().enable_all().build()?;
-            let (handle, (stop_tx, stop_rx)) = (runtime.handle().clone(), oneshot::channel());
-            runtime.spawn(run_request_queue());
-            std::thread::Builder::new()
-                .name(format!("clients-{number}"))
-                .spawn(move || runtime.block_on(stop_rx))?;
-            Ok((handle, stop_tx))
-        };
-        Ok(Self {
-            threads: (0..count).map(start).collect::<std::io::Result<_>>()?,
-            next_index: AtomicUsize::new(0),
-        })
+impl WorkerRuntimes {
+    pub(crate) const fn new(runtimes: Vec<Handle>) -> Self {
+        Self { runtimes, next_index: AtomicUsize::new(0) }
     }
 
-    /// Returns the runtime on which to serve a new connection, chosen round-robin.
-    pub fn next(&self) -> &Handle {
-        &self.threads[self.next_index.fetch_add(1, Ordering::Relaxed) % self.threads.len()].0
+    /// Spawns a task that serves clients on the next worker thread, in round-robin order.
+    pub fn spawn_client(&self, task: impl Future<Output: Send + 'static> + Send + 'static) {
+        let index = self.next_index.fetch_add(1, Ordering::Relaxed) % self.runtimes.len();
+        self.runtimes[index].spawn(turns::client_task(task));
     }
 
-    /// Waits until every client thread has run a task, which shows that none is stuck.
+    /// Waits until every worker thread has run a task, which shows that none is stuck.
     pub async fn ping_all(&self) {
-        for (thread, _) in &self.threads {
+        for runtime in &self.runtimes {
             // This fails only while the process is exiting.
-            let _ = thread.spawn(async {}).await;
+            let _ = runtime.spawn(async {}).await;
         }
     }
 }
