@@ -29,7 +29,7 @@ use crate::defrag::{self, Defrag, DefragPolicy, ObsoleteEngine};
 use crate::engine::{BACKGROUND_NICE, EngineError, EngineOp, disk_bytes};
 use crate::error::CommitError;
 use crate::events::{CommitEvent, Event};
-use crate::filter::FilterBuilder;
+use crate::filter::{Filter, FilterBuilder};
 use crate::manifest::Manifest;
 use crate::object_map::BufferedRow;
 use crate::rows;
@@ -599,8 +599,12 @@ impl Checkpointer {
         let mut bytes = 0;
         let mut started_at = Instant::now();
         let ingests_runs = self.shared.engine().verifies_checksums();
+        // Do not lock the buffer for each row. This thread has a low priority, and if it is preempted while it
+        // holds the lock, all reads and commits wait.
+        let chunked = self.shared.buffer().filters.chunked();
         for (number, (name, pending)) in frozen.objects.iter().enumerate() {
-            bytes += self.object_ops(name, pending, chunk_id(sequence, number), &mut ops)?;
+            bytes +=
+                self.object_ops(name, pending, chunked.as_ref(), chunk_id(sequence, number), &mut ops)?;
             if !ingests_runs && (ops.len() >= MAX_WRITE_ROWS || bytes >= MAX_WRITE_BYTES) {
                 self.apply(std::mem::take(&mut ops))?;
                 self.shared.buffer().set_checkpoint_progress(number as f64 / frozen.objects.len() as f64);
@@ -669,11 +673,12 @@ impl Checkpointer {
         &self,
         name: &RowKey,
         pending: &BufferedRow,
+        chunked: Option<&Filter>,
         id: u64,
         ops: &mut Vec<EngineOp>,
     ) -> Result<usize, EngineError> {
         let key = name.engine_key();
-        let had_chunks = self.shared.buffer().filters.may_be_chunked(name.filter_hash());
+        let had_chunks = chunked.is_none_or(|chunked| chunked.may_contain(name.filter_hash()));
         if had_chunks && let Some(header) = self.shared.engine().get(&key)? {
             rows::remove_chunks(&key, &header, ops);
         }

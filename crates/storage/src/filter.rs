@@ -28,7 +28,7 @@ const FIRST_LAYER_KEYS: u64 = 4_096;
 /// The number of rows read in one step of a filter rebuild.
 const ROWS_PER_BATCH: usize = 4_096;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Layer {
     blocks: Vec<[u64; WORDS_PER_BLOCK]>,
     /// The number of additional keys that fit in this layer of the Bloom filter.
@@ -73,8 +73,9 @@ impl Filters {
         self.current.as_ref().is_none_or(|filters| filters.keys.may_contain(hash))
     }
 
-    pub(crate) fn may_be_chunked(&self, hash: u64) -> bool {
-        self.current.as_ref().is_none_or(|filters| filters.chunked.may_contain(hash))
+    /// Returns a copy of the filter of chunked keys, or `None` if any key may be chunked.
+    pub(crate) fn chunked(&self) -> Option<Filter> {
+        self.current.as_ref().map(|filters| filters.chunked.clone())
     }
 
     pub(crate) fn insert(&mut self, hash: u64) {
@@ -114,7 +115,7 @@ impl Filters {
 }
 
 /// A scalable blocked Bloom filter of 64-bit hashes.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Filter {
     layers: Vec<Layer>,
 }
