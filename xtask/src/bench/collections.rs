@@ -56,6 +56,7 @@ const WRITES: [Row; 5] = [
 
 pub(super) fn run(programs: &[Program<'_>], rounds: usize) -> anyhow::Result<()> {
     let clusters = programs.iter().map(|program| start(program, 3)).collect::<anyhow::Result<Vec<_>>>()?;
+    super::common::wait_for_quorum_reads();
     let dev = clusters[0].gramme().context("the first cluster is not Gramme")?;
     let owners = preference_list(dev, &format!("hash{LARGE}"))?;
     let versions = owners[0]["versions"].as_array().into_iter().flatten();
@@ -73,6 +74,7 @@ pub(super) fn run(programs: &[Program<'_>], rounds: usize) -> anyhow::Result<()>
 
     let builds = programs.iter().filter(|program| program.is_gramme);
     let clusters = builds.map(|program| start(program, 5)).collect::<anyhow::Result<Vec<_>>>()?;
+    super::common::wait_for_quorum_reads();
     compare_sizes("reads at a non-owner, five nodes", &clusters, &READS[..POINT_READS], false, rounds)
         .map(drop)
 }

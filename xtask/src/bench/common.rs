@@ -106,6 +106,11 @@ pub(super) fn ratio(first: &[Sample], second: &[Sample], metric: fn(&Sample) -> 
     format!("{middle:.2} (quartiles {low:.2} and {high:.2})")
 }
 
+/// Waits until new clusters read from R owners. For ten seconds after a node has connected, they read from all.
+pub(super) fn wait_for_quorum_reads() {
+    std::thread::sleep(std::time::Duration::from_secs(10));
+}
+
 /// Runs the loads in turn, once for warm-up and then `rounds` times, and returns the samples of each.
 pub(super) fn take_turns<L>(
     loads: &mut [L],

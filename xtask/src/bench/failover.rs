@@ -67,6 +67,7 @@ fn measure(gramme: &Path, signal: Signal) -> anyhow::Result<Vec<Request>> {
     for number in 0..READ_KEYS {
         nodes[0].put(&read_path(number), &[], VALUE)?.assert_status(204)?;
     }
+    super::common::wait_for_quorum_reads();
     let (started_at, is_done) = (Instant::now(), AtomicBool::new(false));
     let requests = std::thread::scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS)
