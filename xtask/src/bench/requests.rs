@@ -67,16 +67,17 @@ pub(super) fn run(programs: &[Program<'_>], rounds: usize) -> anyhow::Result<()>
 
 impl Row {
     fn load(&self, cluster: &Cluster) -> anyhow::Result<ClosedLoop> {
-        let value = self.value_bytes.map(random_letters);
+        // The commit log omits bytes that equal the key's previous value, so each key alternates between two.
+        let values = self.value_bytes.map(|bytes| [bytes; 2].map(random_letters));
         let request = |number: usize| {
-            let key = format!("key{number}");
-            match &value {
-                Some(value) => cluster.request(&["SET", &key, value], true),
+            let key = format!("key{}", number % self.keys);
+            match &values {
+                Some(values) => cluster.request(&["SET", &key, &values[number / self.keys]], true),
                 None => cluster.request(&["GET", &key], false),
             }
         };
         let connections = Connections::open(&cluster.addresses(), self.clients)?;
-        Ok(ClosedLoop::new(cluster, connections, (0..self.keys).map(request).collect()))
+        Ok(ClosedLoop::new(cluster, connections, (0..2 * self.keys).map(request).collect()))
     }
 }
 
