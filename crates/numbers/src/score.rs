@@ -13,7 +13,7 @@ use gramme_base::{Codec, DecodeError};
 /// The score of a member of a sorted set: a 64-bit floating-point number that is neither NaN nor negative zero.
 ///
 /// ```
-/// use gramme_object::Score;
+/// use gramme_numbers::Score;
 /// assert!(Score::new(f64::NEG_INFINITY) < Score::new(0.5));
 /// assert_eq!([Score::new(-0.0), Score::new(f64::NAN)], [Some(Score::from(0)), None]);
 /// ```
@@ -82,7 +82,8 @@ gramme_base::structs! { ScoreCondition { if_exists: Option<bool>, if_greater: Op
 
 impl ScoreCondition {
     /// Returns `true` if a member's score may change from `current` to `new`.
-    pub(crate) fn allows(self, current: Option<Score>, new: Score) -> bool {
+    #[must_use]
+    pub fn allows(self, current: Option<Score>, new: Score) -> bool {
         let is_in_order =
             |(greater, current): (bool, Score)| if greater { new > current } else { new < current };
         self.if_exists.is_none_or(|wanted| wanted == current.is_some())
@@ -92,11 +93,11 @@ impl ScoreCondition {
 
 /// A sum of scores with about 106 significant bits (a "double-double", Dekker 1971).
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ScoreSum {
+pub struct ScoreSum {
     /// The nearest 64-bit number.
-    pub(crate) rounded: f64,
+    pub rounded: f64,
     /// The difference between the sum and `rounded`.
-    pub(crate) error: f64,
+    pub error: f64,
 }
 
 impl ScoreSum {
@@ -109,28 +110,37 @@ impl ScoreSum {
         Self { rounded, error: if error.is_finite() { error } else { 0.0 } }
     }
 
+    /// Returns the sum of `self` and `other`.
+    #[must_use]
     #[inline]
-    pub(crate) fn plus(self, other: Self) -> Self {
+    pub fn plus(self, other: Self) -> Self {
         let (high, low) = (Self::of(self.rounded, other.rounded), Self::of(self.error, other.error));
         let sum = Self::of(high.rounded, high.error + low.rounded);
         Self::of(sum.rounded, sum.error + low.error)
     }
 
-    pub(crate) fn minus(self, other: Self) -> Self {
+    /// Returns the result of subtracting `other` from `self`.
+    #[must_use]
+    pub fn minus(self, other: Self) -> Self {
         self.plus(Self { rounded: -other.rounded, error: -other.error })
     }
 
-    pub(crate) const fn is_finite(self) -> bool {
+    /// Returns `true` if the sum is neither infinite nor NaN.
+    #[must_use]
+    pub const fn is_finite(self) -> bool {
         self.rounded.is_finite() && self.error.is_finite()
     }
 
+    /// Returns the nearest score, or zero if the sum is NaN.
+    #[must_use]
     #[inline]
-    pub(crate) fn to_score(self) -> Score {
+    pub fn to_score(self) -> Score {
         Score::new(self.rounded).unwrap_or_default()
     }
 }
 
 impl From<Score> for ScoreSum {
+    #[inline]
     fn from(score: Score) -> Self {
         Self { rounded: score.0, error: 0.0 }
     }

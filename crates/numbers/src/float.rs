@@ -16,7 +16,7 @@ const PLACES: usize = 17;
 /// A floating-point number with a 64-bit significand, which may be infinite.
 ///
 /// ```
-/// use gramme_object::Float;
+/// use gramme_numbers::Float;
 /// let [one, other] = [b"0.1", b"0.2"].map(|text| Float::parse(text).expect("a number"));
 /// assert_eq!(one.add_to_text(other).as_deref(), Some("0.3"));
 /// ```
@@ -24,7 +24,8 @@ const PLACES: usize = 17;
 pub struct Float(X87DoubleExtended);
 
 impl Float {
-    pub(crate) const ZERO: Self = Self(X87DoubleExtended::ZERO);
+    /// The number zero.
+    pub const ZERO: Self = Self(X87DoubleExtended::ZERO);
 
     /// Parses a decimal number or an infinity. Returns `None` for other text, and for a number that is out of
     /// range.
