@@ -152,18 +152,12 @@ impl Object {
     }
 
     /// Returns a copy of a key's state with values larger than `limit` bytes emptied, and the IDs (dots) of
-    /// the affected versions.
+    /// the affected versions. The versions `kept` are never affected.
     ///
-    /// These versions keep an empty placeholder value, which loses to the real value in any merge. The result
+    /// Affected versions keep an empty placeholder value, which loses to the real value in any merge. The result
     /// must not be stored.
     #[must_use]
-    pub fn omit_large_values(&self, limit: usize) -> (Self, Vec<Dot>) {
-        self.omit_large_values_except(limit, &[])
-    }
-
-    /// Like [`Self::omit_large_values`], but keeps the values of the versions `kept`.
-    #[must_use]
-    pub fn omit_large_values_except(&self, limit: usize, kept: &[Dot]) -> (Self, Vec<Dot>) {
+    pub fn omit_large_values(&self, limit: usize, kept: &[Dot]) -> (Self, Vec<Dot>) {
         let is_large = |content: &Content| content.as_bytes().len() > limit;
         let large =
             self.siblings().iter().filter(|(_, sibling)| sibling.content.as_ref().is_some_and(is_large));

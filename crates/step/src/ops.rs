@@ -106,7 +106,7 @@ impl ObjectSnapshot {
         if self.stored.len() <= limit || !wanted.iter().all(|dot| self.object.versions().is_live(*dot)) {
             return 0;
         }
-        let (stripped, omitted) = self.object.omit_large_values_except(limit, wanted);
+        let (stripped, omitted) = self.object.omit_large_values(limit, wanted);
         let count = omitted.len() as u64;
         if count == 0 {
             return 0;

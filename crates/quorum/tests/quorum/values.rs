@@ -21,7 +21,7 @@ fn full(dot: Dot) -> Object {
 }
 
 fn omitted_reply(object: &Object) -> (GetReply, ReplyExtras) {
-    let (stripped, omitted) = object.omit_large_values(8);
+    let (stripped, omitted) = object.omit_large_values(8, &[]);
     (GetReply::Object(stripped.into()), ReplyExtras { omitted, ..ReplyExtras::default() })
 }
 
@@ -195,7 +195,7 @@ fn value_that_was_received_is_not_lost_to_later_omission() {
     get.on_reply(C, GetReply::Failed(ReplicaError::Down));
     let ((reply, extras), other) = (omitted_reply(&full(V)), Dot::new(Actor(2), 1));
     assert_eq!(get.on_dots_checked(A, reply, &[], &extras), fetch_action(B, &[other]));
-    let (stripped, omitted) = both.omit_large_values_except(8, &[other]);
+    let (stripped, omitted) = both.omit_large_values(8, &[other]);
     let extras = ReplyExtras { omitted, ..ReplyExtras::default() };
     assert_eq!(
         get.on_values(B, GetReply::Object(stripped.into()), &[], &extras),
@@ -246,7 +246,7 @@ proptest! {
             let (bits, is_eligible, omits_values, _) = replica_of(node);
             let (mut object, mut extras) = (versions(bits), ReplyExtras::default());
             if omits_values {
-                (object, extras.omitted) = object.omit_large_values(8);
+                (object, extras.omitted) = object.omit_large_values(8, &[]);
             }
             queue.push(get.on_reply_with(node, reply(object, is_eligible), extras));
             while let Some(action) = queue.pop() {

@@ -138,7 +138,7 @@ fn get_omitted_value(r: u8) -> Object {
         strict: None,
     };
     let complete = Object::from_write(&gramme_vclock::Context::new(), dot, sibling);
-    let (without_values, omitted) = complete.omit_large_values(8_192);
+    let (without_values, omitted) = complete.omit_large_values(8_192, &[]);
     let first = harness.last_id("Read");
     let extras = gramme_wire::peer::ReadReplyExtras { omitted, ..Default::default() };
     let reply = |object: &Object, extras: Option<gramme_wire::peer::ReadReplyExtras>| {
