@@ -1,14 +1,12 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod dedup;
 mod explain;
 mod export;
 mod fallback;
 mod forward;
 mod get;
 mod list;
-mod memory;
 mod put;
 mod range;
 mod route;
@@ -21,7 +19,7 @@ use gramme_cluster::ReadRouter;
 use gramme_quorum::{QuorumNotMet, ReplicaError};
 use gramme_ring::{Layout, NodeId, PartitionId};
 use gramme_shard::ShardContext;
-use gramme_step::{Instant, LoadFailed, ReplyTo, RequestId, StepContext};
+use gramme_step::{Instant, LoadFailed, ReplyTo, RequestId, StepContext, dedup, memory};
 
 use crate::dedup::{DedupTable, PutId};
 use crate::explain::PendingExplain;

@@ -16,10 +16,11 @@ use gramme_base::planted;
 use gramme_object::{Key, Reply};
 use gramme_quorum::PutError;
 use gramme_ring::NodeId;
-use gramme_step::{ClientRequestId, Instant, RequestId};
 use gramme_vclock::Context;
 use gramme_wire::peer::{ForwardResult, Put};
 use smallvec::SmallVec;
+
+use crate::{ClientRequestId, Instant, RequestId};
 
 /// The maximum number of puts in the deduplication table. Beyond this, the oldest are evicted early.
 const MAX_ENTRIES: usize = 1 << 16;
@@ -33,7 +34,7 @@ const EVICTION_BATCH_SIZE: usize = 4;
 
 /// A client or peer that is waiting for the outcome of a put.
 #[derive(Clone, Debug)]
-pub(crate) enum PutRequester {
+pub enum PutRequester {
     /// A client of this node that is waiting for a put's outcome, with the key for which its new causal
     /// context is signed.
     Client(ClientRequestId, Key),
@@ -48,10 +49,10 @@ pub(crate) enum PutRequester {
 ///
 /// The request number is the first field because it decides most comparisons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct PutId {
-    pub(crate) request: u64,
-    pub(crate) origin: u64,
-    pub(crate) boot: u64,
+pub struct PutId {
+    pub request: u64,
+    pub origin: u64,
+    pub boot: u64,
 }
 
 type Outcome = Result<ForwardResult, PutError>;
@@ -81,15 +82,17 @@ enum State {
 
 /// The retention period of a put in the deduplication table, in monotonic time.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct DedupWindow {
-    pub(crate) now: Instant,
-    pub(crate) expires_at: Instant,
+pub struct DedupWindow {
+    pub now: Instant,
+    pub expires_at: Instant,
     /// Whether the request limit allows one more duplicate of an in-flight put to wait for its outcome.
-    pub(crate) may_wait: bool,
+    pub may_wait: bool,
 }
 
 /// The result of looking up an incoming put in the deduplication table.
-pub(crate) enum DedupResult {
+#[derive(Debug)]
+pub enum DedupResult {
+    /// The put was not in the table, and is now registered as in flight.
     New,
     /// The incoming put is a duplicate of a put that is still in flight. The new requester will receive the
     /// same outcome.
@@ -98,6 +101,7 @@ pub(crate) enum DedupResult {
     TooManyWaiters(PutRequester),
     /// The put ID was already used for a different key, so the sender is faulty or malicious.
     Reused(PutRequester),
+    /// The incoming put is a duplicate of a put that has completed with this outcome.
     Done(PutRequester, Box<Outcome>),
 }
 
@@ -123,8 +127,9 @@ fn outcome_for_duplicates(done: ForwardResult, writer_context: Context) -> Outco
     Ok(ForwardResult { context, object: None, ..done })
 }
 
+/// The puts that a shard has accepted recently, with their outcomes or the requesters that wait for them.
 #[derive(Debug, Default)]
-pub(crate) struct DedupTable {
+pub struct DedupTable {
     /// The entries of the put deduplication table, oldest first.
     entries: VecDeque<Entry>,
     /// The sequence number of the oldest entry in the put deduplication table. `index` maps put IDs to these
@@ -135,7 +140,7 @@ pub(crate) struct DedupTable {
 
 impl DedupTable {
     /// Checks whether a put is a duplicate, and registers it as in flight if it is new.
-    pub(crate) fn check(
+    pub fn check(
         &mut self,
         put_id: PutId,
         put: &Put,
@@ -169,7 +174,7 @@ impl DedupTable {
     }
 
     /// Records the outcome of a put and returns the waiting requesters. A second outcome is ignored.
-    pub(crate) fn complete(&mut self, put_id: PutId, outcome: &Outcome) -> Requesters {
+    pub fn complete(&mut self, put_id: PutId, outcome: &Outcome) -> Requesters {
         let Some(Entry { state, .. }) = self.entry(put_id) else { return Requesters::new() };
         let State::InFlight { writer_context, requesters } = state else { return Requesters::new() };
         let (writer_context, requesters) = (std::mem::take(writer_context), std::mem::take(requesters));
@@ -213,7 +218,6 @@ impl DedupTable {
 mod tests {
     use gramme_object::{Mutation, WriteOp};
     use gramme_quorum::{GetOptions, PutOptions};
-    use gramme_step::ClientRequestId;
 
     use super::*;
 
