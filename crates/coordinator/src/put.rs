@@ -724,6 +724,7 @@ impl Coordinator {
             };
             self.complete(local.cx, put_id, outcome);
         }
+        self.resend_after_deadline(local, id);
         if let Some(put) = self.puts.get_mut(&id) {
             put.mark_pending_stale(local.cx);
             let action = put.fsm.on_deadline();
@@ -860,6 +861,8 @@ impl Coordinator {
         local.cx.stats.puts_restarted += 1;
         let id = local.cx.next_request_id();
         local.cx.timers.set(put.deadline, Timer::Put(id));
+        // The put that this one was waiting for has finished or restarted too.
+        put.write.iter_mut().for_each(|prepared| prepared.missing_base.clear());
         let has_responded = put.fsm.has_responded();
         if !has_responded {
             reset_quorum(local, &mut put);

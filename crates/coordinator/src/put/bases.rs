@@ -71,6 +71,14 @@ impl Coordinator {
         true
     }
 
+    /// Sends the writes again that were waiting for the put `id`, whose deadline has passed.
+    pub(super) fn resend_after_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(put) = self.puts.get(&id).filter(|_| self.has_writes_awaiting_base) else { return };
+        for node in put.fsm.participants().collect::<Vec<_>>() {
+            self.resend_after_base(local, id, node);
+        }
+    }
+
     /// Sends the writes again that were waiting for the put `id`, if that has sent a base to `node` and is about to
     /// receive its reply or failure.
     pub(super) fn resend_after_base(&mut self, local: &mut ShardContext<'_>, id: RequestId, node: NodeId) {
