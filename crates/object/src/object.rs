@@ -196,6 +196,15 @@ impl Object {
         purged
     }
 
+    /// Drops the values of all versions of a CRDT key that has expired as a whole, leaving tombstones.
+    ///
+    /// Unlike [`Self::purge`], this includes a base whose own expiry a patch has replaced.
+    pub fn purge_all(&mut self) {
+        for (dot, sibling) in self.siblings().to_vec() {
+            self.versions.replace(dot, Sibling { content: None, ..sibling });
+        }
+    }
+
     /// Returns the earliest expiry time of the object's values, in Unix milliseconds.
     #[must_use]
     pub fn next_expiry(&self) -> Option<u64> {

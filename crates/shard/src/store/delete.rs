@@ -307,12 +307,13 @@ impl ShardStore {
         self.stage_or_remove(cx, hashed_key, &old, object);
     }
 
-    /// Purges the value of a loaded CRDT key, if it has a single version that has expired by `millis`.
+    /// Purges the value of a loaded CRDT key, if it has a single whole version and has expired by `millis`.
     pub(super) fn purge_crdt_loaded(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, millis: u64) {
         let Some(old) = self.cache.cached(hashed_key).cloned() else { return };
         if self.owns(hashed_key.partition) && is_single_expired_value(&old.object, millis) {
-            let (object, purged) = after_purge(&old.object, millis, true);
-            cx.stats.values_expired += purged as u64;
+            let mut object = (*old.object).clone();
+            object.purge_all();
+            cx.stats.values_expired += 1;
             self.stage_or_remove(cx, hashed_key, &old, object);
         }
     }

@@ -233,12 +233,16 @@ pub(super) fn last_change(hashed_key: &HashedKey, object: &Object, now: u64) -> 
     object.newest_timestamp().millis().max(end.filter(|end| *end <= now).unwrap_or(0))
 }
 
-/// Returns `true` if an object has one version, apart from patches, and all its values have expired by `millis`
+/// Returns `true` if an object has one version, apart from patches, and its value has expired by `millis`
 /// (Unix time in milliseconds).
 pub(super) fn is_single_expired_value(object: &Object, millis: u64) -> bool {
-    let versions = || object.versions().values();
-    versions().filter(|sibling| !sibling.is_patch()).count() == 1
-        && versions().all(|sibling| sibling.has_expired(millis))
+    let mut whole = object.versions().values().filter(|sibling| !sibling.is_patch());
+    match (whole.next(), whole.next()) {
+        // A patch may have set, shortened or extended the expiry of its base.
+        (Some(only), None) if only.is_base() => object.fully_expires_at().is_some_and(|end| end <= millis),
+        (Some(only), None) => !object.has_patch() && only.has_expired(millis),
+        _ => false,
+    }
 }
 
 /// Returns `true` if an object has a tombstone, a causal context without any versions, or an overlong
