@@ -290,6 +290,7 @@ impl Bug {
             self,
             Self::WakeAtStage
                 | Self::IgnoreWakeDuringRead
+                | Self::PatchWithoutBase
                 | Self::StrictOwnPromiseLate
                 | Self::StrictNoGuard
                 | Self::StrictUnsyncedPromise

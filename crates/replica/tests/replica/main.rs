@@ -15,6 +15,7 @@ mod hints;
 mod layouts;
 mod limits;
 mod listing;
+mod patches;
 mod peers;
 mod plans;
 mod properties;
