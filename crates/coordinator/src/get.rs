@@ -25,6 +25,8 @@ use crate::{Coordinator, LINGER_US};
 
 /// The time to live of a read repair message, in microseconds.
 const READ_REPAIR_TTL_US: u64 = 5_000_000;
+/// The age up to which a read repair assumes that the write of a base is still in flight, in milliseconds.
+const BASE_IN_FLIGHT_MS: u64 = 1_000;
 /// The initial backoff before a get is retried because its session guarantee was not met, in microseconds.
 const SESSION_MIN_BACKOFF_US: u64 = 20_000;
 const SESSION_MAX_BACKOFF_US: u64 = 1_000_000;
@@ -656,9 +658,16 @@ impl Coordinator {
             return;
         }
         for repair in get.fsm.read_repairs() {
-            // A replica that lacks a base rejects the repair, and leaves it to anti-entropy.
-            let stored =
-                Bytes::from(repair.object.encode_without_bases().unwrap_or_else(|| repair.object.encode()));
+            // A recent base is probably on its way, and every concurrent get would send it again. If it is not,
+            // the replica rejects the repair, and a later one includes the base.
+            let recent_ms = cluster.clock.now_ms(cx.now).saturating_sub(BASE_IN_FLIGHT_MS);
+            let lacks_base = repair.object.siblings().iter().any(|(dot, sibling)| {
+                sibling.is_base()
+                    && sibling.timestamp.millis() < recent_ms
+                    && !get.fsm.has_received(repair.node, *dot)
+            });
+            let partial = if lacks_base { None } else { repair.object.encode_without_bases() };
+            let stored = Bytes::from(partial.unwrap_or_else(|| repair.object.encode()));
             if stored.len() as u64 > limits::MAX_STORED_OBJECT_BYTES {
                 // No replica could store or forward the object. A reader still sees all of it and can
                 // overwrite it.

@@ -92,7 +92,13 @@ fn value_with_tombstones(
     let mut response = version(dot, sibling, context)?;
     let headers = response.headers_mut();
     put(headers, header::ETAG, &quoted(&object_etag(object)));
-    put(headers, TOMBSTONES, &(object.siblings().len() - 1).to_string());
+    // The merged versions of a CRDT key remain as placeholders without a timestamp. They are not deletes.
+    let is_delete =
+        |other: &&Sibling| other.is_tombstone() && other.timestamp != gramme_object::Timestamp::default();
+    let deletes = object.versions().values().filter(is_delete).count();
+    if deletes > 0 {
+        put(headers, TOMBSTONES, &deletes.to_string());
+    }
     Ok(response)
 }
 

@@ -33,6 +33,8 @@ use crate::{Content, Object, Sibling};
 /// The factor in the size limit of a patch. With entries of about 70 bytes, including their marks, it minimizes
 /// the sum of the patches and the fold that ends them.
 const FOLD_FACTOR: usize = 12;
+/// The number of overridden bytes that a base may always keep.
+const MIN_RELEASED_BYTES: usize = 4 << 10;
 /// The size below which a collection without a patch is read whole, in bytes.
 const MIN_EXCERPTED_BYTES: usize = 4 << 10;
 
@@ -66,6 +68,11 @@ impl PatchPolicy {
                 .min(self.max_total_bytes.checked_sub(bases.sum())?),
         )
     }
+}
+
+/// Returns `true` if a patch overrides so many of the bytes of a base that a write must fold to release them.
+pub(crate) fn is_too_obsolete(base_bytes: usize, overridden_bytes: usize) -> bool {
+    overridden_bytes > (base_bytes / 4).max(MIN_RELEASED_BYTES)
 }
 
 /// The part of a hash, set or sorted set that a read needs.

@@ -23,7 +23,7 @@ use gramme_vclock::Actor;
 
 use crate::crdt_element::{self, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
 use crate::crdt_layout::{EncodedState, Encoder, Form, entry_name, has_writers_below, without_marks};
-use crate::crdt_patch::{PatchPolicy, Projection};
+use crate::crdt_patch::{PatchPolicy, Projection, is_too_obsolete};
 use crate::{Content, Sibling, Timestamp, limits};
 
 /// The merged state of a CRDT key, with the changes of the current write.
@@ -567,6 +567,13 @@ impl CrdtState {
             self.patches().iter().flat_map(|patch| (0..patch.len()).filter_map(|index| patch.entry(index)));
         let patched = patched.map(entry_name).filter(|_| !planted!(PatchDropEarlier));
         let names: BTreeSet<&[u8]> = patched.chain(self.changes.keys().map(|name| &name[..])).collect();
+        let base = self.bases().iter().max_by_key(|base| base.size())?;
+        if is_too_obsolete(
+            base.size(),
+            names.iter().filter_map(|name| base.find(name)).map(<[u8]>::len).sum(),
+        ) {
+            return None;
+        }
         let capacity = self.patches().iter().map(EncodedState::size).sum::<usize>() + 256;
         let (mut encoder, current) = (self.encoder(Form::Patch, capacity), self.current_patch());
         for name in names {

@@ -30,6 +30,8 @@ struct Replicas {
     has_ties: bool,
     /// Whether writes to collections of any size create patches.
     has_patches: bool,
+    /// The size limit of a collection, if it is not 1,000 bytes.
+    max_bytes: Option<usize>,
     /// Whether the replicas have different positions, so that most do not fold concurrent bases.
     keeps_several_bases: bool,
 }
@@ -51,10 +53,10 @@ impl Replicas {
             is_replicated: true,
             stable_before_ms: 0,
             ttl: self.ttl,
-            max_collection_bytes: 1_000,
+            max_collection_bytes: self.max_bytes.unwrap_or(1_000),
             patches: self.has_patches.then_some(PatchPolicy {
                 min_base_bytes: 0,
-                max_total_bytes: 1_000,
+                max_total_bytes: self.max_bytes.unwrap_or(1_000),
                 position: if self.keeps_several_bases { 1 + at } else { 1 },
             }),
         };
@@ -243,6 +245,12 @@ fn patch_encoding_matches_golden_file() {
     assert!(Object::decode(&partial.clone().into()).is_err(), "a partial object must never be stored");
     let (mut decoded, withheld) = Object::decode_partial(&partial.into()).expect("valid encoding");
     assert!(decoded.has_only_patches() && decoded.restore_base(withheld[0], &object) && decoded == object);
+}
+
+#[test]
+fn removing_large_fields_releases_their_space() {
+    let steps = format!("0 hset 1 a,0 hset 2 {},0 hset 3 b,0 hdel 2", "x".repeat(9_000));
+    assert!(stored_bytes(&play_on(Replicas { max_bytes: Some(1 << 20), ..with_patches() }, &steps)) < 200);
 }
 
 fn with_patches() -> Replicas {

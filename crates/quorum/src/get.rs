@@ -372,6 +372,13 @@ impl GetFsm {
         self.responses().any(|(participant, _)| participant.node == node)
     }
 
+    /// Returns `true` if the reply from `node` shows that it has received the version `dot`.
+    #[must_use]
+    pub fn has_received(&self, node: NodeId, dot: Dot) -> bool {
+        self.responses()
+            .any(|(participant, response)| participant.node == node && response.object.context().covers(dot))
+    }
+
     /// Returns `true` if `node` takes part in the read as an owner (primary replica), not as a fallback or an
     /// extra node outside the quorum.
     #[must_use]

@@ -147,7 +147,7 @@ async fn wait_until_watches(node: &LocalNode, count: u64) {
         let mut metrics = String::new();
         stream.read_to_string(&mut metrics).unwrap();
         let value = metrics.lines().find_map(|line| line.strip_prefix("gramme_watches ")).unwrap();
-        if value == count.to_string() {
+        if value.strip_suffix(".0") == Some(&count.to_string()) {
             return;
         }
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;

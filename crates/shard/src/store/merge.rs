@@ -239,6 +239,15 @@ impl ShardStore {
         }
     }
 
+    /// Returns `true` if the bases of a key whose state is `old` may have been deleted and garbage-collected, which
+    /// is the only valid reason for a patch without any other version.
+    fn may_have_collected_bases(&self, cx: &StepContext, hashed_key: &HashedKey, old: &Object) -> bool {
+        let has_ended = old.fully_expires_at().is_some_and(|end| end <= cx.now.wall_clock_us / 1_000)
+            || !old.versions().values().any(Sibling::is_base);
+        hashed_key.namespace == Namespace::Data
+            && (has_ended || self.check_eligible(hashed_key.partition).is_err())
+    }
+
     /// Submits a key's new object to storage in one batch with its Merkle leaf and partition metadata or, for
     /// a hint, the target's hint totals.
     pub(super) fn stage(
@@ -249,10 +258,7 @@ impl ShardStore {
     ) -> BatchSeq {
         let StagedUpdate { old, object, stored, new_dots, level, priority } = update;
         debug_assert!(
-            !object.has_only_patches()
-                || !old.object.versions().values().any(Sibling::is_base)
-                || old.object.fully_expires_at().is_some()
-                || self.check_eligible(hashed_key.partition).is_err(),
+            !object.has_only_patches() || self.may_have_collected_bases(cx, hashed_key, &old.object),
             "a patch has lost its base"
         );
         let digest = digest_of(&hashed_key.key, &object);
