@@ -15,6 +15,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use gramme_api::{ClientGet, ClientPut};
 use gramme_connections::reservation::{MemoryTimeout, Reservation};
+use gramme_connections::turns;
 use gramme_object::{Command, Expiry, Key, MutationError, Projection, WriteOp, limits};
 use gramme_quorum::{GetError, GetOptions, PutError, RetryClass};
 use gramme_resp::Reply;
@@ -41,9 +42,6 @@ const MAX_BUSY_RETRIES: u32 = 16;
 const BUSY_BACKOFF_STEP: Duration = Duration::from_millis(22);
 /// The time after which a read or write is not retried. One attempt can wait in a queue until its timeout.
 const MAX_BUSY_TIME: Duration = Duration::from_secs(4);
-/// The value size in bytes above which a Redis connection yields to other connections between read commands
-/// on the same value.
-const YIELD_THRESHOLD_BYTES: usize = 16 << 10;
 
 /// The keys that a Redis connection wrote most recently, each with the causal context of its write, for
 /// read-your-writes.
@@ -472,9 +470,7 @@ impl<'a> Executor<'a> {
                 }
                 reserved += if size > STEP_BYTES / 2 { size } else { 0 };
                 result.replies.push(reply);
-                if bytes > YIELD_THRESHOLD_BYTES {
-                    tokio::task::yield_now().await;
-                }
+                turns::yield_if_due().await;
             }
             batch.queries.drain(..result.replies.len());
             let count = if entry.is_some() { &self.server.hits } else { &self.server.misses };

@@ -88,10 +88,11 @@ impl Pattern {
     }
 
     /// Returns a function that is equivalent to [`matches`](Self::matches), but takes one step for each byte of a
-    /// name. Creating it takes 256 steps for each byte of the pattern, so use it for many names.
+    /// name. Creating it takes one step for each byte of the pattern, and 256 for each after the first `*`, so use
+    /// it for many names.
     pub fn matcher(&self) -> impl Fn(&[u8]) -> bool + use<> {
         let automaton = Automaton::new(&self.0);
-        move |name: &[u8]| automaton.as_ref().is_some_and(|automaton| automaton.matches(name))
+        move |name: &[u8]| automaton.matches(name)
     }
 }
 
@@ -102,6 +103,13 @@ struct Bits([u128; 2]);
 impl Bits {
     const fn insert(&mut self, number: usize) {
         self.0[number / 128] |= 1 << (number % 128);
+    }
+
+    fn insert_range(&mut self, low: u8, high: u8) {
+        for (half, start) in self.0.iter_mut().zip([0_u32, 128]) {
+            let at_least = |number: u32| u128::MAX.checked_shl(number.saturating_sub(start)).unwrap_or(0);
+            *half |= at_least(u32::from(low)) & !at_least(u32::from(high) + 1);
+        }
     }
 
     const fn contains(&self, number: usize) -> bool {
@@ -123,8 +131,7 @@ struct Automaton {
 }
 
 impl Automaton {
-    /// Compiles a pattern. Returns `None` if one of its elements accepts no byte.
-    fn new(mut pattern: &[u8]) -> Option<Self> {
+    fn new(mut pattern: &[u8]) -> Self {
         let (mut prefix, mut advances) = (Vec::new(), alloc::vec![Bits::default(); 256]);
         let (mut stars, mut last) = (Bits::default(), 0);
         while let [first, rest @ ..] = pattern {
@@ -133,14 +140,12 @@ impl Automaton {
                 pattern = rest;
                 continue;
             }
-            let (mut accepted, mut after) = (Bits::default(), None);
-            for byte in 0..=u8::MAX {
-                if let Some(rest) = match_byte(pattern, byte) {
-                    accepted.insert(byte.into());
-                    after = Some(rest);
-                }
+            let mut accepted = Bits::default();
+            let (is_negated, after) = parse_element(pattern, |low, high| accepted.insert_range(low, high));
+            if is_negated {
+                accepted = Bits(accepted.0.map(|half| !half));
             }
-            pattern = after?;
+            pattern = after;
             if stars.contains(0) {
                 (0..256).filter(|byte| accepted.contains(*byte)).for_each(|byte| advances[byte].insert(last));
                 last += 1;
@@ -148,7 +153,7 @@ impl Automaton {
                 prefix.push(accepted);
             }
         }
-        Some(Self { prefix, advances, stars, last })
+        Self { prefix, advances, stars, last }
     }
 
     fn matches(&self, name: &[u8]) -> bool {
@@ -172,25 +177,35 @@ impl Automaton {
 
 /// Matches the first element of `pattern` against `byte`, and returns the rest of the pattern if it matches.
 fn match_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
+    let mut is_found = false;
+    let (is_negated, rest) = parse_element(pattern, |low, high| is_found |= (low..=high).contains(&byte));
+    (is_found != is_negated).then_some(rest)
+}
+
+/// Calls `visit` with the bounds of each byte range in the first element of `pattern`. Returns whether the element
+/// is negated, and the rest of the pattern.
+fn parse_element(pattern: &[u8], mut visit: impl FnMut(u8, u8)) -> (bool, &[u8]) {
     match pattern {
-        [] => None,
-        [b'?', rest @ ..] => Some(rest),
-        [b'[', b'^', rest @ ..] => match_class(rest, byte, false),
-        [b'[', rest @ ..] => match_class(rest, byte, true),
-        [b'\\', own, rest @ ..] | [own, rest @ ..] => (*own == byte).then_some(rest),
+        [] => (false, pattern),
+        [b'?', rest @ ..] => (true, rest),
+        [b'[', b'^', rest @ ..] => (true, parse_class(rest, visit)),
+        [b'[', rest @ ..] => (false, parse_class(rest, visit)),
+        [b'\\', own, rest @ ..] | [own, rest @ ..] => {
+            visit(*own, *own);
+            (false, rest)
+        }
     }
 }
 
-fn match_class(mut pattern: &[u8], byte: u8, should_match: bool) -> Option<&[u8]> {
-    let mut is_found = false;
+fn parse_class(mut pattern: &[u8], mut visit: impl FnMut(u8, u8)) -> &[u8] {
     loop {
         let (low, high, rest) = match pattern {
-            [b']', rest @ ..] | rest @ [] => return (is_found == should_match).then_some(rest),
+            [b']', rest @ ..] | rest @ [] => return rest,
             [b'\\', own, rest @ ..] => (own, own, rest),
             [first, b'-', last, rest @ ..] => (first, last, rest),
             [own, rest @ ..] => (own, own, rest),
         };
-        is_found |= (low.min(high)..=low.max(high)).contains(&&byte);
+        visit(*low.min(high), *low.max(high));
         pattern = rest;
     }
 }
@@ -204,6 +219,17 @@ mod tests {
         let matches = pattern.matcher();
         for name in names {
             assert_eq!(matches(name), pattern.matches(name), "{pattern:?} and {name:?}");
+        }
+    }
+
+    #[test]
+    fn matcher_agrees_at_range_bounds() {
+        let bounds = [0_u8, 1, 127, 128, 129, 254, 255];
+        let names: Vec<&[u8]> = bounds.chunks(1).collect();
+        for first in bounds {
+            for last in bounds {
+                assert_equivalent(&[b'[', first, b'-', last, b']'], &names);
+            }
         }
     }
 

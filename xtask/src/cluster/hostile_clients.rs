@@ -13,6 +13,7 @@ use super::redis::raw::RawClient;
 const HANDSHAKES: usize = 500;
 const READERS: usize = 50;
 const READS_PER_READER: usize = 2;
+const SCANS_PER_BLOCK: usize = 900;
 /// The number of members, and the size of each in bytes, in the set that the readers request.
 const SET_SIZE: (usize, usize) = (500, 1_000);
 
@@ -47,6 +48,10 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     // A backtracking matcher would compare this pattern at every position of every member.
     let scan = format!("SSCAN large 0 MATCH *{}x\n", "0".repeat(250));
     readers[0].expect(&scan.repeat(2), "*2|$1|0|*0|")?;
+    // The reads of a block share one get, and each compiles its pattern even if the key is absent.
+    let scans = format!("SSCAN absent 0 MATCH {}\n", "?".repeat(4_096)).repeat(SCANS_PER_BLOCK);
+    let expected = format!("+OK|{}*{SCANS_PER_BLOCK}|*2|$1|0|*0|", "+QUEUED|".repeat(SCANS_PER_BLOCK));
+    readers[0].expect(&format!("MULTI\n{scans}EXEC"), &expected)?;
     for stream in &mut handshakes {
         let mut record_type = [0];
         stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
