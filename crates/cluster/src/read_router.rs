@@ -38,6 +38,8 @@ struct Observed {
     /// The smoothed latency and its mean deviation in microseconds, as in RFC 6298, or `None` before the first
     /// reply.
     latency: Option<(u64, u64)>,
+    /// The time at which a late reply last raised the hedge delay.
+    raised_at: Instant,
     /// Whether the node has missed a hedge delay or failed a read since its last successful reply.
     is_avoided: bool,
     /// The time until which the node takes part in every get of its keys, so that it is repaired.
@@ -50,7 +52,15 @@ impl Observed {
         delay.clamp(MIN_HEDGE_DELAY_US, MAX_HEDGE_DELAY_US)
     }
 
-    fn record_latency(&mut self, sample: u64) {
+    fn record_latency(&mut self, sent_at: Instant, now: Instant) {
+        let sample = now.since(sent_at);
+        if sample > self.hedge_delay() {
+            // One pause delays all reads in flight, so only one late reply per round trip counts.
+            if sent_at < self.raised_at {
+                return;
+            }
+            self.raised_at = now;
+        }
         self.latency = Some(match self.latency {
             None => (sample.min(MAX_HEDGE_DELAY_US), sample.min(MAX_HEDGE_DELAY_US) / 4),
             Some((mean, deviation)) => {
@@ -81,6 +91,12 @@ pub struct ReadRoute {
 }
 
 impl ReadRoute {
+    /// Returns the time after which the replies of the replicas that were queried first are late.
+    #[must_use]
+    pub const fn hedge_at(&self) -> Instant {
+        self.hedge_at
+    }
+
     /// Returns the replicas that `get` kept in reserve, which the caller must now query.
     ///
     /// If the value source has not replied, one of them takes over its role.
@@ -170,7 +186,7 @@ impl ReadRouter {
             observed.is_avoided = !counts;
             // A rejection is fast, but says nothing about the time that a read takes.
             if counts {
-                observed.record_latency(now.since(route.sent_at));
+                observed.record_latency(route.sent_at, now);
             }
         }
     }
@@ -197,6 +213,13 @@ impl ReadRouter {
         due
     }
 
+    /// Makes later gets avoid the value source of `get` if it has not replied by the end of the wait for a value.
+    pub fn on_value_timeout(&mut self, route: &ReadRoute, get: &GetFsm) {
+        if let Some(source) = get.pending_since_start().find(|node| Some(*node) == route.value_source) {
+            self.nodes.entry(source).or_default().is_avoided = true;
+        }
+    }
+
     /// Sends the gets of `node`'s keys to all owners for a while, because it may have missed writes.
     pub fn on_stale_replica(&mut self, cx: &StepContext, node: NodeId) {
         self.nodes.entry(node).or_default().repair_until = cx.deadline_after(cx.limits.read_repair_window_ms);
@@ -207,16 +230,31 @@ impl ReadRouter {
 mod tests {
     use super::*;
 
+    fn record_in_sequence(observed: &mut Observed, count: usize, latency: u64) {
+        for _ in 0..count {
+            let sent_at = observed.raised_at;
+            observed.record_latency(sent_at, sent_at + latency);
+        }
+    }
+
+    #[test]
+    fn concurrent_late_replies_raise_hedge_delay_once() {
+        let mut observed = Observed::default();
+        record_in_sequence(&mut observed, 50, 200);
+        (0..10).for_each(|nth| observed.record_latency(Instant(nth), Instant(2_000_000 + nth)));
+        assert!((MIN_HEDGE_DELAY_US + 1..3 * MIN_HEDGE_DELAY_US).contains(&observed.hedge_delay()));
+    }
+
     #[test]
     fn hedge_delay_follows_latency_but_not_one_pause() {
         let mut observed = Observed::default();
-        (0..50).for_each(|_| observed.record_latency(200));
+        record_in_sequence(&mut observed, 50, 200);
         assert_eq!(observed.hedge_delay(), MIN_HEDGE_DELAY_US);
-        observed.record_latency(2_000_000);
+        record_in_sequence(&mut observed, 1, 2_000_000);
         assert!(observed.hedge_delay() < 3 * MIN_HEDGE_DELAY_US);
-        (0..100).for_each(|_| observed.record_latency(80_000));
+        record_in_sequence(&mut observed, 100, 80_000);
         assert!((79_000..90_000).contains(&observed.hedge_delay()), "{observed:?}");
-        (0..100).for_each(|_| observed.record_latency(200));
+        record_in_sequence(&mut observed, 100, 200);
         assert_eq!(observed.hedge_delay(), MIN_HEDGE_DELAY_US);
     }
 }

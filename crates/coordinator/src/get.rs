@@ -30,7 +30,7 @@ const BASE_IN_FLIGHT_MS: u64 = 1_000;
 /// The initial backoff before a get is retried because its session guarantee was not met, in microseconds.
 const SESSION_MIN_BACKOFF_US: u64 = 20_000;
 const SESSION_MAX_BACKOFF_US: u64 = 1_000_000;
-/// The time to wait for a large value from one replica before requesting it from another, in microseconds.
+/// The longest wait for a large value from one replica before requesting it from another, in microseconds.
 const VALUE_TIMEOUT_US: u64 = 25_000;
 /// The maximum number of fallback nodes that a get additionally queries for versions that the client's
 /// session has already read or written.
@@ -294,7 +294,8 @@ impl Coordinator {
         match action {
             GetAction::Wait | GetAction::Finished => {}
             GetAction::WaitForValue => {
-                cx.timers.set(cx.now.monotonic + VALUE_TIMEOUT_US, Timer::GetValue(id));
+                let now = cx.now.monotonic;
+                cx.timers.set(get.route.hedge_at().clamp(now, now + VALUE_TIMEOUT_US), Timer::GetValue(id));
             }
             // A fallback for an unfilled position may have the missing versions.
             GetAction::SessionNotSatisfied if get.fsm.next_unfilled().is_some() => {
@@ -407,6 +408,9 @@ impl Coordinator {
     /// Handles the timeout of a get that is waiting for a large value from one replica, so that it can ask
     /// another.
     pub fn on_get_value_timeout(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        if let Some(get) = self.gets.get(&id) {
+            self.read_router.on_value_timeout(&get.route, &get.fsm);
+        }
         self.update_get(local, id, GetFsm::on_value_timeout);
     }
 

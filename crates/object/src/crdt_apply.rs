@@ -111,7 +111,7 @@ pub struct CrdtVersion {
     actor: Actor,
     context: Context,
     /// The versions in `context` that remain, because the new version is a patch.
-    bases: Vec<Dot>,
+    bases: Box<[Dot]>,
     pub(crate) sibling: Sibling,
 }
 
@@ -172,7 +172,7 @@ impl CrdtWrite {
         if mutation.has_expiry_for_commands() && replies.iter().any(Result::is_ok) {
             let _ = self.run(&Command::expire(mutation.expiry));
         }
-        let Self { executor, context, max_collection_bytes, patches, mut bases, .. } = self;
+        let Self { executor, context, max_collection_bytes, patches, bases, .. } = self;
         // A strict key needs no record of deleted elements or counts, and deleting it twice changes nothing.
         let is_strict_delete = self.strict_existed.is_some() && executor.state.kind().is_none();
         if !executor.is_changed || is_strict_delete && self.strict_existed == Some(false) {
@@ -200,9 +200,7 @@ impl CrdtWrite {
         }
         let write_id = write_id(self.random, false);
         let sibling = Sibling { timestamp, write_id, expires_at_ms, content, origin: None, strict: None };
-        if !sibling.is_patch() {
-            bases.clear();
-        }
+        let bases = if sibling.is_patch() { bases.into() } else { Box::default() };
         Ok(CrdtOutcome::Changed(CrdtVersion { actor, context, bases, sibling }, replies))
     }
 }

@@ -460,7 +460,7 @@ impl GetFsm {
                 // If the follow-up fails, the replica's first reply no longer counts toward R.
                 GetReply::Failed(failure) => abandon(participant, failure),
                 GetReply::Object(object) => {
-                    response.merge_reply(&object, superseded, omitted, None, is_value_fetch)
+                    response.merge_reply(&object, superseded, omitted, None, is_value_fetch);
                 }
                 GetReply::Ineligible(object, reason) => {
                     response.merge_reply(&object, superseded, omitted, Some(reason), is_value_fetch);

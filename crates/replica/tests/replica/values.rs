@@ -18,6 +18,19 @@ fn large() -> ClientPut {
     ClientPut { change: WriteOp::Put(Content::from_body(&[7; LARGE_VALUE_BYTES])), ..client_put("") }
 }
 
+fn large_object() -> Object {
+    let dot = Dot::new(gramme_vclock::Actor(2), 1);
+    let sibling = gramme_object::Sibling {
+        timestamp: gramme_object::Timestamp::from_millis(WALL_CLOCK_US / 1_000),
+        write_id: 7,
+        expires_at_ms: None,
+        content: Some(Content::from_body(&[7; LARGE_VALUE_BYTES])),
+        origin: Default::default(),
+        strict: None,
+    };
+    Object::from_write(&gramme_vclock::Context::new(), dot, sibling)
+}
+
 /// Returns the recipient of each sent read, and whether the read requests values of any size.
 fn sent_reads(harness: &Harness) -> Vec<(NodeId, bool)> {
     let read = |(to, _, message): &(NodeId, RequestId, PeerMessage)| match message {
@@ -40,6 +53,36 @@ fn large_value_is_requested_from_one_owner() {
     harness.step(Input::Client { request_id: ClientRequestId(2), request: get_request(foreign) });
     let full: Vec<_> = sent_reads(&harness).into_iter().map(|(_, full)| full).collect();
     assert_eq!(full, [true, false, false]);
+}
+
+#[test]
+fn silent_value_source_is_replaced_after_hedge_delay() {
+    let mut harness = harness(5);
+    harness.connect();
+    let foreign = harness.foreign_key();
+    let start_get = |harness: &mut Harness, number: u64| {
+        harness.sent.clear();
+        let request = get_request_with_r(foreign.clone(), Quorum::Majority);
+        harness.step(Input::Client { request_id: ClientRequestId(number), request });
+        sent_reads(harness)
+    };
+    let reads = start_get(&mut harness, 1);
+    let id = harness.last_id("Read");
+    assert!(reads.len() == 3 && reads[0].1, "{reads:?}");
+    for &(from, _) in &reads[1..] {
+        let (object, omitted) = large_object().omit_large_values(8_192, &[]);
+        let reply = ReadReply {
+            header: header(ReplicaStatus::DoneSynced),
+            object: Bytes::from(object.encode()).into(),
+            extras: Some(Box::new(gramme_wire::peer::ReadReplyExtras { omitted, ..Default::default() })),
+        };
+        harness.step(Input::Message { from, id, message: PeerMessage::ReadReply(reply) });
+    }
+    harness.sent.clear();
+    harness.now += 5_000;
+    harness.step(Input::Timer);
+    assert_eq!(sent_reads(&harness).len(), 1, "the value is fetched from another owner");
+    assert!(start_get(&mut harness, 2).contains(&(reads[0].0, false)));
 }
 
 /// A fallback requests the full value from a reachable owner, because the fallback itself is unlikely to have
@@ -128,16 +171,7 @@ fn get_omitted_value(r: u8) -> Object {
     harness.sent.clear();
     let request = get_request_with_r(key(), Quorum::Count(r));
     harness.step(Input::Client { request_id: ClientRequestId(1), request });
-    let dot = Dot::new(gramme_vclock::Actor(2), 1);
-    let sibling = gramme_object::Sibling {
-        timestamp: gramme_object::Timestamp::from_millis(WALL_CLOCK_US / 1_000),
-        write_id: 7,
-        expires_at_ms: None,
-        content: Some(Content::from_body(&[7; LARGE_VALUE_BYTES])),
-        origin: Default::default(),
-        strict: None,
-    };
-    let complete = Object::from_write(&gramme_vclock::Context::new(), dot, sibling);
+    let complete = large_object();
     let (without_values, omitted) = complete.omit_large_values(8_192, &[]);
     let first = harness.last_id("Read");
     let extras = gramme_wire::peer::ReadReplyExtras { omitted, ..Default::default() };
