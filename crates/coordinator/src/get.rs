@@ -25,8 +25,8 @@ use crate::{Coordinator, LINGER_US};
 
 /// The time to live of a read repair message, in microseconds.
 const READ_REPAIR_TTL_US: u64 = 5_000_000;
-/// The age up to which a read repair assumes that the write of a base is still in flight, in milliseconds.
-const BASE_IN_FLIGHT_MS: u64 = 1_000;
+/// The age up to which a read repair assumes that a write to a patched collection is in flight, in milliseconds.
+const WRITE_IN_FLIGHT_MS: u64 = 150;
 /// The initial backoff before a get is retried because its session guarantee was not met, in microseconds.
 const SESSION_MIN_BACKOFF_US: u64 = 20_000;
 const SESSION_MAX_BACKOFF_US: u64 = 1_000_000;
@@ -662,14 +662,15 @@ impl Coordinator {
             return;
         }
         for repair in get.fsm.read_repairs() {
-            // A recent base is probably on its way, and every concurrent get would send it again. If it is not,
-            // the replica rejects the repair, and a later one includes the base.
-            let recent_ms = cluster.clock.now_ms(cx.now).saturating_sub(BASE_IN_FLIGHT_MS);
-            let lacks_base = repair.object.siblings().iter().any(|(dot, sibling)| {
-                sibling.is_base()
-                    && sibling.timestamp.millis() < recent_ms
-                    && !get.fsm.has_received(repair.node, *dot)
-            });
+            let mut missing =
+                repair.object.siblings().iter().filter(|(dot, _)| !get.fsm.has_received(repair.node, *dot));
+            // The writes to a large collection are large too, and every concurrent get would repeat those in flight.
+            let recent_ms = cluster.clock.now_ms(cx.now).saturating_sub(WRITE_IN_FLIGHT_MS);
+            let oldest_ms = missing.clone().map(|(_, sibling)| sibling.timestamp.millis()).min();
+            if repair.object.has_patch() && oldest_ms.is_some_and(|oldest_ms| oldest_ms > recent_ms) {
+                continue;
+            }
+            let lacks_base = missing.any(|(_, sibling)| sibling.is_base());
             let partial = if lacks_base { None } else { repair.object.encode_without_bases() };
             let stored = Bytes::from(partial.unwrap_or_else(|| repair.object.encode()));
             if stored.len() as u64 > limits::MAX_STORED_OBJECT_BYTES {

@@ -158,9 +158,12 @@ impl Object {
     /// must not be stored.
     #[must_use]
     pub fn omit_large_values(&self, limit: usize, kept: &[Dot]) -> (Self, Vec<Dot>) {
-        let is_large = |content: &Content| content.as_bytes().len() > limit;
-        let large =
-            self.siblings().iter().filter(|(_, sibling)| sibling.content.as_ref().is_some_and(is_large));
+        // A patch is smaller than its base, but the reader is just as likely to have it already.
+        let is_large = |sibling: &Sibling| {
+            let limit = if sibling.is_patch() { limit / 8 } else { limit };
+            sibling.content.as_ref().is_some_and(|content| content.as_bytes().len() > limit)
+        };
+        let large = self.siblings().iter().filter(|(_, sibling)| is_large(sibling));
         let large: Vec<_> = large
             .filter(|(dot, _)| !kept.contains(dot))
             .map(|(dot, sibling)| (*dot, sibling.clone()))

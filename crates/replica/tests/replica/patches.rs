@@ -269,6 +269,8 @@ fn read_repair_leaves_out_base() {
     let patched = base.patch(2, set("a"));
     let mut local = owner_with(&patched);
     let mut peers = BTreeMap::from([(B, owner_with(&patched)), (C, owner_with(&base))]);
+    // A more recent patch would be assumed to be in flight.
+    local.now += 500_000;
     let request = get_request_with_r(crdt_key(), Quorum::All);
     local.step(Input::Client { request_id: ClientRequestId(1), request });
     let mut repairs = Vec::new();
