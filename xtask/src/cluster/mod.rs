@@ -187,8 +187,8 @@ const TESTS: &[(&str, Test)] = &[
 
 /// Tests that spend most of their time waiting for timeouts. They run on a second thread, in parallel with
 /// the other tests.
-const MOSTLY_IDLE_TESTS: [&str; 6] =
-    ["protocol", "tombstone-gc", "unsafe-recovery", "disaster-recovery", "split-brain", "disks"];
+const MOSTLY_IDLE_TESTS: [&str; 7] =
+    ["protocol", "healing", "tombstone-gc", "unsafe-recovery", "disaster-recovery", "split-brain", "disks"];
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let is_wanted = |name: &str| args.only.as_ref().is_none_or(|only| name.contains(only.as_str()));
