@@ -157,8 +157,10 @@ impl Node {
     }
 
     /// Stores an incompressible value. Retries while the node is busy, but fails if it lacks disk space.
+    ///
+    /// Each value is new, because the log stores only a reference to bytes that the key's previous version also had.
     fn put(&self, key: u64) -> anyhow::Result<()> {
-        let mut state = key + 1;
+        let mut state: u64 = rand::random();
         let next = || {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             state.to_be_bytes()[0]
