@@ -13,8 +13,8 @@ use crate::run::{output, root};
 const LAYERS: [&[&str]; 15] = [
     &["base"],
     &["vclock", "ring", "merkle", "admission", "resp", "log", "numbers"],
-    &["object", "storage", "lua"],
-    &["gossip", "paxos", "quorum", "router", "redis-data", "script-threads"],
+    &["object", "engine", "lua"],
+    &["storage", "gossip", "paxos", "quorum", "router", "redis-data", "script-threads"],
     &["wire"],
     &["api", "transport"],
     &["step", "client", "config", "diagnostics", "pubsub", "connections"],
@@ -46,13 +46,14 @@ const EXCLUSIVE_DEPENDENCIES: [(&str, &str); 8] = [
     ("rustls", "transport"),
     ("tokio-rustls", "transport"),
     ("webpki", "transport"),
-    ("sled", "storage"),
-    ("fjall", "storage"),
+    ("sled", "engine"),
+    ("fjall", "engine"),
 ];
 
 /// The only crates that may depend on one of [`IO_DEPENDENCIES`]. All others are sans-IO.
-const IO_CRATES: [&str; 18] = [
+const IO_CRATES: [&str; 19] = [
     "log",
+    "engine",
     "storage",
     "script-threads",
     "transport",

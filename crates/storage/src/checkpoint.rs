@@ -19,6 +19,7 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
+use gramme_engine::{BACKGROUND_NICE, EngineError, EngineOp, disk_bytes};
 use gramme_log::raw::{persist_temp, write_temp};
 use gramme_ring::PartitionId;
 
@@ -26,7 +27,6 @@ use crate::batch::RowKey;
 use crate::buffer::{Memtable, PartitionState, Snapshot};
 use crate::committer::CommitterCommand;
 use crate::defrag::{self, Defrag, DefragPolicy, ObsoleteEngine};
-use crate::engine::{BACKGROUND_NICE, EngineError, EngineOp, disk_bytes};
 use crate::error::CommitError;
 use crate::events::{CommitEvent, Event};
 use crate::filter::{Filter, FilterBuilder};

@@ -14,10 +14,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use gramme_engine::{Engine, EngineError, EngineKind, EngineOp};
 use gramme_log::raw::{create_private_dir, remove_directory, sync_directory};
 
 use crate::directory::Directory;
-use crate::engine::{Engine, EngineError, EngineKind, EngineOp};
 
 /// The ratio of the storage engine's disk usage to its data size above which it is defragmented, after
 /// allowing for a configured slack.
@@ -110,7 +110,7 @@ impl Defrag {
         };
         // Keys with the same hash differ only near the end. Find a key prefix that covers the corrupt range.
         let mut shared = &first[..];
-        while let Some(end) = crate::engine::prefix_end(shared)
+        while let Some(end) = gramme_engine::prefix_end(shared)
             && !reads_at(&end)?
         {
             shared = &shared[..end.len() - 1];
@@ -137,7 +137,7 @@ impl Defrag {
         }
         let next = key_at(good);
         self.next =
-            if good < u128::MAX - start { Some(next.clone()) } else { crate::engine::prefix_end(shared) };
+            if good < u128::MAX - start { Some(next.clone()) } else { gramme_engine::prefix_end(shared) };
         Ok([first, next])
     }
 

@@ -5,12 +5,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
+use gramme_engine::EngineKind;
 use gramme_log::raw::{disk_space, is_nearly_full, private_options, sync_directory, write_atomically};
 use gramme_merkle::MAX_BITS;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::corruption_marker::CorruptionMarker;
-use crate::engine::EngineKind;
 use crate::error::OpenError;
 
 const MAGIC: &[u8; 8] = b"GRMSTORE";

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::engine::EngineError;
+use gramme_engine::EngineError;
 
 /// Error returned if a store cannot be opened. Nothing was changed.
 #[derive(Debug, thiserror::Error)]

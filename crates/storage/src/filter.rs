@@ -13,9 +13,10 @@
 //! All bits of a key are in one 64-byte block, so a lookup costs one cache miss (Putze, Sanders and Singler,
 //! 2007). When the filter is full, a larger layer is added.
 
+use gramme_engine::{Engine, EngineError};
+
 use crate::batch::{Namespace, RowKey};
 use crate::buffer::Buffer;
-use crate::engine::{Engine, EngineError};
 use crate::rows;
 
 const WORDS_PER_BLOCK: usize = 8;

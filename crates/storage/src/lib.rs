@@ -8,7 +8,6 @@ mod committer;
 mod corruption_marker;
 mod defrag;
 mod directory;
-mod engine;
 mod error;
 mod events;
 mod filter;
@@ -29,9 +28,9 @@ mod store;
 mod verify;
 
 pub use batch::{BatchOp, Namespace, RowKey, WriteBatch};
-pub use engine::{Engine, EngineError, EngineKind, EngineOp, max_engine_files};
 pub use error::{CommitError, OpenError, ReadError};
 pub use events::{CommitEvent, DiskPressure, Event, Hooks};
+pub use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, max_engine_files};
 pub use options::Options;
 pub use scan::{Page, Range};
 pub use stats::Stats;

@@ -4,8 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use crate::engine::EngineKind;
+use gramme_engine::EngineKind;
 
 /// Configuration options for a store. All options except `leaf_bits` can change when the store is reopened.
 #[derive(Clone, Copy, Debug)]

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, scan_prefix};
 use gramme_log::raw::{self as log, LogWriter};
 use gramme_ring::PartitionId;
 
@@ -17,7 +18,6 @@ use crate::buffer::Buffer;
 use crate::corruption_marker::CorruptionMarker;
 use crate::defrag;
 use crate::directory::{Directory, Identity};
-use crate::engine::{Engine, EngineError, EngineKind, EngineOp, scan_prefix};
 use crate::error::OpenError;
 use crate::manifest::Manifest;
 use crate::options::Options;

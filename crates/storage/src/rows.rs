@@ -13,12 +13,12 @@
 //! to read only the headers. Chunks also avoid large values, which sled stores in files that it never syncs.
 
 use bytes::{Buf, BufMut, Bytes};
+use gramme_engine::{Engine, EngineOp};
 use gramme_merkle::{Digest, Leaf};
 use gramme_ring::PartitionId;
 
 use crate::batch::{Namespace, RowKey, get_bytes, get_leaf, put_bytes};
 use crate::buffer::PartitionState;
-use crate::engine::{Engine, EngineOp};
 use crate::error::ReadError;
 
 /// The size of one chunk of a large object.

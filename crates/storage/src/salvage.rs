@@ -10,10 +10,11 @@
 
 use std::sync::Arc;
 
+use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, prefix_end};
+
 use crate::corruption_marker::CorruptionMarker;
 use crate::defrag::{Defrag, next_engine_number};
 use crate::directory::Directory;
-use crate::engine::{Engine, EngineError, EngineKind, EngineOp, prefix_end};
 use crate::error::OpenError;
 use crate::manifest::Manifest;
 use crate::rows;

@@ -6,9 +6,9 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
+use gramme_engine::prefix_end;
 
 use crate::batch::{Namespace, RowKey};
-use crate::engine::prefix_end;
 use crate::error::ReadError;
 use crate::object_map::BufferedRow;
 use crate::rows;

@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use gramme_engine::{Engine, EngineError};
+
 use crate::buffer::Buffer;
 use crate::corruption_marker::CorruptionMarker;
 use crate::directory::Directory;
-use crate::engine::{Engine, EngineError};
 use crate::error::CommitError;
 use crate::events::{CommitEvent, Hooks};
 use crate::options::Options;

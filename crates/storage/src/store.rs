@@ -9,6 +9,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gramme_engine::EngineKind;
 use gramme_log::raw::{LogWriter, create_private_dir};
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
@@ -19,7 +20,6 @@ use crate::checkpoint::{CheckpointRequest, Checkpointer};
 use crate::committer::{Committer, CommitterCommand};
 use crate::corruption_marker::CorruptionMarker;
 use crate::directory::{Directory, Identity};
-use crate::engine::EngineKind;
 use crate::error::{OpenError, ReadError};
 use crate::events::{DiskPressure, Hooks};
 use crate::manifest::Manifest;
@@ -474,9 +474,9 @@ mod tests {
 
     use super::*;
     use crate::batch::{BatchOp, WriteBatch};
-    use crate::engine::EngineOp;
     use crate::events::CommitEvent;
     use crate::rows;
+    use gramme_engine::EngineOp;
 
     const PARTITION: PartitionId = PartitionId { prefix: 1, depth: 2 };
 

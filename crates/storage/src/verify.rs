@@ -12,12 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
 
 use bytes::Bytes;
+use gramme_engine::{Engine, EngineError, scan_prefix};
 use gramme_merkle::{Digest, Leaf, leaf_of};
 use gramme_ring::{KeyHash, PartitionId};
 
 use crate::batch::{BatchOp, Namespace, RowKey, WriteBatch};
 use crate::buffer::Buffer;
-use crate::engine::{Engine, EngineError, scan_prefix};
 use crate::error::ReadError;
 use crate::filter::KeyFilters;
 use crate::object_map::BufferedRow;
@@ -225,13 +225,13 @@ impl Reader<'_> {
                 let from = rows::hash_start_key(Namespace::Data, at.wrapping_mul(width));
                 let to = match at + 1 < threads {
                     true => Some(rows::hash_start_key(Namespace::Data, (at + 1).wrapping_mul(width))),
-                    false => crate::engine::prefix_end(&rows::namespace_prefix(Namespace::Data)),
+                    false => gramme_engine::prefix_end(&rows::namespace_prefix(Namespace::Data)),
                 };
                 self.read(&from, to.as_deref())
             };
             let running: Vec<_> = (0..threads).map(|at| scope.spawn(move || read(at))).collect();
             let mut all =
-                self.read(&rows::hint_prefix(), crate::engine::prefix_end(&rows::hint_prefix()).as_deref())?;
+                self.read(&rows::hint_prefix(), gramme_engine::prefix_end(&rows::hint_prefix()).as_deref())?;
             for thread in running {
                 // Engine panics are already caught, so this panic is a bug in this crate.
                 all.add(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);

@@ -1,5 +1,5 @@
-//! The interface to storage engines, which are ordered key-value stores that need not be durable until
-//! `sync`.
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
 
 #[cfg(feature = "fjall")]
 mod fjall;
@@ -14,7 +14,6 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
-pub(crate) use gramme_log::raw::is_corruption;
 
 pub use kind::EngineKind;
 
@@ -28,7 +27,7 @@ pub fn max_engine_files() -> u64 {
 
 /// The Unix nice value that lowers the CPU priority of the store's background threads, such as those for
 /// checkpoints and compaction.
-pub(crate) const BACKGROUND_NICE: i32 = 10;
+pub const BACKGROUND_NICE: i32 = 10;
 
 /// A write operation on one row of an engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,7 +63,8 @@ pub struct EngineError {
 }
 
 impl EngineError {
-    pub(crate) fn corruption(engine: &'static str, action: &'static str, message: impl Into<String>) -> Self {
+    /// Creates an error that indicates corrupt files.
+    pub fn corruption(engine: &'static str, action: &'static str, message: impl Into<String>) -> Self {
         Self { engine, action, message: message.into(), is_corruption: true }
     }
 }
@@ -189,7 +189,11 @@ fn catch_panic<T, E: fmt::Display>(
 }
 
 /// Visits the rows whose keys begin with `prefix`.
-pub(crate) fn scan_prefix(
+///
+/// # Errors
+///
+/// Returns [`EngineError`] if a row cannot be read.
+pub fn scan_prefix(
     engine: &dyn Engine,
     prefix: &[u8],
     visit: &mut dyn FnMut(&[u8], Bytes),
@@ -201,7 +205,11 @@ pub(crate) fn scan_prefix(
 }
 
 /// Returns the disk space used by all files under a directory, in bytes.
-pub(crate) fn disk_bytes(directory: &std::path::Path) -> std::io::Result<u64> {
+///
+/// # Errors
+///
+/// Returns an error if a directory cannot be listed.
+pub fn disk_bytes(directory: &std::path::Path) -> std::io::Result<u64> {
     use std::os::unix::fs::MetadataExt;
     let mut bytes = 0;
     for entry in std::fs::read_dir(directory)? {
@@ -215,7 +223,8 @@ pub(crate) fn disk_bytes(directory: &std::path::Path) -> std::io::Result<u64> {
 
 /// Returns the smallest key that is greater than all keys with this prefix, or `None` if there is no such
 /// key.
-pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+#[must_use]
+pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
     let mut end = prefix[..=last].to_vec();
     end[last] += 1;

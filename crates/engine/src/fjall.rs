@@ -10,10 +10,9 @@ use std::{fmt, thread};
 
 use bytes::Bytes;
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, LsmError, PersistMode};
-use gramme_log::raw::{create_private_dir, is_nearly_full, sync_directory};
+use gramme_log::raw::{create_private_dir, is_corruption, is_nearly_full, sync_directory};
 
-use super::BACKGROUND_NICE;
-use super::{Engine, EngineError, EngineOp, is_corruption};
+use super::{BACKGROUND_NICE, Engine, EngineError, EngineOp};
 
 const CACHE_BYTES: u64 = 64 << 20;
 /// The number of level-0 sorted runs in the fjall LSM tree above which a write waits for compaction.

@@ -12,10 +12,10 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use gramme_log::raw::{private_options, sync_directory};
+use gramme_log::raw::{is_corruption, private_options, sync_directory};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{EngineError, is_corruption};
+use super::EngineError;
 
 /// The content of the `version` file, which marks the format of a fjall storage engine database.
 const VERSION: &[u8] = b"FJL\x03";

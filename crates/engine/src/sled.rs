@@ -14,8 +14,9 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use bytes::Bytes;
+use gramme_log::raw::is_corruption;
 
-use super::{Engine, EngineError, EngineOp, is_corruption};
+use super::{Engine, EngineError, EngineOp};
 
 const CACHE_BYTES: u64 = 128 << 20;
 /// The size of sled's log segments, chosen so that no page exceeds a quarter of a segment.

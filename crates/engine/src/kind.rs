@@ -47,7 +47,9 @@ impl EngineKind {
         }
     }
 
-    pub(crate) const fn code(self) -> u8 {
+    /// Returns the number that identifies the engine in a store's manifest.
+    #[must_use]
+    pub const fn code(self) -> u8 {
         match self {
             #[cfg(feature = "sled")]
             Self::Sled => 1,
@@ -57,13 +59,19 @@ impl EngineKind {
         }
     }
 
-    pub(crate) fn from_code(code: u8) -> Option<Self> {
+    /// Returns the engine with the given [`code`](Self::code), or `None` if this build does not have it.
+    #[must_use]
+    pub fn from_code(code: u8) -> Option<Self> {
         Self::ALL.iter().copied().find(|kind| kind.code() == code)
     }
 
-    /// Returns an error if the engine would lose rows by opening the files in `directory`.
+    /// Checks the files in `directory` before they are opened.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`EngineError`] if the engine would lose rows by opening them.
     #[cfg_attr(not(feature = "fjall"), expect(unused_variables, reason = "only fjall needs this check"))]
-    pub(crate) fn check_files(self, directory: &Path) -> Result<(), EngineError> {
+    pub fn check_files(self, directory: &Path) -> Result<(), EngineError> {
         match self {
             #[cfg(feature = "fjall")]
             Self::Fjall => super::fjall_files::check(directory),
@@ -71,11 +79,16 @@ impl EngineKind {
         }
     }
 
+    /// Opens the engine in `directory`, or creates an empty one there.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`EngineError`] if the files are corrupt or cannot be accessed.
     #[cfg_attr(
         not(any(feature = "fjall", feature = "sled")),
         expect(unused_variables, reason = "no engine has files")
     )]
-    pub(crate) fn open(self, directory: &Path) -> Result<Arc<dyn Engine>, EngineError> {
+    pub fn open(self, directory: &Path) -> Result<Arc<dyn Engine>, EngineError> {
         Ok(match self {
             #[cfg(feature = "sled")]
             Self::Sled => Arc::new(SledEngine::open(directory)?),
