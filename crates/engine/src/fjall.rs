@@ -5,6 +5,7 @@
 //! block checksums and compacts its tables itself.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
@@ -12,11 +13,14 @@ use bytes::Bytes;
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, LsmError, PersistMode};
 use gramme_log::raw::{create_private_dir, is_corruption, is_nearly_full, sync_directory};
 
+use super::fjall_pacing::Pacing;
 use super::{BACKGROUND_NICE, Engine, EngineError, EngineOp};
 
 const CACHE_BYTES: u64 = 64 << 20;
 /// The number of level-0 sorted runs in the fjall LSM tree above which a write waits for compaction.
 const MAX_PENDING_RUNS: usize = 20;
+/// The number of level-0 runs above which compactions no longer sleep.
+const MAX_PACED_RUNS: usize = 8;
 /// The maximum time that a checkpoint waits for fjall to compact pending runs.
 const MERGE_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of level-0 runs above which a checkpoint waits when disk space is low. fjall starts compacting
@@ -33,6 +37,7 @@ const MIN_FULL_TABLE_BYTES: u64 = 32 << 20;
 
 pub(crate) struct FjallEngine {
     rows: Keyspace,
+    pacing: Pacing,
     /// The handle to the fjall database that backs the storage engine. It is dropped last, which waits for
     /// fjall's threads.
     db: Database,
@@ -44,6 +49,13 @@ impl fmt::Debug for FjallEngine {
     }
 }
 
+impl Drop for FjallEngine {
+    fn drop(&mut self) {
+        // Dropping the database waits for the current compaction.
+        self.pacing.set_urgent(true);
+    }
+}
+
 impl FjallEngine {
     pub(crate) fn open(directory: &Path) -> Result<Self, EngineError> {
         let open = || {
@@ -51,12 +63,19 @@ impl FjallEngine {
             // compacts at the checkpointer's priority, and threads that serve clients take precedence.
             let _ = rustix::process::setpriority_process(None, BACKGROUND_NICE);
             create_private_dir(directory)?;
-            let builder = Database::builder(directory).cache_size(CACHE_BYTES).worker_threads(1);
-            let db = builder.max_cached_files(Some(super::max_engine_files() as usize)).open()?;
+            let pacing = Pacing::default();
+            let filter = Arc::new(pacing.clone());
+            let db = Database::builder(directory)
+                .cache_size(CACHE_BYTES)
+                .worker_threads(1)
+                .max_cached_files(Some(super::max_engine_files() as usize))
+                .with_compaction_filter_factories(Arc::new(move |_| Some(filter.clone())))
+                .open()?;
             let rows = db.keyspace("rows", KeyspaceCreateOptions::default)?;
+            pacing.attach(&rows);
             // fjall does not sync this directory, so a power loss could remove the trees.
             sync_directory(&directory.join("keyspaces"))?;
-            Ok(Self { rows, db })
+            Ok(Self { rows, pacing, db })
         };
         let opened = thread::scope(|scope| scope.spawn(|| catch_panic("open", open)).join());
         opened.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -65,6 +84,7 @@ impl FjallEngine {
     /// Waits until no compaction is running and at most `runs` level-0 runs remain, and then deletes the
     /// replaced tables.
     fn finish_merging(&self, runs: usize) -> fjall::Result<()> {
+        self.pacing.set_urgent(true);
         wait_while(|| self.rows.l0_table_count() > runs || self.db.active_compactions() > 0);
         self.delete_obsolete_tables()
     }
@@ -117,11 +137,13 @@ impl Engine for FjallEngine {
         // The sort is stable, so the last operation on a key wins.
         ops.sort_by(|a, b| a.key().cmp(b.key()));
         catch_panic("write", || {
+            self.pacing.set_urgent(self.rows.l0_table_count() > MAX_PACED_RUNS);
             // Pending runs slow down reads and fill the disk, and fjall applies no backpressure to ingestion.
             wait_while(|| self.rows.l0_table_count() > MAX_PENDING_RUNS);
             if self.rows.l0_table_count() >= MAX_RUNS {
                 return Err(fjall::Error::Poisoned);
             }
+            let mut pacer = self.pacing.start();
             let mut run = self.rows.start_ingestion()?;
             let mut ops = ops.iter().peekable();
             while let Some(op) = ops.next() {
@@ -129,7 +151,10 @@ impl Engine for FjallEngine {
                     continue;
                 }
                 match op {
-                    EngineOp::Put(key, value) => run.write(key.as_slice(), value.as_slice())?,
+                    EngineOp::Put(key, value) => {
+                        run.write(key.as_slice(), value.as_slice())?;
+                        pacer.advance(key.len() + value.len());
+                    }
                     EngineOp::Remove(key) => run.write_tombstone(key.as_slice())?,
                 }
             }

@@ -5,6 +5,8 @@
 mod fjall;
 #[cfg(feature = "fjall")]
 mod fjall_files;
+#[cfg(feature = "fjall")]
+mod fjall_pacing;
 mod kind;
 mod memory;
 #[cfg(feature = "sled")]
