@@ -112,6 +112,11 @@ impl FjallEngine {
         first.iter().sum::<u64>().min(live_bytes).max(deeper.iter().sum::<u64>().min(MAX_DEEP_MERGE_BYTES))
     }
 
+    /// Returns `true` if the disk has no space for two compactions.
+    fn is_low_on_disk(&self) -> bool {
+        is_nearly_full(self.rows.path(), 2 * self.merge_bytes(u64::MAX))
+    }
+
     /// Deletes the tables that compactions have replaced, unless a reader still uses them.
     ///
     /// fjall would otherwise keep them on disk until after the next compaction.
@@ -137,7 +142,7 @@ impl Engine for FjallEngine {
         // The sort is stable, so the last operation on a key wins.
         ops.sort_by(|a, b| a.key().cmp(b.key()));
         catch_panic("write", || {
-            self.pacing.set_urgent(self.rows.l0_table_count() > MAX_PACED_RUNS);
+            self.pacing.set_urgent(self.rows.l0_table_count() > MAX_PACED_RUNS || self.is_low_on_disk());
             // Pending runs slow down reads and fill the disk, and fjall applies no backpressure to ingestion.
             wait_while(|| self.rows.l0_table_count() > MAX_PENDING_RUNS);
             if self.rows.l0_table_count() >= MAX_RUNS {
@@ -203,7 +208,7 @@ impl Engine for FjallEngine {
         catch_panic("merge", || {
             self.check_merging()?;
             self.delete_obsolete_tables()?;
-            if is_nearly_full(self.rows.path(), 2 * self.merge_bytes(u64::MAX)) {
+            if self.is_low_on_disk() {
                 self.finish_merging(MAX_PENDING_RUNS_LOW_DISK)?;
             }
             Ok(self.merge_bytes(live_bytes))

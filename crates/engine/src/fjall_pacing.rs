@@ -12,7 +12,7 @@ use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use fjall::compaction::filter::{
     CompactionFilter, CompactionFilterResult, Context, Factory, ItemAccessor, Verdict,
@@ -25,6 +25,8 @@ const STEP_BYTES: usize = 256 << 10;
 const BYTES_PER_SYNC: u64 = 1 << 20;
 /// The ratio of sleep time to work time for a compaction that is not urgent.
 const SLEEP_FACTOR: u32 = 3;
+/// The longest sleep. A step can take arbitrarily long if the disk or the process stalls.
+const MAX_SLEEP: Duration = Duration::from_millis(50);
 
 /// The table files of a tree, each of which is named after its ID.
 struct Tables {
@@ -125,7 +127,7 @@ impl CompactionFilter for Pacer {
     fn filter_item(&mut self, row: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
         if self.advance(row.key().len() + row.value()?.len()) {
             if !self.shared.is_urgent.load(Ordering::Relaxed) {
-                std::thread::sleep(self.step_started_at.elapsed() * SLEEP_FACTOR);
+                std::thread::sleep(MAX_SLEEP.min(self.step_started_at.elapsed() * SLEEP_FACTOR));
             }
             self.step_started_at = Instant::now();
         }
