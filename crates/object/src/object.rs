@@ -62,7 +62,8 @@ impl Object {
     }
 
     /// Returns the key's version with the given ID (dot), if it is stored and has not been superseded.
-    pub(crate) fn sibling(&self, dot: Dot) -> Option<&Sibling> {
+    #[must_use]
+    pub fn sibling(&self, dot: Dot) -> Option<&Sibling> {
         let at = self.siblings().binary_search_by_key(&dot, |(dot, _)| *dot).ok()?;
         Some(&self.siblings()[at].1)
     }
@@ -253,7 +254,7 @@ impl Object {
 fn conflict_order(sibling: &Sibling) -> impl Ord + '_ {
     let content = sibling.content.as_ref().map(Content::as_bytes);
     let is_crdt = sibling.content.as_ref().is_some_and(Content::is_crdt);
-    (is_crdt, sibling.is_purged(), sibling.expires_at_ms, sibling.timestamp, sibling.write_id, content)
+    (is_crdt, content.is_none(), sibling.expires_at_ms, sibling.timestamp, sibling.write_id, content)
 }
 
 /// Returns the input to a key's Merkle digest: the IDs (dots) and expiry times of its current versions,

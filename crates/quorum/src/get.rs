@@ -28,7 +28,7 @@
 use std::sync::Arc;
 
 use gramme_base::planted;
-use gramme_object::{Excerpt, Object, Projection};
+use gramme_object::{Excerpt, Object, Projection, Sibling};
 use gramme_ring::NodeId;
 use gramme_vclock::{Context, Dot};
 
@@ -156,6 +156,11 @@ impl ReplicaResponse {
     /// Returns `true` if the replica holds the version `dot` and has sent its value.
     fn has_value(&self, dot: Dot) -> bool {
         self.object.versions().is_live(dot) && !self.omitted.contains(&dot)
+    }
+
+    /// Returns `true` if the replica holds the version `dot` as a tombstone, possibly because it purged the value.
+    fn has_tombstone(&self, dot: Dot) -> bool {
+        self.object.sibling(dot).is_some_and(Sibling::is_tombstone)
     }
 
     /// Merges a replica's reply to a get's follow-up request into its first response, adding its current
@@ -372,11 +377,13 @@ impl GetFsm {
         self.responses().any(|(participant, _)| participant.node == node)
     }
 
-    /// Returns `true` if the reply from `node` shows that it has received the version `dot`.
+    /// Returns `true` if the reply from `node` shows that it has received the version `dot`, and has not purged
+    /// its value.
     #[must_use]
     pub fn has_received(&self, node: NodeId, dot: Dot) -> bool {
-        self.responses()
-            .any(|(participant, response)| participant.node == node && response.object.context().covers(dot))
+        self.responses().any(|(participant, response)| {
+            participant.node == node && response.object.context().covers(dot) && !response.has_tombstone(dot)
+        })
     }
 
     /// Returns `true` if `node` takes part in the read as an owner (primary replica), not as a fallback or an
@@ -794,8 +801,15 @@ impl GetFsm {
     }
 
     /// Returns the versions whose values were omitted by every replica that holds them.
+    ///
+    /// A replica that purged a collection's value does not hold it: it may have missed a change of the expiry.
     fn missing_values(&self) -> Vec<Dot> {
-        let is_missing = |dot: &Dot| !self.responses().any(|(_, response)| response.has_value(*dot));
+        let is_missing = |dot: &Dot| {
+            self.responses().any(|(_, response)| response.omitted.contains(dot))
+                && !self
+                    .responses()
+                    .any(|(_, response)| response.has_value(*dot) && !response.has_tombstone(*dot))
+        };
         self.merged().versions().dots().filter(is_missing).collect()
     }
 

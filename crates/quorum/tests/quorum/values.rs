@@ -51,6 +51,23 @@ fn omitted_value_sent_by_other_owner_is_not_requested() {
     assert!(get.is_complete() && get.read_repairs().is_empty());
 }
 
+/// A replica that is low on disk space purges a collection, but has missed the patch that removed its expiry.
+#[test]
+fn value_purged_by_one_replica_is_fetched_from_another() {
+    let mut purged = full(V);
+    purged.purge_all();
+    let mut get = GetFsm::new(&quorum_sets(2), 0);
+    get.on_reply(A, GetReply::Object(purged.clone().into()));
+    assert_eq!(reply_without_values(&mut get, B, &full(V)), GetAction::WaitForValue);
+    assert!(!get.has_received(A, V) && get.has_received(B, V));
+    assert_eq!(get.on_value_timeout(), fetch_action(B, &[V]));
+    // If B has purged the value too by now, its placeholder must not become the value.
+    assert_eq!(
+        get.on_values(B, GetReply::Object(purged.clone().into()), &[], &ReplyExtras::default()),
+        GetAction::ReplicaResponse(purged)
+    );
+}
+
 #[test]
 fn missing_value_is_requested_after_timeout() {
     let mut get = GetFsm::new(&quorum_sets(2), 0);
