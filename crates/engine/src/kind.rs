@@ -79,15 +79,15 @@ impl EngineKind {
         }
     }
 
+    #[cfg_attr(
+        not(any(feature = "fjall", feature = "sled")),
+        expect(unused_variables, reason = "no engine has files")
+    )]
     /// Opens the engine in `directory`, or creates an empty one there.
     ///
     /// # Errors
     ///
     /// Returns [`EngineError`] if the files are corrupt or cannot be accessed.
-    #[cfg_attr(
-        not(any(feature = "fjall", feature = "sled")),
-        expect(unused_variables, reason = "no engine has files")
-    )]
     pub fn open(self, directory: &Path) -> Result<Arc<dyn Engine>, EngineError> {
         Ok(match self {
             #[cfg(feature = "sled")]
