@@ -121,7 +121,14 @@ impl FjallEngine {
     ///
     /// fjall would otherwise keep them on disk until after the next compaction.
     fn delete_obsolete_tables(&self) -> fjall::Result<()> {
-        Ok(self.rows.tree.get_version_history_lock().maintenance(self.rows.path(), u64::MAX)?)
+        let mut history = self.rows.tree.get_version_history_lock();
+        // A table's file is deleted when its last reference is dropped, which is slow for a large file. Every read
+        // needs this lock, so a reference to the oldest tables is kept until the lock is released.
+        let oldest = history.get_version_for_snapshot(0);
+        history.maintenance(self.rows.path(), u64::MAX)?;
+        drop(history);
+        drop(oldest);
+        Ok(())
     }
 }
 
