@@ -104,6 +104,8 @@ fn regression_seeds_violate_no_invariant() {
         Settings::from_seed(2_982, 5_000),
         // Writes waiting for a slow row load were not counted as pending batches.
         Settings::from_seed(7_412, 5_000),
+        // Anti-entropy dropped a superseded version although the merge of its successor had failed.
+        Settings::from_seed(1_209, 5_000),
     ];
     for settings in found {
         let result = run_and_check(settings);

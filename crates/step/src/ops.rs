@@ -326,8 +326,9 @@ pub enum KeyOp {
     Strict { reply_to: ReplyTo, ballot: Ballot, write: Option<Box<IncomingObject>> },
     /// Delete a delivered hint, unless it has changed since it was sent.
     DeleteHint(Bytes),
-    /// Drop the versions that another replica has seen superseded, and notify the writer.
-    DropSuperseded(Vec<Dot>, WriteWaiter),
+    /// Drop the versions that another replica has seen superseded, if its current versions (`successors`) have been
+    /// merged, and notify the writer.
+    DropSuperseded { dots: Vec<Dot>, successors: Vec<Dot>, writer: WriteWaiter },
     /// Garbage-collect the tombstones and context that every owner has seen.
     ///
     /// For a last-write-wins bucket, the value is the time before which all writes have reached an owner, as
@@ -349,7 +350,7 @@ impl KeyOp {
             Self::Read(_) | Self::ReadHint(_) | Self::Coordinate(_) | Self::Strict { .. } => true,
             Self::Merge { write_options, .. } => matches!(write_options.priority, Priority::Foreground),
             Self::DeleteHint(_)
-            | Self::DropSuperseded(..)
+            | Self::DropSuperseded { .. }
             | Self::Gc(_)
             | Self::Purge { .. }
             | Self::PurgeCrdt(_)
@@ -367,9 +368,11 @@ impl KeyOp {
                 incoming.stored.len() as u64
             }
             Self::DeleteHint(stored) => stored.len() as u64,
-            Self::DropSuperseded(..) | Self::Gc(_) | Self::Purge { .. } | Self::PurgeCrdt(_) | Self::Drop => {
-                1
-            }
+            Self::DropSuperseded { .. }
+            | Self::Gc(_)
+            | Self::Purge { .. }
+            | Self::PurgeCrdt(_)
+            | Self::Drop => 1,
             Self::Read(_) | Self::ReadHint(_) | Self::Coordinate(_) => 0,
         }
     }

@@ -30,6 +30,7 @@ use gramme_admission::TokenBucket;
 use gramme_api::{HashedKey, RecoveringPartition, ScanBound, leaf_bits};
 use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
+use gramme_object::Object;
 use gramme_quorum::ReplicaError;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
@@ -544,9 +545,16 @@ impl AntiEntropy {
         }
         // The peer's version of a strict key replaces the local one, but only if that merge succeeds.
         let is_replaced = hashed_key.key.is_strict() && !reply.object.is_empty();
-        if is_accepted && has_both && !reply.superseded.is_empty() && !is_replaced {
-            let writer = WriteWaiter::Exchange(number, from);
-            local.store.drop_superseded(local.cx, &hashed_key, reply.superseded.clone(), writer);
+        let theirs = if reply.object.is_empty() { Ok(Object::new()) } else { Object::decode(&reply.object) };
+        if is_accepted
+            && has_both
+            && !reply.superseded.is_empty()
+            && !is_replaced
+            && let Ok(theirs) = theirs
+        {
+            let (successors, writer) =
+                (theirs.versions().dots().collect(), WriteWaiter::Exchange(number, from));
+            local.store.drop_superseded(local.cx, &hashed_key, reply.superseded.clone(), successors, writer);
         } else {
             self.on_merged(local, from, number, is_accepted && has_both);
         }

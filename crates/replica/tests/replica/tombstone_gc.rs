@@ -9,8 +9,8 @@ use gramme_step::{Input, RequestId};
 use gramme_vclock::{Actor, Context, Dot, SeenSet};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    CompareRange, CompareRangeReply, Hint, LeavesReply, PartitionLeaves, RangeDigest, Read, Repair,
-    ReplicaStatus, RetireActors, RetireActorsReply, RootsReply, Write, WriteReply,
+    CompareRange, CompareRangeReply, DiskPressure, Hint, LeavesReply, PartitionLeaves, RangeDigest, Read,
+    Repair, ReplicaStatus, RetireActors, RetireActorsReply, RootsReply, Write, WriteReply,
 };
 
 use crate::harness::*;
@@ -187,7 +187,7 @@ fn late_messages_do_not_undo_delete_after_gc() {
 /// garbage-collected there.
 #[test]
 fn version_superseded_at_other_owner_is_dropped() {
-    let harness = harness_with_superseded_version(&Object::new());
+    let harness = harness_with_superseded_version(&Object::new(), DiskPressure::Normal);
     assert!(harness.live().is_empty(), "{:?}", harness.live());
     assert_eq!((harness.replica.stats().keys, harness.replica.stats().superseded_versions_dropped), (0, 1));
 }
@@ -200,7 +200,7 @@ fn version_superseded_at_other_owner_is_dropped() {
 #[test]
 fn superseded_version_is_dropped_only_after_successor_is_stored() {
     let newer = Dot::new(Actor(2), 1);
-    let content = Some(gramme_object::Content::from_body(b"newer"));
+    let content = Some(gramme_object::Content::from_body(&[7; 2_000]));
     let timestamp = gramme_object::Timestamp::from_millis(WALL_CLOCK_US / 1_000);
     let sibling = gramme_object::Sibling {
         timestamp,
@@ -210,17 +210,21 @@ fn superseded_version_is_dropped_only_after_successor_is_stored() {
         origin: Default::default(),
         strict: None,
     };
-    let harness = harness_with_superseded_version(&Object::from_write(&Context::new(), newer, sibling));
-    assert_eq!(harness.live(), [newer]);
+    let successor = Object::from_write(&Context::new(), newer, sibling);
+    assert_eq!(harness_with_superseded_version(&successor, DiskPressure::Normal).live(), [newer]);
+    // If the successor does not fit on the disk, the old version stays.
+    let live = harness_with_superseded_version(&successor, DiskPressure::Low).live();
+    assert!(live.len() == 1 && live != [newer], "{live:?}");
 }
 
 /// Returns a node that wrote a value and was then notified in an exchange that `by` superseded the value.
-fn harness_with_superseded_version(by: &Object) -> Harness {
+fn harness_with_superseded_version(by: &Object, disk_pressure: DiskPressure) -> Harness {
     let object = if by.is_empty() { Bytes::new() } else { Bytes::from(by.encode()) };
     let mut harness = harness(3);
     harness.connect();
     let (value, _) = harness.put_through(client_put("v"));
     let status = ReplicaStatus::DoneSynced;
+    harness.step(Input::DiskPressure(disk_pressure));
     harness.step(Input::PeerUp(B));
     let partition = harness.partition();
     let (leaf, sum) = (leaf_of(&key(), partition), RangeDigest { count: 9, sum: 1 });

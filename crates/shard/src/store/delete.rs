@@ -91,14 +91,18 @@ impl ShardStore {
 
     /// Drops the local versions of a key that another replica reports as overwritten, and notifies `writer`
     /// once the change is written.
+    ///
+    /// `successors` are the other replica's versions, whose merge the caller has already submitted. Nothing is dropped
+    /// if that merge fails, for example for lack of disk space.
     pub fn drop_superseded(
         &mut self,
         cx: &mut StepContext,
         hashed_key: &HashedKey,
         dots: Vec<Dot>,
+        successors: Vec<Dot>,
         writer: WriteWaiter,
     ) {
-        self.submit(cx, hashed_key, KeyOp::DropSuperseded(dots, writer));
+        self.submit(cx, hashed_key, KeyOp::DropSuperseded { dots, successors, writer });
     }
 
     pub(super) fn drop_superseded_loaded(
@@ -106,6 +110,7 @@ impl ShardStore {
         cx: &mut StepContext,
         hashed_key: &HashedKey,
         dots: &[Dot],
+        successors: &[Dot],
         writer: WriteWaiter,
     ) {
         let Some(old) = self.cache.cached(hashed_key).cloned() else {
@@ -118,6 +123,9 @@ impl ShardStore {
         }
         if !dots.iter().any(|dot| old.object.versions().is_live(*dot)) {
             return cx.notify(writer, done_status(level));
+        }
+        if !successors.iter().all(|dot| self.has_seen(hashed_key.partition, *dot)) {
+            return cx.notify(writer, ReplicaStatus::Overloaded);
         }
         if hashed_key.key.is_strict() {
             // The floor and the seen-set protect a strict key without a row.

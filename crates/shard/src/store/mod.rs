@@ -434,7 +434,9 @@ impl ShardStore {
                 self.vote_loaded(cx, hashed_key, reply_to, ballot, write.map(|write| *write));
             }
             KeyOp::DeleteHint(stored) => self.delete_hint_loaded(cx, hashed_key, &stored),
-            KeyOp::DropSuperseded(dots, writer) => self.drop_superseded_loaded(cx, hashed_key, &dots, writer),
+            KeyOp::DropSuperseded { dots, successors, writer } => {
+                self.drop_superseded_loaded(cx, hashed_key, &dots, &successors, writer);
+            }
             KeyOp::Gc(by_clock) => self.gc_loaded(cx, hashed_key, by_clock),
             KeyOp::Purge { millis, is_lww } => self.purge_loaded(cx, hashed_key, millis, is_lww),
             KeyOp::PurgeCrdt(millis) => self.purge_crdt_loaded(cx, hashed_key, millis),
@@ -452,7 +454,7 @@ impl ShardStore {
             }
             KeyOp::ReadHint(read) => self.add_hint(cx, read, Err(LoadFailed)),
             KeyOp::Merge { write_options: WriteOptions { writer, .. }, .. }
-            | KeyOp::DropSuperseded(_, writer) => {
+            | KeyOp::DropSuperseded { writer, .. } => {
                 cx.notify(writer, ReplicaStatus::DiskError);
             }
             KeyOp::Coordinate(put) => {
