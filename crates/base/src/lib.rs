@@ -9,11 +9,13 @@ mod macros;
 pub mod plant;
 mod primitives;
 mod stats;
+mod version;
 
 use alloc::vec::Vec;
 
 use bytes::Bytes;
 pub use stats::Metric;
+pub use version::ClusterVersion;
 
 // Re-exported because its types appear in public signatures.
 pub use bytes;
