@@ -49,9 +49,12 @@ pub fn client_network(address: IpAddr) -> IpAddr {
 
 /// Raises the process's limit on open files to the hard limit, because the store needs many files.
 pub fn raise_fd_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    // If this fails, the connection limit is lower.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    // macOS reports no hard limit, but rejects a value above `kern.maxfilesperproc`. If every attempt fails,
+    // the connection limit is lower.
+    let _ = std::iter::successors(Some(maximum.unwrap_or(1 << 20)), |files| Some(files / 2))
+        .take_while(|files| current.is_some_and(|current| *files > current))
+        .find(|files| setrlimit(Resource::Nofile, Rlimit { current: Some(*files), maximum }).is_ok());
 }
 
 /// Returns the `configured` connection limit, or logs and returns a lower one if there are too few file

@@ -14,7 +14,7 @@ use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, LsmError, P
 use gramme_log::raw::{create_private_dir, is_corruption, is_nearly_full, sync_directory};
 
 use super::fjall_pacing::Pacing;
-use super::{BACKGROUND_NICE, Engine, EngineError, EngineOp};
+use super::{Engine, EngineError, EngineOp};
 
 const CACHE_BYTES: u64 = 64 << 20;
 /// The number of level-0 sorted runs in the fjall LSM tree above which a write waits for compaction.
@@ -59,9 +59,8 @@ impl Drop for FjallEngine {
 impl FjallEngine {
     pub(crate) fn open(directory: &Path) -> Result<Self, EngineError> {
         let open = || {
-            // On Linux, this affects only the current thread and the threads that it starts. fjall therefore
-            // compacts at the checkpointer's priority, and threads that serve clients take precedence.
-            let _ = rustix::process::setpriority_process(None, BACKGROUND_NICE);
+            // fjall's compaction thread inherits this priority.
+            super::lower_thread_priority();
             create_private_dir(directory)?;
             let pacing = Pacing::default();
             let filter = Arc::new(pacing.clone());

@@ -27,9 +27,17 @@ pub fn max_engine_files() -> u64 {
     (limit.unwrap_or(u64::MAX) / 4).clamp(16, 900)
 }
 
-/// The Unix nice value that lowers the CPU priority of the store's background threads, such as those for
-/// checkpoints and compaction.
-pub const BACKGROUND_NICE: i32 = 10;
+/// Lowers the CPU priority of the current thread and of the threads that it starts, so that threads that serve
+/// clients take precedence over checkpoints and compactions.
+///
+/// Does nothing on systems other than Linux, where a priority applies to the whole process.
+pub fn lower_thread_priority() {
+    const NICE: i32 = 10;
+    if cfg!(target_os = "linux") {
+        // If this fails, the thread keeps its normal priority.
+        let _ = rustix::process::setpriority_process(None, NICE);
+    }
+}
 
 /// A write operation on one row of an engine.
 #[derive(Clone, Debug, PartialEq, Eq)]

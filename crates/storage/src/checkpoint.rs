@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
-use gramme_engine::{BACKGROUND_NICE, EngineError, EngineOp, disk_bytes};
+use gramme_engine::{EngineError, EngineOp, disk_bytes};
 use gramme_log::raw::{persist_temp, write_temp};
 use gramme_ring::PartitionId;
 
@@ -125,8 +125,7 @@ impl Checkpointer {
     }
 
     pub(crate) fn run(mut self, requests: &Receiver<CheckpointRequest>) {
-        // On Linux, this only affects the current thread. If it fails, the thread keeps its normal priority.
-        let _ = rustix::process::setpriority_process(None, BACKGROUND_NICE);
+        gramme_engine::lower_thread_priority();
         // If the store was opened without scanning the rows, the key filters have not been built yet.
         self.build_filters();
         loop {

@@ -169,9 +169,10 @@ impl quinn::crypto::HmacKey for ResetKey {
 
 pub(crate) fn bind_socket(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(SocketProtocol::UDP))?;
-    // The kernel may grant smaller buffers. That is not an error.
-    socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES)?;
-    socket.set_send_buffer_size(SOCKET_BUFFER_BYTES)?;
+    // Smaller buffers are not an error. Linux reduces a size above its limit, and macOS rejects it.
+    for set_size in [Socket::set_recv_buffer_size, Socket::set_send_buffer_size] {
+        let _ = (0..4).find(|halvings| set_size(&socket, SOCKET_BUFFER_BYTES >> halvings).is_ok());
+    }
     socket.bind(&address.into())?;
     Ok(socket.into())
 }

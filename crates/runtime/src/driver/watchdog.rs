@@ -23,6 +23,12 @@ use super::handle::Shared;
 const STALL_THRESHOLD: Duration = Duration::from_millis(5);
 /// The minimum duration of an event loop stall that is also logged.
 const LOG_THRESHOLD: Duration = Duration::from_millis(50);
+#[cfg(target_os = "linux")]
+const COARSE_CLOCK: ClockId = ClockId::MonotonicCoarse;
+#[cfg(not(target_os = "linux"))]
+const COARSE_CLOCK: ClockId = ClockId::Monotonic;
+/// The minimum interval between two samples, which matters if the system has no coarse clock.
+const MIN_SAMPLE_INTERVAL: Duration = Duration::from_micros(500);
 
 const fn duration(time: Timespec) -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
@@ -97,10 +103,11 @@ impl Watchdog {
     ///
     /// Returns `None` if the coarse clock has not advanced.
     fn advance(&mut self) -> Option<(Duration, Duration)> {
-        let at = Some(duration(clock_gettime(ClockId::MonotonicCoarse))).filter(|at| *at != self.at)?;
+        let at =
+            Some(duration(clock_gettime(COARSE_CLOCK))).filter(|at| *at >= self.at + MIN_SAMPLE_INTERVAL)?;
         let before =
             std::mem::replace(self, Self { at, cpu_time: duration(clock_gettime(ClockId::ThreadCPUTime)) });
-        let tick = duration(clock_getres(ClockId::MonotonicCoarse));
+        let tick = duration(clock_getres(COARSE_CLOCK)).max(MIN_SAMPLE_INTERVAL);
         Some((at.saturating_sub(before.at + tick), self.cpu_time.saturating_sub(before.cpu_time)))
     }
 }

@@ -62,8 +62,7 @@ pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
         "backup failed; any previous backup in this directory is unchanged (to copy all readable data, \
          use `--partial` with another directory)",
     )?;
-    // One `syncfs` call replaces an fsync for each of about a thousand files.
-    rustix::fs::syncfs(File::open(&args.dir)?).context("cannot sync the backup to disk")?;
+    sync_files(&args.dir).context("cannot sync the backup to disk")?;
     manifest.write(&args.dir)?;
     manifest.remove_unreferenced_files(&args.dir)?;
     let keys: u64 = manifest.segments.iter().map(|segment| segment.keys).sum();
@@ -73,6 +72,28 @@ pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
             .as_bytes(),
     )?;
     source.check_all_responded()
+}
+
+/// Makes all files in `directory` durable.
+#[cfg(target_os = "linux")]
+fn sync_files(directory: &Path) -> std::io::Result<()> {
+    // One `syncfs` call replaces an fsync for each of about a thousand files.
+    Ok(rustix::fs::syncfs(File::open(directory)?)?)
+}
+
+/// Makes all files in `directory` durable.
+#[cfg(not(target_os = "linux"))]
+fn sync_files(directory: &Path) -> std::io::Result<()> {
+    for entry in directory.read_dir()? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            sync_files(&entry.path())?;
+        } else {
+            // On macOS, this only sends the data to the drive. The `sync_all` below flushes the drive's cache.
+            rustix::fs::fsync(File::open(entry.path())?)?;
+        }
+    }
+    File::open(directory)?.sync_all()
 }
 
 /// Copies all partitions that changed since the previous backup to the backup directory. Returns the
