@@ -9,7 +9,7 @@ mod tests;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
 use gramme_config::{environment, exit};
 
 pub use crate::cli::NodeArgs;
@@ -19,10 +19,14 @@ use crate::commands::migrate::Direction;
 /// Parses the process's arguments, runs the command and returns its exit code.
 ///
 /// The binary supplies `run_node`, which runs `gramme node`, so that this crate does not depend on the
-/// server.
+/// server. `--version` prints `version`.
 #[must_use]
-pub fn main(run_node: fn(&NodeArgs) -> anyhow::Result<()>) -> ExitCode {
-    let cli = match Cli::try_parse() {
+pub fn main(version: &'static str, run_node: fn(&NodeArgs) -> anyhow::Result<()>) -> ExitCode {
+    let cli = match Cli::command()
+        .version(version)
+        .try_get_matches()
+        .and_then(|matches| Cli::from_arg_matches(&matches))
+    {
         Ok(cli) => cli,
         Err(error) => {
             // Help goes to standard output, errors to standard error.

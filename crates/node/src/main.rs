@@ -26,7 +26,7 @@ fn main() -> std::process::ExitCode {
     // few pages that were touched before `main`. Child processes inherit it. A failure only adds latency.
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
-    gramme_cli::main(run_node)
+    gramme_cli::main(env!("BUILD_VERSION"), run_node)
 }
 
 /// Runs `gramme node` until a signal stops it.
