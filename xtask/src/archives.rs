@@ -8,7 +8,16 @@ use anyhow::{Context, ensure};
 use crate::run::{cargo, output, root, target, text};
 
 pub(crate) fn run() -> anyhow::Result<()> {
-    let all = ["package", "--workspace", "--exclude", "xtask", "--exclude", "gramme-examples"];
+    let all = [
+        "package",
+        "--workspace",
+        "--exclude",
+        "xtask",
+        "--exclude",
+        "gramme-examples",
+        "--exclude",
+        "gramme-sim",
+    ];
     cargo(&[&all[..], &["--locked", "--quiet", "--no-verify", "--allow-dirty"]].concat())?;
     let outside = tempfile::tempdir()?;
     let (outside, version) = (outside.path(), env!("CARGO_PKG_VERSION"));
@@ -16,6 +25,9 @@ pub(crate) fn run() -> anyhow::Result<()> {
     fs::create_dir_all(outside.join("src/bin"))?;
     for entry in fs::read_dir(root().join("crates"))? {
         let name = format!("gramme-{}", entry?.file_name().display());
+        if name == "gramme-sim" {
+            continue;
+        }
         let archive = target().join(format!("package/{name}-{version}.crate"));
         // Archives have fixed modification times, with which cargo would reuse the builds of older sources.
         output("tar", &["-xmzf", text(&archive)?, "-C", text(outside)?])?;

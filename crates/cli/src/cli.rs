@@ -147,7 +147,8 @@ pub(crate) enum Command {
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    after_help = "Unspecified ports are picked at random. Set GRAMME_DEV_PORTS to a range such as 7000-7999 to limit them."
+    after_help = "If a default port is in use, a random port replaces it. Set GRAMME_DEV_PORTS to a range such as 7000-7999 to \
+        pick all unspecified ports from that range."
 )]
 pub(crate) struct DevArgs {
     #[command(subcommand)]
@@ -163,10 +164,14 @@ pub(crate) struct DevArgs {
     /// on exit)
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
-    /// The first node's HTTP port; the other nodes use the following ports (default: free ports)
+    /// The IP address of a new cluster's HTTP and Redis ports, such as 0.0.0.0 in a container. Anyone who can
+    /// reach it has full access until you add a user (default: 127.0.0.1)
+    #[arg(long, value_name = "IP", env = "GRAMME_DEV_LISTEN")]
+    pub(crate) listen: Option<std::net::IpAddr>,
+    /// The first node's HTTP port; the other nodes use the following ports (default: 8098)
     #[arg(long)]
     pub(crate) http_port: Option<u16>,
-    /// The first node's Redis port; the other nodes use the following ports (default: free ports)
+    /// The first node's Redis port; the other nodes use the following ports (default: 6379)
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) redis_port: Option<u16>,
     /// The storage engine of a new cluster: fjall, sled or memory

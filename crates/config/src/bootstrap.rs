@@ -98,6 +98,8 @@ pub fn initial_ring(cluster: &str, addresses: Vec<(NodeId, Vec<String>)>, layout
 }
 
 /// Atomically creates a node's directory and configuration file. `fill` writes the node's other files.
+///
+/// The node is meant for development: on any address, it serves clients without TLS or a user.
 pub fn create_node_dir<T>(
     parent: &Path,
     spec: &NodeSpec,
@@ -109,10 +111,13 @@ pub fn create_node_dir<T>(
     // Remove the remains of a failed attempt.
     let _ = fs::remove_dir_all(&unfinished);
     create_private_dir(&unfinished)?;
-    let settings = format!(
+    let mut settings = format!(
         "# The settings of one Gramme node, explained in docs/configuration.md.\n\
          name = \"{name}\"\nhttp_addr = \"{http}\"\nredis_addr = \"{redis}\"\nquic_addr = \"{quic}\"\nengine = \"{engine}\"\n"
     );
+    if !http.ip().is_loopback() {
+        settings.push_str("insecure_http = true\ninsecure_redis = true\n");
+    }
     let file = unfinished.join("gramme.toml");
     write_private(&file, settings.as_bytes())?;
     let created = fill(&Config::load(&file, &[], |_| None)?)?;

@@ -12,11 +12,12 @@ use crate::ports::PORT_RANGE_ENV;
 
 const PREFIX: &str = "GRAMME_";
 /// The names of the environment variables that the command-line client and `gramme dev` read.
-const CLI_VARIABLES: [&str; 7] = [
+const CLI_VARIABLES: [&str; 8] = [
     "GRAMME_ENDPOINT",
     "GRAMME_CACERT",
     "GRAMME_SECRET",
     "GRAMME_REDIS_PASSWORD",
+    "GRAMME_DEV_LISTEN",
     PORT_RANGE_ENV,
     DEV_PARENT_ENV,
     PATH_ENV,

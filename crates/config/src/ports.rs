@@ -2,7 +2,7 @@
 //!
 //! An outgoing connection could take a port in the ephemeral range while the port's node is down.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::ops::RangeInclusive;
 
 use anyhow::bail;
@@ -45,6 +45,14 @@ pub fn pick(count: usize, taken: &[u16]) -> anyhow::Result<Vec<u16>> {
     bail!("cannot find {count} free ports in {range}; set another range in {PORT_RANGE_ENV}")
 }
 
+/// Returns those of the `count` ports from `first` on that are currently free, with `None` for the others.
+///
+/// All are `None` if the environment limits ports to a range.
+pub fn preferred(first: u16, count: u16) -> Vec<Option<u16>> {
+    let is_limited = std::env::var_os(PORT_RANGE_ENV).is_some();
+    (0..count).map(|offset| first.checked_add(offset).filter(|port| !is_limited && is_free(*port))).collect()
+}
+
 fn parse(range: &str) -> Option<RangeInclusive<u16>> {
     let (first, last) = range.split_once('-')?;
     Some(first.parse().ok()?..=last.parse().ok()?).filter(|ports| *ports.start() > 0 && !ports.is_empty())
@@ -53,7 +61,9 @@ fn parse(range: &str) -> Option<RangeInclusive<u16>> {
 /// Returns `true` if `port` is free for TCP and UDP on the loopback interface.
 pub fn is_free(port: u16) -> bool {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
+    let can_bind = TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok();
+    // On macOS, the bind succeeds although another program listens on all interfaces, and would take its clients.
+    can_bind && (cfg!(target_os = "linux") || TcpStream::connect(address).is_err())
 }
 
 fn ephemeral_range() -> (u16, u16) {
@@ -69,6 +79,15 @@ fn ephemeral_range() -> (u16, u16) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn preferred_port_is_skipped_while_in_use() {
+        let port = pick(1, &[]).expect("a free port")[0];
+        assert_eq!(preferred(port, 1), [Some(port)]);
+        let _listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("a free port");
+        assert_eq!(preferred(port, 1), [None]);
+        assert_eq!(preferred(u16::MAX, 2)[1], None);
+    }
 
     #[test]
     fn parse_rejects_empty_or_invalid_range() {

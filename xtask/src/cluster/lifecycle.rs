@@ -45,7 +45,9 @@ fn named_directory_persists_cluster(programs: &Programs) -> anyhow::Result<()> {
     dev.shutdown(Signal::INT)?;
     drop(dev);
 
-    for args in [&["--nodes", "5"][..], &["--http-port", "20000"], &["--zones", "a,b"]] {
+    for args in
+        [&["--nodes", "5"][..], &["--http-port", "20000"], &["--zones", "a,b"], &["--listen", "0.0.0.0"]]
+    {
         let refused =
             Command::new(&programs.gramme).args(["dev", "--dir"]).arg(&directory).args(args).output()?;
         ensure!(refused.status.code() == Some(2), "{args:?}: {refused:?}");

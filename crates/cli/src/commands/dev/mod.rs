@@ -8,6 +8,7 @@ mod topology;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -40,6 +41,9 @@ use crate::commands::get::write_stdout;
 use directory::{LOCK_FILE, QUORUM_FILE, REQUEST_EXTENSION, log_tail, node_directories};
 use topology::Topology;
 
+const DEFAULT_HTTP_PORT: u16 = 8098;
+const DEFAULT_REDIS_PORT: u16 = 6379;
+const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time between SIGTERM and SIGKILL when nodes are stopped.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -121,6 +125,14 @@ fn check_existing(nodes: Vec<PathBuf>, args: &DevArgs) -> anyhow::Result<Vec<Pat
             ));
         }
     }
+    if let (Some(node), Some(wanted)) = (nodes.first(), args.listen) {
+        let listen = Config::load(&node.join("gramme.toml"), &[], |_| None)?.http_addr.ip();
+        if listen != wanted {
+            let message =
+                format!("the directory already contains a cluster that listens on {listen}; omit --listen");
+            return Err(exit_error(USAGE, message));
+        }
+    }
     if args.http_port.or(args.redis_port).is_some() {
         return Err(exit_error(
             USAGE,
@@ -135,24 +147,32 @@ fn bootstrap_in(directory: &Path, args: &DevArgs) -> anyhow::Result<Vec<PathBuf>
     let count = u16::try_from(zones.len())?;
     let engine =
         args.engine.parse().map_err(|reason: String| exit_error(USAGE, format!("--engine: {reason}")))?;
-    let (http, redis) = (
-        named_ports("--http-port", args.http_port, count)?,
-        named_ports("--redis-port", args.redis_port, count)?,
+    let (mut http, mut redis) = (
+        client_ports("--http-port", args.http_port, DEFAULT_HTTP_PORT, count)?,
+        client_ports("--redis-port", args.redis_port, DEFAULT_REDIS_PORT, count)?,
     );
-    ensure!(
-        !http.iter().any(|port| redis.contains(port)),
-        "--http-port and --redis-port must be at least {count} apart"
-    );
-    let mut picked = ports::pick(usize::from(count) * 3, &[&http[..], &redis].concat())?.into_iter();
-    let mut local = |named: Option<&u16>| {
-        let port = named.copied().or_else(|| picked.next()).unwrap_or_default();
-        std::net::SocketAddr::from(([127, 0, 0, 1], port))
-    };
+    // A default port gives way to one that the user named.
+    let (named, other) = if args.redis_port.is_some() { (&redis, &mut http) } else { (&http, &mut redis) };
+    for port in other.iter_mut().filter(|port| port.is_some() && named.contains(port)) {
+        ensure!(
+            args.http_port.is_none() || args.redis_port.is_none(),
+            "--http-port and --redis-port must be at least {count} apart"
+        );
+        *port = None;
+    }
+    let taken: Vec<u16> = http.iter().chain(&redis).flatten().copied().collect();
+    let mut picked = ports::pick(usize::from(count) * 3, &taken)?.into_iter();
+    let mut address =
+        |ip, port: Option<u16>| SocketAddr::new(ip, port.or_else(|| picked.next()).unwrap_or_default());
+    let listen = args.listen.unwrap_or(LOOPBACK);
+    if let Err(error) = UdpSocket::bind((listen, 0)) {
+        return Err(exit_error(USAGE, format!("--listen {listen}: {error}; use an address of this machine")));
+    }
     let spec = |at: usize| NodeSpec {
         name: format!("n{}", at + 1),
-        http: local(http.get(at)),
-        redis: local(redis.get(at)),
-        quic: local(None),
+        http: address(listen, http[at]),
+        redis: address(listen, redis[at]),
+        quic: address(LOOPBACK, None),
     };
     let specs: Vec<NodeSpec> = (0..zones.len()).map(spec).collect();
     let cluster = format!("dev-{:08x}", rand::random::<u32>());
@@ -163,9 +183,15 @@ fn bootstrap_in(directory: &Path, args: &DevArgs) -> anyhow::Result<Vec<PathBuf>
     Ok(specs.iter().map(|spec| directory.join(&spec.name)).collect())
 }
 
-/// Returns `count` consecutive ports starting at `first`, or no ports if `first` is `None`.
-fn named_ports(option: &str, first: Option<u16>, count: u16) -> anyhow::Result<Vec<u16>> {
-    let Some(first) = first else { return Ok(Vec::new()) };
+/// Returns `count` consecutive ports starting at `first`, which must be free. Without `first`, returns those from
+/// `default` on, with `None` for each that cannot be used.
+fn client_ports(
+    option: &str,
+    first: Option<u16>,
+    default: u16,
+    count: u16,
+) -> anyhow::Result<Vec<Option<u16>>> {
+    let Some(first) = first else { return Ok(ports::preferred(default, count)) };
     let wanted: Vec<u16> = (0..count).filter_map(|at| first.checked_add(at)).collect();
     ensure!(
         wanted.len() == usize::from(count),
@@ -173,8 +199,13 @@ fn named_ports(option: &str, first: Option<u16>, count: u16) -> anyhow::Result<V
     );
     match wanted.iter().find(|&&port| !ports::is_free(port)) {
         Some(taken) => bail!("port {taken} is in use; choose another {option}"),
-        None => Ok(wanted),
+        None => Ok(wanted.into_iter().map(Some).collect()),
     }
+}
+
+/// Returns the address at which a client on this machine reaches a port that is bound to `address`.
+fn connect_address(address: SocketAddr) -> SocketAddr {
+    if address.ip().is_unspecified() { SocketAddr::new(LOOPBACK, address.port()) } else { address }
 }
 
 struct NodeProcess {
@@ -243,8 +274,8 @@ impl NodeProcess {
             .with_context(|| format!("cannot start {}", command[0]))?;
         let entry = NodeEntry {
             id: id.to_string(),
-            http: config.http_addr.to_string(),
-            redis: config.redis_addr.map(|address| address.to_string()),
+            http: connect_address(config.http_addr).to_string(),
+            redis: config.redis_addr.map(|address| connect_address(address).to_string()),
             quic: vec![config.quic_addr.to_string()],
             dir: directory.to_owned(),
             pid: child.id(),
@@ -413,6 +444,11 @@ fn print_cluster(path: &Path, running: &[NodeProcess], layout: &Layout) -> anyho
     }
     if let Err(error) = record_last(path) {
         eprintln!("gramme: cannot record this cluster, so other commands need --endpoint: {error:#}");
+    }
+    if let Some(ip) = running.iter().map(|node| node.config.http_addr.ip()).find(|ip| !ip.is_loopback()) {
+        eprintln!(
+            "gramme: listening on {ip} without TLS; anyone who can connect has full access until you add a user"
+        );
     }
     let binary = binary_path_for_display();
     let try_next = format!("{binary} put fruit/apple red && {binary} get fruit/apple");

@@ -98,8 +98,12 @@ fn join_new(dev: &DevCluster) -> anyhow::Result<(NodeId, NodeSpec)> {
         dev.cluster.nodes.iter().flat_map(|node| node.quic.iter().chain(&node.redis).chain([&node.http]));
     let taken: Vec<u16> = addresses.filter_map(|address| address.rsplit_once(':')?.1.parse().ok()).collect();
     let ports = ports::pick(3, &taken)?;
-    let local = |at: usize| SocketAddr::from(([127, 0, 0, 1], ports[at]));
-    let spec = NodeSpec { name: format!("n{next}"), http: local(0), quic: local(1), redis: local(2) };
+    let spec = NodeSpec {
+        name: format!("n{next}"),
+        http: SocketAddr::new(host.http_addr.ip(), ports[0]),
+        quic: SocketAddr::new(host.quic_addr.ip(), ports[1]),
+        redis: SocketAddr::new(host.http_addr.ip(), ports[2]),
+    };
     let node = create_node_dir(&dev.directory, &spec, host.engine.unwrap_or_default(), |config| {
         join(config, &token)
     })?;
