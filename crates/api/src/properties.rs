@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use bytes::Bytes;
-use gramme_base::{Codec, DecodeError, TrailingField};
+use gramme_base::ClusterVersion;
 use gramme_object::{BucketPolicy, limits};
 use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
@@ -168,10 +168,10 @@ impl PropertyType for CoordinatorScope {
 /// Declares the bucket properties, each with its documentation, type and default value.
 ///
 /// The macro generates the structs, the stored encoding, and the accessors by name that the client interfaces
-/// use. Properties after the semicolon are optional trailing fields, which are absent from records of earlier
-/// versions.
+/// use. Properties after the semicolon are extension fields, and name the cluster version that introduces
+/// them.
 macro_rules! properties {
-    ($($(#[doc = $help:literal])+ $name:ident: $type:ty = $default:expr,)* ; $($(#[doc = $later_help:literal])+ $later:ident: $later_type:ty = $later_default:expr,)*) => {
+    ($($(#[doc = $help:literal])+ $name:ident: $type:ty = $default:expr,)* ; $($(#[doc = $later_help:literal])+ $later:ident: $later_type:ty = $later_default:expr => $since:ident,)*) => {
         /// The effective properties of a bucket.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub struct BucketProperties {
@@ -188,30 +188,10 @@ macro_rules! properties {
             pub strict_keys: Option<KeyPatterns>,
         }
 
-        /// Omits the trailing properties after the last one that is set, so that adding a property does not
-        /// change the encoding of records that do not use it.
-        impl Codec for PropertiesPatch {
-            const MIN_SIZE: usize = 0 $(+ <Option<$type> as Codec>::MIN_SIZE)*;
-
-            fn encode_to(&self, out: &mut Vec<u8>) {
-                $(self.$name.encode_to(out);)*
-                let mut end = out.len();
-                $(
-                    self.$later.encode_to(out);
-                    end = if self.$later.is_some() { out.len() } else { end };
-                )*
-                match self.strict_keys {
-                    Some(_) => self.strict_keys.encode_to(out),
-                    None => out.truncate(end),
-                }
-            }
-
-            fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
-                Ok(Self {
-                    $($name: Codec::decode_from(input)?,)*
-                    $($later: TrailingField::decode_from(input)?.0,)*
-                    strict_keys: TrailingField::decode_from(input)?.0,
-                })
+        gramme_base::structs! {
+            PropertiesPatch {
+                $($name: Option<$type>,)* strict_keys: Option<KeyPatterns>;
+                $($later: Option<$later_type> => $since,)*
             }
         }
 
@@ -231,10 +211,14 @@ macro_rules! properties {
         }
 
         impl PropertiesPatch {
-            /// Creates a patch that sets every property to its value in `all`.
+            /// Creates a patch that sets every property of this release to its value in `all`.
             #[must_use]
             pub const fn from_properties(all: &BucketProperties) -> Self {
-                Self { $($name: Some(all.$name),)* $($later: Some(all.$later),)* strict_keys: None }
+                Self {
+                    $($name: Some(all.$name),)*
+                    $($later: if ClusterVersion::$since.0 <= ClusterVersion::LATEST.0 { Some(all.$later) } else { None },)*
+                    strict_keys: None,
+                }
             }
 
             /// Returns the name and value of each property that is set.
@@ -301,7 +285,6 @@ properties! {
     sloppy: bool = true,
     /// default time to live of new values, in seconds; 0 means no expiry. Existing values keep their expiry
     ttl: u32 = 0,
-    ;
     /// whether puts, deletes and touches are rejected with 403. Reads still work, values still expire, and
     /// `gramme restore` and `gramme import` still write
     read_only: bool = false,
@@ -311,6 +294,9 @@ properties! {
     /// whether every read goes to all owners. If `false`, most reads start with [only as many as they
     /// need](replication-and-repair.md#hedged-reads)
     read_all: bool = false,
+    ;
+    /// the property of the test-only next version: whether the coordinator rejects deletes as in a read-only bucket
+    test_next: bool = false => TEST_NEXT,
 }
 
 fn read<T: PropertyType>(value: &PropertyValue) -> Result<T, String> {

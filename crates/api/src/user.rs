@@ -59,7 +59,7 @@ pub struct User {
     pub expires_at: u64,
 }
 
-gramme_base::structs! { User { role: Role, buckets: Vec<String>, secret_hash: [u8; 32], expires_at: u64 } }
+gramme_base::structs! { User { role: Role, buckets: Vec<String>, secret_hash: [u8; 32], expires_at: u64; } }
 
 /// The user accounts of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

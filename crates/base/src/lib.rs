@@ -4,6 +4,7 @@
 
 extern crate alloc;
 
+mod extension;
 mod macros;
 #[doc(hidden)]
 pub mod plant;
@@ -34,6 +35,11 @@ pub enum DecodeError {
     UnsupportedVersion(u8),
 }
 
+impl DecodeError {
+    /// The error for an unknown enum tag or extension field, which only a later release can have written.
+    pub const NEWER: Self = Self::UnsupportedVersion(ClusterVersion::LATEST.0 + 1);
+}
+
 impl From<bytes::TryGetError> for DecodeError {
     fn from(_: bytes::TryGetError) -> Self {
         Self::Truncated
@@ -54,6 +60,14 @@ pub trait Codec: Sized {
     /// Returns [`DecodeError`] if the bytes are not a valid encoding.
     fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError>;
 
+    /// Returns the lowest cluster version that can read the encoding of this value.
+    ///
+    /// A type that contains other encoded values must return the maximum of their versions.
+    #[inline]
+    fn required_version(&self) -> ClusterVersion {
+        ClusterVersion::FIRST
+    }
+
     /// Decodes a value that occupies the whole input.
     ///
     /// # Errors
@@ -71,30 +85,6 @@ pub trait Codec: Sized {
     }
 }
 
-/// An optional field at the end of a message, which allows the message to be extended compatibly.
-///
-/// The field decodes to its default if the input has ended, so it must be decoded last.
-///
-/// ```
-/// use gramme_base::{Codec, TrailingField};
-/// assert_eq!(TrailingField(7_u8).to_bytes(), [7].as_slice());
-/// assert_eq!(TrailingField::<u8>::decode_exact(vec![].into()), Ok(TrailingField(0)));
-/// ```
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TrailingField<T>(pub T);
-
-impl<T: Codec + Default> Codec for TrailingField<T> {
-    const MIN_SIZE: usize = 0;
-
-    fn encode_to(&self, out: &mut Vec<u8>) {
-        self.0.encode_to(out);
-    }
-
-    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
-        if input.is_empty() { Ok(Self::default()) } else { T::decode_from(input).map(Self) }
-    }
-}
-
 /// Appends the `u32` length prefix of a byte string or list.
 pub fn encode_length(length: usize, out: &mut Vec<u8>) {
     // The cast cannot truncate: frames, keys and values are limited to far less than 4 GiB.
@@ -107,5 +97,6 @@ pub mod private {
 
     pub use bytes::Bytes;
 
+    pub use crate::extension::{ExtensionReader, ExtensionWriter, extension_version};
     pub use crate::stats::StatsField;
 }

@@ -2,8 +2,10 @@
 
 /// Implements [`Codec`](crate::Codec) for structs by encoding their fields in the listed order.
 ///
-/// Fields after a semicolon were added in a later version, and decode to their defaults if the input has
-/// ended. A struct with such fields must be decoded last.
+/// A semicolon adds an extension section, which takes one byte while it is empty. Later releases append fields to
+/// it as `name: Type => VERSION`, where `VERSION` is the [`ClusterVersion`](crate::ClusterVersion) constant that
+/// introduces the field. While such a field has its default value, the encoding is the same as before it was
+/// added. Otherwise, earlier releases fail with [`DecodeError::NEWER`](crate::DecodeError::NEWER).
 ///
 /// ```
 /// #[derive(Debug, PartialEq)]
@@ -14,27 +16,39 @@
 ///
 /// #[derive(Debug, PartialEq)]
 /// struct Sphere { x: u8, r: u8 }
-/// gramme_base::structs! { Sphere { x: u8; r: u8 } }
-/// assert_eq!(Sphere::decode_exact(vec![7].into()), Ok(Sphere { x: 7, r: 0 }));
+/// gramme_base::structs! { Sphere { x: u8; r: u8 => LATEST } }
+/// assert_eq!(Sphere { x: 7, r: 0 }.to_bytes(), [7, 0].as_slice());
+/// assert_eq!(Sphere { x: 7, r: 5 }.to_bytes(), [7, 1, 5].as_slice());
 /// ```
 #[macro_export]
 macro_rules! structs {
-    ($($name:ident { $($field:ident: $type:ty),* $(,)? $(; $($later:ident: $later_type:ty),* $(,)?)? })*) => {$(
+    ($($name:ident {
+        $($field:ident: $type:ty),* $(,)? $(; $($later:ident: $later_type:ty => $since:ident),* $(,)?)?
+    })*) => {$(
         impl $crate::Codec for $name {
-            const MIN_SIZE: usize = 0 $(+ <$type as $crate::Codec>::MIN_SIZE)*;
+            const MIN_SIZE: usize =
+                0 $(+ <$type as $crate::Codec>::MIN_SIZE)* $(+ { $(let _ = stringify!($later);)* 1 })?;
 
             fn encode_to(&self, out: &mut $crate::private::Vec<u8>) {
-                let _ = &out;
                 $($crate::Codec::encode_to(&self.$field, out);)*
-                $($($crate::Codec::encode_to(&self.$later, out);)*)?
+                $($crate::private::ExtensionWriter::new(out) $(.field::<$later_type>(&self.$later))* .finish();)?
             }
 
             fn decode_from(input: &mut $crate::private::Bytes) -> Result<Self, $crate::DecodeError> {
-                let _ = &input;
-                Ok(Self {
-                    $($field: <$type as $crate::Codec>::decode_from(input)?,)*
-                    $($($later: <$crate::TrailingField<$later_type> as $crate::Codec>::decode_from(input)?.0,)*)?
-                })
+                $(let $field = <$type as $crate::Codec>::decode_from(input)?;)*
+                $(
+                    let section = &mut $crate::private::ExtensionReader::new(input)?;
+                    $(let $later = section.field::<$later_type>()?;)*
+                    section.finish()?;
+                )?
+                Ok(Self { $($field,)* $($($later,)*)? })
+            }
+
+            #[inline]
+            fn required_version(&self) -> $crate::ClusterVersion {
+                $crate::ClusterVersion::FIRST
+                    $(.max($crate::Codec::required_version(&self.$field)))*
+                    $($(.max($crate::private::extension_version(&self.$later, $crate::ClusterVersion::$since)))*)?
             }
         }
     )*};
@@ -42,8 +56,11 @@ macro_rules! structs {
 
 /// Implements [`Codec`](crate::Codec) for enums by encoding a tag byte followed by the variant's fields.
 ///
-/// With `| Variant`, an unknown tag decodes to that variant, which lets an older version accept newer
-/// messages. Otherwise an unknown tag is an error.
+/// A variant that a later release adds is followed by `=> VERSION`, the [`ClusterVersion`](crate::ClusterVersion)
+/// constant that introduces it. An unknown tag fails with [`DecodeError::NEWER`](crate::DecodeError::NEWER).
+///
+/// With `| Variant`, an unknown tag decodes to that variant instead. Such an enum can gain variants without a
+/// version, provided that they have no fields.
 ///
 /// ```
 /// #[derive(Debug, PartialEq)]
@@ -56,7 +73,7 @@ macro_rules! structs {
 #[macro_export]
 macro_rules! enums {
     ($($name:ident {
-        $($variant:ident $(($($part:ident),*))? $({$($field:ident),*})? = $code:literal),* $(,)?
+        $($variant:ident $(($($part:ident),*))? $({$($field:ident),*})? = $code:literal $(=> $since:ident)?),* $(,)?
     } $(| $other:ident)?)*) => {$(
         impl $crate::Codec for $name {
             const MIN_SIZE: usize = 1;
@@ -80,7 +97,19 @@ macro_rules! enums {
                     })*
                     $(_ => Ok(Self::$other),)?
                     #[allow(unreachable_patterns, reason = "reachable if the enum has no fallback variant")]
-                    _ => Err($crate::DecodeError::Malformed),
+                    _ => Err($crate::DecodeError::NEWER),
+                }
+            }
+
+            #[inline]
+            fn required_version(&self) -> $crate::ClusterVersion {
+                match self {
+                    $(Self::$variant $(($($part),*))? $({$($field),*})? => {
+                        $crate::ClusterVersion::FIRST
+                            $(.max($crate::ClusterVersion::$since))?
+                            $($(.max($crate::Codec::required_version($part)))*)?
+                            $($(.max($crate::Codec::required_version($field)))*)?
+                    })*
                 }
             }
         }

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use bytes::{Buf, Bytes};
 use smallvec::{Array, SmallVec};
 
-use crate::{Codec, DecodeError, encode_length};
+use crate::{ClusterVersion, Codec, DecodeError, encode_length};
 
 macro_rules! integers {
     ($($type:ty, $take:ident;)*) => {$(
@@ -103,6 +103,11 @@ impl<T: Codec> Codec for Vec<T> {
         }
         Ok(items)
     }
+
+    #[inline]
+    fn required_version(&self) -> ClusterVersion {
+        self.iter().map(Codec::required_version).fold(ClusterVersion::FIRST, Ord::max)
+    }
 }
 
 /// Encodes a `SmallVec` like a `Vec`: a `u32` item count followed by the items.
@@ -116,6 +121,11 @@ impl<A: Array<Item: Codec>> Codec for SmallVec<A> {
 
     fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
         Vec::decode_from(input).map(Self::from_vec)
+    }
+
+    #[inline]
+    fn required_version(&self) -> ClusterVersion {
+        self.iter().map(Codec::required_version).fold(ClusterVersion::FIRST, Ord::max)
     }
 }
 
@@ -131,6 +141,11 @@ impl<T: Codec> Codec for Option<T> {
 
     fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
         if bool::decode_from(input)? { T::decode_from(input).map(Some) } else { Ok(None) }
+    }
+
+    #[inline]
+    fn required_version(&self) -> ClusterVersion {
+        self.as_ref().map_or(ClusterVersion::FIRST, T::required_version)
     }
 }
 
@@ -148,6 +163,11 @@ impl<T: Codec, E: Codec> Codec for Result<T, E> {
     fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
         Ok(if bool::decode_from(input)? { Ok(T::decode_from(input)?) } else { Err(E::decode_from(input)?) })
     }
+
+    #[inline]
+    fn required_version(&self) -> ClusterVersion {
+        self.as_ref().map_or_else(E::required_version, T::required_version)
+    }
 }
 
 impl<T: Codec> Codec for Box<T> {
@@ -159,6 +179,11 @@ impl<T: Codec> Codec for Box<T> {
 
     fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
         T::decode_from(input).map(Self::new)
+    }
+
+    #[inline]
+    fn required_version(&self) -> ClusterVersion {
+        T::required_version(self)
     }
 }
 
@@ -172,6 +197,11 @@ impl<A: Codec, B: Codec> Codec for (A, B) {
 
     fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
         Ok((A::decode_from(input)?, B::decode_from(input)?))
+    }
+
+    #[inline]
+    fn required_version(&self) -> ClusterVersion {
+        self.0.required_version().max(self.1.required_version())
     }
 }
 

@@ -590,6 +590,13 @@ impl Put<'_> {
         self
     }
 
+    /// Sets the option of the test-only next version.
+    #[doc(hidden)]
+    pub const fn test_next(mut self) -> Self {
+        self.options.test_next = true;
+        self
+    }
+
     async fn send(self) -> Result<PutResponse, Error> {
         let Self { bucket, key, action, expiry, headers, context, condition, options } = self;
         let key = bucket.key(&key)?;

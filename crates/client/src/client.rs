@@ -14,6 +14,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gramme_base::ClusterVersion;
 use gramme_object::Key;
 use gramme_quorum::{GetError, RetryClass};
 use gramme_ring::{Layout, NodeId, Partitioner};
@@ -356,12 +357,13 @@ impl Client {
     }
 
     fn decode_reply(&self, node: NodeId, method: u16, body: Bytes) -> Result<ClientMessage, Error> {
-        let reply =
-            ClientMessage::decode(method, body).map_err(|error| Error::Protocol(error.to_string()))?;
+        let reply = ClientMessage::decode(method, body, ClusterVersion::LATEST)
+            .map_err(|error| Error::Protocol(error.to_string()))?;
         let ring = match &reply {
             ClientMessage::GetReply(reply) => reply.ring,
             ClientMessage::RangeQueryReply(reply) => reply.ring,
             ClientMessage::PutReply(reply) => reply.ring,
+            ClientMessage::Unsupported(_) => return Err(Error::Unsupported),
             _ => 0,
         };
         self.refresh_ring(node, ring);
@@ -494,7 +496,7 @@ fn classify_error(method: u16, body: &Bytes) -> Option<AttemptResult> {
     }
     let of_read =
         |error: GetError| if error.is_overload() { RetryClass::Overloaded } else { error.retry_class() };
-    let retry_class = match ClientMessage::decode(method, body.clone()).ok()? {
+    let retry_class = match ClientMessage::decode(method, body.clone(), ClusterVersion::LATEST).ok()? {
         ClientMessage::GetReply(reply) => of_read(reply.outcome.err()?),
         ClientMessage::RangeQueryReply(reply) => of_read(reply.outcome.err()?),
         ClientMessage::PutReply(reply) => reply.outcome.err()?.retry_class(),
@@ -548,7 +550,7 @@ async fn fetch_ring(rpc: &RpcClient, timeout: Duration) -> Result<RingReply, Str
     message.encode(&mut body);
     let result = rpc.call(message.method(), body.into(), timeout).await;
     let (method, body) = result.map_err(|error| error.to_string())?;
-    match ClientMessage::decode(method, body) {
+    match ClientMessage::decode(method, body, ClusterVersion::LATEST) {
         Ok(ClientMessage::RingReply(ring)) => Ok(ring),
         Ok(other) => Err(format!("expected a ring, got {}", other.name())),
         Err(error) => Err(error.to_string()),

@@ -51,6 +51,9 @@ pub enum Error {
     /// A field name or value in a hash is not valid UTF-8.
     #[error("the hash contains invalid UTF-8; use `fields` to read it as bytes")]
     InvalidUtf8,
+    /// The request uses a feature of a later release than the node's. Nothing was changed.
+    #[error("the node's release does not support this request; nothing was changed. Upgrade the cluster")]
+    Unsupported,
     /// A node sent an unexpected reply.
     #[error("a node sent an unexpected reply: {0}")]
     Protocol(String),
@@ -77,6 +80,7 @@ impl Error {
             | Self::Get(_)
             | Self::Command(_)
             | Self::InvalidUtf8
+            | Self::Unsupported
             | Self::Json(_) => false,
         }
     }

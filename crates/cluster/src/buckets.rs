@@ -10,7 +10,7 @@
 //! bucket type's record, and then from the type's initial properties.
 //!
 //! ```text
-//! u8 format = 1 | scope: type, optional bucket | u64 version | u64 tiebreaker | the optional properties,
+//! u8 required cluster version | scope: type, optional bucket | u64 version | u64 tiebreaker | the optional properties,
 //! or the optional account of a user
 //! ```
 
@@ -21,7 +21,7 @@ use gramme_api::{
     BucketProperties, DEFAULT_TYPE, LWW_TYPE, PropertiesChange, PropertiesError, PropertiesPatch, Scope,
     StrictKeys, USERS, User, Users,
 };
-use gramme_base::{Codec, DecodeError};
+use gramme_base::{ClusterVersion, Codec, DecodeError};
 use gramme_object::{GROUPED_TYPE, REDIS_TYPE, STRICT_TYPE};
 use gramme_step::{MetaRecords, RecordKind};
 use gramme_wire::peer::PropertiesVersion;
@@ -66,6 +66,13 @@ impl Codec for MetadataRecord {
             _ => Content::Properties(Codec::decode_from(input)?),
         };
         Ok(Self { scope, version, tiebreaker, content })
+    }
+
+    fn required_version(&self) -> ClusterVersion {
+        match &self.content {
+            Content::Properties(patch) => patch.required_version(),
+            Content::User(user) => user.required_version(),
+        }
     }
 }
 
@@ -137,9 +144,12 @@ impl Buckets {
     }
 
     /// Loads bucket properties and users from the stored metadata records.
-    pub fn from_meta(meta: &MetaRecords) -> Result<Self, DecodeError> {
+    ///
+    /// Returns [`DecodeError::UnsupportedVersion`] if a record needs a version above `supported_version`.
+    pub fn from_meta(meta: &MetaRecords, supported_version: ClusterVersion) -> Result<Self, DecodeError> {
         let mut buckets = Self::initial();
-        PROPERTIES.all(meta)?.into_iter().for_each(|(_, record): (Scope, _)| buckets.insert(record));
+        let records = PROPERTIES.with_supported_version(supported_version).all(meta)?;
+        records.into_iter().for_each(|(_, record): (Scope, _)| buckets.insert(record));
         Ok(buckets)
     }
 
@@ -370,11 +380,13 @@ mod tests {
         let golden = include_str!("../tests/golden/properties-1.hex").trim();
         assert_eq!(hex(&record), golden, "the encoding of a record without newer properties must not change");
         assert_eq!(PROPERTIES.decode(PROPERTIES.encode(&record)).as_ref(), Ok(&record));
-        // A newer property only lengthens the records that set it.
-        let patch = PropertiesPatch { read_only: Some(false), ..record.patch().expect("properties").clone() };
+        // A newer property changes only the records that set it.
+        let patch = PropertiesPatch { test_next: Some(true), ..record.patch().expect("properties").clone() };
         let newer = MetadataRecord { content: Content::Properties(patch), ..record };
-        assert_eq!(hex(&newer), format!("{golden}0100"));
-        assert_eq!(PROPERTIES.decode(PROPERTIES.encode(&newer)), Ok(newer));
+        let (bytes, next) = (PROPERTIES.encode(&newer), ClusterVersion::TEST_NEXT);
+        assert_eq!(bytes[0], next.0);
+        assert_eq!(PROPERTIES.decode(bytes.clone()), Err(DecodeError::UnsupportedVersion(next.0)));
+        assert_eq!(PROPERTIES.with_supported_version(next).decode(bytes), Ok(newer));
     }
 
     /// User records are stored with the bucket properties and survive a restart.
@@ -419,7 +431,8 @@ mod tests {
             BatchOp::Meta { name, value } => (name, value),
             _ => panic!("a small record"),
         });
-        let restored = Buckets::from_meta(&rows.collect()).expect("stored records decode");
+        let restored =
+            Buckets::from_meta(&rows.collect(), ClusterVersion::LATEST).expect("stored records decode");
         assert_eq!((restored.digest(), quorums(&restored, "b")), (buckets.digest(), quorums(&buckets, "b")));
     }
 

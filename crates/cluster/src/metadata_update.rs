@@ -92,6 +92,17 @@ impl ClusterState {
             Ok(record) => record,
             Err(error) => return cx.reply(request_id, Response::SetProperties(Err(error))),
         };
+        let required = record.required_version();
+        if required > self.map.layout().cluster_version() {
+            let reason = match required > cx.config.supported_version {
+                true => "unknown property; nothing was changed".to_owned(),
+                false => format!(
+                    "the change needs cluster version {required}; nothing was changed. Upgrade all nodes, then run \
+                     `gramme plan upgrade`"
+                ),
+            };
+            return cx.reply(request_id, Response::SetProperties(Err(PropertiesError::Invalid(reason))));
+        }
         // Nodes that have joined but own no partitions yet also serve clients.
         let mut missing: BTreeSet<NodeId> = self.map.members().iter().map(|member| member.id).collect();
         missing.extend(self.peers.connected());
@@ -175,7 +186,8 @@ impl ClusterState {
         properties: peer::Properties,
     ) {
         // An undecodable record is not acknowledged.
-        let records = properties.records.into_iter().filter_map(|record| PROPERTIES.decode(record).ok());
+        let kind = PROPERTIES.with_supported_version(cx.config.supported_version);
+        let records = properties.records.into_iter().filter_map(|record| kind.decode(record).ok());
         let durable: Vec<_> = records.filter_map(|record| self.on_record(cx, (from, id), record)).collect();
         if !durable.is_empty() {
             send_ack(cx, from, id, durable);

@@ -1,4 +1,4 @@
-//! Counts and logs the connections and requests that the node rejects because of a limit.
+//! Counts and logs the connections and requests that the node rejects because of a limit or its version.
 //!
 //! Applications often hide such errors, so the node must report them. A flood of rejections must not flood
 //! the log, so each reason is logged at most once per interval.
@@ -48,6 +48,8 @@ rejections! {
     TooLarge("too_large", "rejected a request that exceeds a size limit such as max_value_bytes"),
     /// A page of a key listing did not get its turn in time.
     Listings("listings", "rejected a key listing, because too many are waiting"),
+    /// A native client or another node sent a message that only a later release can read.
+    Unsupported("unsupported", "rejected a message from a later release; upgrade this node"),
 }
 
 /// The number of rejected connections and requests for each [`Rejection`].

@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_api::{BucketDurability, BucketProperties, ClientPut, HashedKey, Response};
-use gramme_base::planted;
+use gramme_base::{Codec, planted};
 use gramme_cluster::{ClusterState, PartitionMap, QuorumSpec};
 use gramme_object::{
     CommandOutcome, CrdtOutcome, Freshness, Mutation, MutationError, MutationResult, Object, Replies, limits,
@@ -349,6 +349,13 @@ impl Coordinator {
         if put.mutation.commands().len() > limits::MAX_COMMANDS {
             return local.cx.reply(request_id, Response::Put(Err(MutationError::TooManyCommands.into())));
         }
+        // A forwarded put is not checked again, because its owner may not have the newest layout yet.
+        let required = put.required_version();
+        if required > local.cluster.map.layout().cluster_version() {
+            let is_known = required <= local.cx.config.supported_version;
+            let error = if is_known { PutError::NeedsUpgrade(required) } else { PutError::Unsupported };
+            return local.cx.reply(request_id, Response::Put(Err(error)));
+        }
         let hashed_key = local.cluster.map.hash_key(put.key.clone());
         if planted!(ForwardDuplicate) && !local.store.owns(hashed_key.partition) {
             let _ = self.register_put(local.cx, put_id, &put, requester);
@@ -500,6 +507,7 @@ impl Coordinator {
             // This applies to about every sixteenth put in a chain. Syncing allows a short context regardless
             // of the bucket's durability.
             true => PutDurability::SYNCED,
+            false if options.test_next => PutDurability::SYNCED,
             false => PutDurability::for_bucket(properties.durability, requirements.dw, is_eligible),
         };
         let fsm = PutFsm::new(&local.cluster.map.write_sets(hashed_key.partition, quorum), requirements);
@@ -544,6 +552,9 @@ impl Coordinator {
         if self.is_overloaded(cx) {
             cx.stats.requests_overloaded += 1;
             return Err(PutError::Overloaded);
+        }
+        if properties.test_next && put.mutation.op == gramme_object::WriteOp::Delete {
+            return Err(PutError::ReadOnly);
         }
         let requirements = put_requirements(put, &properties, &cluster.map, partition)?;
         cluster.map.check_zones(put.options.zones)?;

@@ -212,6 +212,8 @@ impl From<PutError> for HttpError {
             | PutError::UnknownType(_)
             | PutError::Context(_)
             | PutError::RequestReused
+            | PutError::Unsupported
+            | PutError::NeedsUpgrade(_)
             | PutError::Content => Self::bad_request(code, message),
             PutError::Rejected(mutation_error) => from_mutation_error(mutation_error, code, message),
             PutError::ReadOnly => Self::new(StatusCode::FORBIDDEN, code, message),

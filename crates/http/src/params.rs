@@ -207,6 +207,7 @@ mod tests {
             sloppy,
             start_by_ms: None,
             may_share_token: false,
+            test_next: false,
         };
         let get =
             GetOptions { r: Quorum::Count(1), timeout_ms: 70, sloppy, zones: 3, ..GetOptions::default() };

@@ -158,7 +158,9 @@ mod tests {
         let documentation = include_str!("../../../docs/http-api.md");
         let defaults = settings(&PropertiesPatch::from_properties(&BucketProperties::default()));
         for (name, help) in BucketProperties::HELP {
-            let default = defaults[*name].to_string().replace('"', "`");
+            // The property of the test-only next version is not shown.
+            let Some(default) = defaults.get(*name) else { continue };
+            let default = default.to_string().replace('"', "`");
             let row = format!("| `{name}` |{help} | {default} |");
             assert!(documentation.contains(&row), "docs/http-api.md needs this row:\n{row}");
         }

@@ -100,6 +100,9 @@ pub enum Command {
     /// Runs a script of the Redis interface. Replies with the script's encoded replies.
     #[doc(hidden)]
     Script(Script),
+    /// The command of the test-only next version. Changes nothing, and replies with the number of that version.
+    #[doc(hidden)]
+    TestNext,
 }
 
 /// The reply to a Redis-style CRDT command.
@@ -163,6 +166,7 @@ gramme_base::enums! {
         RemoveScores(members) = 20,
         RemoveScoreRange(range) = 21,
         PopScores { count, is_highest } = 22,
+        TestNext = 255 => TEST_NEXT,
     }
     Reply { Number(number) = 0, String(string) = 1, Strings(strings) = 2, Score(score) = 3, Scores(members) = 4 }
     CommandError {
@@ -224,7 +228,8 @@ impl Command {
             | Self::Expire { .. }
             | Self::GetEx(_)
             | Self::PopMembers { .. }
-            | Self::PopScores { .. } => 0,
+            | Self::PopScores { .. }
+            | Self::TestNext => 0,
             Self::SetIfEqual { expected, content, .. } => expected.len() + content.body().len(),
             Self::DeleteIfEqual(bytes) | Self::Append(bytes) | Self::SetRange { bytes, .. } => bytes.len(),
             Self::IncrementFloat { field, by } => field.as_ref().map_or(0, Bytes::len) + by.len(),
@@ -301,7 +306,8 @@ impl Command {
             Self::Set { return_previous: false, .. }
             | Self::Delete
             | Self::Expire { .. }
-            | Self::Script(_) => None,
+            | Self::Script(_)
+            | Self::TestNext => None,
             Self::Set { .. }
             | Self::GetDel
             | Self::GetEx(_)

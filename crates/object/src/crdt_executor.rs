@@ -169,6 +169,10 @@ impl CommandExecutor {
                 reply = Some(Reply::Scores(members));
                 number
             }
+            Command::TestNext => {
+                reply = Some(Reply::Number(gramme_base::ClusterVersion::TEST_NEXT.0.into()));
+                None
+            }
             // `CrdtWrite::run_all` passes scripts to an interpreter.
             Command::Script(_) => return Err(CommandError::WrongType),
         };

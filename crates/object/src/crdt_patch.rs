@@ -84,7 +84,7 @@ pub struct Projection {
     pub needs_length: bool,
 }
 
-structs! { Projection { names: Vec<Bytes>, needs_length: bool } }
+structs! { Projection { names: Vec<Bytes>, needs_length: bool; } }
 
 /// The merged state of a collection, with only the entries that a [`Projection`] selects.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -108,7 +108,7 @@ pub struct Mutation {
 }
 
 gramme_base::enums! { WriteOp { Put(content) = 1, Delete = 2, Touch = 3, Commands(commands) = 4 } }
-gramme_base::structs! { Mutation { op: WriteOp, expiry: Expiry, context: Option<Context>, condition: Precondition } }
+gramme_base::structs! { Mutation { op: WriteOp, expiry: Expiry, context: Option<Context>, condition: Precondition; } }
 
 impl Mutation {
     /// Creates a write request with the bucket's default expiry, and without a causal context or

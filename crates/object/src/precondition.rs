@@ -105,7 +105,7 @@ gramme_base::enums! {
 gramme_base::structs! {
     Precondition {
         if_match: Option<Vec<ETag>>, if_none_match: Option<Vec<ETag>>, unmodified_since: Option<u64>,
-        modified_since: Option<u64>, covered_by: Option<Context>,
+        modified_since: Option<u64>, covered_by: Option<Context>;
     }
 }
 

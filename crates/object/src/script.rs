@@ -23,7 +23,7 @@ pub enum Program {
     Transaction(Vec<Vec<Bytes>>),
 }
 
-gramme_base::structs! { Script { program: Program, is_resp3: bool } }
+gramme_base::structs! { Script { program: Program, is_resp3: bool; } }
 gramme_base::enums! { Program { Lua { source, keys, arguments } = 0, Transaction(commands) = 1 } }
 
 impl Script {

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use gramme_base::ClusterVersion;
 use gramme_object::MutationError;
 use gramme_ring::NodeId;
 
@@ -276,6 +277,15 @@ pub enum PutError {
     /// variant describes. Nothing was changed.
     #[error("the write depends on the current value, which could not be read: {0}; nothing was changed")]
     ReadFailed(GetError),
+    /// The write uses a feature of a later release than the node's. Nothing was changed.
+    #[error("the write uses a feature that this node's release does not support; nothing was changed")]
+    Unsupported,
+    /// The write uses a feature of this cluster version, which is not enabled yet. Nothing was changed.
+    #[error(
+        "the write needs cluster version {0}; nothing was changed. Upgrade all nodes, then run `gramme plan \
+         upgrade`"
+    )]
+    NeedsUpgrade(ClusterVersion),
     /// The node returned an error that this version does not recognize. The write may still be stored.
     #[error(
         "the node returned an error that this version does not recognize; the write may still be stored \
@@ -329,6 +339,8 @@ gramme_base::enums! {
         ClockSkew = 14,
         ReadOnly = 15,
         ReadFailed(error) = 16,
+        Unsupported = 17,
+        NeedsUpgrade(version) = 18,
         Other = 255,
     } | Other
 }
@@ -425,6 +437,8 @@ impl PutError {
             | Self::Content
             | Self::Rejected(_)
             | Self::ReadOnly
+            | Self::Unsupported
+            | Self::NeedsUpgrade(_)
             | Self::ValueTooLarge { .. } => RetryClass::InvalidRequest,
         }
     }
@@ -462,6 +476,8 @@ impl PutError {
             Self::Disk => "disk-error",
             Self::ClockSkew => "clock-skew",
             Self::ReadOnly => "read-only",
+            Self::Unsupported => "unsupported",
+            Self::NeedsUpgrade(_) => "needs-upgrade",
             Self::ReadFailed(error) => error.code(),
             Self::Other => "failed",
         }

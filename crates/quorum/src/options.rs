@@ -48,16 +48,20 @@ pub struct PutOptions {
     /// Whether a write of a strict key may be stored as one version with the writes of other clients. The returned
     /// fencing token and context then describe the state after all of them, and must not be used.
     pub may_share_token: bool,
+    /// The option of the test-only next version: the write is synced to disk whatever the bucket's durability.
+    #[doc(hidden)]
+    pub test_next: bool,
 }
 
 gramme_base::structs! {
     GetOptions {
         r: Quorum, pr: Quorum, timeout_ms: u32, sloppy: Option<bool>, session: Vec<Bytes>,
-        zones: u8,
+        zones: u8;
     }
     PutOptions {
         w: Quorum, pw: Quorum, dw: Quorum, timeout_ms: u32, return_body: bool, sloppy: Option<bool>,
-        zones: u8, start_by_ms: Option<u64>, may_share_token: bool,
+        zones: u8, start_by_ms: Option<u64>, may_share_token: bool;
+        test_next: bool => TEST_NEXT,
     }
 }
 
@@ -84,6 +88,7 @@ impl Default for PutOptions {
             zones: 0,
             start_by_ms: None,
             may_share_token: false,
+            test_next: false,
         }
     }
 }

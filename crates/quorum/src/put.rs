@@ -76,7 +76,7 @@ impl Receipt {
     }
 }
 
-gramme_base::structs! { Receipt { acks: u8, primaries: u8, fallbacks: u8, zones: u8, synced: u8 } }
+gramme_base::structs! { Receipt { acks: u8, primaries: u8, fallbacks: u8, zones: u8, synced: u8; } }
 
 /// The action that the coordinator of a put must take after an event.
 #[derive(Clone, Debug, PartialEq, Eq)]

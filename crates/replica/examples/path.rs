@@ -197,7 +197,8 @@ impl Cluster {
         self.frame.clear();
         message.encode(&mut self.frame);
         let body = Bytes::copy_from_slice(&self.frame);
-        let message = PeerMessage::decode(message.method(), body).expect("an encoded message should decode");
+        let message = PeerMessage::decode(message.method(), body, gramme_base::ClusterVersion::LATEST)
+            .expect("an encoded message should decode");
         let from = NodeId(from as u64 + 1);
         self.inputs.push_back((to.0 as usize - 1, Input::Message { from, id, message }));
     }

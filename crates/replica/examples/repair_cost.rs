@@ -287,7 +287,7 @@ impl Pair {
             PeerMessage::LeavesReply(_) => self.cost.digest_bytes += body.len(),
             _ => {}
         }
-        let message = PeerMessage::decode(message.method(), body.into());
+        let message = PeerMessage::decode(message.method(), body.into(), gramme_base::ClusterVersion::LATEST);
         let message =
             message.unwrap_or_else(|error| unreachable!("cannot decode an encoded message: {error}"));
         self.inputs.push_back((1 - from, Input::Message { from: NodeId(from as u64 + 1), id, message }));

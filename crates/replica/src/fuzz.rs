@@ -19,7 +19,7 @@ pub fn records(input: &[u8]) {
         let _ = Partition::open(id, &stored, Tree::new(0), new_epoch);
     }
     let name = Bytes::from_static(b"properties/");
-    let _ = Buckets::from_meta(&[(name, bytes.clone())].into());
+    let _ = Buckets::from_meta(&[(name, bytes.clone())].into(), gramme_base::ClusterVersion::TEST_NEXT);
     let mut recovered = StoredState::default();
     for name in ["lineage", "heard"] {
         recovered.meta.insert(Bytes::from_static(name.as_bytes()), bytes.clone());

@@ -11,6 +11,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use gramme_api::{ClientRequest, Stats, shard_of};
+use gramme_base::ClusterVersion;
 use gramme_cluster::ClusterState;
 use gramme_object::Key;
 use gramme_ring::{Layout, NodeId, PartitionId, Partitioner};
@@ -42,6 +43,7 @@ pub(crate) struct GlobalState {
 #[derive(Debug)]
 pub struct Replica {
     local_id: NodeId,
+    supported_version: ClusterVersion,
     partitioner: Partitioner,
     /// The base-2 logarithm of the number of shards.
     shard_bits: u8,
@@ -52,8 +54,22 @@ pub struct Replica {
 impl Replica {
     pub(crate) fn new(partitioner: Partitioner, global_state: GlobalState, shards: Vec<Shard>) -> Self {
         let (local_id, shard_bits) = (shards[0].cx.local_id(), shards[0].cx.shard_range.depth);
+        let supported_version = shards[0].cx.config.supported_version;
         let shards = shards.into_iter().map(Mutex::new).collect();
-        Self { local_id, partitioner, shard_bits, global_state: RwLock::new(global_state), shards }
+        Self {
+            local_id,
+            supported_version,
+            partitioner,
+            shard_bits,
+            global_state: RwLock::new(global_state),
+            shards,
+        }
+    }
+
+    /// Returns the highest cluster version whose messages this node can read.
+    #[must_use]
+    pub const fn supported_version(&self) -> ClusterVersion {
+        self.supported_version
     }
 
     /// Returns the number of shards.

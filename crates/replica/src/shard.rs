@@ -209,6 +209,9 @@ impl Shard {
             // The removed node may not know that it was removed.
             return self.cx.notify_global(ShardEvent::SendLayout(from));
         }
+        if cfg!(debug_assertions) {
+            self.cx.observe_version(message.required_version());
+        }
         self.record_peer_position(from, &message);
         if !is_removed && message.is_reply() && cluster.members.state(from) != MemberState::Alive {
             // A peer that replies is alive, and must be marked as alive before its reply is handled.

@@ -80,7 +80,8 @@ impl Replica {
         let members =
             Members::new(&config, meta, boot, rng.random()).map_err(corrupt_record("the cluster members"))?;
         let consensus = LayoutConsensus::new(meta).map_err(corrupt_record("the Paxos acceptor state"))?;
-        let mut buckets = Buckets::from_meta(meta).map_err(corrupt_record("the bucket properties"))?;
+        let mut buckets = Buckets::from_meta(meta, config.supported_version)
+            .map_err(corrupt_record("the bucket properties"))?;
         // An initial member knows that there are no users yet. A node that joins or has lost its disk must
         // receive the users first.
         let is_bootstrap = last == 0 && !is_lost && !config.is_lost && config.layout.is_member(config.node);

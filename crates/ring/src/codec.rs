@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! layout   u32 generation | u64 version | u8 depth + 32 × splits | u8 replicas | members | leaving (IDs) | removed (IDs)
+//!          | extension sections of the roster and the layout
 //!          | 2^depth × (u64 epoch | u8 stage | owners (| new owners, during a transfer))
 //! stage    1 stable, 2 write-both-read-old, 3 write-both-read-new
 //! owners   u8 count | count × u16 index: members first, then removed nodes
@@ -11,7 +12,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use bytes::Bytes;
-use gramme_base::{Codec, DecodeError};
+use gramme_base::{ClusterVersion, Codec, DecodeError};
 
 use crate::assignment::Assignment;
 use crate::delta::{LayoutDelta, PartitionChange};
@@ -47,10 +48,10 @@ impl Codec for PartitionId {
 }
 
 gramme_base::structs! {
-    Member { id: NodeId, weight: u32, zone: String }
-    Roster { members: Vec<Member>, leaving: Vec<NodeId>, removed: Vec<NodeId> }
+    Member { id: NodeId, weight: u32, zone: String; }
+    Roster { members: Vec<Member>, leaving: Vec<NodeId>, removed: Vec<NodeId>; }
     LayoutId { generation: u32, version: u64 }
-    LayoutDelta { layout_id: LayoutId, replicas: u8, roster: Option<Roster>, changes: Vec<(u32, PartitionChange)> }
+    LayoutDelta { layout_id: LayoutId, replicas: u8, roster: Option<Roster>, changes: Vec<(u32, PartitionChange)>; }
 }
 
 gramme_base::enums! { PartitionChange { Start(to) = 1, Advance = 2, Cancel = 3, Split = 4 } }
@@ -63,6 +64,11 @@ const STAGE_STABLE: u8 = 1;
 const STAGE_WRITE_BOTH_READ_OLD: u8 = 2;
 const STAGE_WRITE_BOTH_READ_NEW: u8 = 3;
 
+/// The fields that later releases add to a layout.
+struct LayoutExtensions {}
+
+gramme_base::structs! { LayoutExtensions { ; } }
+
 impl Codec for Layout {
     const MIN_SIZE: usize = 34;
 
@@ -71,6 +77,7 @@ impl Codec for Layout {
         (self.depth | self.splits << SPLITS_SHIFT).encode_to(out);
         self.replication_factor.encode_to(out);
         self.roster.encode_to(out);
+        LayoutExtensions {}.encode_to(out);
         for PartitionEntry { epoch, entry: assignment } in &self.partitions {
             epoch.encode_to(out);
             let stage = match assignment {
@@ -88,6 +95,7 @@ impl Codec for Layout {
         let (depths, replication_factor) = (u8::decode_from(input)?, u8::decode_from(input)?);
         let (depth, splits) = (depths & ((1 << SPLITS_SHIFT) - 1), depths >> SPLITS_SHIFT);
         let roster = Roster::decode_from(input)?;
+        let LayoutExtensions {} = LayoutExtensions::decode_from(input)?;
         // Each partition takes at least eleven bytes.
         if depth > MAX_DEPTH || input.len() >> depth < 11 {
             return Err(DecodeError::Malformed);
@@ -96,6 +104,10 @@ impl Codec for Layout {
         let partitions = (0..1_u32 << depth).map(decode_entry).collect::<Result<_, _>>()?;
         let layout = Self { id: layout_id, depth, splits, replication_factor, roster, partitions };
         layout.validate().map_err(|_| DecodeError::Malformed)
+    }
+
+    fn required_version(&self) -> ClusterVersion {
+        self.roster.required_version().max(LayoutExtensions {}.required_version())
     }
 }
 

@@ -20,7 +20,7 @@ pub const QUEUE_CAPACITY: usize = 16;
 /// Serves join requests one at a time, so that two nodes cannot both redeem a single-use join token.
 pub async fn serve(mut requests: mpsc::Receiver<JoinRequest>, handle: Handle, config: Config) {
     while let Some(JoinRequest { address, body, reply: responder }) = requests.recv().await {
-        let message = match JoinMessage::from_bytes(body) {
+        let message = match JoinMessage::from_bytes(body, gramme_config::supported_version()) {
             Ok(JoinMessage::Join(join)) => match admit(&handle, &config, join).await {
                 Ok(joined) => JoinMessage::JoinReply(Box::new(joined)),
                 Err(refusal) => {
@@ -28,6 +28,7 @@ pub async fn serve(mut requests: mpsc::Receiver<JoinRequest>, handle: Handle, co
                     JoinMessage::Rejected(refusal)
                 }
             },
+            Err(error) if error.is_unsupported() => JoinMessage::Rejected(JoinError::Unsupported),
             _ => JoinMessage::Rejected(JoinError::Other),
         };
         // If the joining node has disconnected, it retries.

@@ -22,6 +22,7 @@ pub(crate) struct Packet {
     pub(crate) run_id: u64,
     pub(crate) id: RequestId,
     pub(crate) method: u16,
+    pub(crate) is_reply: bool,
     pub(crate) body: Bytes,
 }
 
@@ -29,7 +30,15 @@ impl Packet {
     pub(crate) fn new(from: usize, to: usize, run_id: u64, id: RequestId, message: &PeerMessage) -> Self {
         let mut body = Vec::with_capacity(256);
         message.encode(&mut body);
-        Self { from, to, run_id, id, method: message.method(), body: body.into() }
+        Self {
+            from,
+            to,
+            run_id,
+            id,
+            method: message.method(),
+            is_reply: message.is_reply(),
+            body: body.into(),
+        }
     }
 }
 

@@ -6,13 +6,15 @@
 //! ```
 //!
 //! This is an on-disk format. Add a new field at the end, after the semicolon in the value's `structs!`
-//! table. For any other change, increment the value's format number and keep reading the old format.
+//! table. A value that uses such a field is stored with the field's cluster version as its format, so that an
+//! earlier release reports the record as newer. For any other change, use the new cluster version as the format
+//! number, and keep reading the old format.
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
 
 use bytes::Bytes;
-use gramme_base::{Codec, DecodeError};
+use gramme_base::{ClusterVersion, Codec, DecodeError};
 
 use crate::io::BatchOp;
 
@@ -23,6 +25,7 @@ pub type MetaRecords = BTreeMap<Bytes, Bytes>;
 pub struct RecordKind<T> {
     name: &'static str,
     format: u8,
+    supported_version: ClusterVersion,
     value: PhantomData<fn(T)>,
 }
 
@@ -30,7 +33,14 @@ impl<T: Codec> RecordKind<T> {
     /// Defines a kind of node-level metadata record by its name and format number. If `format` is 0, values
     /// are stored without a format byte.
     pub const fn new(name: &'static str, format: u8) -> Self {
-        Self { name, format, value: PhantomData }
+        Self { name, format, supported_version: ClusterVersion::LATEST, value: PhantomData }
+    }
+
+    /// Returns this kind with a decoder that accepts records up to `supported_version`, instead of
+    /// [`ClusterVersion::LATEST`].
+    #[must_use]
+    pub const fn with_supported_version(&self, supported_version: ClusterVersion) -> Self {
+        Self { name: self.name, format: self.format, supported_version, value: PhantomData }
     }
 
     /// Returns the row that stores `value` as the only node-level metadata record of this kind.
@@ -47,7 +57,8 @@ impl<T: Codec> RecordKind<T> {
 
     /// Encodes `value`, prefixed with the format byte unless the format is 0.
     pub fn encode(&self, value: &T) -> Bytes {
-        let mut bytes = Vec::from_iter((self.format > 0).then_some(self.format));
+        let stamp = self.format.max(value.required_version().0);
+        let mut bytes = Vec::from_iter((self.format > 0).then_some(stamp));
         value.encode_to(&mut bytes);
         bytes.into()
     }
@@ -66,16 +77,17 @@ impl<T: Codec> RecordKind<T> {
         .collect()
     }
 
-    /// Decodes the stored value of a node-level metadata record. Fails if the value is malformed or has a
-    /// different format number.
+    /// Decodes the stored value of a node-level metadata record. Fails if the value is malformed or has an
+    /// unsupported format number.
     pub fn decode(&self, mut value: Bytes) -> Result<T, DecodeError> {
-        match self.format {
-            0 => T::decode_exact(value),
-            format => match u8::decode_from(&mut value)? {
-                found if found == format => T::decode_exact(value),
-                found => Err(DecodeError::UnsupportedVersion(found)),
-            },
+        if self.format > 0 {
+            let found = u8::decode_from(&mut value)?;
+            if found != self.format && !(self.format..=self.supported_version.0).contains(&found) {
+                return Err(DecodeError::UnsupportedVersion(found));
+            }
         }
+        let value = T::decode_exact(value)?;
+        self.supported_version.check_readable(value.required_version()).map(|()| value)
     }
 }
 

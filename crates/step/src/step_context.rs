@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use gramme_admission::AdaptiveThrottle;
 use gramme_api::{HostStatus, MAX_SHARDS, Response, Stats, is_within, shard_of};
-use gramme_base::planted;
+use gramme_base::{ClusterVersion, planted};
 use gramme_object::Timestamp;
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_wire::PeerMessage;
@@ -82,6 +82,8 @@ pub struct StepContext {
     pub loopback: VecDeque<(RequestId, PeerMessage)>,
     pub rng: ChaCha8Rng,
     pub(crate) next_id: u64,
+    /// The highest cluster version that this shard knows to be enabled.
+    known_version: ClusterVersion,
 }
 
 /// Returns the index of the shard, out of 2^`bits`, that must handle `message`.
@@ -119,6 +121,7 @@ impl StepContext {
             shard_range,
             throttle: AdaptiveThrottle::new(config.background),
             limits: config.limits.per_shard(shard_range.depth),
+            known_version: config.layout.cluster_version(),
             config,
             now,
             boot,
@@ -218,11 +221,25 @@ impl StepContext {
         }
     }
 
+    /// Records that the cluster version is at least `version`. Debug builds check sent messages against it.
+    ///
+    /// A peer's message proves this as well as a layout does. A node may have to answer or relay the message
+    /// before it has adopted the layout that allowed it.
+    pub fn observe_version(&mut self, version: ClusterVersion) {
+        self.known_version = self.known_version.max(version);
+    }
+
     /// Sends a message to a node.
     ///
     /// `ttl_us` is the time to live in microseconds, or 0 for no limit. A message to this node is delivered
     /// at the end of the step.
     pub fn send(&mut self, to: NodeId, id: RequestId, ttl_us: u64, message: PeerMessage) {
+        debug_assert!(
+            message.required_version() <= self.known_version,
+            "{} uses a feature that cluster version {} does not allow",
+            message.name(),
+            self.known_version
+        );
         match to == self.local_id() {
             true => self.loopback.push_back((id, message)),
             false => self.out.push(Effect::Send { to, id, ttl_us, message }),

@@ -137,7 +137,8 @@ messages! {
         pub wall_clock_ms: u64,
     }
 
-    /// The reply to a message type that the node does not support because it runs an earlier version.
+    /// The reply to a request that the node does not support because it runs an earlier version. Nothing was
+    /// changed.
     pub struct Unsupported {
         /// The method number of the unsupported message.
         pub method: u16,

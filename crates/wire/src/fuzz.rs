@@ -1,5 +1,6 @@
 //! Entry point for the fuzzer `fuzz/targets/wire.rs`. Not part of the crate's API.
 use bytes::Bytes;
+use gramme_base::ClusterVersion;
 
 use crate::{ClientMessage, JoinMessage, PeerMessage};
 
@@ -8,18 +9,24 @@ use crate::{ClientMessage, JoinMessage, PeerMessage};
 pub fn messages(input: &[u8]) {
     let Some((number, body)) = input.split_first() else { return };
     let body = Bytes::copy_from_slice(body);
-    if let Ok(message) = PeerMessage::decode(u16::from(*number), body.clone()) {
+    if let Ok(message) = PeerMessage::decode(u16::from(*number), body.clone(), ClusterVersion::TEST_NEXT) {
         let mut out = Vec::new();
         message.encode(&mut out);
-        assert_eq!(PeerMessage::decode(u16::from(*number), out.into()), Ok(message));
+        assert_eq!(
+            PeerMessage::decode(u16::from(*number), out.into(), ClusterVersion::TEST_NEXT),
+            Ok(message)
+        );
     }
-    if let Ok(message) = JoinMessage::decode(u16::from(*number), body.clone()) {
-        assert_eq!(JoinMessage::from_bytes(message.to_bytes()), Ok(message));
+    if let Ok(message) = JoinMessage::decode(u16::from(*number), body.clone(), ClusterVersion::TEST_NEXT) {
+        assert_eq!(JoinMessage::from_bytes(message.to_bytes(), ClusterVersion::TEST_NEXT), Ok(message));
     }
-    if let Ok(message) = ClientMessage::decode(u16::from(*number), body.clone()) {
+    if let Ok(message) = ClientMessage::decode(u16::from(*number), body.clone(), ClusterVersion::TEST_NEXT) {
         let mut out = Vec::new();
         message.encode(&mut out);
-        assert_eq!(ClientMessage::decode(u16::from(*number), out.into()), Ok(message));
+        assert_eq!(
+            ClientMessage::decode(u16::from(*number), out.into(), ClusterVersion::TEST_NEXT),
+            Ok(message)
+        );
     }
 }
 

@@ -3,6 +3,7 @@
 //! These messages are sent without frames, so each starts with its method number (u16, little-endian).
 
 use bytes::{Buf, BufMut, Bytes};
+use gramme_base::ClusterVersion;
 
 use crate::WireError;
 use crate::client::RingReply;
@@ -54,6 +55,9 @@ pub enum JoinError {
     /// The contacted node cannot admit new nodes.
     #[error("the node cannot admit new nodes: {0}")]
     Unavailable(String),
+    /// The contacted node runs an earlier release, which cannot read the request.
+    #[error("the node runs an earlier release and does not support this request; upgrade the cluster first")]
+    Unsupported,
     /// A reason for rejecting a join request that was added in a later software version and that this version
     /// does not recognize.
     #[error("the node rejected the join with an error that this version does not recognize")]
@@ -68,6 +72,7 @@ gramme_base::enums! {
         Addresses(reason) = 4,
         Removed = 5,
         Unavailable(reason) = 6,
+        Unsupported = 8,
         Other = 255,
     } | Other
 }
@@ -95,9 +100,10 @@ impl JoinMessage {
     ///
     /// # Errors
     ///
-    /// Returns [`WireError`] if the bytes are not a valid join message.
-    pub fn from_bytes(mut bytes: Bytes) -> Result<Self, WireError> {
+    /// Returns [`WireError`] if the bytes are not a valid join message of a cluster version up to
+    /// `supported`.
+    pub fn from_bytes(mut bytes: Bytes, supported: ClusterVersion) -> Result<Self, WireError> {
         let method = bytes.try_get_u16_le().map_err(gramme_base::DecodeError::from)?;
-        Self::decode(method, bytes)
+        Self::decode(method, bytes, supported)
     }
 }

@@ -290,26 +290,6 @@ messages! {
         pub exceptions: Vec<(NodeId, u64)>,
     }
 
-    /// One period in a data directory's history, from one node start to the next, with a random ID and its
-    /// last commit log position.
-    pub struct Timeline {
-        pub id: u64,
-        /// The last commit log position in this period of a data directory's history (timeline), or
-        /// `u64::MAX` for the current period.
-        pub end: u64,
-    }
-
-    /// A node's authenticated record of a peer's last known log position, used for rollback detection.
-    pub struct SignedPosition {
-        /// The last log position that the peer sent.
-        pub log_position: LogPosition,
-        /// The boot timestamp of the peer's incarnation whose commit log position this record holds. Actor
-        /// epochs of later runs must start after it.
-        pub boot: u64,
-        /// A MAC that distinguishes a corrupt record of a peer's log position from a valid one.
-        pub mac: u64,
-    }
-
     /// A message that replicates bucket property records to a peer.
     pub struct Properties {
         /// The bucket property records to replicate, in their storage encoding.
@@ -405,12 +385,39 @@ messages! {
         pub message: gramme_gossip::Message,
     }
 
-    /// The reply to a request type that the node does not support because it runs an earlier version.
+    /// The reply to a request that the node does not support because it runs an earlier version. Nothing was
+    /// changed.
     pub struct Unsupported {
         /// The method number of the unsupported request.
         pub method: u16,
     }
 }
+
+/// One period in a data directory's history, from one node start to the next, with a random ID and its
+/// last commit log position.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Timeline {
+    pub id: u64,
+    /// The last commit log position in this period of a data directory's history (timeline), or
+    /// `u64::MAX` for the current period.
+    pub end: u64,
+}
+
+gramme_base::structs! { Timeline { id: u64, end: u64 } }
+
+/// A node's authenticated record of a peer's last known log position, used for rollback detection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SignedPosition {
+    /// The last log position that the peer sent.
+    pub log_position: LogPosition,
+    /// The boot timestamp of the peer's incarnation whose commit log position this record holds. Actor
+    /// epochs of later runs must start after it.
+    pub boot: u64,
+    /// A MAC that distinguishes a corrupt record of a peer's log position from a valid one.
+    pub mac: u64,
+}
+
+gramme_base::structs! { SignedPosition { log_position: LogPosition, boot: u64, mac: u64 } }
 
 impl KeyRange {
     /// Compares two keys in the iteration order of this range.

@@ -1,7 +1,7 @@
 //! Golden tests of the exact encoding of every message. Any difference requires a new protocol version.
 
 use bytes::Bytes;
-use gramme_base::{Codec, DecodeError};
+use gramme_base::{ClusterVersion, Codec, DecodeError};
 use gramme_object::{
     Ballot, Command, CommandError, Content, ETag, Expiry, Key, Mutation, Precondition, Rank, Replies, Reply,
     WriteOp,
@@ -30,8 +30,11 @@ use gramme_wire::peer::{
     ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Roots, RootsReply, SignedPosition,
     StrictReply, StrictRequest, Timeline, Unsupported, WatchedHash, Write, WriteReply,
 };
-use gramme_wire::{ClientMessage, JoinMessage, PeerMessage, VERSION, WireError};
+use gramme_wire::{ClientMessage, JoinMessage, PeerMessage, WireError};
 use proptest::prelude::*;
+
+const LATEST: ClusterVersion = ClusterVersion::LATEST;
+const NEXT: ClusterVersion = ClusterVersion::TEST_NEXT;
 
 fn key() -> Key {
     Key::new("default", "b", "k").expect("valid parts")
@@ -116,6 +119,7 @@ const fn put_options() -> PutOptions {
         sloppy: None,
         zones: 2,
         start_by_ms: Some(7),
+        test_next: false,
     }
 }
 
@@ -481,6 +485,8 @@ fn put_errors() -> Vec<PutError> {
         PutError::RequestReused,
         PutError::Content,
         PutError::ClockSkew,
+        PutError::Unsupported,
+        PutError::NeedsUpgrade(ClusterVersion(7)),
         PutError::Other,
     ]
 }
@@ -583,6 +589,7 @@ fn join_messages() -> Vec<JoinMessage> {
         JoinError::Addresses("w".into()),
         JoinError::Removed,
         JoinError::Unavailable("w".into()),
+        JoinError::Unsupported,
         JoinError::Other,
     ];
     let mut messages = vec![
@@ -604,25 +611,25 @@ fn message_encodings_match_golden() {
         let mut body = Vec::new();
         message.encode(&mut body);
         lines += &format!("peer {} {} {}\n", message.method(), message.name(), hex(&body));
-        assert_eq!(PeerMessage::decode(message.method(), body.into()), Ok(message));
+        assert_eq!(PeerMessage::decode(message.method(), body.into(), LATEST), Ok(message));
     }
     for message in client_messages() {
         let mut body = Vec::new();
         message.encode(&mut body);
         lines += &format!("client {} {} {}\n", message.method(), message.name(), hex(&body));
-        assert_eq!(ClientMessage::decode(message.method(), body.into()), Ok(message));
+        assert_eq!(ClientMessage::decode(message.method(), body.into(), LATEST), Ok(message));
     }
     for message in join_messages() {
         let bytes = message.to_bytes();
         lines += &format!("join {} {} {}\n", message.method(), message.name(), hex(&bytes));
         for end in 0..bytes.len() {
             assert!(
-                JoinMessage::from_bytes(bytes.slice(..end)).is_err(),
+                JoinMessage::from_bytes(bytes.slice(..end), LATEST).is_err(),
                 "{} truncated at {end}",
                 message.name()
             );
         }
-        assert_eq!(JoinMessage::from_bytes(bytes), Ok(message));
+        assert_eq!(JoinMessage::from_bytes(bytes, LATEST), Ok(message));
     }
     let golden = include_str!("golden/messages-1.txt");
     assert!(lines == golden, "the format has changed; it is now\n{lines}");
@@ -636,53 +643,66 @@ fn truncated_or_extended_message_is_rejected() {
         let full = Bytes::from(body.clone());
         for end in 0..full.len() {
             assert!(
-                PeerMessage::decode(message.method(), full.slice(..end)).is_err(),
+                PeerMessage::decode(message.method(), full.slice(..end), LATEST).is_err(),
                 "{} truncated at {end}",
                 message.name()
             );
         }
         body.push(0);
         assert_eq!(
-            PeerMessage::decode(message.method(), body.into()),
+            PeerMessage::decode(message.method(), body.into(), LATEST),
             Err(WireError::Body(DecodeError::Malformed))
         );
     }
 }
 
 #[test]
-fn old_version_and_unknown_method_return_specific_errors() {
-    let old = WireError::Body(DecodeError::UnsupportedVersion(0));
-    assert_eq!(PeerMessage::decode(1, vec![0].into()), Err(old));
-    assert_eq!(ClientMessage::decode(999, vec![1].into()), Err(WireError::Method(999)));
-}
-
-/// Messages from a hypothetical next version decode despite an extra field, an unknown status or an unknown
-/// error.
-#[test]
-fn newer_version_decodes_known_fields() {
+fn newer_version_and_unknown_method_or_field_are_unsupported() {
+    let unsupported = |method, body: Vec<u8>| {
+        PeerMessage::decode(method, body.into(), LATEST).is_err_and(WireError::is_unsupported)
+    };
+    assert!(unsupported(999, vec![1]));
+    assert!(!unsupported(1, vec![0]), "there is no version 0");
     for message in peer_messages() {
         let mut body = Vec::new();
         message.encode(&mut body);
-        body[0] = VERSION + 1;
-        body.extend_from_slice(b"a field of the next version");
-        assert_eq!(PeerMessage::decode(message.method(), body.into()), Ok(message));
+        assert_eq!(body[0], ClusterVersion::FIRST.0);
+        assert!(unsupported(message.method(), [&[NEXT.0], &body[1..]].concat()), "{}", message.name());
+        // Every message ends with its extension section.
+        assert_eq!(body.pop(), Some(0));
+        body.extend([1, 42]);
+        assert!(unsupported(message.method(), body), "{}", message.name());
     }
+}
+
+#[test]
+fn features_of_next_version_raise_message_version() {
+    let with_option = Put { options: PutOptions { test_next: true, ..put_options() }, ..put() };
+    let with_command = Put { mutation: Mutation::new(WriteOp::Commands(vec![Command::TestNext])), ..put() };
+    for put in [with_option, with_command] {
+        let timestamp = gramme_object::Timestamp(8);
+        let forward = Forward { header: header(), timestamp, origin: 4, boot: 5, request: 6, put };
+        let message = PeerMessage::Forward(Box::new(forward));
+        let (method, mut body) = (message.method(), Vec::new());
+        message.encode(&mut body);
+        assert_eq!(body[0], NEXT.0);
+        assert_eq!(PeerMessage::decode(method, body.clone().into(), NEXT), Ok(message));
+        for stamp in [NEXT, LATEST] {
+            body[0] = stamp.0;
+            let error = WireError::Body(DecodeError::UnsupportedVersion(NEXT.0));
+            assert_eq!(PeerMessage::decode(method, body.clone().into(), LATEST), Err(error));
+        }
+    }
+}
+
+#[test]
+fn unknown_status_or_error_decodes_as_generic_failure() {
     let mut body = Vec::new();
-    PeerMessage::WriteReply(WriteReply {
-        header: reply(ReplicaStatus::Superseded),
-        position: position(2),
-        superseded: Vec::new(),
-        object: "".into(),
-    })
-    .encode(&mut body);
+    PeerMessage::HintReply(HintReply { header: reply(ReplicaStatus::Superseded) }).encode(&mut body);
     body[1] = 77;
-    let decoded = PeerMessage::decode(5, body.into());
-    assert!(
-        matches!(decoded, Ok(PeerMessage::WriteReply(reply)) if reply.header.status == ReplicaStatus::Failed)
-    );
-    let mut body = vec![VERSION + 1];
-    body.extend([1, 0, 0, 0, 0, 0, 0, 0, 0, 99, 1, 2, 3]);
-    let decoded = ClientMessage::decode(6, body.into());
+    let failed = PeerMessage::HintReply(HintReply { header: reply(ReplicaStatus::Failed) });
+    assert_eq!(PeerMessage::decode(failed.method(), body.into(), LATEST), Ok(failed));
+    let decoded = ClientMessage::decode(6, vec![1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 99, 0].into(), LATEST);
     assert_eq!(decoded, Ok(ClientMessage::PutReply(PutReply { ring: 1, outcome: Err(PutError::Other) })));
 }
 
@@ -691,15 +711,15 @@ proptest! {
     #[test]
     fn arbitrary_bytes_are_rejected_or_round_trip(method in 0..39_u16, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let body = Bytes::from([&[1], &bytes[..]].concat());
-        if let Ok(message) = PeerMessage::decode(method, body.clone()) {
+        if let Ok(message) = PeerMessage::decode(method, body.clone(), LATEST) {
             let mut reencoded = Vec::new();
             message.encode(&mut reencoded);
-            prop_assert_eq!(PeerMessage::decode(method, reencoded.into()), Ok(message));
+            prop_assert_eq!(PeerMessage::decode(method, reencoded.into(), LATEST), Ok(message));
         }
-        if let Ok(message) = ClientMessage::decode(method, body.clone()) {
+        if let Ok(message) = ClientMessage::decode(method, body.clone(), LATEST) {
             let mut reencoded = Vec::new();
             message.encode(&mut reencoded);
-            prop_assert_eq!(ClientMessage::decode(method, reencoded.into()), Ok(message));
+            prop_assert_eq!(ClientMessage::decode(method, reencoded.into(), LATEST), Ok(message));
         }
     }
 
@@ -711,6 +731,6 @@ proptest! {
         message.encode(&mut body);
         let at = at % body.len();
         body[at] = byte;
-        let _ = PeerMessage::decode(message.method(), body.into());
+        let _ = PeerMessage::decode(message.method(), body.into(), LATEST);
     }
 }

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use gramme_base::ClusterVersion;
 use gramme_quorum::PutOptions;
 use gramme_ring::NodeId;
 use gramme_router::AttemptResult;
@@ -79,7 +80,8 @@ impl NodeClocks {
             CallError::NotSent(error) => error,
             CallError::Unknown => SendError::Closed,
         })?;
-        let Ok(ClientMessage::TimeReply(reply)) = ClientMessage::decode(method, body) else {
+        let Ok(ClientMessage::TimeReply(reply)) = ClientMessage::decode(method, body, ClusterVersion::LATEST)
+        else {
             return Err(SendError::Closed);
         };
         let (connection, wall_clock_ms) = (rpc.connection().id(), reply.wall_clock_ms);
@@ -192,7 +194,8 @@ mod tests {
             while let Some(event) = events.recv().await {
                 let ConnectionEvent::Frames { connection, frames, .. } = event else { continue };
                 for frame in frames.into_iter().filter(|frame| frame.kind == Kind::Request) {
-                    let request = ClientMessage::decode(frame.method, frame.body).expect("a request");
+                    let request = ClientMessage::decode(frame.method, frame.body, ClusterVersion::LATEST)
+                        .expect("a request");
                     let Some(reply) = self.respond(request) else {
                         connection.close("the connection is lost");
                         continue;

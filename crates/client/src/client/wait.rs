@@ -87,9 +87,6 @@ impl Client {
             | ClientMessage::RangeQueryReply(RangeQueryReply { outcome: Err(error), .. }) => {
                 Err(error.into())
             }
-            ClientMessage::Unsupported(_) => {
-                Err(Error::Unreachable(format!("{node} does not support watches")))
-            }
             reply => Ok(reply),
         }
     }
@@ -99,6 +96,6 @@ impl Client {
 fn is_transient(error: &Error) -> bool {
     match error {
         Error::Get(error) => error.retry_class() != RetryClass::InvalidRequest,
-        _ => matches!(error, Error::Unreachable(_)),
+        _ => matches!(error, Error::Unreachable(_) | Error::Unsupported),
     }
 }

@@ -112,7 +112,9 @@ async fn request_from_any(token: &JoinToken, message: &JoinMessage) -> anyhow::R
         };
         for at in resolved {
             match send_join_request(at, &anchor, &message).await {
-                Ok(response) => return parse_join_reply(JoinMessage::from_bytes(response)?),
+                Ok(response) => {
+                    return parse_join_reply(JoinMessage::from_bytes(response, crate::supported_version())?);
+                }
                 Err(error) => {
                     if matches!(error, ConnectError::NoJoinReply(_)) {
                         code = OUTCOME_UNKNOWN;

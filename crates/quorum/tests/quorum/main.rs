@@ -577,6 +577,8 @@ fn error_codes_are_stable() {
         PutError::Content,
         PutError::ClockSkew,
         PutError::ReadOnly,
+        PutError::Unsupported,
+        PutError::NeedsUpgrade(gramme_base::ClusterVersion::LATEST),
         PutError::Other,
     ];
     let codes: Vec<_> = puts.iter().map(PutError::code).collect();
@@ -598,6 +600,8 @@ fn error_codes_are_stable() {
             "bad-content",
             "clock-skew",
             "read-only",
+            "unsupported",
+            "needs-upgrade",
             "failed",
         ]
     );

@@ -108,6 +108,7 @@ impl GlobalStep<'_> {
     /// Applies a new layout to the clock monitor, member list and partition map. Returns the removed nodes
     /// that are still connected.
     fn update_cluster_state(&mut self, layout: Layout) -> Vec<NodeId> {
+        self.for_each_shard(|_, shard| shard.cx.observe_version(layout.cluster_version()));
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
         cluster.clock.retain(|peer| !layout.is_removed(peer), layout.members().len() == 1);
         cluster.members.on_layout(cx, &mut cluster.peers, &layout);

@@ -108,6 +108,17 @@ pub(crate) fn with_owners(owners: [NodeId; 3]) -> Harness {
     harness
 }
 
+/// Returns a connected node in a three-node cluster that has not been upgraded to `supported_version` yet.
+pub(crate) fn harness_supporting(supported_version: gramme_base::ClusterVersion) -> Harness {
+    let mut harness =
+        start_with_config(Config { supported_version, ..config(3, LIMITS) }, StoredState::default());
+    harness.verify_startup();
+    harness.connect();
+    harness.commit_all();
+    harness.sent.clear();
+    harness
+}
+
 /// Returns a node in a three-node cluster that scrubs once a day and has no object cache.
 pub(crate) fn harness_with_daily_scrub() -> Harness {
     let limits = Limits { cache_bytes: 0, ..LIMITS };

@@ -15,6 +15,7 @@ mod hints;
 mod layouts;
 mod limits;
 mod listing;
+mod next_version;
 mod patches;
 mod peers;
 mod plans;

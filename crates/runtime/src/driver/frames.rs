@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use gramme_api::Response;
+use gramme_base::ClusterVersion;
 use gramme_object::StoredObject;
 use gramme_ring::{Layout, NodeId};
 use gramme_step::{Input, RequestId};
@@ -82,20 +83,28 @@ impl Worker {
     fn on_peer_frames(&mut self, node: NodeId, connection: &Connection, frames: impl Iterator<Item = Frame>) {
         for frame in frames {
             let (method, id, kind) = (frame.method, frame.id, frame.kind);
-            match PeerMessage::decode(method, frame.body) {
+            match PeerMessage::decode(method, frame.body, self.replica.supported_version()) {
                 Ok(message) => self.on_peer_message(node, connection, id, message),
-                // A newer version may send unknown requests. Reply that they are not supported, and keep the connection.
-                Err(WireError::Method(method)) if kind == Kind::Request => {
-                    let unsupported = PeerMessage::Unsupported(Unsupported { method });
-                    self.send(node, id, 0, &unsupported);
+                Err(error) if error.is_unsupported() => {
+                    self.record_unsupported(connection, method, error);
+                    // An unsupported reply is treated as lost, because its request may have been executed.
+                    if kind == Kind::Request {
+                        self.send(node, id, 0, &PeerMessage::Unsupported(Unsupported { method }));
+                    }
                 }
-                Err(WireError::Method(_)) => {}
                 Err(error) => {
                     tracing::error!(peer = %node, %error, "undecodable message; closing the connection");
                     return connection.close("undecodable message");
                 }
             }
         }
+    }
+
+    fn record_unsupported(&self, connection: &Connection, method: u16, error: WireError) {
+        let sender = connection.remote_address();
+        self.shared
+            .rejections
+            .record(Rejection::Unsupported, &format_args!("{sender} (method {method}: {error})"));
     }
 
     fn on_peer_message(&mut self, node: NodeId, connection: &Connection, id: u64, message: PeerMessage) {
@@ -127,9 +136,10 @@ impl Worker {
         }
         let Frame { kind, method, id, body, .. } = frame;
         match kind {
-            Kind::Request => match ClientMessage::decode(method, body) {
+            Kind::Request => match ClientMessage::decode(method, body, self.replica.supported_version()) {
                 Ok(message) => self.on_client_message(connection, id, message),
-                Err(WireError::Method(method)) => {
+                Err(error) if error.is_unsupported() => {
+                    self.record_unsupported(connection, method, error);
                     self.reply(connection, id, &ClientMessage::Unsupported(client::Unsupported { method }));
                 }
                 Err(error) => {
@@ -160,8 +170,14 @@ impl Worker {
                 let (layout, addresses) =
                     (Layout::clone(&self.peer_snapshot.layout), self.peer_snapshot.addresses.clone());
                 let ring = client::RingReply { layout, addresses, ..self.shared.ring.clone() };
+                let ring = ClientMessage::RingReply(ring);
+                debug_assert_eq!(
+                    ring.required_version(),
+                    ClusterVersion::FIRST,
+                    "old clients must be able to read the ring"
+                );
                 // If the reply cannot be sent, the client retries.
-                let _ = try_reply(connection, id, &ClientMessage::RingReply(ring));
+                let _ = try_reply(connection, id, &ring);
             }
             Some(NativeRequest::Time) => {
                 let time = client::TimeReply { wall_clock_ms: (self.wall_clock)() / 1_000 };

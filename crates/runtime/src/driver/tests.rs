@@ -13,16 +13,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
+use gramme_base::ClusterVersion;
 use gramme_config::bootstrap::{NodeSpec, bootstrap};
 use gramme_config::config::Config;
-use gramme_object::{Content, Key};
+use gramme_object::{Command, Content, Expiry, Key, WriteOp};
 use gramme_quorum::{GetOptions, PutError, PutOptions, Quorum};
 use gramme_ring::NodeId;
 use gramme_storage::EngineKind;
 use gramme_transport::sim::{Conditions, SimNetwork, TraceEntry};
 use gramme_transport::{CertificateAuthority, ConnectionEvent, Credentials, Endpoint, Frame, Kind, Protocol};
 use gramme_wire::ClientMessage;
-use gramme_wire::client::Get;
+use gramme_wire::client::{Get, GetTime, Put};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -30,6 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::handle::Handle;
 use super::main_worker::ExitReason;
 use super::start::{EVENT_QUEUE_CAPACITY, Environment, PreparedDriver, drive, prepare};
+use crate::metrics::Rejection;
 
 const START_TIME_US: u64 = 1_700_000_000_000_000;
 const SECOND: Duration = Duration::from_secs(1);
@@ -398,6 +400,86 @@ async fn native_connection_is_counted_until_closed() {
     connection.close("done");
     sleep(SECOND).await;
     assert_eq!(cluster.nodes[&1].handle.shared.open_connections.snapshot(), [0, 0, 0]);
+    cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn unknown_command_fails_its_request_and_leaves_connection_open() {
+    let directory = bootstrap_cluster();
+    let cluster = Cluster::start(directory.path(), 8).await;
+    let (events, mut events_rx) = mpsc::channel::<ConnectionEvent>(16);
+    let client = Arc::new(client_credentials(directory.path()));
+    let endpoint =
+        Endpoint::in_memory(&cluster.net, address(99), client, None, events, [9; 32]).expect("an endpoint");
+    let connection = endpoint.connect(address(1), Protocol::Client, None).await.expect("a connection");
+    let encode = |message: ClientMessage| {
+        let mut body = Vec::new();
+        message.encode(&mut body);
+        (message.method(), body)
+    };
+    let put = |command| {
+        encode(ClientMessage::Put(Put {
+            origin: 1,
+            request: 1,
+            key: key_of("key"),
+            context: Bytes::new(),
+            change: WriteOp::Commands(vec![command]),
+            expiry: Expiry::Never,
+            options: PutOptions::default(),
+            if_match: None,
+            if_absent: false,
+        }))
+    };
+    let ((method, mut unknown), (_, other)) = (put(Command::Delete), put(Command::GetDel));
+    let tag = unknown.iter().zip(&other).position(|(one, other)| one != other).expect("different tags");
+    unknown[tag] = 200;
+    let requests = [
+        ((method, unknown), "Unsupported"),
+        (put(Command::TestNext), "Unsupported"),
+        (encode(ClientMessage::GetTime(GetTime {})), "TimeReply"),
+    ];
+    for (id, ((method, body), expected)) in (1_u64..).zip(requests) {
+        let frame = Frame { kind: Kind::Request, method, id, ttl: 0, body: body.into() };
+        connection.send(frame).expect("an open connection");
+        let frame = loop {
+            let event = timeout(SECOND, events_rx.recv()).await.expect("a reply");
+            if let Some(ConnectionEvent::Frames { mut frames, .. }) = event
+                && let Some(frame) = frames.pop()
+            {
+                break frame;
+            }
+        };
+        let reply = ClientMessage::decode(frame.method, frame.body, ClusterVersion::LATEST);
+        assert_eq!((frame.id, reply.expect("a valid reply").name()), (id, expected));
+    }
+    assert_eq!(cluster.nodes[&1].handle.shared.rejections.count(Rejection::Unsupported), 2);
+    cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn newer_peer_message_leaves_connection_open() {
+    let directory = bootstrap_cluster();
+    let cluster = Cluster::start(directory.path(), 9).await;
+    sleep(5 * SECOND).await;
+    let one = cluster.id(1).await;
+    let read = |name: &str| std::fs::read(directory.path().join("n3").join(name)).expect("a file");
+    let (ca, certificate, key) = (read("ca.pem"), read("node.pem"), read("node.key"));
+    let credentials = Arc::new(Credentials::from_pem(&ca, &certificate, &key).expect("credentials"));
+    let (events, _events_rx) = mpsc::channel::<ConnectionEvent>(1_000);
+    let endpoint =
+        Endpoint::in_memory(&cluster.net, address(98), credentials, Some(1 << 20), events, [9; 32])
+            .expect("an endpoint");
+    let connection = endpoint.connect(address(1), Protocol::Node, Some(one)).await;
+    let connection = connection.expect("a connection");
+    let rejections = &cluster.nodes[&1].handle.shared.rejections;
+    for kind in [Kind::Request, Kind::Reply] {
+        let frame = Frame { kind, method: 7, id: 1, ttl: 0, body: Bytes::from_static(&[200]) };
+        connection.send(frame).expect("an open connection");
+    }
+    // The node closes the connection later, because it receives no heartbeat on it.
+    sleep(SECOND / 4).await;
+    assert_eq!(rejections.count(Rejection::Unsupported), 2);
+    assert!(!connection.is_closed());
     cluster.stop().await;
 }
 

@@ -42,8 +42,8 @@ gramme_base::stats! {
     /// The metrics of a node that belong to neither its replica nor its store.
     pub struct ProcessStats {
         counters {
-            /// Client connections and requests that were rejected or closed because of a limit, by reason.
-            client_rejections { reason: [REASONS[0], REASONS[1], REASONS[2], REASONS[3], REASONS[4], REASONS[5]] },
+            /// Client connections and requests rejected because of a limit, and unsupported messages, by reason.
+            client_rejections { reason: [REASONS[0], REASONS[1], REASONS[2], REASONS[3], REASONS[4], REASONS[5], REASONS[6]] },
         }
         gauges {
             /// Always 1. The label is the version of Gramme that this node runs.

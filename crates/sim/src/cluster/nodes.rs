@@ -2,12 +2,12 @@
 
 use gramme_admission::ThrottleConfig;
 use gramme_api::SigningKeys;
-use gramme_base::planted;
+use gramme_base::{ClusterVersion, planted};
 use gramme_replica::Replica;
 use gramme_ring::NodeId;
 use gramme_step::{BatchSeq, Config, Effect, Input, Instant, Limits, Now, RequestId};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::ReplicaStatus;
+use gramme_wire::peer::{ReplicaStatus, Unsupported};
 use rand::RngExt;
 
 use super::{Cluster, HoldRule, MAX_SHARDS, id_of};
@@ -185,7 +185,7 @@ impl Cluster {
     }
 
     pub(super) fn arrive(&mut self, packet: Packet) {
-        let Packet { from, to, run_id, id, method, body } = packet;
+        let Packet { from, to, run_id, id, method, is_reply, body } = packet;
         // A checksum of each message is enough to distinguish two runs, at a sixth of the cost.
         let mut line = [0; 16];
         line[..8].copy_from_slice(&id.0.to_le_bytes());
@@ -195,7 +195,11 @@ impl Cluster {
         if !self.is_alive(to, run_id) || self.ignores(to, from) {
             return;
         }
-        match PeerMessage::decode(method, body) {
+        let supported =
+            self.nodes[to].replica.as_ref().map_or(ClusterVersion::LATEST, Replica::supported_version);
+        // All simulated nodes share one decoder, so any other reason for an unsupported message is a bug.
+        let is_newer = body.first().is_some_and(|stamp| *stamp > supported.0);
+        match PeerMessage::decode(method, body, supported) {
             Ok(mut message) => {
                 if let PeerMessage::Heartbeat(heartbeat) = &mut message
                     && planted!(IgnoreRollback)
@@ -203,6 +207,11 @@ impl Cluster {
                     heartbeat.recipient_position = None;
                 }
                 self.input(to, Input::Message { from: self.id(from), id, message });
+            }
+            Err(error) if is_newer && error.is_unsupported() => {
+                if !is_reply {
+                    self.send((to, 0), self.id(from), id, PeerMessage::Unsupported(Unsupported { method }));
+                }
             }
             Err(error) => self.record_violation(RuntimeViolation::Protocol(format!(
                 "cannot decode a peer message: {error}"

@@ -35,17 +35,20 @@ messages! {
         /// [`SignedPosition`](crate::peer::SignedPosition).
         pub log_position: LogPosition,
     }
-
-    /// A position in a node's commit log, given as a sequence number and the ID of the timeline (the period
-    /// since a node start) that contains it.
-    pub struct LogPosition {
-        /// The random ID of the period in the data directory's history (timeline) that this log position
-        /// belongs to, or 0 until that ID is persisted.
-        pub timeline: u64,
-        /// The sequence number up to which the log is synced.
-        pub sequence: u64,
-    }
 }
+
+/// A position in a node's commit log, given as a sequence number and the ID of the timeline (the period
+/// since a node start) that contains it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogPosition {
+    /// The random ID of the period in the data directory's history (timeline) that this log position
+    /// belongs to, or 0 until that ID is persisted.
+    pub timeline: u64,
+    /// The sequence number up to which the log is synced.
+    pub sequence: u64,
+}
+
+gramme_base::structs! { LogPosition { timeline: u64, sequence: u64 } }
 
 /// A Merkle summary of a key range: the number of keys, and the sum of their clock digests modulo 2^128.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -24,13 +24,15 @@ messages! {
         /// For a read, the rank of the owner's version and its state encoded as a stored object, if it has one.
         pub version: Option<(Rank, Bytes)>,
     }
-
-    /// The ballots that a replica stores for the strict keys of a partition.
-    #[derive(Copy, Default)]
-    pub struct PartitionBallots {
-        /// The ballot below which the replica rejects requests.
-        pub promise: Ballot,
-        /// The ballot below which the replica rejects versions of keys for which it has none.
-        pub floor: Ballot,
-    }
 }
+
+/// The ballots that a replica stores for the strict keys of a partition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PartitionBallots {
+    /// The ballot below which the replica rejects requests.
+    pub promise: Ballot,
+    /// The ballot below which the replica rejects versions of keys for which it has none.
+    pub floor: Ballot,
+}
+
+gramme_base::structs! { PartitionBallots { promise: Ballot, floor: Ballot } }
