@@ -7,6 +7,7 @@
 //! interpret its metrics. The most urgent check comes first. Checks of severity `info` only describe what the
 //! node is doing.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use gramme_config::removal::SPLIT_BRAIN_MESSAGE;
@@ -104,6 +105,8 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
     checks.extend(large_collections(&status.large_collections));
     checks.extend(status.large_groups.iter().map(large_group));
     checks.extend(duplicate_names(status));
+    checks.extend(mixed_versions(status));
+    checks.extend(pending_upgrade(status));
     checks.extend(transfers(status));
     checks.extend(unassigned_nodes(status));
     checks.extend(blocked_gc(status));
@@ -403,6 +406,42 @@ fn duplicate_names(status: &StatusResponse) -> Option<HealthCheck> {
     ))
 }
 
+/// Reports members that run different releases, as is normal during a rolling upgrade.
+fn mixed_versions(status: &StatusResponse) -> Option<HealthCheck> {
+    if !status.has_mixed_versions() {
+        return None;
+    }
+    let mut groups: BTreeMap<(u8, &str), Vec<&str>> = BTreeMap::new();
+    for node in &status.nodes {
+        if let Some(supported) = node.supported_version {
+            groups.entry((supported, node.version.as_str())).or_default().push(&node.id);
+        }
+    }
+    let groups = groups.iter().map(|((supported, release), nodes)| {
+        format!("{release} (supports {supported}) on {}", nodes.join(", "))
+    });
+    Some(HealthCheck::new(
+        CheckCode::MixedVersions,
+        format!(
+            "members run different releases: {}. The cluster version is {}. Install the same release on every node.",
+            groups.collect::<Vec<_>>().join("; "),
+            status.cluster_version
+        ),
+    ))
+}
+
+/// Reports that every member supports a higher version than the cluster version.
+fn pending_upgrade(status: &StatusResponse) -> Option<HealthCheck> {
+    let (current, target) = (status.cluster_version, status.pending_upgrade()?);
+    Some(HealthCheck::new(
+        CheckCode::UpgradePending,
+        format!(
+            "all members support cluster version {target}, but the cluster is at version {current}. To enable the \
+             new features, run `gramme plan upgrade` and `gramme plan commit`. Afterwards, nodes cannot be downgraded."
+        ),
+    ))
+}
+
 /// Reports partition transfers that are in progress or paused.
 fn transfers(status: &StatusResponse) -> Option<HealthCheck> {
     let moving = status.partitions_transferring;
@@ -682,6 +721,34 @@ mod tests {
             status.nodes.iter_mut().for_each(|node| node.quorum_eligible = eligible);
             evaluate(&mut status, true);
             assert_eq!(codes(&status), expected);
+        }
+    }
+
+    #[test]
+    fn cluster_stays_healthy_during_rolling_upgrade() {
+        let cases = [
+            (1, [Some(1); 3], None, "0.1.0"),
+            (
+                1,
+                [Some(2), Some(1), Some(1)],
+                Some("0.1.0 (supports 1) on n2, n3; 0.2.0 (supports 2) on n1."),
+                "0.2.0 (supports 2)",
+            ),
+            (1, [Some(2), Some(2), None], None, "0.2.0 (supports 2)"),
+            (1, [Some(2); 3], Some("run `gramme plan upgrade`"), "0.2.0 (supports 2)"),
+            (2, [Some(2); 3], None, "0.2.0"),
+        ];
+        for (cluster_version, supported, message, column) in cases {
+            let mut status = StatusResponse { cluster_version, ..three_nodes() };
+            for (node, supported) in status.nodes.iter_mut().zip(supported) {
+                node.supported_version = supported;
+                node.version = supported.map(|minor| format!("0.{minor}.0")).unwrap_or_default();
+            }
+            evaluate(&mut status, true);
+            assert!(status.healthy, "{status:?}");
+            assert_eq!(status.checks.len(), usize::from(message.is_some()), "{status:?}");
+            assert!(message.is_none_or(|part| status.checks[0].message.contains(part)), "{status:?}");
+            assert_eq!(status.describe_version(&status.nodes[0]), column);
         }
     }
 }

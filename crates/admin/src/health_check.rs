@@ -105,6 +105,8 @@ check_codes! {
     LowReplicationFactor => Info,
     LargeKeyGroup => Info,
     DuplicateNodeName => Info,
+    MixedVersions => Info,
+    UpgradePending => Info,
     TransfersInProgress => Info,
     TransfersPaused => Info,
     NodeUnassigned => Info,

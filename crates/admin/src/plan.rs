@@ -16,6 +16,7 @@ pub struct PlanResponse {
     pub changes: Vec<String>,
     pub n: BeforeAfter<u8>,
     pub partition_count: BeforeAfter<u32>,
+    pub cluster_version: BeforeAfter<u8>,
     pub nodes: Vec<PlannedNode>,
     /// The number of partitions whose owners change under the staged layout changes.
     pub partitions_moved: usize,
@@ -128,6 +129,13 @@ pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
         output +=
             &format!("each partition is split in two with the same owners: {total} instead of {before}\n");
     }
+    let BeforeAfter { before: old_version, after: new_version } = view.cluster_version;
+    if old_version != new_version {
+        output += &format!(
+            "the cluster version rises from {old_version} to {new_version}; afterwards, no node can be downgraded to a \
+             release that does not support version {new_version}\n"
+        );
+    }
     let weighted_nodes = view.nodes.iter().filter(|node| node.weight > 0).count();
     if after < DEFAULT_N && weighted_nodes >= usize::from(DEFAULT_N) {
         output += &format!(
@@ -220,5 +228,20 @@ mod tests {
         assert!(!output.contains(FORCE_REMOVE_WARNING), "{output}");
         view.changes.push(format!("{FORCE_REMOVE_PREFIX}a"));
         assert!(render(&view, &names).contains(FORCE_REMOVE_WARNING));
+    }
+
+    #[test]
+    fn upgrade_output_warns_that_it_prevents_downgrades() {
+        let output = |after| {
+            let view =
+                PlanResponse { cluster_version: BeforeAfter { before: 1, after }, ..PlanResponse::default() };
+            render(&view, &NodeNames::default())
+        };
+        assert!(
+            output(2).contains("rises from 1 to 2; afterwards, no node can be downgraded"),
+            "{}",
+            output(2)
+        );
+        assert!(!output(1).contains("cluster version"), "{}", output(1));
     }
 }

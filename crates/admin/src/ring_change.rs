@@ -92,6 +92,11 @@ pub enum Change {
     /// More partitions can be spread evenly across more nodes. Both halves keep their owners, so no data
     /// moves.
     Split,
+    /// Stage raising the cluster version to the highest that all members support
+    ///
+    /// Run this after you have installed a new release on every node. It enables the release's new features.
+    /// Once it is committed, nodes can no longer be downgraded.
+    Upgrade,
 }
 
 impl Change {
@@ -104,7 +109,7 @@ impl Change {
             | Self::SetWeight { node, .. }
             | Self::SetZone { node, .. } => vec![node],
             Self::Replace { old, new } => vec![old, new],
-            Self::RevokeClient { .. } | Self::SetReplicas { .. } | Self::Split => Vec::new(),
+            Self::RevokeClient { .. } | Self::SetReplicas { .. } | Self::Split | Self::Upgrade => Vec::new(),
         }
     }
 }

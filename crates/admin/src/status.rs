@@ -4,6 +4,7 @@
 //! Serde accepts a missing `Option` field unless it has a `deserialize_with` attribute. Every optional field that can make the
 //! cluster unhealthy therefore has that attribute: its value can be `null`, but the field must be present.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,8 @@ pub struct StatusResponse {
     pub r: String,
     pub w: String,
     pub layout_version: u64,
+    /// The version that selects the formats that nodes send and store. `gramme plan upgrade` raises it.
+    pub cluster_version: u8,
     /// A digest that is equal on nodes that have the same bucket properties.
     pub properties_digest: String,
     /// A digest that is equal on nodes that have the same members and addresses.
@@ -69,6 +72,33 @@ pub struct StatusResponse {
     pub unassigned_nodes: Vec<UnassignedNode>,
 }
 
+impl StatusResponse {
+    /// Returns `true` if members differ in their release or their supported version. Unknown values are ignored.
+    pub fn has_mixed_versions(&self) -> bool {
+        let releases: BTreeSet<_> =
+            self.nodes.iter().map(|node| &node.version).filter(|release| !release.is_empty()).collect();
+        let supported: BTreeSet<_> = self.nodes.iter().filter_map(|node| node.supported_version).collect();
+        releases.len() > 1 || supported.len() > 1
+    }
+
+    /// Returns the version to which the cluster can be upgraded, if every member supports a higher one.
+    pub fn pending_upgrade(&self) -> Option<u8> {
+        // An unknown version sorts first.
+        let lowest = self.nodes.iter().map(|node| node.supported_version).min().flatten();
+        lowest.filter(|lowest| *lowest > self.cluster_version)
+    }
+
+    /// Formats a member's release, followed by its supported version while an upgrade is in progress.
+    pub fn describe_version(&self, node: &MemberStatus) -> String {
+        match node.supported_version {
+            Some(supported) if self.has_mixed_versions() || supported != self.cluster_version => {
+                format!("{} (supports {supported})", node.version)
+            }
+            _ => node.version.clone(),
+        }
+    }
+}
+
 /// The status of a member. For an unreachable member, the values are from its last heartbeat.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Default))]
@@ -79,7 +109,10 @@ pub struct MemberStatus {
     /// The URL of the member's Redis port, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis: Option<String>,
+    /// The release that the member runs. Empty if it is unknown.
     pub version: String,
+    /// The highest cluster version that the member supports, or `None` before its first heartbeat.
+    pub supported_version: Option<u8>,
     /// The member's failure domain. Empty if it has none.
     pub zone: String,
     /// Whether this member is the responding node.
@@ -262,7 +295,7 @@ mod tests {
         assert_eq!(optional_fields(""), ["scrub", "secret_expires_in_s"]);
         assert_eq!(
             optional_fields("/nodes/0"),
-            ["bytes", "disk_free_bytes", "exchange", "keys", "last_seen_ago_ms"]
+            ["bytes", "disk_free_bytes", "exchange", "keys", "last_seen_ago_ms", "supported_version"]
         );
     }
 

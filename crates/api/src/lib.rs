@@ -8,6 +8,7 @@ mod signing;
 mod stats;
 mod strict_keys;
 mod user;
+mod version;
 
 pub use hashed_key::{
     HashedKey, LEAF_BITS, MAX_SHARDS, Namespace, ScanBound, digest_of, is_within, leaf_bits, leaf_range,
@@ -28,3 +29,4 @@ pub use signing::SigningKeys;
 pub use stats::Stats;
 pub use strict_keys::{KeyPatterns, REDIS_DATABASES, STRICT_KEYS, StrictKeys};
 pub use user::{Role, User, Users, hash_secret};
+pub use version::NodeTooOld;

@@ -164,6 +164,10 @@ gramme_base::stats! {
             members_suspect,
             /// Other members that this node considers down.
             members_down,
+            /// Cluster version of this node's layout, which selects the formats that nodes send and store.
+            cluster_version,
+            /// Highest cluster version that this node supports.
+            supported_cluster_version,
             /// Current rate limit for hinted handoff, anti-entropy and scrubs combined.
             background_rate_limit_bytes_per_second,
             /// 99th percentile of foreground disk latency on the slowest shard in the last second, or 0 if there was no I/O.

@@ -30,7 +30,8 @@ Exit codes:
   3  no node is reachable; nothing was changed
   4  rejected; nothing was changed
   5  the cluster is unhealthy
-  6  outcome unknown; the command may have taken effect, fully or in part";
+  6  outcome unknown; the command may have taken effect, fully or in part
+  7  this release is too old for the cluster or its data";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

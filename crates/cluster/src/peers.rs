@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gramme_base::ClusterVersion;
 use gramme_gossip::MemberState;
 use gramme_quorum::ActorEpoch;
 use gramme_ring::{NodeId, PartitionId};
@@ -16,12 +17,14 @@ pub const HEARTBEAT_TTL_US: u64 = 5_000_000;
 
 #[derive(Debug, Default)]
 struct Peer {
-    /// Whether the peer is connected with a compatible protocol version.
     is_connected: bool,
     gossip_state: MemberState,
     /// The time at which the peer entered its current liveness state (alive, suspect or down).
     since: Instant,
     heartbeat: Option<(Heartbeat, Instant)>,
+    /// Whether `heartbeat` arrived after the connection was last established or lost. If not, the peer may have
+    /// restarted since it sent the heartbeat.
+    is_heartbeat_from_connection: bool,
     /// The time at which this node learned of the peer's last restart or data loss.
     restart_seen_at: Option<Instant>,
     /// The time up to which the hints that this node held for the peer have been delivered.
@@ -93,6 +96,7 @@ impl Peers {
     pub fn set_connected(&mut self, node: NodeId, is_connected: bool, now: Instant) {
         self.update(node, now, |peer| {
             peer.is_connected = is_connected;
+            peer.is_heartbeat_from_connection = false;
             peer.is_split_brain &= is_connected;
         });
     }
@@ -136,6 +140,15 @@ impl Peers {
     pub fn has_heartbeat(&self, node: NodeId) -> bool {
         let peer = self.peers.get(&node).filter(|peer| peer.state() == MemberState::Alive);
         peer.is_some_and(|peer| peer.heartbeat.as_ref().is_some_and(|(_, at)| *at >= peer.since))
+    }
+
+    /// Returns the supported version that the current run of `node` has announced.
+    ///
+    /// Returns `None` unless the node is alive and has recently sent a heartbeat on its current connection. An
+    /// earlier heartbeat proves nothing, because the node may have been downgraded since.
+    pub fn announced_version(&self, node: NodeId, now: Instant) -> Option<ClusterVersion> {
+        self.peers.get(&node).filter(|peer| peer.is_heartbeat_from_connection)?;
+        self.recent_heartbeat(node, now).map(|heartbeat| heartbeat.supported_version)
     }
 
     /// Returns `true` if `node` is alive and recently reported that all its replicas count toward quorums.
@@ -206,6 +219,7 @@ impl Peers {
             peer.drained_since.entry(*target).or_insert(now);
         }
         peer.heartbeat = Some((heartbeat, now));
+        peer.is_heartbeat_from_connection = true;
     }
 
     // Hinted handoff progress.

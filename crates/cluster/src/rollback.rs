@@ -363,7 +363,8 @@ mod tests {
 
     fn heartbeat(owner: &RollbackDetector) -> Heartbeat {
         Heartbeat {
-            versions: (1, 1),
+            supported_version: gramme_base::ClusterVersion::FIRST,
+            cluster_version: gramme_base::ClusterVersion::FIRST,
             boot: 9,
             first_boot: 1,
             wall_clock_us: 0,

@@ -18,7 +18,7 @@ use gramme_wire::client::RingReply;
 use crate::config::Config;
 use crate::files::{create_private_dir, write_private};
 use crate::ring_file::RingFile;
-use crate::{certificates, removal};
+use crate::{certificates, removal, supported_version};
 
 /// The default number of partitions (Q in the Dynamo paper).
 pub const DEFAULT_PARTITIONS: u32 = 1 << 10;
@@ -84,11 +84,15 @@ pub fn bootstrap(
     Ok(())
 }
 
-/// Computes the first layout of a new cluster. Fails unless `partitions` is a power of two.
+/// Computes the first layout of a new cluster, at the version that this process supports.
+///
+/// Fails unless `partitions` is a power of two.
 pub fn initial_layout(members: &[Member], replicas: u8, partitions: u32) -> anyhow::Result<Layout> {
     ensure!(partitions.is_power_of_two(), "the number of partitions must be a power of two");
     let depth = partitions.trailing_zeros() as u8;
-    Ok(plan(&PlanRequest { members, replicas, depth, previous: None })?.layout)
+    Ok(plan(&PlanRequest { members, replicas, depth, previous: None })?
+        .layout
+        .with_cluster_version(supported_version()))
 }
 
 /// Creates the ring file contents for a new cluster, with random placement and signing keys.

@@ -9,6 +9,7 @@ use std::fmt;
 use crate::config::setting_names;
 use crate::network_partition::{DEV_PARENT_ENV, PATH_ENV};
 use crate::ports::PORT_RANGE_ENV;
+use crate::version::TEST_NEXT_VERSION_ENV;
 
 const PREFIX: &str = "GRAMME_";
 /// The names of the environment variables that the command-line client and `gramme dev` read.
@@ -52,6 +53,7 @@ fn find_unknown(names: &BTreeSet<String>) -> Vec<UnknownVariable> {
         let key = name.strip_prefix(PREFIX)?;
         let is_known = setting_names().any(|setting| setting.to_uppercase() == key)
             || CLI_VARIABLES.contains(&name.as_str())
+            || cfg!(debug_assertions) && name == TEST_NEXT_VERSION_ENV
             || is_kubernetes_service_variable(name, names);
         (!is_known)
             .then(|| UnknownVariable { name: name.clone(), suggestion: closest_setting(&key.to_lowercase()) })

@@ -1,5 +1,7 @@
 //! The exit codes of the `gramme` binary.
 
+use gramme_api::NodeTooOld;
+
 /// Exit code: the key, user or node does not exist.
 pub const NOT_FOUND: u8 = 1;
 /// Exit code: the arguments or settings are invalid.
@@ -12,6 +14,8 @@ pub const REJECTED: u8 = 4;
 pub const UNHEALTHY: u8 = 5;
 /// Exit code: the command may have taken effect, fully or in part.
 pub const OUTCOME_UNKNOWN: u8 = 6;
+/// Exit code: this release is too old for the cluster or its data. Running it again cannot succeed.
+pub const TOO_OLD: u8 = 7;
 
 /// An error that carries the exit code of the process.
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +45,9 @@ pub fn map_message(error: anyhow::Error, map: impl FnOnce(&str) -> String) -> an
 /// Codes 1 to 4 guarantee that nothing was changed. They become [`OUTCOME_UNKNOWN`] if `may_have_written`
 /// is `true`, which means that an earlier step of the command may have changed the cluster.
 pub fn code(error: &anyhow::Error, may_have_written: bool) -> u8 {
+    if error.chain().any(<dyn std::error::Error>::is::<NodeTooOld>) {
+        return TOO_OLD;
+    }
     match error.downcast_ref::<ExitError>().map_or(REJECTED, |exit| exit.code) {
         NOT_FOUND | USAGE | UNREACHABLE | REJECTED if may_have_written => OUTCOME_UNKNOWN,
         code => code,
@@ -60,5 +67,15 @@ mod tests {
         assert_eq!(codes(exit_error(REJECTED, "")), [REJECTED, OUTCOME_UNKNOWN]);
         assert_eq!(codes(anyhow::anyhow!("broken pipe")), [REJECTED, OUTCOME_UNKNOWN]);
         assert_eq!(codes(exit_error(UNHEALTHY, "")), [UNHEALTHY, UNHEALTHY]);
+    }
+
+    #[test]
+    fn unsupported_cluster_version_has_own_code_and_names_both_versions() {
+        use gramme_base::ClusterVersion;
+        let cause = NodeTooOld { cluster: ClusterVersion(3), supported: ClusterVersion(2) };
+        let error = anyhow::Error::new(cause).context("the node cannot start");
+        assert_eq!(code(&error, false), TOO_OLD);
+        let message = format!("{error:#}");
+        assert!(message.contains("at version 3") && message.contains("only cluster version 2"), "{message}");
     }
 }

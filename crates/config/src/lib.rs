@@ -16,3 +16,6 @@ pub mod ports;
 pub mod removal;
 pub mod ring_file;
 pub mod time;
+mod version;
+
+pub use version::{TEST_NEXT_VERSION_ENV, supported_version};

@@ -559,7 +559,7 @@ components:
             strict_keys: { type: string, description: "The glob patterns of a Redis database's linearizable keys, separated by spaces" }
     Status:
       type: object
-      required: [healthy, ready, checks, cluster, n, r, w, partitions, layout_version, nodes, unassigned_nodes]
+      required: [healthy, ready, checks, cluster, n, r, w, partitions, layout_version, cluster_version, nodes, unassigned_nodes]
       properties:
         healthy: { type: boolean, description: Whether any one node can be stopped or lose its disk without losing acknowledged writes }
         ready: { type: boolean }
@@ -568,6 +568,7 @@ components:
         n: { type: integer }
         partitions: { type: integer }
         layout_version: { type: integer }
+        cluster_version: { type: integer, description: The version that selects the formats that nodes send and store }
         nodes: { type: array, items: { $ref: "#/components/schemas/Node" } }
     HealthCheck:
       type: object
@@ -602,6 +603,8 @@ components:
             - low-replication-factor
             - large-key-group
             - duplicate-node-name
+            - mixed-versions
+            - upgrade-pending
             - transfers-in-progress
             - transfers-paused
             - node-unassigned
@@ -620,6 +623,7 @@ components:
         http: { type: string }
         redis: { type: string, description: "The URL of a member's Redis port, if it has one" }
         version: { type: string }
+        supported_version: { type: [integer, "null"], description: The highest cluster version that a member supports }
         state: { $ref: "#/components/schemas/MemberState" }
         quorum_eligible: { type: [boolean, "null"] }
         keys: { type: [integer, "null"] }
@@ -652,7 +656,7 @@ components:
               node: { $ref: "#/components/schemas/NodeId" }
               replica_index: { type: [integer, "null"], description: "The replica index of an owner, or null for a fallback" }
               state: { $ref: "#/components/schemas/MemberState" }
-    Change: { oneOf: [{ const: split }, { $ref: "#/components/schemas/PlanChange" }] }
+    Change: { oneOf: [{ const: split }, { const: upgrade }, { $ref: "#/components/schemas/PlanChange" }] }
     PlanChange:
       type: object
       minProperties: 1
@@ -682,12 +686,13 @@ components:
     OneNode: { type: object, required: [node], properties: { node: { $ref: "#/components/schemas/NodeId" } } }
     Plan:
       type: object
-      required: [changes, nodes, n, partition_count, partitions_moved, replicas_moved, estimated_bytes]
+      required: [changes, nodes, n, partition_count, cluster_version, partitions_moved, replicas_moved, estimated_bytes]
       properties:
         changes: { type: array, items: { type: string } }
         nodes:
           type: array
           items: { type: object, required: [id, state, zone, weight, before, after] }
+        cluster_version: { type: object, required: [before, after], properties: { before: { type: integer }, after: { type: integer } } }
         replicas_moved: { type: integer }
         estimated_bytes: { type: integer }
     Transfers:

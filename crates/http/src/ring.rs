@@ -44,6 +44,7 @@ fn change(change: Change) -> Result<PlanChange, HttpError> {
         Change::SetZone { node, zone } => PlanChange::Zone(id(&node)?, zone),
         Change::SetReplicas { n } => PlanChange::Replicas(n),
         Change::Split => PlanChange::Split,
+        Change::Upgrade => PlanChange::Upgrade,
     })
 }
 
@@ -91,7 +92,9 @@ fn plan_error(error: &PlanError) -> HttpError {
         PlanError::Empty => (StatusCode::NOT_FOUND, "no-plan"),
         PlanError::NotMember(_) => (StatusCode::BAD_REQUEST, "not-a-member"),
         PlanError::NotJoined(_) => (StatusCode::BAD_REQUEST, "node-not-joined"),
-        PlanError::NodeUnreachable(_) => (StatusCode::CONFLICT, "node-unreachable"),
+        PlanError::NodeUnreachable(_) | PlanError::VersionUnknown(_) => {
+            (StatusCode::CONFLICT, "node-unreachable")
+        }
         PlanError::NodeStillAlive(_) => (StatusCode::CONFLICT, "node-still-alive"),
         PlanError::SurvivorUnavailable(_) => (StatusCode::CONFLICT, "survivor-unavailable"),
         PlanError::CannotVote => (StatusCode::CONFLICT, "cannot-vote"),
@@ -100,6 +103,9 @@ fn plan_error(error: &PlanError) -> HttpError {
         PlanError::Removed(_) => (StatusCode::BAD_REQUEST, "node-removed"),
         PlanError::Impossible(_) => (StatusCode::BAD_REQUEST, "placement-impossible"),
         PlanError::SplitNotExclusive => (StatusCode::CONFLICT, "split-not-exclusive"),
+        PlanError::UpgradeNotExclusive => (StatusCode::CONFLICT, "upgrade-not-exclusive"),
+        PlanError::NoUpgrade(_) => (StatusCode::CONFLICT, "no-upgrade"),
+        PlanError::NodesTooOld { .. } => (StatusCode::CONFLICT, "node-too-old"),
         PlanError::TooMany => (StatusCode::BAD_REQUEST, "too-many-changes"),
         PlanError::TransfersInProgress { .. } => (StatusCode::CONFLICT, "transfers-in-progress"),
         PlanError::NoTransfers => (StatusCode::CONFLICT, "no-transfers"),
@@ -207,6 +213,7 @@ pub(crate) fn render_plan(view: &PlanView) -> PlanResponse {
         changes: view.changes.iter().map(render_change).collect(),
         n: BeforeAfter { before: view.replicas.0, after: view.replicas.1 },
         partition_count: BeforeAfter { before: view.partition_count.0, after: view.partition_count.1 },
+        cluster_version: BeforeAfter { before: view.cluster_version.0.0, after: view.cluster_version.1.0 },
         nodes: view.nodes.iter().map(node).collect(),
         partitions_moved: view.partitions,
         replicas_moved: view.moved_replicas,
@@ -229,6 +236,7 @@ fn render_change(change: &PlanChange) -> String {
         PlanChange::Revoke(id) => format!("revoke client {id}"),
         PlanChange::Replace { old, new } => format!("replace {old} by {new}"),
         PlanChange::Split => "split partitions".to_owned(),
+        PlanChange::Upgrade => "upgrade the cluster version".to_owned(),
         PlanChange::Weight(id, weight) => format!("set weight of {id} to {weight}"),
         PlanChange::Zone(id, zone) => format!("set zone of {id} to {zone}"),
         PlanChange::Replicas(count) => format!("set replicas to {count}"),

@@ -85,6 +85,7 @@ impl Cluster {
             let config = Config {
                 node: NodeId(at + 1),
                 layout: layout.clone(),
+                supported_version: gramme_base::ClusterVersion::LATEST,
                 partitioner: Partitioner::new([5; 32]),
                 shard_count: 1,
                 signing_keys: SigningKeys { current: (1, [1; 32]), previous: None },
@@ -183,7 +184,7 @@ impl Cluster {
                 | Effect::Users(_) => {}
                 Effect::ForwardToShard { .. } => panic!("there is only one shard"),
                 Effect::Fatal(why) => panic!("{why}"),
-                Effect::Corruption(_) | Effect::Removed { .. } | Effect::SplitBrain => {
+                Effect::Corruption(_) | Effect::Removed { .. } | Effect::TooOld(_) | Effect::SplitBrain => {
                     panic!("the layout never changes")
                 }
             }

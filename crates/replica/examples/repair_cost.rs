@@ -111,6 +111,7 @@ impl Pair {
             let config = Config {
                 node: NodeId(u64::from(at) + 1),
                 layout: pair.layout.clone(),
+                supported_version: gramme_base::ClusterVersion::LATEST,
                 partitioner: PARTITIONER,
                 shard_count: 1,
                 signing_keys: SigningKeys { current: (1, [1; 32]), previous: None },
@@ -253,7 +254,7 @@ impl Pair {
             Effect::ForwardToShard { .. } => unreachable!("there is only one shard"),
             Effect::RunScripts(_) => unreachable!("no put has a script"),
             Effect::Fatal(why) => unreachable!("{why}"),
-            Effect::Corruption(_) | Effect::Removed { .. } | Effect::SplitBrain => {
+            Effect::Corruption(_) | Effect::Removed { .. } | Effect::TooOld(_) | Effect::SplitBrain => {
                 unreachable!("the layout never changes")
             }
         }

@@ -9,8 +9,8 @@ use gramme_cluster::{HEARTBEAT_TTL_US, RollbackCheck, VERIFY_TIMEOUT_US};
 use gramme_gossip::{Input as GossipInput, MemberState};
 use gramme_ring::NodeId;
 use gramme_step::{DurabilityLevel, Effect, ShardEvent, Timer, WriteWaiter};
+use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Heartbeat, Priority, SignedPosition};
-use gramme_wire::{MIN_VERSION, PeerMessage, VERSION};
 
 use crate::global::GlobalStep;
 use crate::shard::Shard;
@@ -76,6 +76,8 @@ impl GlobalStep<'_> {
         (cx.stats.members_suspect, cx.stats.members_down) =
             (count(MemberState::Suspect), count(MemberState::Down));
         (cx.stats.gossip_sent_messages, cx.stats.gossip_sent_bytes) = cluster.members.sent_totals();
+        cx.stats.cluster_version = cluster.map.layout().cluster_version().0.into();
+        cx.stats.supported_cluster_version = cx.config.supported_version.0.into();
         cx.stats.clock_skew_us = cluster.clock.skew(cx.now).map_or(0, i64::unsigned_abs);
     }
 
@@ -104,7 +106,8 @@ impl GlobalStep<'_> {
         let theirs = cluster.peers.heartbeat(to);
         let reported_position = theirs.and_then(|heartbeat| heartbeat.recipient_position.as_ref());
         let heartbeat = Heartbeat {
-            versions: (MIN_VERSION, VERSION),
+            supported_version: cx.config.supported_version,
+            cluster_version: cluster.map.layout().cluster_version(),
             boot: cx.boot,
             first_boot: cx.first_boot,
             wall_clock_us: cx.now.wall_clock_us,
@@ -138,10 +141,11 @@ impl GlobalStep<'_> {
 
     /// Handles a heartbeat from a peer.
     pub(crate) fn on_heartbeat(&mut self, from: NodeId, heartbeat: Heartbeat) {
-        if heartbeat.versions.0 > VERSION || heartbeat.versions.1 < MIN_VERSION {
-            // The nodes have no protocol version in common. Send the peer no requests, but leave its
-            // connection open.
-            return self.cluster.peers.set_connected(from, false, self.shard.cx.now.monotonic);
+        // This comes first, so that the heartbeat cannot make the replicas of an outdated node quorum-eligible.
+        let layout = self.cluster.map.layout();
+        let is_ahead = heartbeat.layout > layout.id() && !layout.is_removed(from);
+        if is_ahead && self.stop_if_too_old(heartbeat.cluster_version) {
+            return;
         }
         let previous = self.cluster.peers.heartbeat(from);
         let is_new = previous.is_none_or(|previous| previous.boot != heartbeat.boot);

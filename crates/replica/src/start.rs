@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use gramme_api::{HintBacklog, MAX_SHARDS, leaf_bits, shard_of};
+use gramme_api::{HintBacklog, MAX_SHARDS, NodeTooOld, leaf_bits, shard_of};
 use gramme_base::{DecodeError, planted};
 use gramme_cluster::{Buckets, ClusterState, LAYOUT, Members, PROPERTIES, PartitionMap, RollbackDetector};
 use gramme_coordinator::RequestMemory;
@@ -41,6 +41,9 @@ pub enum StartError {
          file belong to different clusters"
     )]
     Foreign(PartitionId),
+    /// The stored or the configured layout has a cluster version that this node does not support.
+    #[error("the node cannot start")]
+    TooOld(#[from] NodeTooOld),
 }
 
 impl Replica {
@@ -50,7 +53,7 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// Returns [`StartError`] if a stored record cannot be used.
+    /// Returns [`StartError`] if a stored record cannot be used, or if the node does not support the cluster version.
     pub fn start(
         mut config: Config,
         mut recovered: StoredState,
@@ -66,6 +69,7 @@ impl Replica {
         if let Some(stored) = stored.filter(|stored| stored.id() > config.layout.id()) {
             config.layout = stored;
         }
+        NodeTooOld::check(config.layout.cluster_version(), config.supported_version)?;
         let outdated = split_outdated(&config.layout, &mut recovered);
         let is_lost = recovered.is_lost || !outdated.is_empty();
         let meta = &recovered.meta;

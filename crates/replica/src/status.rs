@@ -62,6 +62,7 @@ impl GlobalStep<'_> {
             r: default.map(|properties| properties.r).unwrap_or_default(),
             w: default.map(|properties| properties.w).unwrap_or_default(),
             layout: layout.version(),
+            cluster_version: layout.cluster_version(),
             properties: cluster.buckets.digest(),
             members: cluster.members.digest(),
             partitions: 1 << layout.depth(),
@@ -123,6 +124,7 @@ impl GlobalStep<'_> {
             state,
             state_age_us: now.since(since),
             heartbeat_age_us: heartbeat_at.map(|at| now.since(at)),
+            supported_version: heartbeat.map(|heartbeat| heartbeat.supported_version),
             keys: heartbeat.map_or(0, |heartbeat| heartbeat.keys),
             bytes: heartbeat.map_or(0, |heartbeat| heartbeat.bytes),
             disk_pressure: heartbeat.map_or(DiskPressure::Full, |heartbeat| heartbeat.disk_pressure),
@@ -153,6 +155,7 @@ impl GlobalStep<'_> {
         NodeStatus {
             state_age_us: now.0,
             heartbeat_age_us: Some(0),
+            supported_version: Some(cx.config.supported_version),
             keys: totals.keys,
             bytes: totals.bytes,
             disk_pressure: cx.disk_pressure,

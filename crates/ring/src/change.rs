@@ -4,6 +4,8 @@
 //! each partition through its transfer stages ([`Assignment`]), to agree on a sequence of [`LayoutDelta`]s,
 //! and to estimate the effect of permanently lost nodes ([`DataLossEstimate`]).
 
+pub use gramme_base::ClusterVersion;
+
 pub use crate::assignment::{Assignment, Quorums, TransferProgress};
 pub use crate::delta::{DeltaError, LayoutDelta, PartitionChange};
 pub use crate::force::DataLossEstimate;

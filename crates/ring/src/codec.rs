@@ -1,7 +1,8 @@
 //! Binary encoding of IDs, members, layouts and layout deltas.
 //!
 //! ```text
-//! layout   u32 generation | u64 version | u8 depth + 32 × splits | u8 replicas | members | leaving (IDs) | removed (IDs)
+//! layout   u32 generation | u64 version | u8 cluster version | u8 depth + 32 × splits | u8 replicas
+//!          | members | leaving (IDs) | removed (IDs)
 //!          | extension sections of the roster and the layout
 //!          | 2^depth × (u64 epoch | u8 stage | owners (| new owners, during a transfer))
 //! stage    1 stable, 2 write-both-read-old, 3 write-both-read-new
@@ -51,7 +52,10 @@ gramme_base::structs! {
     Member { id: NodeId, weight: u32, zone: String; }
     Roster { members: Vec<Member>, leaving: Vec<NodeId>, removed: Vec<NodeId>; }
     LayoutId { generation: u32, version: u64 }
-    LayoutDelta { layout_id: LayoutId, replicas: u8, roster: Option<Roster>, changes: Vec<(u32, PartitionChange)>; }
+    LayoutDelta {
+        layout_id: LayoutId, cluster_version: ClusterVersion, replicas: u8, roster: Option<Roster>,
+        changes: Vec<(u32, PartitionChange)>;
+    }
 }
 
 gramme_base::enums! { PartitionChange { Start(to) = 1, Advance = 2, Cancel = 3, Split = 4 } }
@@ -70,10 +74,11 @@ struct LayoutExtensions {}
 gramme_base::structs! { LayoutExtensions { ; } }
 
 impl Codec for Layout {
-    const MIN_SIZE: usize = 34;
+    const MIN_SIZE: usize = 35;
 
     fn encode_to(&self, out: &mut Vec<u8>) {
         self.id.encode_to(out);
+        self.cluster_version.encode_to(out);
         (self.depth | self.splits << SPLITS_SHIFT).encode_to(out);
         self.replication_factor.encode_to(out);
         self.roster.encode_to(out);
@@ -92,6 +97,7 @@ impl Codec for Layout {
 
     fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
         let layout_id = LayoutId::decode_from(input)?;
+        let cluster_version = u8::decode_from(input)?;
         let (depths, replication_factor) = (u8::decode_from(input)?, u8::decode_from(input)?);
         let (depth, splits) = (depths & ((1 << SPLITS_SHIFT) - 1), depths >> SPLITS_SHIFT);
         let roster = Roster::decode_from(input)?;
@@ -102,7 +108,8 @@ impl Codec for Layout {
         }
         let decode_entry = |_| decode_partition_entry(&roster, input);
         let partitions = (0..1_u32 << depth).map(decode_entry).collect::<Result<_, _>>()?;
-        let layout = Self { id: layout_id, depth, splits, replication_factor, roster, partitions };
+        let layout =
+            Self { id: layout_id, cluster_version, depth, splits, replication_factor, roster, partitions };
         layout.validate().map_err(|_| DecodeError::Malformed)
     }
 

@@ -8,6 +8,8 @@
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
+use gramme_base::ClusterVersion;
+
 use crate::assignment::Assignment;
 use crate::layout::PartitionEntry;
 use crate::layout::{LayoutId, Roster};
@@ -34,6 +36,8 @@ pub enum PartitionChange {
 pub struct LayoutDelta {
     /// The ID of the resulting layout, one version after the layout that the delta applies to.
     pub layout_id: LayoutId,
+    /// The cluster version of the resulting layout. It must not be lower than the current one.
+    pub cluster_version: ClusterVersion,
     /// The replication factor (N) of the resulting layout.
     pub replicas: u8,
     /// The cluster's new lists of members, leaving members and removed nodes, or `None` if the layout change
@@ -65,6 +69,7 @@ impl Layout {
     pub const fn empty_delta(&self) -> LayoutDelta {
         LayoutDelta {
             layout_id: self.id.next(),
+            cluster_version: self.cluster_version(),
             replicas: self.replication_factor,
             roster: None,
             changes: Vec::new(),
@@ -79,7 +84,10 @@ impl Layout {
         if delta.layout_id != self.id.next() {
             return Err(DeltaError::WrongBase);
         }
-        let mut next = self.clone();
+        if delta.cluster_version < self.cluster_version() {
+            return Err(LayoutError::ClusterVersion.into());
+        }
+        let mut next = self.clone().with_cluster_version(delta.cluster_version);
         (next.id, next.replication_factor) = (delta.layout_id, delta.replicas);
         if let Some(roster) = &delta.roster {
             next.roster = roster.clone();

@@ -8,6 +8,8 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use gramme_base::ClusterVersion;
+
 use crate::assignment::Assignment;
 use crate::partitioner::MAX_SPLITS;
 use crate::{KeyHash, MAX_DEPTH, NodeId, PartitionId};
@@ -104,6 +106,8 @@ impl LayoutId {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(remote = "Self"))]
 pub struct Layout {
     pub(crate) id: LayoutId,
+    /// The number of the [`ClusterVersion`].
+    pub(crate) cluster_version: u8,
     pub(crate) depth: u8,
     pub(crate) splits: u8,
     pub(crate) replication_factor: u8,
@@ -148,6 +152,9 @@ pub enum LayoutError {
     /// A partition has no owners, a duplicate owner, or an owner that was never a member.
     #[error("a partition's owners must be distinct members")]
     Owners,
+    /// The layout's cluster version is 0, or is lower than that of the preceding layout.
+    #[error("the cluster version must be at least 1 and cannot decrease")]
+    ClusterVersion,
 }
 
 /// A replica of a partition that must be copied to a new owner.
@@ -192,8 +199,17 @@ impl Layout {
         };
         let partitions = owner_indices.chunks(per_partition).map(make_entry).collect::<Result<_, _>>()?;
         let roster = Roster { members, ..Roster::default() };
-        Self { id: LayoutId::new(1, version), depth, splits: 0, replication_factor, roster, partitions }
-            .validate()
+        let (id, cluster_version) = (LayoutId::new(1, version), ClusterVersion::FIRST.0);
+        Self { id, cluster_version, depth, splits: 0, replication_factor, roster, partitions }.validate()
+    }
+
+    /// Raises the cluster version of a new cluster's first layout to `version`. A lower version has no effect.
+    ///
+    /// To raise the version of an existing cluster, [apply](Self::apply) a delta instead.
+    #[must_use]
+    pub fn with_cluster_version(mut self, version: ClusterVersion) -> Self {
+        self.cluster_version = self.cluster_version.max(version.0);
+        self
     }
 
     /// Checks the layout's invariants and returns the layout if they hold.
@@ -208,6 +224,9 @@ impl Layout {
             || self.partitions.len() != 1 << self.depth
         {
             return Err(LayoutError::Counts);
+        }
+        if self.cluster_version < ClusterVersion::FIRST.0 {
+            return Err(LayoutError::ClusterVersion);
         }
         let is_decided =
             |partition_entry: &PartitionEntry| (1..=self.id.version).contains(&partition_entry.epoch);
@@ -240,6 +259,15 @@ impl Layout {
     #[must_use]
     pub const fn version(&self) -> u64 {
         self.id.version
+    }
+
+    /// Returns the cluster version, which selects the newest formats that nodes may send and store.
+    ///
+    /// It never decreases from one layout to the next. A layout can be decoded regardless of its cluster version,
+    /// so it is up to the caller to compare it with the version that it supports.
+    #[must_use]
+    pub const fn cluster_version(&self) -> ClusterVersion {
+        ClusterVersion(self.cluster_version)
     }
 
     /// Returns the layout's ID, which orders it relative to other layouts.

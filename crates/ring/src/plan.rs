@@ -93,6 +93,8 @@ pub fn plan(request: &PlanRequest<'_>) -> Result<PlanOutput, PlanError> {
     let positions: Vec<u16> = planner.positions.into_iter().flatten().collect();
     let mut layout = Layout::new(version, request.depth, request.replicas, members, &positions)?;
     layout.splits = request.previous.map_or(0, Layout::splits);
+    layout.cluster_version =
+        request.previous.map_or(layout.cluster_version, |previous| previous.cluster_version);
     let moved_replicas = request.previous.map_or(0, |previous| layout.moves_since(previous).count());
     Ok(PlanOutput { layout, moved_replicas, zone_imbalanced })
 }

@@ -39,7 +39,7 @@ pub async fn serve(mut requests: mpsc::Receiver<JoinRequest>, handle: Handle, co
 async fn admit(
     handle: &Handle,
     config: &Config,
-    Join { secret, key, addresses }: Join,
+    Join { secret, key, addresses, supported_version }: Join,
 ) -> Result<JoinReply, JoinError> {
     // Check the join token first, so that an unauthenticated caller gets no information about this node and
     // causes no work.
@@ -59,6 +59,10 @@ async fn admit(
     };
     if layout.is_removed(node) {
         return Err(JoinError::Removed);
+    }
+    // The token is not redeemed yet, so it remains usable with a newer release.
+    if supported_version < layout.cluster_version() {
+        return Err(JoinError::TooOld { cluster: layout.cluster_version(), supported: supported_version });
     }
     let no_ca_key = tokens::redeem(config, &secret, node)?;
     if handle.request(ClientRequest::AddJoinedNode { node, addresses: addresses.clone() }).await.is_none() {

@@ -61,7 +61,8 @@ impl Server {
     pub fn open(mut config: Config, options: StartOptions) -> anyhow::Result<Self> {
         // Round down to a power of two as the replica does, so that the log shows the actual count.
         config.worker_threads = 1 << config.worker_threads.ilog2();
-        if let Some(token) = &config.join_token_file {
+        if let Some(token) = config.join_token_file.as_ref().filter(|_| !client::belongs_to_cluster(&config))
+        {
             client::wait_for_cluster(&config, token)?;
         }
         if !config.ring_file.exists() {

@@ -5,12 +5,16 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use gramme_admission::ThrottleConfig;
 use gramme_api::SigningKeys;
+use gramme_base::ClusterVersion;
 use gramme_ring::{Layout, NodeId, Partitioner};
 
 /// A replica's configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub node: NodeId,
+    /// The highest cluster version that this node supports. The node announces it to its peers, and neither starts
+    /// with nor adopts a layout that has a higher one.
+    pub supported_version: ClusterVersion,
     /// The addresses of each node when the cluster was bootstrapped, and this node's current addresses.
     pub addresses: BTreeMap<NodeId, Vec<String>>,
     /// The cluster's initial layout, or a later one. A newer layout in the store takes precedence.

@@ -15,7 +15,7 @@ use gramme_wire::PeerMessage;
 use gramme_wire::peer::{DiskPressure, Priority};
 
 use crate::ids::{BatchSeq, Instant, RequestId};
-use gramme_api::{ClientRequest, HashedKey, HostStatus, Response, origin_partition};
+use gramme_api::{ClientRequest, HashedKey, HostStatus, NodeTooOld, Response, origin_partition};
 
 /// The monotonic and wall clock times at which an input is handled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -244,6 +244,11 @@ pub enum Effect {
         /// no other node has.
         is_force_removed: bool,
     },
+    /// Exit the process, because the cluster has a version that this node does not support.
+    ///
+    /// The newer layout was not adopted, so the node must handle no further input. A restart of the same release
+    /// ends in the same way.
+    TooOld(NodeTooOld),
     /// Report a split brain, which an operator must resolve.
     ///
     /// Another node has a layout that neither follows from nor precedes the local one, so two clusters share

@@ -18,6 +18,8 @@ messages! {
         pub key: [u8; 65],
         /// The addresses at which the joining node can be reached.
         pub addresses: Vec<String>,
+        /// The highest cluster version that the joining node supports.
+        pub supported_version: ClusterVersion,
     }
 
     /// The reply to [`Join`], with the credentials and cluster state that the new node needs.
@@ -55,6 +57,9 @@ pub enum JoinError {
     /// The contacted node cannot admit new nodes.
     #[error("the node cannot admit new nodes: {0}")]
     Unavailable(String),
+    /// The joining node does not support the cluster version.
+    #[error("the cluster is at version {cluster}, but the joining node supports only version {supported}")]
+    TooOld { cluster: ClusterVersion, supported: ClusterVersion },
     /// The contacted node runs an earlier release, which cannot read the request.
     #[error("the node runs an earlier release and does not support this request; upgrade the cluster first")]
     Unsupported,
@@ -72,6 +77,7 @@ gramme_base::enums! {
         Addresses(reason) = 4,
         Removed = 5,
         Unavailable(reason) = 6,
+        TooOld { cluster, supported } = 7,
         Unsupported = 8,
         Other = 255,
     } | Other

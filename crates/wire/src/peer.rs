@@ -7,6 +7,7 @@ mod pubsub;
 mod strict;
 
 use bytes::Bytes;
+use gramme_base::ClusterVersion;
 use gramme_object::{Excerpt, Key, Mutation, Projection, Rank, Replies, StoredObject, Timestamp};
 use gramme_quorum::{GetOptions, PutError, PutOptions, Receipt, ReplicaPosition};
 use gramme_ring::{NodeId, PartitionId, change::LayoutId};
@@ -218,8 +219,11 @@ messages! {
 
     /// A node's status, sent to peers periodically and immediately on a new connection.
     pub struct Heartbeat {
-        /// The oldest protocol version that the sender can decode, and the version that it writes.
-        pub versions: (u8, u8),
+        /// The highest cluster version that the sender supports.
+        pub supported_version: ClusterVersion,
+        /// The cluster version of the sender's layout. A recipient that does not support it may be unable to
+        /// decode the layout itself.
+        pub cluster_version: ClusterVersion,
         /// The boot timestamp that identifies the current incarnation of the heartbeat's sender. It is later
         /// than that of every earlier run.
         pub boot: u64,

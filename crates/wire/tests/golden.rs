@@ -201,7 +201,8 @@ fn peer_messages() -> Vec<PeerMessage> {
             version: Some((rank, "o".into())),
         })),
         PeerMessage::Heartbeat(Box::new(Heartbeat {
-            versions: (1, 1),
+            supported_version: ClusterVersion::FIRST,
+            cluster_version: ClusterVersion::FIRST,
             boot: 1,
             first_boot: 1,
             wall_clock_us: 12,
@@ -589,11 +590,17 @@ fn join_messages() -> Vec<JoinMessage> {
         JoinError::Addresses("w".into()),
         JoinError::Removed,
         JoinError::Unavailable("w".into()),
+        JoinError::TooOld { cluster: ClusterVersion(2), supported: ClusterVersion::FIRST },
         JoinError::Unsupported,
         JoinError::Other,
     ];
     let mut messages = vec![
-        JoinMessage::Join(Join { secret: [1; 16], key: [2; 65], addresses: vec!["n:1".into()] }),
+        JoinMessage::Join(Join {
+            secret: [1; 16],
+            key: [2; 65],
+            addresses: vec!["n:1".into()],
+            supported_version: ClusterVersion::FIRST,
+        }),
         JoinMessage::JoinReply(Box::new(joined)),
     ];
     messages.extend(errors.map(JoinMessage::Rejected));

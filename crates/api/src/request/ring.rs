@@ -1,5 +1,6 @@
 //! Requests and responses for partition ownership and for the plans that change it.
 
+use gramme_base::ClusterVersion;
 use gramme_gossip::MemberState;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{Member, NodeId, PlanError as PlacementError};
@@ -29,6 +30,9 @@ pub enum PlanChange {
     Replicas(u8),
     /// Splits each partition in two, keeping its owners. A split must be the only change in its plan.
     Split,
+    /// Raises the cluster version to the highest that all members support. An upgrade must be the only change in
+    /// its plan.
+    Upgrade,
 }
 
 impl PlanChange {
@@ -70,6 +74,8 @@ pub struct PlanView {
     pub replicas: (u8, u8),
     /// The partition count before and after the staged layout changes.
     pub partition_count: (u32, u32),
+    /// The cluster version before and after the staged layout changes.
+    pub cluster_version: (ClusterVersion, ClusterVersion),
     pub nodes: Vec<PlanNode>,
     /// The number of partitions whose owners change under the staged plan.
     pub partitions: usize,
@@ -170,6 +176,32 @@ pub enum PlanError {
          commit`) or discard them (`gramme plan abort`)"
     )]
     SplitNotExclusive,
+    /// An upgrade of the cluster version is staged together with other layout changes. Nothing was changed.
+    #[error(
+        "an upgrade must be the only change in its plan; first commit the staged changes (`gramme plan \
+         commit`) or discard them (`gramme plan abort`)"
+    )]
+    UpgradeNotExclusive,
+    /// No member supports a higher version than the current cluster version. Nothing was changed.
+    #[error(
+        "the cluster is already at version {0}, the highest that its members support; nothing was changed"
+    )]
+    NoUpgrade(ClusterVersion),
+    /// These nodes have not announced their supported version since they last connected, so they may have been
+    /// downgraded. Nothing was changed.
+    #[error(
+        "the supported cluster version of {} is unknown; nothing was changed. Start every unreachable node, or \
+         remove it with `gramme plan force-remove` if it is permanently lost, and try again",
+        list_nodes(.0)
+    )]
+    VersionUnknown(Vec<NodeId>),
+    /// Some nodes do not support the cluster version that the plan requires. Nothing was changed.
+    #[error(
+        "the plan requires cluster version {required}, but {}; nothing was changed. Install a newer release on \
+         these nodes and restart them",
+        list_versions(.nodes)
+    )]
+    NodesTooOld { required: ClusterVersion, nodes: Vec<(NodeId, ClusterVersion)> },
     /// A layout change was rejected because partition transfers are still in progress. Nothing was changed.
     #[error(
         "{transferring} partitions are still being transferred; wait for the transfers to finish, or cancel them"
@@ -212,6 +244,15 @@ pub enum PlanError {
     /// This node is waiting for the outcome of an earlier commit of layout changes.
     #[error("this node is committing another change; try again when it has finished")]
     Busy,
+}
+
+fn list_nodes(nodes: &[NodeId]) -> String {
+    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
+}
+
+fn list_versions(nodes: &[(NodeId, ClusterVersion)]) -> String {
+    let parts = nodes.iter().map(|(node, version)| format!("{node} supports only version {version}"));
+    parts.collect::<Vec<_>>().join(", ")
 }
 
 impl From<PlacementError> for PlanError {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use gramme_base::{Codec, DecodeError, planted};
+use gramme_base::{ClusterVersion, Codec, DecodeError, planted};
 use gramme_gossip::MemberState;
 use gramme_merkle::Leaf;
 use gramme_quorum::Quorum;
@@ -22,6 +22,8 @@ pub struct ClusterStatus {
     pub w: Quorum,
     /// The version of the current cluster layout.
     pub layout: u64,
+    /// The cluster version of the current layout.
+    pub cluster_version: ClusterVersion,
     /// A digest of the bucket properties, equal on nodes with the same properties.
     pub properties: u64,
     /// A digest of the gossip membership records, equal on nodes with the same records.
@@ -106,6 +108,8 @@ pub struct NodeStatus {
     /// The age of the heartbeat that supplied the following fields, in microseconds, or `None` if none has
     /// been received.
     pub heartbeat_age_us: Option<u64>,
+    /// The highest cluster version that the member supports, or `None` before its first heartbeat.
+    pub supported_version: Option<ClusterVersion>,
     pub keys: u64,
     /// The size of the member's stored objects, in bytes.
     pub bytes: u64,

@@ -61,7 +61,13 @@ fn perform(args: &PlanArgs, client: &HttpClient, names: &mut NodeNames) -> anyho
     }
     let view: PlanResponse = parse_json(&view)?;
     let is_empty = view.changes.is_empty();
-    let output = if is_empty && output == STAGED_MESSAGE { "\nnothing is staged\n" } else { output };
+    let is_upgrade = view.cluster_version.before != view.cluster_version.after;
+    let output = match output {
+        STAGED_MESSAGE if is_empty => "\nnothing is staged\n",
+        // An upgrade starts no transfers.
+        COMMITTED_MESSAGE if is_upgrade => "\ncommitted\n",
+        other => other,
+    };
     write_stdout((render(&view, names) + output).as_bytes())
 }
 

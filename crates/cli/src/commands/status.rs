@@ -119,7 +119,7 @@ fn render(status: &StatusResponse) -> String {
             node.partitions.to_string(),
             node.http.clone(),
             node.id.clone(),
-            node.version.clone(),
+            status.describe_version(node),
         ]);
     }
     let mut health = if status.healthy {
@@ -140,13 +140,14 @@ fn render(status: &StatusResponse) -> String {
         }
     }
     format!(
-        "{health}cluster {}: N={} R={} W={}, layout version {}, {} partitions\n{}\n{notes}",
+        "{health}cluster {}: N={} R={} W={}, layout version {}, {} partitions, cluster version {}\n{}\n{notes}",
         status.cluster,
         status.n,
         status.r,
         status.w,
         status.layout_version,
         status.partitions,
+        status.cluster_version,
         table.trim_fmt(),
     )
 }

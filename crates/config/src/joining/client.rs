@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
-use gramme_api::SigningKeys;
+use gramme_api::{NodeTooOld, SigningKeys};
 use gramme_ring::NodeId;
 use gramme_transport::{ConnectError, NodeKey, send_join_request};
 use gramme_wire::JoinMessage;
@@ -18,20 +18,22 @@ use crate::exit::{OUTCOME_UNKNOWN, REJECTED, UNREACHABLE, exit_error};
 use crate::files::write_private;
 use crate::joining::token::JoinToken;
 use crate::ring_file::RingFile;
-use crate::{certificates, removal};
+use crate::{certificates, removal, supported_version};
 
 /// The interval at which a node without a cluster checks for a join token or a ring file.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Returns `true` if this node has a ring file and was not removed from its cluster.
+pub fn belongs_to_cluster(config: &Config) -> bool {
+    config.ring_file.exists() && removal::removed_at(&config.ring_file).is_none()
+}
+
 /// Blocks until this node belongs to a cluster, either through `gramme init` or by joining with the file
 /// `token`.
 ///
-/// A node that was removed only accepts a token file that is newer than its removal.
+/// A node that was removed only accepts a token file that is newer than its removal. A failed attempt to join is
+/// retried, unless this node does not support the cluster version.
 pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
-    let belongs = || config.ring_file.exists() && removal::removed_at(&config.ring_file).is_none();
-    if belongs() {
-        return Ok(());
-    }
     let is_new = || {
         let modified_at = fs::metadata(token).and_then(|token| token.modified()).ok();
         modified_at.is_some_and(|modified_at| {
@@ -40,7 +42,7 @@ pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
     };
     tracing::info!(token_file = %token.display(), "this node belongs to no cluster or was removed; waiting for `gramme init` or a new join token");
     let mut last_error = String::new();
-    while !(belongs() && has_store(&config.data_dir)) {
+    while !(belongs_to_cluster(config) && has_store(&config.data_dir)) {
         let joined = match fs::read_to_string(token) {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Ok(text) if text.trim().is_empty() || !is_new() => None,
@@ -53,6 +55,7 @@ pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
                 tracing::info!(%node, "joined the cluster; run `gramme plan add` to assign partitions to this node");
                 return Ok(());
             }
+            Some(Err(error)) if error.is::<NodeTooOld>() => return Err(error),
             Some(Err(error)) if last_error != error.to_string() => {
                 tracing::warn!(token_file = %token.display(), "cannot join the cluster, retrying: {error:#}");
                 last_error = error.to_string();
@@ -82,7 +85,12 @@ pub fn join(config: &Config, token: &JoinToken) -> anyhow::Result<NodeId> {
 
 /// Sends a join request to the addresses in the join token, and returns the reply.
 pub fn request_join(config: &Config, token: &JoinToken, key: &NodeKey) -> anyhow::Result<JoinReply> {
-    let message = Join { secret: token.secret, key: key.public(), addresses: config.addresses()? };
+    let message = Join {
+        secret: token.secret,
+        key: key.public(),
+        addresses: config.addresses()?,
+        supported_version: supported_version(),
+    };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(request_from_any(token, &JoinMessage::Join(message)))
 }
@@ -137,6 +145,9 @@ fn parse_join_reply(response: JoinMessage) -> anyhow::Result<JoinReply> {
         // The node may have failed after it redeemed the token.
         JoinMessage::Rejected(error @ JoinError::Unavailable(_)) => {
             Err(exit_error(OUTCOME_UNKNOWN, error.to_string()))
+        }
+        JoinMessage::Rejected(JoinError::TooOld { cluster, supported }) => {
+            Err(NodeTooOld { cluster, supported }.into())
         }
         JoinMessage::Rejected(error) => Err(exit_error(REJECTED, error.to_string())),
         JoinMessage::Join(_) => Err(exit_error(REJECTED, "the cluster sent an unexpected response")),

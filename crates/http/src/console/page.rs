@@ -131,7 +131,7 @@ fn nodes(status: &StatusResponse) -> Markup {
                         td.number { (size(node.disk_free_bytes)) }
                         td.number { (group_digits(node.partitions.into())) }
                         td { (node.http) }
-                        td { (node.version) }
+                        td { (status.describe_version(node)) }
                     } } }
                 }
             }

@@ -67,14 +67,18 @@ impl GlobalStep<'_> {
         if !can_follow(before, &layout) && !planted!(TakeAnyLayout) {
             return;
         }
-        // A layout with fewer partitions was forced by members that missed a split. A node cannot undo a
-        // split, so it must rejoin.
-        let has_fewer = layout.depth() < before.depth();
-        if layout.is_removed(self.shard.cx.local_id()) || has_fewer {
+        // A layout with fewer partitions or a lower cluster version was forced by members that missed a split or
+        // an upgrade. A node can undo neither, so it must rejoin.
+        let is_reverted = is_reverted(before, &layout);
+        if layout.is_removed(self.shard.cx.local_id()) || is_reverted {
             // A leaving member has already transferred all of its data.
-            let is_force_removed = has_fewer || !self.cluster.map.is_leaving(self.shard.cx.local_id());
+            let is_force_removed = is_reverted || !self.cluster.map.is_leaving(self.shard.cx.local_id());
             return self.shard.cx.out.push(Effect::Removed { is_force_removed });
         }
+        if self.stop_if_too_old(layout.cluster_version()) {
+            return;
+        }
+        let before = self.cluster.map.layout();
         let is_split = layout.depth() > before.depth();
         let has_removed_node = layout.roster().removed.len() > before.roster().removed.len();
         let is_changed = |partition: &PartitionId| before.epoch(*partition) != layout.epoch(*partition);
@@ -120,14 +124,19 @@ impl GlobalStep<'_> {
 }
 
 /// Returns `true` if a cluster layout can be a successor of an earlier one, judging by their members, removed
-/// nodes and partition counts.
+/// nodes, partition counts and cluster versions.
 ///
 /// If not, it belongs to another cluster or to the other side of a split brain. Members leave only by being
-/// removed, removed nodes stay removed, and only a forced layout can undo a partition split.
+/// removed, removed nodes stay removed, and only a forced layout can undo a partition split or an upgrade.
 fn can_follow(before: &Layout, layout: &Layout) -> bool {
     let initial_depth = |layout: &Layout| layout.depth() - layout.splits();
     before.members().iter().all(|member| layout.is_member(member.id) || layout.is_removed(member.id))
         && before.roster().removed.iter().all(|node| layout.is_removed(*node))
         && initial_depth(layout) == initial_depth(before)
-        && (layout.depth() >= before.depth() || layout.generation() > before.generation())
+        && (!is_reverted(before, layout) || layout.generation() > before.generation())
+}
+
+/// Returns `true` if `layout` lacks a partition split or an upgrade that `before` has.
+fn is_reverted(before: &Layout, layout: &Layout) -> bool {
+    layout.depth() < before.depth() || layout.cluster_version() < before.cluster_version()
 }

@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use gramme_base::{Codec, DecodeError, planted};
-use gramme_paxos::{AcceptorState, Config, Effect, Input, Paxos};
+use gramme_paxos::{AcceptorState, Config, Effect, Input, Message, Paxos};
 use gramme_ring::change::{LayoutDelta, LayoutId};
 use gramme_ring::{Layout, NodeId};
 use gramme_shard::ShardContext;
@@ -121,6 +121,13 @@ impl LayoutConsensus {
     }
 
     fn step_paxos(&mut self, local: &mut ShardContext<'_>, input: Input) {
+        // To Paxos, a refused vote is a lost message, which is always safe.
+        if let Input::Message { message: Message::Accept { value, .. }, .. } = &input
+            && let Ok(delta) = LayoutDelta::decode_exact(value.clone())
+            && delta.cluster_version > local.cx.config.supported_version
+        {
+            return;
+        }
         let (local_id, now, next_id) = (local.cx.local_id(), local.cx.now.monotonic.0, next_layout_id(local));
         let acceptor_state = self
             .acceptor_state

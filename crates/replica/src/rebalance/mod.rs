@@ -10,6 +10,7 @@
 //! | `cleanup` | Drains and deletes the partitions that this node no longer owns |
 //! | `status_poll` | Polls all members for their progress on behalf of clients |
 //! | `unsafe_recovery` | Forces a layout without a majority |
+//! | `upgrade` | Keeps the cluster version at or below what the members support |
 //!
 //! Anti-entropy copies the data of moving partitions (`repair/src/antientropy/transfer.rs`). The shard store
 //! adds, splits and drops partitions (`shard/src/store/ownership.rs`).
@@ -22,3 +23,4 @@ pub(crate) mod plan;
 pub(crate) mod status_poll;
 pub(crate) mod transfers;
 pub(crate) mod unsafe_recovery;
+pub(crate) mod upgrade;

@@ -23,6 +23,7 @@ use gramme_shard::ShardContext;
 use gramme_step::{ClientRequestId, Instant, StepContext, Timer};
 
 use crate::rebalance::consensus::LayoutConsensus;
+use crate::rebalance::upgrade;
 
 /// How long an operator's submitted layout change waits for consensus before the request fails, in
 /// milliseconds.
@@ -121,6 +122,7 @@ impl PlanManager {
         if let Some(error) = changes.iter().find_map(|change| validate_change(local, change)) {
             return Err(error);
         }
+        upgrade::check_commit(local, changes, &staged.delta)?;
         let transferring = local.cluster.map.layout().transferring().count();
         if transferring > 0 && !only_force_removes(changes) {
             return Err(PlanError::TransfersInProgress { transferring });
@@ -184,6 +186,7 @@ impl PlanManager {
         // A node that is being force-removed may have responded since. It may have been this node that was
         // isolated.
         let invalid = view.changes.iter().find_map(|change| validate_change(local, change));
+        let invalid = invalid.or_else(|| upgrade::check_commit(local, &view.changes, &delta).err());
         if now < *deadline && invalid.is_none() {
             local.cx.timers.set(now + PROPOSE_INTERVAL_US, Timer::Plan);
             return Some(delta);
@@ -304,8 +307,8 @@ struct Target {
 
 impl Target {
     fn from_changes(layout: &Layout, changes: &[PlanChange]) -> Result<Self, PlanError> {
-        if changes.contains(&PlanChange::Split) {
-            // A split moves no data between nodes.
+        if changes.contains(&PlanChange::Split) || changes.contains(&PlanChange::Upgrade) {
+            // Neither moves data between nodes.
             return Ok(Self::unchanged(layout));
         }
         let (mut roster, mut previous) = (layout.roster().clone(), layout.clone());
@@ -360,14 +363,16 @@ fn merge_changes(before: &[PlanChange], new: Vec<PlanChange>) -> Vec<PlanChange>
 
 fn staged(local: &ShardContext<'_>, changes: Vec<PlanChange>) -> Result<StagedPlan, PlanError> {
     let layout = local.cluster.map.layout();
+    let cluster_version = upgrade::planned_version(local, &changes)?;
     let target = Target::from_changes(layout, &changes)?;
-    let mut delta = delta_to(layout, &target);
+    let mut delta = LayoutDelta { cluster_version, ..delta_to(layout, &target) };
     if changes.contains(&PlanChange::Split) {
         delta.changes = vec![(0, PartitionChange::Split)];
     } else if only_force_removes(&changes) {
         delta.changes.clear();
     }
-    Ok(StagedPlan { delta, view: view(local, changes, &target) })
+    let cluster_version = (layout.cluster_version(), cluster_version);
+    Ok(StagedPlan { delta, view: PlanView { cluster_version, ..view(local, changes, &target) } })
 }
 
 fn apply(
@@ -396,7 +401,7 @@ fn apply(
         }
         PlanChange::Zone(node, zone) => member(roster, *node)?.zone.clone_from(zone),
         PlanChange::Replicas(count) => *replicas = *count,
-        PlanChange::Split => {}
+        PlanChange::Split | PlanChange::Upgrade => {}
     }
     Ok(())
 }
@@ -491,6 +496,7 @@ fn view(local: &ShardContext<'_>, changes: Vec<PlanChange>, target: &Target) -> 
         layout: layout.id(),
         replicas: (layout.replication_factor(), target.layout.replication_factor()),
         partition_count: (1 << layout.depth(), 1 << (layout.depth() + u8::from(is_split))),
+        cluster_version: (layout.cluster_version(), layout.cluster_version()),
         nodes: target.roster.members.iter().map(plan_node).collect(),
         partitions: layout.changes_to(&target.layout).len(),
         moved_replicas,

@@ -1,5 +1,4 @@
-//! Tests for exclusion from quorums: recovering replicas, unverified restarts, clock skew and unsupported
-//! protocol versions.
+//! Tests for exclusion from quorums: recovering replicas, unverified restarts and clock skew.
 
 use bytes::Bytes;
 use gramme_api::{ClientPut, ClientRequest, LWW_TYPE, Response};
@@ -176,35 +175,4 @@ fn node_with_fast_clock_forwards_last_write_wins_puts() {
     let Some((_, Response::Status(status))) = harness.replies.pop() else { panic!("no status") };
     let local = status.nodes.iter().find(|node| node.id == LOCAL_ID).expect("itself");
     assert!(local.clock_skew_us.is_some_and(|skew| skew.abs_diff(3_600_000_000) < 10), "{local:?}");
-}
-
-#[test]
-fn peer_with_unsupported_version_gets_no_requests() {
-    let mut harness = harness(4);
-    let heartbeat =
-        Heartbeat { versions: (gramme_wire::VERSION + 1, gramme_wire::VERSION + 1), ..default_heartbeat() };
-    let foreign = harness.foreign_key();
-    let owner = harness.owners_of(&foreign)[0];
-    for node in harness.owners_of(&foreign) {
-        harness.step(Input::PeerUp(node));
-    }
-    harness.step(Input::Message {
-        from: owner,
-        id: RequestId(1),
-        message: PeerMessage::Heartbeat(Box::new(heartbeat)),
-    });
-    harness.sent.clear();
-    harness.put(1, ClientPut { key: foreign, ..client_put("x") });
-    let forwarded = harness.sent.iter().find(|(_, _, message)| message.name() == "Forward");
-    assert!(forwarded.is_some_and(|(to, ..)| *to != owner), "{forwarded:?}");
-    // A request that an older version does not support fails like any other request.
-    harness.get(2);
-    let (id, to) = harness
-        .sent
-        .iter()
-        .find(|(_, _, message)| message.name() == "Read")
-        .map(|(to, id, _)| (*id, *to))
-        .expect("a read");
-    let unsupported = gramme_wire::peer::Unsupported { method: 2 };
-    harness.step(Input::Message { from: to, id, message: PeerMessage::Unsupported(unsupported) });
 }

@@ -3,9 +3,10 @@
 use bytes::Bytes;
 use gramme_admission::ThrottleConfig;
 use gramme_api::{
-    ClientGet, ClientPut, ClientRequest, CoordinatorScope, HashedKey, Namespace, PropertiesChange,
-    PropertiesPatch, Response, Scope, SigningKeys,
+    ClientGet, ClientPut, ClientRequest, CoordinatorScope, HashedKey, Namespace, NodeTooOld,
+    PropertiesChange, PropertiesPatch, Response, Scope, SigningKeys,
 };
+use gramme_base::ClusterVersion;
 use gramme_object::{Command, Content, Key, Object, REDIS_TYPE, Sibling, Timestamp, WriteOp};
 use gramme_quorum::{ActorEpoch, GetOptions, PutError, Quorum, ReplicaPosition};
 use gramme_replica::Replica;
@@ -61,6 +62,8 @@ pub(crate) struct Harness {
     pub(crate) blocked_loads: Vec<(u64, HashedKey)>,
     /// The scripts that the replica has started. They finish only when the test delivers their result.
     pub(crate) script_jobs: Vec<ScriptJob>,
+    /// The error with which the replica has stopped, if it does not support the cluster version.
+    pub(crate) too_old: Option<NodeTooOld>,
 }
 
 pub(crate) const LIMITS: Limits = Limits {
@@ -141,12 +144,14 @@ pub(crate) fn with_lost_disk(nodes: u64) -> Harness {
     start_with_config(Config { is_lost: true, ..config(nodes, LIMITS) }, StoredState::default())
 }
 
-fn config(nodes: u64, limits: Limits) -> Config {
+/// Returns the configuration of the first node of a cluster of `nodes` nodes.
+pub(crate) fn config(nodes: u64, limits: Limits) -> Config {
     let members: Vec<_> = (1..=nodes).map(|id| Member::new(NodeId(id))).collect();
     let layout =
         plan(&PlanRequest { members: &members, replicas: nodes.min(3) as u8, depth: 3, previous: None });
     Config {
         node: LOCAL_ID,
+        supported_version: ClusterVersion::LATEST,
         layout: layout.expect("a plan").layout,
         partitioner: PARTITIONER,
         shard_count: 1,
@@ -171,7 +176,8 @@ pub(crate) fn start_with_layout(layout: Layout, recovered: StoredState) -> Harne
     start_with_config(Config { layout, ..config(3, LIMITS) }, recovered)
 }
 
-fn start_with_config(config: Config, recovered: StoredState) -> Harness {
+/// Starts a node from `recovered` with `config`, without any heartbeats from peers.
+pub(crate) fn start_with_config(config: Config, recovered: StoredState) -> Harness {
     let nodes = config.layout.members().len() as u64;
     let mut effects = Vec::new();
     let now = Now { monotonic: Instant(0), wall_clock_us: WALL_CLOCK_US };
@@ -200,6 +206,7 @@ fn start_with_config(config: Config, recovered: StoredState) -> Harness {
         blocked_keys: Vec::new(),
         blocked_loads: Vec::new(),
         script_jobs: Vec::new(),
+        too_old: None,
     };
     harness.apply_effects(effects);
     harness.commit_all();
@@ -335,6 +342,7 @@ impl Harness {
                 Effect::Corruption(partition) => self.corrupt_partitions.push(partition),
                 Effect::Fatal(why) => panic!("{why}"),
                 Effect::Removed { .. } => panic!("the node was unexpectedly removed"),
+                Effect::TooOld(error) => self.too_old = Some(error),
                 Effect::SplitBrain => panic!("unexpected split brain"),
             }
         }
@@ -655,7 +663,8 @@ pub(crate) fn options() -> PutOptions {
 
 pub(crate) fn default_heartbeat() -> Heartbeat {
     Heartbeat {
-        versions: (gramme_wire::MIN_VERSION, gramme_wire::VERSION),
+        supported_version: ClusterVersion::LATEST,
+        cluster_version: ClusterVersion::FIRST,
         boot: 7,
         first_boot: 7,
         wall_clock_us: WALL_CLOCK_US,

@@ -33,5 +33,6 @@ mod strict;
 mod throttle;
 mod tombstone_gc;
 mod unsafe_recovery;
+mod upgrade;
 mod values;
 mod watches;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use gramme_api::HostStatus;
+use gramme_api::{HostStatus, NodeTooOld};
 use gramme_ring::NodeId;
 use gramme_step::{Effect, Input};
 use gramme_storage::ReopenReason;
@@ -60,6 +60,8 @@ pub(super) struct MainWorker {
     pub(super) reopen_needed_since: Option<Instant>,
     /// The message to log if this node was removed from the cluster.
     pub(super) removed: Option<&'static str>,
+    /// The error to exit with if the cluster has a version that this node does not support.
+    pub(super) too_old: Option<NodeTooOld>,
     pub(super) disk_pressure: DiskPressure,
     pub(super) host_status: HostStatus,
     /// Whether some partitions were recovering at the last check, tracked so that only changes are logged.
@@ -92,6 +94,7 @@ impl MainWorker {
             Effect::Removed { is_force_removed } => {
                 self.removed = Some(gramme_config::removal::reason(is_force_removed));
             }
+            Effect::TooOld(error) => self.too_old = Some(error),
             Effect::SplitBrain => self.report_split_brain(),
             _ => debug_assert!(false, "a shard's effect reached the main worker"),
         }
@@ -254,6 +257,9 @@ pub enum ExitReason {
     /// to repair it.
     #[error("reopening the store: {0}")]
     ReopenStore(ReopenReason),
+    /// The node learned of a cluster version that it does not support. Its store was closed cleanly.
+    #[error("the node has stopped")]
+    TooOld(#[source] NodeTooOld),
 }
 
 /// Runs the main worker until it is stopped or cannot continue, and then stops the other workers and closes
@@ -268,7 +274,10 @@ pub(super) async fn run(
     loop {
         main_worker.handle_control_events();
         main_worker.worker.process();
-        if main_worker.fatal.is_some() || main_worker.reopen_reason.is_some() || main_worker.removed.is_some()
+        if main_worker.fatal.is_some()
+            || main_worker.reopen_reason.is_some()
+            || main_worker.removed.is_some()
+            || main_worker.too_old.is_some()
         {
             break;
         }
@@ -283,8 +292,9 @@ pub(super) async fn run(
     }
     main_worker.worker.shared.stopping.store(true, Ordering::Release);
     endpoint.close().await;
-    let MainWorker { worker, readers, stop_workers, reopen_reason, fatal, removed, ring_path, .. } =
-        main_worker;
+    let MainWorker {
+        worker, readers, stop_workers, reopen_reason, fatal, removed, too_old, ring_path, ..
+    } = main_worker;
     stop_workers.send_replace(true);
     stop_workers.closed().await;
     let (disk, reads) = (worker.disk, worker.reads);
@@ -306,7 +316,7 @@ pub(super) async fn run(
             drop(reads);
             readers.stop();
             disk.close();
-            Ok(())
+            too_old.map_or(Ok(()), |error| Err(ExitReason::TooOld(error)))
         }
     }
 }

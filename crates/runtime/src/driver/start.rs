@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
-use gramme_api::{HostStatus, LEAF_BITS};
+use gramme_api::{HostStatus, LEAF_BITS, NodeTooOld};
 use gramme_config::bootstrap::LOST_DISK_MARKER;
 use gramme_config::certificates;
 use gramme_config::config::Config;
@@ -163,6 +163,8 @@ pub(super) struct PreparedDriver {
 /// worker threads.
 pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<PreparedDriver> {
     let file = RingFile::read(&config.ring_file)?;
+    // The replica checks this too, but only after the store has been opened.
+    NodeTooOld::check(file.ring.layout.cluster_version(), gramme_config::supported_version())?;
     let ring_file_writer = RingFileWriter::new(config.ring_file.clone(), &file);
     let RingFile { ring, signing_keys } = file;
     let credentials = certificates::read(config)?;
@@ -199,6 +201,7 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
     let opened = open(&config.data_dir, options.fit_to_disk(&config.data_dir), &shared)?;
     let replica_config = gramme_step::Config {
         node,
+        supported_version: gramme_config::supported_version(),
         addresses: addresses(config, node, &ring),
         layout: ring.layout.clone(),
         partitioner: Partitioner::new(ring.placement_key),
@@ -328,6 +331,7 @@ impl MainWorker {
             reopen_reason: None,
             reopen_needed_since: None,
             removed: None,
+            too_old: None,
             disk_pressure: DiskPressure::Normal,
             host_status: HostStatus::default(),
             is_recovering: false,

@@ -459,7 +459,7 @@ impl Worker {
             // a newer one.
             Effect::Users(users) => self.shared.set_users(Authorizer::new(users, self.shared.clock.clone())),
             Effect::StrictKeys(patterns) => self.shared.set_strict_keys(patterns.into()),
-            Effect::Addresses { .. } | Effect::Removed { .. } | Effect::SplitBrain => {
+            Effect::Addresses { .. } | Effect::Removed { .. } | Effect::TooOld(_) | Effect::SplitBrain => {
                 self.send_to(0, WorkerMessage::Control(ControlEvent::Effect(Box::new(effect))));
             }
         }

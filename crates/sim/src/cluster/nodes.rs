@@ -40,6 +40,7 @@ impl Cluster {
         }
         let config = Config {
             node: self.id(node),
+            supported_version: ClusterVersion::LATEST,
             layout: self.initial_layout.clone(),
             partitioner: partitioner(),
             shard_count: 1 << self.random.shards.random_range(0..=MAX_SHARDS.ilog2()),
@@ -407,6 +408,11 @@ impl Cluster {
                 Effect::Removed { .. } => {
                     self.recovery.removed += u64::from(!self.nodes[node].is_removed);
                     (self.nodes[node].is_removed, self.nodes[node].saw_removal) = (true, true);
+                }
+                Effect::TooOld(error) => {
+                    self.record_violation(RuntimeViolation::Protocol(format!(
+                        "node {node} stopped: {error}"
+                    )));
                 }
                 Effect::SplitBrain if self.split_brain_node.is_some() => {}
                 Effect::SplitBrain => {

@@ -264,6 +264,8 @@ impl NodeProcess {
             // Inherited `GRAMME_*` settings are meant for a different node.
             .env_clear()
             .envs(std::env::vars_os().filter(|(name, _)| !name.to_string_lossy().starts_with("GRAMME_")))
+            // The nodes must support the version at which this process has created the cluster.
+            .envs(std::env::vars_os().filter(|(name, _)| name == gramme_config::TEST_NEXT_VERSION_ENV))
             .env(DEV_PARENT_ENV, std::process::id().to_string())
             .env(network_partition::PATH_ENV, directory.with_file_name(network_partition::FILE_NAME))
             .env("GRAMME_WORKER_THREADS", worker_threads.to_string())
