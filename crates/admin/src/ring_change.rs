@@ -1,6 +1,7 @@
 //! The layout changes that an operator can stage in a plan.
 //!
-//! The CLI and the HTTP API share these types, so their definitions cannot diverge.
+//! The CLI and the HTTP API share these types, so their definitions cannot diverge. The exceptions are the
+//! commands that accept several nodes, which the CLI defines itself and expands to one change per node.
 
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
@@ -23,33 +24,21 @@ pub struct Changes {
 #[derive(Debug, Clone, Subcommand, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Change {
-    /// Stage adding a node that has joined, which assigns partitions to it
+    /// Adds a node that has joined, which assigns partitions to it.
+    #[command(skip)]
     Add {
-        /// The node's name, HTTP address, ID, or ID prefix of at least four digits
         node: String,
-        /// The node's failure zone, such as a rack or data center. The replicas of a key are spread across
-        /// zones
-        #[arg(long, default_value = "")]
         #[serde(default)]
         zone: String,
-        /// The node's capacity relative to the other nodes
-        #[arg(long, default_value_t = DEFAULT_WEIGHT)]
         #[serde(default = "default_weight")]
         weight: u32,
     },
-    /// Stage removing a node after it has transferred all its partitions
-    Remove {
-        /// The node's name, HTTP address, ID, or ID prefix of at least four digits
-        node: String,
-    },
-    /// Stage removing an unreachable node that is permanently lost
-    ///
-    /// Other nodes take over its partitions. Writes that only this node stored are lost, and the cluster
-    /// never accepts the node again. Do not use this command during a network partition.
-    ForceRemove {
-        /// The node's name, HTTP address, ID, or ID prefix of at least four digits
-        node: String,
-    },
+    /// Removes a node after it has transferred all its partitions.
+    #[command(skip)]
+    Remove { node: String },
+    /// Removes an unreachable node that is permanently lost.
+    #[command(skip)]
+    ForceRemove { node: String },
     /// Stage revoking all certificates of a native client
     ///
     /// The revocation is permanent. Issue new certificates under a different client name.

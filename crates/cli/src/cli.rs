@@ -293,6 +293,34 @@ pub(crate) struct PlanArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PlanCommand {
+    /// Stage adding nodes that have joined, which assigns partitions to them
+    Add {
+        /// Each node's name, HTTP address, ID, or ID prefix of at least four digits
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+        /// The nodes' failure zone, such as a rack or data center. The replicas of a key are spread across
+        /// zones
+        #[arg(long, default_value = "")]
+        zone: String,
+        /// Each node's capacity relative to the other nodes
+        #[arg(long, default_value_t = DEFAULT_WEIGHT)]
+        weight: u32,
+    },
+    /// Stage removing nodes after they have transferred all their partitions
+    Remove {
+        /// Each node's name, HTTP address, ID, or ID prefix of at least four digits
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+    },
+    /// Stage removing unreachable nodes that are permanently lost
+    ///
+    /// Other nodes take over their partitions. Writes that only these nodes stored are lost, and the cluster
+    /// never accepts the nodes again. Do not use this command during a network partition.
+    ForceRemove {
+        /// Each node's name, HTTP address, ID, or ID prefix of at least four digits
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+    },
     #[command(flatten)]
     Change(Change),
     /// Show the staged changes and their effect

@@ -41,8 +41,13 @@ fn perform(args: &PlanArgs, client: &HttpClient, names: &mut NodeNames) -> anyho
         lost.iter().map(|node| names.resolve_id(node)).collect::<Result<Vec<_>, _>>()
     };
     let (view, output) = match &args.command {
-        PlanCommand::Change(change) => {
-            (stage(client, names::resolve(names, client, change)?)?, STAGED_MESSAGE)
+        PlanCommand::Add { .. }
+        | PlanCommand::Remove { .. }
+        | PlanCommand::ForceRemove { .. }
+        | PlanCommand::Change(_) => {
+            let requested = requested_changes(&args.command);
+            let resolved = requested.iter().map(|change| names::resolve(names, client, change));
+            (stage(client, resolved.collect::<Result<_, _>>()?)?, STAGED_MESSAGE)
         }
         PlanCommand::Show => (client.admin("GET", "/admin/plan")?, STAGED_MESSAGE),
         PlanCommand::Commit => {
@@ -69,6 +74,25 @@ fn perform(args: &PlanArgs, client: &HttpClient, names: &mut NodeNames) -> anyho
         other => other,
     };
     write_stdout((render(&view, names) + output).as_bytes())
+}
+
+/// Returns the changes that `command` stages, with one change for each node that it names.
+fn requested_changes(command: &PlanCommand) -> Vec<Change> {
+    match command {
+        PlanCommand::Add { nodes, zone, weight } => nodes
+            .iter()
+            .cloned()
+            .map(|node| Change::Add { node, zone: zone.clone(), weight: *weight })
+            .collect(),
+        PlanCommand::Remove { nodes } => nodes.iter().cloned().map(|node| Change::Remove { node }).collect(),
+        PlanCommand::ForceRemove { nodes } => {
+            nodes.iter().cloned().map(|node| Change::ForceRemove { node }).collect()
+        }
+        PlanCommand::Change(change) => vec![change.clone()],
+        PlanCommand::Show | PlanCommand::Commit | PlanCommand::Abort | PlanCommand::UnsafeRecover { .. } => {
+            Vec::new()
+        }
+    }
 }
 
 const STAGED_MESSAGE: &str = "\nnothing has changed yet; apply these changes with `gramme plan commit`, or discard them with \
@@ -127,9 +151,9 @@ fn print_data_loss(client: &HttpClient, as_json: bool, lost: &[String]) -> anyho
     )
 }
 
-/// Stages a cluster layout change on the node, without committing it. Returns the plan and its effect.
-pub(crate) fn stage(client: &HttpClient, change: Change) -> anyhow::Result<Vec<u8>> {
-    post_with_retries(client, "/admin/plan", serde_json::to_vec(&Changes { changes: vec![change] })?)
+/// Stages all of `changes` on the node, or none if one is rejected. Returns the plan and its effect.
+pub(crate) fn stage(client: &HttpClient, changes: Vec<Change>) -> anyhow::Result<Vec<u8>> {
+    post_with_retries(client, "/admin/plan", serde_json::to_vec(&Changes { changes })?)
 }
 
 pub(crate) fn transfers(args: &TransfersArgs) -> anyhow::Result<()> {
@@ -273,9 +297,12 @@ fn transfer_note(node: &NodeTransfers) -> String {
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
     use gramme_admin::ring::LayoutVersion;
+    use serde_json::json;
 
     use super::*;
+    use crate::cli::{Cli, Command};
 
     #[test]
     fn transfers_output_names_pending_nodes() {
@@ -314,5 +341,21 @@ mod tests {
         assert_eq!((remaining_replicas(&view), is_stable(&view)), (5, false));
         let stable = TransfersResponse { write_both_read_old: 0, nodes: Vec::new(), ..view };
         assert_eq!(render_transfers(&stable, &names), "layout version 4: no transfers in progress\n");
+    }
+
+    #[test]
+    fn command_stages_one_change_per_node() {
+        let changes = |line: &str| {
+            let Command::Plan(args) = Cli::try_parse_from(line.split(' ')).ok()?.command else { return None };
+            Some(json!(requested_changes(&args.command)))
+        };
+        let add = |node: &str| json!({ "add": { "node": node, "zone": "z", "weight": 100 } });
+        assert_eq!(changes("gramme plan add n2 n3 --zone z"), Some(json!([add("n2"), add("n3")])));
+        let expected = json!([{ "remove": { "node": "a" } }, { "remove": { "node": "b" } }]);
+        assert_eq!(changes("gramme plan remove a b"), Some(expected));
+        let expected = json!([{ "force_remove": { "node": "a" } }, { "force_remove": { "node": "b" } }]);
+        assert_eq!(changes("gramme plan force-remove a b"), Some(expected));
+        assert_eq!(changes("gramme plan upgrade"), Some(json!(["upgrade"])));
+        assert_eq!(changes("gramme plan add"), None);
     }
 }

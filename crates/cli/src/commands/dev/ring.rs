@@ -192,7 +192,7 @@ fn check_no_staged_plan(client: &HttpClient) -> anyhow::Result<()> {
 /// Stages a cluster layout change, shows its effect, and commits it.
 fn change(client: &HttpClient, change: &Change) -> anyhow::Result<()> {
     for attempt in 1.. {
-        let view = plan::stage(client, change.clone())?;
+        let view = plan::stage(client, vec![change.clone()])?;
         let response = client.send(&HttpRequest::json("/admin/plan/commit", Vec::new()))?;
         let is_done = response.status == 200 || is_applied(client, change)?;
         // Another change was committed first, or the outcome is unknown. Stage the change again.
