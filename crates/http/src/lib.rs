@@ -28,6 +28,7 @@ mod render;
 mod ring;
 mod server;
 mod users;
+mod waiting;
 mod watch;
 
 use axum_core::body::Body;
@@ -45,6 +46,7 @@ use crate::path::{Page, Resource};
 pub use crate::context::RequestContext;
 pub use crate::origin::OriginCheck;
 pub use crate::server::serve;
+pub use crate::waiting::serve_while_waiting;
 pub use crate::watch::Interrupts;
 
 async fn handle_request(context: &RequestContext, request: Request) -> Response {

@@ -37,7 +37,8 @@ const HEALTH_CHECK_PREFIXES: [&[u8]; 2] = [b"GET /livez", b"GET /readyz"];
 /// The number of bytes to inspect at the start of an HTTP connection to distinguish a health check from other
 /// requests.
 const PEEK_BYTES: usize = 11;
-const PLAINTEXT_ERROR_RESPONSE: &[u8] =
+/// The response to a plaintext request on a port that requires TLS.
+pub(crate) const PLAINTEXT_ERROR_RESPONSE: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: text/plain\r\n\r\n\
     this port speaks HTTPS; unless tls_cert_file is set, \
     `gramme certificate show-ca` prints the certificate for --cacert\n";

@@ -1,6 +1,7 @@
 //! Starts one node, connects its interfaces, and stops it.
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -21,7 +22,7 @@ use gramme_runtime::join_server;
 use gramme_runtime::metrics::Rejection;
 use gramme_runtime::node_info::NodeInfo;
 use gramme_storage::{EngineError, OpenError, Options, Store};
-use gramme_transport::{Endpoint, TlsServer};
+use gramme_transport::{CertificateAuthority, Endpoint, TlsServer};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -63,7 +64,7 @@ impl Server {
         config.worker_threads = 1 << config.worker_threads.ilog2();
         if let Some(token) = config.join_token_file.as_ref().filter(|_| !client::belongs_to_cluster(&config))
         {
-            client::wait_for_cluster(&config, token)?;
+            wait_for_cluster(&config, token)?;
         }
         if !config.ring_file.exists() {
             let ring = config.ring_file.display();
@@ -171,6 +172,29 @@ impl Server {
 #[must_use]
 pub fn is_reopen_request(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(ExitReason::ReopenStore(_)))
+}
+
+/// Blocks until the node belongs to a cluster, and responds to health checks in the meantime.
+fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
+    let tls = config.http_tls.then(|| temporary_tls(config)).transpose()?.map(Arc::new);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
+        let listener = sockets::bind("http_addr", config.http_addr)?;
+        let (config, token) = (config.clone(), token.to_owned());
+        let joining = tokio::task::spawn_blocking(move || client::wait_for_cluster(&config, &token));
+        tokio::select! {
+            joined = joining => joined?,
+            never = gramme_http::serve_while_waiting(listener, tls) => match never {},
+        }
+    })
+}
+
+/// Creates a TLS server for a node that has no certificate yet, with one from a throwaway CA.
+///
+/// Clients cannot verify that certificate, but the probes of orchestrators do not try to.
+fn temporary_tls(config: &Config) -> anyhow::Result<TlsServer> {
+    let issued = CertificateAuthority::create("waiting")?.issue_node(&certificates::own_hosts(config))?;
+    Ok(TlsServer::from_pem(issued.certificate.as_bytes(), issued.key.as_bytes())?)
 }
 
 /// Creates an empty store to replace a lost data directory, with a marker that makes the node recover its
@@ -289,5 +313,32 @@ async fn watch_dev_parent(endpoint: Endpoint, quic: SocketAddr) {
     while std::os::unix::process::parent_id() == parent {
         endpoint.block(NetworkPartition::current().unreachable_from(quic));
         tokio::time::sleep(PARENT_CHECK_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::TcpStream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn waiting_node_is_live_but_not_ready() {
+        let listener = sockets::bind("http_addr", SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(gramme_http::serve_while_waiting(listener, None));
+        for (path, status) in [("/livez", 200), ("/readyz", 503), ("/admin/status", 503)] {
+            let response = tokio::task::spawn_blocking(move || {
+                let (mut stream, mut response) = (TcpStream::connect(address).unwrap(), String::new());
+                stream
+                    .write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n").as_bytes())
+                    .unwrap();
+                stream.read_to_string(&mut response).unwrap();
+                response
+            });
+            let response = response.await.unwrap();
+            assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{path}: {response}");
+        }
     }
 }
