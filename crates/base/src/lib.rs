@@ -6,6 +6,7 @@ extern crate alloc;
 
 mod extension;
 mod macros;
+mod newer;
 #[doc(hidden)]
 pub mod plant;
 mod primitives;
@@ -15,6 +16,7 @@ mod version;
 use alloc::vec::Vec;
 
 use bytes::Bytes;
+pub use newer::NewerFormatError;
 pub use stats::Metric;
 pub use version::ClusterVersion;
 

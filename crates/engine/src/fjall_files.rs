@@ -20,6 +20,12 @@ use super::EngineError;
 /// The content of the `version` file, which marks the format of a fjall storage engine database.
 const VERSION: &[u8] = b"FJL\x03";
 
+/// Returns `true` if the `version` file of a fjall database names a later format.
+pub(super) fn is_newer(database: &Path) -> bool {
+    let version = fs::read(database.join("version")).unwrap_or_default();
+    version.starts_with(&VERSION[..3]) && version.get(3) > VERSION.last()
+}
+
 /// Checks the files of a fjall database before it is opened, fails if opening would lose rows, and recreates
 /// missing files that hold no data.
 pub(super) fn check(database: &Path) -> Result<(), EngineError> {

@@ -13,6 +13,9 @@ pub enum OpenError {
     /// A part of the log is missing or unreadable.
     #[error("{path}: {reason}; the log may lack acknowledged records")]
     Corrupt { path: PathBuf, reason: String },
+    /// A file is intact, but has a format that this version does not know.
+    #[error("{0} was written by a newer version or another application; nothing was changed")]
+    NewerFormat(PathBuf),
     #[error("{path}: {error}")]
     Io { path: PathBuf, error: io::Error },
 }

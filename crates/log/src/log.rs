@@ -60,8 +60,8 @@ impl<S: Default> Log<S> {
     /// newest file is truncated, or if the newest file is missing while older files exist.
     ///
     /// # Errors
-    /// Returns [`OpenError`] if another process is using the log, other users can access its directory, or an
-    /// acknowledged record is corrupt or missing.
+    /// Returns [`OpenError`] if another process is using the log, other users can access its directory, a
+    /// newer version wrote it, or an acknowledged record is corrupt or missing.
     pub fn open(
         path: impl AsRef<Path>,
         apply: impl Fn(&mut S, &[u8]) + Send + Sync + 'static,
@@ -209,9 +209,8 @@ fn replay<S: Default>(
     // A crash during compaction may leave a suffix of the replaced records. Skip those until the snapshot.
     let mut state = (oldest.first_sequence == 1).then(S::default);
     let scan_result = scan(path, oldest.store_id, oldest.number, oldest.first_sequence - 1, |frame| {
-        let unknown =
-            || OpenError::corrupt(path, "the log was written by another application or a newer version");
-        let batch = Batch::decode(frame.batch).ok_or_else(unknown)?;
+        // The frame's checksum is valid, so a batch that cannot be decoded is not corrupt.
+        let batch = Batch::decode(frame.batch).ok_or_else(|| OpenError::NewerFormat(path.to_owned()))?;
         if batch.is_snapshot() {
             state = Some(S::default());
         }

@@ -42,11 +42,41 @@ pub(crate) fn first_segment(directory: &Path) -> Result<Option<FirstSegment>, Op
         fs::remove_file(&path).map_err(OpenError::io(&path))?;
         return Ok(None);
     }
-    let store_id = header.get(16..32).and_then(|store_id| store_id.try_into().ok()).unwrap_or_default();
+    check_format(&path, &header)?;
+    let store_id = stored_id(&header);
     match read_header(&header.into(), store_id, number) {
         Some(first_sequence) => Ok(Some(FirstSegment { number, store_id, first_sequence })),
         None => Err(OpenError::corrupt(path, "invalid log segment header")),
     }
+}
+
+/// Checks the format of every segment, and calls `visit` with each intact frame and its file. Changes nothing.
+///
+/// Unlike [`recover`], this skips whatever is corrupt or unreadable, and continues after it. A caller can thus find
+/// data from a newer version before it starts a repair.
+///
+/// # Errors
+/// Returns [`OpenError::NewerFormat`] if a segment has a newer format, or the first error from `visit`.
+pub fn inspect<E: From<OpenError>>(
+    directory: &Path,
+    mut visit: impl FnMut(&Path, Frame) -> Result<(), E>,
+) -> Result<(), E> {
+    for number in list_segments(directory).unwrap_or_default() {
+        let path = segment_path(directory, number);
+        let mut rest = Bytes::from(fs::read(&path).unwrap_or_default());
+        check_format(&path, &rest)?;
+        let store_id = stored_id(&rest);
+        while let Some(offset) = rest.iter().position(|byte| *byte == frame::MAGIC[0]) {
+            rest.advance(offset);
+            if let Some(frame) = decode_frame(&store_id, &mut rest) {
+                visit(&path, frame)?;
+            } else {
+                let size = Header::decode(&store_id, &rest).map_or(1, |header| header.size());
+                rest.advance(size.min(rest.len()));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// A log that has been replayed and is open for appending.
@@ -100,6 +130,7 @@ pub(crate) fn scan(
             return Err(OpenError::corrupt(segment_path(directory, expected), "a log segment is missing"));
         }
         let bytes = Bytes::from(fs::read(&path).map_err(OpenError::unreadable(&path))?);
+        check_format(&path, &bytes)?;
         let Some(first_sequence) = read_header(&bytes, store_id, number) else {
             if newest == Some(number) && last.is_some() && bytes.len() <= HEADER_BYTES {
                 // The process crashed while it created this segment, so nothing was ever appended.
@@ -202,6 +233,23 @@ fn list_segments(directory: &Path) -> Result<Vec<u64>, OpenError> {
     }
     numbers.sort_unstable();
     Ok(numbers)
+}
+
+/// Returns the store ID in a segment's header, without verifying it.
+fn stored_id(segment: &[u8]) -> [u8; 16] {
+    segment.get(16..32).and_then(|store_id| store_id.try_into().ok()).unwrap_or_default()
+}
+
+/// Fails if a segment's header has a valid checksum and a newer format version.
+fn check_format(path: &Path, segment: &[u8]) -> Result<(), OpenError> {
+    let header = segment.get(..HEADER_BYTES).and_then(<[u8]>::split_last_chunk::<4>);
+    let Some((body, checksum)) = header else { return Ok(()) };
+    let (name, version) = MAGIC.split_at(MAGIC.len() - 2);
+    let is_newer = body.strip_prefix(name).is_some_and(|rest| &rest[..2] > version);
+    if is_newer && crc32fast::hash(body) == u32::from_le_bytes(*checksum) {
+        return Err(OpenError::NewerFormat(path.to_owned()));
+    }
+    Ok(())
 }
 
 /// Returns the first sequence number from a segment's header, or `None` if the header is invalid.

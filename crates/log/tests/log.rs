@@ -156,3 +156,20 @@ fn panic_in_apply_poisons_log_without_blocking_other_threads() {
         "reading a partially updated state must panic"
     );
 }
+
+#[test]
+fn newer_segment_is_not_corruption() {
+    let directory = tempfile::tempdir().expect("create temporary directory");
+    let path = directory.path().join("log");
+    open(&path).expect("create log").append("one").expect("append");
+    let segment = newest_segment(&path);
+    let mut bytes = fs::read(&segment).expect("readable");
+    bytes[7] += 1;
+    fs::write(&segment, &bytes).expect("writable");
+    assert!(matches!(replayed(&path), Err(OpenError::Corrupt { .. })), "the checksum is invalid");
+    let checksum = crc32fast::hash(&bytes[..40]);
+    bytes[40..44].copy_from_slice(&checksum.to_le_bytes());
+    fs::write(&segment, &bytes).expect("writable");
+    assert!(matches!(replayed(&path), Err(OpenError::NewerFormat(_))));
+    assert_eq!(fs::read(&segment).expect("readable"), bytes);
+}

@@ -57,11 +57,9 @@ fn batch(name: &RowKey, value: &'static str) -> WriteBatch {
     let digest = Digest::new(&name.key, value.as_bytes());
     let mut leaf = Leaf::default();
     leaf.replace(None, Some(digest));
-    WriteBatch {
-        ops: vec![
-            BatchOp::PutObject { name: name.clone(), digest, value: Bytes::from_static(value.as_bytes()) },
-            BatchOp::Leaf { partition, number, leaf },
-            BatchOp::Partition { partition, total: leaf, record: Bytes::from_static(b"ours") },
-        ],
-    }
+    WriteBatch::new(vec![
+        BatchOp::PutObject { name: name.clone(), digest, value: Bytes::from_static(value.as_bytes()) },
+        BatchOp::Leaf { partition, number, leaf },
+        BatchOp::Partition { partition, total: leaf, record: Bytes::from_static(b"ours") },
+    ])
 }

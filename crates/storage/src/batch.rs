@@ -1,7 +1,7 @@
 //! Write batches and their encoding in the commit log.
 //!
 //! ```text
-//! u8 version = 2 | u32 count | op*
+//! u8 cluster version | u32 count | op*
 //! op = 1 put object       name | u128 digest | u32 length, value
 //!    | 2 delete object    name
 //!    | 3 leaf             partition | u32 number | u64 count | u128 sum
@@ -11,6 +11,7 @@
 //!    | 7 split            partition
 //!    | 8 put by reference name | u128 digest | u64 XXH3 of the value | u32 length, head
 //!                         | u32 offset | u32 length | u32 length, tail
+//!    | 9 test-next        (only in `ClusterVersion::TEST_NEXT`)
 //! name      = u8 namespace: 1 data, 2 hint (then u64 target) | u64 hash | u32 length, key
 //! partition = u32 prefix | u8 depth
 //! ```
@@ -18,15 +19,13 @@
 //! The value of operation 8 is the head, a range of the key's previous row, and the tail (`reference.rs`).
 
 use bytes::{Buf, BufMut, Bytes, TryGetError};
-use gramme_base::Codec;
+use gramme_base::{ClusterVersion, Codec, DecodeError};
 use gramme_merkle::{Digest, Leaf};
 use gramme_ring::PartitionId;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::buffer::Buffer;
 use crate::reference::{PreviousRows, find_shared_range};
-
-const VERSION: u8 = 2;
 
 /// The namespace of a stored object: regular data, or a hint for another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -110,26 +109,55 @@ pub enum BatchOp {
     /// Removes the stored metadata record, and its incremental changes, of a partition that was split in two.
     /// The two halves have their own records.
     Split { partition: PartitionId },
+    /// The row that [`ClusterVersion::TEST_NEXT`] adds. It stores the metadata record `test-next`.
+    #[doc(hidden)]
+    TestNext,
 }
 
 /// A list of operations that are committed atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteBatch {
+    /// The lowest cluster version that can read the batch's values, which are opaque to the store. Once the batch
+    /// is committed, the store opens only with an [`Options::supported_version`](crate::Options::supported_version)
+    /// that is at least as high.
+    pub version: ClusterVersion,
     /// The operations of the batch. If two affect the same row, the later one wins.
     pub ops: Vec<BatchOp>,
 }
 
-/// Error returned if bytes are not a valid encoded write batch, or contain a reference that cannot be resolved.
+/// Error returned if a write batch cannot be decoded.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct BatchDecodeError;
+pub(crate) enum BatchDecodeError {
+    /// The bytes are not a valid batch, or contain a reference that cannot be resolved.
+    Malformed,
+    /// The batch has a version or a tag that this program does not know.
+    Newer,
+}
+
+impl From<DecodeError> for BatchDecodeError {
+    fn from(error: DecodeError) -> Self {
+        if matches!(error, DecodeError::UnsupportedVersion(_)) { Self::Newer } else { Self::Malformed }
+    }
+}
 
 impl From<TryGetError> for BatchDecodeError {
     fn from(_: TryGetError) -> Self {
-        Self
+        Self::Malformed
     }
 }
 
 impl WriteBatch {
+    /// Creates a batch whose values every version can read.
+    #[must_use]
+    pub const fn new(ops: Vec<BatchOp>) -> Self {
+        Self { version: ClusterVersion::FIRST, ops }
+    }
+
+    /// Returns the lowest cluster version that can read the batch's values and operations.
+    pub(crate) fn required_version(&self) -> ClusterVersion {
+        self.ops.iter().map(BatchOp::required_version).fold(self.version, Ord::max)
+    }
+
     /// Returns the approximate size of the batch in bytes, with all rows counted in full.
     pub(crate) fn size(&self) -> usize {
         const OP_OVERHEAD_BYTES: usize = 40;
@@ -139,13 +167,13 @@ impl WriteBatch {
             BatchOp::Partition { record, .. } => record.len(),
             BatchOp::PartitionDelta { delta, .. } => delta.len(),
             BatchOp::Meta { name, value } => name.len() + value.len(),
-            BatchOp::Leaf { .. } | BatchOp::Split { .. } => 0,
+            BatchOp::Leaf { .. } | BatchOp::Split { .. } | BatchOp::TestNext => 0,
         };
         OP_OVERHEAD_BYTES * (1 + self.ops.len()) + self.ops.iter().map(payload).sum::<usize>()
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>, previous: &mut PreviousRows) {
-        out.put_u8(VERSION);
+        self.required_version().encode_to(out);
         out.put_u32_le(self.ops.len() as u32);
         for op in &self.ops {
             op.encode(out, previous);
@@ -154,24 +182,39 @@ impl WriteBatch {
 
     /// Decodes a batch. `buffer` must contain the preceding batches, to which this one may refer.
     pub(crate) fn decode(bytes: &Bytes, buffer: &Buffer) -> Result<Self, BatchDecodeError> {
+        Self::parse(bytes, Some(buffer))
+    }
+
+    /// Returns `true` if an encoded batch has a version or a tag that this program does not know.
+    pub(crate) fn is_newer(bytes: &Bytes) -> bool {
+        matches!(Self::parse(bytes, None), Err(BatchDecodeError::Newer))
+    }
+
+    /// Decodes a batch. Without a `buffer`, references are not resolved, and their values are empty.
+    fn parse(bytes: &Bytes, buffer: Option<&Buffer>) -> Result<Self, BatchDecodeError> {
         let mut rest = bytes.clone();
-        if rest.try_get_u8()? != VERSION {
-            return Err(BatchDecodeError);
-        }
+        let version: ClusterVersion = get(&mut rest)?;
+        ClusterVersion::TEST_NEXT.check_readable(version)?;
         let count = rest.try_get_u32_le()? as usize;
         if count > rest.len() {
-            return Err(BatchDecodeError);
+            return Err(BatchDecodeError::Malformed);
         }
         let mut ops = Vec::new();
         for _ in 0..count {
             let op = BatchOp::decode(&mut rest, &ops, buffer)?;
+            version.check_readable(op.required_version())?;
             ops.push(op);
         }
-        if rest.is_empty() { Ok(Self { ops }) } else { Err(BatchDecodeError) }
+        if rest.is_empty() { Ok(Self { version, ops }) } else { Err(BatchDecodeError::Malformed) }
     }
 }
 
 impl BatchOp {
+    /// Returns the cluster version that introduced this kind of operation.
+    const fn required_version(&self) -> ClusterVersion {
+        if matches!(self, Self::TestNext) { ClusterVersion::TEST_NEXT } else { ClusterVersion::FIRST }
+    }
+
     fn encode(&self, out: &mut Vec<u8>, previous: &mut PreviousRows) {
         match self {
             Self::PutObject { name, digest, value } => {
@@ -211,11 +254,12 @@ impl BatchOp {
                 out.put_u8(7);
                 partition.encode_to(out);
             }
+            Self::TestNext => out.put_u8(9),
         }
     }
 
     /// Decodes the operation that follows `earlier` in its batch.
-    fn decode(rest: &mut Bytes, earlier: &[Self], buffer: &Buffer) -> Result<Self, BatchDecodeError> {
+    fn decode(rest: &mut Bytes, earlier: &[Self], buffer: Option<&Buffer>) -> Result<Self, BatchDecodeError> {
         Ok(match rest.try_get_u8()? {
             1 => Self::PutObject {
                 name: get(rest)?,
@@ -239,27 +283,31 @@ impl BatchOp {
                     Self::DeleteObject { name: other } if *other == name => Some(None),
                     _ => None,
                 });
-                let old = in_batch.unwrap_or_else(|| buffer.active_row(&name)).ok_or(BatchDecodeError)?;
-                let value = resolve_reference(rest, old)?;
+                let old = buffer.map(|buffer| {
+                    in_batch.unwrap_or_else(|| buffer.active_row(&name)).ok_or(BatchDecodeError::Malformed)
+                });
+                let value = resolve_reference(rest, old.transpose()?)?;
                 Self::PutObject { name, digest, value }
             }
-            _ => return Err(BatchDecodeError),
+            9 => Self::TestNext,
+            _ => return Err(BatchDecodeError::Newer),
         })
     }
 }
 
-/// Decodes a value that refers to a range of the row `old`, and verifies its checksum.
-fn resolve_reference(rest: &mut Bytes, old: &[u8]) -> Result<Bytes, BatchDecodeError> {
+/// Decodes a value that refers to a range of the row `old`, and verifies its checksum. Without `old`, only skips it.
+fn resolve_reference(rest: &mut Bytes, old: Option<&Bytes>) -> Result<Bytes, BatchDecodeError> {
     let (checksum, head) = (rest.try_get_u64_le()?, get_bytes(rest)?);
     let (offset, length) = (rest.try_get_u32_le()? as usize, rest.try_get_u32_le()? as usize);
-    let shared = old.get(offset..).and_then(|old| old.get(..length)).ok_or(BatchDecodeError)?;
     let tail = get_bytes(rest)?;
+    let Some(old) = old else { return Ok(Bytes::new()) };
+    let shared = old.get(offset..).and_then(|old| old.get(..length)).ok_or(BatchDecodeError::Malformed)?;
     let value = [&head[..], shared, &tail[..]].concat();
-    if xxh3_64(&value) == checksum { Ok(value.into()) } else { Err(BatchDecodeError) }
+    if xxh3_64(&value) == checksum { Ok(value.into()) } else { Err(BatchDecodeError::Malformed) }
 }
 
 fn get<T: Codec>(rest: &mut Bytes) -> Result<T, BatchDecodeError> {
-    T::decode_from(rest).map_err(|_| BatchDecodeError)
+    Ok(T::decode_from(rest)?)
 }
 
 fn put_partition(out: &mut Vec<u8>, kind: u8, partition: PartitionId, total: &Leaf, bytes: &[u8]) {
@@ -278,16 +326,16 @@ pub(crate) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 pub(crate) fn get_bytes(rest: &mut Bytes) -> Result<Bytes, BatchDecodeError> {
     let length = rest.try_get_u32_le()? as usize;
     if length > rest.len() {
-        return Err(BatchDecodeError);
+        return Err(BatchDecodeError::Malformed);
     }
     Ok(rest.split_to(length))
 }
 
 pub(crate) fn get_leaf(rest: &mut Bytes) -> Result<Leaf, BatchDecodeError> {
     if rest.len() < 24 {
-        return Err(BatchDecodeError);
+        return Err(BatchDecodeError::Malformed);
     }
-    Leaf::from_bytes(&rest.split_to(24)).ok_or(BatchDecodeError)
+    Leaf::from_bytes(&rest.split_to(24)).ok_or(BatchDecodeError::Malformed)
 }
 
 #[cfg(test)]
@@ -299,6 +347,7 @@ mod tests {
         let partition = PartitionId { prefix: 6, depth: 4 };
         let name = |namespace, key: &'static str| RowKey { namespace, hash: 1, key: key.into() };
         WriteBatch {
+            version: ClusterVersion::FIRST,
             ops: vec![
                 BatchOp::PutObject { name: name(Namespace::Data, "k"), digest: Digest(4), value: "v".into() },
                 BatchOp::PutObject {
@@ -323,10 +372,12 @@ mod tests {
             assert_eq!(WriteBatch::decode(&bytes, &Buffer::default()), Ok(batch));
             bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         };
-        assert_eq!(hex(batch()), include_str!("../tests/golden/batch-2.hex").trim());
+        assert_eq!(hex(batch()), include_str!("../tests/golden/batch-1.hex").trim());
         // `Split` is not in the golden file. Logs contain it only after a partition split.
         let split = BatchOp::Split { partition: PartitionId { prefix: 6, depth: 4 } };
-        assert_eq!(hex(WriteBatch { ops: vec![split] }), "0201000000070600000004");
+        assert_eq!(hex(WriteBatch::new(vec![split])), "0101000000070600000004");
+        let next = WriteBatch { version: ClusterVersion::TEST_NEXT, ops: vec![BatchOp::TestNext] };
+        assert_eq!(hex(next), "020100000009");
         // A reference follows the row that it refers to.
         let row = [&b"h"[..], &[0; 4_096][..], &b"t"[..]].concat();
         let checksum = xxh3_64(&row).swap_bytes();
@@ -334,8 +385,7 @@ mod tests {
             "08 01 0100000000000000 010000006b 04{:030} {checksum:016x} 0100000068 01000000 ff0f0000 020000000074",
             0
         );
-        let both =
-            hex(WriteBatch { ops: vec![put(Namespace::Data, &[0; 4_096]), put(Namespace::Data, &row)] });
+        let both = hex(WriteBatch::new(vec![put(Namespace::Data, &[0; 4_096]), put(Namespace::Data, &row)]));
         assert!(both.ends_with(&reference.replace(' ', "")));
     }
 
@@ -352,13 +402,13 @@ mod tests {
 
     fn buffer_with(ops: Vec<BatchOp>) -> Buffer {
         let mut buffer = Buffer::default();
-        buffer.apply(1, WriteBatch { ops });
+        buffer.apply(1, WriteBatch::new(ops));
         buffer
     }
 
     #[test]
     fn reference_is_rejected_without_its_row() {
-        let batch = WriteBatch { ops: vec![put(Namespace::Data, &[1; 5_000])] };
+        let batch = WriteBatch::new(vec![put(Namespace::Data, &[1; 5_000])]);
         let buffer = buffer_with(batch.ops.clone());
         let bytes = encode(&batch, &buffer);
         assert!(bytes.len() < 100);
@@ -368,7 +418,10 @@ mod tests {
             put(Namespace::Data, &[1; 4_999]),
             put(Namespace::Hint(9), &[1; 5_000]),
         ] {
-            assert_eq!(WriteBatch::decode(&bytes, &buffer_with(vec![other])), Err(BatchDecodeError));
+            assert_eq!(
+                WriteBatch::decode(&bytes, &buffer_with(vec![other])),
+                Err(BatchDecodeError::Malformed)
+            );
         }
     }
 
@@ -378,11 +431,11 @@ mod tests {
         let mut buffer = buffer_with(vec![large.clone()]);
         let name = RowKey { namespace: Namespace::Data, hash: 1, key: "k".into() };
         for between in [BatchOp::DeleteObject { name }, put(Namespace::Data, b"small")] {
-            let batch = WriteBatch { ops: vec![between, large.clone()] };
+            let batch = WriteBatch::new(vec![between, large.clone()]);
             assert_eq!(WriteBatch::decode(&encode(&batch, &buffer), &buffer), Ok(batch));
         }
         buffer.freeze();
-        let batch = WriteBatch { ops: vec![large] };
+        let batch = WriteBatch::new(vec![large]);
         assert_eq!(WriteBatch::decode(&encode(&batch, &buffer), &Buffer::default()), Ok(batch));
     }
 
@@ -394,7 +447,7 @@ mod tests {
         for end in 0..bytes.len() {
             assert_eq!(
                 WriteBatch::decode(&bytes.slice(..end), &buffer),
-                Err(BatchDecodeError),
+                Err(BatchDecodeError::Malformed),
                 "truncated at {end}"
             );
         }

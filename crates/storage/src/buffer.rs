@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use foldhash::{HashMap, HashSet};
+use gramme_base::{ClusterVersion, Codec};
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
 
@@ -121,6 +122,10 @@ impl Buffer {
             BatchOp::Split { partition } => {
                 self.partitions.remove(&partition);
                 self.active.partitions.insert(partition);
+            }
+            BatchOp::TestNext => {
+                let value = ClusterVersion::TEST_NEXT.to_bytes();
+                self.apply_op(BatchOp::Meta { name: Bytes::from_static(b"test-next"), value });
             }
         }
     }

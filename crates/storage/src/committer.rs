@@ -16,12 +16,14 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
+use gramme_base::ClusterVersion;
 use gramme_log::AppendError;
 use gramme_log::raw::{LogWriter, encode_frame};
 
 use crate::batch::WriteBatch;
 use crate::buffer::Snapshot;
 use crate::checkpoint::CheckpointRequest;
+use crate::directory::Identity;
 use crate::error::CommitError;
 use crate::events::CommitEvent;
 use crate::reference::PreviousRows;
@@ -86,6 +88,8 @@ pub(crate) enum CommitterCommand {
 
 pub(crate) struct Committer {
     shared: Arc<Shared>,
+    /// The contents of the identity file, which only the committer changes.
+    identity: Identity,
     log: LogWriter,
     checkpoints: Sender<CheckpointRequest>,
     /// The commands that arrived while the commit log's writer thread was waiting, in order.
@@ -113,10 +117,16 @@ struct CommitGroup {
 }
 
 impl Committer {
-    pub(crate) fn new(shared: Arc<Shared>, log: LogWriter, checkpoints: Sender<CheckpointRequest>) -> Self {
+    pub(crate) fn new(
+        shared: Arc<Shared>,
+        identity: Identity,
+        log: LogWriter,
+        checkpoints: Sender<CheckpointRequest>,
+    ) -> Self {
         let written = shared.buffer().sequence;
         Self {
             shared,
+            identity,
             log,
             checkpoints,
             backlog: VecDeque::new(),
@@ -292,6 +302,8 @@ impl Committer {
     fn commit(&mut self, group: CommitGroup, commands: &Receiver<CommitterCommand>) {
         let Some(&(last, _)) = group.batches.last() else { return };
         let first = group.batches[0].0;
+        let version =
+            group.batches.iter().map(|(_, batch)| batch.required_version()).max().unwrap_or_default();
         self.encode(&group);
         loop {
             self.wait_for_capacity(commands);
@@ -308,7 +320,7 @@ impl Committer {
             if self.frames.is_empty() {
                 self.encode(&group);
             }
-            match self.log.append(&self.frames, last) {
+            match self.record_version(version).and_then(|()| self.log.append(&self.frames, last)) {
                 Ok(()) => break,
                 Err(AppendError::DiskFull) => {
                     (self.is_full, self.disk_checked_at) = (true, Some(Instant::now()));
@@ -331,6 +343,25 @@ impl Committer {
         if self.log.open_bytes() > self.shared.options.segment_bytes {
             self.rotate();
         }
+    }
+
+    /// Durably raises the version in the identity file to `version`, unless it is already as high.
+    fn record_version(&mut self, version: ClusterVersion) -> Result<(), AppendError> {
+        if version <= self.identity.version {
+            return Ok(());
+        }
+        let identity = Identity { version, ..self.identity };
+        self.shared.directory.write_identity(&identity).map_err(|error| {
+            tracing::error!(%error, "cannot record the store's new cluster version");
+            if error.kind() == std::io::ErrorKind::StorageFull {
+                AppendError::DiskFull
+            } else {
+                AppendError::Poisoned
+            }
+        })?;
+        tracing::info!("the store now needs cluster version {version}; older programs cannot open it");
+        self.identity = identity;
+        Ok(())
     }
 
     /// Starts a new log segment. If the disk is full, the current segment stays open.

@@ -1,10 +1,15 @@
 //! The store's directory, with its lock, identity file and reserved disk space.
+//!
+//! ```text
+//! IDENTITY  "GRMSTORE" | u32 cluster version | store id (16) | u8 leaf bits | u8 engine | u32 CRC-32
+//! ```
 
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{BufMut, Bytes};
+use gramme_base::{ClusterVersion, NewerFormatError};
 use gramme_engine::EngineKind;
 use gramme_log::raw::{disk_space, is_nearly_full, private_options, sync_directory, write_atomically};
 use gramme_merkle::MAX_BITS;
@@ -12,18 +17,20 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::corruption_marker::CorruptionMarker;
 use crate::error::OpenError;
+use crate::versions::open_envelope;
 
 const MAGIC: &[u8; 8] = b"GRMSTORE";
-const VERSION: u32 = 2;
 const ENGINE_DIR: &str = "engine";
 const CORRUPTION_MARKER_FILE: &str = "DAMAGED";
 /// The maximum size of the reserve file, which is deleted when the disk is nearly full so that a final
 /// checkpoint can be written.
 const MAX_RESERVE_BYTES: u64 = 16 << 20;
 
-/// The properties of a store that are fixed when it is created.
+/// The properties of a store that are fixed when it is created, and its version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
+    /// The highest cluster version of any batch that was written to the store, or is about to be.
+    pub(crate) version: ClusterVersion,
     pub(crate) id: [u8; 16],
     /// The number of hash bits, after the partition prefix, that select a Merkle leaf.
     pub(crate) leaf_bits: u8,
@@ -48,16 +55,13 @@ impl Directory {
     }
 
     pub(crate) fn log(&self) -> PathBuf {
-        self.path.join("log")
+        log_path(&self.path)
     }
 
     /// Returns the directory of the storage engine instance with the given number. Number 0 is the original
     /// engine; defragmentation creates higher numbers.
     pub(crate) fn engine(&self, number: u64) -> PathBuf {
-        match number {
-            0 => self.path.join(ENGINE_DIR),
-            number => self.path.join(format!("{ENGINE_DIR}-{number}")),
-        }
+        engine_path(&self.path, number)
     }
 
     /// Deletes all engine directories except that of engine `number`. Other files are left untouched.
@@ -127,34 +131,27 @@ impl Directory {
     }
 
     pub(crate) fn manifest(&self) -> PathBuf {
-        self.path.join("MANIFEST")
+        manifest_path(&self.path)
     }
 
-    fn identity(&self) -> PathBuf {
-        self.path.join("IDENTITY")
-    }
-
-    pub(crate) fn write_identity(&self, identity: &Identity) -> Result<(), OpenError> {
+    pub(crate) fn write_identity(&self, identity: &Identity) -> io::Result<()> {
         let mut bytes = Vec::new();
         bytes.extend_from_slice(MAGIC);
-        bytes.put_u32_le(VERSION);
+        bytes.put_u32_le(identity.version.0.into());
         bytes.extend_from_slice(&identity.id);
         bytes.put_u8(identity.leaf_bits);
         bytes.put_u8(identity.engine.code());
         bytes.put_u32_le(crc32fast::hash(&bytes));
-        write_atomically(&self.identity(), &bytes).map_err(OpenError::io(self.identity()))
+        write_atomically(&identity_path(&self.path), &bytes)
     }
 
-    pub(crate) fn read_identity(&self) -> Result<Identity, OpenError> {
-        let path = self.identity();
-        let bytes = match fs::read(&path) {
-            Ok(bytes) => Bytes::from(bytes),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(OpenError::Missing(self.path.clone()));
+    pub(crate) fn read_identity(&self, supported: ClusterVersion) -> Result<Identity, OpenError> {
+        match Identity::read(&identity_path(&self.path), supported) {
+            Err(OpenError::Io { error, .. }) if error.kind() == io::ErrorKind::NotFound => {
+                Err(OpenError::Missing(self.path.clone()))
             }
-            Err(error) => return Err(OpenError::Io { path, error }),
-        };
-        decode_identity(&bytes).ok_or_else(|| OpenError::corrupt(path, "invalid store identity file"))
+            read => read,
+        }
     }
 
     /// Returns the free and total size of the file system, in bytes.
@@ -186,24 +183,51 @@ impl Directory {
     }
 }
 
-fn decode_identity(bytes: &Bytes) -> Option<Identity> {
-    let (body, checksum) = bytes.split_last_chunk::<4>()?;
-    if crc32fast::hash(body) != u32::from_le_bytes(*checksum) || !body.starts_with(MAGIC) {
-        return None;
+pub(crate) fn identity_path(store: &Path) -> PathBuf {
+    store.join("IDENTITY")
+}
+
+pub(crate) fn manifest_path(store: &Path) -> PathBuf {
+    store.join("MANIFEST")
+}
+
+pub(crate) fn log_path(store: &Path) -> PathBuf {
+    store.join("log")
+}
+
+pub(crate) fn engine_path(store: &Path, number: u64) -> PathBuf {
+    match number {
+        0 => store.join(ENGINE_DIR),
+        number => store.join(format!("{ENGINE_DIR}-{number}")),
     }
-    let mut rest = &body[MAGIC.len()..];
-    if rest.try_get_u32_le().ok()? != VERSION {
-        return None;
+}
+
+impl Identity {
+    /// Reads an identity file. Fails if it records a version above `supported`.
+    pub(crate) fn read(path: &Path, supported: ClusterVersion) -> Result<Self, OpenError> {
+        let bytes = fs::read(path).map_err(OpenError::io(path))?;
+        Self::decode(path, &bytes.into(), supported)
     }
-    let mut id = [0; 16];
-    rest.try_copy_to_slice(&mut id).ok()?;
-    let leaf_bits = rest.try_get_u8().ok().filter(|bits| *bits <= MAX_BITS)?;
-    let engine = EngineKind::from_code(rest.try_get_u8().ok()?)?;
-    rest.is_empty().then_some(Identity { id, leaf_bits, engine })
+
+    fn decode(path: &Path, bytes: &Bytes, supported: ClusterVersion) -> Result<Self, OpenError> {
+        let corrupt = || OpenError::corrupt(path, "invalid store identity file");
+        let newer = || NewerFormatError::new(path.display());
+        let (version, rest) = open_envelope(bytes, MAGIC).ok_or_else(corrupt)?;
+        let version = ClusterVersion(u8::try_from(version).map_err(|_| newer())?);
+        NewerFormatError::check_version(path.display(), version, supported)?;
+        match rest.split_first_chunk::<16>() {
+            Some((&id, &[leaf_bits, engine])) if leaf_bits <= MAX_BITS => {
+                Ok(Self { version, id, leaf_bits, engine: EngineKind::from_code(engine).ok_or_else(newer)? })
+            }
+            _ => Err(corrupt()),
+        }
+    }
 }
 
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(bytes: &Bytes) {
-    let _ = decode_identity(bytes);
-    let _ = decode_identity(&[&bytes[..], &crc32fast::hash(bytes).to_le_bytes()].concat().into());
+    let checksummed = [&bytes[..], &crc32fast::hash(bytes).to_le_bytes()].concat();
+    for bytes in [bytes.clone(), checksummed.into()] {
+        let _ = Identity::decode(Path::new("IDENTITY"), &bytes, ClusterVersion::LATEST);
+    }
 }

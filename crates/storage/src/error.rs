@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use gramme_base::NewerFormatError;
 use gramme_engine::EngineError;
 
 /// Error returned if a store cannot be opened. Nothing was changed.
@@ -21,6 +22,9 @@ pub enum OpenError {
     /// A part of the store is missing or unreadable.
     #[error("{path}: {reason}; the store may lack acknowledged writes")]
     Corrupt { path: PathBuf, reason: String },
+    /// A part of the store is intact, but needs a newer version of Gramme.
+    #[error(transparent)]
+    NewerFormat(#[from] NewerFormatError),
     /// The store was created with incompatible options.
     #[error("the store in {path} was created with {found}, not {expected}")]
     Mismatch { path: PathBuf, found: String, expected: String },
@@ -59,6 +63,7 @@ impl From<gramme_log::OpenError> for OpenError {
         match error {
             gramme_log::OpenError::Locked(path) => Self::Locked(path),
             gramme_log::OpenError::Corrupt { path, reason } => Self::Corrupt { path, reason },
+            gramme_log::OpenError::NewerFormat(path) => NewerFormatError::new(path.display()).into(),
             gramme_log::OpenError::Io { path, error } => Self::Io { path, error },
         }
     }
@@ -80,6 +85,9 @@ pub enum ReadError {
     /// The row exists but is corrupt.
     #[error("a stored row is corrupt: {0}")]
     Corrupt(&'static str),
+    /// The row is intact, but has a format that this program does not know.
+    #[error("a stored row was written by a newer version of Gramme")]
+    NewerFormat,
 }
 
 /// Error reported if a write batch was not committed.

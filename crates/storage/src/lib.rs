@@ -26,6 +26,7 @@ mod shared;
 mod stats;
 mod store;
 mod verify;
+mod versions;
 
 pub use batch::{BatchOp, Namespace, RowKey, WriteBatch};
 pub use error::{CommitError, OpenError, ReadError};
@@ -39,5 +40,6 @@ pub use verify::Corruption;
 
 // Re-exported because their types appear in public signatures.
 pub use bytes;
+pub use gramme_base;
 pub use gramme_merkle;
 pub use gramme_ring;

@@ -10,13 +10,14 @@ use std::fs;
 use std::path::Path;
 
 use bytes::{Buf, BufMut, Bytes};
-use gramme_base::Codec;
+use gramme_base::{Codec, NewerFormatError};
 use gramme_log::raw::write_atomically;
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
 
 use crate::batch::get_leaf;
 use crate::error::OpenError;
+use crate::versions::open_envelope;
 
 const MAGIC: &[u8; 8] = b"GRMMANIF";
 const VERSION: u32 = 3;
@@ -62,20 +63,14 @@ impl Manifest {
             Ok(bytes) => Bytes::from(bytes),
             Err(error) => return Err(OpenError::unreadable(path)(error)),
         };
+        if let Some((version, _)) = open_envelope(&bytes, MAGIC) {
+            NewerFormatError::check_format(path.display(), version.into(), VERSION)?;
+        }
         Self::decode(&bytes).ok_or_else(|| OpenError::corrupt(path, "invalid manifest"))
     }
 
     fn decode(bytes: &Bytes) -> Option<Self> {
-        let body_len = bytes.len().checked_sub(4)?;
-        let checksum = bytes.slice(body_len..).get_u32_le();
-        let mut rest = bytes.slice(..body_len);
-        if crc32fast::hash(&rest) != checksum || !rest.starts_with(MAGIC) {
-            return None;
-        }
-        rest.advance(MAGIC.len());
-        if rest.try_get_u32_le().ok()? != VERSION {
-            return None;
-        }
+        let (_, mut rest) = open_envelope(bytes, MAGIC).filter(|(version, _)| *version == VERSION)?;
         let mut manifest = Self::default();
         rest.try_copy_to_slice(&mut manifest.store_id).ok()?;
         manifest.sequence = rest.try_get_u64_le().ok()?;

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gramme_base::ClusterVersion;
 use gramme_engine::EngineKind;
 
 /// Configuration options for a store. All options except `leaf_bits` can change when the store is reopened.
@@ -49,6 +50,9 @@ pub struct Options {
     /// The number of bytes by which the storage engine's files may exceed three times the size of the stored
     /// objects before the engine is defragmented.
     pub defrag_slack_bytes: u64,
+    /// The highest cluster version that the caller can read. A store to which a batch with a higher version was ever
+    /// written does not open.
+    pub supported_version: ClusterVersion,
 }
 
 impl Options {
@@ -67,6 +71,7 @@ impl Options {
             segment_bytes: 32 << 20,
             min_free_bytes: 64 << 20,
             defrag_slack_bytes: 32 << 20,
+            supported_version: ClusterVersion::LATEST,
         }
     }
 

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use gramme_base::NewerFormatError;
 use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, scan_prefix};
 use gramme_log::raw::{self as log, LogWriter};
 use gramme_ring::PartitionId;
@@ -39,7 +40,7 @@ pub(crate) struct RecoveredStore {
 
 impl RecoveredStore {
     pub(crate) fn read(directory: &Directory, options: &Options) -> Result<Self, OpenError> {
-        let identity = directory.read_identity()?;
+        let identity = directory.read_identity(options.supported_version)?;
         let mut marker = directory.read_corruption_marker().filter(|_| identity.engine != EngineKind::Memory);
         let mut manifest = Manifest::read(&directory.manifest())?;
         let engine = open(directory, options, &identity, &mut manifest, &mut marker)?;
@@ -133,11 +134,7 @@ fn open(
     marker: &mut Option<CorruptionMarker>,
 ) -> Result<Arc<dyn Engine>, OpenError> {
     let path = directory.path();
-    let unknown = || OpenError::Mismatch {
-        path: path.to_owned(),
-        found: "an engine that this build does not include".to_owned(),
-        expected: "a supported engine".to_owned(),
-    };
+    let unknown = || NewerFormatError::new(directory.engine(manifest.engine).display());
     let kind = defrag::engine_kind(manifest.engine, identity.engine).ok_or_else(unknown)?;
     check_options(path, kind, identity.leaf_bits, options)?;
     if manifest.store_id != identity.id {

@@ -239,6 +239,7 @@ pub(crate) fn get_data(
             let hash = hash_of(name).ok_or(ReadError::Corrupt("the key is too short"))?;
             Ok((digest, collect_chunks(engine, hash, id, length)?))
         }
+        ValueLocation::Unknown => Err(ReadError::NewerFormat),
     }
 }
 
@@ -263,7 +264,12 @@ struct RowHeader {
 
 enum ValueLocation {
     Inline(Bytes),
-    Chunked { length: usize, id: u64 },
+    Chunked {
+        length: usize,
+        id: u64,
+    },
+    /// A location that a newer version added. The row must be kept.
+    Unknown,
 }
 
 fn decode_header(mut header: Bytes) -> Result<RowHeader, ReadError> {
@@ -275,7 +281,7 @@ fn decode_header(mut header: Bytes) -> Result<RowHeader, ReadError> {
             length: header.try_get_u32_le().map_err(corrupt)? as usize,
             id: header.try_get_u64_le().map_err(corrupt)?,
         },
-        _ => return Err(ReadError::Corrupt("unknown header type")),
+        _ => ValueLocation::Unknown,
     };
     Ok(RowHeader { digest, location })
 }

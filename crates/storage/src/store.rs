@@ -9,6 +9,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gramme_base::{ClusterVersion, NewerFormatError};
 use gramme_engine::EngineKind;
 use gramme_log::raw::{LogWriter, create_private_dir};
 use gramme_merkle::Leaf;
@@ -30,6 +31,7 @@ use crate::scan::{self, Page};
 use crate::shared::{PanicGuard, Shared};
 use crate::stats::{Stats, read};
 use crate::verify::Corruption;
+use crate::versions;
 
 /// The time after which an engine call is considered hung.
 const ENGINE_CALL_TIMEOUT: Duration = Duration::from_secs(300);
@@ -106,11 +108,13 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Returns [`OpenError::Exists`] if the directory already contains a store, or an I/O error.
+    /// Returns [`OpenError::Exists`] if the directory already contains a store, [`OpenError::NewerFormat`] if
+    /// that store needs a newer version, or an I/O error.
     pub fn create(path: &Path, id: [u8; 16], options: &Options) -> Result<(), OpenError> {
         create_private_dir(path).map_err(OpenError::io(path))?;
         let directory = Directory::lock(path)?;
-        match directory.read_identity() {
+        versions::check_all(path, options.supported_version)?;
+        match directory.read_identity(options.supported_version) {
             Err(OpenError::Missing(_)) => {}
             Ok(_) => return Err(OpenError::Exists(path.to_owned())),
             Err(error) => return Err(error),
@@ -135,7 +139,20 @@ impl Store {
         if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             gramme_log::raw::sync_directory(parent).map_err(OpenError::io(parent))?;
         }
-        directory.write_identity(&Identity { id, leaf_bits: options.leaf_bits, engine: kind })
+        let identity =
+            Identity { version: ClusterVersion::FIRST, id, leaf_bits: options.leaf_bits, engine: kind };
+        directory.write_identity(&identity).map_err(OpenError::io(path))
+    }
+
+    /// Checks that the store in `path`, if there is one, does not record a version above `supported`.
+    ///
+    /// This reads only a few small files and takes no lock. [`Store::open`] repeats the check, and also examines the log.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`NewerFormatError`] if the store needs a newer version of Gramme.
+    pub fn check_version(path: &Path, supported: ClusterVersion) -> Result<(), NewerFormatError> {
+        versions::check_recorded(path, supported)
     }
 
     /// Checks that no other process uses the store in `path`.
@@ -164,19 +181,21 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Returns [`OpenError`] if the store is in use, does not exist, or is too corrupt to salvage.
+    /// Returns [`OpenError`] if the store is in use, does not exist, needs a newer version, or is too corrupt
+    /// to salvage.
     pub fn open(path: &Path, options: Options, hooks: Hooks) -> Result<OpenedStore, OpenError> {
         if !path.is_dir() {
             return Err(OpenError::Missing(path.to_owned()));
         }
         create_private_dir(path).map_err(OpenError::io(path))?;
         let directory = Directory::lock(path)?;
+        versions::check_all(path, options.supported_version)?;
         let recovered = match RecoveredStore::read(&directory, &options) {
             // The memory engine's data is only in the log, so it cannot be salvaged.
             Err(error)
                 if error.is_corruption()
                     && directory.read_corruption_marker().is_none()
-                    && directory.read_identity()?.engine != EngineKind::Memory =>
+                    && directory.read_identity(options.supported_version)?.engine != EngineKind::Memory =>
             {
                 tracing::error!(%error, "the store is corrupt; verifying all rows");
                 let needs_rebuild = matches!(error, OpenError::Engine(_));
@@ -195,7 +214,8 @@ impl Store {
             partitions.entry(partition).or_default().leaves.insert(number, leaf);
         }
         let last_sequence = buffer.sequence;
-        let store = Store::start(Shared::new(directory, options, identity.id, engine, buffer, hooks), log)?;
+        let store =
+            Store::start(Shared::new(directory, options, identity.id, engine, buffer, hooks), identity, log)?;
         Ok(OpenedStore {
             store,
             last_sequence,
@@ -207,14 +227,14 @@ impl Store {
         })
     }
 
-    fn start(shared: Shared, log: LogWriter) -> Result<Self, OpenError> {
+    fn start(shared: Shared, identity: Identity, log: LogWriter) -> Result<Self, OpenError> {
         let path = shared.directory.path().to_owned();
         let next = shared.buffer().sequence + 1;
         let shared = Arc::new(shared);
         shared.replay_bytes.store(log.total_bytes(), Ordering::Relaxed);
         let (commands, command_queue) = mpsc::channel();
         let (checkpoints, checkpoint_queue) = mpsc::channel();
-        let committer = Committer::new(Arc::clone(&shared), log, checkpoints.clone());
+        let committer = Committer::new(Arc::clone(&shared), identity, log, checkpoints.clone());
         let checkpointer = Checkpointer::new(Arc::clone(&shared), commands.clone());
         let spawn = |name: &str, run: Box<dyn FnOnce() + Send>| {
             std::thread::Builder::new().name(name.to_owned()).spawn(run).map_err(OpenError::io(&path))
@@ -494,7 +514,7 @@ mod tests {
             }
         });
         let store = Store::open(path, options(), hooks).expect("a store").store;
-        let sequence = store.submit(WriteBatch { ops: vec![row] }, true);
+        let sequence = store.submit(WriteBatch::new(vec![row]), true);
         while receiver.recv().expect("a commit") < sequence {}
         if has_checkpoint {
             store.close();
@@ -549,6 +569,27 @@ mod tests {
                 [(PARTITION, Corruption::Record)].into_iter().filter(|_| !is_intact).collect();
             assert_eq!(opened.corrupt_partitions, expected);
             assert!(!is_intact || opened.partitions[&PARTITION].record == "new");
+        }
+    }
+
+    /// A row whose header type is unknown fails to read, but neither marks the store as corrupt nor is dropped by a
+    /// verification.
+    #[test]
+    fn row_with_newer_header_is_kept() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path().join("data");
+        Store::create(&path, [1; 16], &options()).expect("a store");
+        let name = RowKey { namespace: crate::Namespace::Hint(1), hash: 2, key: "k".into() };
+        let row = rows::append_checksum(&name.engine_key(), &[9; 17]);
+        let engine = EngineKind::Sled.open(&path.join("engine")).expect("an engine");
+        engine.apply(vec![EngineOp::Put(name.engine_key(), row)]).expect("a change");
+        engine.sync().expect("a change");
+        drop(engine);
+        for _ in 0..2 {
+            let store = Store::open(&path, options(), Hooks::on_commit(|_| {})).expect("a store").store;
+            assert!(matches!(store.get(&name), Err(ReadError::NewerFormat)));
+            assert!(!store.shared.is_corrupt());
+            store.report_corruption("verify all rows at the next open");
         }
     }
 }

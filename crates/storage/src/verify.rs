@@ -118,7 +118,7 @@ pub(crate) fn verify(
         is_wrong.then_some(BatchOp::Leaf { partition, number, leaf })
     };
     let ops = unreadable.chain(all.into_iter().filter_map(leaf)).collect();
-    buffer.apply(buffer.sequence, WriteBatch { ops });
+    buffer.apply(buffer.sequence, WriteBatch::new(ops));
     let totals = partition_totals(buffer, &found.leaves, leaf_bits);
     for partition in corrupt_partitions.keys() {
         if let Some(state) = buffer.partitions.get_mut(partition) {
@@ -268,11 +268,15 @@ impl Reader<'_> {
         if self.pending.contains_key(&name) {
             return Ok(());
         }
-        let checked = read.and_then(|(digest, _)| match self.validate_object {
-            Some(validate_object) if !validate_object(&rows::get_data(self.engine, key, header)?.1) => {
-                Err(ReadError::Corrupt("the object failed validation"))
+        let checked = read.and_then(|(digest, _)| {
+            let Some(validate_object) = self.validate_object else { return Ok(digest) };
+            match rows::get_data(self.engine, key, header) {
+                Ok((_, value)) if !validate_object(&value) => {
+                    Err(ReadError::Corrupt("the object failed validation"))
+                }
+                Ok(_) | Err(ReadError::NewerFormat) => Ok(digest),
+                Err(error) => Err(error),
             }
-            _ => Ok(digest),
         });
         match checked {
             Ok(digest) => found.count(self.indexer, self.known_partitions, &name, digest),

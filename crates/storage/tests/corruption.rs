@@ -81,7 +81,7 @@ fn corruption_is_reported_until_recorded() {
     let opened = fixture.reopen_unchecked();
     opened
         .store
-        .submit(WriteBatch { ops: vec![BatchOp::Meta { name: "lost".into(), value: "all".into() }] }, true);
+        .submit(WriteBatch::new(vec![BatchOp::Meta { name: "lost".into(), value: "all".into() }]), true);
     opened.store.clear_corruption_marker();
     drop(opened);
     fixture.options.min_free_bytes = 0;

@@ -74,7 +74,7 @@ fn writer() {
         let old = versions.insert(number, new.clone());
         let ops = change(&mut leaves, hash, key, old.as_ref(), new);
         let sync = generation % 3 != 0;
-        let sequence = opened.store.submit(WriteBatch { ops }, sync);
+        let sequence = opened.store.submit(WriteBatch::new(ops), sync);
         watcher.wait(sequence, sync).expect("a commit");
         print_line(&format!("ack {number} {generation}"));
     }

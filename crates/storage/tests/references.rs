@@ -49,7 +49,7 @@ fn batch_that_waits_for_checkpoint_is_replayed() {
         }
     });
     let store = Store::open(&fixture.path(), fixture.options, hooks).expect("a store").store;
-    let sequence = store.submit(WriteBatch { ops: vec![row(&fixture, 2)] }, true);
+    let sequence = store.submit(WriteBatch::new(vec![row(&fixture, 2)]), true);
     checkpoints.recv().expect("a checkpoint");
     watcher.wait(sequence, true).expect("a commit");
     let logged = store.stats().commitlog_written_bytes;

@@ -321,7 +321,7 @@ fn full_disk_blocks_writes_but_not_reads() {
     assert!(!has_reserve(&fixture), "the reserve is released on a full disk");
     let (hash, key) = object("during");
     let ops = vec![fixture.row(hash, &key, value(hash, 10, 1))];
-    fixture.store().submit(WriteBatch { ops }, true);
+    fixture.store().submit(WriteBatch::new(ops), true);
     assert_eq!((fixture.store().stats().disk_full, fixture.store().disk_pressure()), (1, DiskPressure::Full));
     fixture.check();
     // Shutdown does not wait for disk space. The unacknowledged write is discarded.
@@ -459,7 +459,7 @@ fn store_thread_panic_is_reported() {
     };
     let opened = Store::open(&path, fixture.options, hooks).expect("it opens");
     let (hash, key) = object("key");
-    opened.store.submit(WriteBatch { ops: vec![fixture.row(hash, &key, value(hash, 10, 1))] }, true);
+    opened.store.submit(WriteBatch::new(vec![fixture.row(hash, &key, value(hash, 10, 1))]), true);
     opened.store.checkpoint();
     let is_panic_report =
         |commit: CommitEvent| matches!(commit, CommitEvent::Failed { error: CommitError::Panicked, .. });

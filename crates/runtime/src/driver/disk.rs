@@ -189,7 +189,7 @@ impl Disk {
             return;
         }
         let (commits, next_rows) = (&self.commits, Vec::with_capacity(self.rows.len()));
-        let batch = WriteBatch { ops: std::mem::replace(&mut self.rows, next_rows) };
+        let batch = WriteBatch::new(std::mem::replace(&mut self.rows, next_rows));
         let number = self.store.submit(batch, std::mem::take(&mut self.sync) || self.blocks_until_synced);
         for same in self.batches.chunk_by(usize::eq) {
             commits.unsynced(same[0]).sequences.extend(same.iter().map(|_| number));

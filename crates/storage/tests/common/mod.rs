@@ -212,7 +212,7 @@ impl TestStore {
     }
 
     pub fn try_commit(&self, ops: Vec<BatchOp>, sync: bool) -> Result<(), CommitError> {
-        let sequence = self.store().submit(WriteBatch { ops }, sync);
+        let sequence = self.store().submit(WriteBatch::new(ops), sync);
         self.watcher.wait(sequence, sync)
     }
 
