@@ -27,7 +27,7 @@ use gramme_step::{MetaRecords, RecordKind};
 use gramme_wire::peer::PropertiesVersion;
 
 /// The on-disk record kind for bucket property overrides and user accounts.
-pub const PROPERTIES: RecordKind<MetadataRecord> = RecordKind::new("properties/", 1);
+pub const PROPERTIES: RecordKind<MetadataRecord> = RecordKind::new("properties/");
 
 /// A versioned record that holds the property overrides of one bucket or bucket type, or a user account.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -16,7 +16,7 @@ use gramme_wire::peer::{GetLayout, LayoutDeltas, NewLayout};
 use crate::PartitionMap;
 
 /// The on-disk record kind for the current layout.
-pub const LAYOUT: RecordKind<Layout> = RecordKind::new("layout", 1);
+pub const LAYOUT: RecordKind<Layout> = RecordKind::new("layout");
 /// The minimum interval between layout requests, or repeated sends of a layout, to one node, in microseconds.
 const RESEND_INTERVAL_US: u64 = 200_000;
 /// The time to live of layout messages, in microseconds.

@@ -23,7 +23,7 @@ use rand::rngs::StdRng;
 use crate::peers::Peers;
 
 /// The on-disk record kind for gossip's member records.
-const MEMBER: RecordKind<MemberRecord> = RecordKind::new("member/", 1);
+const MEMBER: RecordKind<MemberRecord> = RecordKind::new("member/");
 /// The time to live of gossip messages, in microseconds. A ping has timed out by then.
 const MESSAGE_TTL_US: u64 = 1_000_000;
 

@@ -46,8 +46,8 @@ use crate::partition_map::PartitionMap;
 
 /// The on-disk record kind for this data directory's history of timelines (one per process run), which is
 /// used to detect rollbacks.
-const TIMELINES: RecordKind<Vec<Timeline>> = RecordKind::new("lineage", 0);
-const PEER_POSITIONS: RecordKind<Vec<(NodeId, SignedPosition)>> = RecordKind::new("heard", 0);
+const TIMELINES: RecordKind<Vec<Timeline>> = RecordKind::new("lineage");
+const PEER_POSITIONS: RecordKind<Vec<(NodeId, SignedPosition)>> = RecordKind::new("heard");
 /// The maximum number of timelines (one per process run) that the data directory's history retains for
 /// rollback detection. If a peer echoes a position on a timeline that was dropped from the history, the node
 /// treats this as data loss.

@@ -180,6 +180,11 @@ pub fn has_unknown_files(directory: &Path) -> anyhow::Result<bool> {
     Ok(entries.flatten().any(|entry| !is_ignored(&entry.file_name())))
 }
 
+/// Returns the options with which this process creates or opens a node's store.
+pub fn storage_options(config: &Config) -> Options {
+    Options { supported_version: crate::supported_version(), ..Options::new(config.engine, LEAF_BITS) }
+}
+
 /// Writes a node's certificates, keys and ring file to the configured paths, and creates an empty store.
 pub fn write_node_files(config: &Config, identity: &Identity<'_>, ring: &RingFile) -> anyhow::Result<()> {
     let texts = [
@@ -196,7 +201,7 @@ pub fn write_node_files(config: &Config, identity: &Identity<'_>, ring: &RingFil
     key.lock().with_context(|| format!("cannot lock {}", config.key_file.display()))?;
     ring.write(&config.ring_file)?;
     // Create the store last: a node without a store fails to start and explains how to recover.
-    Store::create(&config.data_dir, rand::random(), &Options::new(config.engine, LEAF_BITS))?;
+    Store::create(&config.data_dir, rand::random(), &storage_options(config))?;
     Ok(())
 }
 

@@ -1,6 +1,8 @@
 //! The exit codes of the `gramme` binary.
 
 use gramme_api::NodeTooOld;
+use gramme_base::NewerFormatError;
+use gramme_storage::OpenError;
 
 /// Exit code: the key, user or node does not exist.
 pub const NOT_FOUND: u8 = 1;
@@ -45,8 +47,8 @@ pub fn map_message(error: anyhow::Error, map: impl FnOnce(&str) -> String) -> an
 /// Codes 1 to 4 guarantee that nothing was changed. They become [`OUTCOME_UNKNOWN`] if `may_have_written`
 /// is `true`, which means that an earlier step of the command may have changed the cluster.
 pub fn code(error: &anyhow::Error, may_have_written: bool) -> u8 {
-    if error.chain().any(<dyn std::error::Error>::is::<NodeTooOld>) {
-        return TOO_OLD;
+    if error.chain().any(<dyn std::error::Error>::is::<NodeTooOld>) || error.is::<NewerFormatError>() || matches!(error.downcast_ref(), Some(OpenError::NewerFormat(_))) {
+        return if may_have_written { OUTCOME_UNKNOWN } else { TOO_OLD };
     }
     match error.downcast_ref::<ExitError>().map_or(REJECTED, |exit| exit.code) {
         NOT_FOUND | USAGE | UNREACHABLE | REJECTED if may_have_written => OUTCOME_UNKNOWN,
@@ -65,6 +67,8 @@ mod tests {
         assert_eq!(codes(exit_error(UNREACHABLE, "")), [UNREACHABLE, OUTCOME_UNKNOWN]);
         assert_eq!(codes(exit_error(USAGE, "")), [USAGE, OUTCOME_UNKNOWN]);
         assert_eq!(codes(exit_error(REJECTED, "")), [REJECTED, OUTCOME_UNKNOWN]);
+        let newer = anyhow::Error::new(NewerFormatError::new("a file")).context("cannot start");
+        assert_eq!(codes(newer), [TOO_OLD, OUTCOME_UNKNOWN]);
         assert_eq!(codes(anyhow::anyhow!("broken pipe")), [REJECTED, OUTCOME_UNKNOWN]);
         assert_eq!(codes(exit_error(UNHEALTHY, "")), [UNHEALTHY, UNHEALTHY]);
     }

@@ -35,18 +35,29 @@ const SIBLING_HEADER_BYTES: usize = 8 + 8 + 1 + 8 + 8 + 4;
 
 /// Error returned if bytes are not a valid encoded object.
 ///
-/// For bytes read from disk, this indicates corruption and must never be treated as "not found".
+/// For bytes read from disk, this must never be treated as "not found". See [`Self::is_corruption`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The checksum does not match the data.
     #[error("object checksum mismatch")]
     Checksum,
     /// The object was written by a newer release.
-    #[error("unsupported object format version {0}; this release supports version {FORMAT_VERSION}")]
+    #[error("the object was written by a newer version of Gramme, in format {0}; run the newer version")]
     UnsupportedVersion(u8),
+    /// The object has a flag or a data type that a newer release added.
+    #[error("the object was written by a newer version of Gramme; run the newer version")]
+    UnsupportedFeature,
     /// The stored object's encoding is truncated or not canonical.
     #[error("malformed object")]
     Malformed,
+}
+
+impl DecodeError {
+    /// Returns `true` if the bytes are damaged. Otherwise, a newer release wrote them, and they must be kept.
+    #[must_use]
+    pub const fn is_corruption(self) -> bool {
+        matches!(self, Self::Checksum | Self::Malformed)
+    }
 }
 
 impl From<TryGetError> for DecodeError {
@@ -56,8 +67,9 @@ impl From<TryGetError> for DecodeError {
 }
 
 impl From<gramme_base::DecodeError> for DecodeError {
-    fn from(_: gramme_base::DecodeError) -> Self {
-        Self::Malformed
+    fn from(error: gramme_base::DecodeError) -> Self {
+        let is_newer = matches!(error, gramme_base::DecodeError::UnsupportedVersion(_));
+        if is_newer { Self::UnsupportedFeature } else { Self::Malformed }
     }
 }
 
@@ -161,7 +173,7 @@ impl Object {
         }
         let flags = rest.try_get_u8()?;
         if flags & !FLAG_PARTIAL != 0 {
-            return Err(DecodeError::Malformed);
+            return Err(DecodeError::UnsupportedFeature);
         }
         let context = Context::decode(&mut rest)?;
         let count = rest.try_get_u32_le()? as usize;
@@ -198,6 +210,10 @@ fn encoded_content(sibling: &Sibling) -> &[u8] {
 fn decode_sibling(bytes: &Bytes, rest: &mut &[u8]) -> Result<(Dot, Sibling), DecodeError> {
     let dot = Dot::new(Actor(rest.try_get_u64_le()?), rest.try_get_u64_le()?);
     let flags = rest.try_get_u8()?;
+    // An unknown flag may add fields, so check this before reading any.
+    if flags & !(FLAG_TOMBSTONE | FLAG_EXPIRES | FLAG_PAST | FLAG_CRDT | FLAG_STRICT) != 0 {
+        return Err(DecodeError::UnsupportedFeature);
+    }
     let timestamp = Timestamp(rest.try_get_u64_le()?);
     let write_id = rest.try_get_u64_le()?;
     let expires_at_ms = (flags & FLAG_EXPIRES != 0).then(|| rest.try_get_u64_le()).transpose()?;

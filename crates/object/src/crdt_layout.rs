@@ -110,8 +110,14 @@ impl EncodedState {
     ///
     /// Takes O(n) time for n entries, and allocates nothing per entry.
     pub(crate) fn validate(content: Content, is_excerpt: bool) -> Result<Content, DecodeError> {
-        let state = Self::parse(&content.body());
-        let state = state.filter(|state| matches!(state.form, Form::Excerpt { .. }) == is_excerpt);
+        let body = content.body();
+        if let [form, kind, ..] = body[..]
+            && (form > FORM_EXCERPT || kind > KIND_SORTED_SET)
+        {
+            return Err(DecodeError::UnsupportedVersion(form.max(kind)));
+        }
+        let state =
+            Self::parse(&body).filter(|state| matches!(state.form, Form::Excerpt { .. }) == is_excerpt);
         state.and_then(|state| state.validate_entries()).ok_or(DecodeError::Malformed)?;
         Ok(content.marked_as_crdt())
     }

@@ -201,6 +201,20 @@ fn decode_reports_unsupported_format_version() {
 }
 
 #[test]
+fn unknown_flag_is_corruption_only_with_invalid_checksum() {
+    let object = two_siblings();
+    let sibling_flags = 2 + object.context().encoded_len() + 4 + 16;
+    for at in [0, 1, sibling_flags] {
+        let mut bytes = object.encode();
+        bytes[at] |= 0x80;
+        assert_eq!(Object::decode(&bytes.clone().into()), Err(DecodeError::Checksum));
+        bytes.truncate(bytes.len() - 4);
+        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+        assert!(Object::decode(&bytes.into()).is_err_and(|error| !error.is_corruption()), "byte {at}");
+    }
+}
+
+#[test]
 fn key_encoding_is_unambiguous() {
     let key = Key::new("default", b"a/b", b"c\0\xff").expect("valid key");
     assert_eq!(

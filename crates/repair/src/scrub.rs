@@ -30,7 +30,7 @@ use bytes::Bytes;
 use gramme_admission::TokenBucket;
 use gramme_api::{HashedKey, ScrubProgress, digest_of};
 use gramme_merkle::Leaf;
-use gramme_object::{DecodeError, Object, limits};
+use gramme_object::{Object, limits};
 use gramme_ring::PartitionId;
 use gramme_shard::{ChangeMarker, RemainingRows, ShardContext, ShardStore};
 use gramme_step::{
@@ -417,7 +417,7 @@ impl ScrubCursor {
             Err(error) => {
                 self.sum = None;
                 // Leave a row that was written by a newer release unchanged.
-                if !matches!(error, DecodeError::UnsupportedVersion(_)) {
+                if error.is_corruption() {
                     local.cx.out.push(Effect::Corruption(hashed_key.partition));
                 }
                 return false;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gramme_api::{HintBacklog, MAX_SHARDS, NodeTooOld, leaf_bits, shard_of};
-use gramme_base::{DecodeError, planted};
+use gramme_base::{DecodeError, NewerFormatError, planted};
 use gramme_cluster::{Buckets, ClusterState, LAYOUT, Members, PROPERTIES, PartitionMap, RollbackDetector};
 use gramme_coordinator::RequestMemory;
 use gramme_merkle::{Leaf, Tree};
@@ -16,6 +16,7 @@ use gramme_shard::{
 };
 use gramme_step::{
     BatchOp, Config, Effect, Now, StepContext, StoredPartition, StoredState, Timer, WriteWaiter,
+    record_version,
 };
 use gramme_vclock::Actor;
 use rand::rngs::ChaCha8Rng;
@@ -31,7 +32,10 @@ use crate::shard::Shard;
 /// Error returned if a replica cannot start. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
-    /// A stored record is corrupt or was written by a newer release.
+    /// A stored record is intact, but needs a newer version of Gramme.
+    #[error(transparent)]
+    NewerFormat(#[from] NewerFormatError),
+    /// A stored record is corrupt.
     #[error("the stored record of {what} cannot be used: {error}")]
     Record { what: String, error: DecodeError },
     /// The node cannot start because its storage contains a partition that is not in the cluster layout,
@@ -61,6 +65,11 @@ impl Replica {
         now: Now,
         out: &mut Vec<Effect>,
     ) -> Result<Self, StartError> {
+        // This includes records of kinds that this version does not know, and would otherwise ignore.
+        for (name, value) in &recovered.meta {
+            let what = format!("the stored record {}", name.escape_ascii());
+            NewerFormatError::check_version(what, record_version(value), config.supported_version)?;
+        }
         let mut rng = ChaCha8Rng::from_seed(seed);
         let last =
             BOOT.find(&recovered.meta).map_err(corrupt_record("the last boot time"))?.unwrap_or_default();
@@ -94,7 +103,12 @@ impl Replica {
         let users_marker = users_marker.map(|first| PROPERTIES.keyed_row(&first.scope, &first));
         let mut cluster = ClusterState::new(map, buckets, rollback_detector, members);
         // If the record is corrupt, assume that votes were lost.
-        let data_loss = DATA_LOSS.find(meta).unwrap_or(Some(DataLossState::DataAndVotes)).unwrap_or_default();
+        let data_loss = match DATA_LOSS.find(meta) {
+            Err(error @ DecodeError::UnsupportedVersion(_)) => {
+                return Err(corrupt_record("the data loss")(error));
+            }
+            found => found.unwrap_or(Some(DataLossState::DataAndVotes)).unwrap_or_default(),
+        };
         let layout = (!outdated.is_empty()).then(|| LAYOUT.row(cluster.map.layout()));
         let split = outdated.into_iter().map(|partition| BatchOp::Split { partition });
         let corrections = hint_rows.into_iter().chain(split).chain(layout).chain(users_marker).collect();
@@ -183,7 +197,12 @@ impl GlobalStep<'_> {
 }
 
 fn corrupt_record(what: &str) -> impl Fn(DecodeError) -> StartError {
-    move |error| StartError::Record { what: what.to_owned(), error }
+    move |error| match error {
+        DecodeError::UnsupportedVersion(_) => {
+            NewerFormatError::new(format!("the stored record of {what}")).into()
+        }
+        _ => StartError::Record { what: what.to_owned(), error },
+    }
 }
 
 /// The per-target totals of stored hinted-handoff writes, as reconciled with storage at startup.

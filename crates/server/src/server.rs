@@ -7,21 +7,24 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use gramme_admin::local_admin::{LocalAdminAuth, local_admin_key};
-use gramme_api::{ClientRequest, LEAF_BITS};
-use gramme_config::bootstrap::{LOST_DISK_MARKER, has_store, has_unknown_files, wait_for_node_files};
+use gramme_api::ClientRequest;
+use gramme_config::bootstrap::{
+    LOST_DISK_MARKER, has_store, has_unknown_files, storage_options, wait_for_node_files,
+};
 use gramme_config::certificates::{self, CertRenewer};
 use gramme_config::config::Config;
 use gramme_config::exit::{REJECTED, USAGE, exit_error};
 use gramme_config::files::{create_private_dir, write_private};
 use gramme_config::joining::client;
 use gramme_config::network_partition::{DEV_PARENT_ENV, NetworkPartition};
+use gramme_config::ring_file::RingFile;
 use gramme_connections::registry::raise_fd_limit;
 use gramme_connections::sockets;
 use gramme_runtime::driver::{self, ExitReason};
 use gramme_runtime::join_server;
 use gramme_runtime::metrics::Rejection;
 use gramme_runtime::node_info::NodeInfo;
-use gramme_storage::{EngineError, OpenError, Options, Store};
+use gramme_storage::{EngineError, OpenError, Store};
 use gramme_transport::{CertificateAuthority, Endpoint, TlsServer};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -78,6 +81,9 @@ impl Server {
             return Err(exit_error(REJECTED, message));
         }
         wait_for_node_files(&config);
+        // Refuse the files of a newer version before a store is created or a certificate is renewed.
+        RingFile::read(&config.ring_file)?;
+        Store::check_version(&config.data_dir, gramme_config::supported_version())?;
         // In a container, no operator can pass `--lost-disk`, and a crash during the join may have left no
         // store.
         if options.lost_disk || config.join_token_file.is_some() && !has_store(&config.data_dir) {
@@ -220,7 +226,7 @@ fn create_empty_store(config: &Config) -> anyhow::Result<()> {
             b"This directory replaces a data directory that was lost.\n",
         )?;
     }
-    let created = Store::create(&config.data_dir, rand::random(), &Options::new(config.engine, LEAF_BITS));
+    let created = Store::create(&config.data_dir, rand::random(), &storage_options(config));
     match created {
         Err(OpenError::Exists(_)) => {
             let message = "start the node without --lost-disk, or move the directory elsewhere first if the \

@@ -6,6 +6,7 @@ use std::hash::Hash;
 
 use bytes::Bytes;
 use gramme_api::Users;
+use gramme_base::ClusterVersion;
 use gramme_merkle::{Digest, Leaf};
 use gramme_object::{CrdtOutcome, CrdtWrite, Key, Mutation};
 use gramme_quorum::PutError;
@@ -15,6 +16,7 @@ use gramme_wire::PeerMessage;
 use gramme_wire::peer::{DiskPressure, Priority};
 
 use crate::ids::{BatchSeq, Instant, RequestId};
+use crate::meta::record_version;
 use gramme_api::{ClientRequest, HashedKey, HostStatus, NodeTooOld, Response, origin_partition};
 
 /// The monotonic and wall clock times at which an input is handled.
@@ -215,6 +217,9 @@ pub enum Effect {
         shard: usize,
         sequence: BatchSeq,
         changes: Vec<BatchOp>,
+        /// The cluster version of the batch. The disk must record it durably before it writes the batch, and must
+        /// from then on refuse to start a node that supports only lower versions.
+        version: ClusterVersion,
         /// Whether the batch must be synced, so that it survives a power failure.
         sync: bool,
         /// The batch's priority, which is foreground if a request is waiting for it.
@@ -299,9 +304,21 @@ pub enum BatchOp {
     /// Deletes the stored metadata record, and its incremental changes, of a partition that was split in two.
     /// Its halves have their own records.
     Split { partition: PartitionId },
+    /// The row that every non-empty batch has in [`ClusterVersion::TEST_NEXT`].
+    #[doc(hidden)]
+    TestNext,
 }
 
 impl BatchOp {
+    /// Returns the lowest cluster version that can read this change.
+    pub(crate) fn required_version(&self) -> ClusterVersion {
+        match self {
+            Self::Meta { value, .. } => record_version(value),
+            Self::TestNext => ClusterVersion::TEST_NEXT,
+            _ => ClusterVersion::FIRST,
+        }
+    }
+
     /// Returns the approximate memory used by this change, in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
@@ -311,7 +328,7 @@ impl BatchOp {
             Self::Partition { record, .. } => record.len(),
             Self::Delta { delta, .. } => delta.len(),
             Self::Meta { name, value } => name.len() + value.len(),
-            Self::Leaf { .. } | Self::Split { .. } => 0,
+            Self::Leaf { .. } | Self::Split { .. } | Self::TestNext => 0,
         };
         64 + bytes as u64
     }

@@ -21,7 +21,7 @@ pub use io::{
     BatchOp, ClientRequestId, Effect, Input, LoadFailed, Now, ScanPage, ScanRange, ScriptJob, ScriptResult,
     ShardEvent, StoredPartition, StoredState,
 };
-pub use meta::{MetaRecords, RecordKind, check_golden};
+pub use meta::{MetaRecords, RecordKind, check_golden, record_version};
 pub use ops::{
     CachedObject, CommitWaiter, CompareScan, Completion, DurabilityLevel, IncomingObject, KeyOp, KeyScan,
     NewDots, ObjectSnapshot, PAGE_ROWS, RangeReadScan, ReadWaiter, ReplyTo, RowSummary, ScanWaiter,

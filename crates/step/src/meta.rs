@@ -2,13 +2,11 @@
 //!
 //! ```text
 //! name   the kind's name, followed by the record's subject if the kind has several records
-//! value  u8 format (omitted if it is 0) | the value
+//! value  u8 cluster version | the value
 //! ```
 //!
-//! This is an on-disk format. Add a new field at the end, after the semicolon in the value's `structs!`
-//! table. A value that uses such a field is stored with the field's cluster version as its format, so that an
-//! earlier release reports the record as newer. For any other change, use the new cluster version as the format
-//! number, and keep reading the old format.
+//! The first byte is the lowest cluster version that can read the value. It has the same place in every record, so a
+//! node can recognize a newer record even if it does not know the record's kind. The store adds the checksum.
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -21,26 +19,24 @@ use crate::io::BatchOp;
 /// All node-level metadata records, by name.
 pub type MetaRecords = BTreeMap<Bytes, Bytes>;
 
-/// A kind of node-level metadata record, defined by its name, format number and value type.
+/// A kind of node-level metadata record, defined by its name and value type.
 pub struct RecordKind<T> {
     name: &'static str,
-    format: u8,
     supported_version: ClusterVersion,
     value: PhantomData<fn(T)>,
 }
 
 impl<T: Codec> RecordKind<T> {
-    /// Defines a kind of node-level metadata record by its name and format number. If `format` is 0, values
-    /// are stored without a format byte.
-    pub const fn new(name: &'static str, format: u8) -> Self {
-        Self { name, format, supported_version: ClusterVersion::LATEST, value: PhantomData }
+    /// Defines a kind of node-level metadata record by its name.
+    pub const fn new(name: &'static str) -> Self {
+        Self { name, supported_version: ClusterVersion::LATEST, value: PhantomData }
     }
 
     /// Returns this kind with a decoder that accepts records up to `supported_version`, instead of
     /// [`ClusterVersion::LATEST`].
     #[must_use]
     pub const fn with_supported_version(&self, supported_version: ClusterVersion) -> Self {
-        Self { name: self.name, format: self.format, supported_version, value: PhantomData }
+        Self { name: self.name, supported_version, value: PhantomData }
     }
 
     /// Returns the row that stores `value` as the only node-level metadata record of this kind.
@@ -55,10 +51,9 @@ impl<T: Codec> RecordKind<T> {
         BatchOp::Meta { name: name.into(), value: self.encode(value) }
     }
 
-    /// Encodes `value`, prefixed with the format byte unless the format is 0.
+    /// Encodes `value`, prefixed with the lowest cluster version that can read it.
     pub fn encode(&self, value: &T) -> Bytes {
-        let stamp = self.format.max(value.required_version().0);
-        let mut bytes = Vec::from_iter((self.format > 0).then_some(stamp));
+        let mut bytes = vec![value.required_version().0];
         value.encode_to(&mut bytes);
         bytes.into()
     }
@@ -78,17 +73,16 @@ impl<T: Codec> RecordKind<T> {
     }
 
     /// Decodes the stored value of a node-level metadata record. Fails if the value is malformed or has an
-    /// unsupported format number.
+    /// unsupported version.
     pub fn decode(&self, mut value: Bytes) -> Result<T, DecodeError> {
-        if self.format > 0 {
-            let found = u8::decode_from(&mut value)?;
-            if found != self.format && !(self.format..=self.supported_version.0).contains(&found) {
-                return Err(DecodeError::UnsupportedVersion(found));
-            }
-        }
-        let value = T::decode_exact(value)?;
-        self.supported_version.check_readable(value.required_version()).map(|()| value)
+        self.supported_version.check_readable(ClusterVersion::decode_from(&mut value)?)?;
+        T::decode_exact(value)
     }
+}
+
+/// Returns the lowest cluster version that can read the stored value of a metadata record of any kind.
+pub fn record_version(value: &[u8]) -> ClusterVersion {
+    value.first().copied().map(ClusterVersion).unwrap_or_default()
 }
 
 /// Asserts that a metadata record's encoding matches the expected bytes, that it decodes to the original

@@ -56,6 +56,8 @@ pub struct StepContext {
     pub throttle: AdaptiveThrottle,
     pub timers: Timers,
     pub commits: CommitTracker,
+    /// The lowest version of this shard's batches: the cluster version of the layout that the node has or is storing.
+    pub batch_version: ClusterVersion,
     /// The current level of free disk space.
     pub disk_pressure: DiskPressure,
     pub host: HostStatus,
@@ -122,6 +124,7 @@ impl StepContext {
             throttle: AdaptiveThrottle::new(config.background),
             limits: config.limits.per_shard(shard_range.depth),
             known_version: config.layout.cluster_version(),
+            batch_version: config.layout.cluster_version(),
             config,
             now,
             boot,
@@ -309,12 +312,21 @@ impl StepContext {
     }
 
     /// Submits a batch to the disk and returns its sequence number.
-    pub fn commit(&mut self, changes: Vec<BatchOp>, level: DurabilityLevel, priority: Priority) -> BatchSeq {
+    pub fn commit(
+        &mut self,
+        mut changes: Vec<BatchOp>,
+        level: DurabilityLevel,
+        priority: Priority,
+    ) -> BatchSeq {
+        if self.batch_version >= ClusterVersion::TEST_NEXT && !changes.is_empty() {
+            changes.push(BatchOp::TestNext);
+        }
+        let version = changes.iter().map(BatchOp::required_version).fold(self.batch_version, Ord::max);
         let started_at = (priority == Priority::Foreground).then_some(self.now.monotonic);
         let sequence = self.commits.add(&changes, level, started_at);
         (self.stats.commitlog_pending_bytes, self.stats.commitlog_pending_batches) = self.commits.staged();
         let (shard, sync) = (self.shard_index(), level == DurabilityLevel::Synced);
-        self.out.push(Effect::Commit { shard, sequence, changes, sync, priority });
+        self.out.push(Effect::Commit { shard, sequence, changes, version, sync, priority });
         sequence
     }
 

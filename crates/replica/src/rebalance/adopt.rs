@@ -87,6 +87,7 @@ impl GlobalStep<'_> {
         self.plan_manager.on_layout(&mut self.shard.cx, before, &layout);
         let mut rows = vec![LAYOUT.row(&layout)];
         self.for_each_shard(|_, shard| {
+            shard.cx.batch_version = layout.cluster_version();
             if shard.cx.shard_index() == 0 || !planted!(LayoutInOneShard) {
                 rows.extend(shard.store.apply_layout(&mut shard.cx, &layout, &changed));
             }

@@ -25,7 +25,7 @@ use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
 
 /// The on-disk record kind for this node's Paxos acceptor state and the layout ID that it applies to.
-const ACCEPTOR_STATE: RecordKind<(LayoutId, AcceptorState)> = RecordKind::new("vote", 1);
+const ACCEPTOR_STATE: RecordKind<(LayoutId, AcceptorState)> = RecordKind::new("vote");
 /// The retry interval of a Paxos proposal and the time to live of its messages, in microseconds.
 const PROPOSAL_TIMEOUT_US: u64 = 1_000_000;
 /// The maximum number of Paxos actions queued until this node's vote on a layout change is durable. Beyond

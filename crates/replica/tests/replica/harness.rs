@@ -418,6 +418,7 @@ impl Harness {
                     self.removed.insert(hashed_key.key);
                 }
                 BatchOp::Removed { hashed_key } => drop(self.hints.remove(&hashed_key)),
+                BatchOp::TestNext => {}
                 BatchOp::Meta { name, value } => drop(self.disk.meta.insert(name, value)),
                 BatchOp::Partition { partition, total, record } => {
                     let row = self.disk.partitions.entry(partition).or_default();

@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use gramme_object::{Key, Object};
 use gramme_quorum::ReplicaPosition;
+use gramme_replica::{Replica, StartError};
 use gramme_ring::PartitionId;
-use gramme_step::{Input, RequestId};
+use gramme_step::{Input, Now, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Leaves, Repair, Roots};
@@ -207,4 +208,42 @@ fn disk_id_changes_after_lost_row() {
     let leaves = request(&mut harness, PeerMessage::Leaves(Leaves { partitions: vec![partition] }));
     let Some(PeerMessage::LeavesReply(leaves)) = leaves else { panic!("{leaves:?}") };
     assert!(leaves.leaves[0].disk_id != roots.seen[0].disk_id, "{leaves:?} after {roots:?}");
+}
+
+#[test]
+fn newer_object_is_neither_reported_nor_overwritten() {
+    let mut before = harness(3);
+    put_row(&mut before, &key(), &value(Dot::new(Actor(2), 1)), RequestId(1));
+    let mut harness = restarted(&before, &[]);
+    // Set an unknown flag.
+    let mut newer = harness.objects[&key()].to_vec();
+    newer.truncate(newer.len() - 4);
+    newer[1] |= 0x80;
+    newer.extend(crc32fast::hash(&newer).to_le_bytes());
+    harness.objects.insert(key(), newer.clone().into());
+    harness.write_from(B, Dot::new(Actor(2), 2), Context::new());
+    harness.drive(130 * SECOND, |_, _, _| None);
+    assert_eq!(harness.corrupt_partitions, []);
+    assert_eq!(harness.objects[&key()], newer);
+}
+
+#[test]
+fn newer_record_prevents_startup() {
+    let mut before = harness(3);
+    put_row(&mut before, &key(), &value(Dot::new(Actor(2), 1)), RequestId(1));
+    let assert_refused = |disk: StoredState| {
+        let error = Replica::start(config(3, LIMITS), disk, [1; 32], Now::default(), &mut Vec::new()).err();
+        assert!(matches!(error, Some(StartError::NewerFormat(_))), "{error:?}");
+    };
+    let next_version = |record: &Bytes| Bytes::from([&[record[0] + 1][..], &record[1..]].concat());
+    let unknown = (Bytes::from("unknown"), Bytes::from_static(&[1]));
+    for (name, value) in before.disk.meta.clone().into_iter().chain([unknown]) {
+        let mut disk = before.disk.clone();
+        disk.meta.insert(name, next_version(&value));
+        assert_refused(disk);
+    }
+    let mut disk = before.disk.clone();
+    let partition = disk.partitions.get_mut(&before.partition()).expect("a partition");
+    partition.record = next_version(&partition.record);
+    assert_refused(disk);
 }

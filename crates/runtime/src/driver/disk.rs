@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use gramme_api::{HashedKey, MAX_SHARDS};
+use gramme_base::ClusterVersion;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{BatchOp, StoredPartition, StoredState};
 use gramme_storage::{CommitEvent, Hooks, OpenedStore, ReopenReason, RowKey, Stats, Store, WriteBatch};
@@ -91,9 +92,11 @@ pub(super) struct Disk {
     blocks_until_synced: bool,
     /// The operations that this thread has buffered but not yet submitted to the store.
     ///
-    /// The following fields hold their size, the shard of each batch, and whether any batch must be synced.
+    /// The following fields hold their size, their highest version, the shard of each batch, and whether any batch
+    /// must be synced.
     rows: Vec<gramme_storage::BatchOp>,
     bytes: u64,
+    version: ClusterVersion,
     batches: Vec<usize>,
     sync: bool,
 }
@@ -156,6 +159,7 @@ impl Disk {
             blocks_until_synced,
             rows: Vec::new(),
             bytes: 0,
+            version: ClusterVersion::FIRST,
             batches: Vec::new(),
             sync: false,
         }
@@ -170,7 +174,14 @@ impl Disk {
     }
 
     /// Buffers a shard's write batch, which is submitted to the store no later than the next [`Self::flush`].
-    pub(crate) fn commit(&mut self, shard: usize, changes: Vec<BatchOp>, sync: bool) {
+    pub(crate) fn commit(
+        &mut self,
+        shard: usize,
+        changes: Vec<BatchOp>,
+        version: ClusterVersion,
+        sync: bool,
+    ) {
+        self.version = self.version.max(version);
         self.bytes += changes.iter().map(BatchOp::size).sum::<u64>();
         self.rows.extend(changes.into_iter().map(batch_op));
         self.batches.push(shard);
@@ -189,7 +200,8 @@ impl Disk {
             return;
         }
         let (commits, next_rows) = (&self.commits, Vec::with_capacity(self.rows.len()));
-        let batch = WriteBatch::new(std::mem::replace(&mut self.rows, next_rows));
+        let ops = std::mem::replace(&mut self.rows, next_rows);
+        let batch = WriteBatch { version: std::mem::take(&mut self.version), ops };
         let number = self.store.submit(batch, std::mem::take(&mut self.sync) || self.blocks_until_synced);
         for same in self.batches.chunk_by(usize::eq) {
             commits.unsynced(same[0]).sequences.extend(same.iter().map(|_| number));
@@ -321,6 +333,7 @@ fn batch_op(change: BatchOp) -> gramme_storage::BatchOp {
         }
         BatchOp::Meta { name, value } => gramme_storage::BatchOp::Meta { name, value },
         BatchOp::Split { partition } => gramme_storage::BatchOp::Split { partition },
+        BatchOp::TestNext => gramme_storage::BatchOp::TestNext,
     }
 }
 
@@ -347,7 +360,7 @@ mod tests {
         // Simulate the store's hook running before the batch is registered.
         commits.synced.store(1, Ordering::Release);
         let mut disk = Disk::new(open(&directory, Hooks::on_commit(|_| {})), 0, commits, false);
-        disk.commit(0, change(1), true);
+        disk.commit(0, change(1), ClusterVersion::FIRST, true);
         disk.flush();
         assert!(disk.changed(0).now_or_never().is_some());
     }
@@ -356,10 +369,22 @@ mod tests {
     fn small_batches_are_merged_and_counted_per_shard() {
         let (directory, commits) = (tempfile::tempdir().expect("a directory"), Arc::<Commits>::default());
         let mut disk = Disk::new(open(&directory, hooks(Arc::clone(&commits))), 0, commits, true);
-        [0, 0, 1, 0].into_iter().for_each(|shard| disk.commit(shard, change(1), false));
+        [0, 0, 1, 0]
+            .into_iter()
+            .for_each(|shard| disk.commit(shard, change(1), ClusterVersion::FIRST, false));
         disk.flush();
         assert_eq!([disk.progress(0), disk.progress(1)], [(3, 3, 1), (1, 1, 1)]);
-        (0..4).for_each(|_| disk.commit(1, change(1 << 20), true));
+        (0..4).for_each(|_| disk.commit(1, change(1 << 20), ClusterVersion::FIRST, true));
         assert_eq!(disk.progress(1), (5, 5, 5), "large batches are submitted separately");
+    }
+
+    #[test]
+    fn merged_batch_has_highest_version() {
+        let (directory, commits) = (tempfile::tempdir().expect("a directory"), Arc::<Commits>::default());
+        let mut disk = Disk::new(open(&directory, hooks(Arc::clone(&commits))), 0, commits, true);
+        disk.commit(0, change(1), ClusterVersion::TEST_NEXT, false);
+        disk.commit(1, change(1), ClusterVersion::FIRST, false);
+        disk.flush();
+        assert!(Store::check_version(&directory.path().join("data"), ClusterVersion::LATEST).is_err());
     }
 }

@@ -10,17 +10,16 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
-use gramme_api::{HostStatus, LEAF_BITS, NodeTooOld};
-use gramme_config::bootstrap::LOST_DISK_MARKER;
+use gramme_api::{HostStatus, NodeTooOld};
+use gramme_config::bootstrap::{LOST_DISK_MARKER, storage_options};
 use gramme_config::certificates;
 use gramme_config::config::Config;
 use gramme_config::network_partition::NetworkPartition;
 use gramme_config::ring_file::RingFile;
 use gramme_connections::registry::max_connections;
 use gramme_connections::turns;
-use gramme_object::DecodeError::{Checksum, Malformed};
-use gramme_object::{Object, limits};
-use gramme_replica::Replica;
+use gramme_object::{DecodeError, Object, limits};
+use gramme_replica::{Replica, StartError};
 use gramme_ring::{NodeId, Partitioner};
 use gramme_step::{Limits, Now};
 use gramme_storage::{Options, Store};
@@ -184,8 +183,9 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
     let has_replicas = ring.layout.replication_factor() > 1;
     let initial_depth = Some(ring.layout.depth() - ring.layout.splits());
     // A row in the format of a later version is not corrupt.
-    let is_intact: fn(&Bytes) -> bool = |stored| !matches!(Object::decode(stored), Err(Checksum | Malformed));
-    let options = Options::new(config.engine, LEAF_BITS);
+    let is_intact: fn(&Bytes) -> bool =
+        |stored| !Object::decode(stored).is_err_and(DecodeError::is_corruption);
+    let options = storage_options(config);
     let (buffer_bytes, checkpoint_bytes) = (budget.buffer, budget.buffer / 4);
     let options = Options {
         is_replicated: has_replicas,
@@ -294,7 +294,11 @@ impl MainWorker {
         let last_reached = ring.addresses.iter().filter_map(last).collect();
         let mut effects = Vec::new();
         let now = Now { monotonic: gramme_step::Instant(0), wall_clock_us: wall_clock() };
-        let replica = Arc::new(Replica::start(config, recovered, seed, now, &mut effects)?);
+        let replica = match Replica::start(config, recovered, seed, now, &mut effects) {
+            // The inner error determines the exit code.
+            Err(StartError::NewerFormat(error)) => return Err(error.into()),
+            started => Arc::new(started?),
+        };
         let queue = |_| {
             let ((message_tx, message_rx), (request_tx, request_queues)) =
                 (mpsc::unbounded_channel(), RequestQueue::new());

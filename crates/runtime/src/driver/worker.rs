@@ -450,7 +450,9 @@ impl Worker {
                     runner.submit(*job, completion);
                 }
             }
-            Effect::Commit { shard, changes, sync, .. } => self.disk.commit(shard, changes, sync),
+            Effect::Commit { shard, changes, version, sync, .. } => {
+                self.disk.commit(shard, changes, version, sync)
+            }
             Effect::ForwardToShard { shard, input } => self.dispatch(shard, WorkerMessage::Input(*input)),
             Effect::SetTimer(at) => io_state.timer = Some(at.0),
             Effect::Corruption(partition) => self.disk.report_corruption(partition),

@@ -30,7 +30,7 @@ use gramme_step::{
 use gramme_vclock::{Actor, Dot};
 
 /// The on-disk record kind for the totals of one target's hints in one sixteenth of the ring.
-pub const HINTS: RecordKind<HintBacklog> = RecordKind::new("hints/", 1);
+pub const HINTS: RecordKind<HintBacklog> = RecordKind::new("hints/");
 
 /// The count, digest sum and size of the stored hinted-handoff writes, by target node and sixteenth of the
 /// ring.

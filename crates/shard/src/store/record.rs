@@ -25,7 +25,7 @@ use gramme_wire::peer::PartitionBallots;
 const FORMAT: u8 = 3;
 
 /// The on-disk record kind for the boot time of this node's latest run.
-pub const BOOT: RecordKind<u64> = RecordKind::new("boot", 0);
+pub const BOOT: RecordKind<u64> = RecordKind::new("boot");
 /// The maximum number of new writer identities (actor epochs) that layout changes create between two restarts
 /// of a node.
 ///
@@ -35,10 +35,10 @@ pub const MAX_EPOCHS_PER_RUN: u64 = 1 << 20;
 
 /// The on-disk record kind that stores whether this data directory has lost data, and whether Paxos votes may
 /// have been lost with it.
-pub const DATA_LOSS: RecordKind<DataLossState> = RecordKind::new("lost", 1);
+pub const DATA_LOSS: RecordKind<DataLossState> = RecordKind::new("lost");
 /// The on-disk record kind for the retired writer IDs (actors), whose new writes are rejected, of a partition
 /// that this node does not own.
-pub(crate) const RETIRED_ACTORS: RecordKind<Vec<Actor>> = RecordKind::new("closed/", 1);
+pub(crate) const RETIRED_ACTORS: RecordKind<Vec<Actor>> = RecordKind::new("closed/");
 
 /// The kind of data loss that a data directory has had, if any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -53,6 +53,11 @@ impl Cluster {
             metadata: Default::default(),
             is_lost: self.nodes[node].is_new_disk,
         };
+        if let Err(error) = self.nodes[node].disk.check_version(config.supported_version) {
+            return self.record_violation(RuntimeViolation::Protocol(format!(
+                "node {node} refused to start: {error}"
+            )));
+        }
         let mut seed = [0; 32];
         seed.fill_with(|| self.random.starts.random());
         if planted!(ReuseDot) {
@@ -383,8 +388,8 @@ impl Cluster {
                     let input = Box::new(Input::ScriptsFinished(Box::new(result)));
                     self.schedule(after, Event::Local { node, run_id, shard, input });
                 }
-                Effect::Commit { shard, sequence, changes, sync, .. } => {
-                    self.commit((node, shard), run_id, changes, sync);
+                Effect::Commit { shard, sequence, changes, version, sync, .. } => {
+                    self.commit((node, shard), run_id, changes, version, sync);
                     if planted!(AckBeforeDurable) {
                         let (written, synced, log) = (sequence, sequence, sequence.0);
                         let input = Box::new(Input::Committed { written, synced, log });
@@ -451,10 +456,11 @@ impl Cluster {
         (node, shard): (usize, usize),
         run_id: u64,
         changes: Vec<gramme_step::BatchOp>,
+        version: ClusterVersion,
         sync: bool,
     ) {
         let disk = &mut self.nodes[node].disk;
-        disk.submit(shard, changes, sync);
+        disk.submit(shard, changes, version, sync);
         if !disk.is_writing {
             disk.is_writing = true;
             let after = self.random.disk.random_range(10..200) + disk.delay_us;
