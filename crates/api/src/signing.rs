@@ -10,7 +10,8 @@
 //! u8 version = 1 | u8 secret ID | MAC (16) | context (see gramme-vclock)
 //! ```
 //!
-//! The MAC also covers the version and the secret ID.
+//! The MAC also covers the version and the secret ID. Every version must keep this header and its MAC, so that a
+//! context from a newer version can be told from a forged one.
 
 use bytes::Bytes;
 use gramme_object::Key;
@@ -49,7 +50,7 @@ impl SigningKeys {
         token.extend([VERSION, *id]);
         token.extend([0; MAC_LEN]);
         context.encode(&mut token);
-        let mac = compute_mac(secret, *id, key, &token[HEADER_LEN..]);
+        let mac = compute_mac(secret, [VERSION, *id], key, &token[HEADER_LEN..]);
         token[HEADER_LEN - MAC_LEN..HEADER_LEN].copy_from_slice(&mac.as_bytes()[..MAC_LEN]);
         token.into()
     }
@@ -58,25 +59,28 @@ impl SigningKeys {
     /// empty `token` is the empty context.
     ///
     /// # Errors
-    /// Returns [`ContextError`] if `token` is malformed, was not signed for this key, or was signed with an
-    /// unknown secret.
+    /// Returns [`ContextError`] if `token` is malformed, was not signed for this key, was signed with an
+    /// unknown secret, or was issued by a newer version.
     pub fn verify(&self, key: &Key, token: &[u8]) -> Result<Context, ContextError> {
         if token.is_empty() {
             return Ok(Context::new());
         }
         let (&[version, id], rest) = token.split_first_chunk().ok_or(ContextError::Malformed)?;
         let (claimed, encoded) = rest.split_first_chunk::<MAC_LEN>().ok_or(ContextError::Malformed)?;
-        if version != VERSION {
+        if version < VERSION {
             return Err(ContextError::Malformed);
         }
         let known = [Some(&self.current), self.previous.as_ref()];
         let (_, secret) =
             known.into_iter().flatten().find(|(known, _)| *known == id).ok_or(ContextError::Expired)?;
-        let expected = compute_mac(secret, id, key, encoded);
+        let expected = compute_mac(secret, [version, id], key, encoded);
         // Compare in constant time, so that timing does not reveal how many bytes of a forged MAC match.
         let differ = expected.as_bytes().iter().zip(claimed).fold(0, |differ, (a, b)| differ | (a ^ b));
         if differ != 0 {
             return Err(ContextError::InvalidSignature);
+        }
+        if version > VERSION {
+            return Err(ContextError::Newer);
         }
         let mut input = encoded;
         let context = Context::decode(&mut input).map_err(|_| ContextError::Malformed)?;
@@ -84,10 +88,10 @@ impl SigningKeys {
     }
 }
 
-fn compute_mac(secret: &[u8; 32], id: u8, key: &Key, context: &[u8]) -> blake3::Hash {
+fn compute_mac(secret: &[u8; 32], version_and_id: [u8; 2], key: &Key, context: &[u8]) -> blake3::Hash {
     let key = key.as_bytes();
     let mut input = SmallVec::<[u8; 256]>::from_elem(0, 10 + key.len() + context.len());
-    input[..2].copy_from_slice(&[VERSION, id]);
+    input[..2].copy_from_slice(&version_and_id);
     input[2..10].copy_from_slice(&(key.len() as u64).to_le_bytes());
     input[10..10 + key.len()].copy_from_slice(key);
     input[10 + key.len()..].copy_from_slice(context);
@@ -141,5 +145,15 @@ mod tests {
                 "truncated at {at}"
             );
         }
+    }
+
+    #[test]
+    fn newer_context_is_recognized_only_with_valid_mac() {
+        let mut token = signing_keys(1, None).sign(&key("a"), &Context::new()).to_vec();
+        token[0] += 1;
+        assert_eq!(signing_keys(1, None).verify(&key("a"), &token), Err(ContextError::InvalidSignature));
+        let mac = compute_mac(&[1; 32], [token[0], 1], &key("a"), &token[HEADER_LEN..]);
+        token[2..HEADER_LEN].copy_from_slice(&mac.as_bytes()[..MAC_LEN]);
+        assert_eq!(signing_keys(1, None).verify(&key("a"), &token), Err(ContextError::Newer));
     }
 }

@@ -1,8 +1,11 @@
 //! The ring file on a node's disk, which stores the members, the layout and the cluster's secrets.
 //!
 //! ```text
-//! "GRMRING3" | u8 signing key ID | signing key (32) | ring reply (see gramme-wire) | u32 CRC-32
+//! "GRMRINGF" | u8 cluster version | key | optional previous key | ring reply (see gramme-wire) | u32 CRC-32
+//! key = u8 signing key ID | signing key (32)
 //! ```
+//!
+//! Causal contexts are signed with the first key, and accepted if either key signed them.
 
 use std::fs;
 use std::path::Path;
@@ -10,12 +13,12 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use bytes::{Buf, Bytes};
 use gramme_api::SigningKeys;
-use gramme_base::Codec;
+use gramme_base::{ClusterVersion, Codec, DecodeError, NewerFormatError};
 use gramme_wire::client::RingReply;
 
 use crate::files::{ensure_private, write_private};
 
-const MAGIC: &[u8; 8] = b"GRMRING3";
+const MAGIC: &[u8; 8] = b"GRMRINGF";
 
 /// The contents of a node's ring file: the cluster layout, node addresses and placement key, and the keys
 /// that sign causal contexts.
@@ -28,14 +31,16 @@ pub struct RingFile {
 impl RingFile {
     fn encode(&self) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
-        bytes.push(self.signing_keys.current.0);
-        bytes.extend_from_slice(&self.signing_keys.current.1);
+        // With the layout's version, an older program refuses to start even if the data directory was lost.
+        self.ring.required_version().max(self.ring.layout.cluster_version()).encode_to(&mut bytes);
+        self.signing_keys.current.encode_to(&mut bytes);
+        self.signing_keys.previous.encode_to(&mut bytes);
         self.ring.encode_to(&mut bytes);
         bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
         bytes
     }
 
-    fn decode(bytes: &Bytes) -> anyhow::Result<Self> {
+    fn decode(bytes: &Bytes, supported: ClusterVersion) -> anyhow::Result<Self> {
         let body = bytes.len().checked_sub(4).context("the file is too short")?;
         let checksum = bytes.slice(body..).get_u32_le();
         let mut rest = bytes.slice(..body);
@@ -44,19 +49,22 @@ impl RingFile {
             "the file is corrupt or not a ring file"
         );
         rest.advance(MAGIC.len());
-        let id = u8::decode_from(&mut rest)?;
-        let secret = <[u8; 32]>::decode_from(&mut rest)?;
-        let ring = RingReply::decode_from(&mut rest)?;
+        NewerFormatError::check_version("the file", ClusterVersion::decode_from(&mut rest)?, supported)?;
+        let (current, previous) = (Codec::decode_from(&mut rest)?, Codec::decode_from(&mut rest)?);
+        let ring = match RingReply::decode_from(&mut rest) {
+            Err(DecodeError::UnsupportedVersion(_)) => return Err(NewerFormatError::new("the file").into()),
+            ring => ring?,
+        };
         ensure!(rest.is_empty(), "unexpected data after the ring");
-        Ok(Self { ring, signing_keys: SigningKeys { current: (id, secret), previous: None } })
+        Ok(Self { ring, signing_keys: SigningKeys { current, previous } })
     }
 
     /// Reads the file that stores the node's cluster layout, member addresses and cluster secrets. Fails if
-    /// the file is corrupt or accessible to other users.
+    /// the file is corrupt, needs a newer version, or is accessible to other users.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let read = || {
             ensure_private(path)?;
-            Self::decode(&fs::read(path)?.into())
+            Self::decode(&fs::read(path)?.into(), crate::supported_version())
         };
         read().with_context(|| format!("cannot read the ring file {}", path.display()))
     }
@@ -69,7 +77,7 @@ impl RingFile {
 
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(input: &[u8]) {
-    let _ = RingFile::decode(&Bytes::copy_from_slice(input));
+    let _ = RingFile::decode(&Bytes::copy_from_slice(input), ClusterVersion::LATEST);
 }
 
 #[cfg(test)]
@@ -84,18 +92,24 @@ mod tests {
         let layout = plan(&request).expect("a plan").layout;
         let addresses = vec![(NodeId(1), vec!["127.0.0.1:1".to_owned()])];
         let ring = RingReply { cluster: "c".into(), placement_key: [1; 32], addresses, layout };
-        RingFile { ring, signing_keys: SigningKeys { current: (1, [2; 32]), previous: None } }
+        RingFile { ring, signing_keys: SigningKeys { current: (2, [2; 32]), previous: Some((1, [3; 32])) } }
     }
 
     /// Checks that the on-disk format of the ring file has not changed.
     #[test]
     fn format_matches_golden_file() {
         let hex: String = file().encode().iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(hex, include_str!("../tests/golden/ring-3.hex").trim());
+        assert_eq!(hex, include_str!("../tests/golden/ring-1.hex").trim());
         let bytes = Bytes::from(file().encode());
-        assert_eq!(RingFile::decode(&bytes).expect("a valid ring file").ring, file().ring);
+        let RingFile { ring, signing_keys } =
+            RingFile::decode(&bytes, ClusterVersion::LATEST).expect("a valid ring file");
+        assert_eq!(ring, file().ring);
+        assert_eq!((signing_keys.current, signing_keys.previous), ((2, [2; 32]), Some((1, [3; 32]))));
         for end in 0..bytes.len() {
-            assert!(RingFile::decode(&bytes.slice(..end)).is_err(), "truncated at {end}");
+            assert!(
+                RingFile::decode(&bytes.slice(..end), ClusterVersion::LATEST).is_err(),
+                "truncated at {end}"
+            );
         }
     }
 
@@ -109,5 +123,19 @@ mod tests {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("permissions");
         let error = RingFile::read(&path).expect_err("refused");
         assert!(format!("{error:#}").contains("set its mode to 0600"), "{error:#}");
+    }
+
+    #[test]
+    fn newer_version_is_corruption_only_with_invalid_checksum() {
+        let is_newer = |bytes: &[u8]| {
+            let decoded = RingFile::decode(&Bytes::copy_from_slice(bytes), ClusterVersion::LATEST);
+            decoded.expect_err("refused").is::<NewerFormatError>()
+        };
+        let mut bytes = file().encode();
+        bytes[MAGIC.len()] = ClusterVersion::TEST_NEXT.0;
+        assert!(!is_newer(&bytes));
+        bytes.truncate(bytes.len() - 4);
+        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+        assert!(is_newer(&bytes));
     }
 }

@@ -306,10 +306,13 @@ pub enum ContextError {
     /// The signature on the client's causal context does not match that context and the requested key.
     #[error("the context was not issued for this key")]
     InvalidSignature,
+    /// The client's causal context has a valid signature, but a format that this node does not know.
+    #[error("the context was written by a newer version of Gramme; read the key again")]
+    Newer,
 }
 
 gramme_base::enums! {
-    ContextError { Malformed = 0, Expired = 1, InvalidSignature = 2 } | Malformed
+    ContextError { Malformed = 0, Expired = 1, InvalidSignature = 2, Newer = 3 } | Malformed
     GetError {
         InvalidQuorum(error) = 0,
         UnknownType(name) = 1,
@@ -353,6 +356,7 @@ impl ContextError {
             Self::Malformed => "context-malformed",
             Self::Expired => "context-expired",
             Self::InvalidSignature => "context-invalid",
+            Self::Newer => "context-newer",
         }
     }
 }

@@ -1,19 +1,21 @@
 //! The text encoding of a join token.
 //!
 //! ```text
-//! "gramme1-" base64url( cluster | CA public key (65) | secret (16) | addresses | u32 CRC-32 of the preceding bytes )
+//! "gramme1-" base64url( cluster | CA public key (65) | secret (16) | addresses | u32 CRC-32 )
 //! ```
 //!
-//! The checksum detects copy-and-paste errors. It does not protect against forgery.
+//! The number in the prefix is the format version. The checksum covers the prefix without its hyphen, and the preceding
+//! bytes. It detects copy-and-paste errors, and does not protect against forgery.
 
 use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bytes::{Buf, Bytes};
-use gramme_base::{Codec, structs};
+use bytes::Bytes;
+use gramme_base::{Codec, NewerFormatError, structs};
 use gramme_transport::TrustAnchor;
 
-const PREFIX: &str = "gramme1-";
+const NAME: &str = "gramme";
+const VERSION: u32 = 1;
 
 /// A join token: the cluster name, CA public key, secret and addresses that a new node needs to join.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,27 +36,36 @@ impl JoinToken {
 
     /// Encodes the join token as one line of text.
     pub fn to_text(&self) -> String {
-        let mut bytes = Vec::new();
-        self.encode_to(&mut bytes);
-        bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
-        PREFIX.to_owned() + &URL_SAFE_NO_PAD.encode(bytes)
+        wrap(VERSION, &self.to_bytes())
     }
 
     /// Parses a join token from its one-line text form, ignoring surrounding whitespace. Fails if the
-    /// checksum does not match.
+    /// checksum does not match, or if a newer version created the token.
     pub fn from_text(text: &str) -> anyhow::Result<Self> {
-        let bytes = text.trim().strip_prefix(PREFIX).map(|text| URL_SAFE_NO_PAD.decode(text));
-        let parsed = bytes.and_then(Result::ok).and_then(|bytes| parse(bytes.into()));
-        parsed.context(
-            "the join token is incomplete or malformed; copy the whole line that `gramme token create` printed",
-        )
+        let malformed = "the join token is incomplete or malformed; copy the whole line that `gramme token create` printed";
+        let (version, body) = parse(text.trim()).context(malformed)?;
+        NewerFormatError::check_format("the join token", version.into(), VERSION)?;
+        Self::decode_exact(body).ok().context(malformed)
     }
 }
 
-fn parse(bytes: Bytes) -> Option<JoinToken> {
-    let body = bytes.slice(..bytes.len().checked_sub(4)?);
-    let is_intact = crc32fast::hash(&body) == bytes.slice(body.len()..).get_u32_le();
-    is_intact.then(|| JoinToken::decode_exact(body).ok()).flatten()
+fn checksum(prefix: &str, body: &[u8]) -> [u8; 4] {
+    crc32fast::hash(&[prefix.as_bytes(), body].concat()).to_le_bytes()
+}
+
+fn wrap(version: u32, body: &[u8]) -> String {
+    let prefix = format!("{NAME}{version}");
+    let encoded = URL_SAFE_NO_PAD.encode([body, &checksum(&prefix, body)[..]].concat());
+    format!("{prefix}-{encoded}")
+}
+
+/// Verifies the checksum of a token of any version, and returns the version and the body.
+fn parse(text: &str) -> Option<(u32, Bytes)> {
+    let (prefix, encoded) = text.split_once('-')?;
+    let version = prefix.strip_prefix(NAME)?.parse().ok()?;
+    let bytes = URL_SAFE_NO_PAD.decode(encoded).ok()?;
+    let (body, expected) = bytes.split_last_chunk::<4>()?;
+    (checksum(prefix, body) == *expected).then(|| (version, Bytes::copy_from_slice(body)))
 }
 
 #[cfg(test)]
@@ -68,12 +79,20 @@ mod tests {
         let token = JoinToken { cluster: "shop".to_owned(), key: [1; 65], secret: [2; 16], addresses };
         let text = token.to_text();
         let golden = "gramme1-BAAAAHNob3ABAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEB\
-                      AQEBAQEBAQEBAQEBAQEBAQICAgICAgICAgICAgICAgIBAAAAEwAAAG4xLmV4YW1wbGUub3JnOjcwOTgWq3eJ";
+                      AQEBAQEBAQEBAQEBAQEBAQICAgICAgICAgICAgICAgIBAAAAEwAAAG4xLmV4YW1wbGUub3JnOjcwOTgLclBq";
         assert_eq!(text, golden);
         assert_eq!(JoinToken::from_text(&format!(" {text}\n")).expect("a valid token"), token);
         for end in 0..text.len() {
             assert!(JoinToken::from_text(&text[..end]).is_err(), "truncated at {end}");
         }
         assert!(JoinToken::from_text(&text.replace("AQ", "AR")).is_err());
+    }
+
+    #[test]
+    fn newer_token_is_malformed_only_with_invalid_checksum() {
+        let is_newer = |text: &str| JoinToken::from_text(text).expect_err("refused").is::<NewerFormatError>();
+        let text = wrap(2, b"unknown contents");
+        assert!(is_newer(&text));
+        assert!(!is_newer(&text.replace("gramme2", "gramme3")));
     }
 }

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use gramme_base::NewerFormatError;
 use gramme_ring::NodeId;
 use gramme_wire::join::JoinError;
 use serde::{Deserialize, Serialize};
@@ -55,6 +56,10 @@ fn read(path: &Path) -> anyhow::Result<Option<TokenRecord>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         bytes => bytes.with_context(|| format!("cannot read {}", path.display()))?,
     };
+    // Check the version first: other versions may have other fields.
+    let version =
+        serde_json::from_slice::<serde_json::Value>(&bytes).ok().and_then(|entry| entry["version"].as_u64());
+    NewerFormatError::check_format(path.display(), version.unwrap_or(0), VERSION)?;
     let entry: TokenRecord = serde_json::from_slice(&bytes).with_context(|| format!("{}", path.display()))?;
     ensure!(entry.version == VERSION, "{} has unsupported version {}", path.display(), entry.version);
     Ok(Some(entry))
@@ -152,5 +157,13 @@ mod tests {
         create(&config, &[3; 16], Duration::from_secs(60), 1, false).expect("a token");
         assert_eq!(redeem(&config, &old, node), Err(JoinError::UnknownToken));
         assert_eq!(redeem(&config, &secret, node), Ok(true), "valid tokens are kept");
+    }
+
+    #[test]
+    fn newer_token_file_is_recognized() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("token");
+        fs::write(&path, r#"{"version": 4}"#).expect("a file");
+        assert!(read(&path).expect_err("refused").is::<NewerFormatError>());
     }
 }

@@ -552,6 +552,7 @@ fn error_codes_are_stable() {
         context.map(|error| error.code()),
         ["context-malformed", "context-expired", "context-invalid"]
     );
+    assert_eq!(ContextError::Newer.code(), "context-newer");
     let gets = [
         GetError::UnknownType("t".to_owned()),
         GetError::Unavailable(not_met()),

@@ -8,6 +8,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, ensure};
 use gramme_admin::backup::SavedProperties;
+use gramme_base::NewerFormatError;
 use gramme_config::files::write_private;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -70,6 +71,7 @@ impl Manifest {
         // Check the version first: other versions may have other fields.
         let version =
             serde_json::from_slice::<Value>(&text).ok().and_then(|manifest| manifest["version"].as_u64());
+        NewerFormatError::check_format(path.display(), version.unwrap_or(0), VERSION)?;
         let supported = u64::from(VERSION);
         ensure!(
             version == Some(supported),
@@ -101,5 +103,18 @@ impl Manifest {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn newer_manifest_is_recognized() {
+        let directory = tempfile::tempdir().expect("a directory");
+        fs::write(directory.path().join(FILE_NAME), format!(r#"{{"version": {}}}"#, VERSION + 1))
+            .expect("a file");
+        assert!(Manifest::read(directory.path()).expect_err("refused").is::<NewerFormatError>());
     }
 }

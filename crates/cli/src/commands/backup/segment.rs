@@ -18,7 +18,7 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use gramme_admin::rows::Row;
 use gramme_api::digest_of;
-use gramme_base::Codec;
+use gramme_base::{Codec, NewerFormatError};
 use gramme_config::files::create_private_dir;
 use gramme_config::time::unix_time;
 use gramme_object::Object;
@@ -62,6 +62,12 @@ pub(super) fn open(directory: &Path, segment: &Segment) -> anyhow::Result<Segmen
 fn read(mut file: impl Read + Seek + 'static, size: u64) -> anyhow::Result<SegmentReader> {
     let unsupported = "unsupported backup file format";
     let (mut magic, mut length) = ([0; MAGIC.len()], [0; 4]);
+    // The last byte of the magic number is the version, which determines the rest of the format.
+    file.seek(SeekFrom::Start(0))?;
+    file.read_exact(&mut magic).context(unsupported)?;
+    if magic[..7] == MAGIC[..7] && magic[7] > MAGIC[7] {
+        return Err(NewerFormatError::new("the file").into());
+    }
     let end = size.checked_sub(length.len() as u64).context(unsupported)?;
     file.seek(SeekFrom::Start(end))?;
     file.read_exact(&mut length)?;
@@ -71,8 +77,7 @@ fn read(mut file: impl Read + Seek + 'static, size: u64) -> anyhow::Result<Segme
     let mut leaves = Vec::new();
     file.by_ref().take(length.into()).read_to_end(&mut leaves)?;
     let leaves = Vec::<(u32, Option<String>)>::decode_exact(Bytes::from(leaves))?.into_iter().collect();
-    file.seek(SeekFrom::Start(0))?;
-    file.read_exact(&mut magic)?;
+    file.seek(SeekFrom::Start(MAGIC.len() as u64))?;
     let rows = rows_end.checked_sub(MAGIC.len() as u64).filter(|_| magic == *MAGIC).context(unsupported)?;
     let mut rows = BufReader::new(file).take(rows);
     Ok(SegmentReader {
@@ -135,13 +140,14 @@ pub(super) fn copy(
     let Some(leaves) = source.leaves_if_any(partition)? else {
         return Ok(PartitionBackupResult { segment: None, bytes_read: 0 });
     };
-    let previous = previous.and_then(|segment| match open(directory, segment) {
-        Ok(reader) => Some((segment, reader)),
-        Err(error) => {
-            eprintln!("gramme: {error:#}; reading this partition from the cluster instead");
-            None
-        }
-    });
+    let previous =
+        match previous.map(|segment| open(directory, segment).map(|reader| (segment, reader))).transpose() {
+            Err(error) if !error.is::<NewerFormatError>() => {
+                eprintln!("gramme: {error:#}; reading this partition from the cluster instead");
+                None
+            }
+            opened => opened?,
+        };
     if let Some((segment, reader)) = &previous
         && reader.leaves == leaves
         && leaves.values().all(Option::is_some)
@@ -313,5 +319,10 @@ mod tests {
                 "{end}"
             );
         }
+    }
+
+    #[test]
+    fn newer_segment_is_recognized() {
+        assert!(read(Cursor::new(b"GRMROWS2"), 8).is_err_and(|error| error.is::<NewerFormatError>()));
     }
 }
