@@ -1,7 +1,9 @@
 //! Tests node startup and shutdown, certificate reloads, file permissions and corrupt stores.
 
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hasher};
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
@@ -18,6 +20,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     first_request_after_restart_succeeds(programs)?;
     certificates_reload_on_sighup(programs)?;
     permissions(programs)?;
+    newer_files_prevent_startup(programs)?;
     corrupt_store_prevents_startup(programs)
 }
 
@@ -234,4 +237,55 @@ fn corrupt_store_prevents_startup(programs: &Programs) -> anyhow::Result<()> {
     let dev = DevCluster::start(&programs.gramme, &directory, &[])?;
     dev.http(0).get("/buckets/b/keys/7")?.assert_status(200)?.assert_body(b"x")?;
     Ok(())
+}
+
+/// Checks that a node refuses intact files of a newer version without changing any file, even with `--lost-disk`.
+fn newer_files_prevent_startup(programs: &Programs) -> anyhow::Result<()> {
+    let parent = tempfile::tempdir()?;
+    let directory = parent.path().join("newer");
+    let mut dev = DevCluster::start(&programs.gramme, &directory, &["--nodes", "1"])?;
+    dev.http(0).put("/buckets/b/keys/k", &[], b"x")?.assert_status(204)?;
+    let node = dev.node_dir(0);
+    dev.shutdown(Signal::TERM)?;
+    let segment = hash_files(&node.join("data/log"))?.pop_last().context("no log segment")?.0;
+    // Each file, the offset of its version, and the offset of its checksum unless that is at the end.
+    let files = ["data/IDENTITY", "data/MANIFEST", "cluster.ring"].map(|name| (node.join(name), 8, None));
+    for (path, version_at, checksum_at) in files.into_iter().chain([(segment, 7, Some(40))]) {
+        let original = std::fs::read(&path)?;
+        let mut bytes = original.clone();
+        bytes[version_at] += 1;
+        let end = checksum_at.unwrap_or(bytes.len() - 4);
+        let checksum = crc32fast::hash(&bytes[..end]);
+        bytes[end..end + 4].copy_from_slice(&checksum.to_le_bytes());
+        std::fs::write(&path, bytes)?;
+        let before = hash_files(&node)?;
+        for more in [None, Some("--lost-disk")] {
+            let mut command = Command::new(&programs.gramme);
+            let output =
+                command.args(["node", "--config"]).arg(node.join("gramme.toml")).args(more).output()?;
+            let (name, stderr) = (path.display(), String::from_utf8_lossy(&output.stderr));
+            ensure!(output.status.code() == Some(7), "{name}: {output:?}");
+            ensure!(stderr.contains("was written by a newer version of Gramme"), "{name}: {stderr}");
+            ensure!(!stderr.contains("--lost-disk"), "{name}: {stderr}");
+            ensure!(hash_files(&node)? == before, "{name}: the node changed its files");
+        }
+        std::fs::write(&path, original)?;
+    }
+    Ok(())
+}
+
+/// Returns a hash of each file below `directory`.
+fn hash_files(directory: &Path) -> anyhow::Result<BTreeMap<PathBuf, u64>> {
+    let mut hashes = BTreeMap::new();
+    for entry in std::fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            hashes.extend(hash_files(&path)?);
+        } else {
+            let mut hasher = DefaultHasher::new();
+            hasher.write(&std::fs::read(&path)?);
+            hashes.insert(path, hasher.finish());
+        }
+    }
+    Ok(hashes)
 }
