@@ -25,6 +25,9 @@ pub struct Endpoint {
     /// key instead of a secret. Overrides --endpoint
     #[arg(id = "config", long = "config", global = true, value_name = "FILE")]
     pub config: Option<PathBuf>,
+    /// Whether `GRAMME_*` variables are ignored instead of overriding the settings in `config`.
+    #[arg(skip)]
+    pub ignores_environment: bool,
 }
 
 impl Endpoint {
@@ -34,7 +37,10 @@ impl Endpoint {
     }
 
     /// Creates an endpoint that connects as local admin to the node with this configuration file.
+    ///
+    /// Only the file is read, because settings in the environment describe a different node. For example, the
+    /// container image sets them for `gramme node`, and the nodes of `gramme dev` do not inherit them.
     pub fn local_admin(config: PathBuf) -> Self {
-        Self { config: Some(config), ..Self::default() }
+        Self { config: Some(config), ignores_environment: true, ..Self::default() }
     }
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use gramme_admin::error::ErrorBody;
 use gramme_admin::local_admin::{LocalAdminKey, local_admin_key, random_nonce};
 use gramme_admin::status::StatusResponse;
-use gramme_config::config::{DEFAULT_CONFIG_FILE, env_configures_node, load};
+use gramme_config::config::{Config, DEFAULT_CONFIG_FILE, env_configures_node, load};
 use gramme_config::exit::{NOT_FOUND, OUTCOME_UNKNOWN, REJECTED, UNREACHABLE, USAGE, exit_error};
 use gramme_object::limits;
 use gramme_transport::SERVER_NAME;
@@ -179,7 +179,8 @@ impl HttpClient {
     /// Creates a client for the nodes of `endpoint`, whose requests time out shortly after `timeout`.
     pub fn new(endpoint: &Endpoint, timeout: Duration) -> anyhow::Result<Self> {
         let own = endpoint.config.clone().or_else(|| local_node_config(endpoint));
-        let local_admin = own.as_deref().map(local_admin_endpoint).transpose()?;
+        let local_admin =
+            own.map(|path| local_admin_endpoint(&path, endpoint.ignores_environment)).transpose()?;
         let given_ca = endpoint.cacert.as_ref();
         let (endpoint, key) =
             local_admin.as_ref().map_or((endpoint, None), |(node, key, _)| (node, Some(*key)));
@@ -431,14 +432,17 @@ fn local_node_config(endpoint: &Endpoint) -> Option<PathBuf> {
 }
 
 /// Returns the endpoint, local admin key and HTTP address of the node with the configuration file at `path`.
-fn local_admin_endpoint(path: &Path) -> anyhow::Result<(Endpoint, LocalAdminKey, SocketAddr)> {
-    let config = load(path)?;
+fn local_admin_endpoint(
+    path: &Path,
+    ignores_environment: bool,
+) -> anyhow::Result<(Endpoint, LocalAdminKey, SocketAddr)> {
+    let config = if ignores_environment { Config::load(path, &[], |_| None)? } else { load(path)? };
     let mut http = config.http_addr;
     if http.ip().is_unspecified() {
         http.set_ip(Ipv4Addr::LOCALHOST.into());
     }
     let (cacert, key) = (config.http_tls.then(|| config.ca_file.clone()), local_admin_key(&config)?);
-    Ok((Endpoint { nodes: vec![http.to_string()], cacert, config: None }, key, http))
+    Ok((Endpoint { nodes: vec![http.to_string()], cacert, ..Endpoint::default() }, key, http))
 }
 
 /// Returns `true` if the host in `node` is `localhost` or a loopback address.
