@@ -16,11 +16,12 @@ mod layers;
 mod lint;
 mod names;
 mod no_std;
-mod package;
+mod release;
 mod run;
 mod sim;
 mod soak;
 mod test;
+mod tools;
 
 use clap::{Parser, Subcommand};
 
@@ -60,8 +61,8 @@ enum Command {
     Reference,
     /// Pack the crates, and compile the first example of each from its archive
     Archives,
-    /// Build a Debian package, a container image with a Compose file, and a Helm chart
-    Package,
+    /// Build or test the archives, Debian packages, wheels, container image and Helm chart of a release
+    Release(release::Args),
 }
 
 fn main() -> anyhow::Result<()> {
@@ -80,7 +81,7 @@ fn main() -> anyhow::Result<()> {
         Command::Doc => doc(),
         Command::Reference => reference(),
         Command::Archives => archives::run(),
-        Command::Package => package::run(),
+        Command::Release(args) => release::run(&args),
     }
 }
 

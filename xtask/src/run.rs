@@ -39,18 +39,23 @@ impl Drop for ChildGuard {
     }
 }
 
-/// Returns a cargo command that runs in the workspace root, without the environment variables that describe
-/// the xtask package.
+/// Returns a cargo command that runs in the workspace root.
+pub(crate) fn cargo_command() -> Command {
+    let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
+    let mut command = without_package_variables(Command::new(cargo));
+    command.current_dir(root());
+    command
+}
+
+/// Removes the environment variables that describe the xtask package from a command that runs cargo.
 ///
 /// The build script of the `ring` dependency watches those variables. If they were inherited, every task
 /// would recompile it and all its dependents.
-pub(crate) fn cargo_command() -> Command {
-    let mut command = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned()));
+pub(crate) fn without_package_variables(mut command: Command) -> Command {
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     for name in names.filter(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
         command.env_remove(name);
     }
-    command.current_dir(root());
     command
 }
 
@@ -145,7 +150,7 @@ pub(crate) fn require_packages(
     let install = || succeeds("apt-get", &["update"]) && succeeds("apt-get", &args);
     ensure!(
         is_present() || (install() && is_present()),
-        "this test needs {what}; install {} and run it again",
+        "this task needs {what}; install {} and run it again",
         packages.join(" ")
     );
     Ok(())

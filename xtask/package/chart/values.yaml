@@ -1,4 +1,5 @@
-image: gramme:VERSION
+# Required. The image in your registry, such as registry.example.com/gramme:VERSION.
+image: ""
 # The number of nodes. A new node needs a join token and `gramme plan add`. Before you lower this value, remove
 # the last nodes with `gramme plan remove`. See docs/containers.md.
 nodes: 3

@@ -1,21 +1,32 @@
-//! Tests the container image by running two nodes, each with the unpacked image as its root directory.
+//! Tests the container image by running processes with the unpacked image as their root directory.
 //!
-//! One node bootstraps a cluster, and the other joins automatically.
+//! One node bootstraps a cluster, and another joins automatically. A third container runs `gramme dev`.
+//! `cargo xtask release --test` repeats the test with the finished image.
 
 use std::fs;
+use std::net::{IpAddr, TcpStream, UdpSocket};
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
+use rustix::process::Signal;
 use serde_json::Value;
 
-use super::dev::wait_for;
-use super::ports::free_port;
+use super::dev::{send, wait_for};
+use super::ports::{self, free_port};
 use super::programs::Programs;
-use crate::package::image;
+use super::redis::raw::RawClient;
+use crate::release::{Target, image};
 use crate::run::{ChildGuard, output, succeeds, text};
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
+    let here = tempfile::tempdir()?;
+    test(&image::make(&[(Target::native_linux(), programs.gramme.clone())], &[], None, here.path())?)
+}
+
+/// Tests this machine's platform of the image in the archive `image`.
+pub(crate) fn test(image: &Path) -> anyhow::Result<()> {
     if !succeeds("unshare", &["--map-root-user", "--root=/", "true"]) {
         println!(
             "skipping the image test because this machine does not allow changing a process's root directory"
@@ -23,28 +34,61 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
         return Ok(());
     }
     let here = tempfile::tempdir()?;
-    let image = image::make(&programs.gramme, here.path())?;
-    let container = |name| Container::new(&image, &programs.gramme, &here.path().join(name), name);
-    let (first, second) = (container("n1")?, container("n2")?);
-    let (_first, node) = (first.start()?, second.start()?);
+    let container = |name| Container::new(image, &here.path().join(name), name);
+    test_cluster(&container("n1")?, &container("n2")?)?;
+    let dev = container("dev")?;
+    test_dev(&dev).with_context(|| dev.log())
+}
+
+fn test_cluster(first: &Container, second: &Container) -> anyhow::Result<()> {
+    let (_first, node) = (first.start_default()?, second.start_default()?);
     // Both nodes wait until they belong to a cluster.
     first.run(&["init", "--cluster", "shop"])?;
     wait_for("the first node is ready", || first.run(&["status", "--ready"]).is_ok())
-        .with_context(|| fs::read_to_string(first.root.clone() + "/log").unwrap_or_default())?;
+        .with_context(|| first.log())?;
     fs::write(second.root.clone() + "/join/token", first.run(&["token", "create", "--max-uses", "2"])?)?;
     wait_for("the second node is ready", || second.run(&["status", "--ready"]).is_ok())
-        .with_context(|| fs::read_to_string(second.root.clone() + "/log").unwrap_or_default())?;
+        .with_context(|| second.log())?;
     first.run(&["plan", "add", "n2"])?;
     first.run(&["plan", "commit"])?;
     first.run(&["put", "fruit/apple", "red"])?;
     let apple = second.run(&["get", "fruit/apple"])?;
     ensure!(apple == "red", "{apple}");
+    TcpStream::connect((external_ip(), second.port("REDIS")?))
+        .context("the node does not listen for Redis")?;
+    // A node that has joined needs no token, so the operator can delete it.
+    fs::remove_file(second.root.clone() + "/join/token")?;
     // After losing its data, the node starts with an empty store automatically, because no operator can pass
     // `--lost-disk` to a container.
     drop(node);
     fs::remove_dir_all(second.root.clone() + "/data/data")?;
-    let _node = second.start()?;
+    let _node = second.start_default()?;
     wait_for("the second node serves reads again", || second.run(&["get", "fruit/apple"]).is_ok())
+}
+
+/// Tests `docker run -p 6379:6379 IMAGE dev`, whose clients do not connect through the loopback interface.
+fn test_dev(container: &Container) -> anyhow::Result<()> {
+    let mode = fs::metadata(container.root.clone() + "/tmp")?.permissions().mode();
+    ensure!(mode & 0o7777 == 0o1777, "/tmp has mode {mode:o}");
+    let (http, redis) = (container.port("HTTP")?.to_string(), container.port("REDIS")?.to_string());
+    let mut dev = container.start(&["dev", "--nodes", "1", "--http-port", &http, "--redis-port", &redis])?;
+    wait_for("gramme dev is ready", || container.log().lines().any(|line| line == "ready"))?;
+    RawClient::connect(&format!("{}:{redis}", external_ip()))?.expect("INCR visits", ":1|")?;
+    container.run(&["status", "--ready", "--endpoint", &format!("127.0.0.1:{http}")])?;
+    send(dev.0.id(), Signal::TERM)?;
+    ensure!(dev.0.wait()?.success(), "gramme dev did not stop cleanly");
+    Ok(())
+}
+
+/// Returns an address of this machine that a server on 127.0.0.1 does not accept connections on. It is a
+/// loopback address only if the machine has no network.
+fn external_ip() -> IpAddr {
+    // Connecting a UDP socket selects a route, but sends nothing.
+    let routed = UdpSocket::bind("0.0.0.0:0").and_then(|socket| {
+        socket.connect("192.0.2.1:9")?;
+        socket.local_addr()
+    });
+    routed.map_or(IpAddr::from([127, 0, 0, 2]), |address| address.ip())
 }
 
 /// A simulated container: an unpacked image that serves as the root directory of a process.
@@ -56,32 +100,25 @@ struct Container {
 }
 
 impl Container {
-    fn new(image: &Path, gramme: &Path, root: &Path, name: &str) -> anyhow::Result<Self> {
-        let (image, root) = (text(image)?, text(root)?.to_owned());
-        fs::create_dir(&root)?;
-        output("tar", &["--extract", "--file", image, "--directory", &root])?;
-        let read = |file: &str| -> anyhow::Result<Value> {
-            Ok(serde_json::from_slice(&fs::read(format!("{root}/{file}"))?)?)
-        };
-        let manifest = read("manifest.json")?;
-        let part =
-            |part: &Value| part.as_str().map(str::to_owned).context("the image manifest is incomplete");
-        let config = read(&part(&manifest[0]["Config"])?)?["config"].take();
-        let layer = format!("{root}/{}", part(&manifest[0]["Layers"][0])?);
-        output("tar", &["--extract", "--no-same-owner", "--file", &layer, "--directory", &root])?;
-        // Unlike the binary in a released image, the test binary is dynamically linked.
-        for library in
-            output("ldd", &[text(gramme)?])?.split_whitespace().filter(|word| word.starts_with('/'))
-        {
+    fn new(image: &Path, root: &Path, name: &str) -> anyhow::Result<Self> {
+        let config = image::extract(image, Target::native_linux(), root)?;
+        let root = text(root)?.to_owned();
+        // The test binary is dynamically linked. For the static binary of a release, `ldd` fails.
+        let libraries = output("ldd", &[&format!("{root}/usr/bin/gramme")]).unwrap_or_default();
+        for library in libraries.split_whitespace().filter(|word| word.starts_with('/')) {
             let at = format!("{root}{library}");
             fs::create_dir_all(Path::new(&at).parent().context("the library path has no parent")?)?;
             // Copy in a subprocess. If this process had the file open for writing, a child forked by another
             // thread could inherit the descriptor, and executing the file would fail.
             output("cp", &[library, &at])?;
         }
-        // Container engines provide this file.
+        // Container engines provide these files.
+        for directory in ["join", "dev", "proc/self"] {
+            fs::create_dir_all(format!("{root}/{directory}"))?;
+        }
         fs::write(format!("{root}/etc/hosts"), "127.0.0.1 localhost\n")?;
-        fs::create_dir(format!("{root}/join"))?;
+        fs::write(format!("{root}/dev/null"), "")?;
+        symlink("/usr/bin/gramme", format!("{root}/proc/self/exe"))?;
         let mut environment: Vec<(String, String)> = config["Env"]
             .as_array()
             .into_iter()
@@ -89,16 +126,30 @@ impl Container {
             .filter_map(|set| set.as_str()?.split_once('='))
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .collect();
-        // All containers share this machine's ports.
-        let (http, quic) = (free_port()?, free_port()?);
-        let own = [
-            ("GRAMME_NAME", name.to_owned()),
-            ("GRAMME_HTTP_ADDR", format!("0.0.0.0:{http}")),
-            ("GRAMME_QUIC_ADDR", format!("0.0.0.0:{quic}")),
-            ("GRAMME_ADVERTISE_ADDR", format!("localhost:{quic}")),
-        ];
-        environment.extend(own.map(|(name, value)| (name.to_owned(), value)));
-        Ok(Self { root, config, environment })
+        // All containers share this machine's ports, so each exposed port is replaced with a free one.
+        for (name, value) in environment.iter_mut().filter(|(name, _)| name.ends_with("_ADDR")) {
+            let (host, port) = value.rsplit_once(':').with_context(|| format!("{name} has no port"))?;
+            let protocol = if name.contains("QUIC") { "udp" } else { "tcp" };
+            ensure!(
+                config["ExposedPorts"][format!("{port}/{protocol}")].is_object(),
+                "{name} is not exposed"
+            );
+            *value = format!("{host}:{}", free_port()?);
+        }
+        environment.extend(ports::environment(1).map(|(name, value)| (name.to_owned(), value)));
+        let mut container = Self { root, config, environment };
+        let advertised = format!("localhost:{}", container.port("QUIC")?);
+        let own = [("GRAMME_NAME", name.to_owned()), ("GRAMME_ADVERTISE_ADDR", advertised)];
+        container.environment.extend(own.map(|(name, value)| (name.to_owned(), value)));
+        Ok(container)
+    }
+
+    /// Returns the port of `interface`, which is `HTTP`, `REDIS` or `QUIC`.
+    fn port(&self, interface: &str) -> anyhow::Result<u16> {
+        let variable = format!("GRAMME_{interface}_ADDR");
+        let address = self.environment.iter().find(|(name, _)| *name == variable);
+        let port = address.and_then(|(_, address)| address.rsplit(':').next()?.parse().ok());
+        port.with_context(|| format!("the image does not set {variable}"))
     }
 
     /// Returns a command that runs the image's entrypoint with `arguments`, like `docker exec`.
@@ -118,13 +169,18 @@ impl Container {
         Ok(command)
     }
 
-    fn start(&self) -> anyhow::Result<ChildGuard> {
+    fn start_default(&self) -> anyhow::Result<ChildGuard> {
+        self.start(&[self.config["Cmd"][0].as_str().context("the image has no Cmd")?])
+    }
+
+    fn start(&self, arguments: &[&str]) -> anyhow::Result<ChildGuard> {
         let log = fs::File::create(self.root.clone() + "/log")?;
-        Ok(ChildGuard(
-            self.command(&[self.config["Cmd"][0].as_str().context("the image has no Cmd")?])?
-                .stderr(log)
-                .spawn()?,
-        ))
+        Ok(ChildGuard(self.command(arguments)?.stdout(log.try_clone()?).stderr(log).spawn()?))
+    }
+
+    /// Returns the output of the process that was started last.
+    fn log(&self) -> String {
+        fs::read_to_string(self.root.clone() + "/log").unwrap_or_default()
     }
 
     fn run(&self, arguments: &[&str]) -> anyhow::Result<String> {

@@ -1,6 +1,8 @@
-//! Tests the Debian package by unpacking it and running three nodes with the command in its systemd unit.
+//! Tests the service of the Debian package by running three nodes with its systemd unit's command and its
+//! configuration file. `cargo xtask release --test` repeats the test with the files of the finished package.
 
 use std::fs;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
@@ -8,23 +10,28 @@ use anyhow::{Context, ensure};
 use super::dev::wait_for;
 use super::ports::free_port;
 use super::programs::Programs;
-use crate::package::deb;
 use crate::run::{ChildGuard, output, succeeds, text};
 
+/// The configuration file that the package installs.
+pub(super) const CONFIG: &str = include_str!("../../package/gramme.toml");
+
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    if !succeeds("dpkg-deb", &["--version"]) {
-        println!("skipping the package test because dpkg-deb is not installed");
-        return Ok(());
+    let man = tempfile::tempdir()?;
+    output(text(&programs.gramme)?, &["man", text(man.path())?])?;
+    for page in ["gramme.1", "gramme-plan.1"] {
+        ensure!(man.path().join(page).metadata()?.len() > 500, "the man page {page} is too short");
     }
+    test(&programs.gramme, include_str!("../../package/gramme.service"), CONFIG)
+}
+
+/// Runs a cluster of the binary `gramme`, given the contents of the unit and the configuration file.
+pub(crate) fn test(gramme: &Path, unit: &str, packaged_config: &str) -> anyhow::Result<()> {
     let here = tempfile::tempdir()?;
-    let package = deb::make(&programs.gramme, here.path())?;
-    let installed = here.path().join("installed");
-    output("dpkg-deb", &["--extract", text(&package)?, text(&installed)?])?;
-    for file in ["bash-completion/completions/gramme", "man/man1/gramme.1", "man/man1/gramme-plan.1"] {
-        ensure!(installed.join("usr/share").join(file).metadata()?.len() > 500, "{file}");
-    }
-    let gramme = text(&installed.join("usr/bin/gramme"))?.to_owned();
-    let unit = fs::read_to_string(installed.join("usr/lib/systemd/system/gramme.service"))?;
+    let gramme = text(gramme)?.to_owned();
+    let condition = unit
+        .lines()
+        .find_map(|line| line.strip_prefix("ConditionPathExists="))
+        .context("the systemd unit has no ConditionPathExists")?;
     let start = unit
         .lines()
         .find_map(|line| line.strip_prefix("ExecStart="))
@@ -32,15 +39,15 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let mut nodes = Vec::new();
     let mut first: Option<(String, String)> = None;
     for number in 1..=3 {
-        let state = here.path().join(format!("n{number}"));
+        let [state, etc] = ["state", "etc"].map(|name| here.path().join(format!("n{number}-{name}")));
         fs::create_dir(&state)?;
-        let (state, http) = (text(&state)?.to_owned(), format!("127.0.0.1:{}", free_port()?));
-        let config = format!("{state}/gramme.toml");
-        let quic = free_port()?;
-        fs::write(
-            &config,
-            format!("name = \"n{number}\"\nhttp_addr = \"{http}\"\nquic_addr = \"127.0.0.1:{quic}\"\n"),
-        )?;
+        fs::create_dir(&etc)?;
+        let (state, etc) = (text(&state)?, text(&etc)?);
+        let localize = |paths: &str| paths.replace("/var/lib/gramme", state).replace("/etc/gramme", etc);
+        let config = format!("{etc}/gramme.toml");
+        let (http, quic) = (format!("127.0.0.1:{}", free_port()?), free_port()?);
+        let own = format!("name = \"n{number}\"\nhttp_addr = \"{http}\"\nquic_addr = \"127.0.0.1:{quic}\"\n");
+        fs::write(&config, localize(packaged_config) + &own)?;
         match &first {
             None => output(&gramme, &["init", "--config", &config])?,
             Some((_, of_first)) => {
@@ -48,7 +55,8 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
                 output(&gramme, &["join", token.trim(), "--config", &config])?
             }
         };
-        let start = start.replace("/usr/bin/gramme", &gramme).replace("/var/lib/gramme", &state);
+        ensure!(Path::new(&localize(condition)).exists(), "systemd would not start the node");
+        let start = localize(start).replace("/usr/bin/gramme", &gramme);
         let mut words = start.split(' ');
         let mut command = Command::new(words.next().context("ExecStart is empty")?);
         // A service runs without a terminal or a user's environment.
@@ -60,6 +68,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
         nodes.push(ChildGuard(command.spawn()?));
         first.get_or_insert((http.clone(), config));
         wait_for("the node is ready", || succeeds(&gramme, &["status", "--ready", "--endpoint", &http]))?;
+        ensure!(fs::read_dir(etc)?.count() == 1, "the node wrote to /etc/gramme, which is read-only for it");
     }
     let (address, _) = first.context("no node was started")?;
     let plan = |args: &[&str]| output(&gramme, &[&["plan"], args, &["--endpoint", &address]].concat());

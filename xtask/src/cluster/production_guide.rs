@@ -60,7 +60,7 @@ fn translate_line(line: &str, servers: &[Server]) -> anyhow::Result<Vec<String>>
 struct Server {
     name: &'static str,
     home_dir: String,
-    /// The replacement for `/var/lib/gramme`.
+    /// The replacement for `/var/lib/gramme` and `/etc/gramme`.
     state_dir: String,
     /// The replacements for [`GUIDE_PORTS`].
     ports: [u16; 3],
@@ -74,7 +74,8 @@ impl Server {
         fs::create_dir_all(&state_dir)?;
         let server = Self { name, home_dir, state_dir, ports: [free_port()?, free_port()?, free_port()?] };
         let config = config.replace("n1", name).replace("0.0.0.0", &format!("{name}.example.com"));
-        fs::write(format!("{}/gramme.toml", server.state_dir), server.localize(&config))?;
+        let packaged = super::packages::CONFIG.replace("/var/lib/gramme", &server.state_dir);
+        fs::write(format!("{}/gramme.toml", server.state_dir), packaged + &server.localize(&config))?;
         Ok(server)
     }
 
@@ -94,7 +95,7 @@ impl Server {
         if command == START_SERVICE {
             return format!("$ gramme node --config {state_dir}/gramme.toml 2> {home_dir}/log &");
         }
-        let command = command.replace("sudo -u gramme ", "").replace("/var/lib/gramme", state_dir);
+        let command = command.replace("sudo -u gramme ", "").replace("/etc/gramme", state_dir);
         format!("$ cd {home_dir} && {command}")
     }
 }

@@ -37,7 +37,7 @@ spec:
                   matchLabels: { app.kubernetes.io/name: gramme, app.kubernetes.io/instance: {{ .Release.Name }} }
       containers:
         - name: gramme
-          image: {{ .Values.image }}
+          image: {{ required "set the value `image` to the Gramme image in your registry" .Values.image | quote }}
           env:
             - name: NAMESPACE
               valueFrom: { fieldRef: { fieldPath: metadata.namespace } }
@@ -48,7 +48,6 @@ spec:
             - name: GRAMME_HTTP_ALLOWED_HOSTS
               value: {{ .Release.Name }} {{ .Release.Name }}.$(NAMESPACE) {{ .Release.Name }}.$(NAMESPACE).svc
                 {{ .Release.Name }}.$(NAMESPACE).svc.cluster.local
-            - { name: GRAMME_REDIS_ADDR, value: "0.0.0.0:6379" }
             {{- if .Values.tls.secretName }}
             - { name: GRAMME_TLS_CERT_FILE, value: /tls/tls.crt }
             - { name: GRAMME_TLS_KEY_FILE, value: /tls/tls.key }
@@ -82,6 +81,7 @@ spec:
           # Mode 0440. The node rejects a key with the default mode, which lets all users read it.
           secret: { secretName: {{ . | quote }}, defaultMode: 288 }
         {{- end }}
+        # The Secret exists only while nodes are being added. A node that has joined restarts without it.
         - name: join
           secret: { secretName: {{ .Release.Name }}-join, optional: true }
   volumeClaimTemplates:

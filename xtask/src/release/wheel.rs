@@ -1,0 +1,107 @@
+//! Compiles the binary and packs it into the Python wheel `gramme-node`.
+//!
+//! maturin cannot pack a binary that something else has built, so it is the only compiler driver, and the other
+//! artifacts take their binary from the wheel. It cross-compiles with cargo-zigbuild, which it contains, and
+//! also writes the SBOM.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use serde_json::json;
+
+use super::files::{NOTICES, copy, names, template, unpack};
+use super::{Release, Target};
+use crate::run::{output, root, succeeds, target as target_dir, text};
+use crate::tools::{self, Tool};
+
+pub(super) const MATURIN: Tool =
+    Tool::Python { program: "maturin", requirements: &["maturin==1.17.1", "ziglang==0.17.1"] };
+
+/// The paths of the files of an extracted wheel.
+pub(super) struct Contents {
+    pub(super) binary: PathBuf,
+    pub(super) notices: PathBuf,
+    pub(super) sbom: PathBuf,
+}
+
+/// The source of a target's standard library.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StandardLibrary {
+    Installed,
+    /// It is compiled from the `rust-src` component, which is an unstable feature of cargo.
+    FromSource,
+}
+
+/// Installs the target's standard library with rustup, or falls back to compiling it.
+pub(super) fn standard_library(target: Target) -> anyhow::Result<StandardLibrary> {
+    let triple = target.triple();
+    let rustlib = Path::new(output("rustc", &["--print", "sysroot"])?.trim()).join("lib/rustlib");
+    if rustlib.join(triple).join("lib").is_dir() || succeeds("rustup", &["target", "add", triple]) {
+        return Ok(StandardLibrary::Installed);
+    }
+    ensure!(
+        rustlib.join("src/rust/library").is_dir(),
+        "`rustup target add {triple}` failed; install that target or the toolchain's rust-src component"
+    );
+    println!("`rustup target add {triple}` failed, so the standard library is compiled from source");
+    Ok(StandardLibrary::FromSource)
+}
+
+/// Builds the target's wheel.
+pub(super) fn make(release: &Release, target: Target, library: StandardLibrary) -> anyhow::Result<()> {
+    let project = release.work.join(format!("wheel-{}", target.triple()));
+    for name in ["README.md", "LICENSE-APACHE", "LICENSE-MIT", NOTICES] {
+        copy(&release.docs().join(name), &project.join(name))?;
+    }
+    // A JSON string is also a TOML string.
+    let urls = release.homepage.as_ref().map(|url| format!("Homepage = {}", json!(url)));
+    let settings = fs::read_to_string(template("pyproject.toml"))?
+        .replace("@URLS@", &urls.unwrap_or_default())
+        .replace("@MANIFEST@", &json!(text(&root().join("crates/node/Cargo.toml"))?).to_string());
+    fs::write(project.join("pyproject.toml"), settings)?;
+    let mut maturin = MATURIN.command()?;
+    maturin.current_dir(&project);
+    maturin.args(["build", "--locked", "--profile", "dist", "--strip", "--target", target.triple()]);
+    maturin.arg("--target-dir").arg(root().join(target_dir())).arg("--out").arg(&release.artifacts);
+    // Cargo looks for this file above its working directory, which may be behind a symbolic link.
+    maturin.arg("--config").arg(root().join(".cargo/config.toml"));
+    if target.is_linux() || !target.is_native() {
+        maturin.arg("--zig");
+    }
+    if target.is_linux() {
+        // A static binary runs with either C library.
+        maturin.args(["--compatibility", "manylinux_2_17", "musllinux_1_1"]);
+    }
+    if library == StandardLibrary::FromSource {
+        maturin.env("RUSTC_BOOTSTRAP", "1").args(["-Z", "build-std"]);
+        if target.is_linux() {
+            // The C runtime comes from Zig, because only an installed target has its own.
+            maturin.args(["--", "-C", "link-self-contained=no"]);
+        }
+    }
+    tools::run(&mut maturin)
+}
+
+/// Returns the path of the target's wheel in the directory `artifacts`.
+pub(super) fn find(artifacts: &Path, target: Target) -> anyhow::Result<PathBuf> {
+    let name = names(artifacts)?.into_iter().find(|name| target.is_wheel(name));
+    Ok(artifacts.join(name.with_context(|| format!("there is no wheel for {}", target.triple()))?))
+}
+
+/// Extracts the target's wheel from the directory `artifacts`.
+pub(super) fn extract(artifacts: &Path, target: Target, into: &Path) -> anyhow::Result<Contents> {
+    unpack(&find(artifacts, target)?, into)?;
+    // The directories are named after Python's form of the version.
+    let directories = names(into)?;
+    let directory = |suffix: &str| {
+        let name = directories.iter().find(|name| name.ends_with(suffix));
+        name.map(|name| into.join(name)).with_context(|| format!("the wheel has no {suffix} directory"))
+    };
+    let info = directory(".dist-info")?;
+    Ok(Contents {
+        binary: directory(".data")?.join("scripts/gramme"),
+        notices: info.join("licenses").join(NOTICES),
+        sbom: info.join("sboms/gramme-node.cyclonedx.json"),
+    })
+}

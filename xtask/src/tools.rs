@@ -1,0 +1,88 @@
+//! Installs the third-party programs that tasks outside `.ci/run` need.
+//!
+//! A task declares each program as a [`Tool`], which is installed on first use. Python and cargo packages have
+//! pinned versions and go to `target/tools`, so they do not change the rest of the machine.
+
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, ensure};
+
+use crate::run::{cargo_with, output, require_program, root, text, without_package_variables};
+
+/// A program and the package that provides it.
+pub(crate) enum Tool {
+    /// A program from PyPI. `requirements` pins its package and any others that it needs, as `NAME==VERSION`.
+    Python { program: &'static str, requirements: &'static [&'static str] },
+    /// A program that is compiled from the crate of the same name, unless that version is on the `PATH`.
+    Cargo { program: &'static str, version: &'static str, features: &'static str },
+    /// A program from a Debian package, in any version. Installing it requires root privileges.
+    Debian { program: &'static str, package: &'static str },
+}
+
+impl Tool {
+    /// Installs the tool if it is missing, and returns the path or name with which to run it.
+    pub(crate) fn install(&self) -> anyhow::Result<PathBuf> {
+        match *self {
+            Self::Python { program, requirements } => {
+                // If the requirements are already satisfied, pip does not use the network.
+                let install = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check"];
+                output(text(&python()?)?, &[&install[..], requirements].concat())?;
+                Ok(python_dir().join("bin").join(program))
+            }
+            Self::Cargo { program, version, features } => {
+                let printed = output(program, &["--version"]).unwrap_or_default();
+                if printed.split_whitespace().any(|word| word == version) {
+                    return Ok(program.into());
+                }
+                let directory = root().join("target/tools/cargo");
+                // Full optimization takes longer than it saves, but without any, cargo-about runs for minutes.
+                let install = ["install", "--locked", "--debug", "--root", text(&directory)?, program];
+                let args = [&install[..], &["--version", version, "--features", features]].concat();
+                cargo_with(
+                    &args,
+                    &[("CARGO_PROFILE_DEV_OPT_LEVEL", "1"), ("CARGO_PROFILE_DEV_DEBUG", "false")],
+                )?;
+                Ok(directory.join("bin").join(program))
+            }
+            Self::Debian { program, package } => require_program(program, package).map(|()| program.into()),
+        }
+    }
+
+    /// Installs the tool if it is missing, and returns a command that runs it in the workspace root. The
+    /// other Python tools are on its `PATH`.
+    pub(crate) fn command(&self) -> anyhow::Result<Command> {
+        let mut command = without_package_variables(Command::new(self.install()?));
+        if matches!(self, Self::Python { .. }) {
+            let path = std::env::var_os("PATH").unwrap_or_default();
+            let directories = std::iter::once(python_dir().join("bin")).chain(std::env::split_paths(&path));
+            command.env("PATH", std::env::join_paths(directories)?);
+        }
+        command.current_dir(root());
+        Ok(command)
+    }
+}
+
+fn python_dir() -> PathBuf {
+    root().join("target/tools/python")
+}
+
+/// Creates the virtual environment of the Python tools if it is missing, and returns its interpreter.
+pub(crate) fn python() -> anyhow::Result<PathBuf> {
+    // A failed attempt can leave an interpreter without pip.
+    if !python_dir().join("bin/pip").exists() {
+        output("python3", &["-m", "venv", text(&python_dir())?])
+            .context("cannot create a virtual environment; install python3 and python3-venv")?;
+    }
+    Ok(python_dir().join("bin/python3"))
+}
+
+/// Prints and runs a command. Fails if it exits with an error.
+pub(crate) fn run(command: &mut Command) -> anyhow::Result<()> {
+    let program = command.get_program().display().to_string();
+    let args: Vec<_> = command.get_args().map(|arg| arg.to_string_lossy()).collect();
+    println!("$ {program} {}", args.join(" "));
+    let status = command.stdin(Stdio::null()).status().with_context(|| format!("cannot start {program}"))?;
+    ensure!(status.success(), "{program} failed ({status})");
+    Ok(())
+}
