@@ -1,7 +1,14 @@
 //! JSON response bodies of `/admin/backup`.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+
+use crate::users::PutUserRequest;
+
+/// The response to `GET /admin/backup/users`: the name of each user, and the request body that restores it.
+pub type SavedUsers = BTreeMap<String, PutUserRequest>;
 
 /// The response to `GET /admin/backup/digests`: the digests of a partition's non-empty Merkle leaves.
 #[derive(Clone, Debug, Serialize, Deserialize)]

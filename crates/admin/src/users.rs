@@ -25,8 +25,9 @@ pub struct UserInfo {
 
 /// The body of `PUT /admin/users/{name}`, which adds or replaces a user.
 ///
-/// The client generates the secret, so it still has the secret if the response is lost.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+/// The client generates the secret, so it still has the secret if the response is lost. Backup manifests store
+/// users in the same form, so the field names are part of the backup format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PutUserRequest {
     #[serde(with = "role_name")]

@@ -240,6 +240,11 @@ impl HttpClient {
         })
     }
 
+    /// Returns `true` if the client authenticates with a node's key instead of a user's secret.
+    pub const fn is_local_admin(&self) -> bool {
+        matches!(self.auth, Auth::LocalAdmin(_))
+    }
+
     /// Returns the number of nodes that the client can send requests to.
     pub const fn node_count(&self) -> usize {
         self.addresses.len()

@@ -111,8 +111,9 @@ pub(crate) enum Command {
     Transfers(TransfersArgs),
     /// Back up a running cluster to a directory
     ///
-    /// The backup contains every write acknowledged before it started. A later backup to the same directory
-    /// copies only the changes. Exits with 5 if the backup finished but some nodes did not respond.
+    /// The backup contains every write acknowledged before it started, the bucket properties and the users. It
+    /// needs the admin role, and is not encrypted. A later backup to the same directory copies only the changes.
+    /// Exits with 5 if the backup finished but some nodes did not respond.
     Backup(BackupArgs),
     /// Restore a backup into a running cluster of any size
     ///

@@ -47,7 +47,10 @@ pub fn map_message(error: anyhow::Error, map: impl FnOnce(&str) -> String) -> an
 /// Codes 1 to 4 guarantee that nothing was changed. They become [`OUTCOME_UNKNOWN`] if `may_have_written`
 /// is `true`, which means that an earlier step of the command may have changed the cluster.
 pub fn code(error: &anyhow::Error, may_have_written: bool) -> u8 {
-    if error.chain().any(<dyn std::error::Error>::is::<NodeTooOld>) || error.is::<NewerFormatError>() || matches!(error.downcast_ref(), Some(OpenError::NewerFormat(_))) {
+    if error.chain().any(<dyn std::error::Error>::is::<NodeTooOld>)
+        || error.is::<NewerFormatError>()
+        || matches!(error.downcast_ref(), Some(OpenError::NewerFormat(_)))
+    {
         return if may_have_written { OUTCOME_UNKNOWN } else { TOO_OLD };
     }
     match error.downcast_ref::<ExitError>().map_or(REJECTED, |exit| exit.code) {

@@ -212,6 +212,7 @@ mod tests {
             (Method::GET, "/admin/backup/objects"),
             (Method::GET, "/admin/backup/digests"),
             (Method::GET, "/admin/backup/properties"),
+            (Method::GET, "/admin/backup/users"),
             (Method::GET, "/admin/users"),
             (Method::POST, "/admin/transfers"),
             (Method::POST, "/admin/accept-data-loss"),

@@ -179,7 +179,10 @@ async fn route_others(
         (Resource::Rows, _) => Err(HttpError::method("GET, POST")),
         (Resource::Leaves, Method::GET) => backup::leaves(handle, &parts).await,
         (Resource::AllProperties, Method::GET) => backup::properties(handle).await,
-        (Resource::Leaves | Resource::AllProperties, _) => Err(HttpError::method("GET")),
+        (Resource::SavedUsers, Method::GET) => users::export(context),
+        (Resource::Leaves | Resource::AllProperties | Resource::SavedUsers, _) => {
+            Err(HttpError::method("GET"))
+        }
         (Resource::Users, Method::GET | Method::HEAD) => users::list(context),
         (Resource::Users, _) => Err(HttpError::method("GET, HEAD")),
         (Resource::User(name), Method::PUT) => users::put(context, name, body).await,

@@ -359,6 +359,16 @@ paths:
       responses:
         "200": { description: The path and request body that restore each set of overrides, content: { application/json: { schema: { type: array, items: { type: object } } } } }
         default: { $ref: "#/components/responses/error" }
+  /admin/backup/users:
+    get:
+      operationId: getBackupUsers
+      tags: [cluster]
+      summary: Export the users with the hashes of their secrets
+      responses:
+        "200":
+          description: The name of each user and the request body that restores it
+          content: { application/json: { schema: { type: object, additionalProperties: { $ref: "#/components/schemas/NewUser" } } } }
+        default: { $ref: "#/components/responses/error" }
   /admin/backup/digests:
     get:
       operationId: getBackupDigests

@@ -72,6 +72,8 @@ pub(crate) enum Resource {
     Leaves,
     /// The HTTP endpoint that returns the property overrides of all buckets and bucket types, for backups.
     AllProperties,
+    /// The HTTP endpoint that returns all users with the hashes of their secrets, for backups.
+    SavedUsers,
     Users,
     User(String),
     /// The challenge with which a local admin command verifies the node's identity. Holds the nonce.
@@ -101,6 +103,7 @@ const ADMIN_PATHS: [(&str, Resource); 10] = [
     ("/admin/backup/objects", Resource::Rows),
     ("/admin/backup/digests", Resource::Leaves),
     ("/admin/backup/properties", Resource::AllProperties),
+    ("/admin/backup/users", Resource::SavedUsers),
     ("/admin/users", Resource::Users),
 ];
 

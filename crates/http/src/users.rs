@@ -2,6 +2,7 @@
 
 use axum_core::body::Body;
 use axum_core::response::Response;
+use gramme_admin::backup::SavedUsers;
 use gramme_admin::users::{PutUserRequest, UserInfo, UsersResponse};
 use gramme_api::{ClientRequest, PropertiesChange, Response as NodeResponse, Scope, USERS, User};
 use gramme_object::limits;
@@ -30,6 +31,18 @@ pub(crate) fn list(context: &RequestContext) -> Result<Response, HttpError> {
     };
     let list = users.all().into_iter().map(user).collect();
     Ok(json_response(&UsersResponse { users: list, auth_enabled: users.requires_auth() }))
+}
+
+/// Responds with all users and the hashes of their secrets, for a backup.
+pub(crate) fn export(context: &RequestContext) -> Result<Response, HttpError> {
+    let users = auth::users(context)?;
+    let save = |(name, entry): (&str, &User)| {
+        let secret_hash = blake3::Hash::from_bytes(entry.secret_hash).to_string();
+        let (role, buckets, expires_at) = (entry.role, entry.buckets.clone(), entry.expires_at);
+        (name.to_owned(), PutUserRequest { role, secret_hash, buckets, expires_at })
+    };
+    let saved: SavedUsers = users.all().into_iter().map(save).collect();
+    Ok(json_response(&saved))
 }
 
 /// Adds a user, or replaces an existing user's secret and permissions.

@@ -1,8 +1,10 @@
 //! Tests backup and restore.
 //!
 //! It backs up a cluster under load and then with a node down, and restores the data into a cluster of a
-//! different size. The second backup must copy only the changed partitions.
+//! different size. The second backup must copy only the changed partitions. Users must keep their secrets in a new
+//! cluster.
 
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -43,7 +45,59 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     for saved in [backup, text(&rest)] {
         restore_and_check(programs, &saved, &before, written)?;
     }
-    corrupt_backup_is_detected(programs, &dev, directory.path())
+    corrupt_backup_is_detected(programs, &dev, directory.path())?;
+    users_are_restored(programs)
+}
+
+/// Checks that `--users` adds missing users with their secrets and permissions, and changes no existing user.
+fn users_are_restored(programs: &Programs) -> anyhow::Result<()> {
+    let (old, new) =
+        (DevCluster::bootstrap(&programs.gramme, 1)?, DevCluster::bootstrap(&programs.gramme, 1)?);
+    let directory = tempfile::tempdir()?;
+    let saved = text(directory.path());
+    let as_operator = |dev: &DevCluster, args: &[&str]| {
+        let config = text(&dev.node_dir(0).join("gramme.toml"));
+        let printed = run_command(programs, dev, &[args, &["--config", &config]].concat())?;
+        anyhow::Ok(printed.trim().to_owned())
+    };
+    let as_user = |dev: &DevCluster, secret: &str, args: &[&str], succeeds: bool, expected: &str| {
+        let mut command = Command::new(&programs.gramme);
+        let output = command
+            .args(args)
+            .env("XDG_STATE_HOME", dev.state.path())
+            .env("GRAMME_SECRET", secret)
+            .output()?;
+        let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
+        ensure!(
+            output.status.success() == succeeds && printed.contains(expected),
+            "gramme {args:?}: {printed}"
+        );
+        anyhow::Ok(())
+    };
+    let old_admin = as_operator(&old, &["user", "add", "ada", "--role", "admin"])?;
+    as_user(&old, &old_admin, &["put", "carts/1", "full"], true, "")?;
+    as_user(&old, &old_admin, &["backup", &saved], true, "1 keys")?;
+    let app = as_operator(&old, &["user", "add", "app", "--role", "write", "--bucket", "carts"])?;
+    as_user(&old, &app, &["backup", &saved], false, "may only write carts")?;
+    // An incremental backup must include the new user, although no partition has changed.
+    as_user(&old, &old_admin, &["backup", &saved], true, "1 keys")?;
+    let mode = std::fs::metadata(directory.path().join("manifest.json"))?.permissions().mode();
+    ensure!(mode & 0o777 == 0o600, "the manifest has mode {mode:o}");
+
+    let restore = ["restore", &saved, "--users"];
+    as_user(&new, "", &["restore", &saved, "--users", "--dry-run"], true, "user app, role write")?;
+    as_user(&new, "", &restore, false, "nothing was restored")?;
+    as_user(&new, "", &["restore", &saved], true, "2 users of the backup were not restored")?;
+    let printed = as_operator(&new, &restore)?;
+    ensure!(printed.contains("2 users added"), "{printed}");
+    as_user(&new, &app, &["get", "carts/1"], true, "full")?;
+    as_user(&new, &app, &["get", "orders/1"], false, "may only write carts")?;
+
+    let new_admin = as_operator(&new, &["user", "rotate-secret", "ada"])?;
+    as_operator(&new, &["user", "remove", "app"])?;
+    as_user(&new, &new_admin, &restore, true, "kept user ada")?;
+    as_user(&new, &old_admin, &["user", "list"], false, "no user has this secret")?;
+    as_user(&new, &app, &["get", "carts/1"], true, "full")
 }
 
 /// Writes plain values, siblings, an expiring value, a tombstone and bucket properties. Returns the paths and

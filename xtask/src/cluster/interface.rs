@@ -66,6 +66,7 @@ fn all_others(a: &HttpClient) -> anyhow::Result<()> {
         ("GET", "/admin/accept-data-loss", "", 200),
         ("POST", "/admin/accept-data-loss", "", 200),
         ("GET", "/admin/users", "", 200),
+        ("GET", "/admin/backup/users", "", 200),
         ("PUT", "/admin/users/ada", r#"{"role": "admin"}"#, 403),
         ("DELETE", "/admin/users/ada", "", 403),
         ("GET", "/admin/auth/challenge/1", "", 200),

@@ -213,6 +213,9 @@ pub(crate) struct RestoreArgs {
     /// Verify that all backup files are intact without restoring anything
     #[arg(long)]
     pub(crate) dry_run: bool,
+    /// Also add the backup's users that the cluster lacks, including removed ones. With --dry-run, list the backup's users
+    #[arg(long)]
+    pub(crate) users: bool,
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
 }

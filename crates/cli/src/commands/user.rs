@@ -82,12 +82,19 @@ fn list(client: &HttpClient) -> anyhow::Result<UsersResponse> {
     client.get_json("/admin/users")
 }
 
-fn send(client: &HttpClient, method: &str, name: &str, body: Vec<u8>) -> anyhow::Result<HttpResponse> {
+/// Sends a request that adds, replaces or removes the user `name`.
+pub(super) fn send(
+    client: &HttpClient,
+    method: &str,
+    name: &str,
+    body: Vec<u8>,
+) -> anyhow::Result<HttpResponse> {
     let path = format!("/admin/users/{}", encode_segment(name.as_bytes()));
     client.send(&HttpRequest { method, ..HttpRequest::json(&path, body) })
 }
 
-fn check_success(response: HttpResponse) -> anyhow::Result<()> {
+/// Converts an unsuccessful response to an error.
+pub(super) fn check_success(response: HttpResponse) -> anyhow::Result<()> {
     if response.status < 300 { Ok(()) } else { Err(response.error()) }
 }
 

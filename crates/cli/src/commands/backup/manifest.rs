@@ -1,4 +1,6 @@
 //! The backup manifest, `manifest.json`, which lists the files of a backup. Unlisted files are obsolete.
+//!
+//! It also holds the bucket properties and the users, so only its owner may read it.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,7 +9,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use anyhow::{Context, ensure};
-use gramme_admin::backup::SavedProperties;
+use gramme_admin::backup::{SavedProperties, SavedUsers};
 use gramme_base::NewerFormatError;
 use gramme_config::files::write_private;
 use serde::{Deserialize, Serialize};
@@ -33,6 +35,9 @@ pub(super) struct Manifest {
     pub(super) started_at: String,
     pub(super) partitions: u32,
     pub(super) properties: Vec<SavedProperties>,
+    pub(super) users: SavedUsers,
+    /// The [`checksum`] of `users`. Without it, a corrupt hash would go unnoticed until a client is rejected.
+    users_blake3: String,
     /// The manifest entries for the backup files of all non-empty partitions, in partition order.
     pub(super) segments: Vec<Segment>,
 }
@@ -49,6 +54,7 @@ pub(super) struct Segment {
 
 impl Manifest {
     pub(super) fn new(source: &Source, previous: Option<&Self>) -> anyhow::Result<Self> {
+        let (properties, users) = (source.properties()?, source.users()?);
         Ok(Self {
             version: VERSION,
             cluster: source.cluster.clone(),
@@ -56,7 +62,9 @@ impl Manifest {
             run: previous.map_or(0, |previous| previous.run) + 1,
             started_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
             partitions: source.partitions,
-            properties: source.properties()?,
+            properties,
+            users_blake3: checksum(serde_json::to_value(&users)?),
+            users,
             segments: Vec::new(),
         })
     }
@@ -69,8 +77,8 @@ impl Manifest {
             text => text.with_context(|| format!("cannot read {}", path.display()))?,
         };
         // Check the version first: other versions may have other fields.
-        let version =
-            serde_json::from_slice::<Value>(&text).ok().and_then(|manifest| manifest["version"].as_u64());
+        let json = serde_json::from_slice::<Value>(&text).unwrap_or_default();
+        let version = json["version"].as_u64();
         NewerFormatError::check_format(path.display(), version.unwrap_or(0), VERSION)?;
         let supported = u64::from(VERSION);
         ensure!(
@@ -78,7 +86,13 @@ impl Manifest {
             "{} is not a backup manifest of version {supported}",
             path.display()
         );
-        Ok(Some(serde_json::from_slice(&text).with_context(|| format!("{}", path.display()))?))
+        let manifest: Self = serde_json::from_slice(&text).with_context(|| format!("{}", path.display()))?;
+        ensure!(
+            manifest.users_blake3 == checksum(json["users"].clone()),
+            "{} is corrupt: its users do not match their checksum; use another backup",
+            path.display()
+        );
+        Ok(Some(manifest))
     }
 
     pub(super) fn segment(&self, partition: u32) -> Option<&Segment> {
@@ -106,15 +120,39 @@ impl Manifest {
     }
 }
 
+/// Returns the BLAKE3 hash of `json`, written without whitespace and with sorted keys.
+fn checksum(mut json: Value) -> String {
+    json.sort_all_objects();
+    blake3::hash(json.to_string().as_bytes()).to_string()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const GOLDEN: &str = include_str!("../../../tests/golden/manifest-1.json");
+
+    fn read(text: &str) -> anyhow::Result<Option<Manifest>> {
+        let directory = tempfile::tempdir().expect("a directory");
+        fs::write(directory.path().join(FILE_NAME), text).expect("a file");
+        Manifest::read(directory.path())
+    }
+
+    #[test]
+    fn golden_manifest_round_trips() {
+        let manifest = read(GOLDEN).expect("valid").expect("a manifest");
+        assert_eq!(serde_json::to_string_pretty(&manifest).expect("JSON"), GOLDEN.trim_end());
+    }
+
+    #[test]
+    fn corrupt_user_is_detected() {
+        let error = read(&GOLDEN.replacen("0707", "0706", 1)).expect_err("refused");
+        assert!(error.to_string().contains("is corrupt"), "{error}");
+    }
+
     #[test]
     fn newer_manifest_is_recognized() {
-        let directory = tempfile::tempdir().expect("a directory");
-        fs::write(directory.path().join(FILE_NAME), format!(r#"{{"version": {}}}"#, VERSION + 1))
-            .expect("a file");
-        assert!(Manifest::read(directory.path()).expect_err("refused").is::<NewerFormatError>());
+        let newer = format!(r#"{{"version": {}}}"#, VERSION + 1);
+        assert!(read(&newer).expect_err("refused").is::<NewerFormatError>());
     }
 }

@@ -12,6 +12,7 @@ mod manifest;
 pub(crate) mod restore;
 mod segment;
 mod source;
+mod users;
 
 use std::fs::File;
 use std::path::Path;

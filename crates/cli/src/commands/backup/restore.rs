@@ -9,7 +9,7 @@ use gramme_cli_client::http_client::{HttpClient, HttpRequest, parse_json};
 
 use super::manifest::{Manifest, Segment};
 use super::source::{MAX_ATTEMPTS, with_retries};
-use super::{in_parallel, segment};
+use super::{in_parallel, segment, users};
 use crate::cli::{Endpoint, RestoreArgs};
 use crate::commands::get::write_stdout;
 use crate::logging;
@@ -88,9 +88,15 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     let count = manifest.segments.len() as u32;
     if args.dry_run {
         let keys: u64 = in_parallel(count, |at| check(args, segment_at(at)))?.into_iter().sum();
+        if args.users {
+            users::list(&manifest.users)?;
+        }
         return write_stdout(format!("{keys} keys {description}: all files are intact\n").as_bytes());
     }
     let (target, mut has_failed) = (Target::new(&args.endpoint)?, false);
+    if args.users {
+        users::check_access(&target.client, &manifest.users)?;
+    }
     // Buckets come first, so that a Redis database never inherits `strict_keys` that it overrides.
     let (buckets, types): (Vec<_>, Vec<_>) =
         manifest.properties.iter().partition(|saved| saved.path.contains("/buckets/"));
@@ -129,6 +135,12 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
         )
         .as_bytes(),
     )?;
+    // Users come last, so that applications cannot connect to a new cluster before it has their data.
+    if args.users {
+        users::restore(&target.client, &manifest.users)?;
+    } else {
+        users::report_missing(&target.client, &manifest.users);
+    }
     check_rejected(batches.iter().map(|batch| batch.rejected).sum())?;
     ensure!(
         !has_failed,

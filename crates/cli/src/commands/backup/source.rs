@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use gramme_admin::backup::{DigestsResponse, PropertiesBody, SavedProperties};
+use gramme_admin::backup::{DigestsResponse, PropertiesBody, SavedProperties, SavedUsers};
 use gramme_admin::rows::{LAST_HASH_HEADER, MISSING_REPLICAS_HEADER, NEXT_AFTER_HEADER, Row};
 use gramme_admin::sanitize::encode_segment;
 use gramme_api::leaf_range;
@@ -17,6 +17,7 @@ use gramme_config::exit::{UNHEALTHY, exit_error};
 use gramme_ring::{KeyHash, PartitionId};
 use serde::Deserialize;
 
+use super::users;
 use crate::cli::Endpoint;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -76,6 +77,17 @@ impl Source {
     /// Fetches the properties set on buckets and bucket types, as requests that restore them.
     pub(super) fn properties(&self) -> anyhow::Result<Vec<SavedProperties>> {
         self.client.get_json("/admin/backup/properties")
+    }
+
+    /// Fetches the users. A partial backup continues without them if the node does not know them.
+    pub(super) fn users(&self) -> anyhow::Result<SavedUsers> {
+        match users::fetch(&self.client) {
+            Err(error) if self.is_partial => {
+                eprintln!("gramme: the backup will contain no users: {error:#}");
+                Ok(SavedUsers::new())
+            }
+            result => result,
+        }
     }
 
     fn leaves(&self, partition: u32) -> anyhow::Result<Leaves> {
