@@ -52,6 +52,7 @@ const TAG_DEADLINE: u8 = 5;
 const TAG_MARK: u8 = 6;
 const TAG_SCORE: u8 = 7;
 const TAG_SCORE_COUNT: u8 = 8;
+const MAX_TAG: u8 = TAG_SCORE_COUNT;
 const TAG_HAS_ANCHOR: u8 = 0x80;
 
 const FORM_WHOLE: u8 = 0;
@@ -118,8 +119,33 @@ impl EncodedState {
         }
         let state =
             Self::parse(&body).filter(|state| matches!(state.form, Form::Excerpt { .. }) == is_excerpt);
-        state.and_then(|state| state.validate_entries()).ok_or(DecodeError::Malformed)?;
-        Ok(content.marked_as_crdt())
+        match state.and_then(|state| state.validate_entries()) {
+            Some(()) => Ok(content.marked_as_crdt()),
+            None if Self::has_unknown_tag(&body) => Err(DecodeError::NEWER),
+            None => Err(DecodeError::Malformed),
+        }
+    }
+
+    /// Returns `true` if an encoded state has an element of a type that a later release has added.
+    #[cold]
+    fn has_unknown_tag(body: &Bytes) -> bool {
+        let Some((state, key_elements)) = Self::parse_header(body) else { return false };
+        let entries = (0..state.len()).filter_map(|index| {
+            let mut entry = state.entry(index)?;
+            get_bytes(&mut entry)?;
+            Some(entry)
+        });
+        std::iter::once(key_elements).chain(entries).any(|mut input| {
+            while let Some(&tag) = input.first() {
+                if (tag & !TAG_HAS_ANCHOR) > MAX_TAG {
+                    return true;
+                }
+                if RawElement::parse(&mut input).is_none() {
+                    break;
+                }
+            }
+            false
+        })
     }
 
     /// Decodes the header of CRDT state in O(writers) time, or returns `None` if `content` is a plain string.
@@ -129,6 +155,17 @@ impl EncodedState {
     }
 
     fn parse(body: &Bytes) -> Option<Self> {
+        let (mut state, mut input) = Self::parse_header(body)?;
+        while !input.is_empty() {
+            let raw = RawElement::parse(&mut input).filter(|raw| state.is_valid(raw, Kind::String))?;
+            state.key_elements.push(state.resolve(&raw)?);
+        }
+        Some(state)
+    }
+
+    /// Decodes a state except for its key elements, which are returned in encoded form.
+    #[inline]
+    fn parse_header(body: &Bytes) -> Option<(Self, &[u8])> {
         let (rest, entries) = body.split_last_chunk::<4>()?;
         let offsets_len = (u32::from_le_bytes(*entries) as usize).checked_mul(OFFSET_BYTES)?;
         let (data, offsets) = rest.split_at(rest.len().checked_sub(offsets_len)?);
@@ -155,7 +192,7 @@ impl EncodedState {
             observed: Timestamp(writer.get_u64_le()),
         });
         let (data, offsets) = (body.slice_ref(data), body.slice_ref(offsets));
-        let mut state = Self {
+        let state = Self {
             form,
             cleared_before,
             writers: writers.collect(),
@@ -164,11 +201,7 @@ impl EncodedState {
             data,
             offsets,
         };
-        while !input.is_empty() {
-            let raw = RawElement::parse(&mut input).filter(|raw| state.is_valid(raw, Kind::String))?;
-            state.key_elements.push(state.resolve(&raw)?);
-        }
-        Some(state)
+        Some((state, input))
     }
 
     fn validate_entries(&self) -> Option<()> {
@@ -663,6 +696,23 @@ mod tests {
             let mut body = body.clone();
             body[at] = reserved;
             assert!(!is_valid(&body), "byte {at} is {reserved}");
+        }
+    }
+
+    #[test]
+    fn unknown_tags_are_newer_and_misplaced_tags_are_malformed() {
+        let key_elements = [Element::new(ORIGIN, ElementValue::CounterReset(NEVER))];
+        let string = Encoder::new(Form::Whole, ORIGIN, &WRITERS, &key_elements, 0).finish(Kind::String);
+        let set = encode(Kind::Set, &["a"], &ElementValue::Member);
+        for (mut body, at) in [(string.as_body().to_vec(), 22 + WRITER_BYTES), (set, 22 + WRITER_BYTES + 2)] {
+            assert!(is_valid(&body));
+            for (tag, expected) in [(MAX_TAG + 1, DecodeError::NEWER), (TAG_SCORE, DecodeError::Malformed)] {
+                body[at] = tag;
+                assert_eq!(
+                    EncodedState::validate(Content::from_body(&body[..]), false).err(),
+                    Some(expected)
+                );
+            }
         }
     }
 
