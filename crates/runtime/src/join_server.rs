@@ -79,5 +79,6 @@ async fn admit(
         ca_key: if no_ca_key { String::new() } else { ca.key().to_owned() },
         ring: RingReply { layout: *layout, addresses: known, ..ring },
         secret: signing_keys.current,
+        previous_secret: signing_keys.previous,
     })
 }

@@ -33,6 +33,8 @@ messages! {
         pub ring: RingReply,
         /// The ID and value of the secret that signs causal contexts.
         pub secret: (u8, [u8; 32]),
+        /// The ID and value of the previous signing secret, if contexts that it signed are still accepted.
+        pub previous_secret: Option<(u8, [u8; 32])>,
     }
 }
 

@@ -582,6 +582,7 @@ fn join_messages() -> Vec<JoinMessage> {
         ca_key: "k".into(),
         ring: ring.expect("a ring"),
         secret: (1, [2; 32]),
+        previous_secret: Some((3, [4; 32])),
     };
     let errors = [
         JoinError::UnknownToken,

@@ -74,9 +74,9 @@ pub fn join(config: &Config, token: &JoinToken) -> anyhow::Result<NodeId> {
     ensure_uninitialized(config)?;
     let key = load_or_generate_key(config)?;
     let joined = request_join(config, token, &key)?;
-    let JoinReply { certificate, ca_cert, ca_key, ring, secret } = joined;
+    let JoinReply { certificate, ca_cert, ca_key, ring, secret, previous_secret } = joined;
     let identity = Identity { ca: &ca_cert, ca_key: &ca_key, certificate: &certificate, key: &key.to_pem() };
-    let signing_keys = SigningKeys { current: secret, previous: None };
+    let signing_keys = SigningKeys { current: secret, previous: previous_secret };
     // The cluster has already recorded the node.
     write_node_files(config, &identity, &RingFile { ring, signing_keys })
         .map_err(|error| exit_error(OUTCOME_UNKNOWN, format!("{error:#}")))?;
