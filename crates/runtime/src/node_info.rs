@@ -21,6 +21,8 @@ pub struct NodeInfo {
     pub redis: String,
 }
 
+// This struct has no extension section, because an unknown field there fails the whole value. Nodes publish their
+// metadata regardless of the cluster version, so a later release appends its fields, and decodes them as optional.
 structs! {
     NodeInfo { name: String, http: String, version: String, cert_expires_at: u64, tls_cert_expires_at: u64, redis: String }
 }

@@ -11,7 +11,7 @@ pub mod peer;
 
 pub use client::ClientMessage;
 pub use join::JoinMessage;
-pub use message::{MIN_VERSION, VERSION, WireError};
+pub use message::WireError;
 pub use peer::PeerMessage;
 
 // Re-exported because their types appear in public signatures.

@@ -5,12 +5,7 @@
 //! enum tag or extension field, makes the whole message [unsupported](WireError::is_unsupported). Such a request
 //! receives an `Unsupported` reply, and the connection stays open.
 
-use gramme_base::{ClusterVersion, DecodeError};
-
-/// The newest protocol version of this release.
-pub const VERSION: u8 = ClusterVersion::LATEST.0;
-/// The oldest protocol version that this build can decode.
-pub const MIN_VERSION: u8 = ClusterVersion::FIRST.0;
+use gramme_base::DecodeError;
 
 /// Error returned if bytes cannot be decoded as a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
