@@ -102,6 +102,7 @@ impl Config {
 
 /// Error returned when the client configuration cannot be loaded from a `cluster.json` file.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ConfigError {
     #[error("cannot read {path}: {error}")]
     Read { path: PathBuf, error: std::io::Error },

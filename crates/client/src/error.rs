@@ -7,6 +7,7 @@ use gramme_quorum::{GetError, PutError, RetryClass};
 
 /// Error returned when the client cannot connect to a cluster.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ConnectError {
     /// The client could not connect because no seed node returned the cluster layout.
     #[error("no node responded: {0}")]
@@ -18,6 +19,7 @@ pub enum ConnectError {
 
 /// Error returned by a failed request.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The length of the bucket or key is invalid. Nothing was sent.
     #[error(transparent)]

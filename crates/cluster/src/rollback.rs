@@ -348,7 +348,7 @@ mod tests {
 
     fn map() -> PartitionMap {
         let members = [Member::new(ME), Member::new(B)];
-        let request = PlanRequest { members: &members, replicas: 2, depth: 1, previous: None };
+        let request = PlanRequest::new(&members, 2, 1);
         PartitionMap::new(plan(&request).expect("a plan").layout, Partitioner::new([5; 32]))
     }
 

@@ -90,9 +90,7 @@ pub fn bootstrap(
 pub fn initial_layout(members: &[Member], replicas: u8, partitions: u32) -> anyhow::Result<Layout> {
     ensure!(partitions.is_power_of_two(), "the number of partitions must be a power of two");
     let depth = partitions.trailing_zeros() as u8;
-    Ok(plan(&PlanRequest { members, replicas, depth, previous: None })?
-        .layout
-        .with_cluster_version(supported_version()))
+    Ok(plan(&PlanRequest::new(members, replicas, depth))?.layout.with_cluster_version(supported_version()))
 }
 
 /// Creates the ring file contents for a new cluster, with random placement and signing keys.

@@ -88,7 +88,7 @@ mod tests {
 
     fn file() -> RingFile {
         let members: Vec<_> = (1..=3).map(|id| Member::new(NodeId(id))).collect();
-        let request = PlanRequest { members: &members, replicas: 3, depth: 1, previous: None };
+        let request = PlanRequest::new(&members, 3, 1);
         let layout = plan(&request).expect("a plan").layout;
         let addresses = vec![(NodeId(1), vec!["127.0.0.1:1".to_owned()])];
         let ring = RingReply { cluster: "c".into(), placement_key: [1; 32], addresses, layout };

@@ -8,6 +8,7 @@ use crate::record::MemberRecord;
 
 /// The configuration of a gossip member. All durations are in microseconds.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Config {
     /// The ID of this node.
     pub local_id: NodeId,

@@ -117,6 +117,7 @@ pub struct InvalidDatagramError;
 
 /// Error returned if a member cannot be created because its name or address is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum StartError {
     /// The address is malformed, has no port, or is a wildcard address such as `0.0.0.0`.
     #[error("invalid member address '{0}': use a reachable host and port, such as 10.0.0.1:7000")]

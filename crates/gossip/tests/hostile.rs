@@ -197,7 +197,8 @@ fn low_rate_limit_still_sends_largest_record() {
         addresses: vec!["a".repeat(256); 8],
         user_data: vec![0; 1_024].into(),
     };
-    let config = Config { bytes_per_second: 1, ..Config::new(A, 1) };
+    let mut config = Config::new(A, 1);
+    config.bytes_per_second = 1;
     let all = vec![record(1), record(2), MemberRecord { metadata: large, ..record(3) }];
     let mut gossip = Gossip::new(config, all, StdRng::seed_from_u64(1));
     let request = Message::Records { records: Vec::new(), wants: vec![C] };
@@ -206,7 +207,8 @@ fn low_rate_limit_still_sends_largest_record() {
 
 #[test]
 fn timer_advances_with_minimal_probe_interval() {
-    let config = Config { probe_interval: 1, ..Config::new(A, 1) };
+    let mut config = Config::new(A, 1);
+    config.probe_interval = 1;
     let mut gossip = Gossip::new(config, vec![record(1)], StdRng::seed_from_u64(1));
     step(&mut gossip, 100, Input::Timer);
     assert!(gossip.next_timer() > 100);

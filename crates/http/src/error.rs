@@ -186,6 +186,7 @@ impl From<RequestError> for HttpError {
 }
 
 impl From<GetError> for HttpError {
+    #[warn(clippy::wildcard_enum_match_arm)]
     fn from(error: GetError) -> Self {
         let (code, message) = (error.code(), error.to_string());
         match error {
@@ -199,11 +200,13 @@ impl From<GetError> for HttpError {
             GetError::SessionNotSatisfied | GetError::ClockSkew | GetError::Other => {
                 Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
             }
+            _ => Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message),
         }
     }
 }
 
 impl From<PutError> for HttpError {
+    #[warn(clippy::wildcard_enum_match_arm)]
     fn from(error: PutError) -> Self {
         let (code, message) = (error.code(), error.to_string());
         let unavailable = || Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message.clone());
@@ -230,11 +233,13 @@ impl From<PutError> for HttpError {
             PutError::Overloaded => Self::busy(message),
             PutError::DiskFull | PutError::Disk | PutError::ClockSkew => unavailable(),
             PutError::Other => unavailable().with_detail(ErrorDetail::outcome_unknown()),
+            _ => unavailable().with_detail(ErrorDetail::outcome_unknown()),
         }
     }
 }
 
 /// Converts the rejection of a write, based on the key's current state, to an HTTP error.
+#[warn(clippy::wildcard_enum_match_arm)]
 fn from_mutation_error(mutation_error: MutationError, code: &str, message: String) -> HttpError {
     let (status, detail) = match mutation_error {
         MutationError::PreconditionFailed(_) => (StatusCode::PRECONDITION_FAILED, ErrorDetail::default()),
@@ -256,6 +261,7 @@ fn from_mutation_error(mutation_error: MutationError, code: &str, message: Strin
         MutationError::SiblingsTooLarge { bytes, limit } => {
             (StatusCode::CONFLICT, ErrorDetail { bytes: Some(bytes), ..ErrorDetail::with_limit(limit) })
         }
+        _ => (StatusCode::BAD_REQUEST, ErrorDetail::default()),
     };
     HttpError::new(status, code, message).with_detail(detail)
 }

@@ -7,6 +7,7 @@ use rustix::io::Errno;
 
 /// Error returned if a log cannot be opened. No record was changed.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum OpenError {
     #[error("{0} is in use by another process; stop that process first")]
     Locked(PathBuf),
@@ -55,6 +56,7 @@ pub fn is_corruption(error: &io::Error) -> bool {
 
 /// Error returned if records cannot be appended to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum AppendError {
     #[error("the disk is full; the log is unchanged. Free disk space and reopen the log")]
     DiskFull,

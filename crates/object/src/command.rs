@@ -18,6 +18,7 @@ const SCORE_BYTES: usize = 9;
 
 /// An update to a CRDT string, counter, hash, set or sorted set.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Command {
     /// Replaces the key's value with a string. Replies with 1, or 0 if the condition is not met.
     Set {
@@ -107,6 +108,7 @@ pub enum Command {
 
 /// The reply to a Redis-style CRDT command.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Reply {
     Number(i64),
     /// A string value, or `None` if the key did not exist.
@@ -121,6 +123,7 @@ pub enum Reply {
 /// Error returned by a CRDT command that changed nothing because it does not apply to the key's value.
 /// Other commands in the same write still run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum CommandError {
     #[error("the key holds a different data type; delete it first")]
     WrongType,

@@ -39,6 +39,7 @@ pub struct Key {
 
 /// Error returned if a bucket type, bucket or key is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum KeyError {
     /// The bucket name is empty or longer than [`limits::MAX_NAME_BYTES`].
     #[error("a bucket name must be 1 to 1,024 bytes long, got {0}")]

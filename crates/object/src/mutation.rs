@@ -224,6 +224,7 @@ pub struct MutationResult {
 
 /// Error returned if a write is rejected because of the key's state or a limit. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum MutationError {
     /// The write's precondition is not met.
     #[error(transparent)]

@@ -116,6 +116,7 @@ pub struct Content {
 
 /// Error returned if content is malformed or its headers are too large.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ContentError {
     /// The headers exceed [`limits::MAX_HEADER_BYTES`].
     #[error("the headers total {0} bytes, but the limit is 16,384")]

@@ -10,6 +10,7 @@ use crate::QuorumError;
 
 /// The reason that one replica failed to serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
 pub enum ReplicaError {
     /// The replica did not respond in time, or the connection broke after sending. The request may have been
     /// executed.
@@ -160,6 +161,7 @@ pub enum RetryClass {
 
 /// Error returned by a failed get. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum GetError {
     /// The read's quorum setting (`r`, or `pr` for primary replicas) is out of range.
     #[error(transparent)]
@@ -207,6 +209,7 @@ pub enum GetError {
 
 /// Error returned by a put that was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum PutError {
     /// The write's quorum setting (`w`, `pw` for primary replicas or `dw` for durable ones) is out of range.
     /// Nothing was changed.
@@ -296,6 +299,7 @@ pub enum PutError {
 
 /// Error returned if a client's causal context is rejected. A write with such a context changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ContextError {
     /// The bytes that the client sent are not a valid causal context.
     #[error("malformed context; use a context that a read or write returned")]
@@ -449,6 +453,7 @@ impl PutError {
 
     /// Returns the stable error code, which is the same in every client interface.
     #[must_use]
+    #[warn(clippy::wildcard_enum_match_arm)]
     pub const fn code(&self) -> &'static str {
         match self {
             Self::InvalidQuorum(_) => "bad-quorum",
@@ -469,6 +474,7 @@ impl PutError {
                 | MutationError::TooManyCommands
                 | MutationError::ScriptTimeout { .. } => "bad-operation",
                 MutationError::TooLarge { .. } | MutationError::RepliesTooLarge { .. } => "value-too-large",
+                _ => "bad-operation",
             },
             Self::ReadQuorumNotMet(_) => "unavailable",
             Self::ValueTooLarge { .. } => "value-too-large",

@@ -19,6 +19,7 @@ pub enum Quorum {
 
 /// Error returned if a quorum setting is malformed or impossible to meet. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum QuorumError {
     /// The quorum exceeds the number of replicas.
     #[error("{count} replicas were requested, but there are only {replicas}")]

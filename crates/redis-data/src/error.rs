@@ -57,6 +57,7 @@ pub fn escape_truncated(bytes: &[u8]) -> impl Display {
     bytes[..bytes.len().min(128)].escape_ascii()
 }
 
+#[warn(clippy::wildcard_enum_match_arm)]
 pub(crate) fn from_command_error(command_error: CommandError) -> Reply {
     match command_error {
         CommandError::WrongType => wrong_type(),
@@ -66,5 +67,6 @@ pub(crate) fn from_command_error(command_error: CommandError) -> Reply {
         CommandError::NotFinite => error("increment would produce NaN or Infinity"),
         CommandError::UndefinedScore => error("resulting score is not a number (NaN)"),
         CommandError::TooLarge => coded(TOO_LARGE_CODE, command_error),
+        _ => error(command_error),
     }
 }

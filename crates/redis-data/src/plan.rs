@@ -138,6 +138,7 @@ impl Fold {
 }
 
 /// Converts the result of a CRDT command directly to a Redis reply.
+#[warn(clippy::wildcard_enum_match_arm)]
 pub fn passthrough(reply: Result<gramme_object::Reply, CommandError>) -> Reply {
     reply.map_or_else(from_command_error, |reply| match reply {
         gramme_object::Reply::Number(number) => Reply::Integer(number),
@@ -147,6 +148,7 @@ pub fn passthrough(reply: Result<gramme_object::Reply, CommandError>) -> Reply {
         }
         gramme_object::Reply::Score(score) => score_reply(score),
         gramme_object::Reply::Scores(members) => with_scores(members),
+        _ => crate::error::error("unsupported reply"),
     })
 }
 

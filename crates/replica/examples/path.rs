@@ -69,7 +69,7 @@ struct Node {
 impl Cluster {
     fn start() -> Result<Self, Box<dyn Error>> {
         let members: Vec<_> = (1..=3).map(|id| Member::new(NodeId(id))).collect();
-        let layout = plan(&PlanRequest { members: &members, replicas: 3, depth: 3, previous: None })?.layout;
+        let layout = plan(&PlanRequest::new(&members, 3, 3))?.layout;
         let mut cluster = Self {
             nodes: Vec::new(),
             now: 0,

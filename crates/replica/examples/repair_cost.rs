@@ -103,7 +103,7 @@ struct Pair {
 impl Pair {
     fn new(keys: u64, depth: u8) -> Result<Self, Box<dyn Error>> {
         let members: Vec<_> = (1..=2).map(|id| Member::new(NodeId(id))).collect();
-        let request = PlanRequest { members: &members, replicas: 2, depth, previous: None };
+        let request = PlanRequest::new(&members, 2, depth);
         let layout = plan(&request)?.layout;
         let cost = RepairCost::default();
         let mut pair = Self { nodes: Vec::new(), layout, now: 1, cost, inputs: VecDeque::new(), next: 0 };

@@ -24,12 +24,11 @@ pub fn records(input: &[u8]) {
     for name in ["lineage", "heard"] {
         recovered.meta.insert(Bytes::from_static(name.as_bytes()), bytes.clone());
     }
-    let layout = gramme_ring::plan(&gramme_ring::PlanRequest {
-        members: &[gramme_ring::Member::new(gramme_ring::NodeId(1))],
-        replicas: 1,
-        depth: 0,
-        previous: None,
-    });
+    let layout = gramme_ring::plan(&gramme_ring::PlanRequest::new(
+        &[gramme_ring::Member::new(gramme_ring::NodeId(1))],
+        1,
+        0,
+    ));
     if let Ok(planned) = layout {
         let map = gramme_cluster::PartitionMap::new(planned.layout, gramme_ring::Partitioner::new([1; 32]));
         let _ = gramme_cluster::RollbackDetector::new(&map, &recovered, 1);

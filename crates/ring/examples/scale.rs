@@ -17,12 +17,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     let member =
         |id: u64| Member { id: NodeId(id), zone: (id % 10).to_string(), weight: 100 + (id % 3) as u32 * 50 };
     let members: Vec<Member> = (1..=NODES).map(member).collect();
-    let request = PlanRequest { members: &members, replicas: REPLICAS, depth: DEPTH, previous: None };
+    let request = PlanRequest::new(&members, REPLICAS, DEPTH);
     let (first, millis) = timed(|| plan(&request));
     let layout = first?.layout;
     println!("planning {NODES} nodes and {} partitions: {millis:.0} ms", layout.partitions().len());
     let more: Vec<Member> = (1..=NODES + 1).map(member).collect();
-    let request = PlanRequest { members: &more, replicas: REPLICAS, depth: DEPTH, previous: Some(&layout) };
+    let request = PlanRequest::new(&more, REPLICAS, DEPTH).with_previous(Some(&layout));
     let (next, millis) = timed(|| plan(&request));
     let next = next?.layout;
     let roster = gramme_ring::change::Roster { members: more, ..layout.roster().clone() };

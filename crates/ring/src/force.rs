@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn unsafe_recovery_keeps_surviving_owners_and_reports_data_loss() {
         let members: Vec<Member> = (1..=5).map(|id| Member::new(NodeId(id))).collect();
-        let request = PlanRequest { members: &members, replicas: 3, depth: 5, previous: None };
+        let request = PlanRequest::new(&members, 3, 5);
         let before = plan(&request).expect("plan layout").layout;
         let lost = ids(&[1, 2, 3]);
         let DataLossEstimate { lost: lost_partitions, quorum_lost } = before.estimate_data_loss(&lost);
@@ -92,8 +92,7 @@ mod tests {
         assert!(!lost_partitions.is_empty() && !quorum_lost.is_empty());
         assert_eq!(before.force_recover(&ids(&[1, 2, 3, 4, 5])), Err(LayoutError::Counts));
         // Normal layout changes work after the recovery.
-        let request =
-            PlanRequest { members: layout.members(), replicas: 2, depth: 5, previous: Some(&layout) };
+        let request = PlanRequest::new(layout.members(), 2, 5).with_previous(Some(&layout));
         let target = plan(&request).expect("plan layout").layout;
         let delta = crate::delta::LayoutDelta { changes: layout.changes_to(&target), ..layout.empty_delta() };
         assert!(layout.apply(&delta).is_ok_and(|next| next.transferring().count() > 0));

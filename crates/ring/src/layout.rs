@@ -470,9 +470,9 @@ impl Layout {
     /// ```
     /// use gramme_ring::{Member, NodeId, PlanRequest, plan};
     /// let mut members: Vec<_> = ["db1", "db2", "db3"].map(Member::from_name).into();
-    /// let before = plan(&PlanRequest { members: &members, replicas: 2, depth: 4, previous: None })?.layout;
+    /// let before = plan(&PlanRequest::new(&members, 2, 4))?.layout;
     /// members.push(Member::from_name("db4"));
-    /// let after = plan(&PlanRequest { members: &members, replicas: 2, depth: 4, previous: Some(&before) })?.layout;
+    /// let after = plan(&PlanRequest::new(&members, 2, 4).with_previous(Some(&before)))?.layout;
     /// // A quarter of the 2 × 16 replicas move, all to the new node.
     /// let moves: Vec<_> = after.moves_since(&before).collect();
     /// assert_eq!(moves.len(), 8);

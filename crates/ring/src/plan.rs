@@ -29,6 +29,7 @@ use crate::{Layout, LayoutError, MAX_DEPTH, Member, NodeId, PartitionId};
 
 /// The input to the placement planner: members, replication factor, partition count and previous layout.
 #[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
 pub struct PlanRequest<'a> {
     /// The cluster's members, in any order.
     pub members: &'a [Member],
@@ -40,6 +41,20 @@ pub struct PlanRequest<'a> {
     ///
     /// It must have the same depth and no transfers in progress.
     pub previous: Option<&'a Layout>,
+}
+
+impl<'a> PlanRequest<'a> {
+    /// Creates a request for a new cluster with `replicas` replicas of each of 2^`depth` partitions.
+    #[must_use]
+    pub const fn new(members: &'a [Member], replicas: u8, depth: u8) -> Self {
+        Self { members, replicas, depth, previous: None }
+    }
+
+    /// Sets the current layout, whose assignments are kept where possible.
+    #[must_use]
+    pub const fn with_previous(self, previous: Option<&'a Layout>) -> Self {
+        Self { previous, ..self }
+    }
 }
 
 /// A planned layout, with the number of replicas that must move and any unmet zone goals.

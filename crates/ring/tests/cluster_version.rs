@@ -40,7 +40,7 @@ fn other_changes_keep_cluster_version() {
     let moving = apply(vec![(0, PartitionChange::Start(vec![NodeId(1), NodeId(3)]))]);
     let canceled = moving.apply(&moving.cancel_transfers().expect("a transfer")).expect("valid delta");
     let forced = layout.force_recover(&[NodeId(1), NodeId(2)].into()).expect("one member remains");
-    let request = PlanRequest { members: layout.members(), replicas: 3, depth: 0, previous: Some(&layout) };
+    let request = PlanRequest::new(layout.members(), 3, 0).with_previous(Some(&layout));
     let planned = plan(&request).expect("valid request").layout;
     for next in
         [apply(Vec::new()), apply(vec![(0, PartitionChange::Split)]), moving, canceled, forced, planned]

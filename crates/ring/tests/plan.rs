@@ -9,7 +9,7 @@ fn nodes(count: u64) -> Vec<Member> {
 }
 
 fn make_plan(members: &[Member], depth: u8, previous: Option<&Layout>) -> PlanOutput {
-    plan(&PlanRequest { members, replicas: 3, depth, previous }).expect("valid plan request")
+    plan(&PlanRequest::new(members, 3, depth).with_previous(previous)).expect("valid plan request")
 }
 
 fn loads(layout: &Layout) -> Vec<f64> {
@@ -124,7 +124,7 @@ fn unsatisfiable_request_is_reported() {
 }
 
 fn plan_error(members: &[Member], previous: Option<&Layout>) -> PlanError {
-    plan(&PlanRequest { members, replicas: 3, depth: 6, previous }).expect_err("invalid plan request")
+    plan(&PlanRequest::new(members, 3, 6).with_previous(previous)).expect_err("invalid plan request")
 }
 
 fn plan_depth(depth: u8) -> Layout {
@@ -165,7 +165,7 @@ proptest! {
                 member.zone = zone.to_string();
             }
             let usable = members.iter().filter(|member| member.weight > 0).count();
-            let request = PlanRequest { members: &members, replicas: 3, depth: 6, previous: previous.as_ref() };
+            let request = PlanRequest::new(&members, 3, 6).with_previous(previous.as_ref());
             let Ok(output) = plan(&request) else {
                 prop_assert!(usable < 3);
                 continue;
@@ -182,7 +182,9 @@ proptest! {
             }
             let mut reversed = members.clone();
             reversed.reverse();
-            let again = plan(&PlanRequest { members: &reversed, ..request }).expect("plan with reversed members");
+            let mut reordered = request;
+            reordered.members = &reversed;
+            let again = plan(&reordered).expect("plan with reversed members");
             prop_assert_eq!(&again, &output);
             previous = Some(output.layout);
         }

@@ -62,17 +62,12 @@ fn placement_stays_near_optimal_over_1000_changes() {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let mut members: Vec<Member> = (1..=6).map(|id| Member::new(NodeId(id))).collect();
     let mut next = 6;
-    let request = PlanRequest { members: &members, replicas: REPLICAS as u8, depth: DEPTH, previous: None };
+    let request = PlanRequest::new(&members, REPLICAS as u8, DEPTH);
     let mut layout = plan(&request).expect("plan layout").layout;
     let (mut moved, mut min_moved) = (0, 0);
     for step in 0..1_000 {
         change(&mut members, &mut next, &mut rng);
-        let request = PlanRequest {
-            members: &members,
-            replicas: REPLICAS as u8,
-            depth: DEPTH,
-            previous: Some(&layout),
-        };
+        let request = PlanRequest::new(&members, REPLICAS as u8, DEPTH).with_previous(Some(&layout));
         let output = plan(&request).expect("plan layout");
         let loads = members.iter().map(|member| (load(&output.layout, member.id), member.weight));
         let (actual, bound) = (efficiency(loads), efficiency(optimal_loads(&members).into_iter()));
@@ -95,11 +90,10 @@ fn placement_stays_near_optimal_over_1000_changes() {
 #[test]
 fn adding_node_to_large_ring_produces_small_delta() {
     let members: Vec<_> = (1..=101).map(|id| Member::new(NodeId(id))).collect();
-    let request = PlanRequest { members: &members[..100], replicas: 3, depth: 16, previous: None };
+    let request = PlanRequest::new(&members[..100], 3, 16);
     let before = plan(&request).expect("plan layout").layout;
-    let after = plan(&PlanRequest { members: &members, previous: Some(&before), ..request })
-        .expect("plan layout")
-        .layout;
+    let after =
+        plan(&PlanRequest::new(&members, 3, 16).with_previous(Some(&before))).expect("plan layout").layout;
     let owners = |layout: &Layout, partition| layout.read_owners(partition).collect::<Vec<_>>();
     let moved = before.partitions().filter(|id| owners(&before, *id) != owners(&after, *id));
     let changes: Vec<_> = moved.map(|id| (id.prefix, PartitionChange::Start(owners(&after, id)))).collect();

@@ -227,11 +227,7 @@ mod tests {
 
     fn router() -> Router {
         let members: Vec<_> = (1..=5).map(|id| Member::new(NodeId(id))).collect();
-        Router::new(
-            plan(&PlanRequest { members: &members, replicas: 3, depth: 4, previous: None })
-                .expect("a plan")
-                .layout,
-        )
+        Router::new(plan(&PlanRequest::new(&members, 3, 4)).expect("a plan").layout)
     }
 
     #[test]
@@ -252,7 +248,7 @@ mod tests {
         let zone = |id: u64| if id == 4 { "near" } else { "far" }.to_owned();
         let members: Vec<_> =
             (1..=5).map(|id| Member { zone: zone(id), ..Member::new(NodeId(id)) }).collect();
-        let request = PlanRequest { members: &members, replicas: 5, depth: 4, previous: None };
+        let request = PlanRequest::new(&members, 5, 4);
         let mut router = Router::new(plan(&request).expect("a plan").layout);
         router.prefer_zone("near".to_owned());
         let all = router.candidates(KeyHash(0), 0);

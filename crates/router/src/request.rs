@@ -50,7 +50,7 @@ pub enum RequestResult {
 /// use gramme_router::{RequestState, Operation, AttemptResult, Router, Action, RequestResult};
 /// # use gramme_ring::{plan, Member, PlanRequest};
 /// # let members: Vec<_> = (1..=3).map(|id| Member::new(NodeId(id))).collect();
-/// # let planned = plan(&PlanRequest { members: &members, replicas: 3, depth: 4, previous: None })?;
+/// # let planned = plan(&PlanRequest::new(&members, 3, 4))?;
 /// let mut router = Router::new(planned.layout);
 /// let mut request = RequestState::new(Operation::Write, vec![NodeId(1), NodeId(2), NodeId(3)]);
 /// assert_eq!(request.next(&mut router, 0), Action::Send(NodeId(1)));
@@ -180,7 +180,7 @@ mod tests {
 
     fn router() -> Router {
         let members: Vec<_> = (1..=3).map(|id| Member::new(NodeId(id))).collect();
-        let planned = plan(&PlanRequest { members: &members, replicas: 3, depth: 4, previous: None });
+        let planned = plan(&PlanRequest::new(&members, 3, 4));
         let mut router = Router::new(planned.expect("a plan").layout);
         // Provide a budget for hedged reads, and known latencies.
         (0..100).for_each(|_| router.on_outcome(A, AttemptResult::Success(2_000), 0));

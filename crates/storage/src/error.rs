@@ -59,12 +59,14 @@ impl OpenError {
 }
 
 impl From<gramme_log::OpenError> for OpenError {
+    #[warn(clippy::wildcard_enum_match_arm)]
     fn from(error: gramme_log::OpenError) -> Self {
         match error {
             gramme_log::OpenError::Locked(path) => Self::Locked(path),
             gramme_log::OpenError::Corrupt { path, reason } => Self::Corrupt { path, reason },
             gramme_log::OpenError::NewerFormat(path) => NewerFormatError::new(path.display()).into(),
             gramme_log::OpenError::Io { path, error } => Self::Io { path, error },
+            _ => Self::Io { path: PathBuf::new(), error: std::io::Error::other(error) },
         }
     }
 }

@@ -38,6 +38,7 @@ pub enum ConnectError {
 
 /// Error returned if a frame cannot be queued. No part of the frame was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum SendError {
     /// The send buffer is full.
     #[error("the connection's send buffer is full")]

@@ -95,6 +95,7 @@ impl FrameHeader {
 
 /// Error returned if received bytes are not a valid frame. The connection is then closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum FrameError {
     /// The received frame's length is above the limit or smaller than a header.
     #[error("invalid frame length: {0} bytes")]

@@ -21,6 +21,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Error returned if a request through a `Pool` did not succeed.
 #[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum RequestError {
     /// The connection failed and nothing was sent, so it is safe to retry on another server.
     #[error("cannot connect, so the request was not sent: {0}")]

@@ -16,6 +16,7 @@ const MAX_CONCURRENT_CALLS: usize = 4_096;
 
 /// Error returned if a call received no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum CallError {
     /// No part of the request was sent.
     #[error("the request was not sent: {0}")]

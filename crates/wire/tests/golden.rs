@@ -465,7 +465,7 @@ fn split_layout() -> Layout {
 
 fn layout() -> Layout {
     let members: Vec<_> = (1..=4).map(|id| Member::new(NodeId(id))).collect();
-    let request = PlanRequest { members: &members, replicas: 3, depth: 2, previous: None };
+    let request = PlanRequest::new(&members, 3, 2);
     plan(&request).expect("a plan").layout
 }
 
@@ -494,7 +494,7 @@ fn put_errors() -> Vec<PutError> {
 
 fn client_messages() -> Vec<ClientMessage> {
     let members: Vec<_> = (1..=3).map(|id| Member::new(NodeId(id))).collect();
-    let request = PlanRequest { members: &members, replicas: 3, depth: 1, previous: None };
+    let request = PlanRequest::new(&members, 3, 1);
     let layout = plan(&request).expect("a plan").layout;
     let addresses = vec![(NodeId(1), vec!["127.0.0.1:1".to_owned()])];
     let receipt = Receipt { acks: 2, primaries: 2, fallbacks: 0, zones: 1, synced: 2 };

@@ -20,7 +20,7 @@ fn main() -> anyhow::Result<()> {
     }
     let before: Option<Layout> =
         if fs::exists(&path)? { serde_json::from_slice(&fs::read(&path)?)? } else { None };
-    let request = PlanRequest { members: &members, replicas: 1, depth: 10, previous: before.as_ref() };
+    let request = PlanRequest::new(&members, 1, 10).with_previous(before.as_ref());
     let after = plan(&request)?.layout;
     for (id, partitions) in after.partitions_per_node() {
         println!("{} has {partitions} of 1024 partitions", names[&id]);

@@ -320,7 +320,7 @@ impl Target {
         roster.leaving.sort_unstable();
         let depth = layout.depth();
         let members: Vec<Member> = roster.members.iter().map(|member| roster.as_planned(member)).collect();
-        let request = PlanRequest { members: &members, replicas, depth, previous: Some(&previous) };
+        let request = PlanRequest::new(&members, replicas, depth).with_previous(Some(&previous));
         let PlanOutput { layout, zone_imbalanced, .. } = plan(&request)?;
         Ok(Self { roster, layout, zone_imbalanced: zone_imbalanced.len() })
     }

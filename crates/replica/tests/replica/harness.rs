@@ -147,8 +147,7 @@ pub(crate) fn with_lost_disk(nodes: u64) -> Harness {
 /// Returns the configuration of the first node of a cluster of `nodes` nodes.
 pub(crate) fn config(nodes: u64, limits: Limits) -> Config {
     let members: Vec<_> = (1..=nodes).map(|id| Member::new(NodeId(id))).collect();
-    let layout =
-        plan(&PlanRequest { members: &members, replicas: nodes.min(3) as u8, depth: 3, previous: None });
+    let layout = plan(&PlanRequest::new(&members, nodes.min(3) as u8, 3));
     Config {
         node: LOCAL_ID,
         supported_version: ClusterVersion::LATEST,

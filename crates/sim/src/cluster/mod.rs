@@ -240,7 +240,7 @@ impl Cluster {
             false => nodes,
         };
         let members: Vec<_> = (0..initial_members).map(|node| Member::new(id_of(node))).collect();
-        let request = PlanRequest { members: &members, replicas, depth, previous: None };
+        let request = PlanRequest::new(&members, replicas, depth);
         let layout = match plan(&request) {
             Ok(planned) => planned.layout,
             Err(error) => unreachable!("there are at least N nodes: {error}"),
