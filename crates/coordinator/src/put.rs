@@ -354,7 +354,11 @@ impl Coordinator {
         if required > local.cluster.map.layout().cluster_version() {
             let is_known = required <= local.cx.config.supported_version;
             let error = if is_known { PutError::NeedsUpgrade(required) } else { PutError::Unsupported };
-            return local.cx.reply(request_id, Response::Put(Err(error)));
+            // Registered, so that a duplicate that arrives after the upgrade is refused too.
+            if self.register_put(local.cx, put_id, &put, requester) {
+                self.complete(local.cx, put_id, Err(error));
+            }
+            return;
         }
         let hashed_key = local.cluster.map.hash_key(put.key.clone());
         if planted!(ForwardDuplicate) && !local.store.owns(hashed_key.partition) {

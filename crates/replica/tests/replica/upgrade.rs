@@ -1,8 +1,11 @@
 //! Tests for raising the cluster version, and for nodes that do not support it.
 
-use gramme_api::{ClientRequest, NodeTooOld, PlanChange, PlanCommand, PlanError, PlanView, Response};
+use gramme_api::{
+    ClientPut, ClientRequest, NodeTooOld, PlanChange, PlanCommand, PlanError, PlanView, Response,
+};
 use gramme_base::{ClusterVersion, Codec};
 use gramme_paxos::{Ballot, Message};
+use gramme_quorum::{PutError, PutOptions};
 use gramme_replica::{Replica, StartError};
 use gramme_ring::change::LayoutDelta;
 use gramme_ring::{Layout, Member, NodeId};
@@ -153,6 +156,21 @@ fn member_votes_only_for_version_that_it_supports() {
         let mut harness = cluster_supporting([supported, NEW, NEW]);
         let value = upgrade_delta(&harness.replica.layout()).to_bytes();
         assert_eq!(receive_paxos(&mut harness, Message::Accept { ballot, value }), expected);
+    }
+}
+
+#[test]
+fn duplicate_of_refused_put_is_refused_after_upgrade() {
+    let mut harness = cluster_supporting([NEW; 3]);
+    let options = PutOptions { test_next: true, ..options() };
+    let put = ClientPut { options, put_id: Some((9, 1)), ..client_put("v") };
+    let layout = upgraded(&harness.replica.layout());
+    for request_id in [1, 2] {
+        harness.put(request_id, put.clone());
+        let response = harness.take_response();
+        assert!(matches!(response, Response::Put(Err(PutError::NeedsUpgrade(NEW)))), "{response:?}");
+        harness.receive_layout(B, layout.clone());
+        assert_eq!(harness.replica.layout().cluster_version(), NEW);
     }
 }
 
