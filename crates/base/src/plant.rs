@@ -279,6 +279,12 @@ bugs! {
     PatchDropConcurrentMark,
     /// patches: store a patch whose withheld base is unknown
     PatchWithoutBase,
+    /// upgrades: raise the cluster version although a member does not support it
+    UpgradeWithoutSupport,
+    /// upgrades: accept a put with a new feature before the cluster version allows it
+    FeatureBeforeUpgrade,
+    /// upgrades: mark batches with the supported version instead of the cluster version
+    BatchVersionTooHigh,
 }
 
 impl Bug {

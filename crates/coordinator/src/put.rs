@@ -351,7 +351,7 @@ impl Coordinator {
         }
         // A forwarded put is not checked again, because its owner may not have the newest layout yet.
         let required = put.required_version();
-        if required > local.cluster.map.layout().cluster_version() {
+        if required > local.cluster.map.layout().cluster_version() && !planted!(FeatureBeforeUpgrade) {
             let is_known = required <= local.cx.config.supported_version;
             let error = if is_known { PutError::NeedsUpgrade(required) } else { PutError::Unsupported };
             // Registered, so that a duplicate that arrives after the upgrade is refused too.

@@ -38,6 +38,9 @@ pub(crate) struct Args {
     /// Send almost all operations to strict keys
     #[arg(long)]
     pub(crate) strict: bool,
+    /// Upgrade and downgrade nodes in every run, or with `=false` in none [default: in a quarter of the seeds]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) mixed_versions: Option<bool>,
     /// Do not search for a shorter run that violates the same invariant
     #[arg(long)]
     pub(crate) no_shrink: bool,

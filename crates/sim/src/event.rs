@@ -79,6 +79,8 @@ pub(crate) enum Event {
     /// A fault is healed.
     Heal(Heal),
     Start(usize),
+    /// The operator installs the old release on the given node.
+    Downgrade(usize),
     /// Two nodes detect that their connection is down, unless it has recovered.
     DetectDisconnect {
         between: (usize, usize),

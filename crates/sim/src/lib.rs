@@ -23,6 +23,7 @@ mod script;
 mod settings;
 mod shrink;
 mod strict_model;
+mod upgrade_stats;
 
 pub use batch::{RunResult, run_and_check, run_and_check_all};
 pub use cluster::{Outcome, run};
@@ -38,6 +39,7 @@ pub use scenario::Scenario;
 pub use script::check_scripted_histories;
 pub use settings::Settings;
 pub use shrink::shrink;
+pub use upgrade_stats::UpgradeStats;
 
 // Re-exported because their types appear in public signatures.
 pub use bytes;

@@ -64,10 +64,15 @@ pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
         let can_matter =
             |settings: &&Settings| !bug.affects_ring() || settings.faults.has(gramme_sim::Fault::RingChange);
         let is_mostly_strict = bug.description().contains("strict keys");
+        let needs_upgrade = bug.description().contains("upgrades:");
         let settings: Vec<_> = settings
             .iter()
             .filter(can_matter)
-            .map(|settings| Settings { is_mostly_strict, ..*settings })
+            .map(|settings| Settings {
+                is_mostly_strict,
+                has_mixed_versions: needs_upgrade || settings.has_mixed_versions,
+                ..*settings
+            })
             .collect();
         let mut caught: Option<(u64, Invariant)> = None;
         run_and_check_all(&settings, |result| {

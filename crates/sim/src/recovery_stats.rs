@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::upgrade_stats::UpgradeStats;
+
 /// Counters of how often each recovery mechanism ran.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryStats {
@@ -53,6 +55,8 @@ pub struct RecoveryStats {
     pub strict_exempt: u64,
     /// The number of strict keys for which the search for a linearization gave up.
     pub strict_undecided: u64,
+    /// The events of rolling upgrades.
+    pub upgrades: UpgradeStats,
 }
 
 impl RecoveryStats {
@@ -82,6 +86,7 @@ impl RecoveryStats {
         self.strict_linearized += other.strict_linearized;
         self.strict_exempt += other.strict_exempt;
         self.strict_undecided += other.strict_undecided;
+        self.upgrades.add(&other.upgrades);
     }
 }
 
@@ -119,8 +124,8 @@ impl fmt::Display for RecoveryStats {
              {dropped} partitions transferred, {removed} members removed; {restarted} requests \
              restarted and {deferred} deferred by layout changes; {} routed puts linearized; \
              {strict_linearized} strict operations linearized and {strict_exempt} exempt, \
-             {strict_undecided} of {strict_keys} strict keys undecided",
-            self.linearized
+             {strict_undecided} of {strict_keys} strict keys undecided; {}",
+            self.linearized, self.upgrades
         )
     }
 }

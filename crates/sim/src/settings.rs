@@ -50,6 +50,8 @@ pub struct Settings {
     pub faults: FaultSet,
     /// Whether almost all client operations are replaced by operations on strict keys.
     pub is_mostly_strict: bool,
+    /// Whether nodes are upgraded to the test-only next version, and downgraded again.
+    pub has_mixed_versions: bool,
 }
 
 impl Settings {
@@ -89,6 +91,7 @@ impl Settings {
             large_value_bytes: [1, 1, 1_000, 8_192][rng.random_range(0..4)],
             gc_interval_ms: [500, Limits::DEFAULT.gc_interval_ms][rng.random_range(0..2)],
             is_mostly_strict: false,
+            has_mixed_versions: fork(seed, "mixed versions").random_range(0..4) == 0,
         }
     }
 
@@ -107,6 +110,9 @@ impl Settings {
         differs("faults", self.faults.to_string(), self.faults == default.faults);
         if self.is_mostly_strict {
             command += " --strict";
+        }
+        if self.has_mixed_versions != default.has_mixed_versions {
+            command += if self.has_mixed_versions { " --mixed-versions" } else { " --mixed-versions=false" };
         }
         command
     }
@@ -148,13 +154,15 @@ impl fmt::Display for Settings {
             fault_interval_factor,
             faults,
             is_mostly_strict,
+            has_mixed_versions,
         } = self;
+        let versions = if *has_mixed_versions { " with mixed versions" } else { "" };
         let workload = if *is_mostly_strict { " (mostly on strict keys)" } else { "" };
         write!(
             f,
-            "seed {seed}: {operations} operations{workload}, {nodes} nodes, N={replicas}, {} partitions, \
-             {clients} clients, {keys} keys, values up to {max_value_bytes} bytes, {staged} staged \
-             batches, {cached} cache bytes, {hints} hint bytes per node, large value threshold \
+            "seed {seed}: {operations} operations{workload}, {nodes} nodes{versions}, N={replicas}, \
+             {} partitions, {clients} clients, {keys} keys, values up to {max_value_bytes} bytes, \
+             {staged} staged batches, {cached} cache bytes, {hints} hint bytes per node, large value threshold \
              {large_value_bytes} bytes, GC interval {gc_interval_ms} ms, fault interval factor \
              {fault_interval_factor}; faults {faults}",
             1_u32 << depth

@@ -25,6 +25,9 @@ pub fn shrink(
         let before = search.best;
         search.fewer_operations();
         search.fewer_faults();
+        if search.best.has_mixed_versions {
+            search.try_with(Settings { has_mixed_versions: false, ..search.best });
+        }
         search.fewer_of(|settings| &mut settings.clients);
         search.fewer_of(|settings| &mut settings.keys);
         if search.best == before || search.left == 0 {

@@ -1,6 +1,8 @@
 //! Runs the simulator on a fixed set of seeds. `cargo xtask sim` runs more.
 
-use gramme_sim::{Fault, FaultCounts, FaultSet, RecoveryStats, Settings, run_and_check, run_and_check_all};
+use gramme_sim::{
+    Fault, FaultCounts, FaultSet, RecoveryStats, Settings, UpgradeStats, run_and_check, run_and_check_all,
+};
 
 const OPERATIONS: u64 = 2_000;
 
@@ -21,13 +23,28 @@ fn fixed_seeds_violate_no_invariant_and_fire_every_fault() {
     assert!(succeeded > 120 * OPERATIONS / 2, "only {succeeded} operations succeeded");
     assert!(stats.linearized > 1_000, "too few routed puts were checked for linearizability: {stats}");
     assert_strict_keys_checked(&stats);
+    assert_upgrades_checked(&stats.upgrades);
+}
+
+fn assert_upgrades_checked(stats: &UpgradeStats) {
+    assert!(stats.raised_under_load > stats.runs / 4, "too few upgrades finished under load: {stats}");
+    let counts = [
+        stats.downgrades,
+        stats.plans_refused,
+        stats.starts_refused,
+        stats.stopped_too_old,
+        stats.features_refused,
+        stats.features_used,
+    ];
+    assert!(!counts.contains(&0), "a part of the upgrade was not tested: {stats}");
 }
 
 #[test]
 fn mostly_strict_seeds_violate_no_invariant() {
     let settings = |seed| Settings { is_mostly_strict: true, ..Settings::from_seed(seed, OPERATIONS) };
     // In this run, a node that was alone in a split brain once retired actors whose versions it had lost.
-    let regression = Settings { is_mostly_strict: true, ..Settings::from_seed(140, 5_000) };
+    let regression =
+        Settings { is_mostly_strict: true, has_mixed_versions: false, ..Settings::from_seed(140, 5_000) };
     let seeds: Vec<_> = (121..140).map(settings).chain([regression]).collect();
     let mut stats = RecoveryStats::default();
     run_and_check_all(&seeds, |result| {
@@ -108,6 +125,7 @@ fn regression_seeds_violate_no_invariant() {
         Settings::from_seed(1_209, 5_000),
     ];
     for settings in found {
+        let settings = Settings { has_mixed_versions: false, ..settings };
         let result = run_and_check(settings);
         assert!(result.violations.is_empty(), "{:?}\nreplay: {}", result.violations, settings.command());
     }

@@ -322,6 +322,7 @@ impl StepContext {
             changes.push(BatchOp::TestNext);
         }
         let version = changes.iter().map(BatchOp::required_version).fold(self.batch_version, Ord::max);
+        let version = if planted!(BatchVersionTooHigh) { self.config.supported_version } else { version };
         let started_at = (priority == Priority::Foreground).then_some(self.now.monotonic);
         let sequence = self.commits.add(&changes, level, started_at);
         (self.stats.commitlog_pending_bytes, self.stats.commitlog_pending_batches) = self.commits.staged();

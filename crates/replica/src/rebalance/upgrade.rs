@@ -10,7 +10,7 @@
 //!    or a heartbeat tells it of the new version.
 
 use gramme_api::{NodeTooOld, PlanChange, PlanError};
-use gramme_base::ClusterVersion;
+use gramme_base::{ClusterVersion, planted};
 use gramme_ring::change::LayoutDelta;
 use gramme_ring::{Member, NodeId};
 use gramme_shard::ShardContext;
@@ -104,6 +104,6 @@ fn announced_versions(
 
 /// Fails with those of `nodes` whose supported version is below `required`.
 fn require(mut nodes: Vec<(NodeId, ClusterVersion)>, required: ClusterVersion) -> Result<(), PlanError> {
-    nodes.retain(|(_, supported)| *supported < required);
+    nodes.retain(|(_, supported)| *supported < required && !planted!(UpgradeWithoutSupport));
     if nodes.is_empty() { Ok(()) } else { Err(PlanError::NodesTooOld { required, nodes }) }
 }

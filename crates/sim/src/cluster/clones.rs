@@ -86,6 +86,7 @@ impl Cluster {
             others.iter().copied().partition(&mut clone_peers);
         self.nodes[clone].disk = self.nodes[node].disk.copied();
         self.nodes[clone].clock_offset = self.nodes[node].clock_offset;
+        self.nodes[clone].release = self.nodes[node].release;
         for other in &clone_peers {
             self.block_between(node, *other);
         }

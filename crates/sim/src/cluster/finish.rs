@@ -140,7 +140,10 @@ impl Cluster {
         self.ops_left = 0;
         self.end_clone();
         self.queue.retain(|event| {
-            !matches!(event, Event::InjectFault(_) | Event::Heal(_) | Event::ExpiringCounter(_))
+            !matches!(
+                event,
+                Event::InjectFault(_) | Event::Heal(_) | Event::Downgrade(_) | Event::ExpiringCounter(_)
+            )
         });
         self.network.heal_all(except);
         for node in (0..self.members()).filter(|node| Some(*node) != except) {
@@ -234,6 +237,8 @@ impl Cluster {
         if loses_node && !self.nodes[self.victim].is_removed {
             self.lose_permanently(self.victim);
         }
+        // This comes first, because old nodes cannot decide any layout once a majority may have accepted an upgrade.
+        self.upgrade_all_nodes();
         self.end_faults(None);
         if loses_node {
             self.force_remove(self.victim);
@@ -247,6 +252,7 @@ impl Cluster {
         }
         self.run_until(self.now + DRAIN_TIMEOUT_US);
         self.assert_converged();
+        self.finish_upgrade();
         self.assert_watchers_caught_up();
         self.assert_logged_out();
         self.assert_registers();
@@ -291,6 +297,9 @@ impl Cluster {
             }
             let live_nodes = self.live_nodes();
             let Some(&node) = live_nodes.choose(&mut self.random.ring) else { return };
+            if self.settings.has_mixed_versions {
+                self.discard_plan(node);
+            }
             for command in [PlanCommand::Stage(vec![change]), PlanCommand::Commit] {
                 self.send_and_ignore(node, ClientRequest::Plan(command));
             }

@@ -24,12 +24,15 @@ mod sessions;
 mod split_brain;
 mod strict;
 mod traffic;
+mod upgrade;
+mod versions;
 mod views;
 mod watchers;
 
 use std::collections::{BTreeMap, VecDeque};
 
 use gramme_api::Response;
+use gramme_base::ClusterVersion;
 use gramme_replica::Replica;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{Layout, Member, NodeId, PlanRequest, plan};
@@ -40,6 +43,8 @@ use self::pending::{
     ClonedNode, CrashLoop, ExpiringCounter, Group, Listing, PendingRequest, Register, Sessions,
 };
 use self::strict::StrictWorkload;
+use self::upgrade::Upgrade;
+use self::versions::Versions;
 use self::watchers::Watchers;
 use crate::clients::{self, Client, NamedKey};
 use crate::crdt_model::CrdtModel;
@@ -108,6 +113,12 @@ struct Node {
     layout_id: LayoutId,
     /// The fatal error that the process reported, if any.
     fatal: Option<&'static str>,
+    /// The supported version of the release that is installed on the node.
+    release: ClusterVersion,
+    /// The time since which the current process has had the new cluster version.
+    raised_at: Option<u64>,
+    /// Whether the process has just learned of a cluster version that it does not support, and must exit.
+    is_too_old: bool,
 }
 
 /// The simulation's random number generators, one per purpose.
@@ -187,6 +198,8 @@ pub(crate) struct Cluster {
     group: Group,
     strict: StrictWorkload,
     watchers: Watchers,
+    upgrade: Upgrade,
+    versions: Versions,
     registers: Vec<Register>,
     expiring_counters: Vec<ExpiringCounter>,
     crash_loop: Option<CrashLoop>,
@@ -268,6 +281,7 @@ impl Cluster {
             if settings.faults.has(Fault::ClockJump) { MAX_CLOCK_SKEW_US } else { CLOCK_RESOLUTION_US };
         let client = |number| Client::new(number, settings.keys, router.clone());
         let victim = rand::RngExt::random_range(&mut random.nemesis, 0..nodes);
+        let mut upgrade = Upgrade::new(&settings);
         Self {
             settings,
             random,
@@ -279,7 +293,7 @@ impl Cluster {
             layouts: BTreeMap::new(),
             keys,
             // One extra entry for the clone of a node.
-            nodes: (0..=nodes).map(|_| Node::new()).collect(),
+            nodes: (0..=nodes).map(|_| Node::new(upgrade.first_release(&settings))).collect(),
             cloned_node: None,
             network: Network::new(nodes + 1, settings.faults, fork(seed, "network")),
             clients: (0..settings.clients).map(client).collect(),
@@ -306,6 +320,8 @@ impl Cluster {
             group: Group::default(),
             strict: StrictWorkload::default(),
             watchers: Watchers::new(seed),
+            upgrade,
+            versions: Versions::default(),
             registers: Vec::new(),
             expiring_counters: Vec::new(),
             crash_loop: None,
@@ -318,6 +334,7 @@ impl Cluster {
 
     fn outcome(mut self) -> Outcome {
         (0..self.members()).for_each(|node| self.accumulate_stats(node));
+        self.recovery.upgrades.runs = self.settings.has_mixed_versions.into();
         self.recovery.layouts = self.layouts.len().saturating_sub(1) as u64;
         let counts: Vec<u8> = self.layouts.values().map(Layout::replication_factor).collect();
         self.recovery.splits = self.layouts.values().map(Layout::splits).max().unwrap_or_default().into();
@@ -389,6 +406,7 @@ impl Cluster {
                 self.start(node);
                 self.maybe_start_strict_burst();
             }
+            Event::Downgrade(node) => self.install(node, versions::OLD),
             Event::DetectDisconnect { between: (a, b) } => self.detect_disconnect(a, b),
             Event::Connect { between: (a, b) } => self.connect(a, b),
         }
@@ -421,7 +439,7 @@ impl Cluster {
 }
 
 impl Node {
-    fn new() -> Self {
+    fn new(release: ClusterVersion) -> Self {
         Self {
             replica: None,
             disk: Disk::default(),
@@ -440,6 +458,9 @@ impl Node {
             is_removed: false,
             saw_removal: false,
             fatal: None,
+            release,
+            raised_at: None,
+            is_too_old: false,
         }
     }
 }

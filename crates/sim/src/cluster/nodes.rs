@@ -40,7 +40,7 @@ impl Cluster {
         }
         let config = Config {
             node: self.id(node),
-            supported_version: ClusterVersion::LATEST,
+            supported_version: self.nodes[node].release,
             layout: self.initial_layout.clone(),
             partitioner: partitioner(),
             shard_count: 1 << self.random.shards.random_range(0..=MAX_SHARDS.ilog2()),
@@ -53,17 +53,15 @@ impl Cluster {
             metadata: Default::default(),
             is_lost: self.nodes[node].is_new_disk,
         };
-        if let Err(error) = self.nodes[node].disk.check_version(config.supported_version) {
-            return self.record_violation(RuntimeViolation::Protocol(format!(
-                "node {node} refused to start: {error}"
-            )));
+        let now = self.time(node);
+        if self.nodes[node].disk.check_version(config.supported_version).is_err() {
+            return self.on_start_refused(node, config, now);
         }
         let mut seed = [0; 32];
         seed.fill_with(|| self.random.starts.random());
         if planted!(ReuseDot) {
             seed = [node as u8; 32];
         }
-        let now = self.time(node);
         let mut effects = Vec::new();
         let has_replicas = self.settings.replicas > 1;
         let this = &mut self.nodes[node];
@@ -74,12 +72,14 @@ impl Cluster {
         let recovered = this.disk.recover(has_replicas);
         match Replica::start(config, recovered, seed, now, &mut effects) {
             Ok(replica) => this.replica = Some(replica),
+            // This includes `TooOld`: a store with a newer layout must itself have refused the release.
             Err(error) => {
                 return self.record_violation(RuntimeViolation::Protocol(format!(
                     "node {node} failed to start: {error}"
                 )));
             }
         }
+        self.record_announcement(node, self.id(node), self.nodes[node].release);
         self.run_effects(node, 0, &mut effects);
         let max_delay = if std::mem::take(&mut self.nodes[node].starts_alone) { 5_000_000 } else { 50_000 };
         for other in self.others(node) {
@@ -136,6 +136,15 @@ impl Cluster {
         self.stop(node);
     }
 
+    /// Stops a node's process cleanly, which syncs its batches. A paused or failed process can only be killed.
+    pub(super) fn shut_down(&mut self, node: usize) {
+        let this = &mut self.nodes[node];
+        if this.frozen.is_none() && !this.has_failed {
+            this.disk.close();
+        }
+        self.kill(node);
+    }
+
     /// Stops a node's process without changing its disk.
     pub(super) fn stop(&mut self, node: usize) {
         self.accumulate_stats(node);
@@ -143,6 +152,7 @@ impl Cluster {
         this.replica = None;
         this.frozen = None;
         this.fatal = None;
+        (this.raised_at, this.is_too_old) = (None, false);
         this.run_id += 1;
         self.pending_requests.retain(|_, pending| !pending.is_at(node));
         for other in (0..self.members()).filter(|other| *other != node) {
@@ -207,10 +217,11 @@ impl Cluster {
         let is_newer = body.first().is_some_and(|stamp| *stamp > supported.0);
         match PeerMessage::decode(method, body, supported) {
             Ok(mut message) => {
-                if let PeerMessage::Heartbeat(heartbeat) = &mut message
-                    && planted!(IgnoreRollback)
-                {
-                    heartbeat.recipient_position = None;
+                if let PeerMessage::Heartbeat(heartbeat) = &mut message {
+                    self.record_announcement(to, self.id(from), heartbeat.supported_version);
+                    if planted!(IgnoreRollback) {
+                        heartbeat.recipient_position = None;
+                    }
                 }
                 self.input(to, Input::Message { from: self.id(from), id, message });
             }
@@ -329,7 +340,7 @@ impl Cluster {
         self.nodes[node].replica.as_ref().map_or(0, |replica| replica.stats().partitions_recovering)
     }
 
-    /// Stops the processes that have reported a fatal error or were removed.
+    /// Stops the processes that have reported a fatal error, were removed or are too old.
     fn stop_exiting_nodes(&mut self) {
         for node in 0..self.nodes.len() {
             if self.nodes[node].is_removed
@@ -338,6 +349,11 @@ impl Cluster {
             {
                 self.nodes[node].saw_removal = false;
                 self.stop(node);
+            }
+            if self.nodes[node].is_too_old {
+                self.recovery.upgrades.stopped_too_old += 1;
+                self.shut_down(node);
+                self.restart_upgraded(node);
             }
             if let Some(reason) = self.nodes[node].fatal.take() {
                 if !self.nodes[node].has_failed {
@@ -362,10 +378,12 @@ impl Cluster {
 
     fn run_effects(&mut self, node: usize, shard: usize, effects: &mut Vec<Effect>) {
         let run_id = self.nodes[node].run_id;
+        self.check_cluster_version(node);
         for effect in effects.drain(..) {
             match effect {
                 Effect::Send { to, id, message, .. } => {
                     self.check_receiver(node, to, &message);
+                    self.check_message_version(node, &message);
                     self.send((node, shard), to, id, message);
                 }
                 Effect::Reply { request_id, response } => self.reply(request_id, response),
@@ -389,6 +407,7 @@ impl Cluster {
                     self.schedule(after, Event::Local { node, run_id, shard, input });
                 }
                 Effect::Commit { shard, sequence, changes, version, sync, .. } => {
+                    self.check_batch_version(node, &changes, version);
                     self.commit((node, shard), run_id, changes, version, sync);
                     if planted!(AckBeforeDurable) {
                         let (written, synced, log) = (sequence, sequence, sequence.0);
@@ -414,11 +433,7 @@ impl Cluster {
                     self.recovery.removed += u64::from(!self.nodes[node].is_removed);
                     (self.nodes[node].is_removed, self.nodes[node].saw_removal) = (true, true);
                 }
-                Effect::TooOld(error) => {
-                    self.record_violation(RuntimeViolation::Protocol(format!(
-                        "node {node} stopped: {error}"
-                    )));
-                }
+                Effect::TooOld(error) => self.on_too_old(node, error),
                 Effect::SplitBrain if self.split_brain_node.is_some() => {}
                 Effect::SplitBrain => {
                     self.record_violation(RuntimeViolation::Protocol(

@@ -37,6 +37,11 @@ enum RestartDisk {
     Snapshot,
 }
 
+/// Returns `true` if too many members have lost their votes with their disks for the rest to decide a layout.
+pub(super) fn lacks_voting_majority(status: &ClusterStatus) -> bool {
+    status.nodes.iter().filter(|node| !node.lost_acceptor_state).count() <= status.nodes.len() / 2
+}
+
 impl Cluster {
     /// Restarts each node in turn, usually with an empty disk, then replaces one more disk and restores up to
     /// two nodes from snapshots.
@@ -159,8 +164,7 @@ impl Cluster {
     /// Runs an unsafe recovery of the current layout if too many votes were lost with the disks to form a
     /// majority. Otherwise adds owners to partitions that have only one.
     fn follow_status_advice(&mut self, node: usize, status: &ClusterStatus) {
-        let votes = status.nodes.iter().filter(|node| !node.lost_acceptor_state).count();
-        let commands = if votes <= status.nodes.len() / 2 {
+        let commands = if lacks_voting_majority(status) {
             vec![PlanCommand::UnsafeRecover(Vec::new())]
         } else if status.single_owner_partitions > 0 && status.transferring == 0 {
             let replicas = vec![PlanChange::Replicas(status.replicas)];

@@ -75,6 +75,8 @@ pub(super) const CRASH_LOOP_BUCKET: &str = "crash-loop";
 pub(super) const EXPIRING_BUCKET: &str = "expiring";
 /// The bucket used by the register workload.
 pub(super) const REGISTERS_BUCKET: &str = "registers";
+/// The bucket in which clients use the features of the test-only next version (see `upgrade.rs`).
+pub(super) const TEST_NEXT_BUCKET: &str = "test-next";
 
 /// A key that one client sets and deletes through one node (see `sequential.rs`).
 #[derive(Debug)]

@@ -33,6 +33,7 @@ impl Cluster {
             self.start_op(client, number, op_kind);
         } else if self.ops_left > 0 {
             self.ops_left -= 1;
+            self.maybe_advance_upgrade();
             if self.maybe_start_strict_op(client) {
                 return;
             }
@@ -46,7 +47,7 @@ impl Cluster {
     }
 
     fn start_op(&mut self, client: usize, number: usize, op_kind: OpKind) {
-        let op_id = self.new_request_id();
+        let (op_id, wants_new_option) = (self.new_request_id(), self.wants_new_option());
         let wanted = (number, self.keys[number].clone(), op_kind);
         let (history, rng) = (&mut self.history, &mut self.random.clients);
         let pending = self.clients[client].start_op(
@@ -59,6 +60,9 @@ impl Cluster {
             history,
             rng,
         );
+        if let ClientRequest::Put(put) = &mut pending.request {
+            put.options.test_next = wants_new_option;
+        }
         let timeout = pending.deadline_us();
         self.schedule(timeout, Event::ClientTimeout { client, operation: op_id });
         self.advance_op(client, op_id);
@@ -299,7 +303,9 @@ impl Cluster {
         };
         let since = first.map_or(pending.at, |write| write.sent);
         let (min, _) = self.history.replicas_between(since, self.now);
-        if let Some(description) = clients::protocol_violation(&pending.request, response, min) {
+        if !self.check_feature_response(pending, response)
+            && let Some(description) = clients::protocol_violation(&pending.request, response, min)
+        {
             self.record_violation(RuntimeViolation::Protocol(description));
         }
         self.check_context(&pending.request, response);
