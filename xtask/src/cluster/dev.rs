@@ -182,6 +182,17 @@ impl DevCluster {
 
     /// Restarts a node with a different `gramme` binary and additional arguments.
     pub(crate) fn restart_as(&mut self, at: usize, program: &Path, more: &[&str]) -> anyhow::Result<()> {
+        self.restart_with_environment(at, program, more, &[])
+    }
+
+    /// Restarts a node with a different `gramme` binary, additional arguments and environment variables.
+    pub(crate) fn restart_with_environment(
+        &mut self,
+        at: usize,
+        program: &Path,
+        more: &[&str],
+        environment: &[(&str, &str)],
+    ) -> anyhow::Result<()> {
         let command = self.node(at)["command"].as_array().cloned().unwrap_or_default();
         let args = command.iter().skip(1).filter_map(Value::as_str);
         let log = std::fs::File::options().append(true).open(self.node_dir(at).join("node.log"))?;
@@ -189,6 +200,7 @@ impl DevCluster {
             .args(args)
             .args(more)
             .env("GRAMME_WORKER_THREADS", next_shard_count())
+            .envs(environment.iter().copied())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)

@@ -275,7 +275,7 @@ fn newer_files_prevent_startup(programs: &Programs) -> anyhow::Result<()> {
 }
 
 /// Returns a hash of each file below `directory`.
-fn hash_files(directory: &Path) -> anyhow::Result<BTreeMap<PathBuf, u64>> {
+pub(super) fn hash_files(directory: &Path) -> anyhow::Result<BTreeMap<PathBuf, u64>> {
     let mut hashes = BTreeMap::new();
     for entry in std::fs::read_dir(directory)? {
         let path = entry?.path();

@@ -163,6 +163,7 @@ const TESTS: &[(&str, Test)] = &[
     ("lifecycle", lifecycle::run),
     ("address-change", address_change::run),
     ("ring", ring::run),
+    ("upgrade", upgrade::run),
     ("production-guide", production_guide::run),
     ("access", operations::access),
     ("containers", containers::run),
@@ -208,6 +209,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         files: build("gramme-client", &["--example", "files"], args.release)?,
         cart: build("gramme-client", &["--example", "cart"], args.release)?,
         sim: build("gramme-sim", &["--bin", "gramme-sim"], args.release)?,
+        test_next: (!args.release && args.binary.is_none())
+            .then(|| build("gramme-client", &["--example", "test_next"], false))
+            .transpose()?,
         is_filtered: args.only.is_some(),
     };
     if args.recipes {
@@ -228,7 +232,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         return linearizability::run(&programs, Duration::from_secs(args.seconds), args.plain);
     }
     if let Some(previous) = previous {
-        return upgrade::run(&previous, &programs.gramme);
+        return upgrade::run_from(&previous, &programs.gramme);
     }
     let (waiting, others): (Vec<_>, Vec<_>) =
         tests.iter().partition(|(name, _)| MOSTLY_IDLE_TESTS.contains(name));

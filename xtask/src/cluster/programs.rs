@@ -8,6 +8,8 @@ pub(crate) struct Programs {
     pub(crate) files: PathBuf,
     pub(crate) cart: PathBuf,
     pub(crate) sim: PathBuf,
+    /// The client that uses the test-only next version, if `gramme` is known to be a build that can support it.
+    pub(crate) test_next: Option<PathBuf>,
     /// Whether tests were selected with `--only`, which allows them to run longer variants.
     pub(crate) is_filtered: bool,
 }

@@ -241,11 +241,16 @@ impl Load {
     /// succeed.
     pub(super) fn wait_for_progress(&self) -> anyhow::Result<()> {
         std::thread::sleep(FAILURE_GRACE_PERIOD);
-        let target = self.shared.requests.load(Ordering::Relaxed) + MIN_SUCCESSFUL_REQUESTS;
+        self.wait_for_successes(MIN_SUCCESSFUL_REQUESTS)
+    }
+
+    /// Waits until `count` further requests have succeeded, or a worker has failed.
+    pub(super) fn wait_for_successes(&self, count: u64) -> anyhow::Result<()> {
+        let Shared { requests, excused, .. } = &*self.shared;
+        let successes = || requests.load(Ordering::Relaxed).saturating_sub(excused.load(Ordering::Relaxed));
+        let target = successes() + count;
         let is_done = || self.workers.iter().any(JoinHandle::is_finished);
-        wait_for("the clients make progress", || {
-            self.shared.requests.load(Ordering::Relaxed) > target || is_done()
-        })
+        wait_for("the clients make progress", || successes() > target || is_done())
     }
 
     pub(super) fn stop(self) -> anyhow::Result<String> {
@@ -318,11 +323,17 @@ impl Worker {
             let key = rand::rng().random_range(0..KEYS);
             match rand::rng().random_range(0..2) {
                 0 => self.write(key),
-                _ => self.read(key),
+                _ => self.read(key).map(drop),
             }?;
             std::thread::sleep(REQUEST_INTERVAL);
         }
-        (0..KEYS).try_for_each(|key| self.read(key))
+        for key in 0..KEYS {
+            // A failure within the grace period must not leave the key unchecked.
+            while !self.read(key)? {
+                std::thread::sleep(REQUEST_INTERVAL);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the URL path of a key, with a strict quorum. With sloppy quorums, reads and writes might not
@@ -340,7 +351,7 @@ impl Worker {
         let model = &mut self.keys[key];
         if model.is_written && model.read.is_none() {
             // The outcome of the last write is unknown, so read first.
-            return self.read(key);
+            return self.read(key).map(drop);
         }
         self.next += 1;
         let value = self.next;
@@ -360,10 +371,11 @@ impl Worker {
         Ok(())
     }
 
-    fn read(&mut self, key: usize) -> anyhow::Result<()> {
+    /// Reads and checks a key. Returns `false` if the request failed within the grace period after a kill.
+    fn read(&mut self, key: usize) -> anyhow::Result<bool> {
         let headers = [("accept", "multipart/mixed")];
         let response = self.node().send("GET", &self.path(key), &headers, b"");
-        let Some(response) = self.check_response(response, &[200, 300, 404])? else { return Ok(()) };
+        let Some(response) = self.check_response(response, &[200, 300, 404])? else { return Ok(false) };
         let text = String::from_utf8_lossy(&response.body);
         let values = text.lines().filter_map(|line| line.trim_end().parse::<u64>().ok());
         let returned: BTreeSet<u64> = if response.status == 404 { BTreeSet::new() } else { values.collect() };
@@ -371,7 +383,7 @@ impl Worker {
         if !returned.is_empty() {
             self.keys[key].read = Some((returned, response.context()?.to_owned()));
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Returns the response if its status is in `good`, or `None` if the request failed within the grace

@@ -1,19 +1,187 @@
-//! Tests a rolling upgrade and downgrade under client load.
+//! Tests rolling upgrades and downgrades under client load, which checks that no acknowledged write is lost.
 //!
-//! Nodes of both versions must interoperate, and a downgraded node must still have all its data.
+//! Nodes of both releases must interoperate, and a downgraded node must still have all its data, even if it has to
+//! replay a log that the newer release wrote. The regular test plays both releases with one binary, by enabling the
+//! test-only next version, and also raises the cluster version. `--upgrade-from` uses the binary of an earlier commit.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
+use serde_json::Value;
 
-use super::dev::DevCluster;
-use super::programs::text;
+use super::dev::{DevCluster, wait_for};
+use super::http::{HttpResponse, JSON};
+use super::lifecycle::hash_files;
+use super::ports::free_port;
+use super::programs::{Programs, text};
 use super::ring::Load;
 use crate::run::{cargo, output, root};
 
 const NODES: usize = 3;
+/// The number of requests that must succeed after each step of an upgrade.
+const REQUESTS_PER_STEP: u64 = 200;
+/// The environment in which a binary with debug assertions supports the test-only next version.
+const TEST_NEXT: &[(&str, &str)] = &[("GRAMME_TEST_NEXT_VERSION", "1")];
+/// The exit code of a command that was rejected without effect.
+const REJECTED: i32 = 4;
+/// The exit code of a release that is too old for its cluster.
+const TOO_OLD: i32 = 7;
+/// The key that the `test_next` client writes.
+const NEW_KEY: &str = "/buckets/next/keys/key";
+
+/// A `gramme` binary, and the environment that selects its supported version.
+#[derive(Clone, Copy)]
+struct Release<'a> {
+    program: &'a Path,
+    environment: &'a [(&'a str, &'a str)],
+}
+
+impl<'a> Release<'a> {
+    const fn new(program: &'a Path) -> Self {
+        Self { program, environment: &[] }
+    }
+
+    /// Runs a command, checks its exit code, and returns its output. Kills the process if it keeps running.
+    fn run(self, dev: &DevCluster, args: &[&str], code: i32) -> anyhow::Result<Output> {
+        let mut child = Command::new(self.program)
+            .args(args)
+            .env("XDG_STATE_HOME", dev.state.path())
+            .envs(self.environment.iter().copied())
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()?;
+        if wait_for("the command exits", || !matches!(child.try_wait(), Ok(None))).is_err() {
+            child.kill()?;
+        }
+        let output = child.wait_with_output()?;
+        ensure!(output.status.code() == Some(code), "gramme {args:?} must exit with {code}: {output:?}");
+        Ok(output)
+    }
+
+    /// Runs a command that must fail with `code`, and name the cluster version `old` and its successor.
+    fn assert_refuses(self, dev: &DevCluster, args: &[&str], code: i32, old: u64) -> anyhow::Result<()> {
+        let message = String::from_utf8(self.run(dev, args, code)?.stderr)?;
+        let names_both = [old, old + 1].iter().all(|version| message.contains(&format!("version {version}")));
+        ensure!(names_both, "gramme {args:?} must name both versions: {message}");
+        Ok(())
+    }
+}
+
+/// Upgrades a cluster to the test-only next version.
+pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
+    let Some(client) = &programs.test_next else {
+        println!("skipped: optimized builds do not support the test-only next version");
+        return Ok(());
+    };
+    let old = Release::new(&programs.gramme);
+    let new = Release { environment: TEST_NEXT, ..old };
+    under_load(old, |dev, load| {
+        let version =
+            status(dev, 0)["cluster_version"].as_u64().context("the status has no cluster version")?;
+        replace(dev, load, 0, Signal::TERM, new)?;
+        replace(dev, load, 1, Signal::TERM, new)?;
+        replace(dev, load, 1, Signal::KILL, old)?;
+        wait_for_check(dev, "mixed-versions")?;
+        new.assert_refuses(dev, &["plan", "upgrade"], REJECTED, version)?;
+        assert_features_refused(dev, client).context("with mixed versions")?;
+
+        replace(dev, load, 1, Signal::KILL, new)?;
+        replace(dev, load, 2, Signal::TERM, new)?;
+        wait_for_check(dev, "upgrade-pending")?;
+        assert_features_refused(dev, client).context("while the upgrade is pending")?;
+
+        new.run(dev, &["plan", "upgrade"], 0)?;
+        new.run(dev, &["plan", "commit"], 0)?;
+        wait_for("every node has the new cluster version", || {
+            (0..NODES).all(|at| status(dev, at)["cluster_version"] == version + 1)
+        })?;
+        assert_features_work(dev, client)?;
+        load.wait_for_successes(REQUESTS_PER_STEP)?;
+
+        stop(dev, load, 2, Signal::KILL)?;
+        assert_start_refused(dev, 2, old, version)?;
+        start(dev, load, 2, new)?;
+        assert_join_needs_new_release(dev, old, new, version)
+    })
+}
+
+fn status(dev: &DevCluster, at: usize) -> Value {
+    dev.http(at).get("/admin/status").and_then(|response| response.json()).unwrap_or_default()
+}
+
+/// Waits until the status of every node has the health check `code`.
+fn wait_for_check(dev: &DevCluster, code: &str) -> anyhow::Result<()> {
+    let has_check = |at| {
+        status(dev, at)["checks"]
+            .as_array()
+            .is_some_and(|checks| checks.iter().any(|check| check["code"] == code))
+    };
+    wait_for(&format!("the status reports {code}"), || (0..NODES).all(has_check))
+}
+
+/// Sends the new put option and the new command through the native client, and returns one line for each.
+fn use_native_features(dev: &DevCluster, client: &Path) -> anyhow::Result<String> {
+    let output = Command::new(client).arg(dev.cluster_json()).stdin(Stdio::null()).output()?;
+    ensure!(output.status.success(), "{output:?}");
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+fn set_new_property(dev: &DevCluster, at: usize) -> anyhow::Result<HttpResponse> {
+    dev.http(at).send("PUT", "/buckets/next/props", JSON, br#"{"props": {"test_next": true}}"#)
+}
+
+fn assert_features_refused(dev: &DevCluster, client: &Path) -> anyhow::Result<()> {
+    let results = use_native_features(dev, client)?;
+    ensure!(results.matches("nothing was changed").count() == 2, "{results}");
+    for at in 0..NODES {
+        set_new_property(dev, at)?.assert_error(400, "bad-property")?;
+    }
+    dev.http(0).get(NEW_KEY)?.assert_status(404).map(drop)
+}
+
+fn assert_features_work(dev: &DevCluster, client: &Path) -> anyhow::Result<()> {
+    let results = use_native_features(dev, client)?;
+    ensure!(results.starts_with("stored\n[Ok(Number("), "{results}");
+    set_new_property(dev, 0)?.assert_status(204)?;
+    // The property forbids deletes.
+    dev.http(1).send("DELETE", NEW_KEY, &[], b"")?.assert_error(403, "read-only")?;
+    dev.http(2).get(NEW_KEY)?.assert_status(200)?.assert_body(b"new").map(drop)
+}
+
+/// Checks that the old release refuses the directory of a stopped node without changing any file.
+fn assert_start_refused(dev: &DevCluster, at: usize, old: Release<'_>, version: u64) -> anyhow::Result<()> {
+    let directory = dev.node_dir(at);
+    let before = hash_files(&directory)?;
+    old.assert_refuses(dev, &["node", "--config", &text(&directory.join("gramme.toml"))], TOO_OLD, version)?;
+    ensure!(hash_files(&directory)? == before, "the old release changed the node's files");
+    Ok(())
+}
+
+/// Checks that the old release cannot join, and that its attempt does not use up the token.
+fn assert_join_needs_new_release(
+    dev: &DevCluster,
+    old: Release<'_>,
+    new: Release<'_>,
+    version: u64,
+) -> anyhow::Result<()> {
+    let host = text(&dev.node_dir(0).join("gramme.toml"));
+    let token = String::from_utf8(new.run(dev, &["token", "create", "--config", &host], 0)?.stdout)?;
+    let directory = tempfile::tempdir()?;
+    // Each attempt has its own directory and therefore its own key, because a key may redeem a token repeatedly.
+    let configure = |name: &str| {
+        let path = directory.path().join(name).join("gramme.toml");
+        std::fs::create_dir(directory.path().join(name))?;
+        let (http, quic) = (free_port()?, free_port()?);
+        let addresses = format!("http_addr = \"127.0.0.1:{http}\"\nquic_addr = \"127.0.0.1:{quic}\"\n");
+        std::fs::write(&path, format!("name = \"{name}\"\n{addresses}"))?;
+        anyhow::Ok(text(&path))
+    };
+    old.assert_refuses(dev, &["join", "--config", &configure("old")?, token.trim()], TOO_OLD, version)?;
+    new.run(dev, &["join", "--config", &configure("new")?, token.trim()], 0).map(drop)
+}
 
 /// Builds `gramme` from a tag or commit and returns the binary's path. It uses a separate target directory so
 /// that the artifacts of the two versions do not mix.
@@ -47,38 +215,63 @@ fn extract(commit: &str, directory: &Path, source: &Path) -> anyhow::Result<()> 
     output("tar", &["--touch", "-xf", &archive, "-C", &text(source)]).map(drop)
 }
 
-pub(super) fn run(previous: &Path, gramme: &Path) -> anyhow::Result<()> {
+/// Upgrades a cluster from the binary `previous` and downgrades it again, without raising the cluster version.
+pub(super) fn run_from(previous: &Path, gramme: &Path) -> anyhow::Result<()> {
     println!("upgrading from {} to {}", version(previous)?, version(gramme)?);
-    let mut dev = DevCluster::bootstrap(previous, NODES)?;
+    let (old, new) = (Release::new(previous), Release::new(gramme));
+    // Each release replays a log of the other on the first node.
+    let first = [(0, Signal::KILL, new), (0, Signal::KILL, old)];
+    let rolling =
+        [new, old].into_iter().flat_map(|release| (0..NODES).map(move |at| (at, Signal::TERM, release)));
+    under_load(old, |dev, load| {
+        first.into_iter().chain(rolling).try_for_each(|(at, signal, release)| {
+            replace(dev, load, at, signal, release)?;
+            load.wait_for_progress()
+        })
+    })
+}
+
+/// Bootstraps a cluster with the release `first`, and runs `steps` while clients write and verify keys.
+fn under_load(
+    first: Release<'_>,
+    steps: impl FnOnce(&mut DevCluster, &Load) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let mut dev = DevCluster::bootstrap(first.program, NODES)?;
     dev.wait_until_ready()?;
     let load = Load::start(&dev)?;
-    let upgraded = upgrade(&mut dev, &load, previous, gramme);
+    let result = load.wait_for_successes(REQUESTS_PER_STEP).and_then(|()| steps(&mut dev, &load));
     let summary = load.stop();
-    upgraded?;
+    result?;
     println!("{}", summary?);
     Ok(())
 }
 
-fn upgrade(dev: &mut DevCluster, load: &Load, previous: &Path, gramme: &Path) -> anyhow::Result<()> {
-    replace(dev, load, 0, gramme).context("upgrading the first node")?;
-    replace(dev, load, 0, previous).context("downgrading the first node")?;
-    for (program, action) in [(gramme, "during the upgrade"), (previous, "during the downgrade")] {
-        (0..NODES).try_for_each(|at| {
-            replace(dev, load, at, program).with_context(|| format!("node {} of {NODES} {action}", at + 1))
-        })?;
-    }
-    Ok(())
+/// Stops a node with `signal`, and starts `release` on the same data.
+fn replace(
+    dev: &mut DevCluster,
+    load: &Load,
+    at: usize,
+    signal: Signal,
+    release: Release<'_>,
+) -> anyhow::Result<()> {
+    stop(dev, load, at, signal)?;
+    start(dev, load, at, release)
 }
 
-/// Restarts a node with a different binary on the same data, and waits until clients make progress again.
-fn replace(dev: &mut DevCluster, load: &Load, at: usize, program: &Path) -> anyhow::Result<()> {
+fn stop(dev: &mut DevCluster, load: &Load, at: usize, signal: Signal) -> anyhow::Result<()> {
     load.remove_node(dev.node(at)["http"].as_str().unwrap_or_default());
-    dev.stop(at, Signal::TERM)?;
+    dev.stop(at, signal)
+}
+
+/// Starts a stopped node, and waits until clients make progress again.
+fn start(dev: &mut DevCluster, load: &Load, at: usize, release: Release<'_>) -> anyhow::Result<()> {
+    let Release { program, environment } = release;
     load.record_kill();
-    dev.restart_as(at, program, &[])?;
-    dev.wait_until_ready()?;
+    dev.restart_with_environment(at, program, &[], environment)?;
+    dev.wait_until_ready()
+        .with_context(|| format!("starting {} on node {} with {environment:?}", program.display(), at + 1))?;
     load.set_nodes(dev);
-    load.wait_for_progress()
+    load.wait_for_successes(REQUESTS_PER_STEP)
 }
 
 fn version(gramme: &Path) -> anyhow::Result<String> {
