@@ -545,6 +545,28 @@ mod tests {
     const MINIMAL: &str = "http_addr = \"127.0.0.1:1\"\nquic_addr = \"127.0.0.1:2\"\n";
 
     #[test]
+    fn settings_snapshot_is_current() {
+        const SNAPSHOTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../compatibility/interfaces");
+        let line = |setting: &Setting| match setting.default {
+            "" => format!("{}\n", setting.name),
+            default => format!("{} # default: {default}\n", setting.name),
+        };
+        let mut lines: Vec<String> = SETTINGS.iter().map(line).collect();
+        lines.sort();
+        let expected = lines.concat();
+        if std::env::var_os("UPDATE_REFERENCE").is_some() {
+            fs::create_dir_all(SNAPSHOTS).expect("the directory is writable");
+            fs::write(format!("{SNAPSHOTS}/settings.txt"), expected).expect("the snapshot is writable");
+        } else {
+            let saved = fs::read_to_string(format!("{SNAPSHOTS}/settings.txt")).unwrap_or_default();
+            assert!(
+                saved == expected,
+                "the snapshot settings.txt is out of date; run `cargo xtask reference`"
+            );
+        }
+    }
+
+    #[test]
     fn redis_url_has_reachable_host() {
         let url = |settings: &[(&str, &str)]| load(MINIMAL, settings, &[]).expect("valid").redis_url();
         let (local, any) = (("redis_addr", "127.0.0.1:3"), ("redis_addr", "0.0.0.0:3"));

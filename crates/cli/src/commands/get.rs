@@ -10,6 +10,7 @@ use comfy_table::{Table, presets};
 use gramme_admin::sanitize::is_control;
 use gramme_cli_client::http_client::{HttpClient, HttpRequest, HttpResponse};
 use gramme_config::exit::{NOT_FOUND, REJECTED, exit_error};
+use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::{GetArgs, KeyArgs, Output};
@@ -283,21 +284,48 @@ fn print_value(args: &GetArgs, read: &Versions) -> anyhow::Result<()> {
     }
 }
 
+/// The output of `--output json`.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(serde::Deserialize))]
+struct JsonVersions {
+    context: Option<String>,
+    versions: Vec<JsonVersion>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(serde::Deserialize))]
+struct JsonVersion {
+    tag: String,
+    content_type: String,
+    last_modified: String,
+    expires: Option<String>,
+    deleted: bool,
+    value_base64: Option<String>,
+}
+
 fn as_json(read: &Versions) -> serde_json::Value {
-    let version = |version: &Version| {
-        json!({
-            "tag": version.tag,
-            "content_type": version.content_type,
-            "last_modified": version.modified,
-            "expires": Some(&version.expires).filter(|expires| !expires.is_empty()),
-            "deleted": version.value.is_none(),
-            "value_base64": version.value.as_ref().map(|value| STANDARD.encode(value)),
-        })
+    let version = |version: &Version| JsonVersion {
+        tag: version.tag.clone(),
+        content_type: version.content_type.clone(),
+        last_modified: version.modified.clone(),
+        expires: (!version.expires.is_empty()).then(|| version.expires.clone()),
+        deleted: version.value.is_none(),
+        value_base64: version.value.as_ref().map(|value| STANDARD.encode(value)),
     };
-    json!({ "context": read.context, "versions": read.versions.iter().map(version).collect::<Vec<_>>() })
+    let output =
+        JsonVersions { context: read.context.clone(), versions: read.versions.iter().map(version).collect() };
+    json!(output)
 }
 
 pub(crate) fn write_stdout(bytes: &[u8]) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     out.write_all(bytes).and_then(|()| out.flush()).context("cannot write to standard output")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn json_snapshot_is_current() {
+        crate::tests::assert_json_snapshot::<super::JsonVersions>("get");
+    }
 }

@@ -277,6 +277,11 @@ mod tests {
     use super::*;
 
     #[test]
+    fn json_snapshot_is_current() {
+        crate::tests::assert_json_snapshot::<Line>("export");
+    }
+
+    #[test]
     fn line_round_trips_value_and_metadata() {
         let key = Key::new("lww", b"b\xff", "k").expect("a key");
         let headers: [(&[u8], &[u8]); 2] =

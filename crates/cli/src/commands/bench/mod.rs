@@ -6,6 +6,7 @@
 
 mod keys;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,6 +19,7 @@ use gramme_client::{Client, Config};
 use gramme_config::exit::{UNREACHABLE, USAGE, exit_error};
 use gramme_object::limits;
 use hdrhistogram::Histogram;
+use serde::Serialize;
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -319,16 +321,49 @@ fn format_summary(measurement: &Measurement) -> anyhow::Result<String> {
     ))
 }
 
+/// The output of `--json`.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(serde::Deserialize))]
+struct JsonReport {
+    operations_per_second: f64,
+    mean_us: f64,
+    p50_us: u64,
+    p99_us: u64,
+    p999_us: u64,
+    server_cpu_us_per_operation: f64,
+    operations: u64,
+    errors: u64,
+    errors_by_code: BTreeMap<String, u64>,
+    unsent: u64,
+    by_second: Vec<u64>,
+}
+
 fn report(args: &BenchArgs, measurement: &Measurement) -> anyhow::Result<()> {
     if !args.json {
         return write_stdout((format_summary(measurement)? + "\n").as_bytes());
     }
     let BenchSummary { per_second, p50, p99, p999, cpu_us_per_op } = summarize(measurement)?;
     let RequestStats { latencies, by_second, errors, unsent } = &measurement.stats;
-    let json = json!({
-        "operations_per_second": per_second, "mean_us": latencies.mean(), "p50_us": p50, "p99_us": p99, "p999_us": p999,
-        "server_cpu_us_per_operation": cpu_us_per_op, "operations": latencies.len(), "errors": errors.total(),
-        "errors_by_code": errors.by_code(), "unsent": unsent, "by_second": by_second,
-    });
-    write_stdout(format!("{json}\n").as_bytes())
+    let report = JsonReport {
+        operations_per_second: per_second,
+        mean_us: latencies.mean(),
+        p50_us: p50,
+        p99_us: p99,
+        p999_us: p999,
+        server_cpu_us_per_operation: cpu_us_per_op,
+        operations: latencies.len(),
+        errors: errors.total(),
+        errors_by_code: errors.by_code().clone(),
+        unsent: *unsent,
+        by_second: by_second.clone(),
+    };
+    write_stdout(format!("{}\n", json!(report)).as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn json_snapshot_is_current() {
+        crate::tests::assert_json_snapshot::<super::JsonReport>("bench");
+    }
 }
