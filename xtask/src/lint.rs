@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{bail, ensure};
 
 use crate::run::{cargo, output, root};
-use crate::{doc_lint, layers, names, no_std};
+use crate::{doc_lint, frozen, layers, names, no_std};
 
 /// The maximum number of lines in a source file. A longer file usually has more than one concern.
 const MAX_LINES: usize = 1_000;
@@ -18,12 +18,13 @@ const FORBIDDEN: [(&str, &str); 4] =
 type Check = fn() -> anyhow::Result<()>;
 
 /// The lint checks and their names, fastest first. The last three compile the workspace.
-const CHECKS: [(&str, Check); 9] = [
+const CHECKS: [(&str, Check); 10] = [
     ("formatting (run `cargo xtask fix` to fix it)", || cargo(&["fmt", "--all", "--check"])),
     ("source rules", check_sources),
     ("layers, sizes and stability of crates", layers::run),
     ("names of types in public signatures", names::run),
     ("documentation", doc_lint::run),
+    ("golden files, snapshots and fixtures of the last release", frozen::run),
     ("lock files", check_locks),
     ("clippy", || cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"])),
     ("clippy with planted bugs", check_planted),

@@ -11,6 +11,7 @@ mod browser;
 mod cluster;
 mod doc_lint;
 mod figures;
+mod frozen;
 mod fuzz;
 mod layers;
 mod lint;
@@ -57,8 +58,10 @@ enum Command {
     Figures,
     /// Build the documentation of all crates, and a book of docs/ (needs mdbook)
     Doc,
-    /// Regenerate the CLI reference and the metrics reference in docs/
+    /// Regenerate the CLI reference and the metrics reference in docs/, and the interface snapshots
     Reference,
+    /// Regenerate the fixtures of the current release, which later releases must be able to read
+    Fixtures,
     /// Pack the crates, and compile the first example of each from its archive
     Archives,
     /// Build or test the archives, Debian packages, wheels, container image and Helm chart of a release
@@ -80,6 +83,7 @@ fn main() -> anyhow::Result<()> {
         Command::Figures => figures::run(),
         Command::Doc => doc(),
         Command::Reference => reference(),
+        Command::Fixtures => cluster::fixtures::generate::run(),
         Command::Archives => archives::run(),
         Command::Release(args) => release::run(&args),
     }
@@ -91,8 +95,9 @@ fn doc() -> anyhow::Result<()> {
     book::make()
 }
 
-/// Runs the unit tests that compare the reference pages with the code, in the mode in which they rewrite the pages.
+/// Runs the unit tests that compare the reference pages and snapshots with the code, in the mode in which they rewrite them.
 fn reference() -> anyhow::Result<()> {
-    let test = [&["test", "--locked", "--lib"], &run::ALL_BUT_XTASK[..], &["reference_page_is_current"]];
+    let names = ["--", "reference_page_is_current", "snapshot_is_current"];
+    let test = [&["test", "--locked", "--lib"], &run::ALL_BUT_XTASK[..], &names];
     run::cargo_with(&test.concat(), &[("UPDATE_REFERENCE", "1")])
 }

@@ -14,6 +14,7 @@ mod disaster_recovery;
 mod disks;
 mod errors;
 mod files;
+pub(crate) mod fixtures;
 pub(crate) mod groups;
 mod healing;
 mod hostile_clients;
@@ -158,6 +159,7 @@ const TESTS: &[(&str, Test)] = &[
     ("cloned-node", cloned_node::run),
     ("command-line", command_line::run),
     ("files", files::run),
+    ("fixtures", fixtures::run),
     ("healing", healing::run),
     ("tombstone-gc", tombstone_gc::run),
     ("lifecycle", lifecycle::run),
@@ -188,8 +190,16 @@ const TESTS: &[(&str, Test)] = &[
 
 /// Tests that spend most of their time waiting for timeouts. They run on a second thread, in parallel with
 /// the other tests.
-const MOSTLY_IDLE_TESTS: [&str; 7] =
-    ["protocol", "healing", "tombstone-gc", "unsafe-recovery", "disaster-recovery", "split-brain", "disks"];
+const MOSTLY_IDLE_TESTS: [&str; 8] = [
+    "protocol",
+    "healing",
+    "tombstone-gc",
+    "unsafe-recovery",
+    "disaster-recovery",
+    "split-brain",
+    "disks",
+    "fixtures",
+];
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let is_wanted = |name: &str| args.only.as_ref().is_none_or(|only| name.contains(only.as_str()));
