@@ -135,6 +135,11 @@ async fn open_streams(connection: &quinn::Connection) -> Vec<(quinn::SendStream,
 }
 
 fn resident_bytes() -> u64 {
+    if !cfg!(target_os = "linux") {
+        let pid = std::process::id().to_string();
+        let printed = std::process::Command::new("ps").args(["-o", "rss=", "-p", &pid]).output().expect("ps");
+        return String::from_utf8_lossy(&printed.stdout).trim().parse::<u64>().expect("a number") * 1_024;
+    }
     let status = std::fs::read_to_string("/proc/self/statm").expect("Linux");
     let pages: u64 = status.split(' ').nth(1).expect("a number").parse().expect("a number");
     pages * 4_096
