@@ -1,6 +1,7 @@
 //! Builds the documentation in `docs/` as a searchable mdBook.
 
 use std::fs;
+use std::path::PathBuf;
 
 use anyhow::Context;
 
@@ -15,7 +16,15 @@ pub(crate) fn make() -> anyhow::Result<()> {
         println!("skipping the book of docs/ because mdbook is not installed; run `cargo install mdbook`");
         return Ok(());
     }
-    let (source, book) = (root().join("target/book-source"), root().join("target/book"));
+    let (source, book) = (write_source()?, root().join("target/book"));
+    output("mdbook", &["build", text(&source)?, "--dest-dir", text(&book)?])?;
+    println!("{}", book.join("index.html").display());
+    Ok(())
+}
+
+/// Writes the pages and settings of the book to a directory, and returns its path.
+pub(crate) fn write_source() -> anyhow::Result<PathBuf> {
+    let source = root().join("target/book-source");
     // Remove the output of the previous run.
     let _ = fs::remove_dir_all(&source);
     fs::create_dir_all(&source)?;
@@ -32,9 +41,7 @@ pub(crate) fn make() -> anyhow::Result<()> {
     let readme = readme.replace("](../http", "](http").replace("](../docs/", "](");
     fs::write(source.join("introduction.md"), in_book(&readme))?;
     fs::write(source.join("book.toml"), SETTINGS)?;
-    output("mdbook", &["build", text(&source)?, "--dest-dir", text(&book)?])?;
-    println!("{}", book.join("index.html").display());
-    Ok(())
+    Ok(source)
 }
 
 /// Rewrites the links of a page in `docs/` for the book.

@@ -23,6 +23,7 @@ mod sim;
 mod soak;
 mod test;
 mod tools;
+mod validate;
 
 use clap::{Parser, Subcommand};
 
@@ -66,6 +67,8 @@ enum Command {
     Archives,
     /// Build or test the archives, Debian packages, wheels, container image and Helm chart of a release
     Release(release::Args),
+    /// Check the chart, systemd unit, metrics, workflows and other files with third-party validators (needs micromamba)
+    Validate(validate::Args),
 }
 
 fn main() -> anyhow::Result<()> {
@@ -86,6 +89,7 @@ fn main() -> anyhow::Result<()> {
         Command::Fixtures => cluster::fixtures::generate::run(),
         Command::Archives => archives::run(),
         Command::Release(args) => release::run(&args),
+        Command::Validate(args) => validate::run(&args),
     }
 }
 

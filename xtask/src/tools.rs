@@ -1,14 +1,15 @@
 //! Installs the third-party programs that tasks outside `.ci/run` need.
 //!
-//! A task declares each program as a [`Tool`], which is installed on first use. Python and cargo packages have
-//! pinned versions and go to `target/tools`, so they do not change the rest of the machine.
+//! A task declares each program as a [`Tool`], which is installed on first use. Python, cargo and conda-forge
+//! packages have pinned versions and go to `target/tools`, so they do not change the rest of the machine.
 
+use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
 
-use crate::run::{cargo_with, output, require_program, root, text, without_package_variables};
+use crate::run::{cargo_with, output, require_program, root, succeeds, text, without_package_variables};
 
 /// A program and the package that provides it.
 pub(crate) enum Tool {
@@ -18,6 +19,11 @@ pub(crate) enum Tool {
     Cargo { program: &'static str, version: &'static str, features: &'static str },
     /// A program from a Debian package, in any version. Installing it requires root privileges.
     Debian { program: &'static str, package: &'static str },
+    /// A program from the first of these Debian packages that exists, unless it is on the `PATH`. The package is
+    /// only unpacked, because installing it would start a server.
+    DebianUnpacked { program: &'static str, packages: &'static [&'static str] },
+    /// A program from conda-forge. `package` has the form `NAME=VERSION`. Installing it requires micromamba.
+    Conda { program: &'static str, package: &'static str },
 }
 
 impl Tool {
@@ -46,6 +52,8 @@ impl Tool {
                 Ok(directory.join("bin").join(program))
             }
             Self::Debian { program, package } => require_program(program, package).map(|()| program.into()),
+            Self::DebianUnpacked { program, packages } => unpack_debian(program, packages),
+            Self::Conda { program, package } => install_conda(program, package),
         }
     }
 
@@ -61,6 +69,46 @@ impl Tool {
         command.current_dir(root());
         Ok(command)
     }
+}
+
+fn unpack_debian(program: &str, packages: &[&str]) -> anyhow::Result<PathBuf> {
+    if succeeds(program, &["--version"]) {
+        return Ok(program.into());
+    }
+    let directory = root().join("target/tools/debian");
+    let path = directory.join("usr/bin").join(program);
+    if !path.exists() {
+        let downloads = tempfile::tempdir()?;
+        let download = |package: &&str| {
+            let done =
+                Command::new("apt-get").arg("download").arg(package).current_dir(downloads.path()).output();
+            done.is_ok_and(|done| done.status.success())
+        };
+        ensure!(
+            packages.iter().any(download),
+            "cannot download {program}; run `apt-get update`, or put {program} on the PATH"
+        );
+        fs::create_dir_all(&directory)?;
+        for file in fs::read_dir(downloads.path())? {
+            output("dpkg-deb", &["--extract", text(&file?.path())?, text(&directory)?])?;
+        }
+    }
+    Ok(path)
+}
+
+fn install_conda(program: &str, package: &str) -> anyhow::Result<PathBuf> {
+    // Each version has its own directory, so a change of version takes effect.
+    let directory = root().join("target/tools/conda").join(package.replace('=', "-"));
+    let path = directory.join("bin").join(program);
+    if !path.exists() {
+        ensure!(
+            succeeds("micromamba", &["--version"]),
+            "cannot install {program} from conda-forge; put micromamba on the PATH and run this task again"
+        );
+        let create = ["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge"];
+        output("micromamba", &[&create[..], &["--prefix", text(&directory)?, package]].concat())?;
+    }
+    Ok(path)
 }
 
 fn python_dir() -> PathBuf {

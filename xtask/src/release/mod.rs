@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 
 use files::{NOTICES, VERSION, copy, empty_dir, names, pack, put, sha256, template};
 pub(crate) use target::Target;
+pub(crate) use test::lintian;
 
 use crate::run::{build, output, root, text};
 
@@ -59,6 +60,11 @@ impl Release {
     }
 }
 
+/// Returns the directory of the finished files.
+pub(crate) fn artifacts_dir() -> PathBuf {
+    root().join("target/release-artifacts")
+}
+
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let mut targets = args.targets.clone();
     if targets.is_empty() {
@@ -66,7 +72,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     }
     targets.sort();
     targets.dedup();
-    let artifacts = root().join("target/release-artifacts");
+    let artifacts = artifacts_dir();
     if args.test {
         return test::run(&artifacts, &targets);
     }
@@ -147,9 +153,9 @@ fn write_manuals(binaries: &[(Target, PathBuf)], docs: &Path) -> anyhow::Result<
     output(text(&gramme)?, &["man", text(&empty_dir(docs.join("man"))?)?]).map(drop)
 }
 
-/// Packs the Helm chart. A chart archive is a compressed tar file, so this does not need Helm.
-fn write_chart(release: &Release) -> anyhow::Result<()> {
-    let chart = release.work.join("chart/gramme");
+/// Writes the Helm chart of this version to the subdirectory `gramme` of `parent`, and returns its path.
+pub(crate) fn assemble_chart(parent: &Path) -> anyhow::Result<PathBuf> {
+    let chart = parent.join("gramme");
     copy(&template("chart"), &chart)?;
     for path in ["Chart.yaml", "values.yaml"].map(|name| chart.join(name)) {
         fs::write(&path, fs::read_to_string(&path)?.replace("VERSION", VERSION))?;
@@ -157,6 +163,12 @@ fn write_chart(release: &Release) -> anyhow::Result<()> {
     for name in ["LICENSE-APACHE", "LICENSE-MIT"] {
         copy(&root().join(name), &chart.join(name))?;
     }
+    Ok(chart)
+}
+
+/// Packs the Helm chart. A chart archive is a compressed tar file, so this does not need Helm.
+fn write_chart(release: &Release) -> anyhow::Result<()> {
+    assemble_chart(&release.work.join("chart"))?;
     let archive = release.artifacts.join(format!("gramme-{VERSION}.tgz"));
     pack(&archive, &release.work.join("chart"), &["--create", "--gzip", "gramme"])
 }

@@ -157,10 +157,17 @@ fn test_wheel(artifacts: &Path, target: Target) -> anyhow::Result<()> {
     result
 }
 
+/// Returns a command that fails if lintian finds an error in a Debian package.
+pub(crate) fn lintian(package: &Path) -> anyhow::Result<Command> {
+    let mut command = LINTIAN.command()?;
+    command.args(["--fail-on", "error"]).arg(package);
+    Ok(command)
+}
+
 /// Checks the Debian package with lintian. If this machine can run it, also runs a cluster from its files.
 fn test_deb(artifacts: &Path, target: Target) -> anyhow::Result<()> {
     let package = artifacts.join(target.deb_name());
-    tools::run(LINTIAN.command()?.args(["--fail-on", "error"]).arg(&package))?;
+    tools::run(&mut lintian(&package)?)?;
     let here = tempfile::tempdir()?;
     let control = here.path().join("control");
     output("dpkg-deb", &["--control", text(&package)?, text(&control)?])?;
