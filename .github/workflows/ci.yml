@@ -3,21 +3,52 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_call:
 
 permissions:
   contents: read
 
 jobs:
   run:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/cache@v4
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with: { persist-credentials: false, fetch-depth: 0 }
+      - run: .github/scripts/install-rust
+      - uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
         with:
           path: |
             ~/.cargo/registry
             target
-          key: ${{ runner.os }}-${{ hashFiles('Cargo.lock') }}
-      - run: sudo apt-get update && sudo apt-get install --yes redis-tools strace
+          key: ${{ runner.os }}-${{ hashFiles('Cargo.toml', 'Cargo.lock') }}
+      - run: .github/scripts/prepare-ubuntu redis-tools strace
       - run: .ci/run
+
+  # The release workflow runs lintian, because it needs the packages.
+  validators:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with: { persist-credentials: false }
+      - run: .github/scripts/install-rust
+      - run: sudo apt-get update
+      - name: Install micromamba
+        run: |
+          "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/mamba" --override-channels --channel conda-forge micromamba=2.9.0
+          sudo ln -s "$RUNNER_TEMP/mamba/bin/micromamba" /usr/local/bin
+      - run: cargo xtask validate
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with: { persist-credentials: false }
+      - run: .github/scripts/install-rust
+      - run: brew install redis
+      - run: cargo build --locked
+      - run: .github/scripts/test-dev target/debug/gramme
+      # The default limit on open files is too low for tests that run in parallel.
+      - run: ulimit -n 10240 && cargo xtask test
