@@ -349,7 +349,7 @@ impl Client {
             Err(error) => {
                 let outcome = match error {
                     CallError::NotSent(_) => AttemptResult::NotSent,
-                    CallError::Unknown => AttemptResult::Unknown,
+                    _ => AttemptResult::Unknown,
                 };
                 let is_busy = error == CallError::NotSent(SendError::Busy);
                 NodeResponse { node, outcome, is_busy, reply: Err(error.to_string()) }

@@ -124,7 +124,7 @@ pub(crate) async fn post(
             (Ok(Reply::Number(number)), Some(field)) => results[name][field] = json!(number),
             (Ok(Reply::Number(number)), None) => results[name] = json!(number),
             (Ok(Reply::Score(score)), Some(member)) => results[name][member] = json!(score.map(JsonScore)),
-            (Ok(Reply::String(_) | Reply::Strings(_) | Reply::Score(_) | Reply::Scores(_)), _) => {}
+            (Ok(_), _) => {}
             (Err(error), _) => {
                 let code = if *error == CommandError::WrongType { "wrong-type" } else { "bad-increment" };
                 let rest = if result.context.is_empty() || result.replies.iter().all(Result::is_err) {

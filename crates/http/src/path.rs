@@ -93,7 +93,7 @@ const PAGES: [(&str, Page); 10] = [
     ("/readyz", Page::Readyz),
 ];
 
-const ADMIN_PATHS: [(&str, Resource); 10] = [
+const ADMIN_PATHS: [(&str, Resource); 11] = [
     ("/admin/accept-data-loss", Resource::AcceptDataLoss),
     ("/admin/plan", Resource::Plan),
     ("/admin/plan/commit", Resource::Commit),

@@ -78,7 +78,7 @@ impl NodeClocks {
         let request = ClientMessage::GetTime(GetTime {});
         let ((method, body), _) = call_node(rpc, &request, deadline).await.map_err(|error| match error {
             CallError::NotSent(error) => error,
-            CallError::Unknown => SendError::Closed,
+            _ => SendError::Closed,
         })?;
         let Ok(ClientMessage::TimeReply(reply)) = ClientMessage::decode(method, body, ClusterVersion::LATEST)
         else {

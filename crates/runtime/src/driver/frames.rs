@@ -60,7 +60,7 @@ impl Worker {
                 }
             }
             // The requester will time out.
-            Err(SendError::Closed) => {}
+            Err(_) => {}
         }
         None
     }
