@@ -13,7 +13,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use gramme_base::{Codec, DecodeError, planted};
+use gramme_base::{ClusterVersion, Codec, DecodeError, planted};
 use gramme_paxos::{AcceptorState, Config, Effect, Input, Message, Paxos};
 use gramme_ring::change::{LayoutDelta, LayoutId};
 use gramme_ring::{Layout, NodeId};
@@ -123,8 +123,7 @@ impl LayoutConsensus {
     fn step_paxos(&mut self, local: &mut ShardContext<'_>, input: Input) {
         // To Paxos, a refused vote is a lost message, which is always safe.
         if let Input::Message { message: Message::Accept { value, .. }, .. } = &input
-            && let Ok(delta) = LayoutDelta::decode_exact(value.clone())
-            && delta.cluster_version > local.cx.config.supported_version
+            && is_too_new(value.clone(), local.cx.config.supported_version)
         {
             return;
         }
@@ -173,9 +172,9 @@ impl LayoutConsensus {
                 }
                 Effect::Decided(value) => {
                     self.pending_effects.clear();
-                    local
-                        .cx
-                        .notify_global(ShardEvent::Decided(decided_delta(local.cluster.map.layout(), value)));
+                    if let Some(delta) = decided_delta(local.cluster.map.layout(), value) {
+                        local.cx.notify_global(ShardEvent::Decided(delta));
+                    }
                 }
             }
         }
@@ -195,14 +194,28 @@ fn next_layout_id(local: &ShardContext<'_>) -> LayoutId {
     local.cluster.map.layout().id().next()
 }
 
+/// Returns `true` if the Paxos value `value` needs a cluster version above `supported`.
+fn is_too_new(value: Bytes, supported: ClusterVersion) -> bool {
+    match LayoutDelta::decode_exact(value) {
+        Ok(delta) => delta.cluster_version.max(delta.required_version()) > supported,
+        Err(error) => matches!(error, DecodeError::UnsupportedVersion(_)),
+    }
+}
+
 /// Decodes a decided Paxos value into a change to the cluster layout, substituting an empty change if the
 /// value is invalid.
 ///
 /// If the value does not apply to `layout`, every node uses an empty delta, which changes only the version.
 /// Such a value is never proposed, but if one were decided it must not block all later decisions.
-fn decided_delta(layout: &Layout, value: Bytes) -> LayoutDelta {
-    let delta = LayoutDelta::decode_exact(value).ok().filter(|delta| layout.apply(delta).is_ok());
-    delta.unwrap_or_else(|| layout.empty_delta())
+///
+/// Returns `None` if only a later release can read the value. Other nodes apply that value, so a substitute would
+/// give two layouts the same ID. This node stops when a heartbeat tells it of the newer cluster version.
+fn decided_delta(layout: &Layout, value: Bytes) -> Option<LayoutDelta> {
+    match LayoutDelta::decode_exact(value) {
+        Ok(delta) if layout.apply(&delta).is_ok() => Some(delta),
+        Err(DecodeError::UnsupportedVersion(_)) => None,
+        _ => Some(layout.empty_delta()),
+    }
 }
 
 #[cfg(test)]

@@ -250,3 +250,16 @@ fn node_does_not_adopt_forced_layout_with_lower_version() {
     assert!(matches!(effects[..], [Effect::Removed { is_force_removed: true }]), "{effects:?}");
     assert_eq!(harness.replica.layout().cluster_version(), NEW);
 }
+
+#[test]
+fn unreadable_delta_is_neither_accepted_nor_replaced() {
+    let mut harness = cluster_supporting([OLD, NEW, NEW]);
+    let layout = harness.replica.layout();
+    // Replace the empty extension section with one that has an unknown field.
+    let known = layout.empty_delta().to_bytes();
+    let value = [&known[..known.len() - 1], &[1, 1]].concat();
+    let accept = Message::Accept { ballot: Ballot { round: 1, node: B }, value: value.clone().into() };
+    assert_eq!(receive_paxos(&mut harness, accept), []);
+    receive_paxos(&mut harness, Message::Decided(value.into()));
+    assert_eq!(harness.replica.layout(), layout);
+}
