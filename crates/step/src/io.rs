@@ -133,6 +133,8 @@ pub struct ScriptJob {
     /// The time after which the result is no longer needed, in microseconds from now.
     pub ttl_us: u64,
     pub mutation: Mutation,
+    /// The cluster version. The driver must refuse a script's commands that need a higher one.
+    pub cluster_version: ClusterVersion,
     /// The copy on which the driver calls [`CrdtWrite::run_all`].
     pub write: CrdtWrite,
 }

@@ -69,6 +69,7 @@ impl ScriptLocks {
         write: CrdtWrite,
     ) -> Result<(), PutError> {
         let bytes = local.store.cached(hashed_key).map_or(0, |cached| cached.stored.len());
+        let cluster_version = local.cluster.map.layout().cluster_version();
         let cx = &mut *local.cx;
         let max_bytes = cx.limits.in_flight_bytes / 2 / u64::from(cx.config.shard_count.max(1));
         if bytes > SMALL_COPY_BYTES && self.copies.is_full(max_bytes) {
@@ -83,7 +84,14 @@ impl ScriptLocks {
         };
         self.locks.insert(key.clone(), lock);
         cx.stats.script_batches += 1;
-        cx.out.push(Effect::RunScripts(Box::new(ScriptJob { put: id, key, ttl_us, mutation, write })));
+        cx.out.push(Effect::RunScripts(Box::new(ScriptJob {
+            put: id,
+            key,
+            ttl_us,
+            mutation,
+            cluster_version,
+            write,
+        })));
         Ok(())
     }
 }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use gramme_base::{ClusterVersion, Codec};
 use gramme_config::config::AUDIT_TARGET;
 use gramme_lua::{Abort, Host, Interpreter, Invocation, Limits, LogLevel};
 use gramme_object::{Command, CrdtWrite, Key, MutationError, Program, Script, ValueView};
@@ -47,9 +48,10 @@ const FORBIDDEN_COMMANDS: &str = "acl bgrewriteaof bgsave debug failover fcall f
 
 impl ScriptRunner for Server {
     fn submit(self: Arc<Self>, job: ScriptJob, completion: ScriptCompletion) {
-        let ScriptJob { key, ttl_us, mutation, write, .. } = job;
+        let ScriptJob { key, ttl_us, mutation, cluster_version, write, .. } = job;
         let work = move |attempt: &mut Attempt<'_>| {
             let mut sandbox = Sandbox::new(attempt, key.bucket(), Some(key.clone()), None);
+            sandbox.cluster_version = cluster_version;
             let interpreter = &mut *attempt.interpreter;
             write
                 .clone()
@@ -100,6 +102,8 @@ pub(super) struct Sandbox {
     key: Option<Key>,
     /// The first key that a script without a key tried to access.
     pub(super) wanted_key: Option<Key>,
+    /// The highest version that a write command may need.
+    cluster_version: ClusterVersion,
     written_bytes: usize,
     reply_bytes: usize,
 }
@@ -116,6 +120,7 @@ impl Sandbox {
             database: DATABASES.iter().position(|name| name.as_bytes() == bucket),
             key,
             wanted_key: None,
+            cluster_version: ClusterVersion::FIRST,
             written_bytes: 0,
             reply_bytes: 0,
         }
@@ -345,6 +350,13 @@ impl ScriptHost<'_, '_> {
             Data::Snapshot(_, reason) => return Ok(self.sandbox.deny(*reason, name)),
             Data::Copy(copy) => &mut **copy,
         };
+        // The coordinator has checked only the script, whose commands were not known yet.
+        let required = command.required_version();
+        if required > self.sandbox.cluster_version {
+            return Err(Abort::Host(from_request_error(&RequestError::Put(PutError::NeedsUpgrade(
+                required,
+            )))));
+        }
         // A string replaces the previous value, so it needs no additional memory.
         if !matches!(command, Command::Set { .. }) {
             self.sandbox.written_bytes += command.size();
