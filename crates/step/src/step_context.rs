@@ -243,6 +243,11 @@ impl StepContext {
             message.name(),
             self.known_version
         );
+        debug_assert!(
+            !matches!(message, PeerMessage::Heartbeat(_))
+                || message.required_version() == ClusterVersion::FIRST,
+            "every release must be able to read a heartbeat, which tells an old node to stop"
+        );
         match to == self.local_id() {
             true => self.loopback.push_back((id, message)),
             false => self.out.push(Effect::Send { to, id, ttl_us, message }),

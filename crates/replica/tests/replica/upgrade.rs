@@ -103,6 +103,7 @@ fn upgrade_is_decided_by_majority_and_announced() {
     assert_eq!(harness.replica.layout().cluster_version(), NEW);
     let heartbeat = harness.sent_heartbeat(B);
     assert_eq!((heartbeat.supported_version, heartbeat.cluster_version), (NEW, NEW));
+    assert_eq!(heartbeat.required_version(), ClusterVersion::FIRST, "every release can read a heartbeat");
 }
 
 #[test]
