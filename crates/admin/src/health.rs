@@ -420,11 +420,13 @@ fn mixed_versions(status: &StatusResponse) -> Option<HealthCheck> {
     let groups = groups.iter().map(|((supported, release), nodes)| {
         format!("{release} (supports {supported}) on {}", nodes.join(", "))
     });
+    let unassigned =
+        status.running_unassigned_nodes().map(|node| format!("{} on {} (unassigned)", node.version, node.id));
     Some(HealthCheck::new(
         CheckCode::MixedVersions,
         format!(
             "members run different releases: {}. The cluster version is {}. Install the same release on every node.",
-            groups.collect::<Vec<_>>().join("; "),
+            groups.chain(unassigned).collect::<Vec<_>>().join("; "),
             status.cluster_version
         ),
     ))

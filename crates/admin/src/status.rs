@@ -73,10 +73,17 @@ pub struct StatusResponse {
 }
 
 impl StatusResponse {
-    /// Returns `true` if members differ in their release or their supported version. Unknown values are ignored.
+    /// Returns the reachable nodes that own no partitions and whose release is known.
+    pub(crate) fn running_unassigned_nodes(&self) -> impl Iterator<Item = &UnassignedNode> {
+        self.unassigned_nodes.iter().filter(|node| node.state == NodeState::Alive && !node.version.is_empty())
+    }
+
+    /// Returns `true` if members differ in their release or their supported version, or if a reachable node that
+    /// owns no partitions runs another release. Unknown values are ignored.
     pub fn has_mixed_versions(&self) -> bool {
+        let members = self.nodes.iter().map(|node| &node.version).filter(|release| !release.is_empty());
         let releases: BTreeSet<_> =
-            self.nodes.iter().map(|node| &node.version).filter(|release| !release.is_empty()).collect();
+            members.chain(self.running_unassigned_nodes().map(|node| &node.version)).collect();
         let supported: BTreeSet<_> = self.nodes.iter().filter_map(|node| node.supported_version).collect();
         releases.len() > 1 || supported.len() > 1
     }

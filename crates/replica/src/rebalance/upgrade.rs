@@ -43,7 +43,8 @@ pub(super) fn planned_version(
     let members = announced_versions(local, local.cluster.map.members().iter().map(|member| member.id))?;
     let newer = members.iter().map(|(_, version)| *version).filter(|version| *version > current);
     let target = newer.min().ok_or(PlanError::NoUpgrade(current))?;
-    require(members, target).map(|()| target)
+    require(members, target)?;
+    check_unassigned(local, target).map(|()| target)
 }
 
 /// Checks that every node that is affected by `changes` currently supports the cluster version of
@@ -61,7 +62,26 @@ pub(super) fn check_commit(
     check_last_announced(local, changes, version)?;
     let members = if changes.contains(&PlanChange::Upgrade) { local.cluster.map.members() } else { &[] };
     let nodes = members.iter().map(|member| member.id).chain(added_nodes(changes));
-    require(announced_versions(local, nodes)?, version)
+    require(announced_versions(local, nodes)?, version)?;
+    if changes.contains(&PlanChange::Upgrade) { check_unassigned(local, version) } else { Ok(()) }
+}
+
+/// Rejects connected nodes that have joined, are not members, and announce less than `required`.
+///
+/// Such a node serves clients, and the upgrade would stop it. An unreachable one does not block the upgrade.
+fn check_unassigned(local: &ShardContext<'_>, required: ClusterVersion) -> Result<(), PlanError> {
+    let layout = local.cluster.map.layout();
+    let nodes =
+        local.cluster.members.joined().filter(|node| !layout.is_member(*node) && !layout.is_removed(*node));
+    require(nodes.filter_map(|node| Some((node, announced_version(local, node)?))).collect(), required)
+}
+
+/// Returns the version that `node` has announced in its current run, if any.
+fn announced_version(local: &ShardContext<'_>, node: NodeId) -> Option<ClusterVersion> {
+    match node == local.cx.local_id() {
+        true => Some(local.cx.config.supported_version),
+        false => local.cluster.peers.announced_version(node, local.cx.now.monotonic),
+    }
 }
 
 /// Rejects added nodes whose last heartbeat, however old, announced less than `required`.
@@ -90,11 +110,7 @@ fn announced_versions(
 ) -> Result<Vec<(NodeId, ClusterVersion)>, PlanError> {
     let (mut known, mut unknown) = (Vec::new(), Vec::new());
     for node in nodes {
-        let announced = match node == local.cx.local_id() {
-            true => Some(local.cx.config.supported_version),
-            false => local.cluster.peers.announced_version(node, local.cx.now.monotonic),
-        };
-        match announced {
+        match announced_version(local, node) {
             Some(version) => known.push((node, version)),
             None => unknown.push(node),
         }

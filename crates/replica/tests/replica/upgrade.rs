@@ -264,3 +264,16 @@ fn unreadable_delta_is_neither_accepted_nor_replaced() {
     receive_paxos(&mut harness, Message::Decided(value.into()));
     assert_eq!(harness.replica.layout(), layout);
 }
+
+#[test]
+fn connected_old_node_without_partitions_blocks_upgrade() {
+    let (mut harness, joined) = (cluster_supporting([NEW; 3]), NodeId(9));
+    let request = ClientRequest::AddJoinedNode { node: joined, addresses: vec!["127.0.0.1:9".to_owned()] };
+    harness.step(Input::Client { request_id: ClientRequestId(1), request });
+    assert_eq!(stage_upgrade(&mut harness), Ok((OLD, NEW)), "an unreachable node does not block the upgrade");
+    announce(&mut harness, joined, OLD);
+    let error = PlanError::NodesTooOld { required: NEW, nodes: vec![(joined, OLD)] };
+    assert_eq!(run(&mut harness, PlanCommand::Commit), Err(error.clone()));
+    run(&mut harness, PlanCommand::Discard).expect("a plan is staged");
+    assert_eq!(stage_upgrade(&mut harness), Err(error));
+}
