@@ -211,12 +211,12 @@ macro_rules! properties {
         }
 
         impl PropertiesPatch {
-            /// Creates a patch that sets every property of this release to its value in `all`.
+            /// Creates a patch that sets every property that the cluster version `version` allows to its value in `all`.
             #[must_use]
-            pub const fn from_properties(all: &BucketProperties) -> Self {
+            pub const fn from_properties(all: &BucketProperties, version: ClusterVersion) -> Self {
                 Self {
                     $($name: Some(all.$name),)*
-                    $($later: if ClusterVersion::$since.0 <= ClusterVersion::LATEST.0 { Some(all.$later) } else { None },)*
+                    $($later: if ClusterVersion::$since.0 <= version.0 { Some(all.$later) } else { None },)*
                     strict_keys: None,
                 }
             }

@@ -6,7 +6,7 @@ use axum_core::body::Body;
 use axum_core::response::Response;
 use gramme_admin::backup::PropertiesBody;
 use gramme_api::{
-    BucketProperties, ClientRequest, PropertiesChange, PropertiesError, PropertiesPatch, PropertyValue,
+    ClientRequest, PropertiesChange, PropertiesError, PropertiesPatch, PropertyValue,
     Response as NodeResponse, STRICT_KEYS, Scope, StrictKeys, USERS,
 };
 use gramme_object::Key;
@@ -45,7 +45,9 @@ pub(crate) async fn get(handle: &Handle, scope: Scope) -> Result<Response, HttpE
     let Some(NodeResponse::Status(status)) = handle.request(ClientRequest::Status).await else {
         return Err(HttpError::shutting_down(false));
     };
-    let mut body = render(&result?, status.replicas, &scope);
+    // Omit the properties that the cluster version does not allow, so that a client can send the response back.
+    let properties = PropertiesPatch::from_properties(&result?, status.cluster_version);
+    let mut body = render(&properties, status.replicas, &scope);
     if let Some(all) = handle.shared.strict_keys().filter(|_| StrictKeys::applies_to(&scope)) {
         let patterns = scope.bucket.as_ref().map_or_else(|| all.of_type(), |bucket| all.of_bucket(bucket));
         body["props"][STRICT_KEYS] = json!(patterns.map(ToString::to_string).unwrap_or_default());
@@ -69,8 +71,8 @@ fn settings(patch: &PropertiesPatch) -> Map<String, Value> {
     patch.settings().into_iter().map(|(name, setting)| (name.to_owned(), value(setting))).collect()
 }
 
-fn render(properties: &BucketProperties, replicas: u8, scope: &Scope) -> Value {
-    let mut props = settings(&PropertiesPatch::from_properties(properties));
+fn render(properties: &PropertiesPatch, replicas: u8, scope: &Scope) -> Value {
+    let mut props = settings(properties);
     props.insert("type".to_owned(), json!(scope.bucket_type));
     props.insert("n_val".to_owned(), json!(replicas));
     if let Some(bucket) = &scope.bucket {
@@ -150,13 +152,18 @@ pub(crate) fn fuzz(body: &[u8]) {
 mod tests {
     use gramme_quorum::Quorum;
 
+    use gramme_api::BucketProperties;
+
     use super::*;
 
     /// Checks that the table of bucket properties in `docs/http-api.md` matches the help texts in the code.
     #[test]
     fn each_property_is_documented() {
         let documentation = include_str!("../../../docs/http-api.md");
-        let defaults = settings(&PropertiesPatch::from_properties(&BucketProperties::default()));
+        let defaults = settings(&PropertiesPatch::from_properties(
+            &BucketProperties::default(),
+            gramme_config::supported_version(),
+        ));
         for (name, help) in BucketProperties::HELP {
             // The property of the test-only next version is not shown.
             let Some(default) = defaults.get(*name) else { continue };

@@ -119,3 +119,11 @@ fn put_that_no_owner_supports_fails_without_timeout() {
     let Response::Put(Err(error)) = harness.take_response() else { panic!("an error") };
     assert!(error.to_string().ends_with("unsupported; nothing was changed"), "{error}");
 }
+
+#[test]
+fn listed_properties_are_allowed_by_cluster_version() {
+    let at = |version| {
+        PropertiesPatch::from_properties(&gramme_api::BucketProperties::default(), version).test_next
+    };
+    assert_eq!((at(ClusterVersion::LATEST), at(NEXT)), (None, Some(false)));
+}
