@@ -348,6 +348,9 @@ fn delta_to(layout: &Layout, target: &Target) -> LayoutDelta {
 fn merge_changes(before: &[PlanChange], new: Vec<PlanChange>) -> Vec<PlanChange> {
     let mut all = before.to_vec();
     for change in new {
+        if change == PlanChange::Upgrade && all.contains(&change) {
+            continue;
+        }
         let stays = match &change {
             PlanChange::Add(member) => Some(member.id),
             PlanChange::Weight(node, _) => Some(*node),

@@ -277,3 +277,11 @@ fn connected_old_node_without_partitions_blocks_upgrade() {
     run(&mut harness, PlanCommand::Discard).expect("a plan is staged");
     assert_eq!(stage_upgrade(&mut harness), Err(error));
 }
+
+#[test]
+fn upgrade_can_be_staged_twice() {
+    let mut harness = cluster_supporting([NEW; 3]);
+    for _ in 0..2 {
+        assert_eq!(stage_upgrade(&mut harness), Ok((OLD, NEW)));
+    }
+}
