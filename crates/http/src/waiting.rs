@@ -3,6 +3,7 @@
 //! The wait can last indefinitely, and an orchestrator must not mistake it for a hung process. The node has no
 //! store and no users yet, so every request other than `/livez` fails with 503.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,12 +18,13 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 
 use crate::error::{self, HttpError};
 use crate::server::PLAINTEXT_ERROR_RESPONSE;
 
-/// The maximum number of open connections. Further clients wait to be accepted.
+/// The maximum number of open connections. A further connection replaces the oldest one, so that idle
+/// clients cannot delay a health check.
 const MAX_CONNECTIONS: usize = 64;
 /// The time after which a connection is closed.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,13 +35,19 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// `/livez` succeeds. All other requests, including `/readyz`, fail with 503.
 pub async fn serve_while_waiting(listener: TcpListener, tls: Option<Arc<TlsServer>>) -> Infallible {
     let mut connections = JoinSet::new();
+    let mut oldest_first: VecDeque<AbortHandle> = VecDeque::new();
     loop {
-        // Finished connections stay in the set until they are joined here.
-        if connections.len() >= MAX_CONNECTIONS {
-            connections.join_next().await;
-        }
         let (stream, _) = sockets::accept(&listener).await;
-        connections.spawn(tokio::time::timeout(CONNECTION_TIMEOUT, serve_connection(stream, tls.clone())));
+        // Finished connections stay in the set until they are joined here.
+        while connections.try_join_next().is_some() {}
+        oldest_first.retain(|connection| !connection.is_finished());
+        if oldest_first.len() >= MAX_CONNECTIONS
+            && let Some(oldest) = oldest_first.pop_front()
+        {
+            oldest.abort();
+        }
+        let connection = tokio::time::timeout(CONNECTION_TIMEOUT, serve_connection(stream, tls.clone()));
+        oldest_first.push_back(connections.spawn(connection));
     }
 }
 
