@@ -55,8 +55,12 @@ impl NodeNames {
             [entry] => Ok(entry.id.clone()),
             [] if is_id => Ok(input.to_owned()),
             [] => {
-                let all: Vec<_> =
-                    self.0.iter().map(|entry| format!("{} ({})", entry.name, entry.http)).collect();
+                // A node that has joined but never started has no name or address yet.
+                let describe = |entry: &NodeName| match entry.name.is_empty() {
+                    true => entry.id.clone(),
+                    false => format!("{} ({})", entry.name, entry.http),
+                };
+                let all: Vec<_> = self.0.iter().map(describe).collect();
                 Err(exit_error(NOT_FOUND, format!("unknown node '{input}'; known nodes: {}", all.join(", "))))
             }
             _ => {
