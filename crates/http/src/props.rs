@@ -150,9 +150,8 @@ pub(crate) fn fuzz(body: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use gramme_quorum::Quorum;
-
     use gramme_api::BucketProperties;
+    use gramme_quorum::Quorum;
 
     use super::*;
 

@@ -105,6 +105,7 @@ fn plan_error(error: &PlanError) -> HttpError {
         PlanError::SplitNotExclusive => (StatusCode::CONFLICT, "split-not-exclusive"),
         PlanError::UpgradeNotExclusive => (StatusCode::CONFLICT, "upgrade-not-exclusive"),
         PlanError::NoUpgrade(_) => (StatusCode::CONFLICT, "no-upgrade"),
+        PlanError::NeedsUpgrade(_) => (StatusCode::CONFLICT, "needs-upgrade"),
         PlanError::NodesTooOld { .. } => (StatusCode::CONFLICT, "node-too-old"),
         PlanError::TooMany => (StatusCode::BAD_REQUEST, "too-many-changes"),
         PlanError::TransfersInProgress { .. } => (StatusCode::CONFLICT, "transfers-in-progress"),

@@ -187,6 +187,9 @@ pub enum PlanError {
         "the cluster is already at version {0}, the highest that its members support; nothing was changed"
     )]
     NoUpgrade(ClusterVersion),
+    /// A layout change uses a feature that the current cluster version does not allow. Nothing was changed.
+    #[error("the plan needs cluster version {0}; nothing was changed. Run `gramme plan upgrade` first")]
+    NeedsUpgrade(ClusterVersion),
     /// These nodes have not announced their supported version since they last connected, so they may have been
     /// downgraded. Nothing was changed.
     #[error(

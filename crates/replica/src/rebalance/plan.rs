@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gramme_api::{MAX_PLAN_CHANGES, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, Response};
+use gramme_base::Codec;
 use gramme_gossip::MemberState;
 use gramme_ring::change::{Assignment, LayoutDelta, MAX_SPLITS, PartitionChange, Roster};
 use gramme_ring::{
@@ -373,6 +374,11 @@ fn staged(local: &ShardContext<'_>, changes: Vec<PlanChange>) -> Result<StagedPl
         delta.changes = vec![(0, PartitionChange::Split)];
     } else if only_force_removes(&changes) {
         delta.changes.clear();
+    }
+    // Every member must be able to read the delta in order to vote on it.
+    let required = delta.required_version();
+    if required > layout.cluster_version() {
+        return Err(PlanError::NeedsUpgrade(required));
     }
     let cluster_version = (layout.cluster_version(), cluster_version);
     Ok(StagedPlan { delta, view: PlanView { cluster_version, ..view(local, changes, &target) } })
