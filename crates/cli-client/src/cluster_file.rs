@@ -1,12 +1,15 @@
 //! The `cluster.json` of a `gramme dev` cluster, and the record of the cluster started last.
 
-use std::fs;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use gramme_config::exit::{UNREACHABLE, exit_error};
 use gramme_config::files::write_private;
 use serde::{Deserialize, Serialize};
+
+/// The file in a cluster's directory that `gramme dev` keeps locked while it runs.
+pub const LOCK_FILE: &str = "LOCK";
 
 /// The contents of `cluster.json`: the nodes and client credentials of a `gramme dev` cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -50,16 +53,35 @@ impl ClusterFile {
     }
 
     /// Reads the `cluster.json` of the cluster that the current user started last with `gramme dev`.
+    ///
+    /// Fails if that cluster is not running.
     pub fn last() -> anyhow::Result<Self> {
         Self::read(&Self::last_path()?).map_err(|_| no_cluster())
     }
 
     /// Returns the path of the `cluster.json` of the cluster that was started last.
+    ///
+    /// Fails if that cluster is not running, because another cluster may have taken its ports.
     pub fn last_path() -> anyhow::Result<PathBuf> {
         let record = last_record_path().ok_or_else(no_cluster)?;
         let path = fs::read_to_string(&record).map_err(|_| no_cluster())?;
-        Ok(PathBuf::from(path.trim()))
+        let path = PathBuf::from(path.trim());
+        let directory = path.parent().filter(|directory| directory.exists()).ok_or_else(no_cluster)?;
+        if !is_running(directory) {
+            let message = format!(
+                "`gramme dev` is not running in {0}; start it with `gramme dev --dir {0}`, or specify a node with \
+                 --endpoint HOST:PORT or GRAMME_ENDPOINT",
+                directory.display()
+            );
+            return Err(exit_error(UNREACHABLE, message));
+        }
+        Ok(path)
     }
+}
+
+/// Returns `true` if a `gramme dev` process is running the cluster in `directory`.
+pub fn is_running(directory: &Path) -> bool {
+    File::open(directory.join(LOCK_FILE)).is_ok_and(|file| file.try_lock_shared().is_err())
 }
 
 fn no_cluster() -> anyhow::Error {
@@ -91,7 +113,7 @@ pub fn clear_last(path: &Path) {
     if let Some(record) = last_record_path()
         && fs::read_to_string(&record).is_ok_and(|last| Path::new(last.trim()) == path)
     {
-        // If the record cannot be deleted, the next command reports that no node is reachable.
+        // If the record cannot be deleted, the next command reports that the cluster is not running.
         let _ = fs::remove_file(record);
     }
 }

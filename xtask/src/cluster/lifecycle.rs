@@ -36,6 +36,11 @@ fn named_directory_persists_cluster(programs: &Programs) -> anyhow::Result<()> {
     let status = dev.shutdown(Signal::TERM)?;
     ensure!(status.success(), "gramme dev exited with {status}");
     ensure!(pids.iter().all(|&pid| has_exited(pid)), "a node outlived gramme dev");
+    // Another cluster may have the ports by now, so commands must not try them.
+    let mut put = Command::new(&programs.gramme);
+    let put = put.args(["put", "kept/k", "lost"]).env("XDG_STATE_HOME", dev.state.path()).output()?;
+    let is_refused = String::from_utf8_lossy(&put.stderr).contains("`gramme dev` is not running");
+    ensure!(put.status.code() == Some(3) && is_refused, "{put:?}");
     drop(dev);
     ensure!(directory.is_dir(), "a directory given with --dir must not be removed");
 

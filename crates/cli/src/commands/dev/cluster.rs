@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use gramme_admin::ring::RingResponse;
 use gramme_admin::status::NodeState;
-use gramme_cli_client::cluster_file::{ClusterFile, NodeEntry};
+use gramme_cli_client::cluster_file::{ClusterFile, NodeEntry, is_running};
 use gramme_cli_client::http_client::HttpClient;
 use gramme_config::exit::{NOT_FOUND, REJECTED, UNREACHABLE, exit_error};
 use gramme_config::network_partition::{self, NetworkPartition};
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::FlockOperation;
 use rustix::process::{Pid, test_kill_process};
 use serde::Deserialize;
 
-use super::directory::{LOCK_FILE, REQUEST_EXTENSION, lock, log_tail};
+use super::directory::{REQUEST_EXTENSION, lock, log_tail};
 use crate::cli::Endpoint;
 
 /// Timeout for a node to start or exit.
@@ -62,8 +62,7 @@ impl DevCluster {
         )?;
         let directory = path.parent().context("cluster.json has no parent directory")?.to_owned();
         // In a copy of the directory, `cluster.json` refers to the processes and files of the original.
-        let is_locked = |file: File| flock(file, FlockOperation::NonBlockingLockShared).is_err();
-        if !File::open(directory.join(LOCK_FILE)).is_ok_and(is_locked) {
+        if !is_running(&directory) {
             let message = format!(
                 "`gramme dev` is not running in {0}; start it with `gramme dev --dir {0}`",
                 directory.display()

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
+use gramme_cli_client::cluster_file::LOCK_FILE;
 use rustix::fs::{FlockOperation, flock};
 
 /// The extension of the files that ask `gramme dev` to start a node, or to drop a deleted one. The file is
@@ -12,8 +13,6 @@ pub(crate) const REQUEST_EXTENSION: &str = "asked";
 
 /// The file that holds a new two-zone dev cluster's R and W until they are applied.
 pub(crate) const QUORUM_FILE: &str = "quorum";
-
-pub(crate) const LOCK_FILE: &str = "LOCK";
 
 /// Returns the last lines of a node's log, followed by the command to run the node manually.
 pub(crate) fn log_tail(node: &Path) -> String {

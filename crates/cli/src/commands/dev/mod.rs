@@ -18,7 +18,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use comfy_table::{Table, presets};
 use gramme_admin::status::NodeState;
-use gramme_cli_client::cluster_file::{ClientFiles, ClusterFile, NodeEntry, clear_last, record_last};
+use gramme_cli_client::cluster_file::{
+    ClientFiles, ClusterFile, LOCK_FILE, NodeEntry, clear_last, record_last,
+};
 use gramme_cli_client::http_client::{HttpClient, HttpRequest};
 use gramme_ring::Layout;
 use rustix::fs::FlockOperation;
@@ -38,7 +40,7 @@ use gramme_config::{certificates, ports};
 use crate::cli::{DevArgs, DevCommand, Endpoint};
 use crate::commands::buckets::BUILTIN_TYPES;
 use crate::commands::get::write_stdout;
-use directory::{LOCK_FILE, QUORUM_FILE, REQUEST_EXTENSION, log_tail, node_directories};
+use directory::{QUORUM_FILE, REQUEST_EXTENSION, log_tail, node_directories};
 use topology::Topology;
 
 const DEFAULT_HTTP_PORT: u16 = 8098;
