@@ -2,7 +2,7 @@
 //!
 //! An outgoing connection could take a port in the ephemeral range while the port's node is down.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::ops::RangeInclusive;
 
 use anyhow::bail;
@@ -17,10 +17,10 @@ pub(crate) const PORT_RANGE_ENV: &str = "GRAMME_DEV_PORTS";
 const DEFAULT_PORT_RANGE: &str = "10000-65535";
 const MAX_ATTEMPTS: usize = 1_000;
 
-/// Returns `count` distinct ports that are currently free for TCP and UDP.
+/// Returns `count` distinct ports that are currently free for TCP and UDP, on `ip` and on the loopback interface.
 ///
 /// `taken` lists ports to avoid, such as those of stopped nodes.
-pub fn pick(count: usize, taken: &[u16]) -> anyhow::Result<Vec<u16>> {
+pub fn pick(ip: IpAddr, count: usize, taken: &[u16]) -> anyhow::Result<Vec<u16>> {
     let range = std::env::var_os(PORT_RANGE_ENV)
         .map_or_else(|| DEFAULT_PORT_RANGE.into(), |range| range.display().to_string());
     let Some(ports) = parse(&range) else {
@@ -34,7 +34,10 @@ pub fn pick(count: usize, taken: &[u16]) -> anyhow::Result<Vec<u16>> {
     let mut picked = Vec::new();
     for _ in 0..MAX_ATTEMPTS + 4 * count {
         let port = rand::random_range(ports.clone());
-        if !(low..=high).contains(&port) && !picked.contains(&port) && !taken.contains(&port) && is_free(port)
+        if !(low..=high).contains(&port)
+            && !picked.contains(&port)
+            && !taken.contains(&port)
+            && is_free(ip, port)
         {
             picked.push(port);
         }
@@ -45,12 +48,14 @@ pub fn pick(count: usize, taken: &[u16]) -> anyhow::Result<Vec<u16>> {
     bail!("cannot find {count} free ports in {range}; set another range in {PORT_RANGE_ENV}")
 }
 
-/// Returns those of the `count` ports from `first` on that are currently free, with `None` for the others.
+/// Returns those of the `count` ports from `first` on that are currently free on `ip`, with `None` for the others.
 ///
 /// All are `None` if the environment limits ports to a range.
-pub fn preferred(first: u16, count: u16) -> Vec<Option<u16>> {
+pub fn preferred(ip: IpAddr, first: u16, count: u16) -> Vec<Option<u16>> {
     let is_limited = std::env::var_os(PORT_RANGE_ENV).is_some();
-    (0..count).map(|offset| first.checked_add(offset).filter(|port| !is_limited && is_free(*port))).collect()
+    (0..count)
+        .map(|offset| first.checked_add(offset).filter(|port| !is_limited && is_free(ip, *port)))
+        .collect()
 }
 
 fn parse(range: &str) -> Option<RangeInclusive<u16>> {
@@ -58,9 +63,13 @@ fn parse(range: &str) -> Option<RangeInclusive<u16>> {
     Some(first.parse().ok()?..=last.parse().ok()?).filter(|ports| *ports.start() > 0 && !ports.is_empty())
 }
 
-/// Returns `true` if `port` is free for TCP and UDP on the loopback interface.
-pub fn is_free(port: u16) -> bool {
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+/// Returns `true` if `port` is free for TCP and UDP, on `ip` and on the loopback interface.
+pub fn is_free(ip: IpAddr, port: u16) -> bool {
+    is_address_free((Ipv4Addr::LOCALHOST, port).into())
+        && (ip == Ipv4Addr::LOCALHOST || is_address_free((ip, port).into()))
+}
+
+fn is_address_free(address: SocketAddr) -> bool {
     let can_bind = TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok();
     // On macOS, the bind succeeds although another program listens on all interfaces, and would take its clients.
     can_bind && (cfg!(target_os = "linux") || TcpStream::connect(address).is_err())
@@ -82,11 +91,23 @@ mod tests {
 
     #[test]
     fn preferred_port_is_skipped_while_in_use() {
-        let port = pick(1, &[]).expect("a free port")[0];
-        assert_eq!(preferred(port, 1), [Some(port)]);
+        let ip = IpAddr::V4(Ipv4Addr::LOCALHOST);
+        let port = pick(ip, 1, &[]).expect("a free port")[0];
+        assert_eq!(preferred(ip, port, 1), [Some(port)]);
         let _listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("a free port");
-        assert_eq!(preferred(port, 1), [None]);
-        assert_eq!(preferred(u16::MAX, 2)[1], None);
+        assert_eq!(preferred(ip, port, 1), [None]);
+        assert_eq!(preferred(ip, u16::MAX, 2)[1], None);
+    }
+
+    // Only Linux has more than one loopback address by default.
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn port_in_use_on_listen_address_is_not_free() {
+        let ip = IpAddr::from([127, 0, 0, 2]);
+        let listener = TcpListener::bind((ip, 0)).expect("a free port");
+        let port = listener.local_addr().expect("a bound socket").port();
+        assert!(!is_free(ip, port));
+        assert!(!is_free(Ipv4Addr::UNSPECIFIED.into(), port));
     }
 
     #[test]

@@ -280,7 +280,7 @@ struct PortReservation(Vec<u16>);
 impl PortReservation {
     fn new(count: usize) -> anyhow::Result<Self> {
         let mut reserved = RESERVED_PORTS.lock().unwrap_or_else(PoisonError::into_inner);
-        let picked = ports::pick(count, &reserved)?;
+        let picked = ports::pick([127, 0, 0, 1].into(), count, &reserved)?;
         reserved.extend(&picked);
         Ok(Self(picked))
     }

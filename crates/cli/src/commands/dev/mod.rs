@@ -61,6 +61,11 @@ pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
         Some(DevCommand::Isolate { names, dir }) => return network::isolate(dir.as_deref(), names),
         Some(DevCommand::Heal { dir }) => return network::heal(dir.as_deref()),
     }
+    if let Some(listen) = args.listen
+        && let Err(error) = UdpSocket::bind((listen, 0))
+    {
+        return Err(exit_error(USAGE, format!("--listen {listen}: {error}; use an address of this machine")));
+    }
     let temporary = match args.dir {
         Some(_) => None,
         None => Some(tempfile::Builder::new().prefix("gramme-dev-").tempdir()?),
@@ -149,9 +154,10 @@ fn bootstrap_in(directory: &Path, args: &DevArgs) -> anyhow::Result<Vec<PathBuf>
     let count = u16::try_from(zones.len())?;
     let engine =
         args.engine.parse().map_err(|reason: String| exit_error(USAGE, format!("--engine: {reason}")))?;
+    let listen = args.listen.unwrap_or(LOOPBACK);
     let (mut http, mut redis) = (
-        client_ports("--http-port", args.http_port, DEFAULT_HTTP_PORT, count)?,
-        client_ports("--redis-port", args.redis_port, DEFAULT_REDIS_PORT, count)?,
+        client_ports("--http-port", listen, args.http_port, DEFAULT_HTTP_PORT, count)?,
+        client_ports("--redis-port", listen, args.redis_port, DEFAULT_REDIS_PORT, count)?,
     );
     // A default port gives way to one that the user named.
     let (named, other) = if args.redis_port.is_some() { (&redis, &mut http) } else { (&http, &mut redis) };
@@ -163,13 +169,9 @@ fn bootstrap_in(directory: &Path, args: &DevArgs) -> anyhow::Result<Vec<PathBuf>
         *port = None;
     }
     let taken: Vec<u16> = http.iter().chain(&redis).flatten().copied().collect();
-    let mut picked = ports::pick(usize::from(count) * 3, &taken)?.into_iter();
+    let mut picked = ports::pick(listen, usize::from(count) * 3, &taken)?.into_iter();
     let mut address =
         |ip, port: Option<u16>| SocketAddr::new(ip, port.or_else(|| picked.next()).unwrap_or_default());
-    let listen = args.listen.unwrap_or(LOOPBACK);
-    if let Err(error) = UdpSocket::bind((listen, 0)) {
-        return Err(exit_error(USAGE, format!("--listen {listen}: {error}; use an address of this machine")));
-    }
     let spec = |at: usize| NodeSpec {
         name: format!("n{}", at + 1),
         http: address(listen, http[at]),
@@ -189,17 +191,18 @@ fn bootstrap_in(directory: &Path, args: &DevArgs) -> anyhow::Result<Vec<PathBuf>
 /// `default` on, with `None` for each that cannot be used.
 fn client_ports(
     option: &str,
+    ip: IpAddr,
     first: Option<u16>,
     default: u16,
     count: u16,
 ) -> anyhow::Result<Vec<Option<u16>>> {
-    let Some(first) = first else { return Ok(ports::preferred(default, count)) };
+    let Some(first) = first else { return Ok(ports::preferred(ip, default, count)) };
     let wanted: Vec<u16> = (0..count).filter_map(|at| first.checked_add(at)).collect();
     ensure!(
         wanted.len() == usize::from(count),
         "{option} {first}: the ports for {count} nodes would exceed 65535; choose a lower port"
     );
-    match wanted.iter().find(|&&port| !ports::is_free(port)) {
+    match wanted.iter().find(|&&port| !ports::is_free(ip, port)) {
         Some(taken) => bail!("port {taken} is in use; choose another {option}"),
         None => Ok(wanted.into_iter().map(Some).collect()),
     }

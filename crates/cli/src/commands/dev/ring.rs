@@ -97,7 +97,7 @@ fn join_new(dev: &DevCluster) -> anyhow::Result<(NodeId, NodeSpec)> {
     let addresses =
         dev.cluster.nodes.iter().flat_map(|node| node.quic.iter().chain(&node.redis).chain([&node.http]));
     let taken: Vec<u16> = addresses.filter_map(|address| address.rsplit_once(':')?.1.parse().ok()).collect();
-    let ports = ports::pick(3, &taken)?;
+    let ports = ports::pick(host.http_addr.ip(), 3, &taken)?;
     let spec = NodeSpec {
         name: format!("n{next}"),
         http: SocketAddr::new(host.http_addr.ip(), ports[0]),
