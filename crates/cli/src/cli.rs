@@ -166,12 +166,12 @@ pub(crate) struct DevArgs {
     /// on exit)
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
-    /// The IP address of a new cluster's HTTP and Redis ports, such as 0.0.0.0 in a container. Anyone who can
+    /// The IP address of the cluster's HTTP and Redis ports, such as 0.0.0.0 in a container. Anyone who can
     /// reach it has full access until you add a user (default: 127.0.0.1)
     #[arg(long, value_name = "IP", env = "GRAMME_DEV_LISTEN")]
     pub(crate) listen: Option<std::net::IpAddr>,
     /// The first node's HTTP port; the other nodes use the following ports (default: 8098)
-    #[arg(long)]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) http_port: Option<u16>,
     /// The first node's Redis port; the other nodes use the following ports (default: 6379)
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]

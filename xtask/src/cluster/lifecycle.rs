@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher};
+use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,6 +11,7 @@ use anyhow::{Context, ensure};
 use rustix::process::Signal;
 
 use super::dev::{DevCluster, has_exited, send, wait_for};
+use super::ports::free_port;
 use super::programs::Programs;
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
@@ -53,9 +55,19 @@ fn named_directory_persists_cluster(programs: &Programs) -> anyhow::Result<()> {
     dev.shutdown(Signal::INT)?;
     drop(dev);
 
-    for args in
-        [&["--nodes", "5"][..], &["--http-port", "20000"], &["--zones", "a,b"], &["--listen", "0.0.0.0"]]
-    {
+    // The options move a cluster whose port another program has taken.
+    let _taken = TcpListener::bind(addresses[0].as_str().context("the node has no HTTP address")?)?;
+    let mut port = free_port()?;
+    while free_port()? != port + 1 {
+        port = free_port()?;
+    }
+    let args = ["--http-port", &port.to_string(), "--listen", "0.0.0.0"];
+    let dev = DevCluster::start(&programs.gramme, &directory, &args)?;
+    ensure!(dev.node(0)["http"] == format!("127.0.0.1:{port}").as_str(), "the port did not change");
+    dev.http(1).get("/buckets/kept/keys/k")?.assert_status(200)?.assert_body(b"kept")?;
+    drop(dev);
+
+    for args in [["--nodes", "5"], ["--zones", "a,b"]] {
         let refused =
             Command::new(&programs.gramme).args(["dev", "--dir"]).arg(&directory).args(args).output()?;
         ensure!(refused.status.code() == Some(2), "{args:?}: {refused:?}");

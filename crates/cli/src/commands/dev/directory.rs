@@ -1,10 +1,12 @@
 //! The files in the directory of a `gramme dev` cluster.
 
 use std::fs::{self, File};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 use gramme_cli_client::cluster_file::LOCK_FILE;
+use gramme_config::files::write_private;
 use rustix::fs::{FlockOperation, flock};
 
 /// The extension of the files that ask `gramme dev` to start a node, or to drop a deleted one. The file is
@@ -23,6 +25,28 @@ pub(crate) fn log_tail(node: &Path) -> String {
         "last lines of its log:\n{end}\nTo pass options, run the node manually: gramme node --config {}",
         config.display()
     )
+}
+
+/// Replaces the client addresses in the configuration file of a dev cluster's node, and keeps its other settings.
+pub(crate) fn write_addresses(
+    path: &Path,
+    http: SocketAddr,
+    redis: Option<SocketAddr>,
+) -> anyhow::Result<()> {
+    let is_replaced = |line: &str| {
+        let name = line.split('=').next().unwrap_or_default().trim();
+        ["http_addr", "redis_addr", "insecure_http", "insecure_redis"].contains(&name)
+    };
+    let text = fs::read_to_string(path)?;
+    let mut lines: Vec<String> = text.lines().filter(|line| !is_replaced(line)).map(str::to_owned).collect();
+    for (interface, address) in [("http", Some(http)), ("redis", redis)] {
+        let Some(address) = address else { continue };
+        lines.push(format!("{interface}_addr = \"{address}\""));
+        if !address.ip().is_loopback() {
+            lines.push(format!("insecure_{interface} = true"));
+        }
+    }
+    write_private(path, format!("{}\n", lines.join("\n")).as_bytes())
 }
 
 /// Locks a file, and creates it if it does not exist.

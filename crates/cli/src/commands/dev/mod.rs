@@ -40,7 +40,7 @@ use gramme_config::{certificates, ports};
 use crate::cli::{DevArgs, DevCommand, Endpoint};
 use crate::commands::buckets::BUILTIN_TYPES;
 use crate::commands::get::write_stdout;
-use directory::{QUORUM_FILE, REQUEST_EXTENSION, log_tail, node_directories};
+use directory::{QUORUM_FILE, REQUEST_EXTENSION, log_tail, node_directories, write_addresses};
 use topology::Topology;
 
 const DEFAULT_HTTP_PORT: u16 = 8098;
@@ -132,21 +132,39 @@ fn check_existing(nodes: Vec<PathBuf>, args: &DevArgs) -> anyhow::Result<Vec<Pat
             ));
         }
     }
-    if let (Some(node), Some(wanted)) = (nodes.first(), args.listen) {
-        let listen = Config::load(&node.join("gramme.toml"), &[], |_| None)?.http_addr.ip();
-        if listen != wanted {
-            let message =
-                format!("the directory already contains a cluster that listens on {listen}; omit --listen");
-            return Err(exit_error(USAGE, message));
+    change_addresses(&nodes, args)?;
+    Ok(nodes)
+}
+
+/// Applies `--listen`, `--http-port` and `--redis-port` to the configuration files of an existing cluster.
+fn change_addresses(nodes: &[PathBuf], args: &DevArgs) -> anyhow::Result<()> {
+    let mut ports_in_use = BTreeSet::new();
+    let mut changes = Vec::new();
+    for (at, node) in (0_u16..).zip(nodes) {
+        let path = node.join("gramme.toml");
+        let config = Config::load(&path, &[], |_| None)?;
+        let mut change = |option: &str, first: Option<u16>, old: SocketAddr| -> anyhow::Result<SocketAddr> {
+            let port = first.map_or(Some(old.port()), |first| first.checked_add(at));
+            let port =
+                port.with_context(|| format!("the ports would exceed 65535; choose a lower {option}"))?;
+            let new = SocketAddr::new(args.listen.unwrap_or(old.ip()), port);
+            ensure!(
+                ports_in_use.insert(port),
+                "port {port} would be used twice; change --http-port or --redis-port"
+            );
+            ensure!(
+                new == old || ports::is_free(new.ip(), port),
+                "port {port} is in use; choose another {option}"
+            );
+            Ok(new)
+        };
+        let http = change("--http-port", args.http_port, config.http_addr)?;
+        let redis = config.redis_addr.map(|old| change("--redis-port", args.redis_port, old)).transpose()?;
+        if (http, redis) != (config.http_addr, config.redis_addr) {
+            changes.push((path, http, redis));
         }
     }
-    if args.http_port.or(args.redis_port).is_some() {
-        return Err(exit_error(
-            USAGE,
-            "the directory already contains a cluster, which keeps its ports; omit --http-port and --redis-port",
-        ));
-    }
-    Ok(nodes)
+    changes.into_iter().try_for_each(|(path, http, redis)| write_addresses(&path, http, redis))
 }
 
 fn bootstrap_in(directory: &Path, args: &DevArgs) -> anyhow::Result<Vec<PathBuf>> {
@@ -404,7 +422,13 @@ fn check_all_alive(running: &mut Vec<NodeProcess>) -> anyhow::Result<()> {
     for node in running {
         if !node.is_alive() {
             let status = node.exit_status.as_deref().unwrap_or_default();
-            bail!("node {} {status}; {}", node.config.name, log_tail(&node.entry.dir));
+            let log = log_tail(&node.entry.dir);
+            let hint = if log.contains("in use") {
+                "\nIf another program has an HTTP or Redis port, move the cluster with --http-port or --redis-port"
+            } else {
+                ""
+            };
+            bail!("node {} {status}; {log}{hint}", node.config.name);
         }
     }
     Ok(())
