@@ -30,7 +30,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 pub(crate) use directory::lock;
 use gramme_config::bootstrap::{NodeSpec, bootstrap};
-use gramme_config::config::Config;
+use gramme_config::config::{Config, env_configures_node};
 use gramme_config::exit::{USAGE, exit_error};
 use gramme_config::files::{create_private_dir, write_private};
 use gramme_config::network_partition::{self, DEV_PARENT_ENV};
@@ -289,6 +289,8 @@ impl NodeProcess {
             .envs(std::env::vars_os().filter(|(name, _)| !name.to_string_lossy().starts_with("GRAMME_")))
             // The nodes must support the version at which this process has created the cluster.
             .envs(std::env::vars_os().filter(|(name, _)| name == gramme_config::TEST_NEXT_VERSION_ENV))
+            // Clients reach a container by names that only its user knows.
+            .envs(std::env::vars_os().filter(|(name, _)| name == "GRAMME_HTTP_ALLOWED_HOSTS"))
             .env(DEV_PARENT_ENV, std::process::id().to_string())
             .env(network_partition::PATH_ENV, directory.with_file_name(network_partition::FILE_NAME))
             .env("GRAMME_WORKER_THREADS", worker_threads.to_string())
@@ -482,7 +484,14 @@ fn print_cluster(path: &Path, running: &[NodeProcess], layout: &Layout) -> anyho
         );
     }
     let binary = binary_path_for_display();
-    let try_next = format!("{binary} put fruit/apple red && {binary} get fruit/apple");
+    // Where the environment configures a node, as in the container image, commands look for that node by default.
+    let endpoint = match running.first() {
+        Some(node) if env_configures_node(|name| std::env::var(name).ok()) => {
+            format!(" --endpoint {}", node.entry.http)
+        }
+        _ => String::new(),
+    };
+    let try_next = format!("{binary} put fruit/apple red{endpoint} && {binary} get fruit/apple{endpoint}");
     write_stdout(format!("{}\n\ntry: {try_next}\nready\n", table.trim_fmt()).as_bytes())
 }
 
