@@ -478,12 +478,19 @@ fn print_cluster(path: &Path, running: &[NodeProcess], layout: &Layout) -> anyho
     if let Err(error) = record_last(path) {
         eprintln!("gramme: cannot record this cluster, so other commands need --endpoint: {error:#}");
     }
-    if let Some(ip) = running.iter().map(|node| node.config.http_addr.ip()).find(|ip| !ip.is_loopback()) {
+    let binary = binary_path_for_display();
+    if let Some(node) = running.iter().find(|node| !node.config.http_addr.ip().is_loopback()) {
+        let address = node.config.http_addr;
+        // The variable overrides the configuration file.
+        let is_overridden = std::env::var("GRAMME_HTTP_ADDR").is_ok_and(|value| value != address.to_string());
+        let variable = if is_overridden { format!("GRAMME_HTTP_ADDR={address} ") } else { String::new() };
         eprintln!(
-            "gramme: listening on {ip} without TLS; anyone who can connect has full access until you add a user"
+            "gramme: listening on {} without TLS; anyone who can connect has full access until you add a user: \
+             {variable}{binary} user add admin --role admin --config {}",
+            address.ip(),
+            node.entry.dir.join("gramme.toml").display()
         );
     }
-    let binary = binary_path_for_display();
     // Where the environment configures a node, as in the container image, commands look for that node by default.
     let endpoint = match running.first() {
         Some(node) if env_configures_node(|name| std::env::var(name).ok()) => {
