@@ -84,6 +84,13 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
 
 fn make(args: &Args, targets: &[Target], artifacts: &Path) -> anyhow::Result<()> {
     // Compiling takes many minutes, so everything that can fail without it comes first.
+    let has_macos_sdk =
+        cfg!(target_os = "macos") || std::env::var_os("SDKROOT").is_some_and(|path| !path.is_empty());
+    anyhow::ensure!(
+        has_macos_sdk || !targets.contains(&Target::MacosArm64),
+        "aarch64-apple-darwin needs the Security and CoreFoundation frameworks of the macOS SDK, for \
+         rustls-native-certs; build on macOS, or set SDKROOT to the SDK's directory"
+    );
     let mut maintainer = None;
     if targets.iter().any(|target| target.is_linux()) {
         maintainer = Some(args.maintainer.clone().map_or_else(deb::git_user, Ok)?);
