@@ -20,12 +20,6 @@ use super::EngineError;
 /// The content of the `version` file, which marks the format of a fjall storage engine database.
 const VERSION: &[u8] = b"FJL\x03";
 
-/// Returns `true` if the `version` file of a fjall database names a later format.
-pub(super) fn is_newer(database: &Path) -> bool {
-    let version = fs::read(database.join("version")).unwrap_or_default();
-    version.starts_with(&VERSION[..3]) && version.get(3) > VERSION.last()
-}
-
 /// Checks the files of a fjall database before it is opened, fails if opening would lose rows, and recreates
 /// missing files that hold no data.
 pub(super) fn check(database: &Path) -> Result<(), EngineError> {
@@ -39,6 +33,10 @@ pub(super) fn check(database: &Path) -> Result<(), EngineError> {
     // Tree 0 stores the names of the other trees.
     if trees.len() < 2 || !trees.iter().any(|tree| tree.ends_with("0")) {
         return Err(EngineError::corruption("fjall", "open", "a tree is missing"));
+    }
+    // The file has no checksum. A later format is allowed only by a higher version in the store's identity file.
+    if fs::read(database.join("version")).is_ok_and(|version| version != VERSION) {
+        return Err(EngineError::corruption("fjall", "open", "the version file is corrupt"));
     }
     for tree in trees {
         check_tables(&tree).map_err(to_engine_error)?;

@@ -65,17 +65,6 @@ impl EngineKind {
         Self::ALL.iter().copied().find(|kind| kind.code() == code)
     }
 
-    /// Returns `true` if a later version of the engine wrote the files in `directory`. Changes nothing.
-    #[must_use]
-    #[cfg_attr(not(feature = "fjall"), expect(unused_variables, reason = "only fjall has later formats"))]
-    pub fn has_newer_files(self, directory: &Path) -> bool {
-        match self {
-            #[cfg(feature = "fjall")]
-            Self::Fjall => super::fjall_files::is_newer(directory),
-            _ => false,
-        }
-    }
-
     /// Checks the files in `directory` before they are opened.
     ///
     /// # Errors

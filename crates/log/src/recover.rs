@@ -53,19 +53,21 @@ pub(crate) fn first_segment(directory: &Path) -> Result<Option<FirstSegment>, Op
 /// Checks the format of every segment, and calls `visit` with each intact frame and its file. Changes nothing.
 ///
 /// Unlike [`recover`], this skips whatever is corrupt or unreadable, and continues after it. A caller can thus find
-/// data from a newer version before it starts a repair.
+/// data from a newer version before it starts a repair. Without a `store_id`, no frame is intact.
 ///
 /// # Errors
 /// Returns [`OpenError::NewerFormat`] if a segment has a newer format, or the first error from `visit`.
 pub fn inspect<E: From<OpenError>>(
     directory: &Path,
+    store_id: Option<[u8; 16]>,
     mut visit: impl FnMut(&Path, Frame) -> Result<(), E>,
 ) -> Result<(), E> {
     for number in list_segments(directory).unwrap_or_default() {
         let path = segment_path(directory, number);
         let mut rest = Bytes::from(fs::read(&path).unwrap_or_default());
         check_format(&path, &rest)?;
-        let store_id = stored_id(&rest);
+        // The ID in a corrupt header may be guessable, and a client's value could then pass for a frame.
+        let Some(store_id) = store_id else { continue };
         while let Some(offset) = rest.iter().position(|byte| *byte == frame::MAGIC[0]) {
             rest.advance(offset);
             if let Some(frame) = decode_frame(&store_id, &mut rest) {

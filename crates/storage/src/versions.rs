@@ -4,7 +4,7 @@
 //! The rows in the engine cannot be examined without that. The identity file therefore records the highest cluster
 //! version of any batch, and the committer raises it durably before it appends the first such batch.
 //!
-//! The manifest, the engine's version marker and the log are checked as well. All checks only read, and skip whatever
+//! The manifest and the log are checked as well. All checks only read, and skip whatever
 //! is corrupt, so that a store that is both newer and corrupt is left for the newer version to repair.
 
 use std::path::Path;
@@ -21,7 +21,9 @@ use crate::manifest::Manifest;
 /// Checks the versions of all files of the store in `path`, if there is one.
 pub(crate) fn check_all(path: &Path, supported: ClusterVersion) -> Result<(), OpenError> {
     check_recorded(path, supported)?;
-    gramme_log::raw::inspect(&log_path(path), |segment, frame| -> Result<(), OpenError> {
+    let store_id = (Identity::read(&identity_path(path), supported).map(|identity| identity.id))
+        .or_else(|_| Manifest::read(&manifest_path(path)).map(|manifest| manifest.store_id));
+    gramme_log::raw::inspect(&log_path(path), store_id.ok(), |segment, frame| -> Result<(), OpenError> {
         let version = frame.batch.first().copied().map(ClusterVersion).unwrap_or_default();
         NewerFormatError::check_version(segment.display(), version, supported)?;
         if WriteBatch::is_newer(&frame.batch) {
@@ -31,15 +33,14 @@ pub(crate) fn check_all(path: &Path, supported: ClusterVersion) -> Result<(), Op
     })
 }
 
-/// Checks the identity file, the manifest and the engine's version marker of the store in `path`, if there is one.
+/// Checks the identity file and the manifest of the store in `path`, if there is one.
 pub(crate) fn check_recorded(path: &Path, supported: ClusterVersion) -> Result<(), NewerFormatError> {
     let identity = ignore_corruption(Identity::read(&identity_path(path), supported))?;
     let manifest = ignore_corruption(Manifest::read(&manifest_path(path)))?;
     let (Some(identity), Some(manifest)) = (identity, manifest) else { return Ok(()) };
-    let engine = engine_path(path, manifest.engine);
     match defrag::engine_kind(manifest.engine, identity.engine) {
-        Some(kind) if !kind.has_newer_files(&engine) => Ok(()),
-        _ => Err(NewerFormatError::new(engine.display())),
+        Some(_) => Ok(()),
+        None => Err(NewerFormatError::new(engine_path(path, manifest.engine).display())),
     }
 }
 

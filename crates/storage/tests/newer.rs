@@ -76,11 +76,6 @@ fn newer_file_is_refused() {
         assert_refused(&fixture);
         fs::write(path, original).expect("a file");
     }
-    let marker = fixture.path().join("engine/version");
-    let original = fs::read(&marker).expect("a file");
-    fs::write(&marker, b"FJL\x04").expect("a file");
-    assert_refused(&fixture);
-    fs::write(&marker, original).expect("a file");
     fixture.reopen();
     fixture.check();
 }
@@ -94,6 +89,22 @@ fn changed_version_with_invalid_checksum_is_corruption() {
         fs::write(fixture.path().join(name), bytes).expect("a file");
         assert!(matches!(fixture.try_open(), Err(OpenError::Corrupt { .. })), "{name}");
     }
+}
+
+#[test]
+fn changed_engine_version_is_not_newer() {
+    let fixture = crashed_store();
+    fs::write(fixture.path().join("engine/version"), b"FJL\x07").expect("a file");
+    assert!(!matches!(fixture.try_open(), Err(OpenError::NewerFormat(_))));
+}
+
+#[test]
+fn frame_in_a_value_is_not_newer_after_the_segment_header_is_lost() {
+    let fixture = crashed_store();
+    let mut segment = vec![0; 512];
+    gramme_log::raw::encode_frame(&mut segment, &[0; 16], 1, 0, |batch| batch.push(200));
+    fs::write(fixture.newest_segment(), segment).expect("a segment");
+    assert!(!matches!(fixture.try_open(), Err(OpenError::NewerFormat(_))));
 }
 
 #[test]
