@@ -16,6 +16,7 @@ use gramme_api::SigningKeys;
 use gramme_base::{ClusterVersion, Codec, DecodeError, NewerFormatError};
 use gramme_wire::client::RingReply;
 
+use crate::config::{Config, load};
 use crate::files::{ensure_private, write_private};
 
 const MAGIC: &[u8; 8] = b"GRMRINGF";
@@ -72,6 +73,17 @@ impl RingFile {
     /// Atomically writes the ring file, readable only by its owner.
     pub fn write(&self, path: &Path) -> anyhow::Result<()> {
         write_private(path, &self.encode())
+    }
+}
+
+/// Loads a node's configuration for a command that changes the node's files.
+///
+/// Fails if the configuration is invalid, or if the node's ring file needs a newer version of Gramme.
+pub fn load_supported(path: &Path) -> anyhow::Result<Config> {
+    let config = load(path)?;
+    match RingFile::read(&config.ring_file) {
+        Err(error) if error.is::<NewerFormatError>() => Err(error),
+        _ => Ok(config),
     }
 }
 

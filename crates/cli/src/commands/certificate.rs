@@ -8,6 +8,7 @@ use gramme_cli_client::http_client::record_change;
 use gramme_config::certificates;
 use gramme_config::config::{Config, load};
 use gramme_config::files::{create_private_dir, write_private};
+use gramme_config::ring_file::load_supported;
 use gramme_config::time::format_duration;
 
 use crate::cli::{CertificateArgs, CertificateCommand};
@@ -19,7 +20,7 @@ pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
         CertificateCommand::Show { config } => show(&load(config)?),
         CertificateCommand::ShowCa { config } => print_ca(config),
         CertificateCommand::Renew { token, config } => {
-            let config = load(config)?;
+            let config = load_supported(config)?;
             match token {
                 Some(token) => join::renew(&config, token)?,
                 None => certificates::renew(&config)?,
@@ -29,7 +30,7 @@ pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
             write_stdout(b"a running node loads the new certificate within seconds\n")
         }
         CertificateCommand::RotateCa { config, finish: false } => {
-            let config = load(config)?;
+            let config = load_supported(config)?;
             certificates::rotate_ca(&config)?;
             record_change();
             let (ca, key) = (config.ca_file.display(), config.ca_key_file.display());
@@ -46,14 +47,14 @@ pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
             )
         }
         CertificateCommand::RotateCa { config, finish: true } => {
-            certificates::drop_old_cas(&load(config)?)?;
+            certificates::drop_old_cas(&load_supported(config)?)?;
             record_change();
             write_stdout(
                 b"this node now trusts only the new CA; a running node applies the change within seconds\n",
             )
         }
         CertificateCommand::IssueClient { name, ttl, dir, config } => {
-            issue_client(&load(config)?, name, *ttl, dir)
+            issue_client(&load_supported(config)?, name, *ttl, dir)
         }
     }
 }

@@ -4,6 +4,7 @@ use std::fs;
 use std::io::Read;
 use std::time::Duration;
 
+use gramme_base::NewerFormatError;
 use gramme_cli_client::http_client::record_change;
 use gramme_config::certificates;
 use gramme_config::config::{Config, load};
@@ -12,6 +13,7 @@ use gramme_config::files::write_private;
 use gramme_config::joining::client::{join, request_join};
 use gramme_config::joining::token::JoinToken;
 use gramme_config::joining::tokens;
+use gramme_config::ring_file::load_supported;
 use gramme_transport::NodeKey;
 use gramme_wire::join::JoinReply;
 
@@ -22,7 +24,9 @@ const MAX_TOKEN_BYTES: u64 = 64 << 10;
 
 pub(crate) fn run_token(args: &TokenArgs) -> anyhow::Result<()> {
     let TokenCommand::Create { ttl, max_uses, no_ca_key, config } = &args.command;
-    write_stdout(format!("{}\n", make_token(&load(config)?, *ttl, *max_uses, *no_ca_key)?).as_bytes())
+    write_stdout(
+        format!("{}\n", make_token(&load_supported(config)?, *ttl, *max_uses, *no_ca_key)?).as_bytes(),
+    )
 }
 
 /// Creates a join token that lets up to `max_uses` nodes join within `ttl`.
@@ -63,7 +67,9 @@ fn read_token(input: &str) -> anyhow::Result<JoinToken> {
         "-" => std::io::read_to_string(std::io::stdin().take(MAX_TOKEN_BYTES))?,
         input => input.to_owned(),
     };
-    JoinToken::from_text(&input).map_err(|error| exit_error(USAGE, error.to_string()))
+    JoinToken::from_text(&input).map_err(|error| {
+        if error.is::<NewerFormatError>() { error } else { exit_error(USAGE, error.to_string()) }
+    })
 }
 
 /// Renews the node's certificate through the node that created the join token. The private key is kept.

@@ -69,7 +69,7 @@ pub(crate) fn run(args: &UserArgs) -> anyhow::Result<()> {
     }
 }
 
-fn warn_without_admin<'a>(mut users: impl Iterator<Item = &'a UserInfo>) {
+pub(crate) fn warn_without_admin<'a>(mut users: impl Iterator<Item = &'a UserInfo>) {
     if !users.any(|user| user.role == Role::Admin && user.expires_at == 0) {
         eprintln!(
             "gramme: no admin has a non-expiring secret, and admin commands without --config need an \
@@ -78,7 +78,7 @@ fn warn_without_admin<'a>(mut users: impl Iterator<Item = &'a UserInfo>) {
     }
 }
 
-fn list(client: &HttpClient) -> anyhow::Result<UsersResponse> {
+pub(crate) fn list(client: &HttpClient) -> anyhow::Result<UsersResponse> {
     client.get_json("/admin/users")
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use gramme_api::{NodeTooOld, SigningKeys};
+use gramme_base::NewerFormatError;
 use gramme_ring::NodeId;
 use gramme_transport::{ConnectError, NodeKey, send_join_request};
 use gramme_wire::JoinMessage;
@@ -55,7 +56,9 @@ pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
                 tracing::info!(%node, "joined the cluster; run `gramme plan add` to assign partitions to this node");
                 return Ok(());
             }
-            Some(Err(error)) if error.is::<NodeTooOld>() => return Err(error),
+            Some(Err(error)) if error.is::<NodeTooOld>() || error.is::<NewerFormatError>() => {
+                return Err(error);
+            }
             Some(Err(error)) if last_error != error.to_string() => {
                 tracing::warn!(token_file = %token.display(), "cannot join the cluster, retrying: {error:#}");
                 last_error = error.to_string();

@@ -451,7 +451,7 @@ impl Worker {
                 }
             }
             Effect::Commit { shard, changes, version, sync, .. } => {
-                self.disk.commit(shard, changes, version, sync)
+                self.disk.commit(shard, changes, version, sync);
             }
             Effect::ForwardToShard { shard, input } => self.dispatch(shard, WorkerMessage::Input(*input)),
             Effect::SetTimer(at) => io_state.timer = Some(at.0),

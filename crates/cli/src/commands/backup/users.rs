@@ -74,6 +74,9 @@ pub(super) fn restore(client: &HttpClient, saved: &SavedUsers) -> anyhow::Result
         }
     }
     write_stdout(format!("{added} users added, {skipped} skipped as already present\n").as_bytes())?;
+    if let (1.., Ok(list)) = (added, user::list(client)) {
+        user::warn_without_admin(list.users.iter());
+    }
     failure.map_or(Ok(()), Err).context("some users may not have been restored; run this command again")
 }
 
