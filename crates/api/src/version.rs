@@ -2,12 +2,12 @@
 
 use gramme_base::ClusterVersion;
 
-/// Error returned if a node does not support the version of its cluster, and therefore must not take part in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the cluster is at version {cluster}, but this release of Gramme supports only cluster version {supported}. \
      No data was changed. Install a release that supports cluster version {cluster}"
 )]
+/// Error returned if a node does not support the version of its cluster, and therefore must not take part in it.
 pub struct NodeTooOld {
     /// The cluster version.
     pub cluster: ClusterVersion,

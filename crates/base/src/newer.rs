@@ -10,11 +10,11 @@ use core::fmt::Display;
 
 use crate::ClusterVersion;
 
-/// Error returned if stored data is intact, but needs a newer version of Gramme. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{what} was written by a newer version of Gramme: {reason}. Nothing was changed; run the newer version again"
 )]
+/// Error returned if stored data is intact, but needs a newer version of Gramme. Nothing was changed.
 pub struct NewerFormatError {
     what: String,
     reason: String,

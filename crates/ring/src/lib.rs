@@ -21,3 +21,6 @@ pub use ids::{NodeId, ParseNodeIdError};
 pub use layout::{Layout, LayoutError, Member, ReplicaMove};
 pub use partitioner::{KeyHash, MAX_DEPTH, PartitionId, Partitioner};
 pub use plan::{PlanError, PlanOutput, PlanRequest, plan};
+
+// Re-exported because its types appear in public signatures.
+pub use gramme_base;
