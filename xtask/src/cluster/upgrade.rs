@@ -155,7 +155,10 @@ fn assert_features_work(dev: &DevCluster, client: &Path) -> anyhow::Result<()> {
 fn assert_start_refused(dev: &DevCluster, at: usize, old: Release<'_>, version: u64) -> anyhow::Result<()> {
     let directory = dev.node_dir(at);
     let before = hash_files(&directory)?;
-    old.assert_refuses(dev, &["node", "--config", &text(&directory.join("gramme.toml"))], TOO_OLD, version)?;
+    let config = text(&directory.join("gramme.toml"));
+    for command in [&["node"][..], &["token", "create"], &["certificate", "renew"]] {
+        old.assert_refuses(dev, &[command, &["--config", &config]].concat(), TOO_OLD, version)?;
+    }
     ensure!(hash_files(&directory)? == before, "the old release changed the node's files");
     Ok(())
 }

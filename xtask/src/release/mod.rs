@@ -33,7 +33,7 @@ pub(crate) struct Args {
     /// Test the artifacts of an earlier run instead of building them
     #[arg(long)]
     test: bool,
-    /// The maintainer of the Debian packages, as 'NAME <ADDRESS>' (default: the Git user)
+    /// The maintainer of the Debian packages, as `NAME <ADDRESS>` (default: the Git user)
     #[arg(long)]
     maintainer: Option<String>,
     /// The URL of the project's GitHub repository, for package metadata and links in the release notes
