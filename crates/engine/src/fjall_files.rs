@@ -5,14 +5,14 @@
 //! that are not listed. Without a journal, it restarts its sequence numbers, so old rows supersede new rows.
 //! fjall reports none of these cases as an error.
 //!
-//! A database that has ever held a checkpoint is therefore opened only if its trees are intact. Missing files
-//! that hold no data are recreated.
+//! A database that has ever held a checkpoint is therefore opened only if its trees are intact. Files that
+//! hold no data are recreated if they are missing or corrupt.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use gramme_log::raw::{is_corruption, private_options, sync_directory};
+use gramme_log::raw::{is_corruption, write_atomically};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::EngineError;
@@ -21,7 +21,7 @@ use super::EngineError;
 const VERSION: &[u8] = b"FJL\x03";
 
 /// Checks the files of a fjall database before it is opened, fails if opening would lose rows, and recreates
-/// missing files that hold no data.
+/// the files that hold no data if necessary.
 pub(super) fn check(database: &Path) -> Result<(), EngineError> {
     let to_engine_error = |error: io::Error| EngineError {
         engine: "fjall",
@@ -34,14 +34,10 @@ pub(super) fn check(database: &Path) -> Result<(), EngineError> {
     if trees.len() < 2 || !trees.iter().any(|tree| tree.ends_with("0")) {
         return Err(EngineError::corruption("fjall", "open", "a tree is missing"));
     }
-    // The file has no checksum. A later format is allowed only by a higher version in the store's identity file.
-    if fs::read(database.join("version")).is_ok_and(|version| version != VERSION) {
-        return Err(EngineError::corruption("fjall", "open", "the version file is corrupt"));
-    }
     for tree in trees {
         check_tables(&tree).map_err(to_engine_error)?;
     }
-    recreate_missing_files(database).map_err(to_engine_error)
+    recreate_files(database).map_err(to_engine_error)
 }
 
 /// Verifies a fjall LSM tree's list of table files against the checksum in the tree's `current` file.
@@ -60,20 +56,19 @@ fn check_tables(tree: &Path) -> io::Result<()> {
     if xxh3_128(&list) == checksum { Ok(()) } else { Err(corrupt("the table list is corrupt")) }
 }
 
-/// Recreates fjall's lock, journal and version files if they are missing. They hold no data.
-fn recreate_missing_files(database: &Path) -> io::Result<()> {
+/// Recreates fjall's lock, journal and version files if they are missing or corrupt. They hold no data.
+fn recreate_files(database: &Path) -> io::Result<()> {
     let is_journal = |file: &PathBuf| file.extension().is_some_and(|extension| extension == "jnl");
     let has_journal = entries(database)?.iter().any(is_journal);
-    let missing = [("lock", &b""[..], true), ("0.jnl", b"", !has_journal), ("version", VERSION, true)];
-    for (name, content, is_needed) in missing {
+    // Any other content is corruption: a later format would have a higher version in the store's identity file.
+    let has_version = fs::read(database.join("version")).is_ok_and(|version| version == VERSION);
+    let has_lock = database.join("lock").exists();
+    let files =
+        [("lock", &b""[..], has_lock), ("0.jnl", b"", has_journal), ("version", VERSION, has_version)];
+    for (name, content, _) in files.into_iter().filter(|(_, _, is_intact)| !is_intact) {
         let path = database.join(name);
-        if is_needed && !path.exists() {
-            tracing::warn!(path = %path.display(), "recreating a missing fjall file");
-            let mut file: File = private_options().create(true).open(&path)?;
-            io::Write::write_all(&mut file, content)?;
-            file.sync_all()?;
-            sync_directory(database)?;
-        }
+        tracing::warn!(path = %path.display(), "recreating a missing or corrupt fjall file");
+        write_atomically(&path, content)?;
     }
     Ok(())
 }

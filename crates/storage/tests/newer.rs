@@ -92,10 +92,13 @@ fn changed_version_with_invalid_checksum_is_corruption() {
 }
 
 #[test]
-fn changed_engine_version_is_not_newer() {
-    let fixture = crashed_store();
-    fs::write(fixture.path().join("engine/version"), b"FJL\x07").expect("a file");
-    assert!(!matches!(fixture.try_open(), Err(OpenError::NewerFormat(_))));
+fn corrupt_engine_version_loses_no_rows() {
+    for version in [&b"FJL\x07"[..], b"FJL\x01", b""] {
+        let mut fixture = crashed_store();
+        fs::write(fixture.path().join("engine/version"), version).expect("a file");
+        fixture.reopen();
+        fixture.check();
+    }
 }
 
 #[test]
