@@ -73,3 +73,35 @@ fn respond(request: &hyper::Request<Incoming>) -> Response {
     HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "not-ready", message)
         .render(error::wants_text(request.headers()))
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn health_check_replaces_oldest_idle_connection() -> std::io::Result<()> {
+        // A running blocking task keeps the paused clock from advancing, so no connection can time out.
+        tokio::time::pause();
+        let (_keep_paused, done) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || done.recv_timeout(Duration::from_secs(60)));
+        let started_at = tokio::time::Instant::now();
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let address = listener.local_addr()?;
+        tokio::spawn(serve_while_waiting(listener, None));
+        let mut idle = Vec::new();
+        for _ in 0..MAX_CONNECTIONS {
+            idle.push(TcpStream::connect(address).await?);
+        }
+        for (path, status) in [("/livez", "200"), ("/readyz", "503")] {
+            let (mut probe, mut response) = (TcpStream::connect(address).await?, String::new());
+            probe.write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n").as_bytes()).await?;
+            probe.read_to_string(&mut response).await?;
+            assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
+        }
+        assert_eq!(idle[0].read(&mut [0]).await?, 0);
+        assert_eq!(started_at.elapsed(), Duration::ZERO);
+        Ok(())
+    }
+}
