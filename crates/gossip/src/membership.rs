@@ -113,6 +113,7 @@ pub enum Event {
 /// cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the datagram is corrupt, or its sender uses a different secret or protocol version")]
+#[non_exhaustive]
 pub struct InvalidDatagramError;
 
 /// Error returned if a member cannot be created because its name or address is invalid.
@@ -134,6 +135,7 @@ pub struct UnknownMemberError(String);
 /// Error returned by `set_metadata` if the metadata is too long. The previous metadata stays in effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("member metadata exceeds the limit of {MAX_USER_METADATA_BYTES} bytes")]
+#[non_exhaustive]
 pub struct MetadataTooLongError;
 
 /// A cluster member that discovers its peers and detects their failures, without performing I/O.

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use gramme_gossip::{Event, InvalidDatagramError, MemberState, Membership};
+use gramme_gossip::{Event, MemberState, Membership};
 
 const SECOND_US: u64 = 1_000_000;
 const SECRET: [u8; 32] = [7; 32];
@@ -146,8 +146,8 @@ fn unauthenticated_datagrams_are_rejected() {
     let mut events = Vec::new();
     other.step(0, None, &mut events).expect("no datagram");
     let Some(Event::Send { datagram, .. }) = events.pop() else { panic!("expected a join request") };
-    assert_eq!(ours.step(0, Some(&datagram), &mut events), Err(InvalidDatagramError));
-    assert_eq!(ours.step(0, Some(b""), &mut events), Err(InvalidDatagramError));
+    assert!(ours.step(0, Some(&datagram), &mut events).is_err());
+    assert!(ours.step(0, Some(b""), &mut events).is_err());
     assert_eq!(ours.members().count(), 1);
 }
 

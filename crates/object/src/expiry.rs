@@ -21,6 +21,7 @@ use crate::limits::MAX_EXPIRY_MS;
 /// assert_eq!(Expiry::Never.expires_at(60, 1_000_000), None);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Expiry {
     /// Uses the bucket's default TTL.
     #[default]

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 /// A quorum size: the number of replicas that must respond to a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Quorum {
     /// The bucket's configured quorum.
     #[default]

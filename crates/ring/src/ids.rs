@@ -45,6 +45,7 @@ impl fmt::Display for NodeId {
 /// Error returned when parsing a node ID that is not 16 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a node ID must be 16 hexadecimal digits")]
+#[non_exhaustive]
 pub struct ParseNodeIdError;
 
 impl FromStr for NodeId {
