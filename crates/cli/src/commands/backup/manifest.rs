@@ -10,7 +10,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, ensure};
 use gramme_admin::backup::{SavedProperties, SavedUsers};
-use gramme_base::NewerFormatError;
+use gramme_base::{ClusterVersion, NewerFormatError};
 use gramme_config::files::write_private;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -28,6 +28,8 @@ pub(super) struct Manifest {
     pub(super) cluster: String,
     /// The ID that distinguishes clusters with the same name.
     pub(super) cluster_id: String,
+    /// The cluster version when the backup ended. The rows and properties may use all of its features.
+    pub(super) cluster_version: u8,
     /// The number of backups that have been written to this directory.
     pub(super) run: u64,
     /// The start time of the backup, which contains every write acknowledged before this time.
@@ -59,6 +61,7 @@ impl Manifest {
             version: VERSION,
             cluster: source.cluster.clone(),
             cluster_id: source.cluster_id.clone(),
+            cluster_version: ClusterVersion::FIRST.0,
             run: previous.map_or(0, |previous| previous.run) + 1,
             started_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
             partitions: source.partitions,
@@ -87,6 +90,8 @@ impl Manifest {
             path.display()
         );
         let manifest: Self = serde_json::from_slice(&text).with_context(|| format!("{}", path.display()))?;
+        let cluster_version = ClusterVersion(manifest.cluster_version);
+        NewerFormatError::check_version(path.display(), cluster_version, gramme_config::supported_version())?;
         ensure!(
             manifest.users_blake3 == checksum(json["users"].clone()),
             "{} is corrupt: its users do not match their checksum; use another backup",

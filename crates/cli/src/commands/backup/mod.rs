@@ -118,6 +118,8 @@ fn copy_all(
         bytes += bytes_read;
         manifest.segments.extend(segment);
     }
+    // The cluster may have been upgraded during the copy.
+    manifest.cluster_version = source.cluster_version()?;
     Ok((manifest, changed, bytes))
 }
 

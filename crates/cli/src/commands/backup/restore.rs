@@ -94,6 +94,12 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
         return write_stdout(format!("{keys} keys {description}: all files are intact\n").as_bytes());
     }
     let (target, mut has_failed) = (Target::new(&args.endpoint)?, false);
+    let (needed, current) = (manifest.cluster_version, target.client.status()?.cluster_version);
+    ensure!(
+        needed <= current,
+        "the backup needs cluster version {needed}, but the cluster has version {current}; nothing was restored. \
+         Upgrade the nodes, and run `gramme plan upgrade` and `gramme plan commit`"
+    );
     if args.users {
         users::check_access(&target.client, &manifest.users)?;
     }

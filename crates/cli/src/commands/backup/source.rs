@@ -67,6 +67,11 @@ impl Source {
         })
     }
 
+    /// Fetches the current cluster version.
+    pub(super) fn cluster_version(&self) -> anyhow::Result<u8> {
+        Ok(self.client.status()?.cluster_version)
+    }
+
     /// Returns `true` if the bucket keeps siblings, and `false` if the last write wins.
     pub(super) fn keeps_siblings(&self, bucket_type: &str, bucket: &[u8]) -> anyhow::Result<bool> {
         let (bucket_type, bucket) = (encode_segment(bucket_type.as_bytes()), encode_segment(bucket));
