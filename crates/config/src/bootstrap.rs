@@ -130,11 +130,12 @@ pub fn create_node_dir<T>(
     Ok(created)
 }
 
-/// Fails if the node already belongs to a cluster or has data.
+/// Fails if the node already belongs to a cluster, has data, or has files of a newer version.
 ///
 /// If the node was removed from its cluster, archives its old files first.
 pub fn ensure_uninitialized(config: &Config) -> anyhow::Result<()> {
     let reject = |message: String| Err(crate::exit::exit_error(crate::exit::REJECTED, message));
+    crate::ring_file::check_supported(config)?;
     for moved_to in removal::archive_files(config)? {
         eprintln!(
             "gramme: this node was removed from its cluster; moved its old files to {}",

@@ -48,14 +48,28 @@ pub fn pick(ip: IpAddr, count: usize, taken: &[u16]) -> anyhow::Result<Vec<u16>>
     bail!("cannot find {count} free ports in {range}; set another range in {PORT_RANGE_ENV}")
 }
 
-/// Returns those of the `count` ports from `first` on that are currently free on `ip`, with `None` for the others.
+/// TCP ports that no other local cluster picks until this value is dropped.
 ///
-/// All are `None` if the environment limits ports to a range.
-pub fn preferred(ip: IpAddr, first: u16, count: u16) -> Vec<Option<u16>> {
-    let is_limited = std::env::var_os(PORT_RANGE_ENV).is_some();
-    (0..count)
-        .map(|offset| first.checked_add(offset).filter(|port| !is_limited && is_free(ip, *port)))
-        .collect()
+/// A port is unbound from the time it is chosen until its node listens, so clusters that start at the same time
+/// would choose the same default ports. A reservation is a UDP socket with the same port number, which makes
+/// [`is_free`] fail but lets the node bind the TCP port.
+#[derive(Debug, Default)]
+pub struct Reservations(Vec<UdpSocket>);
+
+impl Reservations {
+    /// Reserves and returns those of the `count` ports from `first` on that are free on `ip`, with `None` for the
+    /// others.
+    ///
+    /// All are `None` if the environment limits ports to a range.
+    pub fn reserve(&mut self, ip: IpAddr, first: u16, count: u16) -> Vec<Option<u16>> {
+        let is_limited = std::env::var_os(PORT_RANGE_ENV).is_some();
+        let reserve_one = |offset| {
+            let port = first.checked_add(offset).filter(|port| !is_limited && is_free(ip, *port))?;
+            self.0.push(UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).ok()?);
+            Some(port)
+        };
+        (0..count).map(reserve_one).collect()
+    }
 }
 
 fn parse(range: &str) -> Option<RangeInclusive<u16>> {
@@ -70,7 +84,8 @@ pub fn is_free(ip: IpAddr, port: u16) -> bool {
 }
 
 fn is_address_free(address: SocketAddr) -> bool {
-    let can_bind = TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok();
+    // UDP comes first, so that the probe does not occupy a reserved TCP port just as its node binds it.
+    let can_bind = UdpSocket::bind(address).is_ok() && TcpListener::bind(address).is_ok();
     // On macOS, the bind succeeds although another program listens on all interfaces, and would take its clients.
     can_bind && (cfg!(target_os = "linux") || TcpStream::connect(address).is_err())
 }
@@ -90,13 +105,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn preferred_port_is_skipped_while_in_use() {
+    fn reserve_skips_ports_that_are_reserved_or_in_use() {
         let ip = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let port = pick(ip, 1, &[]).expect("a free port")[0];
-        assert_eq!(preferred(ip, port, 1), [Some(port)]);
-        let _listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("a free port");
-        assert_eq!(preferred(ip, port, 1), [None]);
-        assert_eq!(preferred(ip, u16::MAX, 2)[1], None);
+        let (mut first, mut second) = (Reservations::default(), Reservations::default());
+        assert_eq!(first.reserve(ip, port, 1), [Some(port)]);
+        assert_eq!(second.reserve(ip, port, 1), [None]);
+        let listener = TcpListener::bind((ip, port)).expect("the node can bind a reserved port");
+        drop(first);
+        assert_eq!(second.reserve(ip, port, 1), [None]);
+        drop(listener);
+        assert_eq!(second.reserve(ip, port, 1), [Some(port)]);
+        assert_eq!(second.reserve(ip, u16::MAX, 2)[1], None);
     }
 
     // Only Linux has more than one loopback address by default.

@@ -81,9 +81,15 @@ impl RingFile {
 /// Fails if the configuration is invalid, or if the node's ring file needs a newer version of Gramme.
 pub fn load_supported(path: &Path) -> anyhow::Result<Config> {
     let config = load(path)?;
+    check_supported(&config)?;
+    Ok(config)
+}
+
+/// Fails if the node's ring file needs a newer version of Gramme. A missing or corrupt file is not an error.
+pub fn check_supported(config: &Config) -> anyhow::Result<()> {
     match RingFile::read(&config.ring_file) {
         Err(error) if error.is::<NewerFormatError>() => Err(error),
-        _ => Ok(config),
+        _ => Ok(()),
     }
 }
 

@@ -14,11 +14,15 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::dev::{send, wait_for};
+use super::http::HttpClient;
 use super::ports::{self, free_port};
 use super::programs::Programs;
 use super::redis::raw::RawClient;
 use crate::release::{Target, image};
 use crate::run::{ChildGuard, output, succeeds, text};
+
+/// A host name by which clients reach the containers.
+const ALLOWED_HOST: &str = "store.example.org";
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let here = tempfile::tempdir()?;
@@ -74,7 +78,14 @@ fn test_dev(container: &Container) -> anyhow::Result<()> {
     let mut dev = container.start(&["dev", "--nodes", "1", "--http-port", &http, "--redis-port", &redis])?;
     wait_for("gramme dev is ready", || container.log().lines().any(|line| line == "ready"))?;
     RawClient::connect(&format!("{}:{redis}", external_ip()))?.expect("INCR visits", ":1|")?;
-    container.run(&["status", "--ready", "--endpoint", &format!("127.0.0.1:{http}")])?;
+    // The suggested commands must work although the image's environment configures another node.
+    let log = container.log();
+    let suggested = log.lines().find_map(|line| line.strip_prefix("try: ")).context("no commands to try")?;
+    for command in suggested.split(" && ") {
+        container.run(&command.split(' ').skip(1).collect::<Vec<_>>())?;
+    }
+    let client = HttpClient::new(&format!("127.0.0.1:{http}"));
+    client.send("GET", "/buckets/fruit/keys/apple", &[("host", ALLOWED_HOST)], b"")?.assert_body(b"red")?;
     send(dev.0.id(), Signal::TERM)?;
     ensure!(dev.0.wait()?.success(), "gramme dev did not stop cleanly");
     Ok(())
@@ -139,8 +150,12 @@ impl Container {
         environment.extend(ports::environment(1).map(|(name, value)| (name.to_owned(), value)));
         let mut container = Self { root, config, environment };
         let advertised = format!("localhost:{}", container.port("QUIC")?);
-        let own = [("GRAMME_NAME", name.to_owned()), ("GRAMME_ADVERTISE_ADDR", advertised)];
-        container.environment.extend(own.map(|(name, value)| (name.to_owned(), value)));
+        let own = [
+            ("GRAMME_NAME", name),
+            ("GRAMME_ADVERTISE_ADDR", &advertised),
+            ("GRAMME_HTTP_ALLOWED_HOSTS", ALLOWED_HOST),
+        ];
+        container.environment.extend(own.map(|(name, value)| (name.to_owned(), value.to_owned())));
         Ok(container)
     }
 

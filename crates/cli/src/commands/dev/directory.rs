@@ -27,25 +27,23 @@ pub(crate) fn log_tail(node: &Path) -> String {
     )
 }
 
-/// Replaces the client addresses in the configuration file of a dev cluster's node, and keeps its other settings.
-pub(crate) fn write_addresses(
+/// Changes the address of `interface`, which is `http` or `redis`, in the configuration file of a dev cluster's node.
+pub(crate) fn write_address(
     path: &Path,
-    http: SocketAddr,
-    redis: Option<SocketAddr>,
+    interface: &str,
+    old: SocketAddr,
+    new: SocketAddr,
 ) -> anyhow::Result<()> {
-    let is_replaced = |line: &str| {
-        let name = line.split('=').next().unwrap_or_default().trim();
-        ["http_addr", "redis_addr", "insecure_http", "insecure_redis"].contains(&name)
-    };
+    let mut settings = vec![(format!("{interface}_addr"), format!("\"{new}\""))];
+    // A change of the port alone must not turn off TLS on an address that the user has configured.
+    if new.ip() != old.ip() {
+        settings.push((format!("insecure_{interface}"), (!new.ip().is_loopback()).to_string()));
+    }
+    let is_replaced =
+        |line: &str| settings.iter().any(|(name, _)| line.split('=').next().map(str::trim) == Some(name));
     let text = fs::read_to_string(path)?;
     let mut lines: Vec<String> = text.lines().filter(|line| !is_replaced(line)).map(str::to_owned).collect();
-    for (interface, address) in [("http", Some(http)), ("redis", redis)] {
-        let Some(address) = address else { continue };
-        lines.push(format!("{interface}_addr = \"{address}\""));
-        if !address.ip().is_loopback() {
-            lines.push(format!("insecure_{interface} = true"));
-        }
-    }
+    lines.extend(settings.iter().map(|(name, value)| format!("{name} = {value}")));
     write_private(path, format!("{}\n", lines.join("\n")).as_bytes())
 }
 
@@ -76,4 +74,24 @@ pub(crate) fn node_directories(directory: &Path) -> anyhow::Result<Vec<PathBuf>>
     );
     numbered.sort();
     Ok(numbered.into_iter().map(|(_, path)| path).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use gramme_config::config::Config;
+
+    use super::*;
+
+    #[test]
+    fn only_a_new_ip_address_turns_off_tls() -> anyhow::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let path = directory.path().join("gramme.toml");
+        write_private(&path, b"name = \"n1\"\nhttp_addr = \"0.0.0.0:1\"\n")?;
+        for (old, new, has_tls) in [("0.0.0.0:1", "0.0.0.0:2", true), ("0.0.0.0:2", "192.0.2.1:2", false)] {
+            write_address(&path, "http", old.parse()?, new.parse()?)?;
+            let config = Config::load(&path, &[], |_| None)?;
+            assert_eq!((config.http_addr, config.http_tls), (new.parse()?, has_tls));
+        }
+        Ok(())
+    }
 }

@@ -34,13 +34,13 @@ use gramme_config::config::{Config, env_configures_node};
 use gramme_config::exit::{USAGE, exit_error};
 use gramme_config::files::{create_private_dir, write_private};
 use gramme_config::network_partition::{self, DEV_PARENT_ENV};
-use gramme_config::ring_file::RingFile;
+use gramme_config::ring_file::{RingFile, check_supported};
 use gramme_config::{certificates, ports};
 
 use crate::cli::{DevArgs, DevCommand, Endpoint};
 use crate::commands::buckets::BUILTIN_TYPES;
 use crate::commands::get::write_stdout;
-use directory::{QUORUM_FILE, REQUEST_EXTENSION, log_tail, node_directories, write_addresses};
+use directory::{QUORUM_FILE, REQUEST_EXTENSION, log_tail, node_directories, write_address};
 use topology::Topology;
 
 const DEFAULT_HTTP_PORT: u16 = 8098;
@@ -98,7 +98,12 @@ pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
     };
     let nodes = node_directories(&directory)?;
-    let nodes = if nodes.is_empty() { bootstrap_in(&directory, args)? } else { check_existing(nodes, args)? };
+    let mut reservations = ports::Reservations::default();
+    let nodes = if nodes.is_empty() {
+        bootstrap_in(&directory, args, &mut reservations)?
+    } else {
+        check_existing(nodes, args)?
+    };
     let result = runtime.block_on(async {
         let shutdown = async {
             tokio::select! {
@@ -137,13 +142,20 @@ fn check_existing(nodes: Vec<PathBuf>, args: &DevArgs) -> anyhow::Result<Vec<Pat
 }
 
 /// Applies `--listen`, `--http-port` and `--redis-port` to the configuration files of an existing cluster.
+///
+/// Changes nothing if a port is unavailable, or if a node needs a newer version of Gramme.
 fn change_addresses(nodes: &[PathBuf], args: &DevArgs) -> anyhow::Result<()> {
     let mut ports_in_use = BTreeSet::new();
     let mut changes = Vec::new();
     for (at, node) in (0_u16..).zip(nodes) {
         let path = node.join("gramme.toml");
         let config = Config::load(&path, &[], |_| None)?;
-        let mut change = |option: &str, first: Option<u16>, old: SocketAddr| -> anyhow::Result<SocketAddr> {
+        check_supported(&config)?;
+        let interfaces =
+            [("http", args.http_port, Some(config.http_addr)), ("redis", args.redis_port, config.redis_addr)];
+        for (interface, first, old) in interfaces {
+            let Some(old) = old else { continue };
+            let option = format!("--{interface}-port");
             let port = first.map_or(Some(old.port()), |first| first.checked_add(at));
             let port =
                 port.with_context(|| format!("the ports would exceed 65535; choose a lower {option}"))?;
@@ -156,27 +168,28 @@ fn change_addresses(nodes: &[PathBuf], args: &DevArgs) -> anyhow::Result<()> {
                 new == old || ports::is_free(new.ip(), port),
                 "port {port} is in use; choose another {option}"
             );
-            Ok(new)
-        };
-        let http = change("--http-port", args.http_port, config.http_addr)?;
-        let redis = config.redis_addr.map(|old| change("--redis-port", args.redis_port, old)).transpose()?;
-        if (http, redis) != (config.http_addr, config.redis_addr) {
-            changes.push((path, http, redis));
+            changes.extend((new != old).then(|| (path.clone(), interface, old, new)));
         }
     }
-    changes.into_iter().try_for_each(|(path, http, redis)| write_addresses(&path, http, redis))
+    changes.into_iter().try_for_each(|(path, interface, old, new)| write_address(&path, interface, old, new))
 }
 
-fn bootstrap_in(directory: &Path, args: &DevArgs) -> anyhow::Result<Vec<PathBuf>> {
+fn bootstrap_in(
+    directory: &Path,
+    args: &DevArgs,
+    reservations: &mut ports::Reservations,
+) -> anyhow::Result<Vec<PathBuf>> {
     let Topology { zones, replicas, quorum } = Topology::new(args.nodes, &args.zones)?;
     let count = u16::try_from(zones.len())?;
     let engine =
         args.engine.parse().map_err(|reason: String| exit_error(USAGE, format!("--engine: {reason}")))?;
     let listen = args.listen.unwrap_or(LOOPBACK);
-    let (mut http, mut redis) = (
-        client_ports("--http-port", listen, args.http_port, DEFAULT_HTTP_PORT, count)?,
-        client_ports("--redis-port", listen, args.redis_port, DEFAULT_REDIS_PORT, count)?,
-    );
+    let named_http =
+        args.http_port.map(|first| named_ports("--http-port", listen, first, count)).transpose()?;
+    let named_redis =
+        args.redis_port.map(|first| named_ports("--redis-port", listen, first, count)).transpose()?;
+    let mut http = named_http.unwrap_or_else(|| reservations.reserve(listen, DEFAULT_HTTP_PORT, count));
+    let mut redis = named_redis.unwrap_or_else(|| reservations.reserve(listen, DEFAULT_REDIS_PORT, count));
     // A default port gives way to one that the user named.
     let (named, other) = if args.redis_port.is_some() { (&redis, &mut http) } else { (&http, &mut redis) };
     for port in other.iter_mut().filter(|port| port.is_some() && named.contains(port)) {
@@ -205,16 +218,8 @@ fn bootstrap_in(directory: &Path, args: &DevArgs) -> anyhow::Result<Vec<PathBuf>
     Ok(specs.iter().map(|spec| directory.join(&spec.name)).collect())
 }
 
-/// Returns `count` consecutive ports starting at `first`, which must be free. Without `first`, returns those from
-/// `default` on, with `None` for each that cannot be used.
-fn client_ports(
-    option: &str,
-    ip: IpAddr,
-    first: Option<u16>,
-    default: u16,
-    count: u16,
-) -> anyhow::Result<Vec<Option<u16>>> {
-    let Some(first) = first else { return Ok(ports::preferred(ip, default, count)) };
+/// Returns the `count` consecutive ports from `first`, the value of `option`. Fails unless all are free.
+fn named_ports(option: &str, ip: IpAddr, first: u16, count: u16) -> anyhow::Result<Vec<Option<u16>>> {
     let wanted: Vec<u16> = (0..count).filter_map(|at| first.checked_add(at)).collect();
     ensure!(
         wanted.len() == usize::from(count),
@@ -479,7 +484,9 @@ fn print_cluster(path: &Path, running: &[NodeProcess], layout: &Layout) -> anyho
         eprintln!("gramme: cannot record this cluster, so other commands need --endpoint: {error:#}");
     }
     let binary = binary_path_for_display();
-    if let Some(node) = running.iter().find(|node| !node.config.http_addr.ip().is_loopback()) {
+    if let Some(node) =
+        running.iter().find(|node| !node.config.http_addr.ip().is_loopback() && !node.config.http_tls)
+    {
         let address = node.config.http_addr;
         // The variable overrides the configuration file.
         let is_overridden = std::env::var("GRAMME_HTTP_ADDR").is_ok_and(|value| value != address.to_string());
