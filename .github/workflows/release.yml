@@ -114,6 +114,8 @@ jobs:
         with: { name: linux, path: target/release-artifacts }
       - run: .github/scripts/install-rust
       - run: .github/scripts/test-upgrade
+        env:
+          GH_TOKEN: ${{ github.token }}
 
   draft:
     needs: [ci, crates, test-linux, test-macos, test-upgrade]

@@ -121,8 +121,8 @@ pub(crate) struct Args {
     /// are migrated (default: 1,000,000)
     #[arg(long, requires = "with_redis")]
     keys: Option<usize>,
-    /// Run only a rolling upgrade from this tag or commit, under client load
-    #[arg(long, value_name = "REVISION", conflicts_with_all = ["only", "jepsen"])]
+    /// Run only a rolling upgrade from this `gramme` binary, tag or commit, under client load
+    #[arg(long, value_name = "PROGRAM|REVISION", conflicts_with_all = ["only", "jepsen"])]
     upgrade_from: Option<String>,
 }
 
@@ -210,7 +210,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         println!("{}", names(&tests).join("\n"));
         return Ok(());
     }
-    let previous = args.upgrade_from.as_deref().map(upgrade::build_previous).transpose()?;
+    let previous = args.upgrade_from.as_deref().map(upgrade::previous_binary).transpose()?;
     let programs = Programs {
         gramme: match &args.binary {
             Some(binary) => binary.canonicalize()?,

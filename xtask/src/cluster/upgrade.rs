@@ -104,7 +104,8 @@ pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
         stop(dev, load, 2, Signal::KILL)?;
         assert_start_refused(dev, 2, old, version)?;
         start(dev, load, 2, new)?;
-        assert_join_needs_new_release(dev, old, new, version)
+        assert_join_needs_new_release(dev, old, new, version)?;
+        assert_restore_needs_upgrade(dev, old, new, version)
     })
 }
 
@@ -159,6 +160,15 @@ fn assert_start_refused(dev: &DevCluster, at: usize, old: Release<'_>, version: 
     for command in [&["node"][..], &["token", "create"], &["certificate", "renew"]] {
         old.assert_refuses(dev, &[command, &["--config", &config]].concat(), TOO_OLD, version)?;
     }
+    // `gramme init` archives the files of a removed node.
+    let marker = directory.join("cluster.removed");
+    std::fs::write(&marker, "removed")?;
+    old.assert_refuses(dev, &["init", "--config", &config], TOO_OLD, version)?;
+    std::fs::remove_file(marker)?;
+    // `gramme dev` writes new ports to the configuration.
+    let (parent, port) = (tempfile::tempdir()?, free_port()?.to_string());
+    std::os::unix::fs::symlink(&directory, parent.path().join("n1"))?;
+    old.assert_refuses(dev, &["dev", "--dir", &text(parent.path()), "--http-port", &port], TOO_OLD, version)?;
     ensure!(hash_files(&directory)? == before, "the old release changed the node's files");
     Ok(())
 }
@@ -186,9 +196,35 @@ fn assert_join_needs_new_release(
     new.run(dev, &["join", "--config", &configure("new")?, token.trim()], 0).map(drop)
 }
 
-/// Builds `gramme` from a tag or commit and returns the binary's path. It uses a separate target directory so
-/// that the artifacts of the two versions do not mix.
-pub(super) fn build_previous(revision: &str) -> anyhow::Result<PathBuf> {
+/// Checks that a backup of the upgraded cluster is restored into another cluster only after its upgrade.
+fn assert_restore_needs_upgrade(
+    dev: &DevCluster,
+    old: Release<'_>,
+    new: Release<'_>,
+    version: u64,
+) -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let restore = ["restore", &text(directory.path())];
+    new.run(dev, &["backup", restore[1]], 0)?;
+    let mut other = DevCluster::bootstrap(old.program, 1)?;
+    old.assert_refuses(&other, &restore, TOO_OLD, version)?;
+    new.assert_refuses(&other, &restore, REJECTED, version)?;
+    other.http(0).get(NEW_KEY)?.assert_status(404)?;
+    other.stop(0, Signal::TERM)?;
+    other.restart_with_environment(0, new.program, &[], new.environment)?;
+    other.wait_until_ready()?;
+    for command in [&["plan", "upgrade"], &["plan", "commit"], &restore] {
+        new.run(&other, command, 0)?;
+    }
+    other.http(0).get(NEW_KEY)?.assert_status(200)?.assert_body(b"new").map(drop)
+}
+
+/// Returns the path of the binary to upgrade from. If `revision` is not a file, it is a tag or commit, which is
+/// built in a separate target directory so that the artifacts of the two versions do not mix.
+pub(super) fn previous_binary(revision: &str) -> anyhow::Result<PathBuf> {
+    if Path::new(revision).is_file() {
+        return Ok(std::path::absolute(revision)?);
+    }
     let directory = root().join("target/upgrade");
     let (source, target, known) =
         (directory.join("source"), directory.join("target"), directory.join("revision"));
