@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 
 use super::files::{NOTICES, copy, names, template, unpack};
-use super::{Release, Target};
+use super::{LICENSES, Release, Target};
 use crate::run::{output, root, succeeds, target as target_dir, text};
 use crate::tools::{self, Tool};
 
@@ -51,7 +51,9 @@ pub(super) fn standard_library(target: Target) -> anyhow::Result<StandardLibrary
 /// Builds the target's wheel.
 pub(super) fn make(release: &Release, target: Target, library: StandardLibrary) -> anyhow::Result<()> {
     let project = release.work.join(format!("wheel-{}", target.triple()));
-    for name in ["README.md", "LICENSE-APACHE", "LICENSE-MIT", NOTICES] {
+    // The links in the project's README are relative, so they would not work in the package index.
+    copy(&template("wheel.md"), &project.join("README.md"))?;
+    for name in LICENSES {
         copy(&release.docs().join(name), &project.join(name))?;
     }
     // A JSON string is also a TOML string.
