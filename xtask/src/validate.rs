@@ -61,7 +61,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         ("helm lint", lint_chart, None),
         ("helm template, kubernetes-validate", check_manifests, None),
         ("docker-compose config", |_| check(&COMPOSE, &["--file", COMPOSE_FILE, "config", "--quiet"]), None),
-        ("systemd-analyze verify", verify_unit, None),
+        ("systemd-analyze verify, security", verify_unit, None),
         (
             "promtool check rules",
             |_| check(&PROMTOOL, &["check", "rules", "xtask/package/alerts.yaml"]),
@@ -132,7 +132,9 @@ fn verify_unit(work: &Path) -> anyhow::Result<()> {
     let source = fs::read_to_string(root().join("xtask/package/gramme.service"))?;
     fs::write(&unit, source.replace("/usr/bin/gramme", "/bin/true"))?;
     // With `--recursive-errors`, warnings such as an unknown key also cause a failure.
-    check(&SYSTEMD_ANALYZE, &["verify", "--man=no", "--recursive-errors=no", text(&unit)?])
+    check(&SYSTEMD_ANALYZE, &["verify", "--man=no", "--recursive-errors=no", text(&unit)?])?;
+    // The threshold is the highest acceptable exposure, from 0 to 100.
+    check(&SYSTEMD_ANALYZE, &["security", "--offline=true", "--threshold=20", text(&unit)?])
 }
 
 fn check_metrics(work: &Path) -> anyhow::Result<()> {

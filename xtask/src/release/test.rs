@@ -103,7 +103,10 @@ fn test_archive(artifacts: &Path, target: Target) -> anyhow::Result<()> {
         command
     };
     let version = String::from_utf8(gramme(&["--version"]).output()?.stdout)?;
-    ensure!(version.starts_with(&format!("gramme {VERSION}")), "unexpected version '{version}'");
+    ensure!(
+        version.starts_with(&format!("gramme {VERSION} (")),
+        "'{version}' lacks this version or a commit"
+    );
     let (http, quic, redis) = (free_port()?, free_port()?, format!("127.0.0.1:{}", free_port()?));
     let config = format!(
         "http_addr = \"127.0.0.1:{http}\"\nquic_addr = \"127.0.0.1:{quic}\"\nredis_addr = \"{redis}\"\n"
