@@ -123,6 +123,11 @@ fn check_manifests(work: &Path) -> anyhow::Result<()> {
             check(&KUBERNETES_VALIDATE, &["--strict", "-k", version, text(&manifests)?])?;
         }
     }
+    // Helm reads the numbers in JSON and in values files as floats, and by default prints large ones with an exponent.
+    let values = r#"{"image": "gramme:test", "settings": {"GRAMME_MAX_VALUE_BYTES": 4194304}}"#;
+    let (rendered, _) =
+        capture(HELM.command()?.args(["template", "store", text(&chart)?, "--set-json", values]))?;
+    ensure!(rendered.contains(r#"value: "4194304""#), "the chart changes a numeric setting:\n{rendered}");
     Ok(())
 }
 

@@ -53,7 +53,7 @@ spec:
             - { name: GRAMME_TLS_KEY_FILE, value: /tls/tls.key }
             {{- end }}
             {{- range $name, $value := .Values.settings }}
-            - { name: {{ $name }}, value: {{ $value | quote }} }
+            - { name: {{ $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }} }
             {{- end }}
           ports:
             - { name: http, containerPort: 8098 }
