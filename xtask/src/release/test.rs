@@ -52,7 +52,8 @@ pub(super) fn run(artifacts: &Path, targets: &[Target]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that all artifacts of each target contain the same binary and the third-party notices.
+/// Checks that all artifacts of each target contain the same binary and the third-party notices, and that a Linux
+/// binary is position-independent.
 pub(super) fn check_contents(artifacts: &Path, targets: &[Target]) -> anyhow::Result<()> {
     for &target in targets {
         let here = tempfile::tempdir()?;
@@ -62,6 +63,9 @@ pub(super) fn check_contents(artifacts: &Path, targets: &[Target]) -> anyhow::Re
         let archive = at(&target.stem());
         let mut copies = vec![("archive", archive.join("gramme"), archive.join(NOTICES))];
         if target.is_linux() {
+            // This field of the ELF header is the file type, and 3 is `ET_DYN`.
+            let is_pie = fs::read(&wheel.binary)?.get(16..18) == Some(&[3, 0]);
+            ensure!(is_pie, "the binary of {} is not position-independent", target.triple());
             unpack(&artifacts.join(target.deb_name()), &at("Debian package"))?;
             image::extract(&artifacts.join(image::archive_name()), target, &at("image"))?;
             for name in ["Debian package", "image"] {

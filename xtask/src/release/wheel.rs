@@ -77,9 +77,13 @@ pub(super) fn make(release: &Release, target: Target, library: StandardLibrary) 
     }
     if library == StandardLibrary::FromSource {
         maturin.env("RUSTC_BOOTSTRAP", "1").args(["-Z", "build-std"]);
-        if target.is_linux() {
+    }
+    if target.is_linux() {
+        // By default, Zig links a static binary at a fixed address, which the kernel cannot randomize.
+        maturin.args(["--", "-C", "link-arg=-pie"]);
+        if library == StandardLibrary::FromSource {
             // The C runtime comes from Zig, because only an installed target has its own.
-            maturin.args(["--", "-C", "link-self-contained=no"]);
+            maturin.args(["-C", "link-self-contained=no"]);
         }
     }
     tools::run(&mut maturin)
