@@ -62,6 +62,7 @@ impl FjallEngine {
             // fjall's compaction thread inherits this priority.
             super::lower_thread_priority();
             create_private_dir(directory)?;
+            super::fjall_files::repair_version_file(directory)?;
             let pacing = Pacing::default();
             let filter = Arc::new(pacing.clone());
             let db = Database::builder(directory)

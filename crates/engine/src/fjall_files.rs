@@ -21,7 +21,7 @@ use super::EngineError;
 const VERSION: &[u8] = b"FJL\x03";
 
 /// Checks the files of a fjall database before it is opened, fails if opening would lose rows, and recreates
-/// the files that hold no data if necessary.
+/// missing files that hold no data.
 pub(super) fn check(database: &Path) -> Result<(), EngineError> {
     let to_engine_error = |error: io::Error| EngineError {
         engine: "fjall",
@@ -37,7 +37,7 @@ pub(super) fn check(database: &Path) -> Result<(), EngineError> {
     for tree in trees {
         check_tables(&tree).map_err(to_engine_error)?;
     }
-    recreate_files(database).map_err(to_engine_error)
+    recreate_missing_files(database).map_err(to_engine_error)
 }
 
 /// Verifies a fjall LSM tree's list of table files against the checksum in the tree's `current` file.
@@ -56,19 +56,29 @@ fn check_tables(tree: &Path) -> io::Result<()> {
     if xxh3_128(&list) == checksum { Ok(()) } else { Err(corrupt("the table list is corrupt")) }
 }
 
-/// Recreates fjall's lock, journal and version files if they are missing or corrupt. They hold no data.
-fn recreate_files(database: &Path) -> io::Result<()> {
+/// Recreates fjall's lock, journal and version files if they are missing. They hold no data.
+fn recreate_missing_files(database: &Path) -> io::Result<()> {
     let is_journal = |file: &PathBuf| file.extension().is_some_and(|extension| extension == "jnl");
     let has_journal = entries(database)?.iter().any(is_journal);
-    // Any other content is corruption: a later format would have a higher version in the store's identity file.
-    let has_version = fs::read(database.join("version")).is_ok_and(|version| version == VERSION);
-    let has_lock = database.join("lock").exists();
-    let files =
-        [("lock", &b""[..], has_lock), ("0.jnl", b"", has_journal), ("version", VERSION, has_version)];
-    for (name, content, _) in files.into_iter().filter(|(_, _, is_intact)| !is_intact) {
+    let missing = [("lock", &b""[..], true), ("0.jnl", b"", !has_journal), ("version", VERSION, true)];
+    for (name, content, is_needed) in missing {
         let path = database.join(name);
-        tracing::warn!(path = %path.display(), "recreating a missing or corrupt fjall file");
-        write_atomically(&path, content)?;
+        if is_needed && !path.exists() {
+            tracing::warn!(path = %path.display(), "recreating a missing fjall file");
+            write_atomically(&path, content)?;
+        }
+    }
+    Ok(())
+}
+
+/// Rewrites the version file of a database if it exists and is corrupt.
+///
+/// Any other content is corruption, because a later format also has a higher version in the store's identity file.
+pub(super) fn repair_version_file(database: &Path) -> io::Result<()> {
+    let path = database.join("version");
+    if fs::read(&path).is_ok_and(|version| version != VERSION) {
+        tracing::warn!(path = %path.display(), "rewriting a corrupt fjall version file");
+        write_atomically(&path, VERSION)?;
     }
     Ok(())
 }

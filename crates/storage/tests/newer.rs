@@ -95,9 +95,13 @@ fn changed_version_with_invalid_checksum_is_corruption() {
 fn corrupt_engine_version_loses_no_rows() {
     for version in [&b"FJL\x07"[..], b"FJL\x01", b""] {
         let mut fixture = crashed_store();
-        fs::write(fixture.path().join("engine/version"), version).expect("a file");
-        fixture.reopen();
-        fixture.check();
+        // The rows are first in the log, and after the close in the engine.
+        for _ in 0..2 {
+            fs::write(fixture.path().join("engine/version"), version).expect("a file");
+            fixture.reopen();
+            fixture.check();
+            fixture.close();
+        }
     }
 }
 
