@@ -455,10 +455,16 @@ impl GlobalStep<'_> {
             ineligible.extend(local.ineligible_shared_with(from));
         });
         shared.retain(|(partition, _)| is_within(*partition, request.shard_range));
+        let seen = self.seen_sets_for(from, &request.seen_set_partitions);
+        // Every seen-set needs its Merkle root. A peer with an outdated layout takes a former owner for an owner. If
+        // its own replica were empty, it would find no difference, and adopt the set without fetching the rows.
+        for &PartitionSeenSet { partition, .. } in &seen {
+            shared
+                .extend(self.shard_of(partition).store.former_root(partition).map(|root| (partition, root)));
+        }
         let is_same = combined_digest(&shared) == request.digest || planted!(AlwaysInSync);
         let roots = if is_same { Vec::new() } else { shared };
         let (reply_to, fenced) = (ReplyTo { node: from, id }, self.cluster.layouts.fenced());
-        let seen = self.seen_sets_for(from, &request.seen_set_partitions);
         let reply = RootsReply { is_same, roots, ineligible, seen, fenced };
         if reply.seen.is_empty() {
             self.shard.cx.respond(reply_to, PeerMessage::RootsReply(reply));

@@ -12,7 +12,8 @@ use gramme_vclock::{Actor, Dot, SeenSet};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
     CompareRangeReply, DrainReply, Durability, GetProgress, LeavesReply, NewLayout, PartitionLeaves,
-    PartitionSeenSet, RangeDigest, Read, ReplicaStatus, ReplyHeader, RequestHeader, RootsReply, WriteReply,
+    PartitionSeenSet, RangeDigest, Read, ReplicaStatus, ReplyHeader, RequestHeader, Roots, RootsReply,
+    WriteReply,
 };
 
 use crate::harness::*;
@@ -416,6 +417,31 @@ fn restarted_former_owner_still_transfers_empty_rows() {
     assert_eq!(has_pending_handoff(&mut before), Some(true));
     let mut reopened = start_harness(4, before.disk.clone(), LIMITS);
     assert_eq!(has_pending_handoff(&mut reopened), Some(true));
+}
+
+/// A peer with an empty replica and an outdated layout would otherwise adopt the seen-set without the rows, and
+/// then treat them as superseded.
+#[test]
+fn former_owner_sends_merkle_root_with_seen_set() {
+    let mut harness = harness(4);
+    let partition = harness.partition();
+    put_row(&mut harness, &key(), &value(Dot::new(Actor(2), 1)), RequestId(1));
+    transfer_away(&mut harness, partition);
+    let digest = gramme_repair::combined_digest(&[]);
+    let roots = Roots {
+        digest,
+        seen_set_partitions: vec![partition],
+        shard_range: PartitionId { prefix: 0, depth: 0 },
+    };
+    harness.step(Input::Message { from: B, id: RequestId(9), message: PeerMessage::Roots(roots) });
+    harness.commit_all();
+    let reply = harness.sent.iter().find_map(|(.., message)| match message {
+        PeerMessage::RootsReply(reply) => Some(reply),
+        _ => None,
+    });
+    let reply = reply.expect("a reply");
+    assert_eq!((reply.is_same, reply.seen.len()), (false, 1));
+    assert!(reply.roots.iter().any(|(id, root)| *id == partition && root.count == 1), "{reply:?}");
 }
 
 /// A node reports a layout only once the layout is durable. A crash would otherwise restore the earlier

@@ -172,6 +172,12 @@ impl ShardStore {
         owned.map(|(id, owned)| (*id, owned.total()))
     }
 
+    /// Returns the Merkle root of a non-empty partition that this node no longer owns but can still read.
+    pub fn former_root(&self, partition: PartitionId) -> Option<RangeDigest> {
+        let former = self.readable(partition).filter(|readable| !readable.is_owned())?;
+        Some(to_range_digest(former.total())).filter(|root| root.count > 0)
+    }
+
     /// Returns the non-empty Merkle leaves of a readable partition.
     pub fn leaves(&self, partition: PartitionId) -> Vec<(u32, RangeDigest)> {
         self.readable(partition).map(Partition::leaves).unwrap_or_default()

@@ -24,7 +24,8 @@ messages! {
     /// The reply to [`Roots`].
     pub struct RootsReply {
         pub is_same: bool,
-        /// The Merkle roots of the non-empty shared partitions, if `is_same` is `false`.
+        /// The Merkle roots of the non-empty shared partitions, if `is_same` is `false`. They include the partitions
+        /// in `seen` that the replica no longer owns.
         pub roots: Vec<(PartitionId, RangeDigest)>,
         /// The partitions owned by both nodes, across the whole ring, whose replicas on the replying node may
         /// not count toward quorums.
