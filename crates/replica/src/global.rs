@@ -456,7 +456,7 @@ impl GlobalStep<'_> {
         });
         shared.retain(|(partition, _)| is_within(*partition, request.shard_range));
         let seen = self.seen_sets_for(from, &request.seen_set_partitions);
-        // Every seen-set needs its Merkle root. A peer with an outdated layout takes a former owner for an owner. If
+        // Every seen-set needs its Merkle root. A peer with an outdated layout treats a former owner as an owner. If
         // its own replica were empty, it would find no difference, and adopt the set without fetching the rows.
         for &PartitionSeenSet { partition, .. } in &seen {
             shared

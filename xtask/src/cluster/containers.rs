@@ -78,6 +78,7 @@ fn test_dev(container: &Container) -> anyhow::Result<()> {
     let mut dev = container.start(&["dev", "--nodes", "1", "--http-port", &http, "--redis-port", &redis])?;
     wait_for("gramme dev is ready", || container.log().lines().any(|line| line == "ready"))?;
     RawClient::connect(&format!("{}:{redis}", external_ip()))?.expect("INCR visits", ":1|")?;
+    container.run(&["status", "--ready", "--endpoint", &format!("127.0.0.1:{http}")])?;
     // The suggested commands must work although the image's environment configures another node.
     let log = container.log();
     let suggested = log.lines().find_map(|line| line.strip_prefix("try: ")).context("no commands to try")?;
