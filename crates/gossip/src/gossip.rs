@@ -106,7 +106,10 @@ impl Gossip {
             Input::Message { from, message } => self.on_message(now, from, message, out),
             Input::RequestSucceeded(node) if self.is_peer(node) => self.detector.on_response(node, out),
             Input::RequestFailed(node) if self.is_peer(node) => self.detector.on_request_failed(node, out),
-            Input::Connected(node) if self.is_peer(node) => self.send_own_record(node, out),
+            Input::Connected(node) if self.is_peer(node) => {
+                self.detector.on_response(node, out);
+                self.send_own_record(node, out);
+            }
             Input::RequestSucceeded(_) | Input::RequestFailed(_) | Input::Connected(_) => {}
             Input::Publish { addresses, metadata } => {
                 self.publish((addresses, metadata), out);

@@ -66,6 +66,8 @@ pub enum Input {
     RequestSucceeded(NodeId),
     /// A connection to a member was established.
     ///
+    /// This counts as a response, so pings that were lost before the connection existed cause no suspicion.
+    ///
     /// This node's address is sent to the member immediately, because either address may have changed. If one
     /// of the two nodes stopped before the next round, they might otherwise not find each other again.
     Connected(NodeId),

@@ -138,6 +138,16 @@ fn one_lost_ping_causes_no_suspicion() {
     assert_eq!(gossip.state(target), MemberState::Alive);
 }
 
+#[test]
+fn pings_lost_before_connection_cause_no_suspicion() {
+    let mut gossip = gossip(10);
+    let (target, seq) = pings(&step(&mut gossip, 1_000_000, Input::Timer))[0];
+    let due = start_indirect_probe(&mut gossip, seq);
+    step(&mut gossip, due + 2, Input::Connected(target));
+    step(&mut gossip, due + 2 * Config::new(A, 1).probe_timeout, Input::Timer);
+    assert_eq!(gossip.state(target), MemberState::Alive);
+}
+
 /// Lets the direct ping `seq` time out, and delivers a helper's ack. Returns the time of the timeout.
 fn start_indirect_probe(gossip: &mut Gossip, seq: u64) -> u64 {
     let due = gossip.next_timer();

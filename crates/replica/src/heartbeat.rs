@@ -29,7 +29,6 @@ impl GlobalStep<'_> {
     /// Marks a peer as connected after its first response on a new connection, and sends it a heartbeat.
     pub(crate) fn on_peer_connected(&mut self, node: NodeId) {
         self.cluster.peers.set_connected(node, true, self.shard.cx.now.monotonic);
-        self.on_peer_responded(node);
         self.cluster.gossip(&mut self.shard.cx, GossipInput::Connected(node));
         self.send_heartbeat(node);
     }

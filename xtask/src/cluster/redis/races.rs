@@ -55,8 +55,8 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
         let dev = DevCluster::bootstrap(&programs.gramme, nodes)?;
         let mut clients = connect(&dev, 0..nodes)?;
         for round in 0..rounds {
-            commands(&mut clients, round).with_context(|| format!("with {nodes} nodes"))?;
-            conditional_puts(&dev, round).with_context(|| format!("with {nodes} nodes"))?;
+            commands(&mut clients, round).with_context(|| format!("in round {round} with {nodes} nodes"))?;
+            conditional_puts(&dev, round).with_context(|| format!("in round {round} with {nodes} nodes"))?;
         }
         watched_increments(&dev, rounds)?;
     }
