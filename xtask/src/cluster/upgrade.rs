@@ -264,6 +264,7 @@ pub(super) fn run_from(previous: &Path, gramme: &Path) -> anyhow::Result<()> {
         [new, old].into_iter().flat_map(|release| (0..NODES).map(move |at| (at, Signal::TERM, release)));
     under_load(old, |dev, load| {
         first.into_iter().chain(rolling).try_for_each(|(at, signal, release)| {
+            println!("restarting node {} with {}", at + 1, release.program.display());
             replace(dev, load, at, signal, release)?;
             load.wait_for_progress()
         })
