@@ -572,7 +572,7 @@ impl Coordinator {
             return;
         };
         let partition = get.hashed_key.partition;
-        if local.observe_epoch(from, partition, &reply.header)
+        if local.observe_epoch(from, partition, reply.header.epoch)
             && reply.header.status == ReplicaStatus::StaleEpoch
         {
             return;

@@ -329,7 +329,7 @@ impl HintedHandoff {
     pub fn on_reply(&mut self, local: &mut ShardContext<'_>, from: NodeId, id: RequestId, reply: &HintReply) {
         let delivery = self.requests.get(&id).and_then(|delivery| self.deliveries.get(delivery));
         if let Some(delivery) = delivery {
-            local.observe_epoch(from, delivery.hashed_key.partition, &reply.header);
+            local.observe_epoch(from, delivery.hashed_key.partition, reply.header.epoch);
         }
         let outcome = match reply.header.status {
             ReplicaStatus::DoneSynced | ReplicaStatus::Superseded => DeliveryResult::Stored,

@@ -66,7 +66,7 @@ impl ShardContext<'_> {
     ///
     /// Returns `true` if the sender's layout is newer.
     pub fn observe_reply(&mut self, from: NodeId, partition: PartitionId, header: &ReplyHeader) -> bool {
-        let has_newer_layout = self.observe_epoch(from, partition, header);
+        let has_newer_layout = self.observe_epoch(from, partition, header.epoch);
         // After a split, the reply carries the actor epoch of one child partition, which must not be recorded
         // for the parent.
         if !has_newer_layout
@@ -80,8 +80,8 @@ impl ShardContext<'_> {
 
     /// Requests the cluster layout from a reply's sender if the reply shows a newer epoch for the partition.
     /// Returns `true` in that case.
-    pub fn observe_epoch(&mut self, from: NodeId, partition: PartitionId, header: &ReplyHeader) -> bool {
-        let has_newer_layout = header.epoch > self.cluster.map.epoch(partition);
+    pub fn observe_epoch(&mut self, from: NodeId, partition: PartitionId, epoch: LayoutId) -> bool {
+        let has_newer_layout = epoch > self.cluster.map.epoch(partition);
         if has_newer_layout {
             self.cluster.layouts.schedule_request(self.cx, from);
         }

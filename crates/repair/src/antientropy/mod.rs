@@ -51,7 +51,6 @@ use hot_leaves::ordinary_leaf_keys;
 use leaf::{LeafComparison, RESPONSE_TIMEOUT_US, send_repair};
 use peer::{Exchange, MAX_CONCURRENT_LEAVES, PeerSchedule};
 use recovery::RecoveryProgress;
-use reports::ReportPoll;
 use retirement::ActorRetirement;
 use transfer::{PartitionTransfers, is_new_owner};
 
@@ -316,6 +315,10 @@ impl AntiEntropy {
         differing
             .extend(exchange.full_syncs.keys().filter(|partition| !layout.is_any_owner(**partition, from)));
         for seen in &reply.seen {
+            // With an outdated layout, this node could finish its recovery without a sync from a new owner.
+            if local.observe_epoch(from, seen.partition, seen.epoch) {
+                continue;
+            }
             let sync = exchange.full_syncs.get_mut(&seen.partition);
             sync.into_iter().for_each(|sync| sync.on_seen(seen, reply, differing.contains(&seen.partition)));
         }
@@ -482,7 +485,7 @@ impl AntiEntropy {
         };
         let Some((number, None)) = requests.remove(&id) else { return };
         let Some(comparison) = comparisons.get_mut(&number) else { return };
-        local.observe_epoch(from, comparison.partition, &reply.header);
+        local.observe_epoch(from, comparison.partition, reply.header.epoch);
         full_syncs
             .get_mut(&comparison.partition)
             .into_iter()
@@ -524,7 +527,7 @@ impl AntiEntropy {
         let Some(Exchange { comparisons, requests, .. }) = self.exchange_with(from) else { return false };
         let Some((number, Some(hashed_key))) = requests.remove(&id) else { return false };
         let Some(comparison) = comparisons.get_mut(&number) else { return true };
-        local.observe_epoch(from, comparison.partition, &reply.header);
+        local.observe_epoch(from, comparison.partition, reply.header.epoch);
         let (is_accepted, is_final) = match to_replica_error(reply.header.status) {
             // The peer stored the object, whether or not its replica is quorum-eligible.
             None | Some(ReplicaError::Recovering | ReplicaError::Unverified) => (true, true),
@@ -627,8 +630,7 @@ impl AntiEntropy {
     /// Updates anti-entropy for a new cluster layout that changes the owners of the partitions in `changed`.
     pub fn on_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
         if !changed.is_empty() {
-            // Reports from before a change of owners are no longer valid.
-            self.peers.values_mut().for_each(|peer| peer.reports = ReportPoll::default());
+            self.peers.values_mut().for_each(|peer| peer.on_owners_changed(local.store));
         }
         self.recovery.on_layout(changed);
         self.retirement.on_layout(local.cx.now.monotonic, changed);

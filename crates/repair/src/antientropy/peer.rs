@@ -224,6 +224,21 @@ impl PeerSchedule {
         full_syncs.iter().flat_map(BTreeMap::keys).for_each(|partition| store.unwatch(*partition));
     }
 
+    /// Discards the peer's reports, which are valid only for the earlier owners, and cancels the full syncs of
+    /// partitions that this node no longer owns.
+    pub(super) fn on_owners_changed(&mut self, store: &mut ShardStore) {
+        self.reports = ReportPoll::default();
+        let Some(exchange) = &mut self.exchange else { return };
+        // If the partition were dropped and created again first, `unwatch` would end the recording of a later sync.
+        exchange.full_syncs.retain(|partition, _| {
+            let is_owned = store.owns(*partition);
+            if !is_owned {
+                store.unwatch(*partition);
+            }
+            is_owned
+        });
+    }
+
     /// Returns the time of the next scheduled anti-entropy work or timeout for this peer.
     pub(super) fn next_timer(&self, token_bucket: &TokenBucket) -> Option<Instant> {
         let Some(exchange) = &self.exchange else { return Some(self.next_exchange_at) };

@@ -160,7 +160,7 @@ impl ActorRetirement {
         reply: &RetireActorsReply,
     ) {
         let Some((partition, stage)) = self.requests.remove(&id) else { return };
-        local.observe_epoch(from, partition, &reply.header);
+        local.observe_epoch(from, partition, reply.header.epoch);
         let Some(round) = self.rounds.get_mut(&partition).filter(|round| round.stage == stage) else {
             return;
         };

@@ -12,12 +12,12 @@ use gramme_vclock::{Actor, Dot, SeenSet};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
     CompareRangeReply, DrainReply, Durability, GetProgress, LeavesReply, NewLayout, PartitionLeaves,
-    PartitionSeenSet, RangeDigest, Read, ReplicaStatus, ReplyHeader, RequestHeader, Roots, RootsReply,
-    WriteReply,
+    PartitionSeenSet, RangeDigest, Read, Repair, ReplicaStatus, ReplyHeader, RequestHeader, Roots,
+    RootsReply, WriteReply,
 };
 
 use crate::harness::*;
-use crate::peers::{SECOND, put_row, value};
+use crate::peers::{SECOND, put_row, same_roots_reply, seen_up_to, value};
 
 /// A fallback does not lose its first write if the partition's first owner changes between two concurrent
 /// puts of a key.
@@ -365,6 +365,78 @@ fn full_sync_aborts_when_partition_is_dropped() {
         status,
         Some(ReplicaStatus::DoneSynced),
         "the row was rejected as superseded; local live versions: {live:?}"
+    );
+}
+
+/// The end of a full sync from before the partition was dropped must not stop a later sync from recording the
+/// versions that arrive late.
+#[test]
+fn full_sync_of_dropped_partition_does_not_affect_later_sync() {
+    let mut harness = harness(4);
+    harness.connect();
+    let partition = harness.partition();
+    let apply_change = |harness: &mut Harness, step: PartitionChange| {
+        let next = harness.layout_after(vec![(partition.prefix, step)]);
+        harness.receive_layout(B, next);
+        harness.commit_all();
+    };
+    // Advances time, and returns the full syncs that start. Their requests remain unanswered.
+    let run = |harness: &mut Harness| {
+        let (deadline, mut syncs) = (harness.now + 2 * SECOND, Vec::new());
+        (2..=4).for_each(|node| harness.receive_heartbeat(NodeId(node), None, WALL_CLOCK_US + harness.now));
+        while harness.now < deadline {
+            harness.now = harness.timer.clamp(harness.now + 1, harness.now + SECOND / 10);
+            harness.step(Input::Timer);
+            harness.commit_all();
+            for (from, id, message) in std::mem::take(&mut harness.sent) {
+                let message = match message {
+                    PeerMessage::Roots(roots) if roots.seen_set_partitions.is_empty() => {
+                        same_roots_reply(&roots, &SeenSet::new())
+                    }
+                    PeerMessage::Drain(_) => {
+                        PeerMessage::DrainReply(DrainReply { header: header(ReplicaStatus::DoneSynced) })
+                    }
+                    PeerMessage::Roots(roots) => {
+                        syncs.push((from, id, roots));
+                        continue;
+                    }
+                    _ => continue,
+                };
+                harness.step(Input::Message { from, id, message });
+            }
+        }
+        syncs
+    };
+    transfer_away(&mut harness, partition);
+    run(&mut harness);
+    apply_change(&mut harness, PartitionChange::Start(vec![LOCAL_ID, C, NodeId(4)]));
+    let earlier = run(&mut harness);
+    assert_eq!(earlier.iter().map(|(from, ..)| *from).collect::<Vec<_>>(), [B]);
+    let dropped = harness.replica.stats().partitions_dropped;
+    apply_change(&mut harness, PartitionChange::Cancel);
+    run(&mut harness);
+    assert_eq!(harness.replica.stats().partitions_dropped, dropped + 1);
+    apply_change(&mut harness, PartitionChange::Start(vec![LOCAL_ID, B, NodeId(4)]));
+    let (from, id, roots) = run(&mut harness).into_iter().find(|(from, ..)| *from == C).expect("a full sync");
+    // End all other syncs, including the earlier one.
+    [B, NodeId(4)].into_iter().for_each(|node| harness.step(Input::PeerDown(node)));
+
+    let repair = |harness: &mut Harness, counter| {
+        let header = RequestHeader { epoch: harness.replica.layout().epoch(partition), ..harness.header() };
+        let object = value(Dot::new(Actor(50), counter)).encode().into();
+        let repair = Repair { header, key: key(), position: Default::default(), object };
+        let message = PeerMessage::Repair(repair);
+        harness.step(Input::Message { from: NodeId(4), id: RequestId(counter), message });
+        harness.commit_all();
+    };
+    repair(&mut harness, 1);
+    harness.step(Input::Message { from, id, message: same_roots_reply(&roots, &seen_up_to(Actor(50), 2)) });
+    repair(&mut harness, 2);
+    let stored = Object::decode(&harness.objects[&key()]).expect("an object");
+    assert_eq!(
+        stored.versions().len(),
+        2,
+        "the seen-set was adopted although one of its versions arrived late"
     );
 }
 

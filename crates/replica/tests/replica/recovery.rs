@@ -68,6 +68,15 @@ impl Harness {
         roots: Vec<(PartitionId, RangeDigest)>,
         ineligible: Vec<PartitionId>,
     ) {
+        let reply = self.roots_reply(roots, ineligible);
+        self.step(Input::Message { from, id, message: PeerMessage::RootsReply(reply) });
+    }
+
+    fn roots_reply(
+        &self,
+        roots: Vec<(PartitionId, RangeDigest)>,
+        ineligible: Vec<PartitionId>,
+    ) -> RootsReply {
         let seen = |partition| PartitionSeenSet {
             partition,
             disk_id: header(ReplicaStatus::DoneSynced).disk_id,
@@ -76,9 +85,7 @@ impl Harness {
             ballots: Default::default(),
         };
         let seen = self.replica.layout().partitions().map(seen).collect();
-        let reply =
-            RootsReply { is_same: roots.is_empty(), roots, ineligible, seen, fenced: LayoutId::new(1, 1) };
-        self.step(Input::Message { from, id, message: PeerMessage::RootsReply(reply) });
+        RootsReply { is_same: roots.is_empty(), roots, ineligible, seen, fenced: LayoutId::new(1, 1) }
     }
 
     fn recovering_partitions(&self) -> u64 {
@@ -99,6 +106,24 @@ fn recovery_ends_after_exchange_with_every_other_owner() {
     // The end of recovery survives a restart.
     harness.commit_all();
     assert_eq!(start_harness(3, harness.disk.clone(), LIMITS).recovering_partitions(), 0);
+}
+
+/// The partition may have a new owner, which alone has a write that this node has lost.
+#[test]
+fn recovery_does_not_end_with_outdated_layout() {
+    let mut harness = recovering_harness();
+    [B, C].into_iter().for_each(|node| harness.receive_hint_targets(node, &[]));
+    let partition = harness.partition();
+    for (from, id) in harness.collect_roots_requests(3 * SECOND) {
+        let mut reply = harness.roots_reply(Vec::new(), Vec::new());
+        let moved = reply.seen.iter_mut().filter(|seen| seen.partition == partition);
+        moved.for_each(|seen| seen.epoch = LayoutId::new(1, 4));
+        harness.step(Input::Message { from, id, message: PeerMessage::RootsReply(reply) });
+    }
+    harness.step(Input::Timer);
+    let requests_layout =
+        harness.sent.iter().any(|(.., message)| matches!(message, PeerMessage::GetLayout(_)));
+    assert_eq!((harness.recovering_partitions(), requests_layout), (1, true));
 }
 
 #[test]
