@@ -162,8 +162,11 @@ impl Gossip {
         }
     }
 
-    /// Sends this node's own record to a member.
-    fn send_own_record(&mut self, to: NodeId, out: &mut Vec<Effect>) {
+    /// Sends this node's own record to `to`, if that is another member.
+    pub(crate) fn send_own_record(&mut self, to: NodeId, out: &mut Vec<Effect>) {
+        if !self.is_peer(to) {
+            return;
+        }
         let records: Vec<MemberRecord> = self.table.get(self.config.local_id).cloned().into_iter().collect();
         self.send(to, Some(Message::Records { records, wants: Vec::new() }), out);
     }

@@ -295,18 +295,25 @@ impl Membership {
             }
             Datagram::Record(record) => {
                 self.step_gossip(now, Input::AddMember(record), out);
-                // Send the local record immediately instead of waiting for the next round.
-                self.step_gossip(now, Input::Connected(from), out);
+                // Send the local record immediately instead of waiting for the next round. This is not
+                // `Input::Connected`, because the seed may be unreachable at the address that it advertises.
+                let mut effects = Vec::new();
+                self.gossip.send_own_record(from, &mut effects);
+                self.emit(effects, out);
             }
         }
         Ok(())
     }
 
-    /// Passes an input to the gossip state machine and converts its effects to events, resolving node IDs to
-    /// addresses.
+    /// Passes an input to the gossip state machine and appends the resulting events to `out`.
     fn step_gossip(&mut self, now: u64, input: Input, out: &mut Vec<Event>) {
         let mut effects = Vec::new();
         self.gossip.step(now, input, &mut effects);
+        self.emit(effects, out);
+    }
+
+    /// Converts gossip effects to events, resolving node IDs to addresses.
+    fn emit(&self, effects: Vec<Effect>, out: &mut Vec<Event>) {
         for effect in effects {
             out.extend(match effect {
                 Effect::Send { to, message } => {

@@ -76,6 +76,17 @@ fn members_discover_each_other_and_detect_failure() {
 }
 
 #[test]
+fn seed_with_unreachable_advertised_address_is_not_alive() {
+    let mut net = Net::default();
+    // The seed answers join requests at `a:1`, but pings go to the address that it advertises.
+    net.members.insert("a:1".to_owned(), Membership::new("one", "x:1", 1, SECRET).expect("an address"));
+    net.start("two", "b:1", &["a:1"]);
+    net.run(20 * SECOND_US);
+    assert_eq!(net.members["b:1"].members().count(), 2);
+    assert_eq!(net.alive_count("b:1"), 1);
+}
+
+#[test]
 fn max_length_name_and_metadata_propagate() {
     let (mut net, name, metadata) = (Net::default(), "n".repeat(255), "d".repeat(750));
     assert!(Membership::new(&format!("{name}n"), "a:1", 1, SECRET).is_err());
