@@ -3,10 +3,11 @@
 //! cargo-about and maturin know only about crates. This module adds the C and C++ libraries that crates bundle
 //! or that Zig links.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use super::Target;
@@ -18,23 +19,39 @@ use crate::tools::{self, Tool};
 const CARGO_ABOUT: Tool = Tool::Cargo { program: "cargo-about", version: "0.9.3", features: "cli" };
 const LLVM_LICENSE: &str = "Apache-2.0 WITH LLVM-exception";
 
-/// The C and C++ libraries in the binary: name, SPDX license, the package with the source, and the license file
-/// in that package. The package is a crate or [`ZIG`].
-const LIBRARIES: [(&str, &str, &str, &str); 7] = [
-    ("Luau", "MIT", "luau0-src", "LICENSE"),
-    ("mimalloc", "MIT", "libmimalloc-sys", "c_src/mimalloc/v3/LICENSE"),
-    ("musl", "MIT", ZIG, "lib/libc/musl/COPYRIGHT"),
-    ("libc++", LLVM_LICENSE, ZIG, "lib/libcxx/LICENSE.TXT"),
-    ("libc++abi", LLVM_LICENSE, ZIG, "lib/libcxxabi/LICENSE.TXT"),
-    ("libunwind", LLVM_LICENSE, ZIG, "lib/libunwind/LICENSE.TXT"),
-    ("Zig runtime", "MIT", ZIG, "LICENSE"),
+/// The C and C++ libraries in the binary: name, SPDX license, the package with the source, the license file in
+/// that package, and the source of the version. The package is a crate or [`ZIG`].
+const LIBRARIES: [(&str, &str, &str, &str, Version); 7] = [
+    ("Luau", "MIT", "luau0-src", "LICENSE", Version::Luau),
+    ("mimalloc", "MIT", "libmimalloc-sys", "c_src/mimalloc/v3/LICENSE", MIMALLOC_VERSION),
+    ("musl", "MIT", ZIG, "lib/libc/musl/COPYRIGHT", MUSL_VERSION),
+    ("libc++", LLVM_LICENSE, ZIG, "lib/libcxx/LICENSE.TXT", LLVM_VERSION),
+    ("libc++abi", LLVM_LICENSE, ZIG, "lib/libcxxabi/LICENSE.TXT", LLVM_VERSION),
+    ("libunwind", LLVM_LICENSE, ZIG, "lib/libunwind/LICENSE.TXT", LLVM_VERSION),
+    ("Zig runtime", "MIT", ZIG, "LICENSE", Version::Package),
 ];
+const MIMALLOC_VERSION: Version = Version::Macro("c_src/mimalloc/v3/include/mimalloc.h", "MI_MALLOC_VERSION");
+const MUSL_VERSION: Version = Version::Macro("lib/libc/musl/src/internal/version.h", "VERSION");
+/// Zig takes its three LLVM libraries from the same release.
+const LLVM_VERSION: Version = Version::Macro("lib/libcxx/include/__config", "_LIBCPP_VERSION");
 /// The Python package of the Zig toolchain. On macOS, the system provides the libraries that it has.
 const ZIG: &str = "ziglang";
+
+/// The place where a package records the version of a library that it bundles.
+#[derive(Clone, Copy)]
+enum Version {
+    /// The library has the package's version.
+    Package,
+    /// The package's version ends in `+luauN` for Luau 0.N.
+    Luau,
+    /// The path of a header in the package, and the name of a macro that it defines.
+    Macro(&'static str, &'static str),
+}
 
 /// A C or C++ library in the binary.
 pub(super) struct Library {
     name: &'static str,
+    version: String,
     license: &'static str,
     package: &'static str,
     package_version: String,
@@ -54,13 +71,35 @@ pub(super) fn libraries() -> anyhow::Result<Vec<Library>> {
         Some((package["version"].as_str()?, Path::new(package["manifest_path"].as_str()?).parent()?))
     };
     let mut libraries = Vec::new();
-    for (name, license, package, file) in LIBRARIES {
+    for (name, license, package, file, source) in LIBRARIES {
         let found = if package == ZIG { zig } else { find_crate(package) };
-        let (version, directory) = found.with_context(|| format!("cannot find {name} in {package}"))?;
-        let (package_version, license_file) = (version.to_owned(), directory.join(file));
-        libraries.push(Library { name, license, package, package_version, license_file });
+        let (package_version, directory) =
+            found.with_context(|| format!("cannot find {name} in {package}"))?;
+        let version = match source {
+            Version::Package => Some(package_version.to_owned()),
+            Version::Luau => package_version.split_once("+luau").map(|(_, number)| format!("0.{number}")),
+            Version::Macro(header, macro_name) => fs::read_to_string(directory.join(header))
+                .ok()
+                .and_then(|header| version_macro(&header, macro_name)),
+        };
+        let version = version.with_context(|| format!("cannot find the version of {name} in {package}"))?;
+        let (package_version, license_file) = (package_version.to_owned(), directory.join(file));
+        libraries.push(Library { name, version, license, package, package_version, license_file });
     }
     Ok(libraries)
+}
+
+/// Returns the version that a C header defines as the macro `name`, either as a string or as a number with two
+/// digits each for the minor and the patch version.
+fn version_macro(header: &str, name: &str) -> Option<String> {
+    let value = header.lines().find_map(|line| {
+        let mut words = line.strip_prefix('#')?.split_whitespace();
+        if words.next()? == "define" && words.next()? == name { words.next() } else { None }
+    })?;
+    match value.parse::<u32>() {
+        Ok(number) => Some(format!("{}.{}.{}", number / 10_000, number / 100 % 100, number % 100)),
+        Err(_) => Some(value.strip_prefix('"')?.strip_suffix('"')?.to_owned()),
+    }
 }
 
 /// Writes the licenses of all third-party code in the binaries of `targets` to the file `to`.
@@ -79,21 +118,91 @@ pub(super) fn write_notices(targets: &[Target], libraries: &[Library], to: &Path
     Ok(fs::write(to, notices)?)
 }
 
-/// Returns the CycloneDX SBOM in the file `of_crates`, extended by the target's C and C++ libraries.
+/// Returns the CycloneDX SBOM of the target's binary: the linked crates from the SBOM in the file `of_crates`, and
+/// the C and C++ libraries.
 pub(super) fn sbom(of_crates: &Path, target: Target, libraries: &[Library]) -> anyhow::Result<String> {
     // References to workspace crates contain the path of the checkout.
     let mut sbom: Value = serde_json::from_str(
         &fs::read_to_string(of_crates)?.replace(&format!("file://{}", text(&root())?), "file://."),
     )?;
-    let components = sbom["components"].as_array_mut().context("the SBOM has no components")?;
+    // maturin lists what `cargo metadata` reports, which includes macros and optional dependencies that are disabled.
+    let tree = ["tree", "--locked", "--package=gramme-node", "--edges=normal,no-proc-macro", "--prefix=none"];
+    let linked = output("cargo", &[&tree[..], &["--color=never", "--target", target.triple()]].concat())?;
+    retain_crates(&mut sbom, &linked)?;
+    let binary = sbom["metadata"]["component"]["bom-ref"].clone();
     for library in libraries.iter().filter(|library| target.is_linux() || library.package != ZIG) {
-        components.push(json!({
+        array(&mut sbom, "components")?.push(json!({
             "type": "library",
             "bom-ref": library.name,
             "name": library.name,
+            "version": library.version,
             "description": format!("The copy in {} {}", library.package, library.package_version),
             "licenses": [{ "expression": library.license }],
         }));
+        let entry = array(&mut sbom, "dependencies")?.iter_mut().find(|entry| entry["ref"] == binary);
+        array(entry.context("the SBOM lacks the binary's dependencies")?, "dependsOn")?
+            .push(json!(library.name));
     }
     Ok(format!("{sbom:#}\n"))
+}
+
+/// Removes the crates that are not in `tree`, the output of `cargo tree`, from an SBOM and its dependency graph.
+///
+/// Fails if the SBOM lacks a crate of `tree`.
+fn retain_crates(sbom: &mut Value, tree: &str) -> anyhow::Result<()> {
+    // Each line starts with `NAME vVERSION`.
+    let mut missing: BTreeSet<_> =
+        tree.lines().map(|line| line.split(' ').take(2).collect::<Vec<_>>().join(" ")).collect();
+    let mut references = Vec::new();
+    let mut is_linked = |component: &Value| {
+        let field = |name| component[name].as_str().unwrap_or_default();
+        let is_linked = missing.remove(&format!("{} v{}", field("name"), field("version")));
+        references.extend(is_linked.then(|| component["bom-ref"].clone()));
+        is_linked
+    };
+    is_linked(&sbom["metadata"]["component"]);
+    array(sbom, "components")?.retain(is_linked);
+    ensure!(missing.is_empty(), "the SBOM lacks these linked crates: {missing:?}");
+    let graph = array(sbom, "dependencies")?;
+    graph.retain(|entry| references.contains(&entry["ref"]));
+    for dependencies in graph.iter_mut().filter_map(|entry| entry.get_mut("dependsOn")?.as_array_mut()) {
+        dependencies.retain(|dependency| references.contains(dependency));
+    }
+    Ok(())
+}
+
+fn array<'a>(object: &'a mut Value, name: &str) -> anyhow::Result<&'a mut Vec<Value>> {
+    object.get_mut(name).and_then(Value::as_array_mut).with_context(|| format!("the SBOM has no {name}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_macros_are_parsed() {
+        let header =
+            "#define A_VERSIONH\n#  define A_VERSION 220108 // comment\n#define B \"1.2.5\"\n#define C (D)";
+        assert_eq!(version_macro(header, "A_VERSION").as_deref(), Some("22.1.8"));
+        assert_eq!(version_macro(header, "B").as_deref(), Some("1.2.5"));
+        assert_eq!(version_macro(header, "C"), None);
+        assert_eq!(version_macro(header, "A"), None);
+    }
+
+    #[test]
+    fn sbom_keeps_exactly_the_linked_crates() {
+        let component = |name, version| json!({ "bom-ref": format!("{name}@{version}"), "name": name, "version": version });
+        let mut sbom = json!({
+            "metadata": { "component": component("app", "1") },
+            "components": [component("lib", "1"), component("lib", "2")],
+            "dependencies": [{ "ref": "app@1", "dependsOn": ["lib@1", "lib@2"] }, { "ref": "lib@1" }, { "ref": "lib@2" }],
+        });
+        retain_crates(&mut sbom, "app v1 (/app)\nlib v2\nlib v2 (*)\n").expect("all crates are listed");
+        assert_eq!(sbom["components"], json!([component("lib", "2")]));
+        assert_eq!(
+            sbom["dependencies"],
+            json!([{ "ref": "app@1", "dependsOn": ["lib@2"] }, { "ref": "lib@2" }])
+        );
+        assert!(retain_crates(&mut sbom, "app v1\nother v1\n").is_err());
+    }
 }

@@ -96,6 +96,7 @@ fn make(args: &Args, targets: &[Target], artifacts: &Path) -> anyhow::Result<()>
         maintainer = Some(args.maintainer.clone().map_or_else(deb::git_user, Ok)?);
         deb::CARGO_DEB.install()?;
     }
+    wheel::WHEEL.install()?;
     let standard_libraries: Vec<_> =
         targets.iter().copied().map(wheel::standard_library).collect::<anyhow::Result<_>>()?;
     let release = Release {
@@ -118,8 +119,10 @@ fn make(args: &Args, targets: &[Target], artifacts: &Path) -> anyhow::Result<()>
     for (&target, library) in targets.iter().zip(standard_libraries) {
         wheel::make(&release, target, library)?;
         let contents = wheel::extract(artifacts, target, &release.work.join(target.triple()))?;
-        let sbom = licenses::sbom(&contents.sbom, target, &libraries)?;
-        fs::write(artifacts.join(format!("{}.cdx.json", target.stem())), sbom)?;
+        wheel::check_source_paths(&contents.binary)?;
+        let sbom = artifacts.join(target.sbom_name());
+        fs::write(&sbom, licenses::sbom(&contents.sbom, target, &libraries)?)?;
+        wheel::replace_sbom(&release, target, &sbom)?;
         let binary = release.work.join(target.triple()).join("gramme");
         put(&binary, &fs::read(&contents.binary)?, 0o755)?;
         binaries.push((target, binary));

@@ -52,6 +52,10 @@ impl Target {
         format!("{}.tar.gz", self.stem())
     }
 
+    pub(super) fn sbom_name(self) -> String {
+        format!("{}.cdx.json", self.stem())
+    }
+
     pub(super) fn deb_name(self) -> String {
         format!("gramme_{VERSION}_{}.deb", self.architecture())
     }

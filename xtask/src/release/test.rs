@@ -52,13 +52,18 @@ pub(super) fn run(artifacts: &Path, targets: &[Target]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that all artifacts of each target contain the same binary and the third-party notices, and that a Linux
-/// binary is position-independent.
+/// Checks that all artifacts of each target contain the same binary and the third-party notices, that the wheel
+/// contains the target's SBOM, and that a Linux binary is position-independent.
 pub(super) fn check_contents(artifacts: &Path, targets: &[Target]) -> anyhow::Result<()> {
     for &target in targets {
         let here = tempfile::tempdir()?;
         let at = |path: &str| here.path().join(path);
         let wheel = wheel::extract(artifacts, target, &at("wheel"))?;
+        let sbom = target.sbom_name();
+        ensure!(
+            sha256(&wheel.sbom)? == sha256(&artifacts.join(&sbom))?,
+            "the wheel's SBOM differs from {sbom}"
+        );
         unpack(&artifacts.join(target.archive_name()), here.path())?;
         let archive = at(&target.stem());
         let mut copies = vec![("archive", archive.join("gramme"), archive.join(NOTICES))];

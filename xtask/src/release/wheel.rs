@@ -2,7 +2,7 @@
 //!
 //! maturin cannot pack a binary that something else has built, so it is the only compiler driver, and the other
 //! artifacts take their binary from the wheel. It cross-compiles with cargo-zigbuild, which it contains, and
-//! also writes the SBOM.
+//! also writes the first draft of the SBOM.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,6 +17,7 @@ use crate::tools::{self, Tool};
 
 pub(super) const MATURIN: Tool =
     Tool::Python { program: "maturin", requirements: &["maturin==1.17.1", "ziglang==0.17.1"] };
+pub(super) const WHEEL: Tool = Tool::Python { program: "wheel", requirements: &["wheel==0.48.0"] };
 
 /// The paths of the files of an extracted wheel.
 pub(super) struct Contents {
@@ -36,7 +37,7 @@ pub(super) enum StandardLibrary {
 /// Installs the target's standard library with rustup, or falls back to compiling it.
 pub(super) fn standard_library(target: Target) -> anyhow::Result<StandardLibrary> {
     let triple = target.triple();
-    let rustlib = Path::new(output("rustc", &["--print", "sysroot"])?.trim()).join("lib/rustlib");
+    let rustlib = rustlib()?;
     if rustlib.join(triple).join("lib").is_dir() || succeeds("rustup", &["target", "add", triple]) {
         return Ok(StandardLibrary::Installed);
     }
@@ -46,6 +47,11 @@ pub(super) fn standard_library(target: Target) -> anyhow::Result<StandardLibrary
     );
     println!("`rustup target add {triple}` failed, so the standard library is compiled from source");
     Ok(StandardLibrary::FromSource)
+}
+
+/// Returns the directory of the toolchain's standard libraries and their source.
+fn rustlib() -> anyhow::Result<PathBuf> {
+    Ok(Path::new(output("rustc", &["--print", "sysroot"])?.trim()).join("lib/rustlib"))
 }
 
 /// Builds the target's wheel.
@@ -68,6 +74,10 @@ pub(super) fn make(release: &Release, target: Target, library: StandardLibrary) 
     maturin.arg("--target-dir").arg(root().join(target_dir())).arg("--out").arg(&release.artifacts);
     // Cargo looks for this file above its working directory, which may be behind a symbolic link.
     maturin.arg("--config").arg(root().join(".cargo/config.toml"));
+    // Panic messages contain source paths. This variable also overrides flags in the builder's environment, such as
+    // `-C target-cpu=native`.
+    let flags = source_directories()?.map(|(path, name)| format!("--remap-path-prefix={path}={name}"));
+    maturin.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     if target.is_linux() || !target.is_native() {
         maturin.arg("--zig");
     }
@@ -89,6 +99,37 @@ pub(super) fn make(release: &Release, target: Target, library: StandardLibrary) 
     tools::run(&mut maturin)
 }
 
+/// Returns the directories with the sources of dependencies and of the standard library, each with the name that
+/// replaces it in the binary.
+fn source_directories() -> anyhow::Result<[(String, &'static str); 2]> {
+    let cargo_home = std::env::var("CARGO_HOME").ok().filter(|path| !path.is_empty()).map(PathBuf::from);
+    let cargo_home = cargo_home.or_else(|| Some(std::env::home_dir()?.join(".cargo")));
+    let registry = cargo_home.context("cannot find Cargo's directory; set CARGO_HOME")?.join("registry/src");
+    Ok([(text(&registry)?.to_owned(), "registry"), (text(&rustlib()?.join("src/rust"))?.to_owned(), "rust")])
+}
+
+/// Checks that a binary does not reveal where this machine keeps the sources of dependencies.
+pub(super) fn check_source_paths(binary: &Path) -> anyhow::Result<()> {
+    let bytes = fs::read(binary)?;
+    let content = String::from_utf8_lossy(&bytes);
+    for (path, _) in source_directories()? {
+        ensure!(!content.contains(&path), "{} contains the path {path}", binary.display());
+    }
+    Ok(())
+}
+
+/// Replaces the SBOM in the target's wheel with the file `sbom`.
+pub(super) fn replace_sbom(release: &Release, target: Target, sbom: &Path) -> anyhow::Result<()> {
+    let (wheel, here) = (find(&release.artifacts, target)?, tempfile::tempdir()?);
+    // Unlike Python's `zipfile`, this tool preserves file modes and updates the wheel's checksums.
+    tools::run(WHEEL.command()?.arg("unpack").arg("--dest").arg(here.path()).arg(&wheel))?;
+    let files = here.path().join(names(here.path())?.first().context("the wheel is empty")?);
+    fs::copy(sbom, locate(&files)?.sbom)?;
+    // The new file name may list the platform tags in another order.
+    fs::remove_file(wheel)?;
+    tools::run(WHEEL.command()?.arg("pack").arg("--dest-dir").arg(&release.artifacts).arg(files))
+}
+
 /// Returns the path of the target's wheel in the directory `artifacts`.
 pub(super) fn find(artifacts: &Path, target: Target) -> anyhow::Result<PathBuf> {
     let name = names(artifacts)?.into_iter().find(|name| target.is_wheel(name));
@@ -98,11 +139,16 @@ pub(super) fn find(artifacts: &Path, target: Target) -> anyhow::Result<PathBuf> 
 /// Extracts the target's wheel from the directory `artifacts`.
 pub(super) fn extract(artifacts: &Path, target: Target, into: &Path) -> anyhow::Result<Contents> {
     unpack(&find(artifacts, target)?, into)?;
+    locate(into)
+}
+
+/// Returns the paths of the files of the wheel that was extracted to `files`.
+fn locate(files: &Path) -> anyhow::Result<Contents> {
     // The directories are named after Python's form of the version.
-    let directories = names(into)?;
+    let directories = names(files)?;
     let directory = |suffix: &str| {
         let name = directories.iter().find(|name| name.ends_with(suffix));
-        name.map(|name| into.join(name)).with_context(|| format!("the wheel has no {suffix} directory"))
+        name.map(|name| files.join(name)).with_context(|| format!("the wheel has no {suffix} directory"))
     };
     let info = directory(".dist-info")?;
     Ok(Contents {
