@@ -17,29 +17,79 @@ use crate::run::{output, root, text};
 use crate::tools::{self, Tool};
 
 const CARGO_ABOUT: Tool = Tool::Cargo { program: "cargo-about", version: "0.9.3", features: "cli" };
-const LLVM_LICENSE: &str = "Apache-2.0 WITH LLVM-exception";
 
-/// The C and C++ libraries in the binary: name, SPDX license, the package with the source, the license file in
-/// that package, and the source of the version. The package is a crate or [`ZIG`].
-const LIBRARIES: [(&str, &str, &str, &str, Version); 7] = [
-    ("Luau", "MIT", "luau0-src", "LICENSE", Version::Luau),
-    ("mimalloc", "MIT", "libmimalloc-sys", "c_src/mimalloc/v3/LICENSE", MIMALLOC_VERSION),
-    ("musl", "MIT", ZIG, "lib/libc/musl/COPYRIGHT", MUSL_VERSION),
-    ("libc++", LLVM_LICENSE, ZIG, "lib/libcxx/LICENSE.TXT", LLVM_VERSION),
-    ("libc++abi", LLVM_LICENSE, ZIG, "lib/libcxxabi/LICENSE.TXT", LLVM_VERSION),
-    ("libunwind", LLVM_LICENSE, ZIG, "lib/libunwind/LICENSE.TXT", LLVM_VERSION),
-    ("Zig runtime", "MIT", ZIG, "LICENSE", Version::Package),
+/// The C and C++ libraries in the binary.
+const LIBRARIES: [Bundled; 7] = [
+    Bundled {
+        name: "Luau",
+        license: "MIT",
+        package: "luau0-src",
+        license_file: "LICENSE",
+        version: VersionSource::Luau,
+        identifier: ("purl", "pkg:github/luau-lang/luau@VERSION"),
+    },
+    Bundled {
+        name: "mimalloc",
+        license: "MIT",
+        package: "libmimalloc-sys",
+        license_file: "c_src/mimalloc/v3/LICENSE",
+        version: VersionSource::Macro("c_src/mimalloc/v3/include/mimalloc.h", "MI_MALLOC_VERSION"),
+        identifier: ("purl", "pkg:github/microsoft/mimalloc@vVERSION"),
+    },
+    Bundled {
+        name: "musl",
+        license: "MIT",
+        package: ZIG,
+        license_file: "lib/libc/musl/COPYRIGHT",
+        version: VersionSource::Macro("lib/libc/musl/src/internal/version.h", "VERSION"),
+        identifier: ("cpe", "cpe:2.3:a:musl-libc:musl:VERSION:*:*:*:*:*:*:*"),
+    },
+    Bundled::llvm("libc++", "lib/libcxx/LICENSE.TXT"),
+    Bundled::llvm("libc++abi", "lib/libcxxabi/LICENSE.TXT"),
+    Bundled::llvm("libunwind", "lib/libunwind/LICENSE.TXT"),
+    Bundled {
+        name: "Zig runtime",
+        license: "MIT",
+        package: ZIG,
+        license_file: "LICENSE",
+        version: VersionSource::Package,
+        identifier: ("purl", "pkg:pypi/ziglang@VERSION"),
+    },
 ];
-const MIMALLOC_VERSION: Version = Version::Macro("c_src/mimalloc/v3/include/mimalloc.h", "MI_MALLOC_VERSION");
-const MUSL_VERSION: Version = Version::Macro("lib/libc/musl/src/internal/version.h", "VERSION");
-/// Zig takes its three LLVM libraries from the same release.
-const LLVM_VERSION: Version = Version::Macro("lib/libcxx/include/__config", "_LIBCPP_VERSION");
 /// The Python package of the Zig toolchain. On macOS, the system provides the libraries that it has.
 const ZIG: &str = "ziglang";
 
+/// A C or C++ library whose source is part of a package.
+struct Bundled {
+    name: &'static str,
+    /// The SPDX expression of the license.
+    license: &'static str,
+    /// A crate or [`ZIG`].
+    package: &'static str,
+    /// The path of the license in the package.
+    license_file: &'static str,
+    version: VersionSource,
+    /// The SBOM field by which vulnerability scanners identify the library, and its value with a placeholder.
+    identifier: (&'static str, &'static str),
+}
+
+impl Bundled {
+    /// Describes one of Zig's LLVM libraries, which all come from the same release.
+    const fn llvm(name: &'static str, license_file: &'static str) -> Self {
+        Self {
+            name,
+            license: "Apache-2.0 WITH LLVM-exception",
+            package: ZIG,
+            license_file,
+            version: VersionSource::Macro("lib/libcxx/include/__config", "_LIBCPP_VERSION"),
+            identifier: ("cpe", "cpe:2.3:a:llvm:llvm:VERSION:*:*:*:*:*:*:*"),
+        }
+    }
+}
+
 /// The place where a package records the version of a library that it bundles.
 #[derive(Clone, Copy)]
-enum Version {
+enum VersionSource {
     /// The library has the package's version.
     Package,
     /// The package's version ends in `+luauN` for Luau 0.N.
@@ -48,14 +98,13 @@ enum Version {
     Macro(&'static str, &'static str),
 }
 
-/// A C or C++ library in the binary.
+/// A bundled library as found on this machine.
 pub(super) struct Library {
-    name: &'static str,
+    bundled: Bundled,
     version: String,
-    license: &'static str,
-    package: &'static str,
     package_version: String,
-    license_file: PathBuf,
+    /// The directory of the package.
+    directory: PathBuf,
 }
 
 /// Locates the sources of the C and C++ libraries.
@@ -71,20 +120,23 @@ pub(super) fn libraries() -> anyhow::Result<Vec<Library>> {
         Some((package["version"].as_str()?, Path::new(package["manifest_path"].as_str()?).parent()?))
     };
     let mut libraries = Vec::new();
-    for (name, license, package, file, source) in LIBRARIES {
+    for bundled in LIBRARIES {
+        let Bundled { name, package, .. } = bundled;
         let found = if package == ZIG { zig } else { find_crate(package) };
         let (package_version, directory) =
             found.with_context(|| format!("cannot find {name} in {package}"))?;
-        let version = match source {
-            Version::Package => Some(package_version.to_owned()),
-            Version::Luau => package_version.split_once("+luau").map(|(_, number)| format!("0.{number}")),
-            Version::Macro(header, macro_name) => fs::read_to_string(directory.join(header))
+        let version = match bundled.version {
+            VersionSource::Package => Some(package_version.to_owned()),
+            VersionSource::Luau => {
+                package_version.split_once("+luau").map(|(_, number)| format!("0.{number}"))
+            }
+            VersionSource::Macro(header, macro_name) => fs::read_to_string(directory.join(header))
                 .ok()
                 .and_then(|header| version_macro(&header, macro_name)),
         };
         let version = version.with_context(|| format!("cannot find the version of {name} in {package}"))?;
-        let (package_version, license_file) = (package_version.to_owned(), directory.join(file));
-        libraries.push(Library { name, version, license, package, package_version, license_file });
+        let (package_version, directory) = (package_version.to_owned(), directory.to_owned());
+        libraries.push(Library { bundled, version, package_version, directory });
     }
     Ok(libraries)
 }
@@ -110,39 +162,58 @@ pub(super) fn write_notices(targets: &[Target], libraries: &[Library], to: &Path
     about.arg("--config").arg(template("about.toml")).arg("--output-file").arg(to).arg(template("about.hbs"));
     tools::run(&mut about)?;
     let mut notices = fs::read_to_string(to)?;
-    for Library { name, license_file, .. } in libraries {
-        let license = fs::read_to_string(license_file)
+    for Library { bundled, directory, .. } in libraries {
+        let (name, license_file) = (bundled.name, directory.join(bundled.license_file));
+        let license = fs::read_to_string(&license_file)
             .with_context(|| format!("cannot read the license of {name}, {}", license_file.display()))?;
         notices += &format!("\n{:=<80}\n{name}\n\n{license}", "");
     }
     Ok(fs::write(to, notices)?)
 }
 
-/// Returns the CycloneDX SBOM of the target's binary: the linked crates from the SBOM in the file `of_crates`, and
-/// the C and C++ libraries.
+/// Returns the CycloneDX SBOM of the target's binary: the linked crates from the SBOM in the file `of_crates`, the
+/// Rust standard library, and the C and C++ libraries.
 pub(super) fn sbom(of_crates: &Path, target: Target, libraries: &[Library]) -> anyhow::Result<String> {
     // References to workspace crates contain the path of the checkout.
     let mut sbom: Value = serde_json::from_str(
         &fs::read_to_string(of_crates)?.replace(&format!("file://{}", text(&root())?), "file://."),
     )?;
-    // maturin lists what `cargo metadata` reports, which includes macros and optional dependencies that are disabled.
+    // maturin lists what `cargo metadata` reports, which includes procedural macros and disabled optional dependencies.
     let tree = ["tree", "--locked", "--package=gramme-node", "--edges=normal,no-proc-macro", "--prefix=none"];
     let linked = output("cargo", &[&tree[..], &["--color=never", "--target", target.triple()]].concat())?;
     retain_crates(&mut sbom, &linked)?;
-    let binary = sbom["metadata"]["component"]["bom-ref"].clone();
-    for library in libraries.iter().filter(|library| target.is_linux() || library.package != ZIG) {
-        array(&mut sbom, "components")?.push(json!({
-            "type": "library",
-            "bom-ref": library.name,
-            "name": library.name,
-            "version": library.version,
-            "description": format!("The copy in {} {}", library.package, library.package_version),
-            "licenses": [{ "expression": library.license }],
-        }));
-        let entry = array(&mut sbom, "dependencies")?.iter_mut().find(|entry| entry["ref"] == binary);
-        array(entry.context("the SBOM lacks the binary's dependencies")?, "dependsOn")?
-            .push(json!(library.name));
+    // The only property states that the SBOM covers all targets.
+    sbom["metadata"]["properties"] = json!([]);
+    let rustc = output("rustc", &["--version"])?;
+    let rust = rustc.split(' ').nth(1).context("rustc printed no version")?;
+    let mut added = vec![json!({
+        "type": "library",
+        "bom-ref": "std",
+        "name": "Rust standard library",
+        "version": rust,
+        "description": "Includes the crates that the standard library depends on",
+        "licenses": [{ "expression": "MIT OR Apache-2.0" }],
+        "cpe": format!("cpe:2.3:a:rust-lang:rust:{rust}:*:*:*:*:*:*:*"),
+    })];
+    for Library { bundled, version, package_version, .. } in libraries {
+        let Bundled { name, license, package, identifier: (field, identifier), .. } = *bundled;
+        if target.is_linux() || package != ZIG {
+            added.push(json!({
+                "type": "library",
+                "bom-ref": name,
+                "name": name,
+                "version": version,
+                "description": format!("The copy in {package} {package_version}"),
+                "licenses": [{ "expression": license }],
+                field: identifier.replace("VERSION", version),
+            }));
+        }
     }
+    let binary = sbom["metadata"]["component"]["bom-ref"].clone();
+    let entry = array(&mut sbom, "dependencies")?.iter_mut().find(|entry| entry["ref"] == binary);
+    array(entry.context("the SBOM lacks the binary's dependencies")?, "dependsOn")?
+        .extend(added.iter().map(|component| component["bom-ref"].clone()));
+    array(&mut sbom, "components")?.extend(added);
     Ok(format!("{sbom:#}\n"))
 }
 

@@ -74,10 +74,12 @@ pub(super) fn make(release: &Release, target: Target, library: StandardLibrary) 
     maturin.arg("--target-dir").arg(root().join(target_dir())).arg("--out").arg(&release.artifacts);
     // Cargo looks for this file above its working directory, which may be behind a symbolic link.
     maturin.arg("--config").arg(root().join(".cargo/config.toml"));
-    // Panic messages contain source paths. This variable also overrides flags in the builder's environment, such as
-    // `-C target-cpu=native`.
+    // Panic messages contain source paths, so they are remapped. Setting the flags here also overrides those of the
+    // builder, such as `-C target-cpu=native`.
     let flags = source_directories()?.map(|(path, name)| format!("--remap-path-prefix={path}={name}"));
     maturin.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
+    // Luau's assertions also contain source paths. Zig disables them in optimized builds, but Apple's compiler does not.
+    maturin.env("CFLAGS", "-DNDEBUG").env("CXXFLAGS", "-DNDEBUG");
     if target.is_linux() || !target.is_native() {
         maturin.arg("--zig");
     }
@@ -127,7 +129,10 @@ pub(super) fn replace_sbom(release: &Release, target: Target, sbom: &Path) -> an
     fs::copy(sbom, locate(&files)?.sbom)?;
     // The new file name may list the platform tags in another order.
     fs::remove_file(wheel)?;
-    tools::run(WHEEL.command()?.arg("pack").arg("--dest-dir").arg(&release.artifacts).arg(files))
+    let mut pack = WHEEL.command()?;
+    // 1980-01-01 is the earliest time that a ZIP file can store.
+    pack.env("SOURCE_DATE_EPOCH", "315532800");
+    tools::run(pack.arg("pack").arg("--dest-dir").arg(&release.artifacts).arg(files))
 }
 
 /// Returns the path of the target's wheel in the directory `artifacts`.
