@@ -130,9 +130,12 @@ pub(super) fn libraries() -> anyhow::Result<Vec<Library>> {
             VersionSource::Luau => {
                 package_version.split_once("+luau").map(|(_, number)| format!("0.{number}"))
             }
-            VersionSource::Macro(header, macro_name) => fs::read_to_string(directory.join(header))
-                .ok()
-                .and_then(|header| version_macro(&header, macro_name)),
+            VersionSource::Macro(header, macro_name) => {
+                let path = directory.join(header);
+                let header =
+                    fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+                version_macro(&header, macro_name)
+            }
         };
         let version = version.with_context(|| format!("cannot find the version of {name} in {package}"))?;
         let (package_version, directory) = (package_version.to_owned(), directory.to_owned());
@@ -222,18 +225,20 @@ pub(super) fn sbom(of_crates: &Path, target: Target, libraries: &[Library]) -> a
 /// Fails if the SBOM lacks a crate of `tree`.
 fn retain_crates(sbom: &mut Value, tree: &str) -> anyhow::Result<()> {
     // Each line starts with `NAME vVERSION`.
-    let mut missing: BTreeSet<_> =
+    let linked: BTreeSet<_> =
         tree.lines().map(|line| line.split(' ').take(2).collect::<Vec<_>>().join(" ")).collect();
-    let mut references = Vec::new();
-    let mut is_linked = |component: &Value| {
+    let name_and_version = |component: &Value| {
         let field = |name| component[name].as_str().unwrap_or_default();
-        let is_linked = missing.remove(&format!("{} v{}", field("name"), field("version")));
-        references.extend(is_linked.then(|| component["bom-ref"].clone()));
-        is_linked
+        format!("{} v{}", field("name"), field("version"))
     };
-    is_linked(&sbom["metadata"]["component"]);
-    array(sbom, "components")?.retain(is_linked);
+    let binary = sbom["metadata"]["component"].clone();
+    let components = array(sbom, "components")?;
+    components.retain(|component| linked.contains(&name_and_version(component)));
+    let kept = || components.iter().chain([&binary]);
+    let listed = kept().map(name_and_version).collect();
+    let missing: Vec<_> = linked.difference(&listed).collect();
     ensure!(missing.is_empty(), "the SBOM lacks these linked crates: {missing:?}");
+    let references: Vec<_> = kept().map(|component| component["bom-ref"].clone()).collect();
     let graph = array(sbom, "dependencies")?;
     graph.retain(|entry| references.contains(&entry["ref"]));
     for dependencies in graph.iter_mut().filter_map(|entry| entry.get_mut("dependsOn")?.as_array_mut()) {

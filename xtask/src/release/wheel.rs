@@ -2,7 +2,7 @@
 //!
 //! maturin cannot pack a binary that something else has built, so it is the only compiler driver, and the other
 //! artifacts take their binary from the wheel. It cross-compiles with cargo-zigbuild, which it contains, and
-//! also writes the first draft of the SBOM.
+//! also writes the SBOM that the `licenses` module filters and extends.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -161,4 +161,21 @@ fn locate(files: &Path) -> anyhow::Result<Contents> {
         notices: info.join("licenses").join(NOTICES),
         sbom: info.join("sboms/gramme-node.cyclonedx.json"),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn binary_with_a_source_directory_is_rejected() -> anyhow::Result<()> {
+        let binary = tempfile::NamedTempFile::new()?;
+        for (path, replacement) in source_directories()? {
+            for (prefix, is_accepted) in [(path.as_str(), false), (replacement, true)] {
+                fs::write(&binary, [b"\xff", prefix.as_bytes(), b"/lib.rs\0"].concat())?;
+                assert_eq!(check_source_paths(binary.path()).is_ok(), is_accepted, "{prefix}");
+            }
+        }
+        Ok(())
+    }
 }
