@@ -160,16 +160,18 @@ fn non_reading_client_is_disconnected(http: &HttpClient, address: &str) -> anyho
 fn idle_connections_are_evicted(http: &HttpClient, address: &str) -> anyhow::Result<()> {
     let mut half = RawConnection::open(address)?;
     half.send(b"GET /ping HT")?;
-    let idle = (0..300).map(|_| TcpStream::connect(address)).collect::<Result<Vec<_>, _>>()?;
+    half.0.set_nonblocking(true)?;
+    let mut idle = (0..300).map(|_| TcpStream::connect(address)).collect::<Result<Vec<_>, _>>()?;
     http.get("/livez")?.assert_status(200)?;
     http.get("/metrics")?.assert_status(200)?;
-    let ended = half.0.read(&mut [0]);
-    ensure!(
-        ended.as_ref().map_or_else(|error| error.kind() == ErrorKind::ConnectionReset, |read| *read == 0),
-        "{ended:?}"
-    );
-    drop(idle);
-    Ok(())
+    // A busy node may accept these connections before it reads the incomplete request, and reading resets the
+    // idle time. Further connections make the incomplete request the idlest again.
+    wait_for("the connection with an incomplete request is evicted", || {
+        idle.extend(TcpStream::connect(address));
+        half.0
+            .read(&mut [0])
+            .map_or_else(|error| error.kind() == ErrorKind::ConnectionReset, |read| read == 0)
+    })
 }
 
 fn conditions(dev: &DevCluster) -> anyhow::Result<()> {
