@@ -12,11 +12,15 @@ use super::programs::Programs;
 
 /// The socket read timeout, which is longer than a node's timeout for a client that does not read.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
+/// The `max_connections` setting of the node that evicts connections.
+const MAX_CONNECTIONS: usize = 100;
+/// The number of unauthenticated connections that a node allows in addition to `max_connections`.
+const SPARE_CONNECTIONS: usize = 64;
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     dev.kill(2)?;
-    dev.restart_with(2, &["--set", "max_connections=100"])?;
+    dev.restart_with(2, &["--set", &format!("max_connections={MAX_CONNECTIONS}")])?;
     dev.wait_until_ready()?;
     let address = dev.node(0)["http"].as_str().context("the node has no HTTP address")?.to_owned();
     let non_reading = std::thread::spawn({
@@ -160,18 +164,19 @@ fn non_reading_client_is_disconnected(http: &HttpClient, address: &str) -> anyho
 fn idle_connections_are_evicted(http: &HttpClient, address: &str) -> anyhow::Result<()> {
     let mut half = RawConnection::open(address)?;
     half.send(b"GET /ping HT")?;
-    half.0.set_nonblocking(true)?;
-    let mut idle = (0..300).map(|_| TcpStream::connect(address)).collect::<Result<Vec<_>, _>>()?;
+    // A busy node may fill all its slots before it reads these bytes, and reading resets the idle time. The
+    // connection is then evicted only after every slot has been filled a second time.
+    let count = 2 * (MAX_CONNECTIONS + SPARE_CONNECTIONS);
+    let idle = (0..count).map(|_| TcpStream::connect(address)).collect::<Result<Vec<_>, _>>()?;
     http.get("/livez")?.assert_status(200)?;
     http.get("/metrics")?.assert_status(200)?;
-    // A busy node may accept these connections before it reads the incomplete request, and reading resets the
-    // idle time. Further connections make the incomplete request the idlest again.
-    wait_for("the connection with an incomplete request is evicted", || {
-        idle.extend(TcpStream::connect(address));
-        half.0
-            .read(&mut [0])
-            .map_or_else(|error| error.kind() == ErrorKind::ConnectionReset, |read| read == 0)
-    })
+    let ended = half.0.read(&mut [0]);
+    ensure!(
+        ended.as_ref().map_or_else(|error| error.kind() == ErrorKind::ConnectionReset, |read| *read == 0),
+        "the connection with an incomplete request was not evicted: {ended:?}"
+    );
+    drop(idle);
+    Ok(())
 }
 
 fn conditions(dev: &DevCluster) -> anyhow::Result<()> {
