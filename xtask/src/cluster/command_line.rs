@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
 
-use super::dev::{DevCluster, send, wait_for};
+use super::dev::{DevCluster, freeze, send, wait_for, wait_for_success};
 use super::programs::{Programs, text};
 
 struct Shell<'a> {
@@ -129,7 +129,7 @@ fn keys(shell: &Shell<'_>) -> anyhow::Result<()> {
 /// Checks that `gramme put` does not send its write to a paused node after its initial read from that node
 /// timed out.
 fn frozen_node_is_tried_once(shell: &Shell<'_>, dev: &DevCluster) -> anyhow::Result<()> {
-    send(dev.node_pid(0), Signal::STOP)?;
+    freeze(dev.node_pid(0))?;
     let put = shell.run(0, &["put", "frozen/k", "x", "--timeout", "2s"]);
     send(dev.node_pid(0), Signal::CONT)?;
     put?;
@@ -218,7 +218,9 @@ fn endpoints(shell: &Shell<'_>, dev: &DevCluster) -> anyhow::Result<()> {
     let address = dev.node(1)["http"].as_str().context("the node has no HTTP address")?;
     let id = dev.node(1)["id"].as_str().context("the node has no ID")?;
     shell.run(0, &["status", "--wait"])?;
-    let (by_flag, _) = shell.run(0, &["status", "--endpoint", address])?;
+    // Each status request polls all nodes, and is unhealthy if one of them responds late.
+    let (by_flag, _) =
+        wait_for_success("the status is healthy", || shell.run(0, &["status", "--endpoint", address]))?;
     let is_queried_node =
         |line: &str| line.contains("n2 ") && line.contains("(this node)") && line.contains(id);
     ensure!(by_flag.starts_with("HEALTHY: ") && by_flag.lines().any(is_queried_node), "{by_flag}");

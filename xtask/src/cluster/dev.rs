@@ -249,6 +249,24 @@ pub(crate) fn send(pid: u32, signal: Signal) -> anyhow::Result<()> {
     Ok(kill_process(pid, signal)?)
 }
 
+/// Sends SIGSTOP to a process, and waits until all its threads have stopped.
+///
+/// The signal is asynchronous: on a busy machine, other threads keep serving requests until the thread that
+/// received it is scheduled.
+pub(crate) fn freeze(pid: u32) -> anyhow::Result<()> {
+    send(pid, Signal::STOP)?;
+    wait_for("all threads of the process are stopped", || {
+        let mut threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+        threads.all(|thread| task_state(&thread.path()).is_none_or(|state| state == 'T'))
+    })
+}
+
+/// Returns the state letter of the process or thread with the given `/proc` directory, or `None` if it is gone.
+fn task_state(directory: &Path) -> Option<char> {
+    let stat = std::fs::read_to_string(directory.join("stat")).ok()?;
+    stat.rsplit_once(')')?.1.trim_start().chars().next()
+}
+
 /// Returns the resident memory of a process, in bytes.
 pub(crate) fn rss_bytes(pid: u32) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
@@ -267,8 +285,7 @@ fn is_alive(pid: u64) -> bool {
 /// Some of its threads may still be exiting. The same happens when a supervisor restarts a node, so a
 /// starting node waits for them.
 pub(crate) fn has_exited(pid: u32) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(')').is_none_or(|(_, rest)| rest.trim_start().starts_with('Z'))
+    task_state(Path::new(&format!("/proc/{pid}"))).is_none_or(|state| state == 'Z')
 }
 
 /// Waits until a node is ready and sees all nodes as alive and quorum-eligible. On timeout, the error
@@ -308,12 +325,23 @@ pub(crate) fn log_tails(logs: impl Iterator<Item = PathBuf>) -> String {
 
 /// Polls `condition` until it returns `true`. Fails after [`WAIT_TIMEOUT`].
 pub(crate) fn wait_for(description: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
+    wait_for_success(description, || condition().then_some(()).context("the condition is false"))
+}
+
+/// Polls `attempt` until it succeeds, and returns its result. Fails with the last error after [`WAIT_TIMEOUT`].
+pub(crate) fn wait_for_success<T>(
+    description: &str,
+    mut attempt: impl FnMut() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let started_at = Instant::now();
-    while !condition() {
-        ensure!(started_at.elapsed() < WAIT_TIMEOUT, "timed out waiting for condition: {description}");
-        std::thread::sleep(POLL_INTERVAL);
+    loop {
+        match attempt() {
+            Err(_) if started_at.elapsed() < WAIT_TIMEOUT => std::thread::sleep(POLL_INTERVAL),
+            result => {
+                return result.with_context(|| format!("timed out waiting for condition: {description}"));
+            }
+        }
     }
-    Ok(())
 }
 
 /// Returns the disk space allocated to all files under `directory`, in bytes.

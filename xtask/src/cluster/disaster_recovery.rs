@@ -214,7 +214,9 @@ fn rolling_disk_replacement(programs: &Programs, dev: &mut DevCluster) -> anyhow
         std::fs::remove_dir_all(dev.node_dir(at).join("data"))?;
         dev.restart_with(at, &["--lost-disk"])?;
     }
-    read_all(&dev.http(1))
+    read_all(&dev.http(1))?;
+    // The next test kills nodes, and the last one cannot restart until it has created its new store.
+    (0..3).try_for_each(|at| super::dev::wait_until_ready(&dev.http(at)))
 }
 
 /// Checks that a plan whose commit failed without a majority, and that was then aborted, never takes effect.

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, ensure};
 
-use super::dev::{DevCluster, wait_for};
+use super::dev::{DevCluster, wait_for, wait_for_success};
 use super::http::{HttpClient, JSON};
 use super::openapi::Openapi;
 use super::programs::Programs;
@@ -84,10 +84,16 @@ fn all_others(a: &HttpClient) -> anyhow::Result<()> {
 /// Checks that browsers receive the console page, and that user input in it is HTML-escaped.
 fn console(a: &HttpClient) -> anyhow::Result<()> {
     let path = "/?key=%3Cb%3E%2F%3Ci%3Ek";
-    let page = a.send("GET", path, &[("accept", "text/html,*/*;q=0.8")], b"")?.assert_status(200)?;
+    // A new cluster is healthy only after its first anti-entropy exchanges.
+    let page = wait_for_success("the console shows a healthy cluster", || {
+        let page = a.send("GET", path, &[("accept", "text/html,*/*;q=0.8")], b"")?.assert_status(200)?;
+        let text = String::from_utf8_lossy(&page.body);
+        ensure!(text.contains("✓ Healthy"), "{text}");
+        Ok(page)
+    })?;
     let page = page.assert_header("content-type", "text/html; charset=utf-8")?;
     let text = String::from_utf8_lossy(&page.body);
-    for part in ["✓ Healthy", "&lt;b&gt;/&lt;i&gt;k", "1\u{202f}024 partitions are fully replicated"] {
+    for part in ["&lt;b&gt;/&lt;i&gt;k", "1\u{202f}024 partitions are fully replicated"] {
         ensure!(text.contains(part), "{part} is not in {text}");
     }
     ensure!(!text.contains("<i>"), "{text}");
@@ -142,9 +148,9 @@ fn objects(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     );
     b.get(location)?.assert_status(200)?.assert_body(b"four")?;
 
-    // With `returnbody`.
+    // With `returnbody`. The body is the coordinator's local state, so the first write must reach every replica.
     let returned = a
-        .put("/buckets/objects/keys/returned?returnbody=true", &[], b"five")?
+        .put("/buckets/objects/keys/returned?returnbody=true&w=all", &[], b"five")?
         .assert_status(200)?
         .assert_body(b"five")?;
     ensure!(

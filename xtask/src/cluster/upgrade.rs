@@ -101,6 +101,10 @@ pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
         assert_features_work(dev, client)?;
         load.wait_for_successes(REQUESTS_PER_STEP)?;
 
+        // A node writes its ring file in the background, after its status has changed.
+        wait_for("the ring file has the new cluster version", || {
+            ring_file_version(dev, 2) == Some(version + 1)
+        })?;
         stop(dev, load, 2, Signal::KILL)?;
         assert_start_refused(dev, 2, old, version)?;
         start(dev, load, 2, new)?;
@@ -111,6 +115,12 @@ pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
 
 fn status(dev: &DevCluster, at: usize) -> Value {
     dev.http(at).get("/admin/status").and_then(|response| response.json()).unwrap_or_default()
+}
+
+/// Returns the cluster version in a node's ring file, which is the byte after the magic number.
+fn ring_file_version(dev: &DevCluster, at: usize) -> Option<u64> {
+    let bytes = std::fs::read(dev.node_dir(at).join("cluster.ring")).ok()?;
+    bytes.strip_prefix(b"GRMRINGF")?.first().copied().map(u64::from)
 }
 
 /// Waits until the status of every node has the health check `code`.

@@ -4,7 +4,7 @@ use anyhow::{Context, ensure};
 use rustix::process::Signal;
 
 use super::raw::{RawClient, concurrently};
-use crate::cluster::dev::{DevCluster, send, wait_for};
+use crate::cluster::dev::{DevCluster, freeze, send, wait_for};
 use crate::cluster::programs::Programs;
 
 /// Each race is a setup command, the commands that all clients then send at the same time, and the part of the
@@ -72,7 +72,7 @@ pub(crate) fn failover(programs: &Programs) -> anyhow::Result<()> {
     let mut clients = connect(&dev, (0..3).filter(|at| *at != owner))?;
     clients[0].expect("SET k 0\nINCR k", "+OK|:1|")?;
 
-    send(dev.node_pid(owner), Signal::STOP)?;
+    freeze(dev.node_pid(owner))?;
     let result = continue_counting(&mut clients, 1).and_then(|()| clients[0].expect("SET k 100 XX", "+OK|"));
     send(dev.node_pid(owner), Signal::CONT)?;
     result.context("while the owner was frozen")?;

@@ -4,10 +4,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
-use rustix::process::Signal;
 
 use super::raw::RawClient;
-use crate::cluster::dev::{DevCluster, send, wait_for};
+use crate::cluster::dev::{DevCluster, freeze, wait_for};
 use crate::cluster::ports::free_port;
 use crate::cluster::programs::Programs;
 use crate::run::{ChildGuard, output, require_packages, root, succeeds, text};
@@ -126,7 +125,7 @@ fn fail_over(
     let victim =
         (0..dev.nodes()).find(|at| port(dev.redis(*at)) == used).context("the client uses no node")?;
     let fault = if should_freeze {
-        send(dev.node_pid(victim), Signal::STOP)?;
+        freeze(dev.node_pid(victim))?;
         "frozen"
     } else {
         dev.kill(victim)?;
