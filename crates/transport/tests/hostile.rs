@@ -4,7 +4,7 @@
 //! protocol, are tested in `connections.rs`.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,6 +28,7 @@ struct Victim {
     ca: CertificateAuthority,
     address: SocketAddr,
     close_reasons: mpsc::UnboundedReceiver<String>,
+    _exclusive: MutexGuard<'static, ()>,
 }
 
 fn credentials(ca: &CertificateAuthority, issued: &IssuedCertificate) -> Arc<Credentials> {
@@ -35,7 +36,11 @@ fn credentials(ca: &CertificateAuthority, issued: &IssuedCertificate) -> Arc<Cre
     Arc::new(Credentials::from_pem(ca.certificate().as_bytes(), certificate, key).expect("credentials"))
 }
 
+/// Starts an echo server, after the servers of other tests in this process have been dropped.
 fn victim() -> Victim {
+    // Several tests measure the memory of the whole process, which `cargo test` shares between tests.
+    static EXCLUSIVE: Mutex<()> = Mutex::new(());
+    let exclusive = EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner);
     let ca = CertificateAuthority::create("test").expect("a CA");
     let own = credentials(&ca, &ca.issue_node(&[]).expect("a node"));
     let (sender, mut events) = mpsc::channel(64);
@@ -58,7 +63,7 @@ fn victim() -> Victim {
         }
         drop(endpoint);
     });
-    Victim { ca, address, close_reasons }
+    Victim { ca, address, close_reasons, _exclusive: exclusive }
 }
 
 impl Victim {
