@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
 
-use super::dev::{DevCluster, freeze, send, wait_for, wait_for_success};
+use super::dev::{DevCluster, freeze, send, wait_for};
 use super::programs::{Programs, text};
 
 struct Shell<'a> {
@@ -218,9 +218,11 @@ fn endpoints(shell: &Shell<'_>, dev: &DevCluster) -> anyhow::Result<()> {
     let address = dev.node(1)["http"].as_str().context("the node has no HTTP address")?;
     let id = dev.node(1)["id"].as_str().context("the node has no ID")?;
     shell.run(0, &["status", "--wait"])?;
-    // Each status request polls all nodes, and is unhealthy if one of them responds late.
-    let (by_flag, _) =
-        wait_for_success("the status is healthy", || shell.run(0, &["status", "--endpoint", address]))?;
+    // Each status request polls all nodes. A late response makes the status unhealthy.
+    let mut by_flag = String::new();
+    wait_for("the status is healthy", || {
+        shell.run(0, &["status", "--endpoint", address]).map(|(out, _)| by_flag = out).is_ok()
+    })?;
     let is_queried_node =
         |line: &str| line.contains("n2 ") && line.contains("(this node)") && line.contains(id);
     ensure!(by_flag.starts_with("HEALTHY: ") && by_flag.lines().any(is_queried_node), "{by_flag}");

@@ -54,7 +54,10 @@ fn test_cluster(first: &Container, second: &Container) -> anyhow::Result<()> {
     wait_for("the second node is ready", || second.run(&["status", "--ready"]).is_ok())
         .with_context(|| second.log())?;
     first.run(&["plan", "add", "n2"])?;
+    // The second node loses its data below, so the first one must keep a replica of every key.
+    first.run(&["plan", "set-replicas", "2"])?;
     first.run(&["plan", "commit"])?;
+    first.run(&["transfers", "--watch"])?;
     first.run(&["put", "fruit/apple", "red"])?;
     let apple = second.run(&["get", "fruit/apple"])?;
     ensure!(apple == "red", "{apple}");
@@ -67,7 +70,9 @@ fn test_cluster(first: &Container, second: &Container) -> anyhow::Result<()> {
     drop(node);
     fs::remove_dir_all(second.root.clone() + "/data/data")?;
     let _node = second.start_default()?;
-    wait_for("the second node serves reads again", || second.run(&["get", "fruit/apple"]).is_ok())
+    wait_for("the second node serves reads again", || {
+        second.run(&["get", "fruit/apple"]).is_ok_and(|apple| apple == "red")
+    })
 }
 
 /// Tests `docker run -p 6379:6379 IMAGE dev`, whose clients do not connect through the loopback interface.

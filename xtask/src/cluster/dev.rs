@@ -251,13 +251,13 @@ pub(crate) fn send(pid: u32, signal: Signal) -> anyhow::Result<()> {
 
 /// Sends SIGSTOP to a process, and waits until all its threads have stopped.
 ///
-/// The signal is asynchronous: on a busy machine, other threads keep serving requests until the thread that
-/// received it is scheduled.
+/// SIGSTOP is asynchronous. Other threads keep serving requests until the thread that received the signal is
+/// scheduled.
 pub(crate) fn freeze(pid: u32) -> anyhow::Result<()> {
     send(pid, Signal::STOP)?;
     wait_for("all threads of the process are stopped", || {
         let mut threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-        threads.all(|thread| task_state(&thread.path()).is_none_or(|state| state == 'T'))
+        threads.all(|thread| task_state(&thread.path()).is_none_or(|state| matches!(state, 'T' | 't')))
     })
 }
 
@@ -325,23 +325,12 @@ pub(crate) fn log_tails(logs: impl Iterator<Item = PathBuf>) -> String {
 
 /// Polls `condition` until it returns `true`. Fails after [`WAIT_TIMEOUT`].
 pub(crate) fn wait_for(description: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
-    wait_for_success(description, || condition().then_some(()).context("the condition is false"))
-}
-
-/// Polls `attempt` until it succeeds, and returns its result. Fails with the last error after [`WAIT_TIMEOUT`].
-pub(crate) fn wait_for_success<T>(
-    description: &str,
-    mut attempt: impl FnMut() -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
     let started_at = Instant::now();
-    loop {
-        match attempt() {
-            Err(_) if started_at.elapsed() < WAIT_TIMEOUT => std::thread::sleep(POLL_INTERVAL),
-            result => {
-                return result.with_context(|| format!("timed out waiting for condition: {description}"));
-            }
-        }
+    while !condition() {
+        ensure!(started_at.elapsed() < WAIT_TIMEOUT, "timed out waiting for condition: {description}");
+        std::thread::sleep(POLL_INTERVAL);
     }
+    Ok(())
 }
 
 /// Returns the disk space allocated to all files under `directory`, in bytes.

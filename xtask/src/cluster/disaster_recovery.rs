@@ -215,7 +215,7 @@ fn rolling_disk_replacement(programs: &Programs, dev: &mut DevCluster) -> anyhow
         dev.restart_with(at, &["--lost-disk"])?;
     }
     read_all(&dev.http(1))?;
-    // The next test kills nodes, and the last one cannot restart until it has created its new store.
+    // The next test kills nodes. A node that is killed before it has created its new store cannot restart.
     (0..3).try_for_each(|at| super::dev::wait_until_ready(&dev.http(at)))
 }
 

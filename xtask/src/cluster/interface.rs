@@ -2,7 +2,7 @@
 
 use anyhow::{Context, ensure};
 
-use super::dev::{DevCluster, wait_for, wait_for_success};
+use super::dev::{DevCluster, wait_for};
 use super::http::{HttpClient, JSON};
 use super::openapi::Openapi;
 use super::programs::Programs;
@@ -84,14 +84,17 @@ fn all_others(a: &HttpClient) -> anyhow::Result<()> {
 /// Checks that browsers receive the console page, and that user input in it is HTML-escaped.
 fn console(a: &HttpClient) -> anyhow::Result<()> {
     let path = "/?key=%3Cb%3E%2F%3Ci%3Ek";
-    // A new cluster is healthy only after its first anti-entropy exchanges.
-    let page = wait_for_success("the console shows a healthy cluster", || {
-        let page = a.send("GET", path, &[("accept", "text/html,*/*;q=0.8")], b"")?.assert_status(200)?;
-        let text = String::from_utf8_lossy(&page.body);
-        ensure!(text.contains("✓ Healthy"), "{text}");
-        Ok(page)
+    let fetch = || a.send("GET", path, &[("accept", "text/html,*/*;q=0.8")], b"")?.assert_status(200);
+    // A new cluster is healthy only after its first anti-entropy exchanges. An error ends the wait.
+    let mut page = fetch();
+    wait_for("the console shows a healthy cluster", || match &page {
+        Ok(unhealthy) if !String::from_utf8_lossy(&unhealthy.body).contains("✓ Healthy") => {
+            page = fetch();
+            false
+        }
+        _ => true,
     })?;
-    let page = page.assert_header("content-type", "text/html; charset=utf-8")?;
+    let page = page?.assert_header("content-type", "text/html; charset=utf-8")?;
     let text = String::from_utf8_lossy(&page.body);
     for part in ["&lt;b&gt;/&lt;i&gt;k", "1\u{202f}024 partitions are fully replicated"] {
         ensure!(text.contains(part), "{part} is not in {text}");

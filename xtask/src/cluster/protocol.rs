@@ -164,8 +164,8 @@ fn non_reading_client_is_disconnected(http: &HttpClient, address: &str) -> anyho
 fn idle_connections_are_evicted(http: &HttpClient, address: &str) -> anyhow::Result<()> {
     let mut half = RawConnection::open(address)?;
     half.send(b"GET /ping HT")?;
-    // A busy node may fill all its slots before it reads these bytes, and reading resets the idle time. The
-    // connection is then evicted only after every slot has been filled a second time.
+    // A busy node may reach its connection limit before it reads these bytes, which resets this connection's
+    // idle time. Evicting the connection then takes as many new connections again.
     let count = 2 * (MAX_CONNECTIONS + SPARE_CONNECTIONS);
     let idle = (0..count).map(|_| TcpStream::connect(address)).collect::<Result<Vec<_>, _>>()?;
     http.get("/livez")?.assert_status(200)?;
