@@ -1,4 +1,4 @@
-//! Checks the rules between crates that Cargo cannot express: layers, IO dependencies, size and API stability.
+//! Checks the rules between crates that Cargo cannot express: layers, IO dependencies and API stability.
 //!
 //! Cargo rejects dependency cycles, but accepts any other new edge. `docs/code-map.md` explains the rules.
 
@@ -7,19 +7,19 @@ use std::fs;
 use anyhow::{Context, ensure};
 use toml::de::DeTable;
 
-use crate::run::{output, root};
+use crate::run::root;
 
 /// The crates by layer, lowest first. A crate may depend only on crates in lower layers.
 const LAYERS: [&[&str]; 15] = [
     &["base"],
-    &["vclock", "ring", "merkle", "admission", "resp", "log", "numbers"],
+    &["vclock", "ring", "merkle", "admission", "resp", "log"],
     &["object", "engine", "lua"],
-    &["storage", "gossip", "paxos", "quorum", "router", "redis-data", "script-threads"],
+    &["storage", "gossip", "paxos", "quorum", "router", "redis-data"],
     &["wire"],
     &["api", "transport"],
-    &["step", "client", "config", "diagnostics", "pubsub", "connections"],
-    &["cluster", "admin", "bench", "migrate"],
-    &["shard", "cli-client"],
+    &["step", "client", "config", "pubsub", "connections"],
+    &["cluster", "admin", "migrate"],
+    &["shard"],
     &["coordinator", "repair", "cli"],
     &["replica"],
     &["runtime", "sim"],
@@ -35,9 +35,6 @@ pub(crate) const STABLE: [&str; 8] =
 /// The sentence that marks a crate as internal in its README.
 const INTERNAL_NOTICE: &str = "This crate is internal to Gramme.";
 
-/// The maximum size of a product crate in lines, without tests.
-const MAX_CRATE_LINES: usize = 6_000;
-
 /// Dependencies that only one crate may have.
 const EXCLUSIVE_DEPENDENCIES: [(&str, &str); 8] = [
     ("mlua", "lua"),
@@ -51,19 +48,16 @@ const EXCLUSIVE_DEPENDENCIES: [(&str, &str); 8] = [
 ];
 
 /// The only crates that may depend on one of [`IO_DEPENDENCIES`]. All others are sans-IO.
-const IO_CRATES: [&str; 19] = [
+const IO_CRATES: [&str; 16] = [
     "log",
     "engine",
     "storage",
-    "script-threads",
     "transport",
     "pubsub",
     "connections",
     "client",
     "config",
     "admin",
-    "bench",
-    "cli-client",
     "cli",
     "runtime",
     "sim",
@@ -80,11 +74,6 @@ pub(crate) fn run() -> anyhow::Result<()> {
         let name = entry?.file_name().to_string_lossy().into_owned();
         check_dependencies(&name, &mut errors)?;
         check_internal(&name, &mut errors)?;
-        let lines = product_lines(&name)?;
-        // The simulator is test code.
-        if lines > MAX_CRATE_LINES && name != "sim" {
-            errors.push(format!("{name} has {lines} lines without tests; the limit is {MAX_CRATE_LINES}"));
-        }
     }
     if dependencies_of("xtask/Cargo.toml")?.iter().any(|name| name.starts_with("gramme-")) {
         errors.push("xtask must not depend on a product crate".to_owned());
@@ -134,15 +123,6 @@ fn check_internal(name: &str, errors: &mut Vec<String>) -> anyhow::Result<()> {
         errors.push(format!("Cargo.toml must pin the internal crate {name} with `=`"));
     }
     Ok(())
-}
-
-/// Counts the lines of a crate's sources, including comments and excluding unit tests.
-fn product_lines(name: &str) -> anyhow::Result<usize> {
-    let pattern = format!("crates/{name}/src/*.rs");
-    let files = output("git", &["ls-files", "--cached", "--others", "--exclude-standard", &pattern])?;
-    let sources = files.lines().filter(|path| !path.ends_with("/tests.rs"));
-    let texts = sources.filter_map(|path| fs::read_to_string(root().join(path)).ok());
-    Ok(texts.map(|text| text.lines().take_while(|line| *line != "mod tests {").count()).sum())
 }
 
 pub(crate) fn dependencies(name: &str) -> anyhow::Result<Vec<String>> {

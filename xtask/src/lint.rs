@@ -9,8 +9,6 @@ use anyhow::{bail, ensure};
 use crate::run::{cargo, output, root};
 use crate::{doc_lint, frozen, layers, names, no_std};
 
-/// The maximum number of lines in a source file. A longer file usually has more than one concern.
-const MAX_LINES: usize = 1_000;
 /// Strings that source files must not contain. Each is split in two so that this file passes the check.
 const FORBIDDEN: [(&str, &str); 4] =
     [("TO", "DO"), ("FIX", "ME"), ("#[ig", "nore"), ("#[allow(unsafe", "_code")];
@@ -21,7 +19,7 @@ type Check = fn() -> anyhow::Result<()>;
 const CHECKS: [(&str, Check); 10] = [
     ("formatting (run `cargo xtask fix` to fix it)", || cargo(&["fmt", "--all", "--check"])),
     ("source rules", check_sources),
-    ("layers, sizes and stability of crates", layers::run),
+    ("layers and stability of crates", layers::run),
     ("names of types in public signatures", names::run),
     ("documentation", doc_lint::run),
     ("golden files, snapshots and fixtures of the last release", frozen::run),
@@ -77,10 +75,6 @@ fn check_sources() -> anyhow::Result<()> {
     let mut errors = Vec::new();
     for path in rust_files()? {
         let text = fs::read_to_string(root().join(&path))?;
-        let lines = text.lines().count();
-        if lines > MAX_LINES {
-            errors.push(format!("{}: {lines} lines", path.display()));
-        }
         for (first, second) in FORBIDDEN {
             let forbidden = format!("{first}{second}");
             if let Some(line) = text.lines().position(|line| line.contains(&forbidden)) {

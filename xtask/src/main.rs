@@ -42,7 +42,7 @@ enum Command {
     Lint,
     /// Format the code, and apply clippy's suggestions
     Fix,
-    /// Check the layers, sizes and stability markers of the crates
+    /// Check the layers and stability markers of the crates
     Layers,
     /// Run end-to-end tests against real node processes, with fault injection
     Cluster(cluster::Args),

@@ -7,6 +7,7 @@ extern crate alloc;
 mod extension;
 mod macros;
 mod newer;
+mod node_id;
 #[doc(hidden)]
 pub mod plant;
 mod primitives;
@@ -17,6 +18,7 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 pub use newer::NewerFormatError;
+pub use node_id::{NodeId, ParseNodeIdError};
 pub use stats::Metric;
 pub use version::ClusterVersion;
 

@@ -10,7 +10,7 @@ use clap::{Args, Parser, Subcommand};
 use gramme_admin::ring_change::{Change, DEFAULT_WEIGHT};
 use gramme_config::bootstrap::DEFAULT_PARTITIONS;
 
-pub(crate) use gramme_cli_client::Endpoint;
+pub(crate) use crate::endpoint::Endpoint;
 pub(crate) use keys::*;
 pub(crate) use time::parse_duration;
 

@@ -2,8 +2,12 @@
 #![forbid(unsafe_code)]
 
 mod cli;
+mod cluster_file;
 mod commands;
+mod endpoint;
+mod http_client;
 pub mod logging;
+mod names;
 #[cfg(test)]
 mod tests;
 
@@ -93,5 +97,5 @@ fn report(error: &anyhow::Error) -> ExitCode {
         logging::print_stderr(&format!("gramme: {message}"));
     }
     logging::flush();
-    ExitCode::from(exit::code(error, gramme_cli_client::http_client::may_have_written()))
+    ExitCode::from(exit::code(error, http_client::may_have_written()))
 }

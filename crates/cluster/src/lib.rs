@@ -8,7 +8,6 @@ mod members;
 mod metadata_update;
 mod partition_map;
 mod peers;
-mod read_router;
 mod rollback;
 
 use gramme_api::{BucketProperties, HashedKey};
@@ -28,7 +27,6 @@ pub use layout_sync::{LAYOUT, LayoutSync};
 pub use members::Members;
 pub use partition_map::{PartitionMap, QuorumSpec};
 pub use peers::{HEARTBEAT_TTL_US, Peers};
-pub use read_router::{ReadRoute, ReadRouter};
 pub use rollback::{RollbackCheck, RollbackDetector, VERIFY_TIMEOUT_US};
 
 /// The assumed maximum time from a write's timestamp to its arrival at a fallback node, in milliseconds.

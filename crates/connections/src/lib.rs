@@ -5,7 +5,6 @@ mod client_id;
 mod client_socket;
 mod interface;
 mod pause_detector;
-pub mod rate_limit;
 pub mod registry;
 mod rejections;
 pub mod reservation;

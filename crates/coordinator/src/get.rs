@@ -1,12 +1,12 @@
 //! Coordinates get requests.
 //!
 //! [`Coordinator::on_get`] drives a get from start to finish. The coordinator queries the owners that
-//! [`gramme_cluster::ReadRouter`] chooses, responds to the client after R replies, and sends read repairs to the
+//! [`crate::read_router::ReadRouter`] chooses, responds to the client after R replies, and sends read repairs to the
 //! owners whose replies, including late ones, show that they are out of date.
 
 use bytes::Bytes;
 use gramme_api::{BucketProperties, ClientGet, GetResult, HashedKey, Response};
-use gramme_cluster::{ClusterState, QuorumSpec, ReadRoute};
+use gramme_cluster::{ClusterState, QuorumSpec};
 use gramme_gossip::MemberState;
 use gramme_object::{Excerpt, Key, Object, Projection, StoredObject, limits};
 use gramme_quorum::{DotQuery, GetAction, GetError, GetFsm, GetOptions, GetReply, ReplicaError, ReplyExtras};
@@ -21,6 +21,7 @@ use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fal
 use crate::memory::MemoryPermit;
 use crate::put::{CurrentValue, PutEvent};
 use crate::range::{RangeEvent, ReplicaRows, rows_bytes};
+use crate::read_router::ReadRoute;
 use crate::{Coordinator, LINGER_US};
 
 /// The time to live of a read repair message, in microseconds.

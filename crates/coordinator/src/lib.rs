@@ -1,25 +1,27 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod dedup;
 mod explain;
 mod export;
 mod fallback;
 mod forward;
 mod get;
 mod list;
+mod memory;
 mod put;
 mod range;
+mod read_router;
 mod route;
 mod strict;
 mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gramme_cluster::ReadRouter;
 use gramme_quorum::{QuorumNotMet, ReplicaError};
 use gramme_ring::{Layout, NodeId, PartitionId};
 use gramme_shard::ShardContext;
-use gramme_step::{Instant, LoadFailed, ReplyTo, RequestId, StepContext, dedup, memory};
+use gramme_step::{Instant, LoadFailed, ReplyTo, RequestId, StepContext};
 
 use crate::dedup::{DedupTable, PutId};
 use crate::explain::PendingExplain;
@@ -29,6 +31,7 @@ use crate::get::{PendingGet, Reading};
 use crate::list::PendingList;
 use crate::put::{PendingPut, PutQueues, ScriptLocks};
 use crate::range::PendingRange;
+use crate::read_router::ReadRouter;
 use crate::strict::{ProposalEvent, Proposals};
 use crate::watch::Watches;
 
@@ -49,7 +52,7 @@ fn failed_at(node: NodeId, failure: ReplicaError) -> QuorumNotMet {
 pub struct Coordinator {
     gets: BTreeMap<RequestId, Box<PendingGet>>,
     /// Chooses the owners that each get queries first.
-    pub read_router: ReadRouter,
+    read_router: ReadRouter,
     /// The in-flight follow-up queries that gets sent to replicas to fetch values or check for superseded
     /// versions, by request ID.
     queries: BTreeMap<RequestId, Reading>,
@@ -121,6 +124,11 @@ impl Coordinator {
         self.on_list_failure(local, id, to, failure);
         self.on_export_failure(local, id, to, failure);
         self.on_explain_failure(local, id, to, failure);
+    }
+
+    /// Includes `node`, which has probably missed writes, in gets for a while, so that they repair it.
+    pub fn on_stale_replica(&mut self, cx: &StepContext, node: NodeId) {
+        self.read_router.on_stale_replica(cx, node);
     }
 
     /// Sends the gets and puts that are waiting for a suspect node to fallbacks as well.

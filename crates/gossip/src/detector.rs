@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gramme_ring::NodeId;
+use gramme_base::NodeId;
 use rand::Rng;
 use rand::seq::{IteratorRandom, SliceRandom};
 

@@ -1,7 +1,7 @@
 //! The gossip state machine of one member. It consumes inputs and returns effects, without I/O.
 
 use bytes::Bytes;
-use gramme_ring::NodeId;
+use gramme_base::NodeId;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, rngs::StdRng};
 

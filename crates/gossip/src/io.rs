@@ -1,7 +1,7 @@
 //! The inputs, effects and configuration of the gossip state machine.
 
 use bytes::Bytes;
-use gramme_ring::NodeId;
+use gramme_base::NodeId;
 
 use crate::message::Message;
 use crate::record::MemberRecord;

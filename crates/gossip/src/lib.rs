@@ -13,7 +13,7 @@ mod sync;
 mod table;
 
 pub use gossip::{Gossip, Stats};
-pub use gramme_ring::NodeId;
+pub use gramme_base::NodeId;
 #[cfg(feature = "tokio")]
 pub use handle::GossipHandle;
 pub use io::{Config, Effect, Input, MemberState};
@@ -25,7 +25,6 @@ pub use record::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_METADATA_BYTES, MemberRec
 
 // Re-exported because their types appear in public signatures.
 pub use bytes;
-pub use gramme_ring;
 pub use rand;
 #[cfg(feature = "tokio")]
 pub use tokio;

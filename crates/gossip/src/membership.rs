@@ -18,8 +18,7 @@ use std::net::SocketAddr;
 use std::num::NonZeroU16;
 
 use bytes::Bytes;
-use gramme_base::Codec;
-use gramme_ring::NodeId;
+use gramme_base::{Codec, NodeId};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 

@@ -1,7 +1,6 @@
 //! The messages of the gossip protocol.
 
-use gramme_base::Codec;
-use gramme_ring::NodeId;
+use gramme_base::{Codec, NodeId};
 
 use crate::record::MemberRecord;
 

@@ -6,8 +6,7 @@
 //! Dynamo paper; incarnation numbers are from SWIM).
 
 use bytes::Bytes;
-use gramme_base::Codec;
-use gramme_ring::NodeId;
+use gramme_base::{Codec, NodeId};
 
 /// The maximum number of addresses per node.
 pub const MAX_ADDRESSES: usize = 8;

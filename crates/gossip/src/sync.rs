@@ -7,8 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use gramme_base::Codec;
-use gramme_ring::NodeId;
+use gramme_base::{Codec, NodeId};
 use rand::seq::SliceRandom;
 use rand::{Rng, RngExt};
 

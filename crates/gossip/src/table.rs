@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use gramme_ring::NodeId;
+use gramme_base::NodeId;
 
 use crate::record::MemberRecord;
 

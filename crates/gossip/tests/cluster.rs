@@ -6,8 +6,8 @@ mod cluster;
 
 use bytes::Bytes;
 use cluster::{Cluster, SECOND_US, ids};
+use gramme_base::NodeId;
 use gramme_gossip::{Input, MemberRecord, MemberState, Message};
-use gramme_ring::NodeId;
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);

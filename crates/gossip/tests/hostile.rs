@@ -6,9 +6,8 @@ mod cluster;
 
 use bytes::Bytes;
 use cluster::{Cluster, SECOND_US};
-use gramme_base::Codec;
+use gramme_base::{Codec, NodeId};
 use gramme_gossip::{Config, Effect, Gossip, Input, MemberRecord, MemberState, Message, NodeMetadata};
-use gramme_ring::NodeId;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 

@@ -1,11 +1,10 @@
 //! Tests of the encoding of records and messages, and of order-independent merging.
 
 use bytes::Bytes;
-use gramme_base::Codec;
+use gramme_base::{Codec, NodeId};
 use gramme_gossip::{
     Config, Effect, Gossip, Input, MAX_ADDRESS_BYTES, MAX_METADATA_BYTES, MemberRecord, Message, NodeMetadata,
 };
-use gramme_ring::NodeId;
 use proptest::prelude::*;
 use rand::SeedableRng;
 use rand::rngs::StdRng;

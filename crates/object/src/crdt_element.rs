@@ -6,10 +6,10 @@
 
 use bytes::Bytes;
 use gramme_base::planted;
-use gramme_numbers::ScoreSum;
 use gramme_vclock::Actor;
 use smallvec::SmallVec;
 
+use crate::score::ScoreSum;
 use crate::{Content, Score, Timestamp, parse_integer};
 
 /// The expiry time of a key that never expires.

@@ -14,12 +14,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use gramme_base::planted;
-use gramme_numbers::ScoreSum;
 use gramme_vclock::Actor;
 
 use crate::crdt_element::{self, Count, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
 use crate::crdt_patch::{PatchPolicy, Projection};
 use crate::crdt_state::CrdtState;
+use crate::score::ScoreSum;
 use crate::{
     Collection, Command, CommandError, Content, Expiry, Float, MemberRange, Reply, Score, ScoreCondition,
     SortedSet, ValueView, limits,

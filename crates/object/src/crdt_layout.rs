@@ -36,11 +36,11 @@ use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
 use gramme_base::DecodeError;
-use gramme_numbers::ScoreSum;
 use gramme_vclock::Actor;
 use smallvec::SmallVec;
 
 use crate::crdt_element::{self, Count, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
+use crate::score::ScoreSum;
 use crate::{Content, Score, Timestamp, limits};
 
 const TAG_STRING: u8 = 0;

@@ -12,6 +12,7 @@ mod crdt_patch;
 mod crdt_read;
 mod crdt_state;
 mod expiry;
+mod float;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
@@ -20,6 +21,7 @@ pub mod limits;
 mod mutation;
 mod object;
 mod precondition;
+mod score;
 mod script;
 mod sibling;
 mod sorted_set;
@@ -33,7 +35,7 @@ pub use command::{Command, CommandError, Replies, Reply, parse_integer};
 pub use crdt_apply::{CommandContext, CommandOutcome, CrdtOutcome, CrdtVersion, CrdtWrite, Freshness};
 pub use crdt_patch::{Excerpt, PatchPolicy, Projection};
 pub use expiry::Expiry;
-pub use gramme_numbers::{Float, Score, ScoreCondition};
+pub use float::Float;
 pub use key::{DEFAULT_TYPE, GROUPED_TYPE, Key, KeyError, REDIS_TYPE, STRICT_TYPE};
 pub use mutation::{
     BucketPolicy, ConflictResolution, Mutation, MutationError, MutationResult, NewVersion, TimeBounds,
@@ -41,6 +43,7 @@ pub use mutation::{
 };
 pub use object::{Object, clock_bytes};
 pub use precondition::{ETag, Precondition, PreconditionFailed, object_etag, page_etag, version_etag};
+pub use score::{Score, ScoreCondition};
 pub use script::{Program, Script};
 pub use sibling::{Content, ContentError, Sibling, write_id};
 pub use sorted_set::{MemberRange, NameBound, ScoreBound, SortedSet};

@@ -12,5 +12,5 @@ pub use paxos::{Config, Effect, Input, Paxos};
 
 // Re-exported because their types appear in public signatures.
 pub use bytes;
-pub use gramme_ring;
+pub use gramme_base::NodeId;
 pub use rand;

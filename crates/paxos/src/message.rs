@@ -1,7 +1,7 @@
 //! Ballots and the messages between Paxos proposers and acceptors.
 
 use bytes::Bytes;
-use gramme_ring::NodeId;
+use gramme_base::NodeId;
 
 /// A Paxos ballot number, which is unique across all attempts of all proposers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,8 +1,7 @@
 //! One node's single-decree Paxos state machine, which combines the acceptor, proposer and learner roles.
 
 use bytes::Bytes;
-use gramme_base::planted;
-use gramme_ring::NodeId;
+use gramme_base::{NodeId, planted};
 use rand::{Rng, RngExt};
 
 use crate::acceptor::AcceptorState;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use gramme_ring::NodeId;
+use gramme_base::NodeId;
 
 use crate::message::{Ballot, Message};
 

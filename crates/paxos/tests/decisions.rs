@@ -6,9 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use gramme_base::Codec;
+use gramme_base::{Codec, NodeId};
 use gramme_paxos::{AcceptorState, Ballot, Config, Effect, Input, Message, Paxos};
-use gramme_ring::NodeId;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

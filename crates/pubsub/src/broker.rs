@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use gramme_ring::NodeId;
+use gramme_base::NodeId;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::Publish;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use gramme_base::NodeId;
 use gramme_resp::Pattern;
-use gramme_ring::NodeId;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{CountSubscribers, CountSubscribersReply};
 use tokio::sync::{Semaphore, mpsc};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use gramme_ring::NodeId;
+use gramme_base::NodeId;
 use gramme_wire::PeerMessage;
 
 use crate::SubscriptionKind::{Channel, Pattern, ShardChannel};

@@ -2,9 +2,8 @@
 
 use std::fmt;
 
-use gramme_base::ClusterVersion;
+use gramme_base::{ClusterVersion, NodeId};
 use gramme_object::MutationError;
-use gramme_ring::NodeId;
 
 use crate::QuorumError;
 

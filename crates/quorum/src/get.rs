@@ -27,9 +27,8 @@
 
 use std::sync::Arc;
 
-use gramme_base::planted;
+use gramme_base::{NodeId, planted};
 use gramme_object::{Excerpt, Object, Projection, Sibling};
-use gramme_ring::NodeId;
 use gramme_vclock::{Context, Dot};
 
 use crate::tracker::{Participant, QuorumTracker, ResponseState, Round};
@@ -203,7 +202,7 @@ enum ValueWait {
 /// ```
 /// use gramme_object::Object;
 /// use gramme_quorum::{GetReply, GetFsm, GetAction, QuorumSets};
-/// use gramme_ring::NodeId;
+/// use gramme_base::NodeId;
 /// let mut get = GetFsm::new(&QuorumSets::single(vec![NodeId(1), NodeId(2), NodeId(3)], 2), 0);
 /// assert_eq!(get.on_reply(NodeId(1), GetReply::Object(Object::new().into())), GetAction::Wait);
 /// let action = get.on_reply(NodeId(3), GetReply::Object(Object::new().into()));

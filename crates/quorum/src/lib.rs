@@ -17,6 +17,6 @@ pub use tracker::{MAX_REPLICAS, QuorumSets, ReplicaPosition, ReplicaSet, ZoneReq
 
 // Re-exported because their types appear in public signatures.
 pub use bytes;
+pub use gramme_base::NodeId;
 pub use gramme_object;
-pub use gramme_ring;
 pub use gramme_vclock;

@@ -2,8 +2,7 @@
 //!
 //! An acknowledgment never counts if the replica is known to have lost its disk since.
 
-use gramme_base::planted;
-use gramme_ring::NodeId;
+use gramme_base::{NodeId, planted};
 use gramme_vclock::Actor;
 
 use crate::tracker::{Participant, QuorumTracker, ResponseState};
@@ -96,7 +95,7 @@ pub enum PutAction {
 /// ```
 /// use gramme_quorum::{Ack, ActorEpoch, PutAction, PutFsm, PutRequirements};
 /// use gramme_quorum::{QuorumSets, ReplicaError, ReplicaPosition};
-/// use gramme_ring::NodeId;
+/// use gramme_base::NodeId;
 /// let sets = QuorumSets::single(vec![NodeId(1), NodeId(2), NodeId(3)], 2);
 /// let mut put = PutFsm::new(&sets, PutRequirements::default());
 /// let actor_epoch = ActorEpoch::default();

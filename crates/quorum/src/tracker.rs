@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use gramme_ring::NodeId;
+use gramme_base::NodeId;
 
 use crate::{QuorumNotMet, ReplicaError};
 

@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use gramme_api::Role;
-use gramme_diagnostics::{CallOutcome, SlowEntry, SlowRequest};
 use gramme_object::Key;
 use gramme_resp::Reply;
 use gramme_runtime::access::Permission;
+use gramme_runtime::slow_log::{SlowEntry, SlowRequest};
 
+use crate::command_stats::CallOutcome;
 use crate::error::{Outcome, error, from_auth_error, syntax};
 use crate::plan::{Plan, Query};
 use crate::session::{Args, Session};

@@ -4,10 +4,11 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use gramme_diagnostics::{CommandCounts, CommandStats, SlowLog};
 use gramme_resp::{Pattern, Reply};
 use gramme_runtime::metrics::{Interface, Rejection};
+use gramme_runtime::slow_log::SlowLog;
 
+use crate::command_stats::{CommandCounts, CommandStats};
 use crate::error::{Outcome, error, syntax};
 use crate::keyspace::DatabaseSize;
 use crate::plan::{BarrierCommand, Plan};

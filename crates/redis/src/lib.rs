@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod clients;
+mod command_stats;
 mod connection;
 mod database;
 mod diagnostics;

@@ -15,15 +15,18 @@
 pub(crate) mod commands;
 mod execute;
 mod jobs;
+mod rate_limit;
 mod sandbox;
 mod store;
+mod threads;
 
-use gramme_connections::rate_limit::RateLimit;
+use crate::scripts::rate_limit::RateLimit;
+use crate::scripts::threads::ScriptThreads;
 pub(crate) use gramme_redis_data::script::{ReadOnly, is_script, render, script_step, transaction_commands};
-use gramme_script_threads::ScriptThreads;
+
+use store::ScriptStore;
 
 use crate::server::Server;
-use store::ScriptStore;
 
 /// The number of bytes by which a job's commands, writes or replies may exceed the maximum value size.
 const JOB_OVERHEAD_BYTES: usize = 8 << 20;

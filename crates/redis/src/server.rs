@@ -5,13 +5,13 @@ use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
 use gramme_config::config::Config;
-use gramme_diagnostics::CommandStats;
 use gramme_redis_data::unsupported::UnsupportedCounts;
 use gramme_runtime::driver::{Handle, ScriptRunner};
 use gramme_runtime::metrics::Interface;
 use tokio::sync::Semaphore;
 
 use crate::clients::Clients;
+use crate::command_stats::CommandStats;
 use crate::keyspace::Keyspace;
 use crate::scripts::Scripts;
 use crate::table::CommandSpec;

@@ -404,7 +404,7 @@ impl Shard {
     pub(crate) fn on_peer_up(&mut self, cluster: &ClusterState, peer: NodeId) {
         let Self { cx, store, coordinator, handoff, anti_entropy, .. } = self;
         let local = &mut ShardContext { cx, cluster, store };
-        coordinator.read_router.on_stale_replica(local.cx, peer);
+        coordinator.on_stale_replica(local.cx, peer);
         coordinator.wake_watches_at(local, peer);
         handoff.on_peer_up(local, peer);
         anti_entropy.on_peer_up(local, peer);
@@ -432,7 +432,7 @@ impl Shard {
     /// Schedules an early anti-entropy exchange with a peer that is missing data, and lets reads repair it.
     fn on_stale_replica(&mut self, cluster: &ClusterState, peer: NodeId) {
         let Self { cx, store, coordinator, anti_entropy, .. } = self;
-        coordinator.read_router.on_stale_replica(cx, peer);
+        coordinator.on_stale_replica(cx, peer);
         if peer != cx.local_id() {
             anti_entropy.on_stale_replica(&mut ShardContext { cx, cluster, store }, peer);
         }

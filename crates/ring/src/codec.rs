@@ -21,18 +21,6 @@ use crate::layout::PartitionEntry;
 use crate::layout::{LayoutId, Roster};
 use crate::{Layout, MAX_DEPTH, Member, NodeId, PartitionId};
 
-impl Codec for NodeId {
-    const MIN_SIZE: usize = 8;
-
-    fn encode_to(&self, out: &mut Vec<u8>) {
-        self.0.encode_to(out);
-    }
-
-    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
-        u64::decode_from(input).map(Self)
-    }
-}
-
 impl Codec for PartitionId {
     const MIN_SIZE: usize = 5;
 

@@ -10,14 +10,13 @@ pub mod change;
 mod codec;
 mod delta;
 mod force;
-mod ids;
 mod layout;
 mod partitioner;
 mod plan;
 pub mod strategies;
 pub mod transfer;
 
-pub use ids::{NodeId, ParseNodeIdError};
+pub use gramme_base::{NodeId, ParseNodeIdError};
 pub use layout::{Layout, LayoutError, Member, ReplicaMove};
 pub use partitioner::{KeyHash, MAX_DEPTH, PartitionId, Partitioner};
 pub use plan::{PlanError, PlanOutput, PlanRequest, plan};

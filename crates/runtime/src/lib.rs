@@ -4,10 +4,12 @@
 pub mod access;
 pub mod clock;
 pub mod driver;
+pub mod history;
 pub mod interfaces;
 pub mod join_server;
 mod memory;
 pub mod metrics;
 pub mod node_info;
 pub mod requests;
+pub mod slow_log;
 mod startup_wait;

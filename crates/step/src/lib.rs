@@ -3,10 +3,8 @@
 
 mod commit_tracker;
 mod config;
-pub mod dedup;
 mod ids;
 mod io;
-pub mod memory;
 mod meta;
 mod ops;
 mod space_use;

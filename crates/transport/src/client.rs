@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use gramme_ring::NodeId;
+use gramme_base::NodeId;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 

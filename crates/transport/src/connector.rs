@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use gramme_ring::NodeId;
+use gramme_base::NodeId;
 use tokio::sync::mpsc;
 
 use crate::connection::{ConnectionEvent, ConnectionId};

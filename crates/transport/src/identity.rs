@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use gramme_ring::NodeId;
+use gramme_base::NodeId;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use gramme_ring::NodeId;
+use gramme_base::NodeId;
 use rcgen::string::Ia5String;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, ExtendedKeyUsagePurpose,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gramme_ring::NodeId;
+use gramme_base::NodeId;
 use gramme_transport::{
     CallError, CertificateAuthority, ConnectError, Connection, ConnectionEvent, Credentials, Endpoint, Frame,
     IssuedCertificate, Kind, MAX_FRAME_BYTES, Protocol, Role, RpcClient, SendError,

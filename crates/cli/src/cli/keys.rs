@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use gramme_bench::LatencySlo;
-use gramme_cli_client::Endpoint;
 use gramme_quorum::Quorum;
 
 use crate::cli::time::{parse_duration, parse_expiry, parse_timeout};
+use crate::commands::bench::LatencySlo;
+use crate::endpoint::Endpoint;
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct KeyArgs {

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use gramme_admin::recovery::{RecoveryGroup, RecoveryStatus};
-use gramme_cli_client::http_client::{HttpClient, parse_json};
 use gramme_config::exit::{USAGE, exit_error};
 
 use crate::cli::AcceptDataLossArgs;
 use crate::commands::get::write_stdout;
+use crate::http_client::{HttpClient, parse_json};
 
 pub(crate) fn run(args: &AcceptDataLossArgs) -> anyhow::Result<()> {
     let client = HttpClient::new(&args.endpoint, Duration::from_secs(5))?;

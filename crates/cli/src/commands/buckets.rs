@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use gramme_admin::sanitize::{encode_segment, lines, sanitize};
 use gramme_api::STRICT_KEYS;
-use gramme_cli_client::http_client::{HttpClient, HttpRequest};
 use gramme_config::exit::{USAGE, exit_error};
 use gramme_config::time::{ceil_secs, format_duration};
 use serde_json::{Map, Value, json};
 
 use crate::cli::{BucketsArgs, PropsArgs, parse_duration};
 use crate::commands::get::write_stdout;
+use crate::http_client::{HttpClient, HttpRequest};
 
 /// The timeout for changing bucket properties, which every node must store.
 const SET_PROPS_TIMEOUT: Duration = Duration::from_secs(6);

@@ -4,7 +4,6 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
-use gramme_cli_client::http_client::record_change;
 use gramme_config::certificates;
 use gramme_config::config::{Config, load};
 use gramme_config::files::{create_private_dir, write_private};
@@ -14,6 +13,7 @@ use gramme_config::time::format_duration;
 use crate::cli::{CertificateArgs, CertificateCommand};
 use crate::commands::get::write_stdout;
 use crate::commands::join;
+use crate::http_client::record_change;
 
 pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
     match &args.command {

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use gramme_admin::explain::render;
-use gramme_cli_client::http_client::{HttpClient, parse_json};
-use gramme_cli_client::names;
 
 use crate::cli::ExplainArgs;
 use crate::commands::get::write_stdout;
 use crate::commands::key_path::explain_path;
+use crate::http_client::{HttpClient, parse_json};
+use crate::names;
 
 pub(crate) fn run(args: &ExplainArgs) -> anyhow::Result<()> {
     let client = HttpClient::new(&args.endpoint, Duration::from_secs(1))?;

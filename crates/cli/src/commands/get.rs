@@ -8,13 +8,13 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use comfy_table::{Table, presets};
 use gramme_admin::sanitize::is_control;
-use gramme_cli_client::http_client::{HttpClient, HttpRequest, HttpResponse};
 use gramme_config::exit::{NOT_FOUND, REJECTED, exit_error};
 use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::{GetArgs, KeyArgs, Output};
 use crate::commands::key_path::key_request;
+use crate::http_client::{HttpClient, HttpRequest, HttpResponse};
 
 /// The time for which a node holds one request of `--watch`. A node that hangs is noticed only after this time and
 /// the timeout.

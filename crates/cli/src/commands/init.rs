@@ -1,7 +1,6 @@
 //! `gramme init`: bootstraps a cluster with one node.
 
 use anyhow::Context;
-use gramme_cli_client::http_client::record_change;
 use gramme_config::bootstrap::{
     Identity, ensure_uninitialized, initial_layout, initial_ring, write_node_files,
 };
@@ -13,6 +12,7 @@ use gramme_transport::CertificateAuthority;
 
 use crate::cli::InitArgs;
 use crate::commands::get::write_stdout;
+use crate::http_client::record_change;
 
 /// The maximum length of a cluster name, which is embedded in certificates and join tokens.
 const MAX_CLUSTER_NAME_LEN: usize = 64;

@@ -5,7 +5,6 @@ use std::io::Read;
 use std::time::Duration;
 
 use gramme_base::NewerFormatError;
-use gramme_cli_client::http_client::record_change;
 use gramme_config::certificates;
 use gramme_config::config::{Config, load};
 use gramme_config::exit::{USAGE, exit_error};
@@ -19,6 +18,7 @@ use gramme_wire::join::JoinReply;
 
 use crate::cli::{JoinArgs, TokenArgs, TokenCommand};
 use crate::commands::get::write_stdout;
+use crate::http_client::record_change;
 
 const MAX_TOKEN_BYTES: u64 = 64 << 10;
 

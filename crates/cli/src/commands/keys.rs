@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use gramme_admin::sanitize::{encode_segment, escape_json, lines, printable_name};
-use gramme_cli_client::http_client::{HttpClient, HttpRequest};
 use gramme_config::exit::{USAGE, exit_error};
 use gramme_object::limits;
 use serde::Deserialize;
@@ -12,6 +11,7 @@ use serde::de::DeserializeOwned;
 
 use crate::cli::KeysArgs;
 use crate::commands::get::write_stdout;
+use crate::http_client::{HttpClient, HttpRequest};
 use crate::logging;
 
 #[derive(Deserialize)]

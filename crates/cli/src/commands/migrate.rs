@@ -4,13 +4,13 @@
 
 use anyhow::ensure;
 use gramme_admin::status::NodeState;
-use gramme_cli_client::http_client::{HttpClient, record_change};
 use gramme_config::config::load;
 use gramme_config::exit::{USAGE, exit_error};
 use gramme_migrate::{Address, Migration, Server};
 
 use crate::cli::{Endpoint, MigrationArgs};
 use crate::commands::get::write_stdout;
+use crate::http_client::{HttpClient, record_change};
 
 const STATUS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 

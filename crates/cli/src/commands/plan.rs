@@ -12,13 +12,13 @@ use gramme_admin::plan::{
 use gramme_admin::ring::{NodeTransfers, PauseRequest, TransfersResponse};
 use gramme_admin::ring_change::{Change, Changes};
 use gramme_admin::status::{MemberStatus, NodeState};
-use gramme_cli_client::http_client::{HttpClient, HttpRequest, parse_json};
-use gramme_cli_client::names;
 use gramme_config::exit::map_message;
 use gramme_config::time::format_duration;
 
 use crate::cli::{PlanArgs, PlanCommand, TransfersArgs};
 use crate::commands::get::write_stdout;
+use crate::http_client::{HttpClient, HttpRequest, parse_json};
+use crate::names;
 
 /// The timeout for admin requests about layout changes and partition transfers. Committing a plan can take
 /// ten seconds.

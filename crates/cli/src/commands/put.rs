@@ -3,12 +3,12 @@
 use std::io::Read;
 use std::time::Duration;
 
-use gramme_cli_client::http_client::{HttpClient, HttpRequest};
 use gramme_config::exit::{NOT_FOUND, REJECTED, USAGE, exit_error};
 
 use crate::cli::{DeleteArgs, KeyArgs, PutArgs, TouchArgs, WriteArgs};
 use crate::commands::get::read;
 use crate::commands::key_path::key_request;
+use crate::http_client::{HttpClient, HttpRequest};
 
 pub(crate) fn run(args: &PutArgs) -> anyhow::Result<()> {
     let value = load_value(&args.value)?;

@@ -8,12 +8,12 @@ use console::style;
 use gramme_admin::health::{NOT_READY_PREFIX, WAIT_HINT};
 use gramme_admin::health_check::{CheckCode, Severity};
 use gramme_admin::status::StatusResponse;
-use gramme_cli_client::http_client::{HttpClient, HttpRequest, parse_json};
 use gramme_config::exit::{UNHEALTHY, exit_error};
 use gramme_config::time::format_duration;
 
 use crate::cli::StatusArgs;
 use crate::commands::get::write_stdout;
+use crate::http_client::{HttpClient, HttpRequest, parse_json};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -9,12 +9,12 @@ use comfy_table::{Table, presets};
 use gramme_admin::sanitize::encode_segment;
 use gramme_admin::users::{PutUserRequest, UserInfo, UsersResponse};
 use gramme_api::{Role, hash_secret};
-use gramme_cli_client::http_client::{HttpClient, HttpRequest, HttpResponse};
 use gramme_config::exit::{NOT_FOUND, REJECTED, exit_error};
 use gramme_config::time::{ceil_secs, unix_time};
 
 use crate::cli::{UserArgs, UserCommand};
 use crate::commands::get::write_stdout;
+use crate::http_client::{HttpClient, HttpRequest, HttpResponse};
 
 pub(crate) fn run(args: &UserArgs) -> anyhow::Result<()> {
     let client = HttpClient::new(&args.endpoint, Duration::from_secs(6))?;

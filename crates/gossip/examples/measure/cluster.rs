@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
+use gramme_base::NodeId;
 use gramme_gossip::{Config, Effect, Gossip, Input, MemberRecord, MemberState, Message};
-use gramme_ring::NodeId;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

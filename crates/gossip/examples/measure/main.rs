@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cluster::{Cluster, SECOND_US, ids};
+use gramme_base::NodeId;
 use gramme_gossip::{Input, MemberState};
-use gramme_ring::NodeId;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

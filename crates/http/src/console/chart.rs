@@ -1,6 +1,6 @@
 //! Server-rendered SVG charts of the last hour's metrics, for the web console.
 
-use gramme_diagnostics::{SAMPLE_INTERVAL, Sample};
+use gramme_runtime::history::{SAMPLE_INTERVAL, Sample};
 use maud::{Markup, html};
 
 const WIDTH: f64 = 360.0;

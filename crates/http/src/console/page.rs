@@ -8,7 +8,8 @@ use gramme_admin::names::NodeNames;
 use gramme_admin::plan;
 use gramme_admin::plan::PlanResponse;
 use gramme_admin::status::StatusResponse;
-use gramme_diagnostics::{Sample, SlowEntry};
+use gramme_runtime::history::Sample;
+use gramme_runtime::slow_log::SlowEntry;
 use maud::{DOCTYPE, Markup, html};
 
 use super::chart::chart;

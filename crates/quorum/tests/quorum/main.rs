@@ -1,12 +1,12 @@
 //! Tests of the quorum rules for gets and puts.
 
+use gramme_base::NodeId;
 use gramme_object::{Object, Sibling, Timestamp};
 use gramme_quorum::{
     Ack, ActorEpoch, ContextError, DotQuery, GetAction, GetError, GetFsm, GetReply, PutAction, PutError,
     PutFsm, PutRequirements, Quorum, QuorumError, QuorumNotMet, QuorumSets, ReplicaError, ReplicaPosition,
     ReplicaSet, ReplyExtras, ZoneRequirement,
 };
-use gramme_ring::NodeId;
 use gramme_vclock::{Actor, Context, Dot};
 use proptest::prelude::*;
 

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use crate::server::Server;
 
-pub(super) type Attempt<'a> = gramme_script_threads::Attempt<'a, Server>;
+pub(super) type Attempt<'a> = crate::scripts::threads::Attempt<'a, Server>;
 
 /// Runs `work` on a script thread, and passes its result to `done`. `work` may run twice.
 ///

@@ -24,7 +24,6 @@ use gramme_redis_data::unsupported::{is_unsupported, known_unsupported, unsuppor
 use gramme_resp::{Reply, Version};
 use gramme_runtime::driver::{ScriptCompletion, ScriptRunner};
 use gramme_runtime::requests::RequestError;
-use gramme_script_threads::Budget;
 use gramme_step::ScriptJob;
 
 use super::commands::{self, Eval};
@@ -32,6 +31,7 @@ use super::jobs::{self, Attempt};
 use super::{ReadOnly, max_job_bytes};
 use crate::error::{Outcome, coded, error, escape_truncated, from_request_error, too_large};
 use crate::plan::{Action, Entry, Plan, Query, projection};
+use crate::scripts::threads::Budget;
 use crate::server::Server;
 use crate::session::{DATABASES, KeyTypes, Session};
 use crate::table::{CommandSpec, InScript};

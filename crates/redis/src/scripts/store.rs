@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut};
-use gramme_connections::rate_limit::ClientRateLimit;
 use gramme_lua::{MAX_SOURCE_BYTES, sha1_hex};
 use gramme_object::{Command, Content, Expiry, Key, REDIS_TYPE, ValueView, WriteOp};
 use gramme_quorum::GetOptions;
@@ -26,6 +25,7 @@ use super::jobs::{self, Attempt};
 use super::sandbox;
 use crate::error::{Outcome, from_request_error};
 use crate::plan::Entry;
+use crate::scripts::rate_limit::ClientRateLimit;
 use crate::server::Server;
 
 /// The bucket of type `redis` that holds the scripts.

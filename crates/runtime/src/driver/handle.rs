@@ -10,7 +10,6 @@ use gramme_api::{ClientRequest, Response, StrictKeys};
 use gramme_connections::registry::{Activity, Connections};
 use gramme_connections::reservation::ClientMemory;
 use gramme_connections::{ClientId, PauseSignal, turns};
-use gramme_diagnostics::{History, SlowLog};
 use gramme_pubsub::Broker;
 use gramme_replica::{ClientRoutes, Replica};
 use gramme_wire::client::RingReply;
@@ -24,7 +23,9 @@ use super::scripts::ScriptRunner;
 use super::slow_requests::Subject;
 use crate::access::Authorizer;
 use crate::clock::ClusterClock;
+use crate::history::History;
 use crate::metrics::{ConnectionCounts, Interface, Metrics, Rejections};
+use crate::slow_log::SlowLog;
 
 /// The node state that the driver, which runs the replica's event loops, shares with other threads.
 pub struct Shared {

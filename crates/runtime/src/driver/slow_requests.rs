@@ -4,11 +4,11 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use gramme_api::{ClientRequest, GetResult, Response};
-use gramme_diagnostics::SlowRequest;
 use gramme_object::{Command, Content, Key, WriteOp};
 
 use super::handle::Shared;
 use crate::metrics::Interface;
+use crate::slow_log::SlowRequest;
 
 /// The parts of a running request that the slow log needs.
 pub(super) struct Subject {

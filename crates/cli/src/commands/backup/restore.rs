@@ -5,13 +5,13 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use gramme_admin::backup::{RejectedKey, RestoreResponse};
 use gramme_admin::rows::Row;
-use gramme_cli_client::http_client::{HttpClient, HttpRequest, parse_json};
 
 use super::manifest::{Manifest, Segment};
 use super::source::{MAX_ATTEMPTS, with_retries};
 use super::{in_parallel, segment, users};
 use crate::cli::{Endpoint, RestoreArgs};
 use crate::commands::get::write_stdout;
+use crate::http_client::{HttpClient, HttpRequest, parse_json};
 use crate::logging;
 
 const BATCH_TIMEOUT: Duration = Duration::from_secs(60);

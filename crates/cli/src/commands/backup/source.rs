@@ -11,14 +11,14 @@ use gramme_admin::backup::{DigestsResponse, PropertiesBody, SavedProperties, Sav
 use gramme_admin::rows::{LAST_HASH_HEADER, MISSING_REPLICAS_HEADER, NEXT_AFTER_HEADER, Row};
 use gramme_admin::sanitize::encode_segment;
 use gramme_api::leaf_range;
-use gramme_cli_client::http_client::{HttpClient, HttpRequest, HttpResponse, parse_json};
-use gramme_cli_client::names;
 use gramme_config::exit::{UNHEALTHY, exit_error};
 use gramme_ring::{KeyHash, PartitionId};
 use serde::Deserialize;
 
 use super::users;
 use crate::cli::Endpoint;
+use crate::http_client::{HttpClient, HttpRequest, HttpResponse, parse_json};
+use crate::names;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of attempts for a request while a node is busy or unavailable.

@@ -7,11 +7,11 @@
 use anyhow::Context;
 use gramme_admin::backup::SavedUsers;
 use gramme_admin::users::{PutUserRequest, UsersResponse};
-use gramme_cli_client::http_client::HttpClient;
 use gramme_config::exit::{REJECTED, exit_error};
 
 use crate::commands::get::write_stdout;
 use crate::commands::user;
+use crate::http_client::HttpClient;
 use crate::logging::print_stderr;
 
 /// Fetches the cluster's users, with the hashes of their secrets.

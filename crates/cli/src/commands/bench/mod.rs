@@ -4,7 +4,10 @@
 //! never overloaded. With `--rate`, requests follow a fixed schedule, and latency is measured from the
 //! scheduled time.
 
+mod errors;
+mod find_rate;
 mod keys;
+mod worker;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,9 +15,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use gramme_bench::{ErrorCounts, LoadWorker, SharedConfig, search_rate};
-use gramme_cli_client::cluster_file::ClusterFile;
-use gramme_cli_client::http_client::{HttpClient, HttpRequest};
 use gramme_client::{Client, Config};
 use gramme_config::exit::{UNREACHABLE, USAGE, exit_error};
 use gramme_object::limits;
@@ -23,8 +23,14 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::task::JoinSet;
 
+use self::errors::ErrorCounts;
+pub(crate) use self::find_rate::LatencySlo;
+use self::find_rate::search_rate;
+use self::worker::{LoadWorker, SharedConfig};
 use crate::cli::{BenchArgs, Endpoint, Interface, Workload};
+use crate::cluster_file::ClusterFile;
 use crate::commands::get::write_stdout;
+use crate::http_client::{HttpClient, HttpRequest};
 
 use self::keys::Keys;
 

@@ -9,8 +9,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use gramme_admin::ring::RingResponse;
 use gramme_admin::status::NodeState;
-use gramme_cli_client::cluster_file::{ClusterFile, NodeEntry, is_running};
-use gramme_cli_client::http_client::HttpClient;
 use gramme_config::exit::{NOT_FOUND, REJECTED, UNREACHABLE, exit_error};
 use gramme_config::network_partition::{self, NetworkPartition};
 use rustix::fs::FlockOperation;
@@ -19,6 +17,8 @@ use serde::Deserialize;
 
 use super::directory::{REQUEST_EXTENSION, lock, log_tail};
 use crate::cli::Endpoint;
+use crate::cluster_file::{ClusterFile, NodeEntry, is_running};
+use crate::http_client::HttpClient;
 
 /// Timeout for a node to start or exit.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(30);

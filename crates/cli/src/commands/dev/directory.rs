@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
-use gramme_cli_client::cluster_file::LOCK_FILE;
 use gramme_config::files::write_private;
 use rustix::fs::{FlockOperation, flock};
+
+use crate::cluster_file::LOCK_FILE;
 
 /// The extension of the files that ask `gramme dev` to start a node, or to drop a deleted one. The file is
 /// outside the node's directory so that snapshots do not include it.

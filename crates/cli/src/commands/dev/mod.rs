@@ -18,16 +18,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use comfy_table::{Table, presets};
 use gramme_admin::status::NodeState;
-use gramme_cli_client::cluster_file::{
-    ClientFiles, ClusterFile, LOCK_FILE, NodeEntry, clear_last, record_last,
-};
-use gramme_cli_client::http_client::{HttpClient, HttpRequest};
 use gramme_ring::Layout;
 use rustix::fs::FlockOperation;
 use rustix::process::{Signal, kill_process};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::cluster_file::{ClientFiles, ClusterFile, LOCK_FILE, NodeEntry, clear_last, record_last};
+use crate::http_client::{HttpClient, HttpRequest};
 pub(crate) use directory::lock;
 use gramme_config::bootstrap::{NodeSpec, bootstrap};
 use gramme_config::config::{Config, env_configures_node};

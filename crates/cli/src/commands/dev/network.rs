@@ -4,13 +4,13 @@
 
 use std::path::Path;
 
-use gramme_cli_client::cluster_file::NodeEntry;
-use gramme_cli_client::http_client::record_change;
 use gramme_config::exit::{NOT_FOUND, USAGE, exit_error};
 use gramme_config::network_partition::{FILE_NAME, NetworkPartition};
 
 use super::cluster::{DevCluster, NodeList, START_TIMEOUT, address, name, wait_for};
+use crate::cluster_file::NodeEntry;
 use crate::commands::get::write_stdout;
+use crate::http_client::record_change;
 
 pub(super) fn isolate(directory: Option<&Path>, names: &[String]) -> anyhow::Result<()> {
     let (mut dev, _guard) = DevCluster::lock(directory)?;

@@ -12,9 +12,6 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use gramme_admin::ring::{RingResponse, TransfersResponse};
 use gramme_admin::ring_change::Change;
-use gramme_cli_client::cluster_file::ClusterFile;
-use gramme_cli_client::http_client::{HttpClient, HttpRequest, parse_json, record_change};
-use gramme_cli_client::names;
 use gramme_config::bootstrap::{NodeSpec, create_node_dir};
 use gramme_config::config::Config;
 use gramme_config::exit::{REJECTED, USAGE, exit_error};
@@ -28,9 +25,12 @@ use super::cluster::{COMMIT_TIMEOUT, DevCluster, NodeList, POLL_INTERVAL, START_
 use super::directory::{REQUEST_EXTENSION, node_directories};
 use super::topology::is_valid_zone;
 use crate::cli::DevNode;
+use crate::cluster_file::ClusterFile;
 use crate::commands::get::write_stdout;
 use crate::commands::join::make_token;
 use crate::commands::plan;
+use crate::http_client::{HttpClient, HttpRequest, parse_json, record_change};
+use crate::names;
 
 /// The maximum number of attempts to commit a layout change that conflicts with concurrent ones.
 const MAX_COMMIT_ATTEMPTS: u32 = 100;

@@ -9,44 +9,44 @@ use gramme_config::files::write_private;
 use serde::{Deserialize, Serialize};
 
 /// The file in a cluster's directory that `gramme dev` keeps locked while it runs.
-pub const LOCK_FILE: &str = "LOCK";
+pub(crate) const LOCK_FILE: &str = "LOCK";
 
 /// The contents of `cluster.json`: the nodes and client credentials of a `gramme dev` cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ClusterFile {
-    pub cluster: String,
-    pub client: ClientFiles,
-    pub nodes: Vec<NodeEntry>,
+pub(crate) struct ClusterFile {
+    pub(crate) cluster: String,
+    pub(crate) client: ClientFiles,
+    pub(crate) nodes: Vec<NodeEntry>,
 }
 
 /// The paths of the credentials for native clients.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ClientFiles {
-    pub ca: PathBuf,
-    pub cert: PathBuf,
-    pub key: PathBuf,
+pub(crate) struct ClientFiles {
+    pub(crate) ca: PathBuf,
+    pub(crate) cert: PathBuf,
+    pub(crate) key: PathBuf,
 }
 
 /// The addresses, directory and process of one node of a `gramme dev` cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct NodeEntry {
-    pub id: String,
-    pub http: String,
-    pub redis: Option<String>,
-    pub quic: Vec<String>,
-    pub dir: PathBuf,
-    pub pid: u32,
-    pub command: Vec<String>,
+pub(crate) struct NodeEntry {
+    pub(crate) id: String,
+    pub(crate) http: String,
+    pub(crate) redis: Option<String>,
+    pub(crate) quic: Vec<String>,
+    pub(crate) dir: PathBuf,
+    pub(crate) pid: u32,
+    pub(crate) command: Vec<String>,
 }
 
 impl ClusterFile {
     /// Writes the file to `path`, readable only by the current user.
-    pub fn write(&self, path: &Path) -> anyhow::Result<()> {
+    pub(crate) fn write(&self, path: &Path) -> anyhow::Result<()> {
         write_private(path, format!("{:#}\n", serde_json::to_value(self)?).as_bytes())
     }
 
     /// Reads the file at `path`.
-    pub fn read(path: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
         let text = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
         serde_json::from_slice(&text)
             .with_context(|| format!("{} is not a valid cluster.json", path.display()))
@@ -55,14 +55,14 @@ impl ClusterFile {
     /// Reads the `cluster.json` of the cluster that the current user started last with `gramme dev`.
     ///
     /// Fails if that cluster is not running.
-    pub fn last() -> anyhow::Result<Self> {
+    pub(crate) fn last() -> anyhow::Result<Self> {
         Self::read(&Self::last_path()?).map_err(|_| no_cluster())
     }
 
     /// Returns the path of the `cluster.json` of the cluster that was started last.
     ///
     /// Fails if that cluster is not running, because another cluster may have taken its ports.
-    pub fn last_path() -> anyhow::Result<PathBuf> {
+    pub(crate) fn last_path() -> anyhow::Result<PathBuf> {
         let record = last_record_path().ok_or_else(no_cluster)?;
         let path = fs::read_to_string(&record).map_err(|_| no_cluster())?;
         let path = PathBuf::from(path.trim());
@@ -80,7 +80,7 @@ impl ClusterFile {
 }
 
 /// Returns `true` if a `gramme dev` process is running the cluster in `directory`.
-pub fn is_running(directory: &Path) -> bool {
+pub(crate) fn is_running(directory: &Path) -> bool {
     File::open(directory.join(LOCK_FILE)).is_ok_and(|file| file.try_lock_shared().is_err())
 }
 
@@ -93,14 +93,14 @@ fn no_cluster() -> anyhow::Error {
 }
 
 /// Returns the path of `gramme/last-cluster` under `$XDG_STATE_HOME` or `~/.local/state`.
-pub fn last_record_path() -> Option<PathBuf> {
+pub(crate) fn last_record_path() -> Option<PathBuf> {
     let state = std::env::var_os("XDG_STATE_HOME").filter(|state| !state.is_empty()).map(PathBuf::from);
     let state = state.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".local/state")))?;
     Some(state.join("gramme").join("last-cluster"))
 }
 
 /// Records `path` as the `gramme dev` cluster that was started last. Without a home directory, does nothing.
-pub fn record_last(path: &Path) -> anyhow::Result<()> {
+pub(crate) fn record_last(path: &Path) -> anyhow::Result<()> {
     let Some(record) = last_record_path() else { return Ok(()) };
     if let Some(directory) = record.parent() {
         fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
@@ -109,7 +109,7 @@ pub fn record_last(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Deletes the record of the most recently started `gramme dev` cluster, if it is `path`.
-pub fn clear_last(path: &Path) {
+pub(crate) fn clear_last(path: &Path) {
     if let Some(record) = last_record_path()
         && fs::read_to_string(&record).is_ok_and(|last| Path::new(last.trim()) == path)
     {

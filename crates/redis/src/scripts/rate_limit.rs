@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-use crate::ClientId;
+use gramme_connections::ClientId;
 
 /// The maximum number of clients that have their own token bucket.
 const MAX_CLIENTS: usize = 256;
 
 /// A token bucket that starts full.
-pub struct RateLimit {
+pub(crate) struct RateLimit {
     burst: f64,
     per_second: f64,
     /// The available tokens, and the time at which they were counted.
@@ -19,13 +19,13 @@ pub struct RateLimit {
 
 impl RateLimit {
     /// Creates a limit from the size of a burst and the number of tokens per second.
-    pub fn new((burst, per_second): (usize, usize)) -> Self {
+    pub(crate) fn new((burst, per_second): (usize, usize)) -> Self {
         let (burst, per_second) = (burst as f64, per_second as f64);
         Self { burst, per_second, state: Mutex::new((burst, Instant::now())) }
     }
 
     /// Takes `amount` tokens. Returns `false` and takes none if there are fewer.
-    pub fn try_take(&self, amount: usize, now: Instant) -> bool {
+    pub(crate) fn try_take(&self, amount: usize, now: Instant) -> bool {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let (tokens, counted_at) = *state;
         let tokens = self.burst.min(tokens + self.per_second * now.duration_since(counted_at).as_secs_f64());
@@ -42,7 +42,7 @@ impl RateLimit {
 }
 
 /// A token bucket for each client. If there are too many clients, the additional ones share a bucket.
-pub struct ClientRateLimit {
+pub(crate) struct ClientRateLimit {
     limit: (usize, usize),
     clients: Mutex<BTreeMap<ClientId, RateLimit>>,
     overflow: RateLimit,
@@ -50,12 +50,12 @@ pub struct ClientRateLimit {
 
 impl ClientRateLimit {
     /// Creates a limit from the size of a burst and the number of tokens per second.
-    pub fn new(limit: (usize, usize)) -> Self {
+    pub(crate) fn new(limit: (usize, usize)) -> Self {
         Self { limit, clients: Mutex::default(), overflow: RateLimit::new(limit) }
     }
 
     /// Takes `amount` of a client's tokens. Returns `false` and takes none if there are fewer.
-    pub fn try_take(&self, client: &ClientId, amount: usize, now: Instant) -> bool {
+    pub(crate) fn try_take(&self, client: &ClientId, amount: usize, now: Instant) -> bool {
         let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
         // A full bucket is the same as a new one.
         clients.retain(|_, bucket| !bucket.is_full(now));

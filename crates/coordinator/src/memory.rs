@@ -27,13 +27,13 @@ pub struct RequestMemory {
 impl RequestMemory {
     /// Returns `true` if in-flight requests hold at least `max_bytes` of memory.
     #[must_use]
-    pub fn is_full(&self, max_bytes: u64) -> bool {
+    pub(crate) fn is_full(&self, max_bytes: u64) -> bool {
         self.requests.load(Ordering::Relaxed) >= max_bytes
     }
 
     /// Counts `bytes` of memory as held by one request until the returned permit is dropped.
     #[must_use]
-    pub fn acquire(&self, bytes: usize) -> MemoryPermit {
+    pub(crate) fn acquire(&self, bytes: usize) -> MemoryPermit {
         let mut permit = MemoryPermit { total: Arc::clone(&self.requests), bytes: 0 };
         permit.add(bytes as u64);
         permit
@@ -42,7 +42,7 @@ impl RequestMemory {
     /// Counts a watch that holds `bytes` until the returned permit is dropped. Returns `None` if the node's limit
     /// for watches is reached.
     #[must_use]
-    pub fn try_acquire_watch(&self, bytes: usize) -> Option<MemoryPermit> {
+    pub(crate) fn try_acquire_watch(&self, bytes: usize) -> Option<MemoryPermit> {
         let mut permit = MemoryPermit { total: Arc::clone(&self.watches), bytes: 0 };
         permit.add(WATCH_BYTES.max(bytes as u64));
         (self.watches.load(Ordering::Relaxed) <= MAX_WATCHES * WATCH_BYTES).then_some(permit)
@@ -51,7 +51,7 @@ impl RequestMemory {
 
 /// The memory charged to one request, released on drop.
 #[derive(Debug)]
-pub struct MemoryPermit {
+pub(crate) struct MemoryPermit {
     total: Arc<AtomicU64>,
     bytes: u64,
 }
@@ -64,7 +64,7 @@ impl MemoryPermit {
 
     /// Tries to add `bytes` to the memory charged to the request. Returns `false` if the node's total would
     /// exceed `max_bytes`, unless the reply is small.
-    pub fn try_grow(&mut self, bytes: usize, max_bytes: u64) -> bool {
+    pub(crate) fn try_grow(&mut self, bytes: usize, max_bytes: u64) -> bool {
         let bytes = bytes as u64;
         let fits = bytes <= SMALL_REPLY_BYTES || self.total.load(Ordering::Relaxed) + bytes <= max_bytes;
         if fits {
@@ -74,7 +74,7 @@ impl MemoryPermit {
     }
 
     /// Releases all memory charged to the request.
-    pub fn release(&mut self) {
+    pub(crate) fn release(&mut self) {
         self.total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
     }
 }

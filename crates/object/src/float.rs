@@ -16,7 +16,7 @@ const PLACES: usize = 17;
 /// A floating-point number with a 64-bit significand, which may be infinite.
 ///
 /// ```
-/// use gramme_numbers::Float;
+/// use gramme_object::Float;
 /// let [one, other] = [b"0.1", b"0.2"].map(|text| Float::parse(text).expect("a number"));
 /// assert_eq!(one.add_to_text(other).as_deref(), Some("0.3"));
 /// ```

@@ -19,11 +19,11 @@ impl std::error::Error for ResponseError {}
 
 /// The number of failed benchmark requests for each error code. Displays as `3 errors (2 busy, 1 timeout)`.
 #[derive(Clone, Debug, Default)]
-pub struct ErrorCounts(BTreeMap<String, u64>);
+pub(crate) struct ErrorCounts(BTreeMap<String, u64>);
 
 impl ErrorCounts {
-    /// Counts an error that a [`LoadWorker`](crate::LoadWorker) returned.
-    pub fn record(&mut self, error: &anyhow::Error) {
+    /// Counts an error that a [`LoadWorker`](super::LoadWorker) returned.
+    pub(crate) fn record(&mut self, error: &anyhow::Error) {
         let code = match (error.downcast_ref::<Error>(), error.downcast_ref::<ResponseError>()) {
             (Some(Error::Get(error)), _) => error.code(),
             (Some(Error::Put(error)), _) => error.code(),
@@ -38,7 +38,7 @@ impl ErrorCounts {
     }
 
     /// Adds the counts of `other` to these counts.
-    pub fn merge(&mut self, other: Self) {
+    pub(crate) fn merge(&mut self, other: Self) {
         for (code, count) in other.0 {
             *self.0.entry(code).or_default() += count;
         }
@@ -46,13 +46,13 @@ impl ErrorCounts {
 
     /// Returns the total number of failed requests.
     #[must_use]
-    pub fn total(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         self.0.values().sum()
     }
 
     /// Returns the number of failed requests for each error code.
     #[must_use]
-    pub const fn by_code(&self) -> &BTreeMap<String, u64> {
+    pub(crate) const fn by_code(&self) -> &BTreeMap<String, u64> {
         &self.0
     }
 }

@@ -18,8 +18,8 @@ use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
 use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
 
-use crate::Endpoint;
 use crate::cluster_file::ClusterFile;
+use crate::endpoint::Endpoint;
 
 /// The extra time that the CLI waits beyond the request timeout for the node's response.
 const TIMEOUT_GRACE: Duration = Duration::from_millis(500);
@@ -43,27 +43,27 @@ static MAY_HAVE_WRITTEN: AtomicBool = AtomicBool::new(false);
 /// Returns `true` if any request of this process has changed the cluster, or may have.
 ///
 /// Many commands send several requests, so the last error alone does not show whether the command changed anything.
-pub fn may_have_written() -> bool {
+pub(crate) fn may_have_written() -> bool {
     MAY_HAVE_WRITTEN.load(Ordering::Relaxed)
 }
 
 /// Records that this command may have changed state, so a later failure means "outcome unknown".
-pub fn record_change() {
+pub(crate) fn record_change() {
     MAY_HAVE_WRITTEN.store(true, Ordering::Relaxed);
 }
 
 /// A node's complete response.
-pub struct HttpResponse {
+pub(crate) struct HttpResponse {
     /// Whether the request could change the cluster.
     is_write: bool,
-    pub status: u16,
+    pub(crate) status: u16,
     headers: ureq::http::HeaderMap,
-    pub body: Vec<u8>,
+    pub(crate) body: Vec<u8>,
 }
 
 impl HttpResponse {
     /// Returns the value of a header, or `None` if it is absent or not ASCII.
-    pub fn header(&self, name: &str) -> Option<&str> {
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
 
@@ -86,17 +86,17 @@ impl HttpResponse {
     }
 
     /// Returns the JSON error body, or `None` if the body has another format.
-    pub fn error_body(&self) -> Option<ErrorBody> {
+    pub(crate) fn error_body(&self) -> Option<ErrorBody> {
         serde_json::from_slice(&self.body).ok()
     }
 
     /// Returns `true` if the body is a JSON error with this code.
-    pub fn has_error_code(&self, code: &str) -> bool {
+    pub(crate) fn has_error_code(&self, code: &str) -> bool {
         self.error_body().is_some_and(|body| body.error == code)
     }
 
     /// Converts an unsuccessful HTTP response to an error with the matching CLI exit code.
-    pub fn error(&self) -> anyhow::Error {
+    pub(crate) fn error(&self) -> anyhow::Error {
         let body = self.error_body();
         let text = String::from_utf8_lossy(&self.body);
         let message = body.as_ref().map_or(text.trim(), |body| body.message.as_str());
@@ -112,13 +112,13 @@ impl HttpResponse {
 }
 
 /// Deserializes the JSON body of a successful admin response.
-pub fn parse_json<T: DeserializeOwned>(body: &[u8]) -> anyhow::Result<T> {
+pub(crate) fn parse_json<T: DeserializeOwned>(body: &[u8]) -> anyhow::Result<T> {
     serde_json::from_slice(body)
         .context("cannot parse the response; the node may be running a different version of Gramme")
 }
 
 /// A blocking HTTP client that tries a list of nodes in order.
-pub struct HttpClient {
+pub(crate) struct HttpClient {
     addresses: Vec<String>,
     scheme: &'static str,
     auth: Auth,
@@ -156,16 +156,16 @@ enum Auth {
 
 /// A request that can be sent to any node. The path includes the query.
 #[derive(Default)]
-pub struct HttpRequest<'a> {
-    pub method: &'a str,
-    pub path: String,
-    pub headers: Vec<(&'a str, String)>,
-    pub body: Vec<u8>,
+pub(crate) struct HttpRequest<'a> {
+    pub(crate) method: &'a str,
+    pub(crate) path: String,
+    pub(crate) headers: Vec<(&'a str, String)>,
+    pub(crate) body: Vec<u8>,
 }
 
 impl HttpRequest<'_> {
     /// Creates a `POST` request with a JSON body.
-    pub fn json(path: &str, body: Vec<u8>) -> Self {
+    pub(crate) fn json(path: &str, body: Vec<u8>) -> Self {
         let headers = vec![("content-type", "application/json".to_owned())];
         Self { method: "POST", path: path.to_owned(), headers, body }
     }
@@ -177,7 +177,7 @@ impl HttpRequest<'_> {
 
 impl HttpClient {
     /// Creates a client for the nodes of `endpoint`, whose requests time out shortly after `timeout`.
-    pub fn new(endpoint: &Endpoint, timeout: Duration) -> anyhow::Result<Self> {
+    pub(crate) fn new(endpoint: &Endpoint, timeout: Duration) -> anyhow::Result<Self> {
         let own = endpoint.config.clone().or_else(|| local_node_config(endpoint));
         let local_admin =
             own.map(|path| local_admin_endpoint(&path, endpoint.ignores_environment)).transpose()?;
@@ -241,28 +241,28 @@ impl HttpClient {
     }
 
     /// Returns `true` if the client authenticates with a node's key instead of a user's secret.
-    pub const fn is_local_admin(&self) -> bool {
+    pub(crate) const fn is_local_admin(&self) -> bool {
         matches!(self.auth, Auth::LocalAdmin(_))
     }
 
     /// Returns the number of nodes that the client can send requests to.
-    pub const fn node_count(&self) -> usize {
+    pub(crate) const fn node_count(&self) -> usize {
         self.addresses.len()
     }
 
     /// Returns `true` if the client has no other node to fail over to.
-    pub const fn is_single_node(&self) -> bool {
+    pub(crate) const fn is_single_node(&self) -> bool {
         self.addresses.len() == 1
     }
 
     /// Makes the next request start at the node after the one that responded last.
-    pub fn prefer_next_node(&self) {
+    pub(crate) fn prefer_next_node(&self) {
         let next = (self.first_to_try() + 1).checked_rem(self.addresses.len()).unwrap_or_default();
         self.preferred.store(next, Ordering::Relaxed);
     }
 
     /// Sends a request to the first reachable node. A sent write is never retried on another node.
-    pub fn send(&self, request: &HttpRequest<'_>) -> anyhow::Result<HttpResponse> {
+    pub(crate) fn send(&self, request: &HttpRequest<'_>) -> anyhow::Result<HttpResponse> {
         // Without a leading slash, the path could change the host. Some paths are read from files.
         ensure!(request.path.starts_with('/'), "invalid request path '{}'", request.path);
         let mut errors = Vec::new();
@@ -371,18 +371,18 @@ impl HttpClient {
     }
 
     /// Sends an admin request without a body, and returns the response body. Fails unless the status is 200.
-    pub fn admin(&self, method: &str, path: &str) -> anyhow::Result<Vec<u8>> {
+    pub(crate) fn admin(&self, method: &str, path: &str) -> anyhow::Result<Vec<u8>> {
         let response = self.send(&HttpRequest { method, ..HttpRequest::json(path, Vec::new()) })?;
         if response.status == 200 { Ok(response.body) } else { Err(response.error()) }
     }
 
     /// Sends an admin `GET` request and deserializes the response.
-    pub fn get_json<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
+    pub(crate) fn get_json<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
         parse_json(&self.admin("GET", path)?)
     }
 
     /// Fetches the status of the cluster.
-    pub fn status(&self) -> anyhow::Result<StatusResponse> {
+    pub(crate) fn status(&self) -> anyhow::Result<StatusResponse> {
         self.get_json("/admin/status")
     }
 

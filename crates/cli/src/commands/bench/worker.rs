@@ -12,10 +12,10 @@ use hyper::{Request, Response, header};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-use crate::errors::ResponseError;
+use super::errors::ResponseError;
 
 /// A benchmark worker, which sends one request at a time over HTTP or the native protocol.
-pub struct LoadWorker {
+pub(crate) struct LoadWorker {
     client: BenchClient,
     bucket: String,
     prefix: Arc<str>,
@@ -35,18 +35,18 @@ enum SavedContext {
 }
 
 /// The settings and clients that all workers of a benchmark share.
-pub struct SharedConfig {
-    pub http_addresses: Vec<String>,
+pub(crate) struct SharedConfig {
+    pub(crate) http_addresses: Vec<String>,
     /// The benchmark's native-protocol clients, which its workers share. Empty if the benchmark uses HTTP.
-    pub clients: Vec<Client>,
-    pub bucket: String,
-    pub prefix: Arc<str>,
-    pub value_size: usize,
+    pub(crate) clients: Vec<Client>,
+    pub(crate) bucket: String,
+    pub(crate) prefix: Arc<str>,
+    pub(crate) value_size: usize,
 }
 
 impl LoadWorker {
     /// Creates the benchmark worker with the given number, which selects its client or node.
-    pub async fn connect(shared: &SharedConfig, number: u64) -> anyhow::Result<Self> {
+    pub(crate) async fn connect(shared: &SharedConfig, number: u64) -> anyhow::Result<Self> {
         let SharedConfig { http_addresses, clients, bucket, prefix, value_size } = shared;
         let bench_client = match clients.iter().cycle().nth(number as usize) {
             Some(client) => BenchClient::Native(client.clone()),
@@ -57,12 +57,12 @@ impl LoadWorker {
     }
 
     /// Writes a new benchmark key, and does not keep its causal context.
-    pub async fn insert(&mut self, key: u64) -> anyhow::Result<()> {
+    pub(crate) async fn insert(&mut self, key: u64) -> anyhow::Result<()> {
         self.write(key).await.map(drop)
     }
 
     /// Writes a benchmark key over this worker's previous write, and saves the new causal context.
-    pub async fn put(&mut self, key: u64) -> anyhow::Result<()> {
+    pub(crate) async fn put(&mut self, key: u64) -> anyhow::Result<()> {
         let saved = self.write(key).await?;
         self.contexts.insert(key, saved);
         Ok(())
@@ -97,7 +97,7 @@ impl LoadWorker {
     }
 
     /// Reads a benchmark key and discards the value. Fails if it does not exist.
-    pub async fn get(&mut self, key: u64) -> anyhow::Result<()> {
+    pub(crate) async fn get(&mut self, key: u64) -> anyhow::Result<()> {
         let name = self.name(key);
         match &mut self.client {
             BenchClient::Native(client) => {

@@ -11,7 +11,7 @@ const OTHER_CODE: &str = "OTHER";
 
 /// The way in which a call of a command ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CallOutcome {
+pub(crate) enum CallOutcome {
     Succeeded,
     /// The command ran, and replied with an error.
     Failed,
@@ -21,13 +21,13 @@ pub enum CallOutcome {
 
 /// The totals for one command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CommandCounts {
+pub(crate) struct CommandCounts {
     /// The number of calls that ran, including those that failed.
-    pub calls: u64,
+    pub(crate) calls: u64,
     /// The total duration of the calls, in microseconds.
-    pub micros: u64,
-    pub failed: u64,
-    pub rejected: u64,
+    pub(crate) micros: u64,
+    pub(crate) failed: u64,
+    pub(crate) rejected: u64,
 }
 
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ struct Counters {
 
 /// Thread-safe statistics for a fixed table of commands, which are identified by their index.
 #[derive(Debug)]
-pub struct CommandStats {
+pub(crate) struct CommandStats {
     commands: Box<[Counters]>,
     errors: Mutex<BTreeMap<String, u64>>,
 }
@@ -47,7 +47,7 @@ pub struct CommandStats {
 impl CommandStats {
     /// Creates empty statistics for `commands` commands.
     #[must_use]
-    pub fn new(commands: usize) -> Self {
+    pub(crate) fn new(commands: usize) -> Self {
         Self { commands: (0..commands).map(|_| Counters::default()).collect(), errors: Mutex::default() }
     }
 
@@ -55,7 +55,7 @@ impl CommandStats {
     ///
     /// # Panics
     /// Panics if `command` is not an index in the table.
-    pub fn record_call(&self, command: usize, outcome: CallOutcome, nanos: u64) {
+    pub(crate) fn record_call(&self, command: usize, outcome: CallOutcome, nanos: u64) {
         let counters = &self.commands[command];
         counters.outcomes[outcome as usize].fetch_add(1, Ordering::Relaxed);
         if outcome != CallOutcome::Rejected {
@@ -67,7 +67,7 @@ impl CommandStats {
     ///
     /// A script can return any text, including key names. Words that are not in uppercase, and those beyond the
     /// first 128, are therefore counted as `OTHER`.
-    pub fn record_error(&self, text: &[u8]) {
+    pub(crate) fn record_error(&self, text: &[u8]) {
         let word = text.split(u8::is_ascii_whitespace).next().unwrap_or_default();
         let is_plain = (1..=MAX_CODE_BYTES).contains(&word.len())
             && word.iter().all(|byte| byte.is_ascii_uppercase() || *byte == b'_');
@@ -79,7 +79,7 @@ impl CommandStats {
     }
 
     /// Returns the index and the totals of each command that has been called.
-    pub fn commands(&self) -> impl Iterator<Item = (usize, CommandCounts)> {
+    pub(crate) fn commands(&self) -> impl Iterator<Item = (usize, CommandCounts)> {
         let all = self.commands.iter().map(|Counters { outcomes, nanos }| {
             let [succeeded, failed, rejected] =
                 outcomes.each_ref().map(|count| count.load(Ordering::Relaxed));
@@ -94,7 +94,7 @@ impl CommandStats {
     }
 
     /// Returns the number of error replies for each code.
-    pub fn errors(&self) -> BTreeMap<String, u64> {
+    pub(crate) fn errors(&self) -> BTreeMap<String, u64> {
         self.errors.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

@@ -12,12 +12,12 @@ const NAME_RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Fetches the names of the cluster's nodes.
-pub fn fetch(client: &HttpClient) -> anyhow::Result<NodeNames> {
+pub(crate) fn fetch(client: &HttpClient) -> anyhow::Result<NodeNames> {
     Ok(NodeNames::from_status(&client.status()?))
 }
 
 /// Resolves the node names in a layout change to IDs, retrying for nodes that have just started.
-pub fn resolve(names: &mut NodeNames, client: &HttpClient, change: &Change) -> anyhow::Result<Change> {
+pub(crate) fn resolve(names: &mut NodeNames, client: &HttpClient, change: &Change) -> anyhow::Result<Change> {
     let started_at = Instant::now();
     loop {
         let mut resolved = change.clone();

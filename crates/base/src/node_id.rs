@@ -1,7 +1,12 @@
 //! Node IDs.
 
+use alloc::vec::Vec;
 use core::fmt;
 use core::str::FromStr;
+
+use bytes::Bytes;
+
+use crate::{Codec, DecodeError};
 
 /// A 64-bit node ID, displayed as 16 hexadecimal digits.
 ///
@@ -9,7 +14,7 @@ use core::str::FromStr;
 /// [`from_name`](Self::from_name) derives an ID from a name instead.
 ///
 /// ```
-/// use gramme_ring::NodeId;
+/// use gramme_base::NodeId;
 /// assert_eq!("00000000000000ff".parse(), Ok(NodeId(255)));
 /// assert_eq!(NodeId(255).to_string(), "00000000000000ff");
 /// ```
@@ -17,7 +22,7 @@ use core::str::FromStr;
 pub struct NodeId(pub u64);
 
 #[cfg(feature = "serde")]
-gramme_base::serde_id!(NodeId);
+crate::serde_id!(NodeId);
 
 impl NodeId {
     /// Derives an ID from the first 64 bits of the hash of `name`, for nodes without a public key.
@@ -27,6 +32,18 @@ impl NodeId {
     pub fn from_name(name: &str) -> Self {
         let hash = blake3::hash(name.as_bytes());
         Self(hash.as_bytes().first_chunk().map_or(0, |first| u64::from_be_bytes(*first)))
+    }
+}
+
+impl Codec for NodeId {
+    const MIN_SIZE: usize = 8;
+
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        self.0.encode_to(out);
+    }
+
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        u64::decode_from(input).map(Self)
     }
 }
 

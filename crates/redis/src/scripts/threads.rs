@@ -32,17 +32,17 @@ const MAX_QUEUED_JOBS: usize = 4_096;
 const STACK_BYTES: usize = 8 << 20;
 
 /// The fast and slow script threads of a node. Each job can use the node's server, of type `S`.
-pub struct ScriptThreads<S: Send + Sync + 'static> {
+pub(crate) struct ScriptThreads<S: Send + Sync + 'static> {
     fast: Arc<Pool<S>>,
     slow: Arc<Pool<S>>,
 }
 
 /// The resources with which a job runs once.
-pub struct Attempt<'a, S> {
-    pub server: &'a Arc<S>,
+pub(crate) struct Attempt<'a, S> {
+    pub(crate) server: &'a Arc<S>,
     /// The thread's interpreter, which the first Lua script creates.
-    pub interpreter: &'a mut Option<Interpreter>,
-    pub budget: Budget,
+    pub(crate) interpreter: &'a mut Option<Interpreter>,
+    pub(crate) budget: Budget,
     is_last: bool,
 }
 
@@ -55,7 +55,7 @@ struct CpuLimits {
 
 /// The time that one attempt of a job may take.
 #[derive(Clone)]
-pub struct Budget {
+pub(crate) struct Budget {
     job: CpuTimer,
     script: CpuTimer,
     limits: CpuLimits,
@@ -106,7 +106,7 @@ struct Queue<S> {
 
 impl<S: Send + Sync + 'static> ScriptThreads<S> {
     /// Creates the pools for a node with `worker_threads` workers, without starting any thread.
-    pub fn new(worker_threads: usize) -> Self {
+    pub(crate) fn new(worker_threads: usize) -> Self {
         let slow = Pool::new("script-slow", 1, SLOW_LIMITS, None);
         let fast = Pool::new("script", worker_threads.clamp(2, 4), FAST_LIMITS, Some(Arc::clone(&slow)));
         Self { fast, slow }
@@ -115,7 +115,7 @@ impl<S: Send + Sync + 'static> ScriptThreads<S> {
     /// Runs `work` on a script thread, and passes its result to `done`. `work` may run twice.
     ///
     /// Drops `done` without calling it if the queue is full, the deadline passes, or `work` panics.
-    pub fn submit<T: 'static>(
+    pub(crate) fn submit<T: 'static>(
         &self,
         server: &Arc<S>,
         deadline: Instant,
@@ -148,7 +148,7 @@ impl<S: Send + Sync + 'static> Drop for ScriptThreads<S> {
 
 impl<S> Attempt<'_, S> {
     /// Returns `true` if the attempt runs on a fast thread.
-    pub const fn is_quick(&self) -> bool {
+    pub(crate) const fn is_quick(&self) -> bool {
         !self.is_last
     }
 }
@@ -160,17 +160,17 @@ impl Budget {
     }
 
     /// Starts the time of the job's next script.
-    pub fn start_script(&mut self) {
+    pub(crate) fn start_script(&mut self) {
         self.script = CpuTimer::start();
     }
 
     /// Records the source of the current script, which has run out of time.
-    pub fn record_stopped(&self, source: &[u8]) {
+    pub(crate) fn record_stopped(&self, source: &[u8]) {
         self.stopped.set(Some((sha1_hex(source), self.script.used())));
     }
 
     /// Returns `true` if the job must stop.
-    pub fn is_exhausted(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         let now = Instant::now();
         now >= self.deadline
             || self.script.has_used(self.limits.script_ms, now)
@@ -178,7 +178,7 @@ impl Budget {
     }
 
     /// Returns the error with which a job reports that it has stopped.
-    pub const fn timeout(&self) -> MutationError {
+    pub(crate) const fn timeout(&self) -> MutationError {
         MutationError::ScriptTimeout { limit_ms: self.limits.script_ms }
     }
 

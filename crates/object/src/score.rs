@@ -13,7 +13,7 @@ use gramme_base::{Codec, DecodeError};
 /// The score of a member of a sorted set: a 64-bit floating-point number that is neither NaN nor negative zero.
 ///
 /// ```
-/// use gramme_numbers::Score;
+/// use gramme_object::Score;
 /// assert!(Score::new(f64::NEG_INFINITY) < Score::new(0.5));
 /// assert_eq!([Score::new(-0.0), Score::new(f64::NAN)], [Some(Score::from(0)), None]);
 /// ```
@@ -93,11 +93,11 @@ impl ScoreCondition {
 
 /// A sum of scores with about 106 significant bits (a "double-double", Dekker 1971).
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ScoreSum {
+pub(crate) struct ScoreSum {
     /// The nearest 64-bit number.
-    pub rounded: f64,
+    pub(crate) rounded: f64,
     /// The difference between the sum and `rounded`.
-    pub error: f64,
+    pub(crate) error: f64,
 }
 
 impl ScoreSum {
@@ -113,7 +113,7 @@ impl ScoreSum {
     /// Returns the sum of `self` and `other`.
     #[must_use]
     #[inline]
-    pub fn plus(self, other: Self) -> Self {
+    pub(crate) fn plus(self, other: Self) -> Self {
         let (high, low) = (Self::of(self.rounded, other.rounded), Self::of(self.error, other.error));
         let sum = Self::of(high.rounded, high.error + low.rounded);
         Self::of(sum.rounded, sum.error + low.error)
@@ -121,20 +121,20 @@ impl ScoreSum {
 
     /// Returns the result of subtracting `other` from `self`.
     #[must_use]
-    pub fn minus(self, other: Self) -> Self {
+    pub(crate) fn minus(self, other: Self) -> Self {
         self.plus(Self { rounded: -other.rounded, error: -other.error })
     }
 
     /// Returns `true` if the sum is neither infinite nor NaN.
     #[must_use]
-    pub const fn is_finite(self) -> bool {
+    pub(crate) const fn is_finite(self) -> bool {
         self.rounded.is_finite() && self.error.is_finite()
     }
 
     /// Returns the nearest score, or zero if the sum is NaN.
     #[must_use]
     #[inline]
-    pub fn to_score(self) -> Score {
+    pub(crate) fn to_score(self) -> Score {
         Score::new(self.rounded).unwrap_or_default()
     }
 }

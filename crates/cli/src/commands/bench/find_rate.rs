@@ -13,10 +13,10 @@ const PRECISION: f64 = 0.05;
 
 /// A latency objective: an upper limit for one quantile.
 #[derive(Clone, Debug, PartialEq)]
-pub struct LatencySlo {
+pub(crate) struct LatencySlo {
     text: String,
-    pub quantile: f64,
-    pub limit: Duration,
+    pub(crate) quantile: f64,
+    pub(crate) limit: Duration,
 }
 
 impl FromStr for LatencySlo {
@@ -51,7 +51,7 @@ fn parse(text: &str) -> Option<LatencySlo> {
 }
 
 /// Binary-searches for the highest request rate up to `max_rate` that meets the latency SLO.
-pub fn search_rate(
+pub(crate) fn search_rate(
     max_rate: f64,
     mut meets_slo: impl FnMut(u32) -> anyhow::Result<bool>,
 ) -> anyhow::Result<u32> {

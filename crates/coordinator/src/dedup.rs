@@ -16,11 +16,10 @@ use gramme_base::planted;
 use gramme_object::{Key, Reply};
 use gramme_quorum::PutError;
 use gramme_ring::NodeId;
+use gramme_step::{ClientRequestId, Instant, RequestId};
 use gramme_vclock::Context;
 use gramme_wire::peer::{ForwardResult, Put};
 use smallvec::SmallVec;
-
-use crate::{ClientRequestId, Instant, RequestId};
 
 /// The maximum number of puts in the deduplication table. Beyond this, the oldest are evicted early.
 const MAX_ENTRIES: usize = 1 << 16;
@@ -34,7 +33,7 @@ const EVICTION_BATCH_SIZE: usize = 4;
 
 /// A client or peer that is waiting for the outcome of a put.
 #[derive(Clone, Debug)]
-pub enum PutRequester {
+pub(crate) enum PutRequester {
     /// A client of this node that is waiting for a put's outcome, with the key for which its new causal
     /// context is signed.
     Client(ClientRequestId, Key),
@@ -49,10 +48,10 @@ pub enum PutRequester {
 ///
 /// The request number is the first field because it decides most comparisons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PutId {
-    pub request: u64,
-    pub origin: u64,
-    pub boot: u64,
+pub(crate) struct PutId {
+    pub(crate) request: u64,
+    pub(crate) origin: u64,
+    pub(crate) boot: u64,
 }
 
 type Outcome = Result<ForwardResult, PutError>;
@@ -82,16 +81,16 @@ enum State {
 
 /// The retention period of a put in the deduplication table, in monotonic time.
 #[derive(Clone, Copy, Debug)]
-pub struct DedupWindow {
-    pub now: Instant,
-    pub expires_at: Instant,
+pub(crate) struct DedupWindow {
+    pub(crate) now: Instant,
+    pub(crate) expires_at: Instant,
     /// Whether the request limit allows one more duplicate of an in-flight put to wait for its outcome.
-    pub may_wait: bool,
+    pub(crate) may_wait: bool,
 }
 
 /// The result of looking up an incoming put in the deduplication table.
 #[derive(Debug)]
-pub enum DedupResult {
+pub(crate) enum DedupResult {
     /// The put was not in the table, and is now registered as in flight.
     New,
     /// The incoming put is a duplicate of a put that is still in flight. The new requester will receive the
@@ -129,7 +128,7 @@ fn outcome_for_duplicates(done: ForwardResult, writer_context: Context) -> Outco
 
 /// The puts that a shard has accepted recently, with their outcomes or the requesters that wait for them.
 #[derive(Debug, Default)]
-pub struct DedupTable {
+pub(crate) struct DedupTable {
     /// The entries of the put deduplication table, oldest first.
     entries: VecDeque<Entry>,
     /// The sequence number of the oldest entry in the put deduplication table. `index` maps put IDs to these
@@ -140,7 +139,7 @@ pub struct DedupTable {
 
 impl DedupTable {
     /// Checks whether a put is a duplicate, and registers it as in flight if it is new.
-    pub fn check(
+    pub(crate) fn check(
         &mut self,
         put_id: PutId,
         put: &Put,
@@ -174,7 +173,7 @@ impl DedupTable {
     }
 
     /// Records the outcome of a put and returns the waiting requesters. A second outcome is ignored.
-    pub fn complete(&mut self, put_id: PutId, outcome: &Outcome) -> Requesters {
+    pub(crate) fn complete(&mut self, put_id: PutId, outcome: &Outcome) -> Requesters {
         let Some(Entry { state, .. }) = self.entry(put_id) else { return Requesters::new() };
         let State::InFlight { writer_context, requesters } = state else { return Requesters::new() };
         let (writer_context, requesters) = (std::mem::take(writer_context), std::mem::take(requesters));

@@ -13,12 +13,11 @@
 
 use std::collections::BTreeMap;
 
+use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
 use gramme_quorum::GetFsm;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{Instant, StepContext, Timer};
-
-use crate::ClusterState;
 
 /// The shortest hedge delay, in microseconds. It exceeds ordinary scheduling delays, and limits how often the
 /// timer wakes a busy shard.
@@ -83,9 +82,9 @@ struct Candidate {
 
 /// The choices that a [`ReadRouter`] has made for one get.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ReadRoute {
+pub(crate) struct ReadRoute {
     /// The owner that must send its values regardless of their size, or `None` if no owner is suitable.
-    pub value_source: Option<NodeId>,
+    pub(crate) value_source: Option<NodeId>,
     sent_at: Instant,
     hedge_at: Instant,
 }
@@ -93,14 +92,14 @@ pub struct ReadRoute {
 impl ReadRoute {
     /// Returns the time after which the replies of the replicas that were queried first are late.
     #[must_use]
-    pub const fn hedge_at(&self) -> Instant {
+    pub(crate) const fn hedge_at(&self) -> Instant {
         self.hedge_at
     }
 
     /// Returns the replicas that `get` kept in reserve, which the caller must now query.
     ///
     /// If the value source has not replied, one of them takes over its role.
-    pub fn release_reserves(&mut self, cluster: &ClusterState, get: &mut GetFsm) -> Vec<NodeId> {
+    pub(crate) fn release_reserves(&mut self, cluster: &ClusterState, get: &mut GetFsm) -> Vec<NodeId> {
         let released = get.release_reserves();
         if !self.value_source.is_some_and(|source| get.has_versions_from(source)) {
             let is_suitable =
@@ -113,7 +112,7 @@ impl ReadRoute {
 
 /// Routes the gets of one shard, based on the latencies that it observes.
 #[derive(Debug, Default)]
-pub struct ReadRouter {
+pub(crate) struct ReadRouter {
     nodes: BTreeMap<NodeId, Observed>,
     /// The candidates of the latest get, kept to reuse the allocation.
     candidates: Vec<Candidate>,
@@ -127,7 +126,7 @@ impl ReadRouter {
     ///
     /// `is_local_usable` tells whether this node's replica would give a reply that counts. If `reads_all` is
     /// `true`, no replica is kept in reserve.
-    pub fn route(
+    pub(crate) fn route(
         &mut self,
         cx: &mut StepContext,
         cluster: &ClusterState,
@@ -180,7 +179,14 @@ impl ReadRouter {
     /// Records the latency of a reply to `get`, and whether it counts toward the quorum.
     ///
     /// Call this before passing the reply to `get`.
-    pub fn on_reply(&mut self, now: Instant, route: &ReadRoute, get: &GetFsm, from: NodeId, counts: bool) {
+    pub(crate) fn on_reply(
+        &mut self,
+        now: Instant,
+        route: &ReadRoute,
+        get: &GetFsm,
+        from: NodeId,
+        counts: bool,
+    ) {
         if get.pending_since_start().any(|node| node == from) {
             let observed = self.nodes.entry(from).or_default();
             observed.is_avoided = !counts;
@@ -193,7 +199,7 @@ impl ReadRouter {
 
     /// Handles [`Timer::Hedge`], given all gets in flight, and returns the IDs of those that must query their
     /// reserves now. Later gets avoid the nodes that these are waiting for.
-    pub fn on_timer<'a, I>(
+    pub(crate) fn on_timer<'a, I>(
         &mut self,
         cx: &mut StepContext,
         gets: impl Iterator<Item = (I, &'a ReadRoute, &'a GetFsm)>,
@@ -214,14 +220,14 @@ impl ReadRouter {
     }
 
     /// Makes later gets avoid the value source of `get` if it has not replied by the end of the wait for a value.
-    pub fn on_value_timeout(&mut self, route: &ReadRoute, get: &GetFsm) {
+    pub(crate) fn on_value_timeout(&mut self, route: &ReadRoute, get: &GetFsm) {
         if let Some(source) = get.pending_since_start().find(|node| Some(*node) == route.value_source) {
             self.nodes.entry(source).or_default().is_avoided = true;
         }
     }
 
     /// Sends the gets of `node`'s keys to all owners for a while, because it may have missed writes.
-    pub fn on_stale_replica(&mut self, cx: &StepContext, node: NodeId) {
+    pub(crate) fn on_stale_replica(&mut self, cx: &StepContext, node: NodeId) {
         self.nodes.entry(node).or_default().repair_until = cx.deadline_after(cx.limits.read_repair_window_ms);
     }
 }
