@@ -25,6 +25,16 @@ pub use version::ClusterVersion;
 // Re-exported because its types appear in public signatures.
 pub use bytes;
 
+/// Panics in debug builds, and does nothing in release builds.
+///
+/// It marks a branch that only a bug can reach, and from which a node can continue without corrupting data.
+#[macro_export]
+macro_rules! debug_panic {
+    ($($message:tt)+) => {
+        debug_assert!(false, $($message)+)
+    };
+}
+
 /// Error returned if bytes are not a valid encoding of a value. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {

@@ -184,6 +184,11 @@ impl DedupTable {
         requesters
     }
 
+    /// Returns `true` if every put has an outcome. Takes linear time.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.entries.iter().all(|entry| matches!(entry.state, State::Done(_)))
+    }
+
     fn entry(&mut self, put_id: PutId) -> Option<&mut Entry> {
         let at = self.index.get(&put_id)?.wrapping_sub(self.first);
         Some(&mut self.entries[at])

@@ -7,17 +7,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gramme_api::{ExplainResult, GcBlocker, HashedKey, ReplicaContent, ReplicaInfo, Response};
+use gramme_base::debug_panic;
 use gramme_gossip::MemberState;
 use gramme_object::Key;
 use gramme_quorum::{GetError, GetReply, ReplicaError};
 use gramme_ring::NodeId;
 use gramme_shard::{ShardContext, request_header};
-use gramme_step::{ClientRequestId, Instant, RequestId, Timer};
+use gramme_step::{ClientRequestId, RequestId, Timer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Read, ReadReply};
 
 use crate::Coordinator;
 use crate::get::to_get_reply;
+use crate::table::Request;
 
 /// The maximum number of concurrent explain requests.
 const MAX_CONCURRENT_EXPLAINS: usize = 64;
@@ -31,7 +33,10 @@ pub(crate) struct PendingExplain {
     queried: Vec<NodeId>,
     contents: BTreeMap<NodeId, ReplicaContent>,
     gc_blockers: Option<Vec<GcBlocker>>,
-    deadline: Instant,
+}
+
+impl Request for PendingExplain {
+    const DEADLINE_TIMER: Option<fn(RequestId) -> Timer> = Some(Timer::Explain);
 }
 
 impl Coordinator {
@@ -56,25 +61,16 @@ impl Coordinator {
         let hashed_key = cluster.map.hash_key(key);
         let mut queried: Vec<NodeId> = cluster.map.all_owners(hashed_key.partition).collect();
         queried.extend(cluster.map.fallbacks(hashed_key.partition).iter());
-        let (id, deadline) = (cx.next_request_id(), cx.deadline_after(timeout));
-        cx.timers.set(deadline, Timer::Explain(id));
-        for &to in &queried {
-            let header = request_header(cluster, hashed_key.partition);
-            let read = Read { header, key: hashed_key.key.clone(), omit_above_bytes: 0, extras: None };
-            cx.send(to, id, u64::from(timeout) * 1_000, PeerMessage::Read(read));
+        let explain =
+            PendingExplain { request_id, hashed_key, queried, contents: BTreeMap::new(), gc_blockers: None };
+        let deadline = cx.deadline_after(timeout);
+        let explain = self.explains.insert(cx, deadline, self.memory.acquire(0), explain);
+        for &to in &explain.queried {
+            let header = request_header(cluster, explain.hashed_key.partition);
+            let read =
+                Read { header, key: explain.hashed_key.key.clone(), omit_above_bytes: 0, extras: None };
+            cx.send(to, explain.id(), u64::from(timeout) * 1_000, PeerMessage::Read(read));
         }
-        let content = BTreeMap::new();
-        self.explains.insert(
-            id,
-            PendingExplain {
-                request_id,
-                hashed_key,
-                queried,
-                contents: content,
-                gc_blockers: None,
-                deadline,
-            },
-        );
     }
 
     /// Records a replica's read reply if it belongs to an explain request, which reports a key's state on
@@ -86,7 +82,7 @@ impl Coordinator {
         id: RequestId,
         mut reply: ReadReply,
     ) {
-        let Some(explain) = self.explains.get_mut(&id) else { return };
+        let Some(explain) = self.explains.get_mut(id) else { return };
         let content = match to_get_reply(&reply.header, &mut reply.object) {
             GetReply::Object(object) => {
                 ReplicaContent::Object { object: Arc::unwrap_or_clone(object), ineligible: None }
@@ -121,7 +117,7 @@ impl Coordinator {
         node: NodeId,
         content: ReplicaContent,
     ) {
-        let Some(explain) = self.explains.get_mut(&id) else { return };
+        let Some(explain) = self.explains.get_mut(id) else { return };
         if explain.queried.contains(&node) {
             explain.contents.entry(node).or_insert(content);
         }
@@ -133,9 +129,10 @@ impl Coordinator {
     /// Completes a diagnostic (explain) request for a key's replicas, reporting the nodes that have not
     /// responded as timed out.
     pub fn on_explain_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(mut explain) = self.explains.remove(&id) else { return };
+        let Some(mut explain) = self.explains.remove(local.cx, id).map(|explain| explain.state) else {
+            return debug_panic!("the request has ended");
+        };
         let ShardContext { cx, cluster, .. } = local;
-        cx.timers.cancel(explain.deadline, Timer::Explain(id));
         let partition = explain.hashed_key.partition;
         let replica_info = |&id: &NodeId| {
             let index = cluster.map.layout().replica_index(partition, id);

@@ -17,16 +17,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use gramme_api::{ExportPage, LeafDigests, Response, ScanBound};
+use gramme_base::debug_panic;
 use gramme_gossip::MemberState;
 use gramme_object::Key;
 use gramme_quorum::{GetError, QuorumNotMet, ReplicaError};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, digest, request_header, to_replica_error};
-use gramme_step::{ClientRequestId, Instant, RequestId, Timer};
+use gramme_step::{ClientRequestId, RequestId, Timer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{CompareRange, CompareRangeReply, Leaves, LeavesReply, RangeDigest};
 
 use crate::Coordinator;
+use crate::table::Request;
 
 /// The maximum number of concurrent export requests.
 const MAX_CONCURRENT_EXPORTS: usize = 64;
@@ -75,7 +77,7 @@ impl Coordinator {
             return local.cx.reply(request_id, error_response(kind, error));
         }
         let owners: Vec<NodeId> = local.cluster.map.read_owners(partition).collect();
-        let (id, deadline) = (local.cx.next_request_id(), local.cx.deadline_after(timeout_ms));
+        let deadline = local.cx.deadline_after(timeout_ms);
         let export = PendingExport {
             request_id,
             partition,
@@ -84,11 +86,9 @@ impl Coordinator {
             waiting: owners.iter().copied().collect(),
             parts: BTreeMap::new(),
             failed: Vec::new(),
-            deadline,
             throttled_response: None,
         };
-        self.exports.insert(id, export);
-        local.cx.timers.set(deadline, Timer::Export(id));
+        let id = self.exports.insert(local.cx, deadline, self.memory.acquire(0), export).id();
         for owner in owners {
             if owner == local.cx.local_id() || local.cluster.peers.state(owner) == MemberState::Alive {
                 send_request(local, owner, id, request.clone());
@@ -106,7 +106,7 @@ impl Coordinator {
         id: RequestId,
         reply: &mut CompareRangeReply,
     ) -> bool {
-        let Some(export) = self.exports.get(&id) else { return false };
+        let Some(export) = self.exports.get(id) else { return false };
         // A force-removed node can never verify that its data is complete.
         let is_accepted = !reply.is_corrupt || export.is_partial && from == local.cx.local_id();
         match to_replica_error(reply.header.status) {
@@ -132,7 +132,7 @@ impl Coordinator {
         id: RequestId,
         reply: &LeavesReply,
     ) -> bool {
-        let Some(export) = self.exports.get(&id) else { return false };
+        let Some(export) = self.exports.get(id) else { return false };
         let found = reply.leaves.iter().find(|leaves| leaves.partition == export.partition);
         // An owner with a new disk would report no leaves.
         let is_eligible = match from == local.cx.local_id() {
@@ -147,7 +147,7 @@ impl Coordinator {
     }
 
     fn on_part(&mut self, local: &mut ShardContext<'_>, id: RequestId, from: NodeId, part: ExportPart) {
-        let Some(export) = self.exports.get_mut(&id) else { return };
+        let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
         if export.waiting.remove(&from) {
             export.parts.insert(from, part);
         }
@@ -161,7 +161,7 @@ impl Coordinator {
         node: NodeId,
         reason: ReplicaError,
     ) {
-        let Some(export) = self.exports.get_mut(&id) else { return };
+        let Some(export) = self.exports.get_mut(id) else { return };
         if export.waiting.remove(&node) {
             export.failed.push((node, reason));
         }
@@ -173,9 +173,8 @@ impl Coordinator {
         let is_obsolete = |export: &PendingExport| {
             !local.cluster.map.contains(export.partition) && export.throttled_response.is_none()
         };
-        let obsolete: Vec<RequestId> =
-            self.exports.iter().filter(|(_, export)| is_obsolete(export)).map(|(id, _)| *id).collect();
-        for export in obsolete.into_iter().filter_map(|id| self.exports.remove(&id)) {
+        for id in self.exports.ids_where(is_obsolete) {
+            let Some(export) = self.exports.remove(local.cx, id) else { continue };
             local.cx.reply(export.request_id, error_response(export.kind, GetError::Other));
         }
     }
@@ -183,10 +182,10 @@ impl Coordinator {
     /// Handles an export's timer: sends the throttled response, or times out the owners that have not
     /// responded.
     pub fn on_export_timer(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(export) = self.exports.get_mut(&id) else { return };
+        let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
         if let Some(response) = export.throttled_response.take() {
             let request_id = export.request_id;
-            self.exports.remove(&id);
+            self.exports.remove(local.cx, id);
             return local.cx.reply(request_id, response);
         }
         let unresponsive = std::mem::take(&mut export.waiting);
@@ -197,28 +196,25 @@ impl Coordinator {
     /// Responds to an export once every owner has responded or failed, throttled to the background rate
     /// limit.
     fn complete_export(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(export) = self.exports.get_mut(&id).filter(|export| export.waiting.is_empty()) else {
-            return;
-        };
-        if export.throttled_response.is_some() {
+        let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
+        if !export.waiting.is_empty() || export.throttled_response.is_some() {
             return;
         }
         // The owners read concurrently, so only the largest part is charged.
         let bytes = export.parts.values().map(ExportPart::bytes).max().unwrap_or_default();
         let response = export.response(local);
         let ShardContext { cx, .. } = local;
-        cx.timers.cancel(export.deadline, Timer::Export(id));
         let rate = cx.throttle.rate().max(1);
         let now = cx.now.monotonic;
         let ready_at = self.next_export_at.max(now);
         self.next_export_at = ready_at + bytes as u64 * 1_000_000 / rate;
         if ready_at == now {
             let request_id = export.request_id;
-            self.exports.remove(&id);
+            self.exports.remove(cx, id);
             return cx.reply(request_id, response);
         }
         export.throttled_response = Some(response);
-        cx.timers.set(ready_at, Timer::Export(id));
+        export.set_deadline(cx, ready_at);
     }
 }
 
@@ -252,9 +248,12 @@ pub(crate) struct PendingExport {
     pub(crate) waiting: BTreeSet<NodeId>,
     parts: BTreeMap<NodeId, ExportPart>,
     failed: Vec<(NodeId, ReplicaError)>,
-    deadline: Instant,
     /// The finished response to an export request, while the background throttle delays it.
     throttled_response: Option<Response>,
+}
+
+impl Request for PendingExport {
+    const DEADLINE_TIMER: Option<fn(RequestId) -> Timer> = Some(Timer::Export);
 }
 
 impl PendingExport {

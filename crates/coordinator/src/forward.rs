@@ -17,7 +17,7 @@
 //! ordered correctly even if different owners coordinate them.
 
 use gramme_api::HashedKey;
-use gramme_base::planted;
+use gramme_base::{debug_panic, planted};
 use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
 use gramme_object::Timestamp;
@@ -30,9 +30,9 @@ use gramme_wire::peer::{self, ForwardReply};
 
 use crate::Coordinator;
 use crate::dedup::{PutId, PutRequester};
-use crate::memory::MemoryPermit;
 use crate::route::{rank, routing_scope};
 use crate::strict::is_strict_read;
+use crate::table::Request;
 
 /// The time within which an owner must apply a forwarded put, in microseconds. An owner that responds too late
 /// gets a second attempt with all the remaining time.
@@ -56,10 +56,12 @@ pub(crate) struct PendingForward {
     /// The time after which `sent_to` no longer applies the put, on this node's monotonic clock and as the
     /// owner's Unix time in milliseconds.
     start_by: (Instant, u64),
-    /// The time at which the outcome is reported as unknown: `deadline`, or `start_by` if `sent_to` is down.
+    /// The time at which the outcome is reported as unknown: the deadline, or `start_by` if `sent_to` is down.
     gives_up_at: Instant,
-    deadline: Instant,
-    _memory: MemoryPermit,
+}
+
+impl Request for PendingForward {
+    const DEADLINE_TIMER: Option<fn(RequestId) -> Timer> = Some(Timer::Forward);
 }
 
 /// Returns `true` if the put uses a sloppy quorum, in which fallbacks may replace owners.
@@ -97,8 +99,8 @@ impl Coordinator {
             // a fallback now.
             candidates.retain(|&owner| cluster.peers.state(owner) == MemberState::Alive);
         }
-        let (id, deadline) = (cx.next_request_id(), cx.deadline_after(put.options.timeout_ms));
-        let _memory = self.memory.acquire(put.mutation.size());
+        let deadline = cx.deadline_after(put.options.timeout_ms);
+        let memory = self.memory.acquire(put.mutation.size());
         let (failed, sent_to, window_us, start_by) = (Vec::new(), None, START_WINDOW_US, (deadline, 0));
         let forward = PendingForward {
             hashed_key,
@@ -111,16 +113,14 @@ impl Coordinator {
             window_us,
             start_by,
             gives_up_at: deadline,
-            deadline,
-            _memory,
         };
-        self.forwards.insert(id, forward);
-        cx.timers.set(deadline, Timer::Forward(id));
+        let id = self.forwards.insert(cx, deadline, memory, forward).id();
         self.forward_to_next(local, id);
     }
 
     fn forward_to_next(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(forward) = self.forwards.get_mut(&id) else { return };
+        let Some(forward) = self.forwards.get_mut(id) else { return debug_panic!("the put has ended") };
+        debug_assert!(forward.sent_to.is_none(), "two owners must never have the same put");
         let client_window_us =
             forward.put.options.start_by_ms.map_or(u64::MAX, |limit| {
                 limit.saturating_mul(1_000).saturating_sub(local.cx.now.wall_clock_us)
@@ -129,10 +129,10 @@ impl Coordinator {
             return self.complete_forward(local.cx, id, Err(PutError::Overloaded));
         }
         let Some(owner) = forward.candidates.pop() else {
-            if self.can_act_as_fallback(local, id) {
+            let Some(forward) = self.forwards.get(id) else { return debug_panic!("the put has ended") };
+            if self.can_act_as_fallback(local, forward) {
                 return self.coordinate_as_fallback(local, id);
             }
-            let Some(forward) = self.forwards.get(&id) else { return };
             let rejection = self.check_can_coordinate(local, &forward.hashed_key, &forward.put).err();
             let is_busy = rejection == Some(PutError::Overloaded);
             if is_busy && forward.failed.iter().all(|(_, failure)| *failure == ReplicaError::Overloaded) {
@@ -150,8 +150,8 @@ impl Coordinator {
             return self.coordinate_as_next_owner(local, id);
         }
         let ShardContext { cx, cluster, .. } = local;
-        (forward.sent_to, forward.gives_up_at) = (Some(owner), forward.deadline);
-        let ttl = forward.deadline.since(cx.now.monotonic);
+        (forward.sent_to, forward.gives_up_at) = (Some(owner), forward.deadline());
+        let ttl = forward.remaining_us(cx);
         let mut put = forward.put.clone();
         // The owner gets 90% of the remaining time, so that its reply still arrives before the deadline.
         put.options.timeout_ms = (ttl * 9 / 10_000) as u32;
@@ -170,10 +170,8 @@ impl Coordinator {
     }
 
     /// Returns `true` if this node may act as a fallback and coordinate a put that no owner accepted.
-    fn can_act_as_fallback(&self, local: &mut ShardContext<'_>, id: RequestId) -> bool {
-        let Some(PendingForward { hashed_key, put, failed, .. }) = self.forwards.get(&id) else {
-            return false;
-        };
+    fn can_act_as_fallback(&self, local: &mut ShardContext<'_>, forward: &PendingForward) -> bool {
+        let PendingForward { hashed_key, put, failed, .. } = forward;
         let allows_fallback = failed.iter().all(|(_, failure)| failure.allows_fallback());
         let is_fallback = is_sloppy(local.cluster, put) && local.is_fallback(hashed_key.partition);
         // As with owners, a recovering node does not coordinate, because it may lack versions that it wrote.
@@ -196,7 +194,7 @@ impl Coordinator {
 
     /// Coordinates a routed put on this node if possible, because the preferred owners did not start it.
     fn coordinate_as_next_owner(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(forward) = self.forwards.get(&id) else { return };
+        let Some(forward) = self.forwards.get(id) else { return debug_panic!("the put has ended") };
         match self.check_can_coordinate(local, &forward.hashed_key, &forward.put) {
             Ok(()) => {
                 if let Some((put_id, hashed_key, put)) = self.take_back(local.cx, id) {
@@ -210,9 +208,11 @@ impl Coordinator {
 
     /// Stops forwarding a put, and returns it with its remaining time as the timeout.
     fn take_back(&mut self, cx: &mut StepContext, id: RequestId) -> Option<(PutId, HashedKey, peer::Put)> {
-        let PendingForward { hashed_key, put_id, mut put, deadline, .. } = self.forwards.remove(&id)?;
-        cx.timers.cancel(deadline, Timer::Forward(id));
-        put.options.timeout_ms = (deadline.since(cx.now.monotonic) / 1_000) as u32;
+        let forward = self.forwards.remove(cx, id)?;
+        debug_assert!(forward.sent_to.is_none(), "an owner may still start the put");
+        let timeout_ms = forward.remaining_ms(cx);
+        let PendingForward { hashed_key, put_id, mut put, .. } = forward.state;
+        put.options.timeout_ms = timeout_ms;
         Some((put_id, hashed_key, put))
     }
 
@@ -249,7 +249,7 @@ impl Coordinator {
         reply: ForwardReply,
     ) {
         observe(local, reply.timestamp);
-        let Some(forward) = self.forwards.get_mut(&id).filter(|forward| forward.sent_to == Some(from)) else {
+        let Some(forward) = self.forwards.get_mut(id).filter(|forward| forward.sent_to == Some(from)) else {
             return;
         };
         // A slow link or a long queue can exceed the window although the owner is healthy.
@@ -277,13 +277,12 @@ impl Coordinator {
     ///
     /// The attempt has a new request ID, so that a reply to the first one is not mistaken for its outcome.
     fn forward_again(&mut self, local: &mut ShardContext<'_>, old: RequestId, owner: NodeId) {
-        let Some(mut forward) = self.forwards.remove(&old) else { return };
-        let id = local.cx.next_request_id();
-        local.cx.timers.cancel(forward.deadline, Timer::Forward(old));
-        local.cx.timers.set(forward.deadline, Timer::Forward(id));
-        forward.window_us = u64::MAX;
+        let Some(forward) = self.forwards.renumber(local.cx, old) else {
+            return debug_panic!("the put has ended");
+        };
+        (forward.sent_to, forward.window_us) = (None, u64::MAX);
         forward.candidates.push(owner);
-        self.forwards.insert(id, forward);
+        let id = forward.id();
         self.forward_to_next(local, id);
     }
 
@@ -295,7 +294,7 @@ impl Coordinator {
         node: NodeId,
         failure: ReplicaError,
     ) {
-        if let Some(forward) = self.forwards.get_mut(&id)
+        if let Some(forward) = self.forwards.get_mut(id)
             && forward.sent_to == Some(node)
         {
             if forward.is_routed && failure == ReplicaError::Overloaded && !planted!(RouteAroundOverload) {
@@ -314,16 +313,14 @@ impl Coordinator {
         id: RequestId,
         outcome: Result<peer::ForwardResult, PutError>,
     ) {
-        if let Some(forward) = self.forwards.remove(&id) {
-            cx.timers.cancel(forward.deadline, Timer::Forward(id));
-            self.complete(cx, forward.put_id, outcome);
-        }
+        let Some(forward) = self.forwards.remove(cx, id) else { return debug_panic!("the put has ended") };
+        self.complete(cx, forward.put_id, outcome);
     }
 
     /// Fails a forwarded put with an unknown outcome when its deadline expires.
     pub fn on_forward_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         if let Some(&PendingForward { sent_to: Some(node), start_by: (_, start_by_ms), gives_up_at, .. }) =
-            self.forwards.get(&id)
+            self.forwards.get(id).map(|forward| &forward.state)
             && gives_up_at <= local.cx.now.monotonic
         {
             observe(local, Timestamp::from_millis(start_by_ms));
@@ -334,20 +331,18 @@ impl Coordinator {
 
     /// Sends the reads of strict keys that are waiting for `node` to the next owner. A read can safely run twice.
     pub(crate) fn reroute_strict_reads(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
-        let waiting = self
-            .forwards
-            .iter()
-            .filter(|(_, forward)| forward.sent_to == Some(node) && is_strict_read(&forward.put));
-        for id in waiting.map(|(id, _)| *id).collect::<Vec<_>>() {
+        for id in
+            self.forwards.ids_where(|forward| forward.sent_to == Some(node) && is_strict_read(&forward.put))
+        {
             self.on_forward_not_started(local, id, node, ReplicaError::Timeout);
         }
     }
 
     /// Gives up on each put that was forwarded to `node` as soon as that node can no longer apply it.
     pub(crate) fn on_forward_peer_down(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
-        for (&id, forward) in self.forwards.iter_mut().filter(|(_, forward)| forward.sent_to == Some(node)) {
+        for forward in self.forwards.iter_mut().filter(|forward| forward.sent_to == Some(node)) {
             forward.gives_up_at = forward.start_by.0;
-            local.cx.timers.set(forward.gives_up_at, Timer::Forward(id));
+            local.cx.timers.set(forward.gives_up_at, Timer::Forward(forward.id()));
         }
     }
 }

@@ -6,22 +6,23 @@
 
 use bytes::Bytes;
 use gramme_api::{BucketProperties, ClientGet, GetResult, HashedKey, Response};
+use gramme_base::debug_panic;
 use gramme_cluster::{ClusterState, QuorumSpec};
 use gramme_gossip::MemberState;
 use gramme_object::{Excerpt, Key, Object, Projection, StoredObject, limits};
 use gramme_quorum::{DotQuery, GetAction, GetError, GetFsm, GetOptions, GetReply, ReplicaError, ReplyExtras};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
-use gramme_step::{ClientRequestId, Instant, RequestId, StepContext, Timer};
+use gramme_step::{ClientRequestId, RequestId, StepContext, Timer};
 use gramme_vclock::Context;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{self, KeyRange, Read, ReadReply, Repair, ReplicaStatus, ReplyHeader};
 
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
-use crate::memory::MemoryPermit;
 use crate::put::{CurrentValue, PutEvent};
 use crate::range::{RangeEvent, ReplicaRows, rows_bytes};
 use crate::read_router::ReadRoute;
+use crate::table::{Entry, Request};
 use crate::{Coordinator, LINGER_US};
 
 /// The time to live of a read repair message, in microseconds.
@@ -121,11 +122,13 @@ pub(crate) struct PendingGet {
     last: StoredObject,
     /// For a range query, the key range to read instead of a single key, and the rows from each replica.
     key_range: Option<Box<(KeyRange, Vec<ReplicaRows>)>>,
-    deadline: Instant,
-    memory: MemoryPermit,
 }
 
-impl PendingGet {
+impl Request for PendingGet {
+    const DEADLINE_TIMER: Option<fn(RequestId) -> Timer> = Some(Timer::Get);
+}
+
+impl Entry<PendingGet> {
     fn to_result(&self, local: &ShardContext<'_>, object: Object) -> Result<GetResult, GetError> {
         local.get_result(&self.hashed_key.key, object, self.allow_mult, self.fsm.owners_responded())
     }
@@ -217,8 +220,6 @@ impl Coordinator {
         let GetParams { r, pr, allow_mult, sloppy, read_all, session } = params;
         local.cx.stats.gets_coordinated += u64::from(matches!(requester, GetRequester::Client(_)));
         let hashed_key = local.cluster.map.hash_key(key);
-        let (id, deadline) = (local.cx.next_request_id(), local.cx.deadline_after(options.timeout_ms));
-        local.cx.timers.set(deadline, Timer::Get(id));
         let mut fsm = new_get_fsm(local.cluster, hashed_key.partition, r, pr);
         fsm.set_projection(projection);
         let (includes_fallbacks, backoff_us) = (false, SESSION_MIN_BACKOFF_US);
@@ -238,48 +239,40 @@ impl Coordinator {
             fsm,
             last: StoredObject::default(),
             key_range: self.key_range_for(requester).map(|key_range| Box::new((key_range, Vec::new()))),
-            deadline,
-            memory: self.memory.acquire(0),
         };
-        self.gets.insert(id, Box::new(get));
+        let deadline = local.cx.deadline_after(options.timeout_ms);
+        let id = self.gets.insert(local.cx, deadline, self.memory.acquire(0), get).id();
         self.send_reads(local, id);
     }
 
     /// Chooses the replicas that a get queries first, and sends them the read.
     fn send_reads(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(get) = self.gets.get_mut(&id) else { return };
-        get.fsm.require_session(get.session.clone());
+        let Some(get) = self.gets.get_mut(id) else { return debug_panic!("the get has ended") };
+        debug_assert!(!get.fsm.has_responded(), "a get that has responded starts no reads");
+        get.state.fsm.require_session(get.state.session.clone());
         if get.sloppy {
-            get.fsm.allow_fallbacks(max_fallbacks(local.cluster, get.hashed_key.partition));
+            get.state.fsm.allow_fallbacks(max_fallbacks(local.cluster, get.state.hashed_key.partition));
             assign_fallbacks_for_unreachable(local, get.hashed_key.partition, &mut get.fsm, None);
         }
         let ShardContext { cx, cluster, store } = local;
-        let partition = get.hashed_key.partition;
+        let (partition, read_all, deadline) = (get.hashed_key.partition, get.read_all, get.deadline());
         let is_usable = store.check_eligible(partition).is_ok() && !store.is_overloaded(cx);
-        get.route = self.read_router.route(
-            cx,
-            cluster,
-            partition,
-            &mut get.fsm,
-            is_usable,
-            get.read_all,
-            get.deadline,
-        );
-        let get = &**get;
+        get.route =
+            self.read_router.route(cx, cluster, partition, &mut get.fsm, is_usable, read_all, deadline);
         get.fsm.participants().for_each(|to| send_first_read(local, id, get, to));
     }
 
     /// Sends a get's read to the replicas that it has kept in reserve.
     fn read_from_reserves(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(get) = self.gets.get_mut(&id) else { return };
-        for to in get.route.release_reserves(local.cluster, &mut get.fsm) {
+        let Some(get) = self.gets.get_mut(id) else { return debug_panic!("the get has ended") };
+        for to in get.state.route.release_reserves(local.cluster, &mut get.state.fsm) {
             send_first_read(local, id, get, to);
         }
     }
 
     /// Sends the gets whose replies are late to the replicas that they have kept in reserve.
     pub fn on_hedge_timer(&mut self, local: &mut ShardContext<'_>) {
-        let gets = self.gets.iter().map(|(id, get)| (*id, &get.route, &get.fsm));
+        let gets = self.gets.iter().map(|get| (get.id(), &get.route, &get.fsm));
         for id in self.read_router.on_timer(local.cx, gets) {
             self.read_from_reserves(local, id);
         }
@@ -287,10 +280,10 @@ impl Coordinator {
 
     /// Performs the next action of a get's state machine after a reply, failure or timeout.
     fn on_get(&mut self, local: &mut ShardContext<'_>, id: RequestId, action: GetAction) {
-        if self.gets.get(&id).is_some_and(|get| get.fsm.needs_reserves()) {
+        if self.gets.get(id).is_some_and(|get| get.fsm.needs_reserves()) {
             self.read_from_reserves(local, id);
         }
-        let Some(get) = self.gets.get_mut(&id) else { return };
+        let Some(get) = self.gets.get_mut(id) else { return debug_panic!("the get has ended") };
         let cx = &mut *local.cx;
         match action {
             GetAction::Wait | GetAction::Finished => {}
@@ -312,9 +305,7 @@ impl Coordinator {
                 return self.send_queries(local, id, queries, true);
             }
             GetAction::ReplicaResponse(object) => {
-                cx.timers.cancel(get.deadline, Timer::Get(id));
-                get.deadline = get.deadline.min(cx.now.monotonic + LINGER_US);
-                cx.timers.set(get.deadline, Timer::Get(id));
+                get.limit_deadline(cx, LINGER_US);
                 get.memory.release();
                 if get.key_range.is_none() {
                     cx.stats.record_siblings(object.siblings().len());
@@ -326,7 +317,7 @@ impl Coordinator {
             }
         }
         self.assign_get_fallbacks(local, id);
-        if self.gets.get(&id).is_some_and(|get| get.fsm.has_responded() && get.fsm.is_complete()) {
+        if self.gets.get(id).is_some_and(|get| get.fsm.has_responded() && get.fsm.is_complete()) {
             self.finish_get(local, id);
         }
     }
@@ -338,7 +329,7 @@ impl Coordinator {
         id: RequestId,
         update: impl FnOnce(&mut GetFsm) -> GetAction,
     ) {
-        if let Some(get) = self.gets.get_mut(&id) {
+        if let Some(get) = self.gets.get_mut(id) {
             let action = update(&mut get.fsm);
             self.on_get(local, id, action);
         }
@@ -349,8 +340,8 @@ impl Coordinator {
     ///
     /// Queries other nodes that may hold those versions, and then retries the whole get after a backoff.
     fn on_session_not_satisfied(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(get) = self.gets.get_mut(&id) else { return };
-        if local.cx.now.monotonic >= get.deadline {
+        let Some(get) = self.gets.get_mut(id) else { return debug_panic!("the get has ended") };
+        if local.cx.now.monotonic >= get.deadline() {
             self.respond_get(local, id, Err(GetError::SessionNotSatisfied));
             return self.finish_get(local, id);
         }
@@ -366,7 +357,7 @@ impl Coordinator {
         if observers.is_empty() {
             let at = local.cx.now.monotonic + get.backoff_us;
             get.backoff_us = (get.backoff_us * 2).min(SESSION_MAX_BACKOFF_US);
-            return local.cx.timers.set(at.min(get.deadline), Timer::GetRetry(id));
+            return local.cx.timers.set(at.min(get.deadline()), Timer::GetRetry(id));
         }
         local.cx.stats.gets_second_round += 1;
         observers.into_iter().for_each(|to| self.read_from(local, id, to));
@@ -374,8 +365,8 @@ impl Coordinator {
 
     /// Retries a get after its backoff, because the versions that its session requires may have arrived.
     pub fn on_get_retry(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(get) = self.gets.get_mut(&id).filter(|get| !get.fsm.has_responded()) else { return };
-        if local.cx.now.monotonic >= get.deadline {
+        let Some(get) = self.gets.get_mut(id).filter(|get| !get.fsm.has_responded()) else { return };
+        if local.cx.now.monotonic >= get.deadline() {
             return;
         }
         // Ignore replies to earlier follow-up queries.
@@ -388,20 +379,15 @@ impl Coordinator {
     /// ignored.
     pub(crate) fn on_get_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
         let is_changed = |get: &PendingGet| changed.binary_search(&get.hashed_key.partition).is_ok();
-        let affected: Vec<RequestId> =
-            self.gets.iter().filter(|(_, get)| is_changed(get)).map(|(id, _)| *id).collect();
-        for old in affected {
+        for old in self.gets.ids_where(is_changed) {
             self.queries.retain(|_, pending| pending.get != old);
-            let Some(mut get) = self.gets.remove(&old) else { continue };
-            local.cx.timers.cancel(get.deadline, Timer::Get(old));
+            let Some(mut get) = self.gets.remove(local.cx, old) else { continue };
             if get.fsm.has_responded() {
                 continue;
             }
             local.cx.stats.gets_restarted += 1;
             get.restart(local.cluster);
-            let id = local.cx.next_request_id();
-            local.cx.timers.set(get.deadline, Timer::Get(id));
-            self.gets.insert(id, get);
+            let id = self.gets.reinsert(local.cx, get).id();
             self.send_reads(local, id);
         }
     }
@@ -409,7 +395,7 @@ impl Coordinator {
     /// Handles the timeout of a get that is waiting for a large value from one replica, so that it can ask
     /// another.
     pub fn on_get_value_timeout(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        if let Some(get) = self.gets.get(&id) {
+        if let Some(get) = self.gets.get(id) {
             self.read_router.on_value_timeout(&get.route, &get.fsm);
         }
         self.update_get(local, id, GetFsm::on_value_timeout);
@@ -417,14 +403,14 @@ impl Coordinator {
 
     /// Sends a get's read to one node, which may be this node.
     fn read_from(&mut self, local: &mut ShardContext<'_>, id: RequestId, to: NodeId) {
-        if let Some(get) = self.gets.get(&id) {
+        if let Some(get) = self.gets.get(id) {
             send_first_read(local, id, get, to);
         }
     }
 
     /// Sends a get's read to fallbacks in place of the owners that failed.
     fn assign_get_fallbacks(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        while let Some(get) = self.gets.get_mut(&id).filter(|get| !get.fsm.has_responded())
+        while let Some(get) = self.gets.get_mut(id).filter(|get| !get.fsm.has_responded())
             && let Some(position) = get.fsm.next_unfilled()
         {
             match assign_fallback(local, get.hashed_key.partition, &mut get.fsm, position) {
@@ -437,10 +423,9 @@ impl Coordinator {
     /// Sends the gets that are waiting for a node suspected of being down to fallback nodes as well.
     pub(crate) fn on_get_peer_suspect(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
         let is_waiting = |get: &PendingGet| get.fsm.is_pending(node) && !get.fsm.has_responded();
-        let waiting = self.gets.iter().filter(|(_, get)| is_waiting(get));
-        for id in waiting.map(|(id, _)| *id).collect::<Vec<_>>() {
+        for id in self.gets.ids_where(is_waiting) {
             self.read_from_reserves(local, id);
-            let Some(get) = self.gets.get_mut(&id) else { continue };
+            let Some(get) = self.gets.get_mut(id) else { continue };
             let position = get.fsm.position_of(node);
             let to = position.and_then(|position| {
                 assign_fallback(local, get.hashed_key.partition, &mut get.fsm, position)
@@ -494,7 +479,7 @@ impl Coordinator {
             return self.on_query_reply(local, from, pending, reply);
         }
         // A reply to a finished get can be ignored: the next heartbeat carries the same information.
-        let Some(get) = self.gets.get(&id) else { return self.on_explain_reply(local, from, id, reply) };
+        let Some(get) = self.gets.get(id) else { return self.on_explain_reply(local, from, id, reply) };
         let partition = get.hashed_key.partition;
         let has_newer_layout = local.observe_reply(from, partition, &reply.header);
         if has_newer_layout && reply.header.status == ReplicaStatus::StaleEpoch {
@@ -506,7 +491,8 @@ impl Coordinator {
         if !self.reserve_memory(local.cx, id, reply_bytes(&reply)) {
             return self.on_get_failure(local, id, from, ReplicaError::Overloaded);
         }
-        let Some(get) = self.gets.get_mut(&id) else { return };
+        let Some(get) = self.gets.get_mut(id) else { return debug_panic!("the get has ended") };
+        let get = &mut get.state;
         if let (Some(key_range), Some(extras)) = (&mut get.key_range, &mut reply.extras)
             && get.fsm.is_pending(from)
         {
@@ -528,7 +514,7 @@ impl Coordinator {
     /// that would exceed the memory limit.
     fn reserve_memory(&mut self, cx: &StepContext, get: RequestId, bytes: usize) -> bool {
         let max = cx.limits.in_flight_bytes;
-        self.gets.get_mut(&get).is_none_or(|get| get.memory.try_grow(bytes, max))
+        self.gets.get_mut(get).is_none_or(|get| get.memory.try_grow(bytes, max))
     }
 
     /// Sends follow-up queries that check whether versions were superseded, or that fetch their values.
@@ -546,7 +532,7 @@ impl Coordinator {
     }
 
     fn send_query(&mut self, local: &mut ShardContext<'_>, pending: Reading) {
-        let Some(get) = self.gets.get(&pending.get) else { return };
+        let Some(get) = self.gets.get(pending.get) else { return debug_panic!("the get has ended") };
         let (query_id, to) = (local.cx.next_request_id(), pending.query.node);
         let (dots, needs_values) = (pending.query.dots.clone(), pending.is_value_fetch);
         // A check may reveal newer versions, which the earlier excerpts do not describe.
@@ -569,7 +555,7 @@ impl Coordinator {
         pending: Reading,
         mut reply: ReadReply,
     ) {
-        let Some(get) = self.gets.get_mut(&pending.get).filter(|_| pending.query.node == from) else {
+        let Some(get) = self.gets.get_mut(pending.get).filter(|_| pending.query.node == from) else {
             return;
         };
         let partition = get.hashed_key.partition;
@@ -616,7 +602,7 @@ impl Coordinator {
     ///
     /// A client receives only the visible versions. A put receives the full merged object.
     fn respond_get(&mut self, local: &mut ShardContext<'_>, id: RequestId, result: Result<Object, GetError>) {
-        let Some(get) = self.gets.get_mut(&id) else { return };
+        let Some(get) = self.gets.get_mut(id) else { return debug_panic!("the get has ended") };
         match get.requester {
             GetRequester::Range(page) => {
                 let (replica_rows, owners) = (
@@ -654,10 +640,9 @@ impl Coordinator {
 
     /// Removes a completed get and sends read repairs to the out-of-date replicas.
     fn finish_get(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(get) = self.gets.remove(&id) else { return };
+        let Some(get) = self.gets.remove(local.cx, id) else { return debug_panic!("the get has ended") };
         self.queries.retain(|_, pending| pending.get != id);
         let ShardContext { cx, cluster, .. } = local;
-        cx.timers.cancel(get.deadline, Timer::Get(id));
         // A CRDT write replicates everything that it has read.
         if matches!(get.requester, GetRequester::PendingPut(_)) && get.hashed_key.key.is_crdt() {
             return;
@@ -697,14 +682,8 @@ impl Coordinator {
 
     pub(crate) fn exclude_own_reads(&mut self, local: &mut ShardContext<'_>) {
         let local_id = local.cx.local_id();
-        for id in self.gets.keys().copied().collect::<Vec<_>>() {
-            if self
-                .gets
-                .get(&id)
-                .is_some_and(|get| local.store.check_eligible(get.hashed_key.partition).is_err())
-            {
-                self.update_get(local, id, |request| request.exclude(local_id, ReplicaError::Recovering));
-            }
+        for id in self.gets.ids_where(|get| local.store.check_eligible(get.hashed_key.partition).is_err()) {
+            self.update_get(local, id, |request| request.exclude(local_id, ReplicaError::Recovering));
         }
     }
 }
@@ -753,7 +732,7 @@ fn to_reply_extras(extras: Option<&peer::ReadReplyExtras>) -> ReplyExtras {
 }
 
 /// Sends a get's read to a replica that it has not queried yet.
-fn send_first_read(local: &mut ShardContext<'_>, id: RequestId, get: &PendingGet, to: NodeId) {
+fn send_first_read(local: &mut ShardContext<'_>, id: RequestId, get: &Entry<PendingGet>, to: NodeId) {
     let is_remote_owner = to != local.cx.local_id() && get.fsm.is_owner(to);
     let may_omit = is_remote_owner && get.route.value_source != Some(to);
     let omit_above_bytes = if may_omit { local.cx.limits.large_value_bytes } else { 0 };
@@ -764,12 +743,12 @@ fn send_first_read(local: &mut ShardContext<'_>, id: RequestId, get: &PendingGet
 fn send_read(
     local: &mut ShardContext<'_>,
     id: RequestId,
-    get: &PendingGet,
+    get: &Entry<PendingGet>,
     to: NodeId,
     (omit_above_bytes, extras): ReadParams,
 ) {
     let ShardContext { cx, cluster, .. } = local;
-    let ttl = get.deadline.since(cx.now.monotonic);
+    let ttl = get.remaining_us(cx);
     let header = request_header(cluster, get.hashed_key.partition);
     let read = Read { header, key: get.hashed_key.key.clone(), omit_above_bytes, extras };
     cx.send(to, id, ttl, PeerMessage::Read(read));

@@ -14,6 +14,7 @@ mod range;
 mod read_router;
 mod route;
 mod strict;
+mod table;
 mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gramme_quorum::{QuorumNotMet, ReplicaError};
 use gramme_ring::{Layout, NodeId, PartitionId};
 use gramme_shard::ShardContext;
-use gramme_step::{Instant, LoadFailed, ReplyTo, RequestId, StepContext};
+use gramme_step::{Instant, LoadFailed, ReplyTo, RequestId, StepContext, Timer};
 
 use crate::dedup::{DedupTable, PutId};
 use crate::explain::PendingExplain;
@@ -29,15 +30,15 @@ use crate::export::PendingExport;
 use crate::forward::PendingForward;
 use crate::get::{PendingGet, Reading};
 use crate::list::PendingList;
-use crate::put::{PendingPut, PutQueues, ScriptLocks};
+use crate::put::{PendingPut, PutEvent, PutQueues, ScriptLocks};
 use crate::range::PendingRange;
 use crate::read_router::ReadRouter;
 use crate::strict::{ProposalEvent, Proposals};
+use crate::table::RequestTable;
 use crate::watch::Watches;
 
 pub use export::{ClientExport, ExportKind, hash_range_in};
 pub use memory::RequestMemory;
-pub use put::{CurrentValue, PutEvent};
 
 /// The time that a request waits for late replies after reaching its quorum, in microseconds.
 const LINGER_US: u64 = 2_000_000;
@@ -50,24 +51,24 @@ fn failed_at(node: NodeId, failure: ReplicaError) -> QuorumNotMet {
 /// The state of all requests that one shard coordinates or forwards, by request ID.
 #[derive(Debug, Default)]
 pub struct Coordinator {
-    gets: BTreeMap<RequestId, Box<PendingGet>>,
+    gets: RequestTable<PendingGet>,
     /// Chooses the owners that each get queries first.
     read_router: ReadRouter,
     /// The in-flight follow-up queries that gets sent to replicas to fetch values or check for superseded
     /// versions, by request ID.
     queries: BTreeMap<RequestId, Reading>,
-    puts: BTreeMap<RequestId, Box<PendingPut>>,
+    puts: RequestTable<PendingPut>,
     /// Whether any put may be waiting for another one to send a base to a replica.
     has_writes_awaiting_base: bool,
     put_queues: PutQueues,
     script_locks: ScriptLocks,
     proposals: Proposals,
-    forwards: BTreeMap<RequestId, PendingForward>,
-    lists: BTreeMap<RequestId, PendingList>,
-    ranges: BTreeMap<RequestId, PendingRange>,
+    forwards: RequestTable<PendingForward>,
+    lists: RequestTable<PendingList>,
+    ranges: RequestTable<PendingRange>,
     watches: Watches,
-    explains: BTreeMap<RequestId, PendingExplain>,
-    exports: BTreeMap<RequestId, PendingExport>,
+    explains: RequestTable<PendingExplain>,
+    exports: RequestTable<PendingExport>,
     /// The earliest time at which the background throttle allows the next export response.
     next_export_at: Instant,
     dedup: DedupTable,
@@ -87,6 +88,38 @@ impl Coordinator {
     pub fn in_flight(&self) -> usize {
         let reads = self.gets.len() + self.lists.len() + self.explains.len() + self.exports.len();
         reads + self.puts.len() + self.put_queues.len() + self.proposals.len() + self.forwards.len()
+    }
+
+    /// Asserts the invariants that hold between steps.
+    ///
+    /// # Panics
+    /// Panics if a put waits for a base that nothing sends, or if a shard without requests has state or a deadline
+    /// timer left over from one.
+    pub fn assert_invariants(&self, cx: &StepContext) {
+        if self.has_writes_awaiting_base {
+            self.assert_bases_in_flight();
+        }
+        if self.in_flight() > 0 || !self.watches.is_empty() {
+            return;
+        }
+        assert!(self.queries.is_empty() && self.ranges.len() == 0, "a query has outlived its gets");
+        assert!(self.put_queues.is_idle(), "a batch has outlived its put");
+        assert!(self.proposals.is_empty(), "a rewrite was never started");
+        assert!(self.progress_waiters.is_empty(), "a peer waits for a put that has ended");
+        assert_eq!(cx.timers.iter().find(Timer::ends_with_request), None, "a timer has outlived its request");
+    }
+
+    /// Asserts that nothing remains of any request. See `Replica::assert_idle`.
+    ///
+    /// # Panics
+    /// Panics if this shard has a request, a request's timer or a lock, or if any shard holds request memory.
+    pub fn assert_idle(&self, cx: &StepContext) {
+        assert_eq!((self.in_flight(), cx.open_requests), (0, 0), "a request has not ended");
+        assert!(self.watches.is_empty(), "a watch has not ended");
+        assert!(self.dedup.is_complete(), "a put has ended without an outcome");
+        assert!(self.script_locks.is_empty(), "a key is still locked");
+        assert!(self.memory.is_unused(), "request memory has leaked");
+        assert_eq!(cx.timers.iter().find(Timer::belongs_to_request), None, "a request's timer remains");
     }
 
     /// Returns `true` if new requests must be rejected because of load.
@@ -143,7 +176,7 @@ impl Coordinator {
     pub fn on_peer_down(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
         self.reroute_strict_reads(local, node);
         self.on_forward_peer_down(local, node);
-        for id in self.proposals.ids().collect::<Vec<_>>() {
+        for id in self.proposals.ids() {
             self.on_strict_failure(local, id, node, ReplicaError::Timeout);
         }
         for id in self.waiting_for(node) {
@@ -155,12 +188,14 @@ impl Coordinator {
     /// Returns the requests that are waiting for a reply from `node`, excluding forwarded puts.
     fn waiting_for(&self, node: NodeId) -> Vec<RequestId> {
         let queries = self.queries.iter().filter(|(_, pending)| pending.query.node == node);
-        let gets = self.gets.iter().filter(|(_, get)| get.fsm.is_pending(node));
-        let puts = self.puts.iter().filter(|(_, put)| put.write.is_some() && put.fsm.is_pending(node));
-        let lists = self.lists.iter().filter(|(_, list)| list.waiting.contains(&node));
-        let exports = self.exports.iter().filter(|(_, export)| export.waiting.contains(&node));
-        let ids = gets.map(|(id, _)| id).chain(puts.map(|(id, _)| id)).chain(lists.map(|(id, _)| id));
-        ids.chain(exports.map(|(id, _)| id)).chain(queries.map(|(id, _)| id)).copied().collect()
+        [
+            self.gets.ids_where(|get| get.fsm.is_pending(node)),
+            self.puts.ids_where(|put| put.is_waiting_for(node)),
+            self.lists.ids_where(|list| list.waiting.contains(&node)),
+            self.exports.ids_where(|export| export.waiting.contains(&node)),
+            queries.map(|(id, _)| *id).collect(),
+        ]
+        .concat()
     }
 
     /// Restarts the requests for partitions whose owners changed. `changed` must be sorted in ascending
@@ -177,10 +212,10 @@ impl Coordinator {
 
     /// Recomputes the partition of each in-flight request, because partitions may have been split.
     fn update_partitions(&mut self, layout: &Layout) {
-        let gets = self.gets.values_mut().map(|get| &mut get.hashed_key);
-        let puts = self.puts.values_mut().map(|put| &mut put.hashed_key);
-        let forwards = self.forwards.values_mut().map(|forward| &mut forward.hashed_key);
-        let explains = self.explains.values_mut().map(|explain| &mut explain.hashed_key);
+        let gets = self.gets.iter_mut().map(|get| &mut get.hashed_key);
+        let puts = self.puts.iter_mut().map(|put| &mut put.hashed_key);
+        let forwards = self.forwards.iter_mut().map(|forward| &mut forward.hashed_key);
+        let explains = self.explains.iter_mut().map(|explain| &mut explain.hashed_key);
         for hashed_key in gets.chain(puts).chain(forwards).chain(explains) {
             hashed_key.partition = layout.partition_of(hashed_key.hash);
         }

@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gramme_api::{BucketProperties, ClientListKeys, Cursor, HashedKey, KeysPage, Response, ScanBound};
-use gramme_base::planted;
+use gramme_base::{debug_panic, planted};
 use gramme_cluster::{ClusterState, QuorumSpec};
 use gramme_object::Key;
 use gramme_quorum::{GetError, GetOptions, Quorum, QuorumNotMet, ReplicaError, ReplicaSet};
@@ -28,7 +28,7 @@ use gramme_wire::peer::{ListKeys, ListKeysReply, ListedRow, ReplicaStatus};
 
 use crate::Coordinator;
 use crate::get::GetRequester;
-use crate::memory::MemoryPermit;
+use crate::table::Request;
 
 /// The maximum number of keys in one page of a listing that are read individually, which bounds the page's
 /// latency.
@@ -55,8 +55,10 @@ pub(crate) struct PendingList {
     divergent: Vec<Key>,
     /// The number of gets in flight.
     reading: usize,
-    deadline: Instant,
-    memory: MemoryPermit,
+}
+
+impl Request for PendingList {
+    const DEADLINE_TIMER: Option<fn(RequestId) -> Timer> = Some(Timer::List);
 }
 
 impl PendingList {
@@ -192,11 +194,6 @@ impl Coordinator {
             limit: request.limit,
         };
         let waiting: BTreeSet<NodeId> = cluster.map.members().iter().map(|member| member.id).collect();
-        let (id, ttl) = (cx.next_request_id(), deadline.since(cx.now.monotonic));
-        for member in &waiting {
-            cx.send(*member, id, ttl, PeerMessage::ListKeys(message.clone()));
-        }
-        cx.timers.set(deadline, Timer::List(id));
         let list = PendingList {
             request_id,
             request,
@@ -208,18 +205,19 @@ impl Coordinator {
             keys: Vec::new(),
             divergent: Vec::new(),
             reading: 0,
-            deadline,
-            memory: self.memory.acquire(0),
         };
-        self.lists.insert(id, list);
+        let list = self.lists.insert(cx, deadline, self.memory.acquire(0), list);
+        for member in &list.waiting {
+            cx.send(*member, list.id(), list.remaining_us(cx), PeerMessage::ListKeys(message.clone()));
+        }
     }
 
     /// Restarts the listings that are waiting for replies, because the replies so far may no longer count.
     pub(crate) fn restart_lists(&mut self, local: &mut ShardContext<'_>) {
-        let waiting: Vec<_> = self.lists.extract_if(.., |_, list| !list.waiting.is_empty()).collect();
-        for (id, list) in waiting {
-            local.cx.timers.cancel(list.deadline, Timer::List(id));
-            self.request_rows(local, list.request_id, list.request, list.deadline);
+        for id in self.lists.ids_where(|list| !list.waiting.is_empty()) {
+            let Some(list) = self.lists.remove(local.cx, id) else { continue };
+            let deadline = list.deadline();
+            self.request_rows(local, list.request_id, list.state.request, deadline);
         }
     }
 
@@ -231,7 +229,7 @@ impl Coordinator {
         id: RequestId,
         reply: ListKeysReply,
     ) {
-        let Some(list) = self.lists.get_mut(&id).filter(|list| list.waiting.contains(&from)) else { return };
+        let Some(list) = self.lists.get_mut(id).filter(|list| list.waiting.contains(&from)) else { return };
         if reply.header.status == ReplicaStatus::StaleEpoch
             && reply.header.epoch > local.cluster.map.layout().id()
         {
@@ -259,7 +257,7 @@ impl Coordinator {
         node: NodeId,
         failure: ReplicaError,
     ) {
-        if let Some(list) = self.lists.get_mut(&id)
+        if let Some(list) = self.lists.get_mut(id)
             && list.waiting.remove(&node)
         {
             list.replies.insert(node, Err(failure));
@@ -268,7 +266,7 @@ impl Coordinator {
     }
 
     fn check_quorums(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(list) = self.lists.get_mut(&id) else { return };
+        let Some(list) = self.lists.get_mut(id) else { return debug_panic!("the listing has ended") };
         match list.has_quorums(local.cluster) {
             Ok(false) => {}
             Ok(true) => {
@@ -281,7 +279,7 @@ impl Coordinator {
 
     /// Starts gets for the keys of a page on which the replicas disagree, or responds if none remain.
     fn read_divergent(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        while let Some(list) = self.lists.get_mut(&id).filter(|list| list.reading < MAX_CONCURRENT_GETS) {
+        while let Some(list) = self.lists.get_mut(id).filter(|list| list.reading < MAX_CONCURRENT_GETS) {
             let Some(key) = list.divergent.pop() else {
                 if list.reading == 0 {
                     self.complete_list(local.cx, id, None);
@@ -289,7 +287,7 @@ impl Coordinator {
                 return;
             };
             list.reading += 1;
-            let timeout_ms = (list.deadline.since(local.cx.now.monotonic) / 1_000) as u32;
+            let timeout_ms = list.remaining_ms(local.cx);
             let options = GetOptions { r: list.r, sloppy: Some(false), timeout_ms, ..GetOptions::default() };
             self.start_get(local, GetRequester::Listing(id), key, &options);
         }
@@ -302,7 +300,8 @@ impl Coordinator {
         id: RequestId,
         result: Result<Option<Key>, GetError>,
     ) {
-        let Some(list) = self.lists.get_mut(&id) else { return };
+        let Some(list) = self.lists.get_mut(id) else { return };
+        debug_assert!(list.waiting.is_empty(), "a listing reads keys only once it has its quorums");
         match result {
             Ok(key) => {
                 list.keys.extend(key);
@@ -316,7 +315,7 @@ impl Coordinator {
     /// Fails a key listing whose deadline has expired.
     pub fn on_list_deadline(&mut self, cx: &mut StepContext, cluster: &ClusterState, id: RequestId) {
         // A listing that is not waiting for rows fails with its gets, whose deadlines are no later.
-        let Some(list) = self.lists.get_mut(&id).filter(|list| !list.waiting.is_empty()) else { return };
+        let Some(list) = self.lists.get_mut(id).filter(|list| !list.waiting.is_empty()) else { return };
         let unresponsive = std::mem::take(&mut list.waiting);
         list.replies.extend(unresponsive.into_iter().map(|node| (node, Err(ReplicaError::Timeout))));
         let not_met = list.has_quorums(cluster).err().unwrap_or_default();
@@ -324,8 +323,9 @@ impl Coordinator {
     }
 
     fn complete_list(&mut self, cx: &mut StepContext, id: RequestId, error: Option<GetError>) {
-        let Some(list) = self.lists.remove(&id) else { return };
-        cx.timers.cancel(list.deadline, Timer::List(id));
+        let Some(list) = self.lists.remove(cx, id).map(|list| list.state) else {
+            return debug_panic!("the listing has ended");
+        };
         let next = list.through.next(u64::MAX).map(|(hash, after)| Cursor { hash: KeyHash(hash), after });
         let page = KeysPage { keys: list.keys, next };
         cx.reply(list.request_id, Response::ListKeys(error.map_or(Ok(page), Err)));

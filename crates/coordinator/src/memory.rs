@@ -25,6 +25,11 @@ pub struct RequestMemory {
 }
 
 impl RequestMemory {
+    /// Returns `true` if no request or watch holds any memory.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.requests.load(Ordering::Relaxed) == 0 && self.watches.load(Ordering::Relaxed) == 0
+    }
+
     /// Returns `true` if in-flight requests hold at least `max_bytes` of memory.
     #[must_use]
     pub(crate) fn is_full(&self, max_bytes: u64) -> bool {

@@ -1,8 +1,9 @@
 //! Coordinates put requests, as an owner of the key or, if no owner is reachable, as a fallback.
 //!
-//! [`Coordinator::on_put`] drives a put from start to finish. It reads the current value if the write depends
-//! on it, applies the mutation ([`gramme_object::Object::apply`]), stores the result locally and on the other
-//! owners, responds after W acknowledgments, and then waits for the remaining replicas.
+//! [`Coordinator::on_put`] reads the current value if the write depends on it, applies the mutation
+//! ([`gramme_object::Object::apply`]), and stores the result locally and on the other owners.
+//! [`Coordinator::on_put_action`] responds after W acknowledgments, and then waits for the remaining replicas.
+//! A put's [`Stage`] says which event it waits for, and [`Coordinator::end_put`] is its only exit.
 //!
 //! # Admission
 //!
@@ -27,10 +28,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_api::{BucketDurability, BucketProperties, ClientPut, HashedKey, Response};
-use gramme_base::{Codec, planted};
+use gramme_base::{Codec, debug_panic, planted};
 use gramme_cluster::{ClusterState, PartitionMap, QuorumSpec};
 use gramme_object::{
-    CommandOutcome, CrdtOutcome, Freshness, Mutation, MutationError, MutationResult, Object, Replies, limits,
+    CrdtOutcome, Freshness, Mutation, MutationError, MutationResult, Object, Replies, limits,
 };
 use gramme_quorum::{
     Ack, ActorEpoch, GetError, GetOptions, PutAction, PutError, PutFsm, PutOptions, PutRequirements, Quorum,
@@ -39,8 +40,8 @@ use gramme_quorum::{
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{Ineligible, ShardContext, request_header, to_replica_error};
 use gramme_step::{
-    CachedObject, ClientRequestId, DurabilityLevel, Instant, LoadFailed, ReplyTo, RequestId, ShardEvent,
-    SpaceUse, StepContext, Timer, WriteOptions, WriteWaiter,
+    CachedObject, ClientRequestId, DurabilityLevel, LoadFailed, ReplyTo, RequestId, ShardEvent, SpaceUse,
+    StepContext, Timer, WriteOptions, WriteWaiter,
 };
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
@@ -48,7 +49,7 @@ use gramme_wire::peer::{
     self, Durability, ForwardResult, Priority, ReplicaStatus, ReplyHeader, Write, WriteReply,
 };
 
-pub use self::apply::CurrentValue;
+pub(crate) use self::apply::CurrentValue;
 use self::apply::{Applied, apply_mutation, can_read_completely, is_amplified};
 use self::bases::BaseTransfer;
 pub(crate) use self::combine::PutQueues;
@@ -57,9 +58,9 @@ pub(crate) use self::script::ScriptLocks;
 use crate::dedup::{DedupResult, DedupWindow, PutId, PutRequester};
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
 use crate::get::GetRequester;
-use crate::memory::MemoryPermit;
 use crate::route::prefers_other_owner;
 use crate::strict::{check_can_propose, is_strict_read};
+use crate::table::{Entry, Request};
 use crate::{Coordinator, LINGER_US, failed_at};
 
 /// The time for which a put stays in the deduplication table after its deadline, in microseconds. A duplicate
@@ -74,10 +75,8 @@ const STALLED_DISK_US: u64 = 5_000_000;
 /// How long a put waits for a read from every owner before it continues without it, in milliseconds.
 const COMPLETE_READ_TIMEOUT_MS: u32 = 500;
 
-/// An event that advances a put's state machine.
-pub enum PutEvent {
-    /// The put has started.
-    Started,
+/// An event that advances a put that has written nothing yet.
+pub(crate) enum PutEvent {
     /// The quorum read of the current value succeeded or failed.
     ReadCompleted(Result<CurrentValue, GetError>),
     /// The read from every owner succeeded, or failed if there is no result.
@@ -86,8 +85,6 @@ pub enum PutEvent {
     Loaded(Result<(), LoadFailed>),
     /// The put's scripts have run on a private copy of the key.
     ScriptsFinished(Result<CrdtOutcome, PutError>),
-    /// A replica acknowledged or failed the put's write, which resulted in this quorum action.
-    ReplicaResponded(PutAction),
 }
 
 /// An in-flight put coordinated by this node.
@@ -95,46 +92,108 @@ pub enum PutEvent {
 pub(crate) struct PendingPut {
     put_id: PutId,
     pub(crate) hashed_key: HashedKey,
-    /// The change that the put requests to the key, until it is applied.
-    mutation: Option<Mutation>,
-    /// The key's current value as read from R owners, if the put's mutation depends on it.
-    current: Option<CurrentValue>,
-    /// What the put has learned from a read of every owner.
-    freshness: Freshness,
-    /// The result of the put's scripts, until it is committed.
-    script_outcome: Option<Box<CrdtOutcome>>,
-    /// Whether the local replica had any version of the key when the put's scripts started.
-    had_versions: bool,
-    properties: BucketProperties,
-    /// Whether the put uses a sloppy quorum, in which fallback nodes may replace unreachable owners.
-    sloppy: bool,
-    quorum: QuorumSpec,
+    params: PutParams,
+    fsm: PutFsm,
+    stage: Stage,
+}
+
+impl Request for PendingPut {
+    const DEADLINE_TIMER: Option<fn(RequestId) -> Timer> = Some(Timer::Put);
+}
+
+/// A put's options, and the parameters that follow from them and from its bucket.
+#[derive(Debug)]
+struct PutParams {
     options: PutOptions,
     /// The options for the quorum read of the current value that a put depends on.
     read_options: GetOptions,
-    pub(crate) fsm: PutFsm,
+    properties: BucketProperties,
+    quorum: QuorumSpec,
     durability: PutDurability,
-    deadline: Instant,
-    /// The earliest possible time of the write given clock skew, as Unix time in milliseconds.
-    applied_at_ms: u64,
-    /// The write that was sent to the replicas, or `None` if it has not been sent yet.
-    pub(crate) write: Option<PreparedWrite>,
-    /// The replica acknowledgments that were known when the put reached its quorum. Cleared once the response
-    /// is sent.
-    receipt: Option<Receipt>,
-    memory: MemoryPermit,
+}
+
+/// The stage of a put. Each variant has the put's data, and its progress within the stage.
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "every put passes through the large variant")]
+enum Stage {
+    /// Nothing has been written, so the put can fail without effect, or start again on any owner.
+    Preparing(Draft, Awaiting),
+    /// The new version has been sent to the replicas, so it may take effect whatever the outcome.
+    Replicating(PreparedWrite, ResponseState),
+}
+
+/// A mutation that has not been applied, and what is known about its key.
+#[derive(Debug)]
+struct Draft {
+    mutation: Mutation,
+    /// The key's current value as read from R owners, if the mutation depends on it.
+    current: Option<CurrentValue>,
+    /// What the put has learned from a read of every owner.
+    freshness: Freshness,
+}
+
+/// The operation that a put waits for before it can apply its mutation.
+#[derive(Debug)]
+enum Awaiting {
+    /// The quorum read of the current value.
+    Read,
+    /// The read from every owner.
+    CompleteRead,
+    /// The load of the key, and the end of other puts' scripts on it. Has the result of the put's own scripts, if
+    /// they have run.
+    Key(Option<Box<ScriptOutcome>>),
+    /// The put's scripts. The local replica `had_versions` of the key when they started.
+    Scripts { had_versions: bool },
+}
+
+/// The result of a put's scripts, until it is committed.
+#[derive(Debug)]
+struct ScriptOutcome {
+    outcome: CrdtOutcome,
+    /// Whether the local replica had any version of the key when the scripts started.
+    had_versions: bool,
+}
+
+/// The state of the response to a put that has been written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ResponseState {
+    AwaitingQuorum,
+    /// The quorum was reached with these acknowledgments, but the response [must wait](PreparedWrite::must_wait).
+    Delayed(Receipt),
+    /// The put has responded, and only waits for the remaining replicas.
+    Sent,
+}
+
+/// The reason that a put ends.
+enum Exit {
+    /// The put's commands left the key unchanged.
+    Unchanged(Replies),
+    /// The put failed before it wrote anything.
+    Failed(PutError),
+    /// The put has written nothing, and starts again from the beginning. If this node has a `rejection` for it,
+    /// it is left to another owner.
+    Retry { rejection: Option<PutError> },
+    /// The put has responded, and waits for no more replicas.
+    Replicated,
 }
 
 impl PendingPut {
-    /// Marks the replicas that have not responded as possibly missing the write.
-    fn mark_pending_stale(&self, cx: &mut StepContext) {
-        let unresponsive = self.fsm.participants().filter(|node| self.fsm.is_pending(*node));
-        unresponsive.for_each(|node| cx.mark_stale(node));
+    /// Returns the write that was sent to the replicas, or `None` if it has not been sent yet.
+    const fn write(&self) -> Option<&PreparedWrite> {
+        match &self.stage {
+            Stage::Preparing(..) => None,
+            Stage::Replicating(write, _) => Some(write),
+        }
+    }
+
+    /// Returns `true` if the put has sent its write to `node`, and has no reply.
+    pub(crate) fn is_waiting_for(&self, node: NodeId) -> bool {
+        self.write().is_some() && self.fsm.is_pending(node)
     }
 
     /// Assigns fallbacks, possibly including this node, to the positions of unresponsive owners.
     fn assign_initial_fallbacks(&mut self, local: &mut ShardContext<'_>) {
-        if !self.sloppy {
+        if !self.params.options.sloppy.unwrap_or(self.params.properties.sloppy) {
             return;
         }
         let (partition, local_id) = (self.hashed_key.partition, local.cx.local_id());
@@ -145,43 +204,21 @@ impl PendingPut {
         }
         assign_fallbacks_for_unreachable(local, partition, &mut self.fsm, own_position);
     }
+}
 
-    /// Returns `true` if the put must read the current value before it is applied.
-    ///
-    /// The local replica is never enough, because it may have missed writes while this node was down,
-    /// isolated or merely slower than the other owners.
-    fn must_read(&self) -> bool {
-        self.mutation.as_ref().is_some_and(|mutation| {
-            mutation.depends_on_value()
-                && !(planted!(CrdtTrustLocalReplica) && mutation.is_additive())
-                && !(planted!(CrdtSkipQuorumRead) && self.hashed_key.key.is_crdt() && !mutation.is_additive())
-        })
-    }
-
-    /// Returns `true` if the put's own version is the only live version of the key.
-    fn is_only_version(&self) -> bool {
-        self.write.as_ref().is_some_and(|prepared| prepared.state.versions().len() == 1)
-    }
-
-    fn should_shorten_context(&self) -> bool {
-        self.write.as_ref().is_some_and(|prepared| {
-            should_shorten_context(&prepared.writer_context, self.options.return_body)
-        })
-    }
-
-    /// Returns `true` if the put's response must be delayed even though its write quorum was reached.
-    fn must_wait(&self) -> bool {
-        let is_stored = self.write.as_ref().is_some_and(|prepared| prepared.is_stored);
-        match self.options.return_body || self.should_shorten_context() && self.is_only_version() {
-            true => !is_stored,
-            false => self.should_shorten_context() && !self.fsm.is_complete() && !planted!(ShortenAtQuorum),
-        }
-    }
+/// Returns `true` if a put must read the current value before it applies `mutation`.
+///
+/// The local replica is never enough, because it may have missed writes while this node was down,
+/// isolated or merely slower than the other owners.
+fn must_read(hashed_key: &HashedKey, mutation: &Mutation) -> bool {
+    mutation.depends_on_value()
+        && !(planted!(CrdtTrustLocalReplica) && mutation.is_additive())
+        && !(planted!(CrdtSkipQuorumRead) && hashed_key.key.is_crdt() && !mutation.is_additive())
 }
 
 /// A put's new version, kept so it can be resent unchanged to new owners or to a fallback.
 #[derive(Debug)]
-pub(crate) struct PreparedWrite {
+struct PreparedWrite {
     dot: Dot,
     /// The causal context that the writer supplied with the put.
     writer_context: Context,
@@ -195,6 +232,24 @@ pub(crate) struct PreparedWrite {
     /// Whether the local write has reached the requested durability.
     is_stored: bool,
     replies: Replies,
+    /// The earliest possible time of the write given clock skew, as Unix time in milliseconds.
+    applied_at_ms: u64,
+}
+
+impl PreparedWrite {
+    /// Returns `true` if the put's own version is the only live version of the key.
+    fn is_only_version(&self) -> bool {
+        self.state.versions().len() == 1
+    }
+
+    /// Returns `true` if the put's response must be delayed even though its write quorum was reached.
+    fn must_wait(&self, options: &PutOptions, fsm: &PutFsm) -> bool {
+        let shortens = should_shorten_context(&self.writer_context, options.return_body);
+        match options.return_body || (shortens && self.is_only_version()) {
+            true => !self.is_stored,
+            false => shortens && !fsm.is_complete() && !planted!(ShortenAtQuorum),
+        }
+    }
 }
 
 /// The durability that the local and remote replicas must reach before they acknowledge a put.
@@ -230,102 +285,160 @@ const fn level(synced: bool) -> DurabilityLevel {
 }
 
 impl Coordinator {
-    /// Advances a put's state machine with `event`.
-    pub fn on_put(&mut self, local: &mut ShardContext<'_>, id: RequestId, event: PutEvent) {
-        // The put may already have been abandoned.
-        let Some(put) = self.puts.get_mut(&id) else { return };
-        let action = match event {
-            PutEvent::Started if put.must_read() => {
-                return self.read_for_put(local, id);
+    /// Advances a put that has written nothing yet with `event`.
+    pub(crate) fn on_put(&mut self, local: &mut ShardContext<'_>, id: RequestId, event: PutEvent) {
+        // The put may have timed out or started again.
+        let Some(put) = self.puts.get_mut(id) else { return };
+        let Stage::Preparing(draft, awaiting) = &mut put.stage else {
+            return debug_panic!("the put has already been written");
+        };
+        *awaiting = match (&*awaiting, event) {
+            (Awaiting::Read, PutEvent::ReadCompleted(Ok(found))) => {
+                draft.current = Some(found);
+                Awaiting::Key(None)
             }
-            PutEvent::ReadCompleted(Err(error)) => return self.abandon_put(local.cx, id, error.into()),
-            PutEvent::Started => return local.store.load_for_put(local.cx, &put.hashed_key, id),
-            PutEvent::ReadCompleted(Ok(found)) => {
-                put.current = Some(found);
-                return local.store.load_for_put(local.cx, &put.hashed_key, id);
+            (Awaiting::Read, PutEvent::ReadCompleted(Err(error))) => {
+                return self.end_put(local, id, Exit::Failed(error.into()));
             }
-            PutEvent::CompleteReadEnded(found) => {
+            (Awaiting::Key(_), PutEvent::Loaded(Ok(()))) => return self.apply_put(local, id),
+            (Awaiting::Key(_), PutEvent::Loaded(Err(LoadFailed))) => {
+                return self.end_put(local, id, Exit::Failed(PutError::Disk));
+            }
+            (Awaiting::CompleteRead, PutEvent::CompleteReadEnded(found)) => {
                 // `apply_mutation` determines whether the owners are unanimous.
-                put.freshness = found
+                draft.freshness = found
                     .as_ref()
                     .map_or(Freshness::Partial, |_| Freshness::Complete { is_unanimous: false });
-                put.current = found.or(put.current.take());
-                return local.store.load_for_put(local.cx, &put.hashed_key, id);
+                draft.current = found.or(draft.current.take());
+                Awaiting::Key(None)
             }
-            PutEvent::Loaded(Err(LoadFailed)) => return self.abandon_put(local.cx, id, PutError::Disk),
-            PutEvent::ScriptsFinished(Err(error)) => return self.abandon_put(local.cx, id, error),
-            PutEvent::ScriptsFinished(Ok(outcome)) => {
-                put.script_outcome = Some(Box::new(outcome));
-                return local.store.load_for_put(local.cx, &put.hashed_key, id);
+            (&Awaiting::Scripts { had_versions }, PutEvent::ScriptsFinished(Ok(outcome))) => {
+                Awaiting::Key(Some(Box::new(ScriptOutcome { outcome, had_versions })))
             }
-            PutEvent::Loaded(Ok(())) if self.script_locks.wait_if_locked(&put.hashed_key.key, id) => return,
-            PutEvent::Loaded(Ok(()))
-                if self.memory.is_full(local.cx.limits.in_flight_bytes / 8) && is_amplified(local, put) =>
-            {
-                return self.abandon_put(local.cx, id, PutError::Overloaded);
+            (Awaiting::Scripts { .. }, PutEvent::ScriptsFinished(Err(error))) => {
+                return self.end_put(local, id, Exit::Failed(error));
             }
-            PutEvent::Loaded(Ok(())) => match apply_mutation(local, put) {
-                Ok(Applied::NeedsInterpreter(write)) => {
-                    let Some(mutation) = put.mutation.clone() else { return };
-                    let started = self.script_locks.run_scripts(
-                        local,
-                        id,
-                        &put.hashed_key,
-                        mutation,
-                        put.deadline,
-                        *write,
-                    );
-                    if let Err(error) = started {
-                        self.abandon_put(local.cx, id, error);
-                    }
-                    return;
+            (awaiting, _) => return debug_panic!("a put that awaits {awaiting:?} received another event"),
+        };
+        local.store.load_for_put(local.cx, &put.hashed_key, id);
+    }
+
+    /// Applies a put's mutation to its loaded key, and replicates the result.
+    fn apply_put(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(put) = self.puts.get_mut(id) else { return debug_panic!("the put has ended") };
+        let deadline = put.deadline();
+        let PendingPut { hashed_key, params, stage, .. } = &mut put.state;
+        let Stage::Preparing(draft, awaiting) = stage else { return debug_panic!("a put was applied twice") };
+        let Awaiting::Key(scripts) = awaiting else { return debug_panic!("the put awaits {awaiting:?}") };
+        debug_assert!(
+            draft.current.is_some() || !must_read(hashed_key, &draft.mutation),
+            "the put has not read"
+        );
+        if self.script_locks.wait_if_locked(&hashed_key.key, id) {
+            return;
+        }
+        if self.memory.is_full(local.cx.limits.in_flight_bytes / 8)
+            && is_amplified(local, hashed_key, &draft.mutation)
+        {
+            return self.end_put(local, id, Exit::Failed(PutError::Overloaded));
+        }
+        let exit = match apply_mutation(local, hashed_key, params, draft, scripts.take()) {
+            Ok(Applied::Changed(result, replies)) => {
+                let bytes = store_and_replicate(local, put, result, replies);
+                // A touch arrives without a value, but now holds the value in memory.
+                put.memory = self.memory.acquire(bytes);
+                self.put_queues.record_write(put.put_id, bytes);
+                return self.on_put_action(local, id, PutAction::Wait);
+            }
+            Ok(Applied::NeedsCompleteRead) => {
+                *awaiting = Awaiting::CompleteRead;
+                return self.read_completely(local, id);
+            }
+            Ok(Applied::NeedsInterpreter { write, had_versions }) => {
+                *awaiting = Awaiting::Scripts { had_versions };
+                let mutation = draft.mutation.clone();
+                match self.script_locks.run_scripts(local, id, hashed_key, mutation, deadline, *write) {
+                    Ok(()) => return,
+                    Err(error) => Exit::Failed(error),
                 }
-                Ok(Applied::Outdated) => return self.retry_from_start(local, id, None),
-                Ok(Applied::Done(CommandOutcome::WantsCompleteRead)) => {
-                    return self.read_completely(local, id);
-                }
-                Ok(Applied::Done(CommandOutcome::Unchanged(replies))) => {
-                    return self.complete_unwritten(
-                        local.cx,
-                        id,
-                        Ok(ForwardResult { replies, ..ForwardResult::default() }),
-                    );
-                }
-                Ok(Applied::Done(CommandOutcome::Changed(result, replies))) => {
-                    store_and_replicate(local, id, put, result, replies);
-                    // A touch arrives without a value, but now holds the value in memory.
-                    let bytes = put.write.as_ref().map_or(0, |prepared| prepared.object.len());
-                    put.memory = self.memory.acquire(bytes);
-                    self.put_queues.record_write(put.put_id, bytes);
-                    PutAction::Wait
-                }
-                Err(PutError::DiskFull) if shares_ownership(local, put.hashed_key.partition) => {
-                    return self.retry_from_start(local, id, Some(PutError::DiskFull));
-                }
-                Err(error) => return self.abandon_put(local.cx, id, error),
-            },
-            PutEvent::ReplicaResponded(action) => action,
+            }
+            Ok(Applied::Unchanged(replies)) => Exit::Unchanged(replies),
+            Ok(Applied::Outdated) => Exit::Retry { rejection: None },
+            Err(PutError::DiskFull) if shares_ownership(local, hashed_key.partition) => {
+                Exit::Retry { rejection: Some(PutError::DiskFull) }
+            }
+            Err(error) => Exit::Failed(error),
+        };
+        self.end_put(local, id, exit);
+    }
+
+    /// Performs the next action of a written put's quorum after a reply, failure or timeout.
+    fn on_put_action(&mut self, local: &mut ShardContext<'_>, id: RequestId, action: PutAction) {
+        let Some(put) = self.puts.get_mut(id) else { return debug_panic!("the put has ended") };
+        let PendingPut { put_id, ref params, stage: Stage::Replicating(ref write, ref mut response), .. } =
+            put.state
+        else {
+            return debug_panic!("the put has not been written");
         };
         match action {
             PutAction::Wait | PutAction::Finished => {}
             PutAction::Done(receipt) => {
-                put.receipt = Some(receipt);
-                if put.should_shorten_context() {
-                    reschedule(local.cx, id, put, SHORT_CONTEXT_TIMEOUT_US);
+                debug_assert_eq!(*response, ResponseState::AwaitingQuorum);
+                *response = ResponseState::Delayed(receipt);
+                if should_shorten_context(&write.writer_context, params.options.return_body) {
+                    put.limit_deadline(local.cx, SHORT_CONTEXT_TIMEOUT_US);
                 }
             }
             PutAction::Fail(not_met) => {
+                debug_assert_eq!(*response, ResponseState::AwaitingQuorum);
+                *response = ResponseState::Sent;
                 local.cx.stats.puts_failed += 1;
                 put.memory.release();
-                let put_id = put.put_id;
                 self.complete(local.cx, put_id, Err(PutError::Unavailable(not_met)));
             }
         }
         self.respond_put(local.cx, id);
         // Continue after the response, so that every replica position receives the write.
         self.assign_put_fallbacks(local, id);
-        if self.puts.get(&id).is_some_and(|put| put.fsm.is_complete() && put.receipt.is_none()) {
-            self.finish_put(local.cx, id);
+        if let Some(put) = self.puts.get(id)
+            && matches!(put.stage, Stage::Replicating(_, ResponseState::Sent))
+            && put.fsm.is_complete()
+        {
+            self.end_put(local, id, Exit::Replicated);
+        }
+    }
+
+    /// Removes a put, and notifies the clients and peers that wait for it.
+    fn end_put(&mut self, local: &mut ShardContext<'_>, id: RequestId, exit: Exit) {
+        let Some(put) = self.puts.remove(local.cx, id) else { return debug_panic!("a put ended twice") };
+        let timeout_ms = put.remaining_ms(local.cx);
+        let PendingPut { put_id, hashed_key, params, fsm, stage } = put.state;
+        match (stage, exit) {
+            (Stage::Replicating(_, ResponseState::Sent), Exit::Replicated) => {
+                mark_pending_stale(local.cx, &fsm);
+                for (_, puts) in &mut self.progress_waiters {
+                    puts.remove(&put_id);
+                }
+                self.notify_puts_ended(local.cx);
+            }
+            (Stage::Preparing(..), Exit::Unchanged(replies)) => {
+                self.complete(local.cx, put_id, Ok(ForwardResult { replies, ..ForwardResult::default() }));
+            }
+            (Stage::Preparing(..), Exit::Failed(error)) => {
+                local.cx.stats.puts_too_many_siblings += u64::from(error.code() == "too-many-siblings");
+                self.complete(local.cx, put_id, Err(error));
+            }
+            (Stage::Preparing(Draft { mutation, .. }, _), Exit::Retry { rejection }) => {
+                let options = PutOptions { timeout_ms, ..params.options };
+                let put =
+                    peer::Put { key: hashed_key.key, mutation, options, read_options: params.read_options };
+                self.start_again(local, put_id, put, rejection);
+            }
+            (Stage::Replicating(..), _) | (Stage::Preparing(..), Exit::Replicated) => {
+                debug_panic!("a put ended in the wrong stage");
+                let local_id = local.cx.local_id();
+                self.complete(local.cx, put_id, Err(PutError::OutcomeUnknown(local_id)));
+            }
         }
     }
 
@@ -515,32 +628,28 @@ impl Coordinator {
             false => PutDurability::for_bucket(properties.durability, requirements.dw, is_eligible),
         };
         let fsm = PutFsm::new(&local.cluster.map.write_sets(hashed_key.partition, quorum), requirements);
-        let (id, deadline) = (local.cx.next_request_id(), local.cx.deadline_after(options.timeout_ms));
-        let mut put = PendingPut {
-            put_id,
-            hashed_key,
-            memory: self.memory.acquire(mutation.size()),
-            mutation: Some(mutation),
-            current: None,
-            freshness: Freshness::Quorum,
-            script_outcome: None,
-            had_versions: false,
-            applied_at_ms: 0,
-            properties,
-            sloppy: options.sloppy.unwrap_or(properties.sloppy),
-            quorum,
-            options,
-            read_options,
-            fsm,
-            durability,
+        let (deadline, memory) =
+            (local.cx.deadline_after(options.timeout_ms), self.memory.acquire(mutation.size()));
+        let params = PutParams { options, read_options, properties, quorum, durability };
+        let read =
+            must_read(&hashed_key, &mutation).then(|| options_for_read(local.cluster, &params, &mutation));
+        let draft = Draft { mutation, current: None, freshness: Freshness::Quorum };
+        let stage =
+            Stage::Preparing(draft, if read.is_some() { Awaiting::Read } else { Awaiting::Key(None) });
+        let put = self.puts.insert(
+            local.cx,
             deadline,
-            write: None,
-            receipt: None,
-        };
+            memory,
+            PendingPut { put_id, hashed_key, params, fsm, stage },
+        );
         put.assign_initial_fallbacks(local);
-        self.puts.insert(id, Box::new(put));
-        local.cx.timers.set(deadline, Timer::Put(id));
-        self.on_put(local, id, PutEvent::Started);
+        match read {
+            Some(options) => {
+                let (requester, key) = (GetRequester::PendingPut(put.id()), put.hashed_key.key.clone());
+                self.start_get(local, requester, key, &options);
+            }
+            None => local.store.load_for_put(local.cx, &put.hashed_key, put.id()),
+        }
     }
 
     fn check_put(
@@ -566,35 +675,13 @@ impl Coordinator {
         Ok((properties, quorum, requirements))
     }
 
-    /// Starts a quorum read of the value that a put depends on.
-    fn read_for_put(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(put) = self.puts.get(&id) else { return };
-        let timeout_ms = (put.deadline.since(local.cx.now.monotonic) / 1_000) as u32;
-        let mut options = GetOptions { timeout_ms, ..put.read_options.clone() };
-        // Reading must not make a write that can merge with unobserved ones less available than W requires.
-        if put.mutation.as_ref().is_some_and(Mutation::is_additive) {
-            let (replicas, bucket) = (local.cluster.map.replication_factor(), &put.properties);
-            let smaller = |read: Quorum, bucket_read, write: Quorum, bucket_write| match (
-                read.resolve(replicas, bucket_read),
-                write.resolve(replicas, bucket_write),
-            ) {
-                (Ok(read), Ok(write)) if write < read => Quorum::Count(write),
-                _ => read,
-            };
-            options.r = smaller(options.r, bucket.r, put.options.w, bucket.w);
-            options.pr = smaller(options.pr, bucket.pr, put.options.pw, bucket.pw);
-            options.sloppy = options.sloppy.or(put.options.sloppy);
-        }
-        self.start_get(local, GetRequester::PendingPut(id), put.hashed_key.key.clone(), &options);
-    }
-
     /// Starts a read from every owner, which lets a put compact the metadata of a CRDT key.
     fn read_completely(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(put) = self.puts.get(&id) else { return };
+        let Some(put) = self.puts.get(id) else { return debug_panic!("the put has ended") };
         if !can_read_completely(local, put.hashed_key.partition) {
             return self.on_put(local, id, PutEvent::CompleteReadEnded(None));
         }
-        let remaining_ms = (put.deadline.since(local.cx.now.monotonic) / 1_000) as u32;
+        let remaining_ms = put.remaining_ms(local.cx);
         let timeout_ms = COMPLETE_READ_TIMEOUT_MS.min(remaining_ms / 4);
         let (r, pr, sloppy) = (Quorum::All, Quorum::All, Some(false));
         let options = GetOptions { r, pr, timeout_ms, sloppy, ..GetOptions::default() };
@@ -615,12 +702,12 @@ impl Coordinator {
         }
         self.resend_after_base(local, id, from);
         // A reply to a finished put can be ignored: the next heartbeat carries the same information.
-        let Some(put) = self.puts.get_mut(&id) else { return };
+        let Some(put) = self.puts.get_mut(id) else { return };
         let partition = put.hashed_key.partition;
         let is_own = from == local.cx.local_id();
-        if let Some(prepared) = put.write.as_mut().filter(|_| is_own) {
-            prepared.is_stored = true;
-        }
+        // Only a faulty peer replies to a write that was never sent.
+        let Stage::Replicating(write, _) = &mut put.stage else { return };
+        write.is_stored |= is_own;
         let has_newer_layout = local.observe_reply(from, partition, &reply.header);
         let status = to_replica_error(reply.header.status);
         // A write applied under a newer layout may have been too late for the transfer to the new owners.
@@ -629,35 +716,35 @@ impl Coordinator {
             // The put restarts once this node has the newer layout.
             return;
         }
-        let zone = local.cluster.map.zone(from);
+        let (zone, requested) = (local.cluster.map.zone(from), put.params.durability.for_node(is_own));
         let action = match status {
-            None => put.fsm.on_ack(to_ack(from, zone, put.durability.for_node(is_own), reply.header)),
+            None => put.fsm.on_ack(to_ack(from, zone, requested, reply.header)),
             Some(failure) => {
                 local.cx.mark_stale(from);
                 put.fsm.on_failure(from, failure)
             }
         };
-        self.on_put(local, id, PutEvent::ReplicaResponded(action));
+        self.on_put_action(local, id, action);
     }
 
     /// Simulates a bug for tests by attributing a late reply to a different in-flight put. Used only by the
     /// planted bug `OldReply`.
     fn other_put(&self, id: RequestId, from: NodeId) -> RequestId {
-        let is_old = !self.puts.contains_key(&id);
-        let other = self.puts.iter().find(|(_, put)| is_old && put.fsm.is_pending(from));
-        other.map_or(id, |(other, _)| *other)
+        let is_old = self.puts.get(id).is_none();
+        let other = self.puts.iter().find(|put| is_old && put.is_waiting_for(from));
+        other.map_or(id, Entry::id)
     }
 
     /// Sends a put's write to fallbacks in place of the owners that failed.
     fn assign_put_fallbacks(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        while let Some(put) = self.puts.get_mut(&id).filter(|put| put.write.is_some())
+        while let Some(put) = self.puts.get_mut(id)
             && let Some(position) = put.fsm.next_unfilled()
         {
             match assign_fallback(local, put.hashed_key.partition, &mut put.fsm, position) {
-                Some(to) => send_write(local.cx, local.cluster, id, put, to),
+                Some(to) => send_write(local.cx, local.cluster, put, to),
                 None => {
                     let action = put.fsm.on_no_fallback();
-                    return self.on_put(local, id, PutEvent::ReplicaResponded(action));
+                    return self.on_put_action(local, id, action);
                 }
             }
         }
@@ -665,14 +752,12 @@ impl Coordinator {
 
     /// Sends the puts that are waiting for a suspect node to fallbacks as well.
     pub(crate) fn on_put_peer_suspect(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
-        let waiting = self.puts.iter().filter(|(_, put)| put.write.is_some() && put.fsm.is_pending(node));
-        for id in waiting.map(|(id, _)| *id).collect::<Vec<_>>() {
-            let Some(put) = self.puts.get_mut(&id) else { continue };
+        for put in self.puts.iter_mut().filter(|put| put.is_waiting_for(node)) {
             let position = put.fsm.position_of(node);
             let to = position.and_then(|position| {
                 assign_fallback(local, put.hashed_key.partition, &mut put.fsm, position)
             });
-            to.into_iter().for_each(|to| send_write(local.cx, local.cluster, id, put, to));
+            to.into_iter().for_each(|to| send_write(local.cx, local.cluster, put, to));
         }
     }
 
@@ -684,85 +769,73 @@ impl Coordinator {
         failure: ReplicaError,
     ) {
         self.resend_after_base(local, id, node);
-        if let Some(put) = self.puts.get_mut(&id) {
+        if let Some(put) = self.puts.get_mut(id).filter(|put| put.write().is_some()) {
             local.cx.mark_stale(node);
             let action = put.fsm.on_failure(node, failure);
-            self.on_put(local, id, PutEvent::ReplicaResponded(action));
+            self.on_put_action(local, id, action);
         }
     }
 
     pub(crate) fn exclude_own_acks(&mut self, local: &mut ShardContext<'_>) {
         let local_id = local.cx.local_id();
-        for id in self.puts.keys().copied().collect::<Vec<_>>() {
-            let ineligible =
-                |put: &&mut Box<PendingPut>| local.store.check_eligible(put.hashed_key.partition).is_err();
-            let Some(put) = self.puts.get_mut(&id).filter(ineligible) else { continue };
+        let is_affected = |put: &PendingPut| {
+            put.write().is_some() && local.store.check_eligible(put.hashed_key.partition).is_err()
+        };
+        for id in self.puts.ids_where(is_affected) {
+            let Some(put) = self.puts.get_mut(id) else { continue };
             let action = put.fsm.exclude(local_id, ReplicaError::Recovering);
-            self.on_put(local, id, PutEvent::ReplicaResponded(action));
+            self.on_put_action(local, id, action);
         }
     }
 
     /// Responds to a put that has reached its quorum, once the state that the response exposes is durable.
     fn respond_put(&mut self, cx: &mut StepContext, id: RequestId) {
-        let Some(put) = self.puts.get_mut(&id) else { return };
-        let Some(receipt) = put.receipt else { return };
-        if put.write.is_none() || put.must_wait() {
-            return;
-        }
-        let response = build_result(put, receipt);
-        let put_id = put.put_id;
-        put.receipt = None;
-        put.memory.release();
-        reschedule(cx, id, put, LINGER_US);
-        if let Some(done) = response {
+        let Some(put) = self.puts.get_mut(id) else { return debug_panic!("the put has ended") };
+        let PendingPut { put_id, hashed_key, params, fsm, stage } = &mut put.state;
+        if let Stage::Replicating(write, response) = stage
+            && let ResponseState::Delayed(receipt) = *response
+            && !write.must_wait(&params.options, fsm)
+        {
+            let (put_id, done) = (*put_id, build_result(&hashed_key.key, params, fsm, write, receipt));
+            *response = ResponseState::Sent;
+            put.memory.release();
+            put.limit_deadline(cx, LINGER_US);
             self.complete(cx, put_id, Ok(done));
         }
     }
 
     /// Handles the expiry of a put's deadline.
     pub fn on_put_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(put) = self.puts.get_mut(&id) else { return self.on_queued_put_deadline(local.cx, id) };
-        if put.write.is_none() {
-            // The read, the load or scripts took too long, so nothing was written. After `Disk`, the forwarding
-            // node would take a routed put to a second coordinator, although this one is merely slow.
-            let is_slow = put.must_read() || self.script_locks.is_locked(&put.hashed_key.key);
-            let error = if is_slow { PutError::Overloaded } else { PutError::Disk };
-            return self.abandon_put(local.cx, id, error);
-        }
+        let Some(put) = self.puts.get_mut(id) else { return self.on_queued_put_deadline(local.cx, id) };
+        let put_id = put.put_id;
+        let PendingPut { hashed_key, params, fsm, stage, .. } = &mut put.state;
+        let (write, response) = match stage {
+            Stage::Replicating(write, response) => (write, response),
+            Stage::Preparing(draft, _) => {
+                // After `Disk`, the forwarding node would take a routed put to a second coordinator, although this
+                // one is merely slow.
+                let is_slow =
+                    must_read(hashed_key, &draft.mutation) || self.script_locks.is_locked(&hashed_key.key);
+                let error = if is_slow { PutError::Overloaded } else { PutError::Disk };
+                return self.end_put(local, id, Exit::Failed(error));
+            }
+        };
         // The quorum was reached, but the state that the response would expose did not become durable in
         // time.
-        let (late, put_id) = (put.receipt.take(), put.put_id);
-        if let Some(receipt) = late {
-            let outcome = match put.options.return_body {
+        if let ResponseState::Delayed(receipt) = *response {
+            *response = ResponseState::Sent;
+            let outcome = match params.options.return_body {
                 true => Err(PutError::OutcomeUnknown(local.cx.local_id())),
-                false => build_result(put, receipt).ok_or(PutError::OutcomeUnknown(local.cx.local_id())),
+                false => Ok(build_result(&hashed_key.key, params, fsm, write, receipt)),
             };
             self.complete(local.cx, put_id, outcome);
         }
         self.resend_after_deadline(local, id);
-        if let Some(put) = self.puts.get_mut(&id) {
-            put.mark_pending_stale(local.cx);
-            let action = put.fsm.on_deadline();
-            self.on_put(local, id, PutEvent::ReplicaResponded(action));
-        }
-    }
-
-    fn abandon_put(&mut self, cx: &mut StepContext, id: RequestId, error: PutError) {
-        cx.stats.puts_too_many_siblings += u64::from(error.code() == "too-many-siblings");
-        self.complete_unwritten(cx, id, Err(error));
-    }
-
-    /// Responds to and removes a put that wrote nothing, because it failed or changed nothing.
-    fn complete_unwritten(
-        &mut self,
-        cx: &mut StepContext,
-        id: RequestId,
-        outcome: Result<ForwardResult, PutError>,
-    ) {
-        if let Some(put) = self.puts.remove(&id) {
-            cx.timers.cancel(put.deadline, Timer::Put(id));
-            self.complete(cx, put.put_id, outcome);
-        }
+        let Some(put) = self.puts.get_mut(id) else { return debug_panic!("the put has ended") };
+        mark_pending_stale(local.cx, &put.fsm);
+        let action = put.fsm.on_deadline();
+        self.on_put_action(local, id, action);
+        debug_assert!(self.puts.get(id).is_none(), "a put has outlived its deadline");
     }
 
     /// Sends a put's outcome to all waiting requesters and stores it for duplicates.
@@ -783,23 +856,12 @@ impl Coordinator {
         }
     }
 
-    /// Removes a put that has responded, marking unresponsive replicas as possibly missing the write.
-    fn finish_put(&mut self, cx: &mut StepContext, id: RequestId) {
-        let Some(put) = self.puts.remove(&id) else { return };
-        cx.timers.cancel(put.deadline, Timer::Put(id));
-        put.mark_pending_stale(cx);
-        for (_, puts) in &mut self.progress_waiters {
-            puts.remove(&put.put_id);
-        }
-        self.notify_puts_ended(cx);
-    }
-
     /// Answers a peer's replication progress request once the puts now replicating have finished.
     ///
     /// The reply waits for the writes that some owners have not acknowledged yet. This node may have their
     /// only replica, and the owners that missed them are known only when the puts finish.
     pub fn on_get_progress(&mut self, cx: &mut StepContext, reply_to: ReplyTo) {
-        let pending = self.puts.values().filter(|put| put.write.is_some() && !put.fsm.is_complete());
+        let pending = self.puts.iter().filter(|put| put.write().is_some() && !put.fsm.is_complete());
         let pending = pending.map(|put| put.put_id).collect();
         self.progress_waiters.retain(|(other, _)| other.node != reply_to.node);
         self.progress_waiters.push((reply_to, pending));
@@ -814,36 +876,14 @@ impl Coordinator {
     /// Restarts the puts whose partitions changed owners.
     pub(crate) fn on_put_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
         let is_changed = |put: &PendingPut| changed.binary_search(&put.hashed_key.partition).is_ok();
-        let affected: Vec<RequestId> =
-            self.puts.iter().filter(|(_, put)| is_changed(put)).map(|(id, _)| *id).collect();
-        for old in affected {
-            if planted!(CarryAcks) {
-                continue;
-            }
-            let is_finished =
-                self.puts.get(&old).is_none_or(|put| put.fsm.has_responded() && put.receipt.is_none());
-            match self.puts.get(&old) {
-                Some(put) if put.write.is_none() && !is_finished => self.retry_from_start(local, old, None),
-                _ => self.restart_put(local, old, is_finished),
+        for id in self.puts.ids_where(|put| is_changed(put) && !planted!(CarryAcks)) {
+            let Some(put) = self.puts.get(id) else { continue };
+            match put.stage {
+                Stage::Preparing(..) => self.end_put(local, id, Exit::Retry { rejection: None }),
+                Stage::Replicating(_, ResponseState::Sent) => self.end_put(local, id, Exit::Replicated),
+                Stage::Replicating(..) => self.restart_put(local, id),
             }
         }
-    }
-
-    /// Restarts a put that has written nothing from the beginning, because its storage location may have
-    /// changed. If this node has a `rejection` for the put, leaves it to another owner.
-    fn retry_from_start(&mut self, local: &mut ShardContext<'_>, id: RequestId, rejection: Option<PutError>) {
-        let Some(put) = self.puts.remove(&id) else { return };
-        local.cx.timers.cancel(put.deadline, Timer::Put(id));
-        let PendingPut {
-            put_id, hashed_key, mutation: Some(mutation), options, read_options, deadline, ..
-        } = *put
-        else {
-            return;
-        };
-        let timeout_ms = (deadline.since(local.cx.now.monotonic) / 1_000) as u32;
-        let (key, options) = (hashed_key.key, PutOptions { timeout_ms, ..options });
-        let put = peer::Put { key, mutation, options, read_options };
-        self.start_again(local, put_id, put, rejection);
     }
 
     /// Starts a put that was admitted earlier, or leaves it to another owner if this node has a `rejection`
@@ -867,27 +907,27 @@ impl Coordinator {
         }
     }
 
-    fn restart_put(&mut self, local: &mut ShardContext<'_>, old: RequestId, is_finished: bool) {
-        if is_finished {
-            return self.finish_put(local.cx, old);
-        }
-        let Some(mut put) = self.puts.remove(&old) else { return };
-        local.cx.timers.cancel(put.deadline, Timer::Put(old));
+    /// Restarts the quorum of a written put that has not responded.
+    fn restart_put(&mut self, local: &mut ShardContext<'_>, old: RequestId) {
+        let Some(put) = self.puts.renumber(local.cx, old) else { return debug_panic!("the put has ended") };
         local.cx.stats.puts_restarted += 1;
-        let id = local.cx.next_request_id();
-        local.cx.timers.set(put.deadline, Timer::Put(id));
-        // The put that this one was waiting for has finished or restarted too.
-        put.write.iter_mut().for_each(|prepared| prepared.missing_base.clear());
-        let has_responded = put.fsm.has_responded();
-        if !has_responded {
-            reset_quorum(local, &mut put);
-            put.fsm.participants().for_each(|to| send_write(local.cx, local.cluster, id, &put, to));
+        let (id, needs_quorum) =
+            (put.id(), matches!(put.stage, Stage::Replicating(_, ResponseState::AwaitingQuorum)));
+        debug_assert_ne!(needs_quorum, put.fsm.has_responded());
+        if needs_quorum {
+            reset_quorum(local, put);
         }
+        let Stage::Replicating(write, _) = &mut put.state.stage else {
+            return debug_panic!("the put has not been written");
+        };
+        // The put that this one was waiting for has finished or restarted too.
+        write.missing_base.clear();
         // If the quorum was reached, only the local write was pending. Do not wait for it either if this node
         // is no longer a participant.
-        let is_waiting = !has_responded && put.fsm.is_pending(local.cx.local_id());
-        put.write.iter_mut().for_each(|prepared| prepared.is_stored = !is_waiting);
-        self.puts.insert(id, put);
+        write.is_stored = !(needs_quorum && put.state.fsm.is_pending(local.cx.local_id()));
+        if needs_quorum {
+            put.fsm.participants().for_each(|to| send_write(local.cx, local.cluster, put, to));
+        }
         self.respond_put(local.cx, id);
         self.assign_put_fallbacks(local, id);
     }
@@ -907,11 +947,29 @@ fn put_requirements(
     Ok(PutRequirements { pw, dw: synced.max(min) })
 }
 
-/// Moves a put's deadline to `delay_us` from now, unless it is already earlier.
-fn reschedule(cx: &mut StepContext, id: RequestId, put: &mut PendingPut, delay_us: u64) {
-    cx.timers.cancel(put.deadline, Timer::Put(id));
-    put.deadline = put.deadline.min(cx.now.monotonic + delay_us);
-    cx.timers.set(put.deadline, Timer::Put(id));
+/// Returns the options for the quorum read of the value that a put depends on.
+fn options_for_read(cluster: &ClusterState, params: &PutParams, mutation: &Mutation) -> GetOptions {
+    let mut options = GetOptions { timeout_ms: params.options.timeout_ms, ..params.read_options.clone() };
+    // Reading must not make a write that can merge with unobserved ones less available than W requires.
+    if mutation.is_additive() {
+        let (replicas, bucket) = (cluster.map.replication_factor(), &params.properties);
+        let smaller = |read: Quorum, bucket_read, write: Quorum, bucket_write| match (
+            read.resolve(replicas, bucket_read),
+            write.resolve(replicas, bucket_write),
+        ) {
+            (Ok(read), Ok(write)) if write < read => Quorum::Count(write),
+            _ => read,
+        };
+        options.r = smaller(options.r, bucket.r, params.options.w, bucket.w);
+        options.pr = smaller(options.pr, bucket.pr, params.options.pw, bucket.pw);
+        options.sloppy = options.sloppy.or(params.options.sloppy);
+    }
+    options
+}
+
+/// Marks the replicas that have not responded as possibly missing the write.
+fn mark_pending_stale(cx: &mut StepContext, fsm: &PutFsm) {
+    fsm.participants().filter(|node| fsm.is_pending(*node)).for_each(|node| cx.mark_stale(node));
 }
 
 /// Returns `true` if both this node and another node own the partition.
@@ -920,14 +978,13 @@ fn shares_ownership(local: &ShardContext<'_>, partition: PartitionId) -> bool {
         && local.cluster.map.layout().other_owners(partition, local.cx.local_id()).next().is_some()
 }
 
-/// Stores a key's new state locally and sends it to the other replicas.
+/// Stores a key's new state locally and sends it to the other replicas. Returns the size sent to each, in bytes.
 fn store_and_replicate(
     local: &mut ShardContext<'_>,
-    id: RequestId,
-    put: &mut PendingPut,
+    put: &mut Entry<PendingPut>,
     result: MutationResult,
     replies: Replies,
-) {
+) -> usize {
     let (ShardContext { cx, cluster, store }, partition) = (local, put.hashed_key.partition);
     let state = Arc::new(result.state);
     let stored = Bytes::from(state.encode());
@@ -936,41 +993,45 @@ fn store_and_replicate(
     let sent = partial
         .or_else(|| result.delta.map(|delta| delta.encode()))
         .map_or_else(|| stored.clone(), Bytes::from);
-    let (dot, writer_context) = (result.dot, result.context);
-    put.write = Some(PreparedWrite {
+    let (id, dot, bytes) = (put.id(), result.dot, sent.len());
+    let write = PreparedWrite {
         dot,
-        writer_context,
+        writer_context: result.context,
         object: sent,
         is_partial: is_patch,
         missing_base: Vec::new(),
         state: Arc::clone(&state),
         replies,
         is_stored: false,
-    });
+        applied_at_ms: cluster.clock.time(cx.now).earliest,
+    };
+    put.stage = Stage::Replicating(write, ResponseState::AwaitingQuorum);
     let local_id = cx.local_id();
     for to in put.fsm.participants().filter(|&to| to != local_id) {
-        send_write(cx, cluster, id, put, to);
+        send_write(cx, cluster, put, to);
     }
     let position = put.fsm.position_of(local_id).unwrap_or_default();
     let writer =
         WriteWaiter::Peer { reply_to: ReplyTo { node: local_id, id }, partition, position, dot: Some(dot) };
-    let write_options = WriteOptions { writer, level: put.durability.own, priority: Priority::Foreground };
+    let write_options =
+        WriteOptions { writer, level: put.params.durability.own, priority: Priority::Foreground };
     let new = CachedObject { object: state, stored, digest: None, staged: None };
     store.stage_put(cx, &put.hashed_key, new, write_options);
+    bytes
 }
 
-fn send_write(cx: &mut StepContext, cluster: &ClusterState, id: RequestId, put: &PendingPut, to: NodeId) {
-    let Some(prepared) = &put.write else { return };
-    let durability = match put.durability.for_node(to == cx.local_id()) {
+fn send_write(cx: &mut StepContext, cluster: &ClusterState, put: &Entry<PendingPut>, to: NodeId) {
+    let Some(prepared) = put.write() else { return debug_panic!("the put has not been written") };
+    let durability = match put.params.durability.for_node(to == cx.local_id()) {
         DurabilityLevel::Synced => Durability::Synced,
         DurabilityLevel::Written => Durability::Buffered,
     };
-    let ttl = put.deadline.since(cx.now.monotonic);
+    let ttl = put.remaining_us(cx);
     let header = request_header(cluster, put.hashed_key.partition);
     let position = put.fsm.position_of(to).unwrap_or_default();
     let (key, object) = (put.hashed_key.key.clone(), prepared.object_for(to));
     let write = Write { header, key, position, durability, dot: prepared.dot, object };
-    cx.send(to, id, ttl, PeerMessage::Write(write));
+    cx.send(to, put.id(), ttl, PeerMessage::Write(write));
 }
 
 fn to_ack(from: NodeId, zone: u16, requested: DurabilityLevel, header: ReplyHeader) -> Ack {
@@ -986,9 +1047,11 @@ fn to_ack(from: NodeId, zone: u16, requested: DurabilityLevel, header: ReplyHead
 /// Restarts a put's quorum with the current owners, discarding earlier acknowledgments.
 fn reset_quorum(local: &mut ShardContext<'_>, put: &mut PendingPut) {
     let (map, partition) = (&local.cluster.map, put.hashed_key.partition);
-    put.fsm.restart(&map.write_sets(partition, put.quorum));
-    if put.durability.own == DurabilityLevel::Synced && !map.is_in_all_sets(partition, local.cx.local_id()) {
-        put.durability = PutDurability::SYNCED;
+    put.fsm.restart(&map.write_sets(partition, put.params.quorum));
+    if put.params.durability.own == DurabilityLevel::Synced
+        && !map.is_in_all_sets(partition, local.cx.local_id())
+    {
+        put.params.durability = PutDurability::SYNCED;
     }
     put.assign_initial_fallbacks(local);
 }

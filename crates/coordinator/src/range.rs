@@ -11,17 +11,17 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use gramme_api::{GetResult, RangeResult, Response};
-use gramme_base::planted;
+use gramme_base::{debug_panic, planted};
 use gramme_object::{Key, Object, limits};
 use gramme_quorum::{GetError, GetOptions};
 use gramme_shard::ShardContext;
-use gramme_step::{ClientRequestId, Instant, RequestId};
+use gramme_step::{ClientRequestId, RequestId, Timer};
 use gramme_wire::client::RangeQuery;
 use gramme_wire::peer::{KeyRange, RangeRows};
 
 use crate::Coordinator;
 use crate::get::GetRequester;
-use crate::memory::MemoryPermit;
+use crate::table::{Entry, Request};
 
 /// The size in bytes after which a range query page ends early.
 const MAX_PAGE_BYTES: usize = 1 << 20;
@@ -44,11 +44,13 @@ pub(crate) struct PendingRange {
     /// up to `through`.
     rows: VecDeque<(Key, RangeRowState)>,
     through: Option<Key>,
-    deadline: Instant,
-    memory: MemoryPermit,
 }
 
-impl PendingRange {
+impl Request for PendingRange {
+    const DEADLINE_TIMER: Option<fn(RequestId) -> Timer> = None;
+}
+
+impl Entry<PendingRange> {
     fn on_event(&mut self, local: &ShardContext<'_>, event: RangeEvent) -> Result<(), GetError> {
         let more = match &event {
             RangeEvent::Rows(replica_rows, _) => {
@@ -69,7 +71,9 @@ impl PendingRange {
         }
         Ok(())
     }
+}
 
+impl PendingRange {
     /// Compares the replicas' rows for a range query, up to the last key that all replies cover, and queues
     /// each key as agreed or divergent.
     fn compare(
@@ -171,26 +175,10 @@ impl Coordinator {
         local.cx.stats.range_queries_coordinated += 1;
         // A session context applies to a single key.
         query.options.session.clear();
-        let (id, deadline, prefix) = (
-            local.cx.next_request_id(),
-            local.cx.deadline_after(query.options.timeout_ms),
-            query.prefix.clone(),
-        );
-        let (items, rows, memory) = (Vec::new(), VecDeque::new(), self.memory.acquire(0));
-        self.ranges.insert(
-            id,
-            PendingRange {
-                request_id,
-                query,
-                items,
-                bytes: 0,
-                rounds: 0,
-                rows,
-                through: None,
-                deadline,
-                memory,
-            },
-        );
+        let (deadline, prefix) = (local.cx.deadline_after(query.options.timeout_ms), query.prefix.clone());
+        let (items, rows) = (Vec::new(), VecDeque::new());
+        let page = PendingRange { request_id, query, items, bytes: 0, rounds: 0, rows, through: None };
+        let id = self.ranges.insert(local.cx, deadline, self.memory.acquire(0), page).id();
         self.read_for_range(local, GetRequester::Range(id), prefix);
     }
 
@@ -202,7 +190,7 @@ impl Coordinator {
         event: Result<RangeEvent, GetError>,
     ) {
         // An earlier key may have filled the page.
-        let Some(page) = self.ranges.get_mut(&id) else { return };
+        let Some(page) = self.ranges.get_mut(id) else { return };
         if let Err(error) = event.and_then(|event| page.on_event(local, event)) {
             return self.complete_range(local, id, Err(error));
         }
@@ -240,16 +228,16 @@ impl Coordinator {
     /// doubles with each round to skip past deleted keys.
     pub(crate) fn key_range_for(&self, requester: GetRequester) -> Option<KeyRange> {
         let GetRequester::Range(id) = requester else { return None };
-        let PendingRange { query, items, bytes, rounds, .. } = self.ranges.get(&id)?;
+        let PendingRange { query, items, bytes, rounds, .. } = &self.ranges.get(id)?.state;
         let remaining = if *bytes < MAX_PAGE_BYTES { query.key_range.limit - items.len() as u32 } else { 0 };
         Some(KeyRange { limit: (remaining + 1) << rounds, ..query.key_range.clone() })
     }
 
     fn read_for_range(&mut self, local: &mut ShardContext<'_>, requester: GetRequester, key: Key) {
         if let GetRequester::Range(id) | GetRequester::Item(id) = requester
-            && let Some(page) = self.ranges.get(&id)
+            && let Some(page) = self.ranges.get(id)
         {
-            let timeout_ms = (page.deadline.since(local.cx.now.monotonic) / 1_000) as u32;
+            let timeout_ms = page.remaining_ms(local.cx);
             self.start_get(local, requester, key, &GetOptions { timeout_ms, ..page.query.options.clone() });
         }
     }
@@ -260,9 +248,9 @@ impl Coordinator {
         id: RequestId,
         next: Result<Option<Key>, GetError>,
     ) {
-        if let Some(PendingRange { request_id, items, .. }) = self.ranges.remove(&id) {
-            local.cx.reply(request_id, Response::Range(next.map(|next| RangeResult { items, next })));
-        }
+        let Some(page) = self.ranges.remove(local.cx, id) else { return debug_panic!("the query has ended") };
+        let PendingRange { request_id, items, .. } = page.state;
+        local.cx.reply(request_id, Response::Range(next.map(|next| RangeResult { items, next })));
     }
 }
 

@@ -10,11 +10,11 @@
 
 mod decide;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, GetResult, HashedKey, Response};
-use gramme_base::planted;
+use gramme_base::{debug_panic, planted};
 use gramme_cluster::QuorumSpec;
 use gramme_gossip::MemberState;
 use gramme_object::{Ballot, CrdtOutcome, Key, Mutation, Object, Rank, WriteOp};
@@ -23,14 +23,14 @@ use gramme_quorum::{
 };
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
-use gramme_step::{ClientRequestId, Instant, LoadFailed, RequestId, StepContext, Timer};
+use gramme_step::{ClientRequestId, LoadFailed, RequestId, StepContext, Timer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ForwardResult, Put, StrictReply, StrictRequest};
 
 use self::decide::{Decision, decide};
 use crate::dedup::{PutId, PutRequester};
-use crate::memory::MemoryPermit;
 use crate::route::prefers_other_owner;
+use crate::table::{Entry, Request, RequestTable};
 use crate::{Coordinator, failed_at};
 
 /// The longest wait after an operation's first conflict, in microseconds. It doubles with each further one.
@@ -48,7 +48,7 @@ type Answer = Result<ForwardResult, PutError>;
 #[derive(Debug, Default)]
 pub(crate) struct Proposals {
     /// The operations by the request ID of their current stage, so that replies to earlier stages are ignored.
-    running: BTreeMap<RequestId, Box<Proposal>>,
+    running: RequestTable<Proposal>,
     waiting_rewrites: VecDeque<Key>,
     running_rewrites: usize,
     is_starting_rewrites: bool,
@@ -71,8 +71,10 @@ struct Proposal {
     /// Whether an owner has rejected the current ballot, so that a retry is scheduled.
     is_preempted: bool,
     backoff_us: u64,
-    deadline: Instant,
-    memory: MemoryPermit,
+}
+
+impl Request for Proposal {
+    const DEADLINE_TIMER: Option<fn(RequestId) -> Timer> = Some(Timer::Strict);
 }
 
 #[derive(Debug)]
@@ -106,17 +108,22 @@ impl Proposals {
 
     /// Returns the key of operation `id`, if it is running.
     pub(crate) fn key_of(&self, id: RequestId) -> Option<&HashedKey> {
-        self.running.get(&id).map(|proposal| &proposal.hashed_key)
+        self.running.get(id).map(|proposal| &proposal.hashed_key)
     }
 
     /// Returns the ID under which a client waits for operation `id`.
     pub(crate) fn put_id_of(&self, id: RequestId) -> Option<PutId> {
-        self.running.get(&id)?.put_id
+        self.running.get(id)?.put_id
     }
 
     /// Returns the IDs of all running operations.
-    pub(crate) fn ids(&self) -> impl Iterator<Item = RequestId> {
-        self.running.keys().copied()
+    pub(crate) fn ids(&self) -> Vec<RequestId> {
+        self.running.ids_where(|_| true)
+    }
+
+    /// Returns `true` if no operation is running or waiting.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len() == 0 && self.running_rewrites == 0 && self.waiting_rewrites.is_empty()
     }
 }
 
@@ -169,7 +176,7 @@ fn is_alive(local: &ShardContext<'_>, node: NodeId) -> bool {
     node == local.cx.local_id() || local.cluster.peers.state(node) == MemberState::Alive
 }
 
-impl Proposal {
+impl Entry<Proposal> {
     fn has_accepted(&self, owner: NodeId) -> bool {
         self.accepted.iter().any(|(node, _)| *node == owner)
     }
@@ -210,7 +217,7 @@ impl Proposal {
 
     fn not_met(&self, local: &ShardContext<'_>) -> QuorumNotMet {
         let mut failed = self.failed.clone();
-        if self.deadline <= local.cx.now.monotonic {
+        if self.deadline() <= local.cx.now.monotonic {
             let owners = local.cluster.map.all_owners(self.hashed_key.partition);
             failed.extend(
                 owners.filter(|owner| self.is_awaiting(*owner)).map(|owner| (owner, ReplicaError::Timeout)),
@@ -233,7 +240,7 @@ impl Proposal {
 impl Coordinator {
     /// Advances an operation on a strict key with `event`.
     pub(crate) fn on_proposal(&mut self, local: &mut ShardContext<'_>, id: RequestId, event: ProposalEvent) {
-        let Some(proposal) = self.proposals.running.get_mut(&id) else { return };
+        let Some(proposal) = self.proposals.running.get_mut(id) else { return };
         let (partition, local_id) = (proposal.hashed_key.partition, local.cx.local_id());
         if let Err(failure) = check_can_propose(local, partition) {
             return self.fail_proposal(
@@ -251,6 +258,10 @@ impl Coordinator {
                 false
             }
             ProposalEvent::Responded => {
+                debug_assert!(
+                    matches!(proposal.stage, Stage::Reading | Stage::Writing(_)),
+                    "no request is in flight"
+                );
                 let is_write = matches!(proposal.stage, Stage::Writing(_));
                 if !is_majority(local, partition, is_write, |owner| proposal.has_accepted(owner)) {
                     let is_possible =
@@ -279,11 +290,19 @@ impl Coordinator {
             }
             ProposalEvent::Loaded(Ok(())) => true,
         };
+        self.decide_proposal(local, id, has_read);
+    }
+
+    /// Runs an operation on this node's replica, and starts the stage that follows from the result.
+    fn decide_proposal(&mut self, local: &mut ShardContext<'_>, id: RequestId, has_read: bool) {
+        let Some(proposal) = self.proposals.running.get_mut(id) else {
+            return debug_panic!("the operation has ended");
+        };
         match decide(local, proposal, has_read) {
             Ok(Decision::Read) => self.send_requests(local, id, Stage::Reading, None),
             Ok(Decision::Retry) => self.preempt(local.cx, id),
             Ok(Decision::RunScripts(write)) => {
-                let (mutation, deadline) = (proposal.put.mutation.clone(), proposal.deadline);
+                let (mutation, deadline) = (proposal.put.mutation.clone(), proposal.deadline());
                 let started = self.script_locks.run_scripts(
                     local,
                     id,
@@ -339,11 +358,11 @@ impl Coordinator {
             return self.complete(local.cx, put_id, Err(PutError::Overloaded));
         }
         local.cx.stats.strict_operations += u64::from(put_id.is_some());
-        let (id, deadline) = (local.cx.next_request_id(), local.cx.deadline_after(put.options.timeout_ms));
+        let deadline = local.cx.deadline_after(put.options.timeout_ms);
+        let memory = self.memory.acquire(put.mutation.size());
         let proposal = Proposal {
             put_id,
             hashed_key,
-            memory: self.memory.acquire(put.mutation.size()),
             put,
             ballot: Ballot::default(),
             stage: Stage::Loading,
@@ -352,10 +371,8 @@ impl Coordinator {
             writes: Vec::new(),
             is_preempted: false,
             backoff_us: FIRST_BACKOFF_US,
-            deadline,
         };
-        self.proposals.running.insert(id, Box::new(proposal));
-        local.cx.timers.set(deadline, Timer::Strict(id));
+        let id = self.proposals.running.insert(local.cx, deadline, memory, proposal).id();
         self.on_proposal(local, id, ProposalEvent::Started);
     }
 
@@ -367,11 +384,12 @@ impl Coordinator {
         stage: Stage,
         write: Option<Bytes>,
     ) {
-        let Some(mut proposal) = self.proposals.running.remove(&old) else { return };
+        let Some(proposal) = self.proposals.running.renumber(local.cx, old) else {
+            return debug_panic!("the operation has ended");
+        };
         let ShardContext { cx, cluster, .. } = local;
-        let (id, partition) = (cx.next_request_id(), proposal.hashed_key.partition);
-        cx.timers.cancel(proposal.deadline, Timer::Strict(old));
-        cx.timers.set(proposal.deadline, Timer::Strict(id));
+        let (id, partition) = (proposal.id(), proposal.hashed_key.partition);
+        debug_assert_eq!(matches!(stage, Stage::Writing(_)), write.is_some());
         (proposal.stage, proposal.is_preempted) = (stage, false);
         proposal.accepted.clear();
         proposal.failed.clear();
@@ -379,11 +397,10 @@ impl Coordinator {
             self.memory.acquire(proposal.put.mutation.size() + write.as_ref().map_or(0, Bytes::len));
         let (header, key) = (request_header(cluster, partition), proposal.put.key.clone());
         let request = StrictRequest { header, key, ballot: proposal.ballot, write };
-        let ttl_us = proposal.deadline.since(cx.now.monotonic).max(1);
+        let ttl_us = proposal.remaining_us(cx).max(1);
         for owner in cluster.map.all_owners(partition) {
             cx.send(owner, id, ttl_us, PeerMessage::Strict(Box::new(request.clone())));
         }
-        self.proposals.running.insert(id, proposal);
     }
 
     /// Handles an owner's reply to a read or write of a strict key.
@@ -394,8 +411,7 @@ impl Coordinator {
         id: RequestId,
         reply: StrictReply,
     ) {
-        let Some(proposal) =
-            self.proposals.running.get_mut(&id).filter(|proposal| proposal.is_awaiting(from))
+        let Some(proposal) = self.proposals.running.get_mut(id).filter(|proposal| proposal.is_awaiting(from))
         else {
             return;
         };
@@ -427,7 +443,7 @@ impl Coordinator {
         failure: ReplicaError,
     ) {
         if let Some(proposal) =
-            self.proposals.running.get_mut(&id).filter(|proposal| proposal.is_awaiting(node))
+            self.proposals.running.get_mut(id).filter(|proposal| proposal.is_awaiting(node))
             && local.cluster.map.layout().is_any_owner(proposal.hashed_key.partition, node)
         {
             proposal.failed.push((node, failure));
@@ -438,20 +454,20 @@ impl Coordinator {
     /// Schedules a retry with a higher ballot. The delay is random, so that two proposers stop interrupting each
     /// other.
     fn preempt(&mut self, cx: &mut StepContext, id: RequestId) {
-        let Some(proposal) = self.proposals.running.get_mut(&id).filter(|proposal| !proposal.is_preempted)
+        let Some(proposal) = self.proposals.running.get_mut(id).filter(|proposal| !proposal.is_preempted)
         else {
             return;
         };
         cx.stats.strict_conflicts += 1;
         let retry_at = cx.now.monotonic + cx.random() % proposal.backoff_us;
-        cx.timers.set(retry_at.min(proposal.deadline), Timer::Strict(id));
+        cx.timers.set(retry_at.min(proposal.deadline()), Timer::Strict(id));
         (proposal.is_preempted, proposal.backoff_us) = (true, MAX_BACKOFF_US.min(2 * proposal.backoff_us));
     }
 
     /// Fails an operation at its deadline, or retries it after a conflict.
     pub fn on_strict_timer(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        match self.proposals.running.get(&id) {
-            Some(proposal) if proposal.deadline <= local.cx.now.monotonic => {
+        match self.proposals.running.get(id) {
+            Some(proposal) if proposal.deadline() <= local.cx.now.monotonic => {
                 self.fail_proposal(local, id, None);
             }
             Some(proposal) if proposal.is_preempted => self.on_proposal(local, id, ProposalEvent::Started),
@@ -465,8 +481,9 @@ impl Coordinator {
         local: &mut ShardContext<'_>,
         is_affected: impl Fn(&ShardContext<'_>, PartitionId) -> bool,
     ) {
-        for id in self.proposals.ids().collect::<Vec<_>>() {
-            let Some(Proposal { hashed_key, .. }) = self.proposals.running.get_mut(&id).map(Box::as_mut)
+        for id in self.proposals.ids() {
+            let Some(Proposal { hashed_key, .. }) =
+                self.proposals.running.get_mut(id).map(|proposal| &mut proposal.state)
             else {
                 continue;
             };
@@ -478,7 +495,9 @@ impl Coordinator {
     }
 
     fn answer_proposal(&mut self, local: &mut ShardContext<'_>, id: RequestId, answer: Answer) {
-        let Some(proposal) = self.remove_proposal(local, id) else { return };
+        let Some(proposal) = self.remove_proposal(local, id) else {
+            return debug_panic!("the operation has ended");
+        };
         let Some(put_id) = proposal.put_id else { return };
         let with_receipt = |result: ForwardResult| match result.dot {
             Some(_) => ForwardResult { receipt: proposal.receipt(local), ..result },
@@ -491,7 +510,9 @@ impl Coordinator {
     /// Ends an operation that no majority has confirmed. `rejection` is the reason if it lies with this node, in
     /// which case another owner may still take the operation.
     fn fail_proposal(&mut self, local: &mut ShardContext<'_>, id: RequestId, rejection: Option<PutError>) {
-        let Some(mut proposal) = self.remove_proposal(local, id) else { return };
+        let Some(mut proposal) = self.remove_proposal(local, id) else {
+            return debug_panic!("the operation has ended");
+        };
         let Some(put_id) = proposal.put_id else { return };
         let error = match rejection {
             // Rule 10.
@@ -499,9 +520,8 @@ impl Coordinator {
                 PutError::Unavailable(proposal.not_met(local))
             }
             Some(rejection) => {
-                proposal.put.options.timeout_ms =
-                    (proposal.deadline.since(local.cx.now.monotonic) / 1_000) as u32;
-                return self.start_again(local, put_id, proposal.put, Some(rejection));
+                proposal.put.options.timeout_ms = proposal.remaining_ms(local.cx);
+                return self.start_again(local, put_id, proposal.state.put, Some(rejection));
             }
             None => PutError::ReadQuorumNotMet(proposal.not_met(local)),
         };
@@ -509,9 +529,12 @@ impl Coordinator {
         self.complete(local.cx, put_id, Err(error));
     }
 
-    fn remove_proposal(&mut self, local: &mut ShardContext<'_>, id: RequestId) -> Option<Box<Proposal>> {
-        let proposal = self.proposals.running.remove(&id)?;
-        local.cx.timers.cancel(proposal.deadline, Timer::Strict(id));
+    fn remove_proposal(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        id: RequestId,
+    ) -> Option<Box<Entry<Proposal>>> {
+        let proposal = self.proposals.running.remove(local.cx, id)?;
         if matches!(proposal.stage, Stage::Writing(_)) || !proposal.writes.is_empty() {
             proposal.failed.iter().for_each(|(node, _)| local.cx.mark_stale(*node));
         }

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientWatch, MAX_WAIT_MS, Response};
-use gramme_base::planted;
+use gramme_base::{debug_panic, planted};
 use gramme_gossip::MemberState;
 use gramme_object::{ETag, Key};
 use gramme_quorum::{GetError, GetOptions, ReplicaError};
@@ -131,6 +131,14 @@ enum Stage {
 }
 
 impl Watches {
+    /// Returns `true` if no watch is waiting, and no read for a watch is in flight.
+    pub(crate) fn is_empty(&self) -> bool {
+        let Self { groups, by_watch, by_query, queue, slots, slot_bytes, groups_created: _ } = self;
+        let references = by_watch.len() + by_query.len() + queue.len() + slots.len();
+        debug_assert!(!groups.is_empty() || (references == 0 && *slot_bytes == 0), "{self:?}");
+        groups.is_empty()
+    }
+
     /// Returns the group for the query of `request`, creating it if necessary.
     fn group_for(&mut self, hash: KeyHash, request: &ClientWatch) -> GroupId {
         let ClientWatch { key, key_range, options, .. } = request.clone();
@@ -148,7 +156,7 @@ impl Watches {
 
     /// Schedules the next read of a group as early as possible, because its state may have changed.
     fn wake(&mut self, cx: &mut StepContext, id: GroupId) {
-        let Some(group) = self.groups.get_mut(&id) else { return };
+        let Some(group) = self.groups.get_mut(&id) else { return debug_panic!("the group has ended") };
         match group.stage {
             Stage::Sleeping(until) => {
                 let at = until.min(group.not_before);
@@ -163,7 +171,7 @@ impl Watches {
     }
 
     fn schedule(&mut self, cx: &mut StepContext, id: GroupId, at: Instant) {
-        let Some(group) = self.groups.get_mut(&id) else { return };
+        let Some(group) = self.groups.get_mut(&id) else { return debug_panic!("the group has ended") };
         let now = cx.now.monotonic;
         if at > now {
             group.stage = Stage::Sleeping(at);
@@ -205,8 +213,8 @@ impl Watches {
 
     /// Removes a watch and sends its response. The last watch of a group also ends the group.
     fn complete(&mut self, cx: &mut StepContext, watch_id: ClientRequestId, response: Response) {
-        let Some(id) = self.by_watch.remove(&watch_id) else { return };
-        let Some(group) = self.groups.get_mut(&id) else { return };
+        let Some(id) = self.by_watch.remove(&watch_id) else { return debug_panic!("the watch has ended") };
+        let Some(group) = self.groups.get_mut(&id) else { return debug_panic!("the group has ended") };
         if let Some(watch) = group.watches.remove(&watch_id) {
             cx.timers.cancel(watch.deadline, Timer::Watch(watch_id));
             cx.timers.cancel(watch.fails_at(), Timer::Watch(watch_id));
@@ -328,7 +336,9 @@ impl Coordinator {
         };
         copy_buffers(&mut request);
         let id = self.watches.group_for(local.cluster.map.hash_key(request.key.clone()).hash, &request);
-        let Some(group) = self.watches.groups.get_mut(&id) else { return };
+        let Some(group) = self.watches.groups.get_mut(&id) else {
+            return debug_panic!("the group has ended");
+        };
         // Watches have their own limit.
         cx.open_requests -= 1;
         let deadline = cx.deadline_after(request.wait_ms.min(MAX_WAIT_MS));
@@ -347,6 +357,7 @@ impl Coordinator {
         while let Some(id) = self.watches.acquire_slot(local.cx) {
             let Some(group) = self.watches.groups.get_mut(&id) else { continue };
             let Some(watch) = group.watches.values().next() else { continue };
+            debug_assert!(matches!(group.stage, Stage::Queued(_)), "only a queued group starts a read");
             let request = &watch.request;
             let timeout_ms = request.options.timeout_ms.saturating_sub(group.spent_ms).min(MAX_READ_MS);
             let options = GetOptions { timeout_ms, ..request.options.clone() };
@@ -371,7 +382,10 @@ impl Coordinator {
     /// and scheduling the next read.
     pub fn on_watch_read(&mut self, local: &mut ShardContext<'_>, id: ClientRequestId, response: &Response) {
         self.watches.release_slot(local.cx, id);
-        let Some(group) = self.watches.groups.get_mut(&id) else { return };
+        let Some(group) = self.watches.groups.get_mut(&id) else {
+            return debug_panic!("the group has ended");
+        };
+        debug_assert!(matches!(group.stage, Stage::Reading { .. }), "the group has no read in flight");
         local.cx.open_requests -= 1;
         if group.watches.is_empty() {
             self.watches.groups.remove(&id);

@@ -11,7 +11,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use gramme_api::{ClientRequest, Stats, shard_of};
-use gramme_base::ClusterVersion;
+use gramme_base::{ClusterVersion, debug_panic};
 use gramme_cluster::ClusterState;
 use gramme_object::Key;
 use gramme_ring::{Layout, NodeId, PartitionId, Partitioner};
@@ -109,7 +109,19 @@ impl Replica {
             ClientRequest::Leaves { partition, .. } | ClientRequest::ExportRange { partition, .. } => {
                 for_partition(*partition)
             }
-            _ => 0,
+            ClientRequest::Properties(..)
+            | ClientRequest::SetProperties { .. }
+            | ClientRequest::AllProperties
+            | ClientRequest::Status
+            | ClientRequest::RecoveryStatus
+            | ClientRequest::AcceptDataLoss
+            | ClientRequest::AddJoinedNode { .. }
+            | ClientRequest::SetMetadata(..)
+            | ClientRequest::Plan(..)
+            | ClientRequest::EstimateDataLoss(..)
+            | ClientRequest::Ring
+            | ClientRequest::PauseTransfers(..)
+            | ClientRequest::Transfers => 0,
         }
     }
 
@@ -203,6 +215,16 @@ impl Replica {
     pub fn requests_in_flight(&self) -> usize {
         (0..self.shards.len()).map(|shard| self.shard(shard).coordinator.in_flight()).sum()
     }
+
+    /// Asserts that the node is idle. Tests call this once the deadlines of all requests have passed.
+    ///
+    /// # Panics
+    /// Panics if a request, or a request's timer, lock or memory, remains.
+    pub fn assert_idle(&self) {
+        for shard in (0..self.shards.len()).map(|shard| self.shard(shard)) {
+            shard.coordinator.assert_idle(&shard.cx);
+        }
+    }
 }
 
 /// A guard that holds the locks of all shards and of the global state.
@@ -278,7 +300,9 @@ impl ShardGuard<'_> {
             self.lock_state = LockState::Unlocked;
             self.lock_state = LockState::Shard(replica.read(), replica.shard(self.shard_index));
         }
-        let LockState::Shard(global_state, shard) = &mut self.lock_state else { return };
+        let LockState::Shard(global_state, shard) = &mut self.lock_state else {
+            return debug_panic!("the shard is not locked");
+        };
         shard.step(&global_state.cluster, now, input, out);
         if shard.cx.tasks.is_empty() {
             return;

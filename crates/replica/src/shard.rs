@@ -5,7 +5,7 @@
 //! range of the ring.
 
 use gramme_api::{ClientRequest, RecoveringPartition, Response};
-use gramme_base::planted;
+use gramme_base::{debug_panic, planted};
 use gramme_cluster::ClusterState;
 use gramme_coordinator::{ClientExport, Coordinator, ExportKind, RequestMemory, hash_range_in};
 use gramme_gossip::MemberState;
@@ -143,7 +143,7 @@ impl Shard {
                     out.push(Effect::ForwardToShard { shard: 0, input: Box::new(input) });
                 }
                 GlobalTask::Completion(_) | GlobalTask::Timer(_) => {
-                    debug_assert!(false, "only shard 0 has global timers and completions");
+                    debug_panic!("only shard 0 has global timers and completions");
                 }
             }
         }
@@ -151,6 +151,9 @@ impl Shard {
 
     pub(crate) fn end_step(&mut self) {
         self.store.end_step(&self.cx);
+        if cfg!(debug_assertions) {
+            self.coordinator.assert_invariants(&self.cx);
+        }
         if let Some(at) = self.cx.timers.take_next_wakeup() {
             self.cx.out.push(Effect::SetTimer(at));
         }

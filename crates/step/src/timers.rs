@@ -57,6 +57,48 @@ pub enum Timer {
     Properties(RequestId),
 }
 
+impl Timer {
+    /// Returns `true` if the timer was set for one client request.
+    pub const fn belongs_to_request(&self) -> bool {
+        match self {
+            Self::Get(_)
+            | Self::GetRetry(_)
+            | Self::GetValue(_)
+            | Self::Watch(_)
+            | Self::Put(_)
+            | Self::PutBatch(_)
+            | Self::Strict(_)
+            | Self::Forward(_)
+            | Self::List(_)
+            | Self::Explain(_)
+            | Self::Export(_)
+            | Self::Properties(_) => true,
+            Self::Heartbeat
+            | Self::Gossip
+            | Self::AntiEntropy
+            | Self::Throttle
+            | Self::Gc
+            | Self::Transfer
+            | Self::Paxos
+            | Self::Plan
+            | Self::ProgressTimeout
+            | Self::HandoffRound
+            | Self::Handoff
+            | Self::VerifyDeadline
+            | Self::Hedge => false,
+        }
+    }
+
+    /// Returns `true` if the coordinator always cancels this kind of timer when its request ends. Timers for
+    /// retries are left to expire.
+    pub const fn ends_with_request(&self) -> bool {
+        matches!(
+            self,
+            Self::Get(_) | Self::Watch(_) | Self::Put(_) | Self::List(_) | Self::Explain(_) | Self::Export(_)
+        )
+    }
+}
+
 /// A set of pending timers, ordered by time.
 ///
 /// A timer that is no longer needed is harmless, because its handler finds nothing to do.
@@ -88,6 +130,11 @@ impl Timers {
             self.cancel(later, timer);
         }
         self.set(due, timer);
+    }
+
+    /// Returns the pending timers, earliest first.
+    pub fn iter(&self) -> impl Iterator<Item = Timer> {
+        self.pending.iter().map(|(_, timer)| *timer)
     }
 
     /// Removes and returns the timers that are due at `now`.

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use gramme_base::planted;
+use gramme_api::HashedKey;
+use gramme_base::{debug_panic, planted};
 use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
 use gramme_object::{
-    CommandContext, CommandOutcome, CrdtOutcome, CrdtWrite, Freshness, Mutation, MutationError, NewVersion,
-    Object, PatchPolicy,
+    CommandContext, CommandOutcome, CrdtOutcome, CrdtWrite, Freshness, Mutation, MutationError,
+    MutationResult, NewVersion, Object, PatchPolicy, Replies, TimeBounds,
 };
 use gramme_quorum::{GetFsm, PutError};
 use gramme_ring::PartitionId;
@@ -15,11 +16,11 @@ use gramme_shard::ShardContext;
 use gramme_step::{SpaceUse, StepContext};
 use gramme_wire::peer::DiskPressure;
 
-use super::PendingPut;
+use super::{Draft, PutParams, ScriptOutcome};
 
 /// The result of the read that precedes a put.
 #[derive(Debug)]
-pub struct CurrentValue {
+pub(crate) struct CurrentValue {
     object: Object,
     /// The number of owners that responded if all replies had the same versions, and 0 otherwise.
     agreeing_owners: u8,
@@ -34,23 +35,38 @@ impl CurrentValue {
 /// The result of applying a put's mutation.
 #[allow(clippy::large_enum_variant, reason = "the large variant is the common case")]
 pub(super) enum Applied {
-    Done(CommandOutcome),
-    /// The mutation has scripts, which must run on this private copy.
-    NeedsInterpreter(Box<CrdtWrite>),
+    Changed(MutationResult, Replies),
+    Unchanged(Replies),
+    /// A read from every owner would let the put compact the key's metadata.
+    NeedsCompleteRead,
+    /// The mutation has scripts, which must run on the private copy `write`.
+    NeedsInterpreter {
+        write: Box<CrdtWrite>,
+        had_versions: bool,
+    },
     /// The result of the scripts cannot be committed, because of what happened to the key while they ran.
     Outdated,
+}
+
+impl From<CommandOutcome> for Applied {
+    fn from(outcome: CommandOutcome) -> Self {
+        match outcome {
+            CommandOutcome::Changed(result, replies) => Self::Changed(result, replies),
+            CommandOutcome::Unchanged(replies) => Self::Unchanged(replies),
+            CommandOutcome::WantsCompleteRead => Self::NeedsCompleteRead,
+        }
+    }
 }
 
 /// Returns `true` if a small CRDT command would replicate a much larger value.
 ///
 /// Such commands can arrive faster than the network can send the resulting writes.
-pub(super) fn is_amplified(local: &ShardContext<'_>, put: &PendingPut) -> bool {
-    let request_bytes = put.mutation.as_ref().map_or(0, Mutation::size);
+pub(super) fn is_amplified(local: &ShardContext<'_>, hashed_key: &HashedKey, mutation: &Mutation) -> bool {
     let siblings =
-        local.store.cached(&put.hashed_key).into_iter().flat_map(|cached| cached.object.siblings().iter());
+        local.store.cached(hashed_key).into_iter().flat_map(|cached| cached.object.siblings().iter());
     let stored: usize =
         siblings.filter_map(|(_, sibling)| Some(sibling.content.as_ref()?.as_bytes().len())).sum();
-    put.hashed_key.key.is_crdt() && stored > 2 * request_bytes + (16 << 10)
+    hashed_key.key.is_crdt() && stored > 2 * mutation.size() + (16 << 10)
 }
 
 /// Returns `true` if a read from every owner is likely to succeed, and would include every acknowledged write
@@ -85,30 +101,29 @@ fn patch_policy(cx: &StepContext, cluster: &ClusterState, partition: PartitionId
 }
 
 /// Applies a put's mutation to the newest local state of its key, which must be loaded.
-///
-/// The put keeps its mutation if it can be applied again, on this node or on another owner.
 pub(super) fn apply_mutation(
     local: &mut ShardContext<'_>,
-    put: &mut PendingPut,
+    hashed_key: &HashedKey,
+    params: &PutParams,
+    draft: &mut Draft,
+    scripts: Option<Box<ScriptOutcome>>,
 ) -> Result<Applied, PutError> {
     let ShardContext { cx, cluster, store } = local;
-    let stored = store.cached(&put.hashed_key).map(|cached| Arc::clone(&cached.object));
-    let (Some(stored), Some(mutation)) = (stored, put.mutation.take()) else {
-        debug_assert!(false, "put was applied twice, or its key is not loaded");
+    let Some(stored) = store.cached(hashed_key).map(|cached| Arc::clone(&cached.object)) else {
+        debug_panic!("the key is not loaded");
         return Err(PutError::Disk);
     };
-    let script_outcome = put.script_outcome.take();
     // The sender may have given up on a late put, and its client may have written the key again.
-    let is_late = put.options.start_by_ms.is_some_and(|limit| limit <= cx.now.wall_clock_us / 1_000)
-        && !matches!(script_outcome.as_deref(), Some(CrdtOutcome::Unchanged(_)));
+    let is_late = params.options.start_by_ms.is_some_and(|limit| limit <= cx.now.wall_clock_us / 1_000)
+        && !scripts.as_ref().is_some_and(|scripts| matches!(scripts.outcome, CrdtOutcome::Unchanged(_)));
     if is_late && !planted!(StartLateForward) || cx.commits.is_over_hard_limit(&cx.limits) {
         return Err(PutError::Overloaded);
     }
-    let (partition, local_id) = (put.hashed_key.partition, cx.local_id());
+    let partition = hashed_key.partition;
     // The number of owners that are known to store exactly the versions of `object`.
     let (mut object, mut copies) = (Arc::clone(&stored), 0);
     if let Some(CurrentValue { object: found, agreeing_owners }) =
-        put.current.as_ref().filter(|_| !planted!(TrustLocalReplica))
+        draft.current.as_ref().filter(|_| !planted!(TrustLocalReplica))
     {
         // A version that was seen locally and is not live was superseded, even if another replica still
         // returns it.
@@ -118,11 +133,10 @@ pub(super) fn apply_mutation(
             copies = *agreeing_owners;
         }
     }
-    if let Freshness::Complete { is_unanimous } = &mut put.freshness {
+    if let Freshness::Complete { is_unanimous } = &mut draft.freshness {
         *is_unanimous = copies > 0;
     }
-    let (time, policy) = (cluster.clock.time(cx.now), put.properties.policy());
-    put.applied_at_ms = time.earliest;
+    let time = cluster.clock.time(cx.now);
     cx.observe_timestamp(object.newest_timestamp(), time.now);
     let new_version = NewVersion {
         dot: store.next_dot(cx, partition),
@@ -130,60 +144,70 @@ pub(super) fn apply_mutation(
         random: cx.random(),
     };
     let is_low_on_space = !cx.has_disk_space_for(SpaceUse::Adds);
-    let (outcome, mutation) = if let Some(outcome) = script_outcome {
-        let can_commit =
-            stored.can_commit(&outcome, new_version.dot.actor, put.had_versions) || planted!(NoScriptLock);
-        let applied = if can_commit {
-            Applied::Done(object.commit(*outcome, new_version.dot))
-        } else {
-            Applied::Outdated
-        };
-        (Ok(applied), Some(mutation))
-    } else if put.hashed_key.key.is_crdt() {
-        let stable_before_ms =
-            || cluster.stable_before(local_id, partition).min(store.stable_before(partition));
-        let w = put.options.w.resolve(cluster.map.replication_factor(), put.properties.w);
-        let command_context = CommandContext {
-            time,
-            new_version,
-            node: local_id.0,
-            freshness: put.freshness,
-            is_replicated: w.is_ok_and(|w| w <= copies.max(1)),
-            stable_before_ms: if object.versions().is_empty() { stable_before_ms() } else { 0 },
-            ttl: policy.ttl,
-            max_collection_bytes: cx.limits.collection_bytes,
-            patches: (object.collection_bytes() >= cx.limits.patch_base_bytes)
-                .then(|| patch_policy(cx, cluster, partition))
-                .flatten(),
-        };
-        put.had_versions = !stored.versions().is_empty();
-        let applied = match mutation.has_scripts() {
-            true => {
-                object.begin_write(&mutation, command_context).map(Box::new).map(Applied::NeedsInterpreter)
-            }
-            false => object.apply_commands(&mutation, command_context).map(Applied::Done),
-        };
-        (applied, Some(mutation))
+    let Draft { mutation, freshness, .. } = draft;
+    let applied = if let Some(scripts) = scripts {
+        match stored.can_commit(&scripts.outcome, new_version.dot.actor, scripts.had_versions)
+            || planted!(NoScriptLock)
+        {
+            true => Ok(object.commit(scripts.outcome, new_version.dot).into()),
+            false => Ok(Applied::Outdated),
+        }
+    } else if hashed_key.key.is_crdt() {
+        let context =
+            command_context(local, partition, params, &object, copies, *freshness, time, new_version);
+        let had_versions = !stored.versions().is_empty();
+        match mutation.has_scripts() {
+            true => object
+                .begin_write(mutation, context)
+                .map(|write| Applied::NeedsInterpreter { write: Box::new(write), had_versions }),
+            false => object.apply_commands(mutation, context).map(Applied::from),
+        }
     } else {
-        let copy = is_low_on_space.then(|| mutation.clone());
-        let result = object.apply(mutation, policy, time, || new_version);
-        (result.map(|result| Applied::Done(CommandOutcome::Changed(result, Vec::new()))), copy)
+        let result = object.apply(mutation.clone(), params.properties.policy(), time, || new_version);
+        result.map(|result| Applied::Changed(result, Vec::new()))
     };
-    let outcome = match outcome {
-        Ok(Applied::Done(CommandOutcome::Changed(result, _)))
-            if is_low_on_space && !cx.has_disk_space_for(SpaceUse::of(&stored, &result.state)) =>
+    let applied = match applied {
+        Ok(Applied::Changed(result, _))
+            if is_low_on_space && !local.cx.has_disk_space_for(SpaceUse::of(&stored, &result.state)) =>
         {
             Err(PutError::DiskFull)
         }
         // Another owner may have a correct clock.
         Err(MutationError::ClockSkew) => Err(PutError::ClockSkew),
-        outcome => outcome.map_err(PutError::from),
+        applied => applied.map_err(PutError::from),
     };
-    if matches!(outcome, Ok(Applied::Done(CommandOutcome::Changed(..)))) {
-        put.current = None;
-    } else {
-        store.release_dot(partition);
-        put.mutation = mutation;
+    if !matches!(applied, Ok(Applied::Changed(..))) {
+        local.store.release_dot(partition);
     }
-    outcome
+    applied
+}
+
+/// Returns the context in which CRDT commands run on `object`, which `copies` owners are known to store.
+fn command_context(
+    local: &ShardContext<'_>,
+    partition: PartitionId,
+    params: &PutParams,
+    object: &Object,
+    copies: u8,
+    freshness: Freshness,
+    time: TimeBounds,
+    new_version: NewVersion,
+) -> CommandContext {
+    let ShardContext { cx, cluster, store } = local;
+    let stable_before_ms =
+        || cluster.stable_before(cx.local_id(), partition).min(store.stable_before(partition));
+    let w = params.options.w.resolve(cluster.map.replication_factor(), params.properties.w);
+    CommandContext {
+        time,
+        new_version,
+        node: cx.local_id().0,
+        freshness,
+        is_replicated: w.is_ok_and(|w| w <= copies.max(1)),
+        stable_before_ms: if object.versions().is_empty() { stable_before_ms() } else { 0 },
+        ttl: params.properties.policy().ttl,
+        max_collection_bytes: cx.limits.collection_bytes,
+        patches: (object.collection_bytes() >= cx.limits.patch_base_bytes)
+            .then(|| patch_policy(cx, cluster, partition))
+            .flatten(),
+    }
 }

@@ -6,11 +6,12 @@
 //! one whole state per key and replica is in flight. The other writes wait for it, and are then sent again.
 
 use bytes::Bytes;
+use gramme_base::debug_panic;
 use gramme_ring::NodeId;
 use gramme_shard::ShardContext;
 use gramme_step::RequestId;
 
-use super::{PendingPut, PreparedWrite, send_write};
+use super::{PendingPut, PreparedWrite, Stage, send_write};
 use crate::Coordinator;
 
 /// The state of a write that a replica has rejected because it lacks a base.
@@ -35,7 +36,7 @@ impl PreparedWrite {
 impl PendingPut {
     /// Returns `true` if this put has sent a base to `node`, and is waiting for the reply.
     fn is_sending_base(&self, node: NodeId) -> bool {
-        self.write.as_ref().is_some_and(|prepared| {
+        self.write().is_some_and(|prepared| {
             let has_base =
                 || prepared.state.siblings().iter().any(|(dot, new)| *dot == prepared.dot && new.is_base());
             match prepared.is_partial {
@@ -47,15 +48,36 @@ impl PendingPut {
 }
 
 impl Coordinator {
+    /// Asserts that a put waits for a base only while another put is sending it.
+    pub(crate) fn assert_bases_in_flight(&self) {
+        for put in self.puts.iter() {
+            for &(node, transfer) in put.write().into_iter().flat_map(|write| &write.missing_base) {
+                assert!(
+                    transfer == BaseTransfer::Sent || self.is_sending_base(put, node),
+                    "no put is sending the base"
+                );
+            }
+        }
+    }
+
+    /// Returns `true` if any put is sending a base of `put`'s key to `node`.
+    fn is_sending_base(&self, put: &PendingPut, node: NodeId) -> bool {
+        self.puts
+            .iter()
+            .any(|other| other.hashed_key.key == put.hashed_key.key && other.is_sending_base(node))
+    }
+
     /// Handles the reply of a replica that lacks a base. Returns `false` if it counts as a failure of the write.
     pub(super) fn supply_base(&mut self, local: &mut ShardContext<'_>, id: RequestId, node: NodeId) -> bool {
-        let Some(put) = self.puts.get(&id).filter(|put| put.fsm.is_pending(node)) else { return false };
-        let is_in_flight = self
-            .puts
-            .values()
-            .any(|other| other.hashed_key.key == put.hashed_key.key && other.is_sending_base(node));
-        let Some(put) = self.puts.get_mut(&id) else { return false };
-        let Some(prepared) = put.write.as_mut().filter(|prepared| prepared.is_partial) else { return false };
+        let Some(put) = self.puts.get(id).filter(|put| put.fsm.is_pending(node)) else { return false };
+        let is_in_flight = self.is_sending_base(put, node);
+        let Some(put) = self.puts.get_mut(id) else {
+            debug_panic!("the put has ended");
+            return false;
+        };
+        let Stage::Replicating(prepared @ PreparedWrite { is_partial: true, .. }, _) = &mut put.stage else {
+            return false;
+        };
         // The network may have duplicated the reply.
         if prepared.missing_base.iter().any(|(other, _)| *other == node) {
             return true;
@@ -66,14 +88,14 @@ impl Coordinator {
         } else {
             prepared.missing_base.push((node, BaseTransfer::Sent));
             local.cx.stats.collection_bases_sent += 1;
-            send_write(local.cx, local.cluster, id, put, node);
+            send_write(local.cx, local.cluster, put, node);
         }
         true
     }
 
     /// Sends the writes again that were waiting for the put `id`, whose deadline has passed.
     pub(super) fn resend_after_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(put) = self.puts.get(&id).filter(|_| self.has_writes_awaiting_base) else { return };
+        let Some(put) = self.puts.get(id).filter(|_| self.has_writes_awaiting_base) else { return };
         for node in put.fsm.participants().collect::<Vec<_>>() {
             self.resend_after_base(local, id, node);
         }
@@ -83,17 +105,18 @@ impl Coordinator {
     /// receive its reply or failure.
     pub(super) fn resend_after_base(&mut self, local: &mut ShardContext<'_>, id: RequestId, node: NodeId) {
         let sender =
-            self.puts.get(&id).filter(|put| self.has_writes_awaiting_base && put.is_sending_base(node));
+            self.puts.get(id).filter(|put| self.has_writes_awaiting_base && put.is_sending_base(node));
         let Some(key) = sender.map(|put| put.hashed_key.key.clone()) else { return };
         self.has_writes_awaiting_base = false;
-        for (id, put) in &mut self.puts {
-            let Some(PreparedWrite { missing_base, .. }) = &mut put.write else { continue };
+        for put in self.puts.iter_mut() {
+            let is_same_key = put.hashed_key.key == key;
+            let Stage::Replicating(PreparedWrite { missing_base, .. }, _) = &mut put.stage else { continue };
             let count = missing_base.len();
-            missing_base.retain(|entry| *entry != (node, BaseTransfer::Waiting) || put.hashed_key.key != key);
+            missing_base.retain(|entry| *entry != (node, BaseTransfer::Waiting) || !is_same_key);
             self.has_writes_awaiting_base |=
                 missing_base.iter().any(|(_, state)| *state == BaseTransfer::Waiting);
             if missing_base.len() < count {
-                send_write(local.cx, local.cluster, *id, put, node);
+                send_write(local.cx, local.cluster, put, node);
             }
         }
     }

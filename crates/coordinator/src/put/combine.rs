@@ -16,6 +16,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use gramme_api::HashedKey;
+use gramme_base::debug_panic;
 use gramme_object::{Key, Mutation, WriteOp};
 use gramme_quorum::{GetOptions, PutError, PutOptions};
 use gramme_shard::ShardContext;
@@ -25,7 +26,7 @@ use gramme_wire::peer::{ForwardResult, Put};
 use crate::Coordinator;
 use crate::dedup::PutId;
 use crate::get::MAX_SESSION_CONTEXTS;
-use crate::memory::MemoryPermit;
+use crate::table::{Entry, Request, RequestTable};
 
 /// The maximum number of puts in a batch.
 const MAX_BATCH_PUTS: usize = 64;
@@ -49,7 +50,7 @@ pub(crate) struct PutQueues {
     running: BTreeMap<PutId, Batch>,
     /// The keys whose next batch waits for a timer.
     delayed: BTreeMap<RequestId, Key>,
-    waiting: BTreeMap<RequestId, WaitingPut>,
+    waiting: RequestTable<WaitingPut>,
 }
 
 #[derive(Debug)]
@@ -68,23 +69,30 @@ struct Batch {
     started_at: Instant,
     written_bytes: usize,
     /// The puts in the batch, or none if it consists of a single put.
-    puts: Vec<WaitingPut>,
+    puts: Vec<Entry<WaitingPut>>,
 }
 
 #[derive(Debug)]
 struct WaitingPut {
     put_id: PutId,
     put: Put,
-    deadline: Instant,
     /// Whether the put must run by itself, because its previous batch failed.
     is_separate: bool,
-    _memory: MemoryPermit,
+}
+
+impl Request for WaitingPut {
+    const DEADLINE_TIMER: Option<fn(RequestId) -> Timer> = Some(Timer::Put);
 }
 
 impl PutQueues {
     /// Returns the number of waiting puts.
     pub(crate) fn len(&self) -> usize {
         self.waiting.len()
+    }
+
+    /// Returns `true` if no batch is running, and every queue is about to be removed by its timer.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.len() == 0 && self.running.is_empty() && self.queues.len() == self.delayed.len()
     }
 
     /// Returns `true` if `put_id` identifies a running batch.
@@ -114,20 +122,15 @@ impl PutQueues {
         }
     }
 
-    /// Adds a put to the waiting ones, and returns the ID under which it waits.
-    fn insert(&mut self, cx: &mut StepContext, put: WaitingPut) -> RequestId {
-        let id = cx.next_request_id();
-        cx.timers.set(put.deadline, Timer::Put(id));
-        self.waiting.insert(id, put);
-        id
-    }
-
     /// Removes the puts of a key's next batch from its queue.
-    fn take_batch(&mut self, cx: &mut StepContext, key: &Key) -> Vec<WaitingPut> {
-        let Some(queue) = self.queues.get_mut(key) else { return Vec::new() };
-        let (mut puts, mut bytes, mut commands, mut sessions) = (Vec::<WaitingPut>::new(), 0, 0, 0);
+    fn take_batch(&mut self, cx: &mut StepContext, key: &Key) -> Vec<Entry<WaitingPut>> {
+        let Some(queue) = self.queues.get_mut(key) else {
+            debug_panic!("a delayed key has no queue");
+            return Vec::new();
+        };
+        let (mut puts, mut bytes, mut commands, mut sessions) = (Vec::<Entry<WaitingPut>>::new(), 0, 0, 0);
         while let Some(&id) = queue.ids.front() {
-            if let Some(next) = self.waiting.get(&id) {
+            if let Some(next) = self.waiting.get(id) {
                 bytes += next.put.mutation.size();
                 commands += next.put.mutation.commands().len();
                 sessions += next.put.read_options.session.len();
@@ -138,19 +141,18 @@ impl PutQueues {
                 if puts.first().is_some_and(|first| !fits || !first.can_share_batch(next, cx.now.monotonic)) {
                     break;
                 }
-                cx.timers.cancel(next.deadline, Timer::Put(id));
             }
-            puts.extend(self.waiting.remove(&id));
+            puts.extend(self.waiting.remove(cx, id).map(|put| *put));
             queue.ids.pop_front();
         }
         puts
     }
 }
 
-impl WaitingPut {
+impl Entry<WaitingPut> {
     fn can_share_batch(&self, other: &Self, now: Instant) -> bool {
         // A batch has the earliest deadline of its puts, which must not be much too early for any of them.
-        let (ours, theirs) = (self.deadline.since(now), other.deadline.since(now));
+        let (ours, theirs) = (self.deadline().since(now), other.deadline().since(now));
         !self.is_separate && !other.is_separate && ours.min(theirs) >= ours.max(theirs) / 2
     }
 }
@@ -181,9 +183,12 @@ impl Coordinator {
             // The running batch may need replicas that this put does not need.
             Some(queue) if queue.options != options => self.start_put(local, put_id, hashed_key, put),
             Some(_) => {
-                let (deadline, _memory) =
+                let (deadline, memory) =
                     (cx.deadline_after(put.options.timeout_ms), self.memory.acquire(put.mutation.size()));
-                let id = queues.insert(cx, WaitingPut { put_id, put, deadline, is_separate: false, _memory });
+                let id = queues
+                    .waiting
+                    .insert(cx, deadline, memory, WaitingPut { put_id, put, is_separate: false })
+                    .id();
                 queues.queues.get_mut(&hashed_key.key).into_iter().for_each(|queue| queue.ids.push_back(id));
             }
         }
@@ -191,7 +196,7 @@ impl Coordinator {
 
     /// Starts the next batch of the key that was delayed under `id`.
     pub fn on_put_batch_timer(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(key) = self.put_queues.delayed.remove(&id) else { return };
+        let Some(key) = self.put_queues.delayed.remove(&id) else { return debug_panic!("no key is delayed") };
         let mut puts = self.put_queues.take_batch(local.cx, &key);
         let Some(first) = puts.first() else { return drop(self.put_queues.queues.remove(&key)) };
         let (put_id, started_at) = (first.put_id, local.cx.now.monotonic);
@@ -202,7 +207,7 @@ impl Coordinator {
             puts.iter().flat_map(|each| &each.put.read_options.session).cloned().collect();
         put.read_options.session.dedup();
         put.options.start_by_ms = puts.iter().filter_map(|each| each.put.options.start_by_ms).min();
-        let deadline = puts.iter().map(|each| each.deadline).fold(first.deadline, Instant::min);
+        let deadline = puts.iter().map(Entry::deadline).fold(first.deadline(), Instant::min);
         put.options.timeout_ms = (deadline.since(started_at) / 1_000) as u32;
         local.cx.stats.puts_combined += puts.len() as u64 - 1;
         if puts.len() == 1 {
@@ -214,7 +219,7 @@ impl Coordinator {
 
     /// Fails a put that is still waiting at its deadline.
     pub(super) fn on_queued_put_deadline(&mut self, cx: &mut StepContext, id: RequestId) {
-        if let Some(waiting) = self.put_queues.waiting.remove(&id) {
+        if let Some(waiting) = self.put_queues.waiting.remove(cx, id) {
             cx.stats.requests_overloaded += 1;
             self.complete(cx, waiting.put_id, Err(PutError::Overloaded));
         }
@@ -229,15 +234,16 @@ impl Coordinator {
     ) {
         let Some(Batch { key, started_at, written_bytes, puts }) = self.put_queues.running.remove(&put_id)
         else {
-            return;
+            return debug_panic!("the batch has ended");
         };
         let (mut requeued, now_ms) = (Vec::new(), cx.now.wall_clock_us / 1_000);
-        let is_late = |each: &WaitingPut| each.put.options.start_by_ms.is_some_and(|limit| limit <= now_ms);
+        let is_late =
+            |each: &Entry<WaitingPut>| each.put.options.start_by_ms.is_some_and(|limit| limit <= now_ms);
         match outcome {
             outcome if puts.is_empty() => self.complete(cx, put_id, outcome),
             Ok(mut result) => {
                 let mut replies = std::mem::take(&mut result.replies).into_iter();
-                for WaitingPut { put_id, put, .. } in puts {
+                for WaitingPut { put_id, put, .. } in puts.into_iter().map(|each| each.state) {
                     let replies = replies.by_ref().take(put.mutation.commands().len()).collect();
                     self.complete(cx, put_id, Ok(ForwardResult { replies, ..result.clone() }));
                 }
@@ -246,19 +252,23 @@ impl Coordinator {
                 for put in puts {
                     match is_late(&put) {
                         true => self.complete(cx, put.put_id, Err(PutError::Overloaded)),
-                        false => requeued.push(self.put_queues.insert(cx, put)),
+                        false => requeued.push(self.put_queues.waiting.reinsert(cx, Box::new(put)).id()),
                     }
                 }
             }
             Err(error) if may_concern_one_put(&error) => {
-                let puts = puts.into_iter().map(|put| WaitingPut { is_separate: true, ..put });
-                requeued.extend(puts.map(|put| self.put_queues.insert(cx, put)));
+                for mut put in puts {
+                    put.is_separate = true;
+                    requeued.push(self.put_queues.waiting.reinsert(cx, Box::new(put)).id());
+                }
             }
             Err(error) => {
                 puts.into_iter().for_each(|each| self.complete(cx, each.put_id, Err(error.clone())));
             }
         }
-        let Some(queue) = self.put_queues.queues.get_mut(&key) else { return };
+        let Some(queue) = self.put_queues.queues.get_mut(&key) else {
+            return debug_panic!("a running batch has no queue");
+        };
         requeued.into_iter().rev().for_each(|id| queue.ids.push_front(id));
         if queue.ids.is_empty() {
             return drop(self.put_queues.queues.remove(&key));

@@ -9,14 +9,14 @@
 use gramme_api::{PutResult, Response};
 use gramme_base::planted;
 use gramme_object::{ConflictResolution, Key, Object, TimeBounds};
-use gramme_quorum::{PutError, Receipt};
+use gramme_quorum::{PutError, PutFsm, Receipt};
 use gramme_shard::empty_header;
 use gramme_step::StepContext;
 use gramme_vclock::Context;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ForwardReply, ForwardResult, ReplicaStatus};
 
-use super::PendingPut;
+use super::{PreparedWrite, PutParams};
 use crate::dedup::PutRequester;
 
 /// The time to live of the reply to a forwarded put, in microseconds.
@@ -29,19 +29,24 @@ pub(super) fn should_shorten_context(read: &Context, return_body: bool) -> bool 
     !return_body && read.extra_dots().len() > SHORT_CONTEXT_DOTS
 }
 
-/// Builds the result of a put, or returns `None` if nothing has been written yet.
-pub(super) fn build_result(put: &PendingPut, receipt: Receipt) -> Option<ForwardResult> {
-    let prepared = put.write.as_ref()?;
-    let visible = (put.options.return_body && prepared.is_stored).then(|| {
+/// Builds the result of a put that has reached its quorum.
+pub(super) fn build_result(
+    key: &Key,
+    params: &PutParams,
+    fsm: &PutFsm,
+    prepared: &PreparedWrite,
+    receipt: Receipt,
+) -> ForwardResult {
+    let visible = (params.options.return_body && prepared.is_stored).then(|| {
         let state = (*prepared.state).clone();
         state
             .visible(
-                ConflictResolution::for_key(&put.hashed_key.key, put.properties.allow_mult),
-                TimeBounds::exact(put.applied_at_ms),
+                ConflictResolution::for_key(key, params.properties.allow_mult),
+                TimeBounds::exact(prepared.applied_at_ms),
             )
             .unwrap_or_default()
     });
-    let is_only_version = put.is_only_version() && prepared.is_stored || planted!(FullContext);
+    let is_only_version = prepared.is_only_version() && prepared.is_stored || planted!(FullContext);
     let context = match &visible {
         Some(object) => object.context().clone(),
         None if is_only_version => prepared.state.context().clone(),
@@ -51,21 +56,23 @@ pub(super) fn build_result(put: &PendingPut, receipt: Receipt) -> Option<Forward
             // Versions that this put superseded on every owner can be omitted. If an owner has not merged the
             // put, a superseded version may still be live there, and the writer's next put would become its
             // sibling.
-            if put.should_shorten_context() && (put.fsm.is_unanimous() || planted!(ShortenAtQuorum)) {
+            if should_shorten_context(&prepared.writer_context, params.options.return_body)
+                && (fsm.is_unanimous() || planted!(ShortenAtQuorum))
+            {
                 context.retain_extra_dots(|dot| prepared.state.versions().is_live(dot));
             }
             context
         }
     };
     let object = visible.map(|object| object.encode().into());
-    Some(ForwardResult {
+    ForwardResult {
         context,
         receipt,
         object,
         dot: Some(prepared.dot),
         replies: prepared.replies.clone(),
         token: None,
-    })
+    }
 }
 
 /// Sends the outcome of a put to one requester.

@@ -42,6 +42,10 @@ struct ScriptLock {
 }
 
 impl ScriptLocks {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.locks.is_empty() && self.copies.is_unused()
+    }
+
     pub(crate) fn is_locked(&self, key: &Key) -> bool {
         self.locks.contains_key(key)
     }
@@ -82,7 +86,8 @@ impl ScriptLocks {
             waiting: Vec::new(),
             _copy: self.copies.acquire(bytes),
         };
-        self.locks.insert(key.clone(), lock);
+        let previous = self.locks.insert(key.clone(), lock);
+        debug_assert!(previous.is_none() || planted!(NoScriptLock), "the key is already locked");
         cx.stats.script_batches += 1;
         cx.out.push(Effect::RunScripts(Box::new(ScriptJob {
             put: id,
@@ -106,8 +111,7 @@ impl Coordinator {
             .remove(&key)
             .map(|lock| (lock.started_at, lock.waiting))
             .unwrap_or_default();
-        if let Some(put_id) =
-            self.puts.get(&id).map(|put| put.put_id).or_else(|| self.proposals.put_id_of(id))
+        if let Some(put_id) = self.puts.get(id).map(|put| put.put_id).or_else(|| self.proposals.put_id_of(id))
         {
             self.put_queues.record_scripts(put_id, local.cx.now.monotonic.since(started_at));
         }
@@ -117,7 +121,7 @@ impl Coordinator {
         }
         for id in waiting {
             if let Some(hashed_key) =
-                self.puts.get(&id).map(|put| &put.hashed_key).or_else(|| self.proposals.key_of(id))
+                self.puts.get(id).map(|put| &put.hashed_key).or_else(|| self.proposals.key_of(id))
             {
                 local.store.load_for_put(local.cx, hashed_key, id);
             }

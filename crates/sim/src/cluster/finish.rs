@@ -602,6 +602,8 @@ impl Cluster {
             self.record_violation(RuntimeViolation::Unbounded(format!(
                 "node {node}: {left} requests never completed"
             )));
+        } else if let Some(replica) = &self.nodes[node].replica {
+            replica.assert_idle();
         }
     }
 }
