@@ -100,25 +100,7 @@ pub fn render_data_loss(partitions: usize, lost_partitions: usize, quorum_lost: 
 /// Formats the staged cluster layout changes and their effects as text, with node names in place of IDs.
 pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
     let mut output: String = view.changes.iter().map(|change| names.replace_ids(change) + "\n").collect();
-    let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header([
-        "node",
-        "state",
-        "zone",
-        "weight",
-        "partitions",
-        "planned",
-    ]);
-    for node in &view.nodes {
-        table.add_row([
-            names.replace_ids(&node.id),
-            node.state.to_string(),
-            node.zone.clone(),
-            node.weight.to_string(),
-            node.before.to_string(),
-            node.after.to_string(),
-        ]);
-    }
+    let table = node_table(view, names);
     output += &format!("{}\n", table.trim_fmt());
     let BeforeAfter { before, after } = view.n;
     if before != after {
@@ -178,6 +160,29 @@ pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
         );
     }
     output
+}
+
+fn node_table(view: &PlanResponse, names: &NodeNames) -> Table {
+    let mut table = Table::new();
+    table.load_preset(presets::NOTHING).set_header([
+        "node",
+        "state",
+        "zone",
+        "weight",
+        "partitions",
+        "planned",
+    ]);
+    for node in &view.nodes {
+        table.add_row([
+            names.replace_ids(&node.id),
+            node.state.to_string(),
+            node.zone.clone(),
+            node.weight.to_string(),
+            node.before.to_string(),
+            node.after.to_string(),
+        ]);
+    }
+    table
 }
 
 fn format_size(bytes: u64) -> String {

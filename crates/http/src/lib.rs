@@ -105,6 +105,7 @@ async fn route(context: &RequestContext, request: Request) -> Result<Response, H
 }
 
 /// Routes every request other than a `GET`, `HEAD` or `PUT` of an object.
+#[expect(clippy::too_many_lines, reason = "a table with one short arm per route")]
 async fn route_others(
     context: &RequestContext,
     handle: &Handle,

@@ -66,6 +66,7 @@ impl CommandExecutor {
     }
 
     /// Applies one command. Takes O(log n) time per field or member that it names, if the key has n.
+    #[expect(clippy::too_many_lines, reason = "a table with one short arm per command")]
     pub(crate) fn run(&mut self, command: &Command) -> Result<Reply, CommandError> {
         // An earlier delete may have left a deadline that applies to concurrent writes.
         let leftover_deadline = self.state.explicit_deadline().unwrap_or(NEVER);

@@ -54,7 +54,7 @@ fn cgroup_limits(groups: &str) -> Vec<u64> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MemoryBudget {
     /// The limit for in-flight HTTP and Redis requests and responses.
-    pub(crate) http: u64,
+    pub(crate) client_requests: u64,
     /// The memory limit for the storage engine's in-memory buffer of objects, in bytes.
     pub(crate) buffer: u64,
     /// The memory limit for all requests that the node's replica is processing, in bytes.
@@ -78,7 +78,7 @@ impl MemoryBudget {
             }
         }
         Self {
-            http: share(available, 8, 16, 256),
+            client_requests: share(available, 8, 16, 256),
             buffer: share(available, 16, 8, 128),
             // With a smaller minimum, the largest objects would always be rejected.
             in_flight: share(available, 8, 64, 256),
@@ -102,9 +102,9 @@ mod tests {
     #[test]
     fn budget_scales_with_available_memory() {
         let large = MemoryBudget::from_available(24 << 30);
-        assert_eq!((large.http, large.buffer, large.staged), (256 * MIB, 128 * MIB, 64 * MIB));
-        let MemoryBudget { http, buffer, in_flight, staged, cached } =
+        assert_eq!((large.client_requests, large.buffer, large.staged), (256 * MIB, 128 * MIB, 64 * MIB));
+        let MemoryBudget { client_requests, buffer, in_flight, staged, cached } =
             MemoryBudget::from_available(256 * MIB);
-        assert!(http + 2 * buffer + in_flight + staged + cached < 160 * MIB);
+        assert!(client_requests + 2 * buffer + in_flight + staged + cached < 160 * MIB);
     }
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use gramme_api::{HostStatus, NodeTooOld};
+use gramme_base::debug_panic;
 use gramme_ring::NodeId;
 use gramme_step::{Effect, Input};
 use gramme_storage::ReopenReason;
@@ -96,7 +97,7 @@ impl MainWorker {
             }
             Effect::TooOld(error) => self.too_old = Some(error),
             Effect::SplitBrain => self.report_split_brain(),
-            _ => debug_assert!(false, "a shard's effect reached the main worker"),
+            _ => debug_panic!("a shard's effect reached the main worker"),
         }
     }
 
@@ -165,18 +166,8 @@ impl MainWorker {
         REOPEN_STAGGER * (position % REOPEN_SLOTS) as u32
     }
 
-    fn housekeeping(&mut self) {
-        self.resolve_duplicate_connections();
-        self.publish();
-        self.prune_removed_nodes();
-        if let Some(layout) = self.worker.replica.stored_layout() {
-            self.ring_file_writer.update(
-                &layout,
-                &self.worker.shared.ring,
-                self.addresses.clone(),
-                &self.last_reached,
-            );
-        }
+    /// Passes changes of the disk pressure and the host status to the state machine.
+    fn report_host_changes(&mut self) {
         let disk_pressure = self.worker.disk.disk_pressure();
         if std::mem::replace(&mut self.disk_pressure, disk_pressure) != disk_pressure {
             match disk_pressure {
@@ -202,6 +193,21 @@ impl MainWorker {
         if std::mem::replace(&mut self.host_status, host_status) != host_status {
             self.worker.push_global_input(Input::HostStatus(host_status));
         }
+    }
+
+    fn housekeeping(&mut self) {
+        self.resolve_duplicate_connections();
+        self.publish();
+        self.prune_removed_nodes();
+        if let Some(layout) = self.worker.replica.stored_layout() {
+            self.ring_file_writer.update(
+                &layout,
+                &self.worker.shared.ring,
+                self.addresses.clone(),
+                &self.last_reached,
+            );
+        }
+        self.report_host_changes();
         let stats = self.worker.replica.stats();
         let is_recovering = stats.partitions_recovering > 0;
         if std::mem::replace(&mut self.is_recovering, is_recovering) != is_recovering {

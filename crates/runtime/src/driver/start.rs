@@ -175,7 +175,7 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
     let shared = Arc::new(Shared::new(
         ring.clone(),
         config.max_value_bytes,
-        budget.http,
+        budget.client_requests,
         connections,
         config.is_rescue_mode,
         std::time::Duration::from_millis(config.slow_log_threshold_ms as u64),
@@ -269,6 +269,15 @@ fn addresses(config: &Config, node: NodeId, ring: &RingReply) -> BTreeMap<NodeId
     addresses
 }
 
+/// Returns the last of each node's addresses that needs no name resolution.
+fn last_socket_addresses(addresses: &[(NodeId, Vec<String>)]) -> impl Iterator<Item = (NodeId, String)> {
+    let is_plain = |address: &&String| address.parse::<SocketAddr>().is_ok();
+    let last = move |(node, addresses): &(NodeId, Vec<String>)| {
+        Some((*node, addresses.iter().rfind(is_plain)?.clone()))
+    };
+    addresses.iter().filter_map(last)
+}
+
 impl MainWorker {
     /// Creates the node's replica from the state in the opened store, along with its per-shard workers,
     /// request queues and disk readers.
@@ -287,11 +296,7 @@ impl MainWorker {
         let others = config.layout.members().iter().map(|member| member.id).filter(|id| *id != config.node);
         let targets = others.map(|node| (node, watch::Sender::new(Target::default()))).collect();
         let ring = shared.ring.clone();
-        let is_plain = |address: &&String| address.parse::<SocketAddr>().is_ok();
-        let last = |(node, addresses): &(NodeId, Vec<String>)| {
-            Some((*node, addresses.iter().rfind(is_plain)?.clone()))
-        };
-        let last_reached = ring.addresses.iter().filter_map(last).collect();
+        let last_reached = last_socket_addresses(&ring.addresses).collect();
         let mut effects = Vec::new();
         let now = Now { monotonic: gramme_step::Instant(0), wall_clock_us: wall_clock() };
         let replica = match Replica::start(config, recovered, seed, now, &mut effects) {
@@ -306,8 +311,8 @@ impl MainWorker {
         };
         let (queues, mut inboxes): (Vec<_>, VecDeque<_>) = (0..replica.shards()).map(queue).unzip();
         let (queues, request_queues): (Vec<_>, Vec<_>) = queues.into_iter().unzip();
-        let (queues, request_queues) =
-            (queues.into(), RequestQueues { replica: Arc::clone(&replica), workers: request_queues.into() });
+        let queues = queues.into();
+        let request_queues = RequestQueues { replica: Arc::clone(&replica), workers: request_queues.into() };
         let disk = Disk::new(Arc::clone(&store), position, Arc::clone(&shared.commits), blocks_until_synced);
         let (readers, reads) = ReaderPool::start(&store, replica.shards(), blocks_until_synced)?;
         drop(store);

@@ -240,6 +240,28 @@ pub fn run(settings: Settings) -> Outcome {
     cluster.outcome()
 }
 
+impl Rngs {
+    fn new(seed: u64) -> Self {
+        Self {
+            disk: fork(seed, "disk"),
+            nemesis: fork(seed, "nemesis"),
+            clients: fork(seed, "clients"),
+            starts: fork(seed, "starts"),
+            listings: fork(seed, "listings"),
+            ring: fork(seed, "ring"),
+            counts: fork(seed, "counts"),
+            splits: fork(seed, "splits"),
+            sessions: fork(seed, "sessions"),
+            shards: fork(seed, "lanes"),
+            groups: fork(seed, "groups"),
+            crdts: fork(seed, "ledgers"),
+            sequential: fork(seed, "sequential"),
+            scripts: fork(seed, "scripts"),
+            strict: fork(seed, "strict"),
+        }
+    }
+}
+
 impl Cluster {
     pub(crate) fn new(settings: Settings) -> Self {
         let Settings { seed, nodes, replicas, depth, .. } = settings;
@@ -258,23 +280,7 @@ impl Cluster {
             Ok(planned) => planned.layout,
             Err(error) => unreachable!("there are at least N nodes: {error}"),
         };
-        let mut random = Rngs {
-            disk: fork(seed, "disk"),
-            nemesis: fork(seed, "nemesis"),
-            clients: fork(seed, "clients"),
-            starts: fork(seed, "starts"),
-            listings: fork(seed, "listings"),
-            ring: fork(seed, "ring"),
-            counts: fork(seed, "counts"),
-            splits: fork(seed, "splits"),
-            sessions: fork(seed, "sessions"),
-            shards: fork(seed, "lanes"),
-            groups: fork(seed, "groups"),
-            crdts: fork(seed, "ledgers"),
-            sequential: fork(seed, "sequential"),
-            scripts: fork(seed, "scripts"),
-            strict: fork(seed, "strict"),
-        };
+        let mut random = Rngs::new(seed);
         let (keys, records) = name_keys(settings.keys, &layout, &mut random.clients);
         let router = Router::new(layout.clone());
         let skew =
