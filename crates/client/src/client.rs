@@ -503,7 +503,14 @@ fn classify_error(method: u16, body: &Bytes) -> Option<AttemptResult> {
         ClientMessage::PutReply(reply) => reply.outcome.err()?.retry_class(),
         // The node runs an older version. Nothing was changed, and another node may support the request.
         ClientMessage::Unsupported(_) => return Some(AttemptResult::Failed),
-        _ => return None,
+        ClientMessage::GetRing(..)
+        | ClientMessage::RingReply(..)
+        | ClientMessage::Get(..)
+        | ClientMessage::Put(..)
+        | ClientMessage::RangeQuery(..)
+        | ClientMessage::GetTime(..)
+        | ClientMessage::TimeReply(..)
+        | ClientMessage::Watch(..) => return None,
     };
     match retry_class {
         RetryClass::Overloaded => Some(AttemptResult::Overloaded),

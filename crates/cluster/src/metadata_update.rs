@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use gramme_api::{PropertiesChange, PropertiesError, Response, Scope, StrictKeys, USERS};
-use gramme_base::Codec;
+use gramme_base::{Codec, debug_panic};
 use gramme_ring::NodeId;
 use gramme_step::{ClientRequestId, DurabilityLevel, Instant, RequestId, StepContext, Timer, WriteWaiter};
 use gramme_wire::PeerMessage;
@@ -163,7 +163,9 @@ impl ClusterState {
         {
             return;
         }
-        let Some(UnsyncedRecord { record, waiters }) = self.updates.unsynced.remove(scope) else { return };
+        let Some(UnsyncedRecord { record, waiters }) = self.updates.unsynced.remove(scope) else {
+            return debug_panic!("the record is not waiting for a sync");
+        };
         let durable = record.to_version();
         self.buckets.apply(record);
         // Clients must see the change before any node learns that it is stored here.

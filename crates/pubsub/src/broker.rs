@@ -172,7 +172,7 @@ impl Broker {
             PeerMessage::Publish(publish) => self.on_publish(from, &publish),
             PeerMessage::CountSubscribers(query) => self.on_query(from, query),
             PeerMessage::CountSubscribersReply(reply) => self.queries.on_reply(reply),
-            _ => {}
+            other => gramme_base::debug_panic!("{} is not a pub/sub message", other.name()),
         }
     }
 

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use gramme_admission::TokenBucket;
 use gramme_api::{HashedKey, Namespace};
-use gramme_base::planted;
+use gramme_base::{debug_panic, planted};
 use gramme_gossip::MemberState;
 use gramme_ring::NodeId;
 use gramme_shard::{ShardContext, request_header};
@@ -284,7 +284,7 @@ impl HintedHandoff {
     }
 
     fn finish_pass(&mut self, local: &mut ShardContext<'_>, target: NodeId) {
-        let Some(pass) = self.passes.remove(&target) else { return };
+        let Some(pass) = self.passes.remove(&target) else { return debug_panic!("the pass has ended") };
         if pass.is_resumed {
             self.start_pass(local, target);
         } else if !pass.is_partial {
@@ -372,7 +372,9 @@ impl HintedHandoff {
     }
 
     fn finish_delivery(&mut self, local: &mut ShardContext<'_>, number: u64, outcome: DeliveryResult) {
-        let Some(delivery) = self.deliveries.remove(&number) else { return };
+        let Some(delivery) = self.deliveries.remove(&number) else {
+            return debug_panic!("the delivery has ended");
+        };
         let Delivery { target, hashed_key, stored, .. } = delivery;
         let ShardContext { cx, store, .. } = local;
         match outcome {

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use gramme_api::{ClientRequest, PlanCommand, PropertiesError, Response, Stats, is_within, shard_of};
-use gramme_base::planted;
+use gramme_base::{debug_panic, planted};
 use gramme_cluster::{ClusterState, NodeTotals};
 use gramme_gossip::{Input as GossipInput, MemberRecord};
 use gramme_repair::combined_digest;
@@ -231,7 +231,7 @@ impl GlobalStep<'_> {
             | Input::ScriptsFinished(_)
             | Input::CancelWatch(_)
             | Input::CommitFailed
-            | Input::Timer => debug_assert!(false, "shard input reached a global step"),
+            | Input::Timer => debug_panic!("shard input reached a global step"),
         }
     }
 
@@ -278,7 +278,7 @@ impl GlobalStep<'_> {
                 cluster.layouts.on_stored(id);
                 self.for_each_shard(|cluster, shard| shard.on_fenced(cluster));
             }
-            _ => debug_assert!(false, "shard completion reached a global step"),
+            _ => debug_panic!("shard completion reached a global step"),
         }
     }
 
@@ -345,7 +345,7 @@ impl GlobalStep<'_> {
             | ClientRequest::Explain { .. }
             | ClientRequest::Leaves { .. }
             | ClientRequest::ExportRange { .. } => {
-                debug_assert!(false, "shard request reached a global step");
+                debug_panic!("shard request reached a global step");
             }
         }
     }
@@ -435,7 +435,7 @@ impl GlobalStep<'_> {
             }
             Timer::Paxos => consensus.on_timer(&mut shard.context(cluster)),
             Timer::ProgressTimeout => transfers.on_progress_timeout(&mut shard.context(cluster)),
-            _ => debug_assert!(false, "shard timer reached a global step"),
+            _ => debug_panic!("shard timer reached a global step"),
         }
     }
 }

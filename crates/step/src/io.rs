@@ -317,7 +317,12 @@ impl BatchOp {
         match self {
             Self::Meta { value, .. } => record_version(value),
             Self::TestNext => ClusterVersion::TEST_NEXT,
-            _ => ClusterVersion::FIRST,
+            Self::Object { .. }
+            | Self::Removed { .. }
+            | Self::Leaf { .. }
+            | Self::Partition { .. }
+            | Self::Delta { .. }
+            | Self::Split { .. } => ClusterVersion::FIRST,
         }
     }
 

@@ -442,7 +442,20 @@ impl Completion {
                     | WriteWaiter::Drain { partition, .. },
                 ..
             } => Some(*partition),
-            _ => None,
+            Self::Written {
+                writer:
+                    WriteWaiter::Exchange(..)
+                    | WriteWaiter::Roots { .. }
+                    | WriteWaiter::Properties(..)
+                    | WriteWaiter::Layout(_)
+                    | WriteWaiter::Vote
+                    | WriteWaiter::Progress { .. }
+                    | WriteWaiter::None,
+                ..
+            }
+            | Self::Loaded { .. }
+            | Self::NeedsRewrite(_)
+            | Self::Scanned { .. } => None,
         }
     }
 }

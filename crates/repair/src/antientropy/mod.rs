@@ -28,6 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use gramme_admission::TokenBucket;
 use gramme_api::{HashedKey, RecoveringPartition, ScanBound, leaf_bits};
+use gramme_base::debug_panic;
 use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
 use gramme_object::Object;
@@ -251,7 +252,7 @@ impl AntiEntropy {
     /// store.
     fn start_exchange(&mut self, local: &mut ShardContext<'_>, id: NodeId) {
         let seen_set_partitions = self.full_sync_targets(local, id);
-        let Some(peer) = self.peers.get_mut(&id) else { return };
+        let Some(peer) = self.peers.get_mut(&id) else { return debug_panic!("the peer is unknown") };
         let full_syncs =
             seen_set_partitions.iter().filter_map(|partition| FullSync::start(local, *partition)).collect();
         let mut exchange = Exchange { started_at: local.cx.now.monotonic, full_syncs, ..Exchange::default() };
@@ -418,7 +419,7 @@ impl AntiEntropy {
     /// Finishes the completed full partition syncs from a peer, and reports them to data loss recovery,
     /// retirement of unused writer IDs and partition transfers.
     fn finish_full_syncs(&mut self, local: &mut ShardContext<'_>, from: NodeId) {
-        let Some(peer) = self.peers.get_mut(&from) else { return };
+        let Some(peer) = self.peers.get_mut(&from) else { return debug_panic!("the peer is unknown") };
         let completed = peer.finish_full_syncs(local, from);
         self.recovery.on_full_sync(local, &completed);
         self.retirement.on_full_sync(local, &completed);
@@ -484,7 +485,9 @@ impl AntiEntropy {
             return;
         };
         let Some((number, None)) = requests.remove(&id) else { return };
-        let Some(comparison) = comparisons.get_mut(&number) else { return };
+        let Some(comparison) = comparisons.get_mut(&number) else {
+            return debug_panic!("a request has outlived its comparison");
+        };
         local.observe_epoch(from, comparison.partition, reply.header.epoch);
         full_syncs
             .get_mut(&comparison.partition)
@@ -526,7 +529,10 @@ impl AntiEntropy {
     ) -> bool {
         let Some(Exchange { comparisons, requests, .. }) = self.exchange_with(from) else { return false };
         let Some((number, Some(hashed_key))) = requests.remove(&id) else { return false };
-        let Some(comparison) = comparisons.get_mut(&number) else { return true };
+        let Some(comparison) = comparisons.get_mut(&number) else {
+            debug_panic!("a request has outlived its comparison");
+            return true;
+        };
         local.observe_epoch(from, comparison.partition, reply.header.epoch);
         let (is_accepted, is_final) = match to_replica_error(reply.header.status) {
             // The peer stored the object, whether or not its replica is quorum-eligible.
@@ -579,7 +585,7 @@ impl AntiEntropy {
     /// rows. The exchange continues with the other leaves.
     fn skip(&mut self, local: &mut ShardContext<'_>, peer: NodeId, number: u64) {
         let comparison = self.exchange_with(peer).and_then(|exchange| exchange.comparisons.get_mut(&number));
-        let Some(comparison) = comparison else { return };
+        let Some(comparison) = comparison else { return debug_panic!("the comparison has ended") };
         (comparison.through, comparison.is_complete) = (ScanBound::end_of(comparison.last), false);
         self.advance(local, peer, number);
     }
@@ -587,7 +593,7 @@ impl AntiEntropy {
     /// Continues a Merkle leaf comparison with its next page of rows, or finishes it, once all received
     /// objects are merged.
     fn advance(&mut self, local: &mut ShardContext<'_>, peer: NodeId, number: u64) {
-        let Some(exchange) = self.exchange_with(peer) else { return };
+        let Some(exchange) = self.exchange_with(peer) else { return debug_panic!("the exchange has ended") };
         if exchange
             .comparisons
             .get_mut(&number)
@@ -607,7 +613,7 @@ impl AntiEntropy {
         let Some(LeafComparison { partition, keys, is_complete, is_unchanged, .. }) =
             exchange.comparisons.remove(&number)
         else {
-            return;
+            return debug_panic!("the comparison has ended");
         };
         local.cx.stats.anti_entropy_leaves_compared += 1;
         if !is_unchanged {

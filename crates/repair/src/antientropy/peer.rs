@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use gramme_admission::TokenBucket;
 use gramme_api::HashedKey;
+use gramme_base::debug_panic;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, ShardStore};
 use gramme_step::{Instant, RequestId, StepContext};
@@ -160,7 +161,9 @@ impl PeerSchedule {
     /// Finishes a completed anti-entropy exchange and schedules the next one, backing off if nothing was
     /// repaired.
     pub(super) fn finish(&mut self, now: Instant, store: &mut ShardStore) {
-        let Some(Exchange { keys, started_at, .. }) = self.stop(store) else { return };
+        let Some(Exchange { keys, started_at, .. }) = self.stop(store) else {
+            return debug_panic!("no exchange is running");
+        };
         self.has_failed = false;
         self.stale_since = self.stale_since.filter(|since| *since >= started_at);
         if keys == 0 {

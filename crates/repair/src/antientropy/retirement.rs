@@ -22,6 +22,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gramme_base::debug_panic;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{MAX_ACTORS_PER_ROUND, ShardContext, request_header, to_replica_error};
 use gramme_step::{Instant, RequestId, WriteWaiter};
@@ -133,7 +134,7 @@ impl ActorRetirement {
     /// Sends the request for the current stage of retiring a partition's unused writer IDs (actors) to the
     /// members that have not responded.
     fn send_requests(&mut self, local: &mut ShardContext<'_>, partition: PartitionId) {
-        let Some(round) = self.rounds.get_mut(&partition) else { return };
+        let Some(round) = self.rounds.get_mut(&partition) else { return debug_panic!("the round has ended") };
         let ShardContext { cx, cluster, .. } = local;
         round.retry_at = cx.now.monotonic + RETRY_INTERVAL_US;
         if let Stage::FullSync(_) = round.stage {
@@ -197,7 +198,7 @@ impl ActorRetirement {
     /// Advances the retirement of a partition's unused writer IDs (actors) to its next stage if the current
     /// stage is complete.
     fn advance(&mut self, local: &mut ShardContext<'_>, partition: PartitionId) {
-        let Some(round) = self.rounds.get_mut(&partition) else { return };
+        let Some(round) = self.rounds.get_mut(&partition) else { return debug_panic!("the round has ended") };
         let (local_id, now) = (local.cx.local_id(), local.cx.now.monotonic);
         let layout = local.cluster.map.layout();
         let all_responded = local.cluster.map.others(local_id).all(|node| round.done.contains(&node));

@@ -58,6 +58,40 @@ fn size(message: &PeerMessage) -> usize {
         PeerMessage::Hint(hint) => hint.object.len(),
         PeerMessage::Forward(forward) => forward.put.mutation.size(),
         PeerMessage::CompareRange(range) => range.keys.iter().map(|(key, _)| key.as_bytes().len()).sum(),
-        _ => 0,
+        PeerMessage::Heartbeat(..)
+        | PeerMessage::Read(..)
+        | PeerMessage::ReadReply(..)
+        | PeerMessage::WriteReply(..)
+        | PeerMessage::ForwardReply(..)
+        | PeerMessage::Properties(..)
+        | PeerMessage::PropertiesReply(..)
+        | PeerMessage::Unsupported(..)
+        | PeerMessage::ListKeys(..)
+        | PeerMessage::ListKeysReply(..)
+        | PeerMessage::DuplicateIdentity(..)
+        | PeerMessage::Gossip(..)
+        | PeerMessage::HintReply(..)
+        | PeerMessage::Roots(..)
+        | PeerMessage::RootsReply(..)
+        | PeerMessage::Leaves(..)
+        | PeerMessage::LeavesReply(..)
+        | PeerMessage::CompareRangeReply(..)
+        | PeerMessage::RetireActors(..)
+        | PeerMessage::RetireActorsReply(..)
+        | PeerMessage::GetLayout(..)
+        | PeerMessage::NewLayout(..)
+        | PeerMessage::Paxos(..)
+        | PeerMessage::GetProgress(..)
+        | PeerMessage::Progress(..)
+        | PeerMessage::Drain(..)
+        | PeerMessage::DrainReply(..)
+        | PeerMessage::LayoutDeltas(..)
+        | PeerMessage::Watch(..)
+        | PeerMessage::Changed(..)
+        | PeerMessage::Strict(..)
+        | PeerMessage::StrictReply(..)
+        | PeerMessage::Publish(..)
+        | PeerMessage::CountSubscribers(..)
+        | PeerMessage::CountSubscribersReply(..) => 0,
     }
 }

@@ -30,7 +30,24 @@ impl Subject {
                 WriteOp::Delete => ("delete", &put.key, 0),
                 WriteOp::Touch => ("touch", &put.key, 0),
             },
-            _ => return None,
+            ClientRequest::Watch(..)
+            | ClientRequest::ListKeys(..)
+            | ClientRequest::Properties(..)
+            | ClientRequest::SetProperties { .. }
+            | ClientRequest::Explain { .. }
+            | ClientRequest::Leaves { .. }
+            | ClientRequest::ExportRange { .. }
+            | ClientRequest::AllProperties
+            | ClientRequest::Status
+            | ClientRequest::RecoveryStatus
+            | ClientRequest::AcceptDataLoss
+            | ClientRequest::AddJoinedNode { .. }
+            | ClientRequest::SetMetadata(..)
+            | ClientRequest::Plan(..)
+            | ClientRequest::EstimateDataLoss(..)
+            | ClientRequest::Ring
+            | ClientRequest::PauseTransfers(..)
+            | ClientRequest::Transfers => return None,
         };
         Some(Self { command, key: key.clone(), written })
     }

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use foldhash::fast::FixedState;
 use gramme_api::{HashedKey, Namespace};
+use gramme_base::debug_panic;
 use gramme_step::{BatchSeq, CachedObject, Instant, KeyOp};
 
 #[derive(Debug)]
@@ -117,7 +118,7 @@ impl ObjectCache {
                 Some((hashed_key, started_at, first, others))
             }
             entry => {
-                debug_assert!(false, "load finished for an entry that is not loading: {entry:?}");
+                debug_panic!("load finished for an entry that is not loading: {entry:?}");
                 None
             }
         }
@@ -186,7 +187,9 @@ impl ObjectCache {
     pub(super) fn evict(&mut self, max_bytes: u64) {
         self.check_invariants();
         while self.idle_bytes > max_bytes || self.idle.len() as u64 > max_bytes / ENTRY_OVERHEAD_BYTES {
-            let Some((number, hashed_key)) = self.idle.pop_front() else { return };
+            let Some((number, hashed_key)) = self.idle.pop_front() else {
+                return debug_panic!("idle bytes remain without idle entries");
+            };
             let Some(CacheEntry::Loaded { cached, idle, is_used }) = self.entries.get_mut(&hashed_key) else {
                 continue;
             };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_api::{GcBlocker, HashedKey, Namespace};
-use gramme_base::planted;
+use gramme_base::{debug_panic, planted};
 use gramme_merkle::Digest;
 use gramme_object::Object;
 use gramme_ring::{NodeId, PartitionId};
@@ -43,7 +43,7 @@ impl ShardStore {
         let (Some(old), Namespace::Hints(target)) =
             (self.cache.cached(hashed_key).cloned(), hashed_key.namespace)
         else {
-            return debug_assert!(false, "the row to delete must be a loaded hint");
+            return debug_panic!("the row to delete must be a loaded hint");
         };
         if old.stored.is_empty() || old.stored != *stored {
             return;
@@ -114,7 +114,7 @@ impl ShardStore {
         writer: WriteWaiter,
     ) {
         let Some(old) = self.cache.cached(hashed_key).cloned() else {
-            debug_assert!(false, "modified a key that is not loaded");
+            debug_panic!("modified a key that is not loaded");
             return cx.notify(writer, ReplicaStatus::DiskError);
         };
         let level = DurabilityLevel::Written;
@@ -184,7 +184,9 @@ impl ShardStore {
         peer: NodeId,
         report: OwnerReport,
     ) {
-        let Some(owned) = self.owned_mut(partition) else { return };
+        let Some(owned) = self.owned_mut(partition) else {
+            return debug_panic!("the partition is not owned");
+        };
         if owned.merge_seen(&report.seen) {
             let row = owned.record();
             cx.commit(vec![row], DurabilityLevel::Written, Priority::Background);
@@ -268,7 +270,9 @@ impl ShardStore {
 
     /// Corrects a partition's recorded size to `bytes`, the measured size of its objects.
     pub fn correct_size(&mut self, cx: &mut StepContext, partition: PartitionId, bytes: u64) {
-        let Some(owned) = self.owned_mut(partition) else { return };
+        let Some(owned) = self.owned_mut(partition) else {
+            return debug_panic!("the partition is not owned");
+        };
         let delta = owned.correct_size(bytes);
         if delta != 0 {
             let row = owned.record();
@@ -304,7 +308,9 @@ impl ShardStore {
         millis: u64,
         is_lww: bool,
     ) {
-        let Some(old) = self.cache.cached(hashed_key).cloned() else { return };
+        let Some(old) = self.cache.cached(hashed_key).cloned() else {
+            return debug_panic!("the key is not loaded");
+        };
         if !self.owns(hashed_key.partition)
             || old.object.purgeable_at(&hashed_key.key).is_none_or(|at| at > millis)
         {
@@ -317,7 +323,9 @@ impl ShardStore {
 
     /// Purges the value of a loaded CRDT key, if it has a single whole version and has expired by `millis`.
     pub(super) fn purge_crdt_loaded(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, millis: u64) {
-        let Some(old) = self.cache.cached(hashed_key).cloned() else { return };
+        let Some(old) = self.cache.cached(hashed_key).cloned() else {
+            return debug_panic!("the key is not loaded");
+        };
         if self.owns(hashed_key.partition) && is_single_expired_value(&old.object, millis) {
             let mut object = (*old.object).clone();
             object.purge_all();
@@ -360,7 +368,9 @@ impl ShardStore {
         hashed_key: &HashedKey,
         lww_stable_before: Option<u64>,
     ) {
-        let Some(old) = self.cache.cached(hashed_key).cloned() else { return };
+        let Some(old) = self.cache.cached(hashed_key).cloned() else {
+            return debug_panic!("the key is not loaded");
+        };
         let now = cx.now.wall_clock_us / 1_000;
         let Some(object) = self.after_gc(hashed_key, &old.object, lww_stable_before, now) else {
             let leaf = self.leaf_of(hashed_key);

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use gramme_api::{HashedKey, Namespace, digest_of};
-use gramme_base::planted;
+use gramme_base::{debug_panic, planted};
 use gramme_object::{Object, Sibling, limits};
 use gramme_step::{
     BatchOp, BatchSeq, CachedObject, CommitWaiter, DurabilityLevel, IncomingObject, KeyOp, NewDots,
@@ -51,7 +51,7 @@ impl ShardStore {
     ) {
         let WriteOptions { writer, level, priority } = write_options;
         let Some(old) = self.cache.cached(hashed_key).cloned() else {
-            debug_assert!(false, "staged a put on a key that is not loaded");
+            debug_panic!("staged a put on a key that is not loaded");
             return cx.notify(writer, ReplicaStatus::DiskError);
         };
         let CachedObject { object, stored, .. } = new;
@@ -75,7 +75,7 @@ impl ShardStore {
         }
         let WriteOptions { writer, level, priority } = write_options;
         let Some(old) = self.cache.cached(hashed_key).cloned() else {
-            debug_assert!(false, "merged into a key that is not loaded");
+            debug_panic!("merged into a key that is not loaded");
             return cx.notify(writer, ReplicaStatus::DiskError);
         };
         if priority == Priority::Foreground && cx.commits.is_over_hard_limit(&cx.limits) {

@@ -30,7 +30,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_api::{HashedKey, HintBacklog, Namespace, leaf_bits};
-use gramme_base::planted;
+use gramme_base::{debug_panic, planted};
 use gramme_merkle::Leaf;
 use gramme_object::Object;
 use gramme_quorum::ActorEpoch;
@@ -242,7 +242,9 @@ impl ShardStore {
 
     /// Handles the result of loading a row, and runs or fails the operations that were waiting for it.
     pub fn on_loaded(&mut self, cx: &mut StepContext, load: u64, result: Result<Option<Bytes>, LoadFailed>) {
-        let Some((hashed_key, started_at, first, others)) = self.cache.finish_load(load) else { return };
+        let Some((hashed_key, started_at, first, others)) = self.cache.finish_load(load) else {
+            return debug_panic!("a load finished twice");
+        };
         let hashed_key = self.with_current_partition(hashed_key);
         if std::iter::once(&first).chain(&others).any(KeyOp::is_foreground) {
             cx.throttle.record_latency(cx.now.monotonic.since(started_at));
@@ -485,7 +487,7 @@ impl ShardStore {
 
     fn read_loaded(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, target: ReadTarget) {
         let Some(cached) = self.cache.cached(hashed_key).cloned() else {
-            debug_assert!(false, "read a key that is not loaded");
+            debug_panic!("read a key that is not loaded");
             return self.fail(
                 cx,
                 hashed_key,

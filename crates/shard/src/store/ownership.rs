@@ -22,7 +22,7 @@
 //! partitions of their keys.
 
 use gramme_api::{HashedKey, is_within};
-use gramme_base::planted;
+use gramme_base::{debug_panic, planted};
 use gramme_ring::{Layout, NodeId, PartitionId};
 use gramme_step::{
     BatchOp, CachedObject, DurabilityLevel, NewDots, RowSummary, ScanRange, ScanWaiter, StepContext,
@@ -226,7 +226,9 @@ impl ShardStore {
     /// Removes a partition whose rows have all been dropped. If this node owns the partition again, it is
     /// recreated empty.
     pub fn finish_dropping(&mut self, cx: &mut StepContext, layout: &Layout, partition: PartitionId) {
-        let Some(entry) = self.partitions.remove(&partition) else { return };
+        let Some(entry) = self.partitions.remove(&partition) else {
+            return debug_panic!("the partition does not exist");
+        };
         cx.stats.partitions_dropped += 1;
         let mut rows = entry.into_dropped_rows();
         if layout.is_any_owner(partition, cx.local_id()) {
