@@ -56,7 +56,10 @@ impl DecodeError {
     /// Returns `true` if the bytes are damaged. Otherwise, a newer release wrote them, and they must be kept.
     #[must_use]
     pub const fn is_corruption(self) -> bool {
-        matches!(self, Self::Checksum | Self::Malformed)
+        match self {
+            Self::Checksum | Self::Malformed => true,
+            Self::UnsupportedVersion(_) | Self::UnsupportedFeature => false,
+        }
     }
 }
 

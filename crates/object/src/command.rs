@@ -260,21 +260,61 @@ impl Command {
     /// Returns `true` if the command replies with data from the key, which may be large.
     #[must_use]
     pub const fn returns_string(&self) -> bool {
-        matches!(
-            self,
-            Self::Set { return_previous: true, .. }
-                | Self::SetIfEqual { return_previous: true, .. }
-                | Self::GetDel
-                | Self::GetEx(_)
-                | Self::PopMembers { .. }
-                | Self::PopScores { .. }
-        )
+        match self {
+            Self::Set { return_previous, .. } | Self::SetIfEqual { return_previous, .. } => *return_previous,
+            Self::GetDel | Self::GetEx(_) | Self::PopMembers { .. } | Self::PopScores { .. } => true,
+            Self::Delete
+            | Self::Expire { .. }
+            | Self::Increment { .. }
+            | Self::SetFields(_)
+            | Self::SetFieldIfAbsent(..)
+            | Self::RemoveFields(_)
+            | Self::AddMembers(_)
+            | Self::RemoveMembers(_)
+            | Self::DeleteIfEqual(_)
+            | Self::Append(_)
+            | Self::SetRange { .. }
+            | Self::IncrementFloat { .. }
+            | Self::SetScores { .. }
+            | Self::IncrementScore { .. }
+            | Self::RemoveScores(_)
+            | Self::RemoveScoreRange(_)
+            | Self::Script(_)
+            | Self::TestNext => false,
+        }
     }
 
     /// Returns `true` if the command replaces the key, and neither its effect nor its reply depends on the
     /// current value.
     pub(crate) const fn overwrites(&self) -> bool {
-        matches!(self, Self::Set { expiry: Some(_), if_exists: None, return_previous: false, .. })
+        match self {
+            Self::Set { expiry, if_exists, return_previous, content: _ } => {
+                expiry.is_some() && if_exists.is_none() && !*return_previous
+            }
+            Self::Delete
+            | Self::GetDel
+            | Self::Expire { .. }
+            | Self::GetEx(_)
+            | Self::Increment { .. }
+            | Self::SetFields(_)
+            | Self::SetFieldIfAbsent(..)
+            | Self::RemoveFields(_)
+            | Self::AddMembers(_)
+            | Self::RemoveMembers(_)
+            | Self::SetIfEqual { .. }
+            | Self::DeleteIfEqual(_)
+            | Self::Append(_)
+            | Self::SetRange { .. }
+            | Self::IncrementFloat { .. }
+            | Self::PopMembers { .. }
+            | Self::SetScores { .. }
+            | Self::IncrementScore { .. }
+            | Self::RemoveScores(_)
+            | Self::RemoveScoreRange(_)
+            | Self::PopScores { .. }
+            | Self::Script(_)
+            | Self::TestNext => false,
+        }
     }
 
     /// Returns `true` if the command only adds to the key, so that it can merge with writes that it has not
@@ -284,22 +324,56 @@ impl Command {
             Self::SetScores { condition, .. } | Self::IncrementScore { condition, .. } => {
                 condition.if_exists.is_none() && condition.if_greater.is_none()
             }
-            _ => matches!(self, Self::Increment { .. } | Self::SetFields(_) | Self::AddMembers(_)),
+            Self::Increment { .. } | Self::SetFields(_) | Self::AddMembers(_) => true,
+            Self::Set { .. }
+            | Self::Delete
+            | Self::GetDel
+            | Self::Expire { .. }
+            | Self::GetEx(_)
+            | Self::SetFieldIfAbsent(..)
+            | Self::RemoveFields(_)
+            | Self::RemoveMembers(_)
+            | Self::SetIfEqual { .. }
+            | Self::DeleteIfEqual(_)
+            | Self::Append(_)
+            | Self::SetRange { .. }
+            | Self::IncrementFloat { .. }
+            | Self::PopMembers { .. }
+            | Self::RemoveScores(_)
+            | Self::RemoveScoreRange(_)
+            | Self::PopScores { .. }
+            | Self::Script(_)
+            | Self::TestNext => false,
         }
     }
 
     /// Returns `true` if the command can make a hash, set or sorted set larger.
     pub(crate) const fn can_grow(&self) -> bool {
-        matches!(
-            self,
+        match self {
+            Self::Increment { field, .. } | Self::IncrementFloat { field, .. } => field.is_some(),
             Self::SetFields(_)
-                | Self::SetFieldIfAbsent(..)
-                | Self::AddMembers(_)
-                | Self::SetScores { .. }
-                | Self::IncrementScore { .. }
-                | Self::Increment { field: Some(_), .. }
-                | Self::IncrementFloat { field: Some(_), .. }
-        )
+            | Self::SetFieldIfAbsent(..)
+            | Self::AddMembers(_)
+            | Self::SetScores { .. }
+            | Self::IncrementScore { .. } => true,
+            Self::Set { .. }
+            | Self::Delete
+            | Self::GetDel
+            | Self::Expire { .. }
+            | Self::GetEx(_)
+            | Self::RemoveFields(_)
+            | Self::RemoveMembers(_)
+            | Self::SetIfEqual { .. }
+            | Self::DeleteIfEqual(_)
+            | Self::Append(_)
+            | Self::SetRange { .. }
+            | Self::PopMembers { .. }
+            | Self::RemoveScores(_)
+            | Self::RemoveScoreRange(_)
+            | Self::PopScores { .. }
+            | Self::Script(_)
+            | Self::TestNext => false,
+        }
     }
 
     /// Returns the data type that the CRDT command requires, or `None` if it accepts

@@ -63,17 +63,19 @@ pub enum Freshness {
     },
 }
 
-/// The result of applying CRDT commands to a key.
+/// The result of running the commands of a write. `T` describes the change, by default as an uncommitted version.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(clippy::large_enum_variant, reason = "the large variant is the common case")]
-pub enum CommandOutcome {
+pub enum CrdtOutcome<T = CrdtVersion> {
     /// The write could compact the metadata of earlier actors if the key were read from every owner. Apply it
     /// again with [`Freshness::Complete`] or [`Freshness::Partial`].
     WantsCompleteRead,
     /// The commands did not change the key.
     Unchanged(Replies),
-    Changed(MutationResult, Replies),
+    Changed(T, Replies),
 }
+
+/// The result of a CRDT write after [`Object::commit`].
+pub type CommandOutcome = CrdtOutcome<MutationResult>;
 
 /// A private copy of a CRDT key, on which the commands of one write run at a fixed time.
 ///
@@ -93,16 +95,6 @@ pub struct CrdtWrite {
     can_grow: bool,
     /// For a strict key, whether it had a value before the write.
     strict_existed: Option<bool>,
-}
-
-/// The result of running the commands of a write on a private copy.
-#[derive(Clone, Debug)]
-pub enum CrdtOutcome {
-    /// See [`CommandOutcome::WantsCompleteRead`].
-    WantsCompleteRead,
-    /// The commands did not change the key.
-    Unchanged(Replies),
-    Changed(CrdtVersion, Replies),
 }
 
 /// A new version of a CRDT key that has no dot yet.
@@ -250,8 +242,7 @@ impl Object {
         let timestamp =
             if next.exceeds_max_skew(time.now) { new_version.stamp } else { new_version.stamp.max(next) };
         let origin = WriteOrigin { actor: new_version.dot.actor, timestamp };
-        let overwrites = matches!(mutation.op, WriteOp::Put(_))
-            || mutation.commands().first().is_some_and(Command::overwrites);
+        let overwrites = mutation.op.starts_with_overwrite();
         // If no version exists, all older writes were deleted or expired, but another owner may still store
         // them.
         let cleared_at = Timestamp::from_millis(if planted!(CrdtNoClearAfterGc) {
@@ -405,7 +396,7 @@ impl Object {
             {
                 Err(MutationError::ExpiryInPast)
             }
-            _ => Ok(()),
+            WriteOp::Put(_) | WriteOp::Touch | WriteOp::Delete | WriteOp::Commands(_) => Ok(()),
         }
     }
 }

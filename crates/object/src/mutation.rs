@@ -59,12 +59,22 @@ impl WriteOp {
         }
     }
 
+    /// Returns `true` if the operation begins by replacing a CRDT key, whatever its value.
+    pub(crate) fn starts_with_overwrite(&self) -> bool {
+        match self {
+            Self::Commands(commands) => commands.first().is_some_and(Command::overwrites),
+            Self::Put(_) => true,
+            Self::Delete | Self::Touch => false,
+        }
+    }
+
     /// Returns `true` if the operation leaves a tombstone.
     #[must_use]
     pub fn is_delete(&self) -> bool {
         match self {
             Self::Commands(commands) => matches!(commands.last(), Some(Command::Delete)),
-            other => matches!(other, Self::Delete),
+            Self::Delete => true,
+            Self::Put(_) | Self::Touch => false,
         }
     }
 }
@@ -131,8 +141,12 @@ impl Mutation {
     /// merge with writes that it has not observed, so it need not read more replicas than it writes.
     #[must_use]
     pub fn is_additive(&self) -> bool {
-        matches!(&self.op, WriteOp::Commands(commands) if commands.iter().all(Command::is_additive))
-            && self.is_unconditional()
+        match &self.op {
+            WriteOp::Commands(commands) => {
+                commands.iter().all(Command::is_additive) && self.is_unconditional()
+            }
+            WriteOp::Put(_) | WriteOp::Delete | WriteOp::Touch => false,
+        }
     }
 
     /// Returns `true` if the write contains a script, which only an interpreter can run.
@@ -144,7 +158,10 @@ impl Mutation {
     /// Returns the CRDT commands of the write, or an empty slice if it is a put, delete or touch.
     #[must_use]
     pub fn commands(&self) -> &[Command] {
-        if let WriteOp::Commands(commands) = &self.op { commands } else { &[] }
+        match &self.op {
+            WriteOp::Commands(commands) => commands,
+            WriteOp::Put(_) | WriteOp::Delete | WriteOp::Touch => &[],
+        }
     }
 
     /// Returns `true` if the write has no precondition, and sets no expiry after its CRDT commands.
