@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use gramme_object::{
-    Command, CommandError, Content, Expiry, Key, Object, Reply, STRICT_TYPE, Score, Value, WriteOp, limits,
-    parse_integer,
+    Command, CommandError, Content, EncodedView, Expiry, Key, Reply, STRICT_TYPE, Score, Value,
+    VisibleObject, WriteOp, limits, parse_integer,
 };
 use gramme_quorum::{GetOptions, PutError, PutOptions, Quorum};
 use gramme_router::Operation;
@@ -718,11 +718,11 @@ fn put_op(headers: &[(Bytes, Bytes)], value: &[u8]) -> Result<WriteOp, Error> {
     Ok(WriteOp::Put(Content::new(&headers, value)?))
 }
 
-pub(crate) fn decode(object: &Bytes) -> Result<Object, Error> {
+pub(crate) fn decode(object: &EncodedView) -> Result<VisibleObject, Error> {
     if object.is_empty() {
-        return Ok(Object::new());
+        return Ok(VisibleObject::default());
     }
-    Object::decode(object).map_err(|error| Error::Protocol(error.to_string()))
+    object.decode().map_err(|error| Error::Protocol(error.to_string()))
 }
 
 #[cfg(test)]

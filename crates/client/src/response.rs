@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use gramme_object::limits::MAX_EXPIRY_MS;
-use gramme_object::{CommandError, Object, Rank, Replies, Reply, Value, object_etag};
+use gramme_object::{CommandError, Rank, Replies, Reply, Value, VisibleObject, VisibleSibling, object_etag};
 use gramme_quorum::Receipt;
 use serde::de::DeserializeOwned;
 
@@ -39,7 +39,7 @@ pub struct GetResponse {
     /// The CRDT hash or set, if the key holds one.
     pub(crate) collection: Option<Value>,
     /// The versions as the node sent them. Most reads need no tag, so it is computed from these on demand.
-    pub(crate) object: Object,
+    pub(crate) object: VisibleObject,
 }
 
 /// One of the concurrent versions of a key.
@@ -87,25 +87,23 @@ fn from_unix_millis(millis: u64) -> SystemTime {
 }
 
 impl GetResponse {
-    pub(crate) fn new(context: Bytes, object: Object) -> Self {
-        let sibling = |sibling: &gramme_object::Sibling| Sibling {
+    pub(crate) fn new(context: Bytes, object: VisibleObject) -> Self {
+        let sibling = |sibling: VisibleSibling<'_>| Sibling {
             body: sibling
                 .content
-                .as_ref()
                 .map(|content| if content.is_crdt() { Bytes::new() } else { content.body() }),
             headers: sibling
                 .content
-                .iter()
+                .into_iter()
                 .flat_map(gramme_object::Content::headers)
                 .map(|(name, value)| (Bytes::copy_from_slice(name), Bytes::copy_from_slice(value)))
                 .collect(),
             last_modified: from_unix_millis(sibling.timestamp.millis()),
             expires_at: sibling.expires_at_ms.map(|expires| from_unix_millis(expires.min(MAX_EXPIRY_MS))),
         };
-        let collection = object.siblings().iter().find_map(|(_, sibling)| {
-            Some(sibling.content.as_ref().filter(|content| content.is_crdt())?.value())
-        });
-        let siblings = object.versions().values().map(sibling).collect();
+        let collection =
+            object.contents().find(|content| content.is_crdt()).map(gramme_object::Content::value);
+        let siblings = object.siblings().map(sibling).collect();
         Self { context: Context(context), siblings, collection, object }
     }
 

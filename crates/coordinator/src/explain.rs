@@ -4,17 +4,16 @@
 //! member state. Nothing is merged or repaired.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use gramme_api::{ExplainResult, GcBlocker, HashedKey, ReplicaContent, ReplicaInfo, Response};
 use gramme_gossip::MemberState;
 use gramme_object::Key;
-use gramme_quorum::{GetError, GetReply, ReplicaError};
+use gramme_quorum::{GetError, ReplicaError};
 use gramme_ring::NodeId;
 use gramme_shard::{ShardContext, request_header};
 use gramme_step::{ClientRequestId, Instant, RequestId, Timer};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Read, ReadReply};
+use gramme_wire::peer::{Read, ReadReply, ReadReplyDecoder};
 
 use crate::Coordinator;
 use crate::get::to_get_reply;
@@ -84,18 +83,16 @@ impl Coordinator {
         local: &mut ShardContext<'_>,
         from: NodeId,
         id: RequestId,
-        mut reply: ReadReply,
+        reply: ReadReply,
     ) {
         let Some(explain) = self.explains.get_mut(&id) else { return };
-        let content = match to_get_reply(&reply.header, &mut reply.object) {
-            GetReply::Object(object) => {
-                ReplicaContent::Object { object: Arc::unwrap_or_clone(object), ineligible: None }
-            }
-            GetReply::Ineligible(object, reason) => {
-                ReplicaContent::Object { object: Arc::unwrap_or_clone(object), ineligible: Some(reason) }
-            }
-            GetReply::Failed(reason) => ReplicaContent::Unknown(reason),
-        };
+        let (reply, _) = to_get_reply(reply, &mut ReadReplyDecoder::default());
+        let content = reply.into_versions().and_then(|(object, ineligible)| {
+            // The read allowed no omissions, so an incomplete object is as invalid as one that cannot be decoded.
+            let object = object.complete().map_err(|_| ReplicaError::Disk)?;
+            Ok(ReplicaContent::Object { object, ineligible })
+        });
+        let content = content.unwrap_or_else(ReplicaContent::Unknown);
         if let ReplicaContent::Object { object, .. } = &content
             && from == local.cx.local_id()
         {

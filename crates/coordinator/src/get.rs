@@ -8,14 +8,14 @@ use bytes::Bytes;
 use gramme_api::{BucketProperties, ClientGet, GetResult, HashedKey, Response};
 use gramme_cluster::{ClusterState, QuorumSpec, ReadRoute};
 use gramme_gossip::MemberState;
-use gramme_object::{Excerpt, Key, Object, Projection, StoredObject, limits};
+use gramme_object::{Excerpt, Key, Object, Projection, ReadObject, limits};
 use gramme_quorum::{DotQuery, GetAction, GetError, GetFsm, GetOptions, GetReply, ReplicaError, ReplyExtras};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
 use gramme_step::{ClientRequestId, Instant, RequestId, StepContext, Timer};
 use gramme_vclock::Context;
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{self, KeyRange, Read, ReadReply, Repair, ReplicaStatus, ReplyHeader};
+use gramme_wire::peer::{self, KeyRange, Read, ReadReply, ReadReplyDecoder, Repair, ReplicaStatus};
 
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
 use crate::memory::MemoryPermit;
@@ -116,8 +116,7 @@ pub(crate) struct PendingGet {
     /// The backoff before the get is retried to meet its session guarantee, in microseconds.
     backoff_us: u64,
     pub(crate) fsm: GetFsm,
-    /// The last object received from a replica, kept to avoid decoding identical replies again.
-    last: StoredObject,
+    decoder: ReadReplyDecoder,
     /// For a range query, the key range to read instead of a single key, and the rows from each replica.
     key_range: Option<Box<(KeyRange, Vec<ReplicaRows>)>>,
     deadline: Instant,
@@ -125,7 +124,7 @@ pub(crate) struct PendingGet {
 }
 
 impl PendingGet {
-    fn to_result(&self, local: &ShardContext<'_>, object: Object) -> Result<GetResult, GetError> {
+    fn to_result(&self, local: &ShardContext<'_>, object: ReadObject) -> Result<GetResult, GetError> {
         local.get_result(&self.hashed_key.key, object, self.allow_mult, self.fsm.owners_responded())
     }
 
@@ -135,7 +134,7 @@ impl PendingGet {
         self.fsm = new_get_fsm(cluster, self.hashed_key.partition, self.r, self.pr);
         self.fsm.set_projection(projection);
         (self.includes_fallbacks, self.read_all) = (false, true);
-        self.last = StoredObject::default();
+        self.decoder = ReadReplyDecoder::default();
         self.key_range.iter_mut().for_each(|key_range| key_range.1.clear());
         self.memory.release();
     }
@@ -235,7 +234,7 @@ impl Coordinator {
             includes_fallbacks,
             backoff_us,
             fsm,
-            last: StoredObject::default(),
+            decoder: ReadReplyDecoder::default(),
             key_range: self.key_range_for(requester).map(|key_range| Box::new((key_range, Vec::new()))),
             deadline,
             memory: self.memory.acquire(0),
@@ -310,13 +309,13 @@ impl Coordinator {
                 cx.timers.set(cx.now.monotonic + VALUE_TIMEOUT_US, Timer::GetValue(id));
                 return self.send_queries(local, id, queries, true);
             }
-            GetAction::ReplicaResponse(object) => {
+            GetAction::Respond(object) => {
                 cx.timers.cancel(get.deadline, Timer::Get(id));
                 get.deadline = get.deadline.min(cx.now.monotonic + LINGER_US);
                 cx.timers.set(get.deadline, Timer::Get(id));
                 get.memory.release();
                 if get.key_range.is_none() {
-                    cx.stats.record_siblings(object.siblings().len());
+                    cx.stats.record_siblings(object.sibling_count());
                 }
                 self.respond_get(local, id, Ok(object));
             }
@@ -511,15 +510,8 @@ impl Coordinator {
         {
             key_range.1.push((std::mem::take(&mut extras.range_rows), counts && get.fsm.is_owner(from)));
         }
-        // Most replicas return the same object, so it is decoded only once.
-        if get.last != reply.object {
-            get.last = reply.object;
-        }
-        let action = get.fsm.on_reply_with(
-            from,
-            to_get_reply(&reply.header, &mut get.last),
-            to_reply_extras(reply.extras.as_deref()),
-        );
+        let (reply, extras) = to_get_reply(reply, &mut get.decoder);
+        let action = get.fsm.on_reply_with(from, reply, to_reply_extras(extras.as_deref()));
         self.on_get(local, id, action);
     }
 
@@ -566,7 +558,7 @@ impl Coordinator {
         local: &mut ShardContext<'_>,
         from: NodeId,
         pending: Reading,
-        mut reply: ReadReply,
+        reply: ReadReply,
     ) {
         let Some(get) = self.gets.get_mut(&pending.get).filter(|_| pending.query.node == from) else {
             return;
@@ -580,9 +572,8 @@ impl Coordinator {
         if !self.reserve_memory(local.cx, pending.get, reply_bytes(&reply)) {
             return self.fail_query(local, &pending, ReplicaError::Overloaded);
         }
-        self.update_get(local, pending.get, |get| {
-            pending.apply_reply(get, to_get_reply(&reply.header, &mut reply.object), reply.extras.as_deref())
-        });
+        let (reply, extras) = to_get_reply(reply, &mut ReadReplyDecoder::default());
+        self.update_get(local, pending.get, |get| pending.apply_reply(get, reply, extras.as_deref()));
     }
 
     /// Fails a get's follow-up query to a replica about specific versions, if one with ID `id` exists.
@@ -614,7 +605,12 @@ impl Coordinator {
     /// Delivers the result of a get to its requester.
     ///
     /// A client receives only the visible versions. A put receives the full merged object.
-    fn respond_get(&mut self, local: &mut ShardContext<'_>, id: RequestId, result: Result<Object, GetError>) {
+    fn respond_get(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        id: RequestId,
+        result: Result<ReadObject, GetError>,
+    ) {
         let Some(get) = self.gets.get_mut(&id) else { return };
         match get.requester {
             GetRequester::Range(page) => {
@@ -632,15 +628,16 @@ impl Coordinator {
             }
             GetRequester::Listing(list) => {
                 let key = &get.hashed_key.key;
-                let listed = result.map(|object| local.is_listed(key, object).then(|| key.clone()));
+                let listed =
+                    result.and_then(whole).map(|object| local.is_listed(key, object).then(|| key.clone()));
                 self.on_listed_key(local, list, listed);
             }
             GetRequester::PendingPut(put) => {
-                let found = result.map(|object| CurrentValue::new(object, &get.fsm));
+                let found = result.and_then(whole).map(|object| CurrentValue::new(object, &get.fsm));
                 self.on_put(local, put, PutEvent::ReadCompleted(found));
             }
             GetRequester::CompleteRead(put) => {
-                let found = result.ok().map(|object| CurrentValue::new(object, &get.fsm));
+                let found = result.and_then(whole).ok().map(|object| CurrentValue::new(object, &get.fsm));
                 self.on_put(local, put, PutEvent::CompleteReadEnded(found));
             }
             GetRequester::Client(request_id) => {
@@ -721,21 +718,36 @@ fn session_context(cx: &StepContext, key: &Key, contexts: &[Bytes]) -> Result<Co
     Ok(session)
 }
 
-/// Converts a replica's reply into an input for the get state machine.
-pub(crate) fn to_get_reply(header: &ReplyHeader, object: &mut StoredObject) -> GetReply {
-    match (to_replica_error(header.status), object.object()) {
+/// Returns the object of a get that had no projection.
+fn whole(object: ReadObject) -> Result<Object, GetError> {
+    let ReadObject::Whole(object) = object else {
+        debug_assert!(false, "a get without a projection returned an excerpt");
+        return Err(GetError::Other);
+    };
+    Ok(object)
+}
+
+/// Converts a replica's reply into an input for the get state machine, and returns it with the reply's extras.
+pub(crate) fn to_get_reply(
+    reply: ReadReply,
+    decoder: &mut ReadReplyDecoder,
+) -> (GetReply, Option<Box<peer::ReadReplyExtras>>) {
+    let failure = to_replica_error(reply.header.status);
+    let (object, extras) = decoder.decode(reply);
+    let reply = match (failure, object) {
         (None, Ok(object)) => GetReply::Object(object),
         (Some(reason @ (ReplicaError::Recovering | ReplicaError::Unverified)), Ok(object)) => {
             GetReply::Ineligible(object, reason)
         }
         (failure, _) => GetReply::Failed(failure.unwrap_or(ReplicaError::Disk)),
-    }
+    };
+    (reply, extras)
 }
 
 /// Returns the size of the data in a replica's reply.
 fn reply_bytes(reply: &ReadReply) -> usize {
     let extras = reply.extras.as_deref();
-    reply.object.as_bytes().len()
+    reply.object_size()
         + extras.map_or(0, |extras| {
             rows_bytes(&extras.range_rows) + extras.excerpt.as_ref().map_or(0, Excerpt::size)
         })
@@ -743,11 +755,7 @@ fn reply_bytes(reply: &ReadReply) -> usize {
 
 fn to_reply_extras(extras: Option<&peer::ReadReplyExtras>) -> ReplyExtras {
     extras
-        .map(|extras| ReplyExtras {
-            seen: extras.seen.clone(),
-            omitted: extras.omitted.clone(),
-            excerpt: extras.excerpt.clone(),
-        })
+        .map(|extras| ReplyExtras { seen: extras.seen.clone(), excerpt: extras.excerpt.clone() })
         .unwrap_or_default()
 }
 

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use gramme_api::{GetResult, RangeResult, Response};
 use gramme_base::planted;
-use gramme_object::{Key, Object, limits};
+use gramme_object::{Key, Object, ReadObject, limits};
 use gramme_quorum::{GetError, GetOptions};
 use gramme_shard::ShardContext;
 use gramme_step::{ClientRequestId, Instant, RequestId};
@@ -105,8 +105,9 @@ impl PendingRange {
             );
             let object =
                 agreed_object(replicas.iter().map(|(_, stored, _)| *stored)).filter(|_| is_everywhere);
-            let result =
-                object.map(|object| local.get_result(key, object, allow_mult, owners)).transpose()?;
+            let result = object
+                .map(|object| local.get_result(key, ReadObject::Whole(object), allow_mult, owners))
+                .transpose()?;
             self.rows
                 .push_back((key.clone(), result.map_or(RangeRowState::Divergent, RangeRowState::Resolved)));
         }
@@ -286,11 +287,5 @@ pub(crate) fn rows_bytes(range_rows: &RangeRows) -> usize {
 
 /// Returns the total size of the values in `result`, in bytes.
 pub(crate) fn bytes(result: &GetResult) -> usize {
-    result
-        .object
-        .versions()
-        .values()
-        .flat_map(|sibling| &sibling.content)
-        .map(|content| content.as_bytes().len())
-        .sum()
+    result.object.contents().map(|content| content.as_bytes().len()).sum()
 }

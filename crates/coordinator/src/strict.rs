@@ -17,7 +17,7 @@ use gramme_api::{ClientGet, GetResult, HashedKey, Response};
 use gramme_base::planted;
 use gramme_cluster::QuorumSpec;
 use gramme_gossip::MemberState;
-use gramme_object::{Ballot, CrdtOutcome, Key, Mutation, Object, Rank, WriteOp};
+use gramme_object::{Ballot, CrdtOutcome, Key, Mutation, Rank, WriteOp};
 use gramme_quorum::{
     GetError, GetOptions, PutError, PutOptions, Quorum, QuorumNotMet, Receipt, ReplicaError,
 };
@@ -573,7 +573,7 @@ fn own_ballot(local: &mut ShardContext<'_>, partition: PartitionId) -> Ballot {
 /// Converts the outcome of the put that read a strict key to the response to a get.
 pub(crate) fn get_response(cx: &mut StepContext, key: &Key, outcome: Answer) -> Response {
     let found = outcome.map_err(read_error).and_then(|result| {
-        let object = result.object.and_then(|object| Object::decode(&object).ok()).ok_or(GetError::Other)?;
+        let object = result.object.and_then(|object| object.decode().ok()).ok_or(GetError::Other)?;
         Ok(GetResult { context: cx.config.signing_keys.sign(key, object.context()), object, owners: 1 })
     });
     cx.stats.gets_failed += u64::from(found.is_err());

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use gramme_object::{Content, Object};
+use gramme_object::{Content, VisibleObject};
 use serde::Serialize;
 
 #[derive(Serialize)]
@@ -32,13 +32,8 @@ struct ValueJson<'a> {
 }
 
 impl<'a> Item<'a> {
-    pub(crate) fn new(key: Option<String>, object: &'a Object, context: &[u8]) -> Self {
-        let mut siblings: Vec<_> = object
-            .versions()
-            .values()
-            .flat_map(|sibling| &sibling.content)
-            .map(ValueJson::from_content)
-            .collect();
+    pub(crate) fn new(key: Option<String>, object: &'a VisibleObject, context: &[u8]) -> Self {
+        let mut siblings: Vec<_> = object.contents().map(ValueJson::from_content).collect();
         let only = if siblings.len() == 1 { siblings.pop() } else { None };
         Self { key, only, siblings, context: STANDARD.encode(context) }
     }

@@ -7,7 +7,7 @@ use axum_core::body::Body;
 use axum_core::response::Response;
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, GetResult, PutResult};
-use gramme_object::{Content, Expiry, GROUPED_TYPE, Key, Object, Precondition, WriteOp, object_etag};
+use gramme_object::{Content, Expiry, GROUPED_TYPE, Key, Precondition, VisibleObject, WriteOp, object_etag};
 use gramme_quorum::GetOptions;
 use gramme_runtime::driver::Handle;
 use gramme_runtime::requests::{self, RequestError};
@@ -65,7 +65,7 @@ pub(crate) async fn get(
         memory::read_reserved(handle, read, |found: &GetResult| size(&found.object)).await?;
     let visible = match &params.vtag {
         Some(vtag) => {
-            let wanted = render::find_version(&found.object, vtag).map(|(dot, _)| *dot);
+            let wanted = render::find_version(&found.object, vtag).map(|sibling| sibling.dot);
             &found.object.filter_versions(|dot| Some(*dot) == wanted)
         }
         None => &found.object,
@@ -123,10 +123,10 @@ async fn write_response(
 }
 
 /// Estimates the memory needed for a response that contains `object`, in bytes.
-fn size(object: &Object) -> usize {
+fn size(object: &VisibleObject) -> usize {
     // In JSON, one byte of a hash or a set may become six.
     let size = |content: &Content| content.as_bytes().len() * if content.is_crdt() { 6 } else { 1 };
-    object.siblings().iter().filter_map(|(_, sibling)| sibling.content.as_ref().map(size)).sum()
+    object.contents().map(size).sum()
 }
 
 /// Handles an HTTP `POST` to a bucket by writing the value under a generated key that starts with the

@@ -7,9 +7,8 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use gramme_admin::collection::Collection;
 use gramme_api::PutResult;
-use gramme_object::{Object, Sibling, object_etag, version_etag};
+use gramme_object::{VisibleObject, VisibleSibling, object_etag, version_etag};
 use gramme_quorum::Receipt;
-use gramme_vclock::Dot;
 use hyper::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 
 use crate::accept;
@@ -59,24 +58,21 @@ impl SiblingFormat {
 
 /// Builds the response to a read: 200 for one value, 300 for siblings, and 404 for a missing or deleted key.
 pub(crate) fn object(
-    object: &Object,
+    object: &VisibleObject,
     context: &Bytes,
     format: &SiblingFormat,
 ) -> Result<Response, HttpError> {
     if let Some(vtag) = &format.vtag {
         return one_version(object, context, vtag);
     }
-    match object.siblings() {
-        [] => Err(HttpError::not_found("not found")),
-        [(dot, sibling)] => version(dot, sibling, context),
-        all => {
-            let mut live = all.iter().filter(|(_, sibling)| !sibling.is_tombstone());
-            match (live.next(), live.next()) {
-                (None, _) => Err(deleted(context)),
-                (Some((dot, sibling)), None) => value_with_tombstones(object, dot, sibling, context),
-                (Some(_), Some(_)) => Ok(siblings(object, context, format)),
-            }
-        }
+    let count = object.siblings().len();
+    let mut live = object.siblings().filter(|sibling| !sibling.is_tombstone());
+    match (live.next(), live.next()) {
+        (None, _) if count == 0 => Err(HttpError::not_found("not found")),
+        (None, _) => Err(deleted(context)),
+        (Some(sibling), None) if count == 1 => version(sibling, context),
+        (Some(sibling), None) => value_with_tombstones(object, sibling, context),
+        (Some(_), Some(_)) => Ok(siblings(object, context, format)),
     }
 }
 
@@ -84,18 +80,18 @@ pub(crate) fn object(
 ///
 /// The response contains the value, and its context and entity tag also cover the tombstones.
 fn value_with_tombstones(
-    object: &Object,
-    dot: &Dot,
-    sibling: &Sibling,
+    object: &VisibleObject,
+    sibling: VisibleSibling<'_>,
     context: &Bytes,
 ) -> Result<Response, HttpError> {
-    let mut response = version(dot, sibling, context)?;
+    let mut response = version(sibling, context)?;
     let headers = response.headers_mut();
     put(headers, header::ETAG, &quoted(&object_etag(object)));
     // The merged versions of a CRDT key remain as placeholders without a timestamp. They are not deletes.
-    let is_delete =
-        |other: &&Sibling| other.is_tombstone() && other.timestamp != gramme_object::Timestamp::default();
-    let deletes = object.versions().values().filter(is_delete).count();
+    let is_delete = |other: &VisibleSibling<'_>| {
+        other.is_tombstone() && other.timestamp != gramme_object::Timestamp::default()
+    };
+    let deletes = object.siblings().filter(is_delete).count();
     if deletes > 0 {
         put(headers, TOMBSTONES, &deletes.to_string());
     }
@@ -104,36 +100,36 @@ fn value_with_tombstones(
 
 /// Returns the entity tag of one version. For a strict key, it is the fencing token, which unlike the dot stays
 /// the same when an unchanged value is written again.
-fn version_tag(dot: Dot, sibling: &Sibling) -> String {
-    sibling.strict.as_ref().map_or_else(|| version_etag(dot), |strict| strict.token.to_string())
+fn version_tag(sibling: VisibleSibling<'_>) -> String {
+    sibling.token.map_or_else(|| version_etag(sibling.dot), |token| token.to_string())
 }
 
 /// Returns the version of `object` that has the entity tag `vtag`.
-pub(crate) fn find_version<'a>(object: &'a Object, vtag: &str) -> Option<&'a (Dot, Sibling)> {
-    object.siblings().iter().find(|(dot, sibling)| version_tag(*dot, sibling) == vtag)
+pub(crate) fn find_version<'a>(object: &'a VisibleObject, vtag: &str) -> Option<VisibleSibling<'a>> {
+    object.siblings().find(|sibling| version_tag(*sibling) == vtag)
 }
 
 /// Adds the fencing token of a strict key to an error response. Does nothing for other keys.
-pub(crate) fn with_token(error: HttpError, object: &Object) -> HttpError {
+pub(crate) fn with_token(error: HttpError, object: &VisibleObject) -> HttpError {
     match object.token().and_then(|token| HeaderValue::from_str(&quoted(&token.to_string())).ok()) {
         Some(tag) => error.with_header(header::ETAG, tag),
         None => error,
     }
 }
 
-fn one_version(object: &Object, context: &Bytes, vtag: &str) -> Result<Response, HttpError> {
+fn one_version(object: &VisibleObject, context: &Bytes, vtag: &str) -> Result<Response, HttpError> {
     let found = find_version(object, vtag);
-    let (dot, sibling) = found.ok_or_else(|| HttpError::not_found("no version of this key has this tag"))?;
-    version(dot, sibling, context)
+    let sibling = found.ok_or_else(|| HttpError::not_found("no version of this key has this tag"))?;
+    version(sibling, context)
 }
 
-fn version(dot: &Dot, sibling: &Sibling, context: &Bytes) -> Result<Response, HttpError> {
-    let Some(content) = &sibling.content else { return Err(deleted(context)) };
+fn version(sibling: VisibleSibling<'_>, context: &Bytes) -> Result<Response, HttpError> {
+    let Some(content) = sibling.content else { return Err(deleted(context)) };
     let json = Collection::from_content(content).map(|collection| serde_json::json!(collection).to_string());
     let default_type = if json.is_some() { "application/json" } else { "application/octet-stream" };
     let mut response = Response::new(json.map_or_else(|| Body::from(content.body()), Body::from));
     let headers = response.headers_mut();
-    *headers = version_headers(*dot, sibling);
+    *headers = version_headers(sibling);
     headers.entry(header::CONTENT_TYPE).or_insert(HeaderValue::from_static(default_type));
     put_context(headers, context);
     Ok(response)
@@ -148,7 +144,7 @@ fn deleted(context: &Bytes) -> HttpError {
     error.with_header(CONTEXT, value.clone()).with_header(VCLOCK, value)
 }
 
-fn siblings(object: &Object, context: &Bytes, format: &SiblingFormat) -> Response {
+fn siblings(object: &VisibleObject, context: &Bytes, format: &SiblingFormat) -> Response {
     let tag = object_etag(object);
     let (content_type, body) = if format.multipart {
         let boundary = format!("gramme-{:032x}", rand::random::<u128>());
@@ -159,7 +155,7 @@ fn siblings(object: &Object, context: &Bytes, format: &SiblingFormat) -> Respons
             serde_json::to_vec(&Item::new(None, object, context)).unwrap_or_default(),
         )
     } else {
-        let tags: String = object.siblings().iter().map(|(dot, _)| version_etag(*dot) + "\n").collect();
+        let tags: String = object.siblings().map(|sibling| version_etag(sibling.dot) + "\n").collect();
         ("text/plain; charset=utf-8".to_owned(), format!("Siblings:\n{tags}").into_bytes())
     };
     let mut response = Response::new(Body::from(body));
@@ -173,18 +169,18 @@ fn siblings(object: &Object, context: &Bytes, format: &SiblingFormat) -> Respons
     response
 }
 
-fn multipart(object: &Object, boundary: &str) -> Vec<u8> {
+fn multipart(object: &VisibleObject, boundary: &str) -> Vec<u8> {
     let mut body = Vec::new();
-    for (dot, sibling) in object.siblings() {
+    for sibling in object.siblings() {
         body.extend_from_slice(format!("\r\n--{boundary}\r\n").as_bytes());
-        for (name, value) in &version_headers(*dot, sibling) {
+        for (name, value) in &version_headers(sibling) {
             body.extend_from_slice(name.as_str().as_bytes());
             body.extend_from_slice(b": ");
             body.extend_from_slice(value.as_bytes());
             body.extend_from_slice(b"\r\n");
         }
         body.extend_from_slice(b"\r\n");
-        if let Some(content) = &sibling.content {
+        if let Some(content) = sibling.content {
             body.extend_from_slice(&content.body());
         }
     }
@@ -193,9 +189,9 @@ fn multipart(object: &Object, boundary: &str) -> Vec<u8> {
 }
 
 /// Returns the response headers for one version: its stored headers, entity tag and modification time.
-fn version_headers(dot: Dot, sibling: &Sibling) -> HeaderMap {
+fn version_headers(sibling: VisibleSibling<'_>) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(INITIAL_HEADER_CAPACITY);
-    match &sibling.content {
+    match sibling.content {
         None => {
             put(&mut headers, HeaderName::from_static(DELETED), "true");
             put(&mut headers, HeaderName::from_static(RIAK_DELETED), "true");
@@ -207,7 +203,7 @@ fn version_headers(dot: Dot, sibling: &Sibling) -> HeaderMap {
             sibling.expires_at_ms.into_iter().for_each(|at| put(&mut headers, EXPIRES, &http_date(at)));
         }
     }
-    put(&mut headers, header::ETAG, &quoted(&version_tag(dot, sibling)));
+    put(&mut headers, header::ETAG, &quoted(&version_tag(sibling)));
     put(&mut headers, header::LAST_MODIFIED, &http_date(sibling.timestamp.millis()));
     headers
 }
@@ -287,8 +283,8 @@ fn put(headers: &mut HeaderMap, name: HeaderName, value: &str) {
 
 #[cfg(test)]
 mod tests {
-    use gramme_object::{Ballot, Content, Rank, StrictVersion, Timestamp};
-    use gramme_vclock::{Actor, Context};
+    use gramme_object::{Ballot, Content, Object, Rank, Sibling, StrictVersion, Timestamp};
+    use gramme_vclock::{Actor, Context, Dot};
 
     use super::*;
 
@@ -303,7 +299,7 @@ mod tests {
             origin: None,
             strict: Some(Box::new(StrictVersion { round: 2, token })),
         };
-        let rewritten = Object::from_write(&Context::new(), Dot::new(Actor(8), 1), sibling);
+        let rewritten = Object::from_write(&Context::new(), Dot::new(Actor(8), 1), sibling).strict_view(0);
         for vtag in [None, Some(token.to_string())] {
             let format = SiblingFormat::from_headers(&HeaderMap::new(), vtag);
             let response = object(&rewritten, &Bytes::new(), &format).expect("a value");

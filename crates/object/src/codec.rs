@@ -153,18 +153,12 @@ impl Object {
     /// Returns [`DecodeError`] if the checksum does not match, the version is unknown or the encoding is not
     /// canonical.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
-        let (object, withheld) = Self::decode_partial(bytes)?;
+        let (object, withheld) = Self::decode_withholding(bytes)?;
         if withheld.is_empty() { Ok(object) } else { Err(DecodeError::Malformed) }
     }
 
     /// Decodes an object that may lack its bases, and returns it with their dots.
-    ///
-    /// Merging the result would delete these versions. Each must first be [restored](Self::restore_base), unless it is
-    /// known to be superseded.
-    ///
-    /// # Errors
-    /// Returns [`DecodeError`] as [`Self::decode`] does.
-    pub fn decode_partial(bytes: &Bytes) -> Result<(Self, Vec<Dot>), DecodeError> {
+    pub(crate) fn decode_withholding(bytes: &Bytes) -> Result<(Self, Vec<Dot>), DecodeError> {
         let (body, checksum) = bytes.split_last_chunk::<4>().ok_or(DecodeError::Malformed)?;
         if crc32fast::hash(body) != u32::from_le_bytes(*checksum) {
             return Err(DecodeError::Checksum);

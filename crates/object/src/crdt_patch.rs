@@ -88,7 +88,7 @@ structs! { Projection { names: Vec<Bytes>, needs_length: bool; } }
 
 /// The merged state of a collection, with only the entries that a [`Projection`] selects.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Excerpt(Content);
+pub struct Excerpt(pub(crate) Content);
 
 impl Excerpt {
     /// Returns the encoded size in bytes.
@@ -141,7 +141,7 @@ impl Object {
 
     /// Encodes the object without the bases of its patches, or returns `None` if it has no patch.
     ///
-    /// The result must be decoded with [`Self::decode_partial`].
+    /// Only [`IncomingObject::decode`](crate::IncomingObject::decode) accepts the result.
     #[must_use]
     pub fn encode_without_bases(&self) -> Option<Vec<u8>> {
         self.has_patch().then(|| {
@@ -151,10 +151,9 @@ impl Object {
         })
     }
 
-    /// Copies the version `dot` from `source` into an object that [`Self::decode_partial`] has returned. Returns
-    /// `false` unless `source` has that version as a base.
+    /// Copies the version `dot` from `source`. Returns `false` unless `source` has that version as a base.
     #[must_use]
-    pub fn restore_base(&mut self, dot: Dot, source: &Self) -> bool {
+    pub(crate) fn restore_base(&mut self, dot: Dot, source: &Self) -> bool {
         let Some(base) = source.sibling(dot).filter(|sibling| sibling.is_base()) else { return false };
         self.versions_mut().put(&gramme_vclock::Context::new(), dot, base.clone());
         true
@@ -172,19 +171,5 @@ impl Object {
         }
         let state = self.merged_crdt().filter(crate::crdt_state::CrdtState::is_uniform_collection)?;
         state.encode_excerpt(projection).map(Excerpt)
-    }
-
-    /// Replaces the versions with one that holds `excerpt`, and keeps the context.
-    ///
-    /// The result serves only as the input of [`Self::visible`], and cannot be stored. Its collection provides the
-    /// selected fields or members, and the length if that was selected.
-    #[must_use]
-    pub fn with_excerpt(mut self, excerpt: Excerpt) -> Self {
-        if let Some((first, sibling)) = self.siblings().first().cloned() {
-            let sibling = Sibling { timestamp: self.newest_timestamp(), content: Some(excerpt.0), ..sibling };
-            self.versions_mut().retain(|dot, _| dot == first);
-            self.versions_mut().replace(first, sibling);
-        }
-        self
     }
 }

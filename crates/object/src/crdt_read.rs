@@ -9,7 +9,7 @@ use gramme_vclock::{Context, VersionSet};
 use crate::crdt_element::{Kind, NEVER};
 use crate::crdt_layout::EncodedState;
 use crate::crdt_state::CrdtState;
-use crate::{Content, Key, Object, Sibling, Timestamp};
+use crate::{Content, Key, Object, Sibling, Timestamp, VisibleObject};
 
 /// How long an expired string's bytes are retained if its key cannot be garbage-collected yet, in
 /// milliseconds.
@@ -47,8 +47,8 @@ impl Object {
     ///
     /// Returns `None` if the value expires within that interval. The other versions become placeholder
     /// tombstones that delete nothing, because ETags and preconditions need their dots.
-    pub(crate) fn crdt_value_at(mut self, earliest: u64, latest: u64) -> Option<Self> {
-        let Some(mut state) = self.merged_crdt() else { return Some(self) };
+    pub(crate) fn crdt_value_at(mut self, earliest: u64, latest: u64) -> Option<VisibleObject> {
+        let Some(mut state) = self.merged_crdt() else { return Some(VisibleObject::new(self)) };
         state.expire(if planted!(ReturnExpired) { 0 } else { earliest });
         let kind = state.kind();
         if kind.is_some() && earliest < latest && state.has_expired(latest) {
@@ -79,7 +79,7 @@ impl Object {
         for dot in self.versions().dots().collect::<Vec<_>>() {
             self.versions_mut().replace(dot, std::mem::replace(&mut visible, placeholder.clone()));
         }
-        Some(self)
+        Some(VisibleObject::new(self))
     }
 
     /// Returns the time at which all of a CRDT key's data has expired, in Unix milliseconds, or 0 if it is
@@ -131,7 +131,7 @@ impl Object {
     #[must_use]
     pub fn gc_crdt(&self, stable_before: u64) -> Self {
         if planted!(CrdtPartialGc) {
-            return self.clone().visible_at(stable_before).after_gc();
+            return self.clone().purged_at(stable_before).after_gc();
         }
         if self.fully_expires_at().is_some_and(|end| end <= stable_before) {
             return Self::new();

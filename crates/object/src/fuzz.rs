@@ -23,11 +23,7 @@ fn read(bytes: Bytes) {
         let visible = object
             .visible(crate::ConflictResolution::CrdtMerge, crate::TimeBounds::exact(1))
             .unwrap_or_default();
-        visible
-            .versions()
-            .values()
-            .flat_map(|sibling| &sibling.content)
-            .for_each(|content| drop(content.value()));
+        visible.contents().for_each(|content| drop(content.value()));
     }
 }
 

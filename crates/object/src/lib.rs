@@ -19,13 +19,15 @@ mod key;
 pub mod limits;
 mod mutation;
 mod object;
+mod partial;
 mod precondition;
+mod reply;
 mod script;
 mod sibling;
 mod sorted_set;
-mod stored;
 mod strict;
 mod timestamp;
+mod visible;
 
 pub use codec::{DecodeError, FORMAT_VERSION};
 pub use collection::{Collection, Value, ValueView};
@@ -40,13 +42,15 @@ pub use mutation::{
     WriteOp,
 };
 pub use object::{Object, clock_bytes};
+pub use partial::{IncomingObject, ObjectWithoutBases, PartialObject, WholeObject};
 pub use precondition::{ETag, Precondition, PreconditionFailed, object_etag, page_etag, version_etag};
+pub use reply::ReplyObject;
 pub use script::{Program, Script};
 pub use sibling::{Content, ContentError, Sibling, write_id};
 pub use sorted_set::{MemberRange, NameBound, ScoreBound, SortedSet};
-pub use stored::StoredObject;
 pub use strict::{Ballot, Rank, StrictVersion};
 pub use timestamp::Timestamp;
+pub use visible::{EncodedView, ExcerptObject, ReadObject, VisibleObject, VisibleSibling};
 
 // Re-exported because their types appear in public signatures.
 pub use bytes;

@@ -14,7 +14,7 @@ use gramme_vclock::{Context, Dot};
 
 use crate::precondition::PreconditionFailed;
 use crate::sibling::write_id;
-use crate::{Command, Content, Expiry, Key, Object, Precondition, Sibling, Timestamp, limits};
+use crate::{Command, Content, Expiry, Key, Object, Precondition, Sibling, Timestamp, VisibleObject, limits};
 
 /// The maximum size in bytes of a key's other siblings for which a write replicates the key's full state
 /// instead of only the new version.
@@ -320,28 +320,6 @@ struct TouchedValue {
 }
 
 impl Object {
-    /// Returns the object as a reader sees it, with conflicts resolved and expired values hidden.
-    ///
-    /// Returns `None` if clock skew makes it uncertain whether a value has expired. Hiding such a value would
-    /// let the reader's next write supersede it.
-    #[must_use]
-    pub fn visible(self, resolution: ConflictResolution, time: TimeBounds) -> Option<Self> {
-        let mut visible = match resolution {
-            ConflictResolution::CrdtMerge if !self.is_plain() => {
-                return self.crdt_value_at(time.earliest, time.latest);
-            }
-            ConflictResolution::Siblings | ConflictResolution::CrdtMerge => self,
-            ConflictResolution::LastWriteWins => self.resolve_lww(time.now),
-        };
-        if visible.next_expiry().is_some() && !planted!(ReturnExpired) {
-            visible.purge(time.earliest);
-            if visible.purge(time.latest) > 0 {
-                return None;
-            }
-        }
-        Some(visible)
-    }
-
     /// Evaluates a put, delete or expiry change against a key's current versions, and returns the new state
     /// or the reason for rejection.
     ///
@@ -369,7 +347,7 @@ impl Object {
                 .visible(ConflictResolution::from_allow_mult(policy.allow_mult), time)
                 .ok_or(MutationError::ClockSkew)?;
             condition.check_write(&visible)?;
-            touched = (op == WriteOp::Touch).then(|| visible.touched_value()).transpose()?;
+            touched = (op == WriteOp::Touch).then(|| Self::touched_value(&visible)).transpose()?;
         }
         let (content, timestamp, origin) = match (op, touched) {
             (_, Some(TouchedValue { content, stamp: timestamp, origin })) => {
@@ -411,16 +389,16 @@ impl Object {
 
     /// Returns the key's single visible value for an expiry-only write (a touch) to rewrite, or an error if
     /// there are none or several.
-    fn touched_value(&self) -> Result<TouchedValue, MutationError> {
-        let mut values = self.siblings().iter().filter(|(_, sibling)| !sibling.is_tombstone());
-        let (dot, sibling) = values.next().ok_or(MutationError::NotFound)?;
+    fn touched_value(visible: &VisibleObject) -> Result<TouchedValue, MutationError> {
+        let mut values = visible.siblings().filter(|sibling| !sibling.is_tombstone());
+        let sibling = values.next().ok_or(MutationError::NotFound)?;
         match values.count() as u32 {
             0 => {}
             others => return Err(MutationError::HasSiblings(1 + others)),
         }
         // A touch of a touch still refers to the original write.
-        let origin = sibling.origin.clone().unwrap_or_else(|| Box::new(Context::from_iter([*dot])));
-        Ok(TouchedValue { content: sibling.content.clone(), stamp: sibling.timestamp, origin })
+        let origin = Box::new(sibling.origin.cloned().unwrap_or_else(|| Context::from_iter([sibling.dot])));
+        Ok(TouchedValue { content: sibling.content.cloned(), stamp: sibling.timestamp, origin })
     }
 
     /// Checks that a write does not exceed the limits on the number and total size of siblings.

@@ -9,6 +9,10 @@ use smallvec::SmallVec;
 use crate::{Content, Sibling, Timestamp};
 
 /// The stored state of a key: its concurrent versions (siblings) and their causal context.
+///
+/// It is always complete, and is the only form that can be stored or used for repair. The other forms are
+/// [`PartialObject`](crate::PartialObject), [`ObjectWithoutBases`](crate::ObjectWithoutBases),
+/// [`ExcerptObject`](crate::ExcerptObject) and [`VisibleObject`](crate::VisibleObject).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Object {
     versions: VersionSet<Sibling>,
@@ -152,36 +156,9 @@ impl Object {
         filtered
     }
 
-    /// Returns a copy of a key's state with values larger than `limit` bytes emptied, and the IDs (dots) of
-    /// the affected versions. The versions `kept` are never affected.
-    ///
-    /// Affected versions keep an empty placeholder value, which loses to the real value in any merge. The result
-    /// must not be stored.
+    /// Returns the object after a [purge](Self::purge) at `millis` (Unix milliseconds).
     #[must_use]
-    pub fn omit_large_values(&self, limit: usize, kept: &[Dot]) -> (Self, Vec<Dot>) {
-        // A patch is smaller than its base, but the reader is just as likely to have it already.
-        let is_large = |sibling: &Sibling| {
-            let limit = if sibling.is_patch() { limit / 8 } else { limit };
-            sibling.content.as_ref().is_some_and(|content| content.as_bytes().len() > limit)
-        };
-        let large = self.siblings().iter().filter(|(_, sibling)| is_large(sibling));
-        let large: Vec<_> = large
-            .filter(|(dot, _)| !kept.contains(dot))
-            .map(|(dot, sibling)| (*dot, sibling.clone()))
-            .collect();
-        let mut stripped = self.clone();
-        let mut dots = Vec::with_capacity(large.len());
-        for (dot, sibling) in large {
-            stripped.versions.replace(dot, Sibling { content: Some(Content::from_body(b"")), ..sibling });
-            dots.push(dot);
-        }
-        (stripped, dots)
-    }
-
-    /// Returns the object as a reader sees it at `millis` (Unix milliseconds), with expired values as
-    /// tombstones.
-    #[must_use]
-    pub fn visible_at(mut self, millis: u64) -> Self {
+    pub fn purged_at(mut self, millis: u64) -> Self {
         self.purge(millis);
         self
     }

@@ -2,7 +2,7 @@
 
 use gramme_vclock::{Context, Dot};
 
-use crate::{Key, Object};
+use crate::{Key, VisibleObject, VisibleSibling};
 
 /// Returns the ETag of a single version.
 #[must_use]
@@ -13,25 +13,28 @@ pub fn version_etag(dot: Dot) -> String {
 /// Returns the ETag of a key's current state: the fencing token of a strict key, the ETag of the only version, or
 /// a hash of all siblings' version IDs.
 #[must_use]
-pub fn object_etag(object: &Object) -> String {
+pub fn object_etag(object: &VisibleObject) -> String {
     if let Some(token) = object.token() {
         return token.to_string();
     }
-    match object.siblings() {
-        [(dot, _)] => version_etag(*dot),
-        siblings => {
-            // Include the tombstone flag, since expiry keeps the dots. Exclude the context, which may differ
-            // between replicas.
-            let part = |(dot, sibling): &(Dot, crate::Sibling)| format!("{dot} {} ", sibling.is_tombstone());
-            short_hash(siblings.iter().map(part).collect::<String>().as_bytes())
-        }
+    if object.siblings().len() == 1
+        && let Some(only) = object.siblings().next()
+    {
+        return version_etag(only.dot);
     }
+    // Include the tombstone flag, since expiry keeps the dots. Exclude the context, which may differ
+    // between replicas.
+    let part = |sibling: VisibleSibling<'_>| format!("{} {} ", sibling.dot, sibling.is_tombstone());
+    short_hash(object.siblings().map(part).collect::<String>().as_bytes())
 }
 
 /// Returns the ETag of a page of a key group: a hash of its keys, their ETags and the key after which the next
 /// page starts.
 #[must_use]
-pub fn page_etag<'a>(items: impl Iterator<Item = (&'a Key, &'a Object)>, next: Option<&Key>) -> String {
+pub fn page_etag<'a>(
+    items: impl Iterator<Item = (&'a Key, &'a VisibleObject)>,
+    next: Option<&Key>,
+) -> String {
     let mut bytes = Vec::new();
     let mut push = |part: &[u8]| {
         bytes.extend((part.len() as u32).to_le_bytes());
@@ -124,14 +127,14 @@ impl Precondition {
     ///
     /// # Errors
     /// Returns the [`PreconditionFailed`] variant for the precondition that is not met.
-    pub fn check_write(&self, visible: &Object) -> Result<(), PreconditionFailed> {
+    pub fn check_write(&self, visible: &VisibleObject) -> Result<(), PreconditionFailed> {
         self.check_read(visible)?;
         if self.if_none_match.as_ref().is_some_and(|tags| any_etag_matches(tags, visible, true)) {
             return Err(PreconditionFailed::IfNoneMatch);
         }
         let is_covered = |by: &Context| match visible.token() {
             Some(token) => by.covers(token.dot()),
-            None => visible.versions().dots().all(|dot| by.covers(dot)),
+            None => visible.siblings().all(|sibling| by.covers(sibling.dot)),
         };
         if self.covered_by.as_ref().is_none_or(is_covered) {
             Ok(())
@@ -145,7 +148,7 @@ impl Precondition {
     ///
     /// # Errors
     /// Returns the [`PreconditionFailed`] variant for the precondition that is not met.
-    pub fn check_read(&self, visible: &Object) -> Result<(), PreconditionFailed> {
+    pub fn check_read(&self, visible: &VisibleObject) -> Result<(), PreconditionFailed> {
         match (&self.if_match, self.unmodified_since) {
             (Some(tags), _) if !any_etag_matches(tags, visible, false) => Err(PreconditionFailed::IfMatch),
             (None, Some(since)) if visible.has_value() && last_modified_secs(visible) > since => {
@@ -164,7 +167,7 @@ impl Precondition {
     /// Returns `true` if the client's cached copy is current (HTTP 304). `tag` is the ETag of the current
     /// state.
     #[must_use]
-    pub fn is_not_modified(&self, visible: &Object, tag: &str) -> bool {
+    pub fn is_not_modified(&self, visible: &VisibleObject, tag: &str) -> bool {
         match (&self.if_none_match, self.modified_since) {
             _ if !visible.has_value() => false,
             (Some(_), _) => self.excludes(tag),
@@ -182,14 +185,14 @@ fn etag_matches(wanted: &ETag, tag: &str, allow_weak: bool) -> bool {
     }
 }
 
-fn any_etag_matches(tags: &[ETag], object: &Object, allow_weak: bool) -> bool {
+fn any_etag_matches(tags: &[ETag], object: &VisibleObject, allow_weak: bool) -> bool {
     let tag = object_etag(object);
     object.has_value() && tags.iter().any(|wanted| etag_matches(wanted, &tag, allow_weak))
 }
 
 /// Returns the time of the key's last write or expiry, in Unix seconds (the resolution of HTTP dates).
-fn last_modified_secs(object: &Object) -> u64 {
-    let expired = object.versions().values().filter(|sibling| sibling.is_purged());
+fn last_modified_secs(object: &VisibleObject) -> u64 {
+    let expired = object.siblings().filter(VisibleSibling::is_tombstone);
     let expired = expired.filter_map(|sibling| sibling.expires_at_ms).max().unwrap_or_default();
     object.newest_timestamp().millis().max(expired) / 1_000
 }
@@ -199,10 +202,10 @@ mod tests {
     use gramme_vclock::Actor;
 
     use super::*;
-    use crate::{Content, Sibling, Timestamp};
+    use crate::{ConflictResolution, Content, Object, Sibling, TimeBounds, Timestamp};
 
     /// Returns an object with two siblings, only one of which expires.
-    fn siblings() -> Object {
+    fn siblings_at(now: u64) -> VisibleObject {
         let version = |number, expires_at_ms| {
             let content = Some(Content::from_body(b"v"));
             let sibling = Sibling {
@@ -217,12 +220,12 @@ mod tests {
         };
         let mut object = version(1, None);
         object.merge(&version(2, Some(5_000)));
-        object
+        object.visible(ConflictResolution::Siblings, TimeBounds::exact(now)).expect("an exact time")
     }
 
     #[test]
     fn expired_version_changes_etag() {
-        let (before, after) = (siblings().visible_at(4_999), siblings().visible_at(5_000));
+        let (before, after) = (siblings_at(4_999), siblings_at(5_000));
         let if_none_match = Some(vec![ETag::Strong(object_etag(&before))]);
         let precondition = Precondition { if_none_match, ..Precondition::default() };
         assert!(precondition.is_not_modified(&before, &object_etag(&before)));
@@ -233,7 +236,7 @@ mod tests {
 
     #[test]
     fn failed_precondition_reports_failing_part() {
-        let object = siblings();
+        let object = siblings_at(0);
         let tags = |tag: &str| Some(vec![ETag::Strong(tag.to_owned())]);
         let none = Precondition::default;
         let context = |dot| Some(Context::from_iter([dot]));

@@ -15,7 +15,7 @@ use gramme_vclock::{Actor, Context, Dot, VersionSet};
 use crate::crdt_element::WriteOrigin;
 use crate::crdt_layout::EncodedState;
 use crate::crdt_state::CrdtState;
-use crate::{CrdtVersion, Object, Sibling, Timestamp};
+use crate::{ConflictResolution, CrdtVersion, Object, Sibling, TimeBounds, Timestamp, VisibleObject};
 
 /// The actor and timestamp of all commands on strict keys.
 pub(crate) const ENDLESS_WRITE: WriteOrigin = WriteOrigin { timestamp: Timestamp(1), actor: Actor(1) };
@@ -144,13 +144,22 @@ impl Object {
         self.apply_version(self.context(), rank.dot(), Sibling { strict, ..sibling }).0
     }
 
-    /// Returns a strict key's state as a client sees it. Its context covers the write that produced the value,
-    /// so that it still matches after a rewrite.
+    /// Returns the context that a client gets for a strict key. It covers the write that produced the value, so that
+    /// it still matches after a rewrite.
     #[must_use]
-    pub fn strict_view(&self) -> Self {
-        let context: Context =
+    pub fn strict_context(&self) -> Context {
+        let mut context: Context =
             self.token().map(Rank::dot).into_iter().chain(self.has_value().then_some(HAD_VALUE)).collect();
-        Self::from_versions(VersionSet::from_parts(context, self.siblings().to_vec()))
+        self.versions().dots().for_each(|dot| context.insert(dot));
+        context
+    }
+
+    /// Returns a strict key as a client sees it at `now_ms` (Unix milliseconds), with its [`Self::strict_context`].
+    #[must_use]
+    pub fn strict_view(&self, now_ms: u64) -> VisibleObject {
+        let view =
+            Self::from_versions(VersionSet::from_parts(self.strict_context(), self.siblings().to_vec()));
+        view.visible(ConflictResolution::CrdtMerge, TimeBounds::exact(now_ms)).unwrap_or_default()
     }
 
     /// Returns the value of a strict key at `now_ms` (Unix milliseconds), for commands to run on.

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use gramme_object::{
     Command, CommandContext, CommandError, CommandOutcome, ConflictResolution, Content, Expiry, Freshness,
-    MemberRange, Mutation, MutationError, NewVersion, Object, PatchPolicy, Projection, Replies, Reply, Score,
-    ScoreBound, ScoreCondition, TimeBounds, Timestamp, Value, ValueView, WriteOp,
+    IncomingObject, MemberRange, Mutation, MutationError, NewVersion, Object, PatchPolicy, Projection,
+    ReadObject, Replies, Reply, Score, ScoreBound, ScoreCondition, TimeBounds, Timestamp, Value, ValueView,
+    WriteOp,
 };
 use gramme_vclock::{Actor, Dot};
 use rand::rngs::StdRng;
@@ -84,7 +85,7 @@ fn render_visible(object: &Object, now: u64) -> String {
         .clone()
         .visible(ConflictResolution::CrdtMerge, TimeBounds::exact(now))
         .expect("exact time has no clock skew");
-    let Some(sibling) = visible.versions().values().find(|sibling| !sibling.is_tombstone()) else {
+    let Some(sibling) = visible.siblings().find(|sibling| !sibling.is_tombstone()) else {
         return String::new();
     };
     let pair = |name: &[u8], value: &[u8]| format!("{}={}", name.escape_ascii(), value.escape_ascii());
@@ -243,8 +244,12 @@ fn patch_encoding_matches_golden_file() {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     assert_eq!(hex(&object.encode()) + " " + &hex(&partial), include_str!("golden/patch-1.hex").trim());
     assert!(Object::decode(&partial.clone().into()).is_err(), "a partial object must never be stored");
-    let (mut decoded, withheld) = Object::decode_partial(&partial.into()).expect("valid encoding");
-    assert!(decoded.has_only_patches() && decoded.restore_base(withheld[0], &object) && decoded == object);
+    let Ok(IncomingObject::WithoutBases(decoded)) = IncomingObject::decode(partial.into()) else {
+        panic!("the base should be withheld")
+    };
+    assert_eq!(decoded.clone().complete(&Object::new(), |_| false), None);
+    assert!(decoded.clone().complete(&Object::new(), |_| true).is_some_and(|rest| rest.has_only_patches()));
+    assert_eq!(decoded.complete(&object, |_| false), Some(object));
 }
 
 #[test]
@@ -258,9 +263,9 @@ fn with_patches() -> Replicas {
 }
 
 /// Returns the length of a collection and one of its fields or members, as a read of `object` sees them.
-fn point_read(object: Object, now: u64, name: &[u8]) -> Option<(usize, Option<String>, Option<u64>)> {
+fn point_read(object: ReadObject, now: u64, name: &[u8]) -> Option<(usize, Option<String>, Option<u64>)> {
     let visible = object.visible(ConflictResolution::CrdtMerge, TimeBounds::exact(now))?;
-    let sibling = visible.versions().values().find(|sibling| !sibling.is_tombstone())?;
+    let sibling = visible.siblings().find(|sibling| !sibling.is_tombstone())?;
     let (len, found) = match sibling.content.as_ref()?.view() {
         ValueView::Hash(entries) | ValueView::Set(entries) => {
             (entries.len(), entries.get(name).map(|value| format!("{value:?}")))
@@ -329,11 +334,12 @@ fn patches_and_excerpts_give_the_same_results_as_whole_versions() {
             concurrent_patches +=
                 usize::from(ours.versions().values().filter(|version| version.is_patch()).count() > 1);
             let name = Bytes::from(format!("{prefix}{}", rng.random_range(1..8_u8)));
-            if let Some(excerpt) = ours.excerpt(&Projection { names: vec![name.clone()], needs_length: true })
+            if let excerpt @ ReadObject::Excerpt(_) =
+                ours.project(Some(&Projection { names: vec![name.clone()], needs_length: true }))
             {
                 assert_eq!(
-                    point_read(ours.with_excerpt(excerpt), now, &name),
-                    point_read(expected, now, &name),
+                    point_read(excerpt, now, &name),
+                    point_read(ReadObject::Whole(expected), now, &name),
                     "{history}"
                 );
                 excerpts += 1;

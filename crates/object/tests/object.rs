@@ -70,15 +70,15 @@ fn expiring_object_encoding_matches_golden_file() {
         bytes.extend(number.to_le_bytes());
     }
     assert_eq!(clock_bytes(&expiring())[..], bytes[..]);
-    assert_eq!(clock_bytes(&expiring().visible_at(5_000))[..], bytes[..]);
+    assert_eq!(clock_bytes(&expiring().purged_at(5_000))[..], bytes[..]);
 }
 
 #[test]
 fn purged_value_stays_purged_in_either_merge_order() {
     let original = expiring();
     assert_eq!(original.next_expiry(), Some(5_000));
-    assert_eq!(original.clone().visible_at(4_999), original);
-    let purged = original.clone().visible_at(5_000);
+    assert_eq!(original.clone().purged_at(4_999), original);
+    let purged = original.clone().purged_at(5_000);
     assert!(!purged.has_value() && purged.next_expiry().is_none());
     for (mut one, other) in [(original.clone(), &purged), (purged.clone(), &original)] {
         one.merge(other);
@@ -98,7 +98,7 @@ fn merge_is_commutative_with_different_values_for_one_dot() {
         with_version(None, "b"),
         with_version(Some(5), "a"),
         with_version(Some(6), "a"),
-        with_version(Some(6), "a").visible_at(9),
+        with_version(Some(6), "a").purged_at(9),
     ];
     for (one, other) in all.iter().flat_map(|one| all.iter().map(move |other| (one, other))) {
         let (mut left, mut right) = (one.clone(), other.clone());

@@ -56,7 +56,10 @@ fn rewrite_keeps_token_until_expiry() {
     let mut object = Object::new();
     run(&mut object, rank(1, 1), 1_000, set(Expiry::After(500)));
     let rewritten = object.with_strict_rewrite(rank(2, 1), 1_499).expect("has a version");
-    assert_eq!((object_etag(&rewritten), rewritten.rank()), (object_etag(&object), Some(rank(2, 1))));
+    assert_eq!(
+        (object_etag(&rewritten.strict_view(0)), rewritten.rank()),
+        (object_etag(&object.strict_view(0)), Some(rank(2, 1)))
+    );
     let expired = object.with_strict_rewrite(rank(2, 1), 1_500).expect("has a version");
     assert_eq!((expired.has_value(), expired.token()), (false, Some(rank(2, 1))));
 }
@@ -88,7 +91,7 @@ fn context_of_a_value_does_not_match_after_its_tombstone_is_collected() {
     let mut object = Object::new();
     run(&mut object, rank(1, 1), 1_000, set(Expiry::After(500)));
     let mut mutation = Mutation::new(WriteOp::Delete);
-    mutation.condition.covered_by = Some(object.strict_view().context().clone());
+    mutation.condition.covered_by = Some(object.strict_context());
     let matches =
         |object: &Object, now_ms| object.begin_strict_write(&mutation, now_ms, 0, 1 << 20, 1).is_ok();
     assert!(matches(&object.with_strict_rewrite(rank(2, 1), 1_000).expect("has a version"), 1_000));

@@ -25,10 +25,8 @@
 //! excerpt in place of its large values. It describes exactly that owner's versions, so it is used only if they
 //! are the versions of the merged replies.
 
-use std::sync::Arc;
-
 use gramme_base::planted;
-use gramme_object::{Excerpt, Object, Projection, Sibling};
+use gramme_object::{Excerpt, Object, PartialObject, Projection, ReadObject};
 use gramme_ring::NodeId;
 use gramme_vclock::{Context, Dot};
 
@@ -39,12 +37,26 @@ use crate::{QuorumNotMet, QuorumSets, ReplicaError, ReplicaPosition};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GetReply {
     /// All versions that the replica holds, or an empty object if it has none.
-    Object(Arc<Object>),
+    Object(PartialObject),
     /// A read reply from a replica that does not count toward the quorum, with its versions and the reason.
     /// They are still merged into the result.
-    Ineligible(Arc<Object>, ReplicaError),
+    Ineligible(PartialObject, ReplicaError),
     /// The replica failed. A disk error must be reported here, never as an empty object.
     Failed(ReplicaError),
+}
+
+impl GetReply {
+    /// Returns the replica's versions with the reason that they do not count toward the quorum, if any.
+    ///
+    /// # Errors
+    /// Returns the replica's failure.
+    pub fn into_versions(self) -> Result<(PartialObject, Option<ReplicaError>), ReplicaError> {
+        match self {
+            Self::Object(object) => Ok((object, None)),
+            Self::Ineligible(object, reason) => Ok((object, Some(reason))),
+            Self::Failed(failure) => Err(failure),
+        }
+    }
 }
 
 /// The action that the coordinator of a get must take after an event.
@@ -66,7 +78,7 @@ pub enum GetAction {
     /// Call [`GetFsm::on_value_timeout`] after a short delay.
     WaitForValue,
     /// Respond to the client with the merged replies.
-    ReplicaResponse(Object),
+    Respond(ReadObject),
     /// All replicas have replied to the read, but a version that the client's session has read or written is
     /// missing. Query other nodes or retry later.
     SessionNotSatisfied,
@@ -76,15 +88,11 @@ pub enum GetAction {
     Finished,
 }
 
-/// Optional metadata in a replica's reply to a get: which of the client session's versions it has seen, and
-/// which large values it omitted.
+/// Optional metadata in a replica's reply to a get.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplyExtras {
     /// The part of the client session's causal context that the replica has merged or seen superseded.
     pub seen: Context,
-    /// The versions whose large values a replica left out of its reply to a get, because only one replica has
-    /// to send them.
-    pub omitted: Vec<Dot>,
     /// The part of the replica's collection that the get's projection selects.
     pub excerpt: Option<Excerpt>,
 }
@@ -98,6 +106,22 @@ pub struct DotQuery {
 }
 
 /// A read repair to send to a replica with stale versions.
+///
+/// Replies become a repair only if they are complete:
+///
+/// ```
+/// # use gramme_quorum::{ReadRepair, gramme_object::PartialObject};
+/// fn repair(merged: PartialObject, target: ReadRepair) -> Option<ReadRepair> {
+///     Some(ReadRepair { object: merged.complete().ok()?, ..target })
+/// }
+/// ```
+///
+/// ```compile_fail,E0308
+/// # use gramme_quorum::{ReadRepair, gramme_object::PartialObject};
+/// fn repair(merged: PartialObject, target: ReadRepair) -> Option<ReadRepair> {
+///     Some(ReadRepair { object: merged, ..target })
+/// }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadRepair {
     pub node: NodeId,
@@ -110,13 +134,11 @@ pub struct ReadRepair {
 
 #[derive(Clone, Debug)]
 struct ReplicaResponse {
-    object: Arc<Object>,
+    object: PartialObject,
     /// The reason that the replica does not count toward R, or `None` if it is quorum-eligible.
     ineligible: Option<ReplicaError>,
     /// The part of the client session's causal context that this replica has merged or seen superseded.
     seen: Option<Box<Context>>,
-    /// The versions that the replica holds but sent without their values.
-    omitted: Vec<Dot>,
     /// The versions that the get has already asked this replica about, to check for supersession.
     queried: Vec<Dot>,
     /// The versions whose values the get has already requested from this replica.
@@ -131,14 +153,12 @@ struct ReplicaResponse {
 }
 
 impl ReplicaResponse {
-    fn new(object: Arc<Object>, ineligible: Option<ReplicaError>, extras: ReplyExtras) -> Self {
-        let ReplyExtras { seen, omitted, .. } = extras;
+    fn new(object: PartialObject, ineligible: Option<ReplicaError>, seen: Context) -> Self {
         let seen = (!seen.is_empty()).then(|| Box::new(seen));
         Self {
             object,
             ineligible,
             seen,
-            omitted,
             queried: Vec::new(),
             fetched: Vec::new(),
             pending_queries: 0,
@@ -147,44 +167,25 @@ impl ReplicaResponse {
         }
     }
 
-    /// Returns `true` if a follow-up request of the given kind (a value fetch, or a check for superseded
-    /// versions) to this replica is pending.
-    const fn has_pending(&self, is_value_fetch: bool) -> bool {
-        if is_value_fetch { self.pending_fetches > 0 } else { self.pending_queries > 0 }
+    /// Returns the number of pending follow-up requests of the given kind to this replica.
+    const fn pending(&mut self, kind: FollowUp) -> &mut u8 {
+        match kind {
+            FollowUp::DotQuery => &mut self.pending_queries,
+            FollowUp::ValueFetch => &mut self.pending_fetches,
+        }
     }
 
-    /// Returns `true` if the replica holds the version `dot` and has sent its value.
-    fn has_value(&self, dot: Dot) -> bool {
-        self.object.versions().is_live(dot) && !self.omitted.contains(&dot)
+    /// Returns `true` if the replica could neither supply a requested value nor report that it was superseded.
+    fn has_lost_value(&self) -> bool {
+        self.pending_fetches == 0 && self.object.missing().iter().any(|dot| self.fetched.contains(dot))
     }
+}
 
-    /// Returns `true` if the replica holds the version `dot` as a tombstone, possibly because it purged the value.
-    fn has_tombstone(&self, dot: Dot) -> bool {
-        self.object.sibling(dot).is_some_and(Sibling::is_tombstone)
-    }
-
-    /// Merges a replica's reply to a get's follow-up request into its first response, adding its current
-    /// versions and removing superseded ones.
-    fn merge_reply(
-        &mut self,
-        object: &Object,
-        superseded: &[Dot],
-        omitted: &[Dot],
-        ineligible: Option<ReplicaError>,
-        is_value_fetch: bool,
-    ) {
-        *(if is_value_fetch { &mut self.pending_fetches } else { &mut self.pending_queries }) -= 1;
-        self.superseded.extend(superseded);
-        self.ineligible = self.ineligible.or(ineligible);
-        let is_sent = |dot: Dot| object.versions().is_live(dot) && !omitted.contains(&dot);
-        let all = self.omitted.iter().chain(omitted).copied();
-        let mut lacking: Vec<Dot> = all.filter(|dot| !is_sent(*dot) && !self.has_value(*dot)).collect();
-        let ours = Arc::make_mut(&mut self.object);
-        ours.merge(object);
-        ours.versions_mut().retain(|dot, _| !superseded.contains(&dot));
-        lacking.retain(|dot| self.object.versions().is_live(*dot));
-        self.omitted = lacking;
-    }
+/// The kinds of request that a get sends to a replica after its first reply.
+#[derive(Clone, Copy, Debug)]
+enum FollowUp {
+    DotQuery,
+    ValueFetch,
 }
 
 /// The state of a get's wait for a value that the replies so far have omitted.
@@ -201,13 +202,13 @@ enum ValueWait {
 /// The state machine that coordinates one quorum read.
 ///
 /// ```
-/// use gramme_object::Object;
+/// use gramme_object::{Object, ReadObject};
 /// use gramme_quorum::{GetReply, GetFsm, GetAction, QuorumSets};
 /// use gramme_ring::NodeId;
 /// let mut get = GetFsm::new(&QuorumSets::single(vec![NodeId(1), NodeId(2), NodeId(3)], 2), 0);
 /// assert_eq!(get.on_reply(NodeId(1), GetReply::Object(Object::new().into())), GetAction::Wait);
 /// let action = get.on_reply(NodeId(3), GetReply::Object(Object::new().into()));
-/// assert_eq!(action, GetAction::ReplicaResponse(Object::new()));
+/// assert_eq!(action, GetAction::Respond(ReadObject::Whole(Object::new())));
 /// ```
 #[derive(Clone, Debug)]
 pub struct GetFsm {
@@ -223,7 +224,7 @@ pub struct GetFsm {
     /// The part of a collection that the client needs, or `None` if it needs the whole object.
     projection: Option<Projection>,
     /// The excerpts that replicas have sent, each with the versions from which it was taken.
-    excerpts: Vec<(Arc<Object>, Excerpt)>,
+    excerpts: Vec<(PartialObject, Excerpt)>,
     /// Whether the quorum read's deadline has passed, after which no follow-up requests are sent to replicas.
     deadline_passed: bool,
 }
@@ -258,8 +259,6 @@ impl GetFsm {
     }
 
     /// Sets the part of a collection that the client needs.
-    ///
-    /// With a projection, the response may hold only an excerpt, and must not be stored or replicated.
     pub fn set_projection(&mut self, projection: Option<Projection>) {
         self.projection = projection;
     }
@@ -382,7 +381,9 @@ impl GetFsm {
     #[must_use]
     pub fn has_received(&self, node: NodeId, dot: Dot) -> bool {
         self.responses().any(|(participant, response)| {
-            participant.node == node && response.object.context().covers(dot) && !response.has_tombstone(dot)
+            participant.node == node
+                && response.object.context().covers(dot)
+                && !response.object.has_tombstone(dot)
         })
     }
 
@@ -414,17 +415,16 @@ impl GetFsm {
     }
 
     /// Handles a replica's reply to a quorum read, including which of the client session's versions it has
-    /// seen and which values it omitted.
+    /// seen.
     pub fn on_reply_with(&mut self, from: NodeId, reply: GetReply, mut extras: ReplyExtras) -> GetAction {
         if let Some(excerpt) = extras.excerpt.take().filter(|_| self.is_pending(from)) {
             self.keep_excerpt(&reply, excerpt);
         }
-        let state = match reply {
-            GetReply::Object(object) => ResponseState::Ok(ReplicaResponse::new(object, None, extras)),
-            GetReply::Ineligible(object, reason) => {
-                ResponseState::Ok(ReplicaResponse::new(object, Some(reason), extras))
+        let state = match reply.into_versions() {
+            Ok((object, ineligible)) => {
+                ResponseState::Ok(ReplicaResponse::new(object, ineligible, extras.seen))
             }
-            GetReply::Failed(failure) => ResponseState::Failed(failure),
+            Err(failure) => ResponseState::Failed(failure),
         };
         if self.tracker.record_response(from, state) { self.next_action() } else { GetAction::Wait }
     }
@@ -440,45 +440,49 @@ impl GetFsm {
         superseded: &[Dot],
         extras: &ReplyExtras,
     ) -> GetAction {
-        self.on_extras(from, reply, superseded, extras, false)
+        self.on_follow_up(from, reply, superseded, extras, FollowUp::DotQuery)
     }
 
-    fn on_extras(
+    fn on_follow_up(
         &mut self,
         from: NodeId,
         reply: GetReply,
         superseded: &[Dot],
         extras: &ReplyExtras,
-        is_value_fetch: bool,
+        kind: FollowUp,
     ) -> GetAction {
-        let omitted: &[Dot] = if planted!(ForgetOmitted) { &[] } else { &extras.omitted };
         let superseded = if planted!(ReadUncovered) { &[] } else { superseded };
-        let before = self.merged();
         if let Some(excerpt) = &extras.excerpt {
             self.keep_excerpt(&reply, excerpt.clone());
         }
+        let reply = reply.into_versions();
+        let is_new = |dot: &Dot| !self.objects().any(|object| object.context().covers(*dot));
+        let new: Vec<Dot> = reply.iter().flat_map(|(object, _)| object.dots()).filter(is_new).collect();
         let Some(participant) =
             self.tracker.participants.iter_mut().find(|participant| participant.node == from)
         else {
+            debug_assert!(false, "a follow-up request went to a node that is not a participant");
             return GetAction::Wait;
         };
-        match &mut participant.response {
-            Some(ResponseState::Ok(response)) if response.has_pending(is_value_fetch) => match reply {
-                // If the follow-up fails, the replica's first reply no longer counts toward R.
-                GetReply::Failed(failure) => abandon(participant, failure),
-                GetReply::Object(object) => {
-                    response.merge_reply(&object, superseded, omitted, None, is_value_fetch);
-                }
-                GetReply::Ineligible(object, reason) => {
-                    response.merge_reply(&object, superseded, omitted, Some(reason), is_value_fetch);
-                }
-            },
-            _ => return GetAction::Wait,
+        // The reply is late if the replica has failed or the request was abandoned in the meantime.
+        let Some(ResponseState::Ok(response)) = &mut participant.response else { return GetAction::Wait };
+        if *response.pending(kind) == 0 {
+            return GetAction::Wait;
         }
-        let new = self.objects().flat_map(|object| object.versions().dots());
-        let new: Vec<Dot> = new.filter(|dot| !before.context().covers(*dot)).collect();
-        self.from_queries.extend(new);
-        self.fail_if_value_lost(from);
+        match reply {
+            // If the follow-up fails, the replica's first reply no longer counts toward R.
+            Err(failure) => abandon(participant, failure),
+            Ok((object, ineligible)) => {
+                *response.pending(kind) -= 1;
+                response.superseded.extend(superseded);
+                response.ineligible = response.ineligible.or(ineligible);
+                response.object.update(object, superseded);
+                self.from_queries.extend(new.into_iter().filter(|dot| response.object.is_live(*dot)));
+                if response.has_lost_value() {
+                    participant.response = Some(ResponseState::Failed(ReplicaError::Disk));
+                }
+            }
+        }
         self.next_action()
     }
 
@@ -486,22 +490,20 @@ impl GetFsm {
         if let GetReply::Object(object) | GetReply::Ineligible(object, _) = reply
             && self.projection.is_some()
         {
-            self.excerpts.push((Arc::clone(object), excerpt));
+            self.excerpts.push((object.clone(), excerpt));
         }
     }
 
     /// Returns the response to the client, or `None` if it needs a value that no reply contains.
-    fn result(&self) -> Option<Object> {
-        let merged = self.merged();
-        if self.has_values() {
-            return Some(match self.projection().and_then(|projection| merged.excerpt(projection)) {
-                Some(excerpt) => merged.with_excerpt(excerpt),
-                None => merged,
-            });
+    fn result(&self) -> Option<ReadObject> {
+        match self.merged().complete() {
+            Ok(object) => Some(object.project(self.projection())),
+            Err(partial) => {
+                let (_, excerpt) =
+                    self.excerpts.iter().find(|(object, _)| object.dots().eq(partial.dots()))?;
+                Some(partial.with_excerpt(excerpt.clone()))
+            }
         }
-        let (_, excerpt) =
-            self.excerpts.iter().find(|(object, _)| object.versions().dots().eq(merged.versions().dots()))?;
-        Some(merged.with_excerpt(excerpt.clone()))
     }
 
     fn response_mut(&mut self, node: NodeId) -> Option<&mut ReplicaResponse> {
@@ -547,22 +549,20 @@ impl GetFsm {
     /// Returns a read repair for each owner whose versions differ from the merged replies.
     #[must_use]
     pub fn read_repairs(&self) -> Vec<ReadRepair> {
-        // Fast path: replicas usually agree. If a value is missing, leave the repair to anti-entropy.
-        if self.replicas_agree() || !self.has_values() {
+        if self.replicas_agree() {
             return Vec::new();
         }
-        let merged = self.merged();
-        let is_stale = |object: &Object| !object.versions().dots().eq(merged.versions().dots());
-        let repair = |(participant, response): (&Participant<ReplicaResponse>, &ReplicaResponse)| {
-            let (node, position) =
-                (participant.node, self.tracker.position_of(participant.node).unwrap_or_default());
-            (participant.is_owner && is_stale(&response.object)).then(|| ReadRepair {
-                node,
-                position,
-                object: merged.clone(),
-            })
+        // If a value is missing, leave the repair to anti-entropy.
+        let Ok(merged) = self.merged().complete() else { return Vec::new() };
+        let stale = self.responses().filter(|(participant, response)| {
+            participant.is_owner && !response.object.dots().eq(merged.versions().dots())
+        });
+        let repair = |node| {
+            let position = self.tracker.position_of(node);
+            debug_assert!(position.is_some(), "an owner has no replica position");
+            ReadRepair { node, position: position.unwrap_or_default(), object: merged.clone() }
         };
-        self.responses().filter_map(repair).collect()
+        stale.map(|(participant, _)| repair(participant.node)).collect()
     }
 
     fn next_action(&mut self) -> GetAction {
@@ -581,7 +581,7 @@ impl GetFsm {
                 }
                 if let Some(object) = self.result() {
                     self.mark_responded();
-                    return GetAction::ReplicaResponse(object);
+                    return GetAction::Respond(object);
                 }
                 if self.is_fetching() && !self.deadline_passed {
                     return GetAction::Wait;
@@ -650,7 +650,7 @@ impl GetFsm {
     pub fn replicas_agree(&self) -> bool {
         let mut objects = self.objects();
         let Some(first) = objects.next() else { return true };
-        objects.all(|object| object.versions().dots().eq(first.versions().dots()))
+        objects.all(|object| object.dots().eq(first.dots()))
     }
 
     /// Returns the queries that ask owners whether the versions they lack were superseded, and marks them as
@@ -663,10 +663,9 @@ impl GetFsm {
         let mut queries = Vec::new();
         for participant in self.tracker.participants.iter_mut().filter(|participant| participant.is_owner) {
             let Some(ResponseState::Ok(response)) = &mut participant.response else { continue };
-            let is_known =
-                |dot: &Dot| response.object.versions().is_live(*dot) || self.from_queries.contains(dot);
+            let is_known = |dot: &Dot| response.object.is_live(*dot) || self.from_queries.contains(dot);
             let is_unqueried = |dot: &Dot| !is_known(dot) && !response.queried.contains(dot);
-            let dots: Vec<Dot> = merged.versions().dots().filter(is_unqueried).collect();
+            let dots: Vec<Dot> = merged.dots().filter(is_unqueried).collect();
             if !dots.is_empty() {
                 response.queried.extend(&dots);
                 response.pending_queries = response.pending_queries.saturating_add(1);
@@ -678,7 +677,7 @@ impl GetFsm {
 
     fn is_satisfied(&self) -> bool {
         let owners = self.count_owners(is_eligible);
-        let is_conclusive = owners > 0 || self.objects().any(|object| !object.versions().is_empty());
+        let is_conclusive = owners > 0 || self.objects().any(|object| object.dots().len() > 0);
         let counts = |participant: &Participant<ReplicaResponse>| {
             is_eligible(participant.response.as_ref()) || planted!(CountReserve) && participant.is_reserve()
         };
@@ -705,32 +704,20 @@ impl GetFsm {
         owners.filter(|participant| is_eligible(participant.response.as_ref())).count()
     }
 
-    fn responses(&self) -> impl Iterator<Item = (&Participant<ReplicaResponse>, &ReplicaResponse)> {
+    fn responses(&self) -> impl Iterator<Item = (&Participant<ReplicaResponse>, &ReplicaResponse)> + Clone {
         self.tracker.participants.iter().filter_map(|participant| match &participant.response {
             Some(ResponseState::Ok(response)) => Some((participant, response)),
             _ => None,
         })
     }
 
-    fn objects(&self) -> impl Iterator<Item = &Object> {
-        self.responses().map(|(_, response)| &*response.object)
+    fn objects(&self) -> impl Iterator<Item = &PartialObject> + Clone {
+        self.responses().map(|(_, response)| &response.object)
     }
 
-    fn merged(&self) -> Object {
-        let mut objects = self.objects();
-        let mut merged = objects.next().cloned().unwrap_or_default();
-        // Equal states need no merging.
-        objects.for_each(|object| {
-            if *object != merged {
-                merged.merge(object);
-            }
-        });
-        // The context still covers the superseded versions, so read repair removes them where they are live.
-        if self.responses().any(|(_, response)| !response.superseded.is_empty()) {
-            let is_dead = |dot| self.responses().any(|(_, response)| response.superseded.contains(&dot));
-            merged.versions_mut().retain(|dot, _| !is_dead(dot));
-        }
-        merged
+    fn merged(&self) -> PartialObject {
+        let is_superseded = |dot| self.responses().any(|(_, response)| response.superseded.contains(&dot));
+        PartialObject::merge_all(self.objects(), is_superseded)
     }
 
     fn quorum_not_met(&self) -> QuorumNotMet {
@@ -758,7 +745,7 @@ impl GetFsm {
         superseded: &[Dot],
         extras: &ReplyExtras,
     ) -> GetAction {
-        self.on_extras(from, reply, superseded, extras, true)
+        self.on_follow_up(from, reply, superseded, extras, FollowUp::ValueFetch)
     }
 
     /// Handles a quorum read's timeout while waiting for a large value that replies omitted, and fetches it
@@ -795,34 +782,19 @@ impl GetFsm {
     /// Returns `true` if a quorum read has received the value of every version in its merged result, since
     /// replies may omit large values.
     fn has_values(&self) -> bool {
-        planted!(ReturnOmitted)
-            || self.responses().all(|(_, response)| response.omitted.is_empty())
-            || self.missing_values().is_empty()
-    }
-
-    /// Returns the versions whose values were omitted by every replica that holds them.
-    ///
-    /// A replica that purged a collection's value does not hold it: it may have missed a change of the expiry.
-    fn missing_values(&self) -> Vec<Dot> {
-        let is_missing = |dot: &Dot| {
-            self.responses().any(|(_, response)| response.omitted.contains(dot))
-                && !self
-                    .responses()
-                    .any(|(_, response)| response.has_value(*dot) && !response.has_tombstone(*dot))
-        };
-        self.merged().versions().dots().filter(is_missing).collect()
+        self.objects().all(PartialObject::is_complete) || self.merged().is_complete()
     }
 
     /// Returns the requests that fetch each value a quorum read still lacks, from one replica that omitted it
     /// and has not been asked for it.
     fn value_queries(&mut self) -> Vec<DotQuery> {
-        let mut missing = self.missing_values();
+        let mut missing = self.merged().missing().to_vec();
         let mut queries = Vec::new();
         for participant in &mut self.tracker.participants {
             let Some(ResponseState::Ok(response)) = &mut participant.response else { continue };
             let (dots, rest) = missing
                 .into_iter()
-                .partition(|dot| response.omitted.contains(dot) && !response.fetched.contains(dot));
+                .partition(|dot| response.object.missing().contains(dot) && !response.fetched.contains(dot));
             missing = rest;
             if !Vec::is_empty(&dots) {
                 response.fetched.extend(&dots);
@@ -831,20 +803,6 @@ impl GetFsm {
             }
         }
         queries
-    }
-
-    /// Marks a replica as failed if it could neither supply a requested value nor report that it was
-    /// superseded.
-    fn fail_if_value_lost(&mut self, node: NodeId) {
-        for participant in self.tracker.participants.iter_mut().filter(|participant| participant.node == node)
-        {
-            if let Some(ResponseState::Ok(response)) = &participant.response
-                && response.pending_fetches == 0
-                && response.omitted.iter().any(|dot| response.fetched.contains(dot))
-            {
-                participant.response = Some(ResponseState::Failed(ReplicaError::Disk));
-            }
-        }
     }
 
     /// Returns `true` if a quorum read is still fetching a value that the replicas' first replies omitted.
@@ -863,7 +821,9 @@ fn has_pending_query(participant: &Participant<ReplicaResponse>) -> bool {
 /// The first reply is kept if the replica is not quorum-eligible anyway and omitted no values.
 fn abandon(participant: &mut Participant<ReplicaResponse>, failure: ReplicaError) {
     match &mut participant.response {
-        Some(ResponseState::Ok(response)) if response.ineligible.is_some() && response.omitted.is_empty() => {
+        Some(ResponseState::Ok(response))
+            if response.ineligible.is_some() && response.object.missing().is_empty() =>
+        {
             response.pending_queries = 0;
         }
         state => *state = Some(ResponseState::Failed(failure)),
@@ -883,5 +843,5 @@ fn is_eligible(state: Option<&ResponseState<ReplicaResponse>>) -> bool {
 
 /// Returns `true` if the replica holds a version whose value it has not sent.
 fn has_omitted_values(participant: &Participant<ReplicaResponse>) -> bool {
-    matches!(&participant.response, Some(ResponseState::Ok(response)) if !response.omitted.is_empty())
+    matches!(&participant.response, Some(ResponseState::Ok(response)) if !response.object.missing().is_empty())
 }

@@ -3,7 +3,7 @@
 //! Because plans are data, the commands of a pipeline can share gets and puts.
 
 use bytes::Bytes;
-use gramme_object::{Command, CommandError, Key, Object, ValueView, parse_integer};
+use gramme_object::{Command, CommandError, Key, ValueView, VisibleObject, parse_integer};
 use gramme_resp::{Pattern, Reply};
 
 use crate::error::from_command_error;
@@ -66,9 +66,9 @@ pub struct Entry {
 
 impl Entry {
     /// Returns the value and expiry in the result of a get, or `None` if the key is absent.
-    pub fn from_object(object: &Object) -> Option<Self> {
-        object.siblings().iter().find_map(|(_, sibling)| {
-            let content = sibling.content.as_ref()?;
+    pub fn from_object(object: &VisibleObject) -> Option<Self> {
+        object.siblings().find_map(|sibling| {
+            let content = sibling.content?;
             Some(Self {
                 value: content.view(),
                 expires: sibling.expires_at_ms,

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use gramme_api::{HashedKey, Namespace, ScanBound, digest_of};
-use gramme_object::{DecodeError, Key, Object, StoredObject, limits};
+use gramme_object::{DecodeError, IncomingObject, Key, Object, ReplyObject, limits};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_step::{
-    CompareScan, DurabilityLevel, IncomingObject, LoadFailed, ObjectSnapshot, RangeReadScan, ReadWaiter,
-    ReplyTo, RequestId, ScanPage, ScanRange, ScanWaiter, SpaceUse, Superseded, WriteOptions, WriteWaiter,
+    CompareScan, DurabilityLevel, LoadFailed, ObjectSnapshot, RangeReadScan, ReadWaiter, ReplyTo, RequestId,
+    ScanPage, ScanRange, ScanWaiter, SpaceUse, Superseded, WriteOptions, WriteWaiter,
 };
 use gramme_vclock::Actor;
 use gramme_wire::PeerMessage;
@@ -52,7 +52,7 @@ impl ShardContext<'_> {
                     false => store.read_hints(cx, &hashed_key, reader),
                 }
             }
-            (Err(status), _) => self.send_read_reply(reply_to, &hashed_key, status, None),
+            (Err(status), _) => self.fail_read(reply_to, &hashed_key, status),
         }
     }
 
@@ -183,16 +183,13 @@ impl ShardContext<'_> {
         };
         self.admit_hint(&hashed_key, write.object.len() as u64)?;
         let incoming = decode_incoming(&hashed_key.key, write.object.clone())?;
-        let mut siblings = incoming.object.siblings().iter();
-        let Some((_, sibling)) = siblings.find(|(dot, _)| *dot == write.dot) else {
-            return Err(ReplicaStatus::Rejected);
-        };
+        let timestamp = incoming.timestamp_of(write.dot).ok_or(ReplicaStatus::Rejected)?;
         self.admit_bytes(Priority::Foreground)?;
         let millis = self.cluster.clock.now_ms(self.cx.now);
-        if sibling.timestamp.exceeds_max_skew(millis) {
+        if timestamp.exceeds_max_skew(millis) {
             return Err(ReplicaStatus::Rejected);
         }
-        self.cx.observe_timestamp(sibling.timestamp, millis);
+        self.cx.observe_timestamp(timestamp, millis);
         let level = match write.durability {
             Durability::Synced => DurabilityLevel::Synced,
             Durability::Buffered => DurabilityLevel::Written,
@@ -221,34 +218,33 @@ impl ShardContext<'_> {
     ) {
         let ReadWaiter { reply_to, omit_above_bytes, .. } = *reader;
         let Ok(mut snapshot) = result else {
-            return self.send_read_reply(reply_to, hashed_key, ReplicaStatus::DiskError, None);
+            return self.fail_read(reply_to, hashed_key, ReplicaStatus::DiskError);
         };
         let limit = self.cx.limits.large_value_bytes as usize;
         let projection = reader.extras.as_deref().and_then(|extras| extras.projection.as_ref());
-        let replaced = projection.map_or(0, |projection| snapshot.replace_with_excerpt(limit, projection));
-        self.cx.stats.values_omitted += replaced;
-        if replaced == 0 && omit_above_bytes > 0 {
+        let mut partial = projection.and_then(|projection| snapshot.add_excerpt(limit, projection));
+        if partial.is_none() && omit_above_bytes > 0 {
             let fetch = reader.extras.as_deref().filter(|extras| extras.needs_values);
             let wanted = fetch.map(|extras| extras.dots.as_slice()).unwrap_or_default();
-            self.cx.stats.values_omitted += snapshot.omit_large_values(omit_above_bytes as usize, wanted);
+            partial = snapshot.omit_large_values(omit_above_bytes as usize, wanted);
         }
         let status = status_if_eligible(self.store, hashed_key.partition, ReplicaStatus::DoneSynced);
-        self.send_read_reply(reply_to, hashed_key, status, Some(snapshot));
+        let header = reply_header(self.cluster, self.store, hashed_key.partition, status);
+        let ObjectSnapshot { object, stored, extras } = snapshot;
+        let reply = match partial {
+            Some(partial) => {
+                self.cx.stats.values_omitted += partial.missing().len() as u64;
+                ReadReply::partial(header, partial, extras)
+            }
+            None => ReadReply::new(header, ReplyObject::new(object, stored), extras),
+        };
+        self.cx.respond(reply_to, PeerMessage::ReadReply(reply));
     }
 
-    fn send_read_reply(
-        &mut self,
-        reply_to: ReplyTo,
-        hashed_key: &HashedKey,
-        status: ReplicaStatus,
-        snapshot: Option<ObjectSnapshot>,
-    ) {
+    fn fail_read(&mut self, reply_to: ReplyTo, hashed_key: &HashedKey, status: ReplicaStatus) {
         let header = reply_header(self.cluster, self.store, hashed_key.partition, status);
-        let (object, extras) = match snapshot {
-            Some(ObjectSnapshot { object, stored, extras }) => (StoredObject::new(object, stored), extras),
-            None => Default::default(),
-        };
-        self.cx.respond(reply_to, PeerMessage::ReadReply(ReadReply { header, object, extras }));
+        self.cx
+            .respond(reply_to, PeerMessage::ReadReply(ReadReply::new(header, ReplyObject::default(), None)));
     }
 
     /// Sends the reply to a write, repair, hint or other request that was waiting for a commit.
@@ -311,11 +307,9 @@ impl ShardContext<'_> {
 
 /// Decodes the object of a write, repair or hint.
 fn decode_incoming(key: &Key, stored: Bytes) -> Result<IncomingObject, ReplicaStatus> {
-    match Object::decode_partial(&stored) {
-        Ok((object, withheld)) if withheld.is_empty() || !key.is_strict() => {
-            Ok(IncomingObject { object, stored, withheld })
-        }
-        _ => Err(ReplicaStatus::Rejected),
+    match IncomingObject::decode(stored) {
+        Ok(IncomingObject::WithoutBases(_)) if key.is_strict() => Err(ReplicaStatus::Rejected),
+        decoded => decoded.map_err(|_| ReplicaStatus::Rejected),
     }
 }
 
@@ -378,7 +372,7 @@ impl ShardContext<'_> {
         let extras = Some(Box::new(ReadReplyExtras { range_rows: scan.rows, ..ReadReplyExtras::default() }));
         self.cx.respond(
             scan.reply_to,
-            PeerMessage::ReadReply(ReadReply { header, object: StoredObject::default(), extras }),
+            PeerMessage::ReadReply(ReadReply::new(header, ReplyObject::default(), extras)),
         );
     }
 }

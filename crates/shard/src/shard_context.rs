@@ -3,7 +3,7 @@
 use gramme_api::{BucketDurability, GetResult};
 use gramme_base::planted;
 use gramme_cluster::ClusterState;
-use gramme_object::{ConflictResolution, Key, Object};
+use gramme_object::{ConflictResolution, Key, ReadObject};
 use gramme_quorum::{ActorEpoch, GetError, ReplicaError};
 use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
@@ -27,7 +27,7 @@ impl ShardContext<'_> {
     pub fn get_result(
         &self,
         key: &Key,
-        object: Object,
+        object: ReadObject,
         allow_mult: bool,
         owners: u8,
     ) -> Result<GetResult, GetError> {

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, LWW_TYPE, PutResult, Response};
 use gramme_base::planted;
-use gramme_object::{Command, Content, Expiry, Key, MutationError, Object, Reply, WriteOp};
+use gramme_object::{Command, Content, Expiry, Key, MutationError, Reply, VisibleSibling, WriteOp};
 use gramme_quorum::{GetOptions, PutError, PutOptions, Quorum, Receipt, RetryClass};
 use gramme_ring::{KeyHash, NodeId};
 use gramme_router::{Action, AttemptResult, Operation, RequestResult, RequestState, Router};
@@ -397,8 +397,8 @@ impl Client {
                 let (replicas, _) = history.replicas_between(pending.sent, now);
                 let count = |quorum: Quorum| quorum.resolve(replicas, Quorum::Majority).unwrap_or_default();
                 let r = count(r).max(count(pr));
-                record_dots(partition_of(key), &found.object, history);
-                let values = values(&found.object);
+                record_dots(partition_of(key), found.object.siblings(), history);
+                let values = values(found.object.siblings());
                 // A later write with this context supersedes these values.
                 self.contexts[key] =
                     SavedContext { context: found.context.clone(), read: valid_writes(values.clone()) };
@@ -425,7 +425,7 @@ impl Client {
                 }
                 match &stored.object {
                     // With a body, the context covers everything that was returned.
-                    Some(object) => saved.read = valid_writes(values(object)),
+                    Some(object) => saved.read = valid_writes(values(object.siblings())),
                     None => saved.read.push(id),
                 }
                 history.writes[id as usize - 1].outcome = write_outcome;
@@ -633,8 +633,8 @@ fn body(id: WriteId, key: usize, largest: usize, rng: &mut Rng) -> Vec<u8> {
 
 /// Returns the sorted IDs of the simulated writes that produced an object's sibling values, as read from the
 /// start of each value.
-pub(crate) fn values(object: &Object) -> Vec<WriteId> {
-    let contents = object.versions().values().filter_map(|sibling| sibling.content.as_ref());
+pub(crate) fn values<'a>(siblings: impl IntoIterator<Item: Into<VisibleSibling<'a>>>) -> Vec<WriteId> {
+    let contents = siblings.into_iter().filter_map(|sibling| sibling.into().content);
     let mut values: Vec<_> = contents.map(value).collect();
     values.sort_unstable();
     values
@@ -652,10 +652,14 @@ fn value(content: &Content) -> WriteId {
 
 /// Records in the simulation history which write each of an object's version IDs (dots) identifies, and the
 /// reverse, to check that both are unique.
-pub(crate) fn record_dots(partition: u32, object: &Object, history: &mut History) {
-    for (dot, sibling) in object.siblings() {
-        let dot = dot.to_string();
-        if let Some(content) = &sibling.content {
+pub(crate) fn record_dots<'a>(
+    partition: u32,
+    siblings: impl IntoIterator<Item: Into<VisibleSibling<'a>>>,
+    history: &mut History,
+) {
+    for sibling in siblings.into_iter().map(Into::into) {
+        let dot = sibling.dot.to_string();
+        if let Some(content) = sibling.content {
             history.dots_by_write.entry(value(content)).or_default().insert(dot.clone());
         }
         history.dots.entry((partition, dot)).or_default().insert(sibling.write_id);

@@ -174,7 +174,7 @@ impl Scenario {
     /// Waits for a get's response. Returns the sorted values and the context, or `None` if the get failed.
     pub fn wait_for_get(&mut self, request_id: ClientRequestId) -> Option<(Vec<u64>, Bytes)> {
         match self.wait_for_response(request_id)? {
-            Response::Get(Ok(found)) => Some((clients::values(&found.object), found.context)),
+            Response::Get(Ok(found)) => Some((clients::values(found.object.siblings()), found.context)),
             _ => None,
         }
     }

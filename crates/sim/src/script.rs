@@ -8,8 +8,8 @@
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, CoordinatorScope, Response};
 use gramme_object::{
-    Command, Content, Expiry, Key, MemberRange, Object, REDIS_TYPE, Score, ScoreBound, ScoreCondition, Value,
-    WriteOp,
+    Command, Content, Expiry, Key, MemberRange, REDIS_TYPE, Score, ScoreBound, ScoreCondition, Value,
+    VisibleObject, WriteOp,
 };
 use gramme_quorum::{GetOptions, PutOptions, Quorum};
 
@@ -130,7 +130,7 @@ fn get_options(r: u8) -> GetOptions {
     GetOptions { r: Quorum::Count(r), ..GetOptions::default() }
 }
 
-fn get(nodes: &mut Scenario, node: usize, key: &Key, r: u8) -> Option<Object> {
+fn get(nodes: &mut Scenario, node: usize, key: &Key, r: u8) -> Option<VisibleObject> {
     let request_id =
         nodes.cluster.send_request(node, ClientRequest::Get(ClientGet::new(key.clone(), get_options(r))));
     if let Response::Get(Ok(found)) = nodes.wait_for_response(request_id)? {
@@ -189,11 +189,9 @@ fn command(words: &[&str]) -> Option<Command> {
 }
 
 /// Formats the reply that a Redis client would receive for the command `read`, as space-separated words.
-fn format_reply(read: &str, found: &Object) -> String {
-    let visible = found
-        .versions()
-        .values()
-        .find_map(|sibling| Some((sibling.content.as_ref()?.value(), sibling.expires_at_ms)));
+fn format_reply(read: &str, found: &VisibleObject) -> String {
+    let visible =
+        found.siblings().find_map(|sibling| Some((sibling.content?.value(), sibling.expires_at_ms)));
     let words = match (read, visible) {
         ("EXISTS", visible) => return u8::from(visible.is_some()).to_string(),
         ("TTL", Some((_, expires))) => return expires.map_or("-1", |_| "some").to_owned(),

@@ -23,9 +23,9 @@ pub use io::{
 };
 pub use meta::{MetaRecords, RecordKind, check_golden, record_version};
 pub use ops::{
-    CachedObject, CommitWaiter, CompareScan, Completion, DurabilityLevel, IncomingObject, KeyOp, KeyScan,
-    NewDots, ObjectSnapshot, PAGE_ROWS, RangeReadScan, ReadWaiter, ReplyTo, RowSummary, ScanWaiter,
-    StagedUpdate, Superseded, WriteOptions, WriteWaiter, done_status,
+    CachedObject, CommitWaiter, CompareScan, Completion, DurabilityLevel, KeyOp, KeyScan, NewDots,
+    ObjectSnapshot, PAGE_ROWS, RangeReadScan, ReadWaiter, ReplyTo, RowSummary, ScanWaiter, StagedUpdate,
+    Superseded, WriteOptions, WriteWaiter, done_status,
 };
 pub use space_use::SpaceUse;
 pub use step_context::{GlobalTask, StepContext, shard_for};

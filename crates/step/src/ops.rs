@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gramme_api::{HashedKey, Namespace, ScanBound, Scope, digest_of};
 use gramme_merkle::Digest;
-use gramme_object::{Ballot, Key, Object, Projection};
+use gramme_object::{Ballot, IncomingObject, Key, Object, PartialObject, Projection, WholeObject};
 use gramme_quorum::ReplicaPosition;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
@@ -97,38 +97,28 @@ impl ObjectSnapshot {
         Self { object, stored, extras: None }
     }
 
-    /// Omits the values that are larger than `limit` bytes, except those of the versions `wanted`, and lists
-    /// them in the extras. Returns the number omitted.
+    /// Returns the object without the values that are larger than `limit` bytes, except those of the versions
+    /// `wanted`, or `None` if nothing is omitted.
     ///
     /// Omits nothing if a wanted version is no longer live. The reader then needs its successor, and if it had to
     /// ask again, it might never catch up with a key that is written often.
-    pub fn omit_large_values(&mut self, limit: usize, wanted: &[Dot]) -> u64 {
+    pub fn omit_large_values(&self, limit: usize, wanted: &[Dot]) -> Option<PartialObject> {
         if self.stored.len() <= limit || !wanted.iter().all(|dot| self.object.versions().is_live(*dot)) {
-            return 0;
+            return None;
         }
-        let (stripped, omitted) = self.object.omit_large_values(limit, wanted);
-        let count = omitted.len() as u64;
-        if count == 0 {
-            return 0;
-        }
-        self.stored = stripped.encode().into();
-        self.object = Arc::new(stripped);
-        self.extras.get_or_insert_default().omitted = omitted;
-        count
+        self.object.omit_large_values(limit, wanted)
     }
 
-    /// Replaces the values that are larger than `limit` bytes with an excerpt for `projection`. Returns the number
-    /// of omitted values, which is 0 if there is no such value or the object has no excerpt.
-    pub fn replace_with_excerpt(&mut self, limit: usize, projection: &Projection) -> u64 {
+    /// Adds an excerpt for `projection` to the extras, and returns the object without the values that are larger than
+    /// `limit` bytes. Does nothing if there is no such value or the object has no excerpt.
+    pub fn add_excerpt(&mut self, limit: usize, projection: &Projection) -> Option<PartialObject> {
         if self.stored.len() <= limit {
-            return 0;
+            return None;
         }
-        let Some(excerpt) = self.object.excerpt(projection) else { return 0 };
-        let count = self.omit_large_values(limit, &[]);
-        if count > 0 {
-            self.extras.get_or_insert_default().excerpt = Some(excerpt);
-        }
-        count
+        let excerpt = self.object.excerpt(projection)?;
+        let partial = self.omit_large_values(limit, &[])?;
+        self.extras.get_or_insert_default().excerpt = Some(excerpt);
+        Some(partial)
     }
 }
 
@@ -291,24 +281,6 @@ pub struct StagedUpdate<'a> {
     pub priority: Priority,
 }
 
-/// An object received from another replica, to be merged into the local state.
-#[derive(Clone, Debug)]
-pub struct IncomingObject {
-    pub object: Object,
-    /// The encoded form of `object`. It cannot be stored unless `withheld` is empty.
-    pub stored: Bytes,
-    /// The bases of the object's patches that the sender has left out.
-    pub withheld: Vec<Dot>,
-}
-
-impl IncomingObject {
-    /// Creates an incoming object that has all its versions.
-    #[must_use]
-    pub const fn whole(object: Object, stored: Bytes) -> Self {
-        Self { object, stored, withheld: Vec::new() }
-    }
-}
-
 /// An operation on a key's object, which runs once the object is loaded.
 #[derive(Debug)]
 pub enum KeyOp {
@@ -323,7 +295,7 @@ pub enum KeyOp {
     /// proceed.
     Coordinate(RequestId),
     /// Promise a proposer's ballot, and return the version of a strict key or store `write`.
-    Strict { reply_to: ReplyTo, ballot: Ballot, write: Option<Box<IncomingObject>> },
+    Strict { reply_to: ReplyTo, ballot: Ballot, write: Option<Box<WholeObject>> },
     /// Delete a delivered hint, unless it has changed since it was sent.
     DeleteHint(Bytes),
     /// Drop the versions that another replica has seen superseded, if its current versions (`successors`) have been
@@ -364,9 +336,8 @@ impl KeyOp {
     pub fn bytes(&self) -> u64 {
         match self {
             Self::Strict { write: None, .. } => 0,
-            Self::Strict { write: Some(incoming), .. } | Self::Merge { incoming, .. } => {
-                incoming.stored.len() as u64
-            }
+            Self::Strict { write: Some(incoming), .. } => incoming.stored.len() as u64,
+            Self::Merge { incoming, .. } => incoming.size() as u64,
             Self::DeleteHint(stored) => stored.len() as u64,
             Self::DropSuperseded { .. }
             | Self::Gc(_)

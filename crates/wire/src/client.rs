@@ -1,7 +1,7 @@
 //! Messages between native clients and nodes.
 
 use bytes::Bytes;
-use gramme_object::{Expiry, Key, Rank, Replies, WriteOp};
+use gramme_object::{EncodedView, Expiry, Key, Rank, Replies, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Receipt};
 use gramme_ring::{Layout, NodeId};
 
@@ -37,7 +37,7 @@ messages! {
         /// The opaque causal context to pass to a later put of this key.
         pub context: Bytes,
         /// The key's versions, encoded as a stored object.
-        pub object: Bytes,
+        pub object: EncodedView,
     }
 
     /// The reply to [`Get`].
@@ -115,7 +115,7 @@ messages! {
         /// The replica acknowledgments received by the time of the reply.
         pub receipt: Receipt,
         /// The key's versions, encoded as a stored object, if `return_body` was set.
-        pub object: Option<Bytes>,
+        pub object: Option<EncodedView>,
         pub replies: Replies,
         /// The fencing token of a strict key after the put, if the key has a version.
         pub token: Option<Rank>,

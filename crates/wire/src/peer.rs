@@ -4,11 +4,12 @@ mod change;
 mod exchange;
 mod header;
 mod pubsub;
+mod read_reply;
 mod strict;
 
 use bytes::Bytes;
 use gramme_base::ClusterVersion;
-use gramme_object::{Excerpt, Key, Mutation, Projection, Rank, Replies, StoredObject, Timestamp};
+use gramme_object::{EncodedView, Excerpt, Key, Mutation, Projection, Rank, Replies, Timestamp};
 use gramme_quorum::{GetOptions, PutError, PutOptions, Receipt, ReplicaPosition};
 use gramme_ring::{NodeId, PartitionId, change::LayoutId};
 use gramme_vclock::{Context, Dot};
@@ -27,6 +28,7 @@ pub use header::{
 pub use pubsub::{
     ChannelMessage, CountSubscribers, CountSubscribersReply, Publish, SubscriptionFilter, SubscriptionKind,
 };
+pub use read_reply::{ReadReply, ReadReplyDecoder};
 pub use strict::{PartitionBallots, StrictReply, StrictRequest};
 
 use crate::message::{message_enum, messages};
@@ -83,16 +85,6 @@ messages! {
         /// The key up to which a replica's rows for a range query are complete, or `None` if there are no
         /// further rows.
         pub through: Option<Key>,
-    }
-
-    /// The reply to [`Read`].
-    pub struct ReadReply {
-        pub header: ReplyHeader,
-        /// The replica's versions of the key.
-        pub object: StoredObject,
-        /// The replica's answers to a read's optional queries: superseded versions, seen session writes,
-        /// omitted values and range rows.
-        pub extras: Option<Box<ReadReplyExtras>>,
     }
 
     /// The optional parts of a replica's read reply, in addition to the object.
@@ -197,8 +189,8 @@ messages! {
         pub context: Context,
         /// The replica acknowledgments received by the time of the reply.
         pub receipt: Receipt,
-        /// The stored object, if `return_body` was set.
-        pub object: Option<Bytes>,
+        /// The key as a reader sees it after the put, if `return_body` was set.
+        pub object: Option<EncodedView>,
         /// The write ID (dot) of the version that the forwarded put created, or `None` if its CRDT commands
         /// left the key unchanged.
         pub dot: Option<Dot>,

@@ -175,7 +175,7 @@ fn peer_messages() -> Vec<PeerMessage> {
         token: Some(rank),
         context: context(),
         receipt,
-        object: Some("o".into()),
+        object: Some(Bytes::from("o").into()),
         dot: Some(Dot::new(Actor(1), 2)),
         replies: replies(),
     };
@@ -243,10 +243,10 @@ fn peer_messages() -> Vec<PeerMessage> {
                 projection: Some(gramme_object::Projection { names: vec!["f".into()], needs_length: true }),
             })),
         }),
-        PeerMessage::ReadReply(ReadReply {
-            header: reply(ReplicaStatus::DoneSynced),
-            object: Bytes::from("o").into(),
-            extras: Some(Box::new(ReadReplyExtras {
+        PeerMessage::ReadReply(ReadReply::new(
+            reply(ReplicaStatus::DoneSynced),
+            Bytes::from("o").into(),
+            Some(Box::new(ReadReplyExtras {
                 range_rows: gramme_wire::peer::RangeRows {
                     rows: vec![(key(), "o".into())],
                     through: Some(key()),
@@ -256,7 +256,7 @@ fn peer_messages() -> Vec<PeerMessage> {
                 omitted: vec![Dot::new(Actor(2), 3)],
                 excerpt: None,
             })),
-        }),
+        )),
         PeerMessage::Write(Write {
             header: header(),
             key: key(),
@@ -510,7 +510,7 @@ fn client_messages() -> Vec<ClientMessage> {
         ClientMessage::Get(Get { key: key(), options: get_options() }),
         ClientMessage::GetReply(GetReply {
             ring: 1,
-            outcome: Ok(GetResult { context: "c".into(), object: "o".into() }),
+            outcome: Ok(GetResult { context: "c".into(), object: Bytes::from("o").into() }),
         }),
         ClientMessage::GetReply(GetReply { ring: 1, outcome: Err(GetError::Unavailable(quorum_not_met())) }),
         ClientMessage::GetReply(GetReply {
@@ -552,7 +552,7 @@ fn client_messages() -> Vec<ClientMessage> {
         ClientMessage::RangeQueryReply(RangeQueryReply {
             ring: 1,
             outcome: Ok(RangeResult {
-                items: vec![(key(), GetResult { context: "c".into(), object: "o".into() })],
+                items: vec![(key(), GetResult { context: "c".into(), object: Bytes::from("o").into() })],
                 next: Some(key()),
             }),
         }),

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use gramme_gossip::MemberState;
 use gramme_object::{
-    Content, Expiry, Key, Mutation, Object, Precondition, Projection, Rank, Replies, WriteOp, page_etag,
+    Content, Expiry, Key, Mutation, Object, Precondition, Projection, Rank, Replies, VisibleObject, WriteOp,
+    page_etag,
 };
 use gramme_quorum::{ContextError, GetOptions, PutOptions, Receipt, ReplicaError};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
@@ -113,7 +114,7 @@ pub struct GetResult {
     /// The signed causal context for the client's next write.
     pub context: Bytes,
     /// The versions of the key. Empty if the key was never written.
-    pub object: Object,
+    pub object: VisibleObject,
     /// The number of quorum-eligible owners that responded to the read. If 0, the versions may already be
     /// superseded.
     pub owners: u8,
@@ -197,8 +198,8 @@ pub struct PutResult {
     pub context: Bytes,
     /// The replica acknowledgments that had been received when the put completed.
     pub receipt: Receipt,
-    /// The object as stored after the put, if the client requested it with `return_body`.
-    pub object: Option<Object>,
+    /// The key as a reader sees it after the put, if the client requested it with `return_body`.
+    pub object: Option<VisibleObject>,
     /// The replies to CRDT commands. If the commands did not modify the key, `context` and `receipt` are
     /// empty.
     pub replies: Replies,

@@ -8,7 +8,7 @@
 
 use gramme_api::{PutResult, Response};
 use gramme_base::planted;
-use gramme_object::{ConflictResolution, Key, Object, TimeBounds};
+use gramme_object::{ConflictResolution, Key, TimeBounds};
 use gramme_quorum::{PutError, Receipt};
 use gramme_shard::empty_header;
 use gramme_step::StepContext;
@@ -57,7 +57,7 @@ pub(super) fn build_result(put: &PendingPut, receipt: Receipt) -> Option<Forward
             context
         }
     };
-    let object = visible.map(|object| object.encode().into());
+    let object = visible.map(|object| object.encode());
     Some(ForwardResult {
         context,
         receipt,
@@ -100,7 +100,7 @@ pub(super) fn send_outcome(
 fn put_response(cx: &StepContext, key: &Key, outcome: Result<ForwardResult, PutError>) -> Response {
     Response::Put(outcome.and_then(|done| {
         let context = done.dot.map(|_| cx.config.signing_keys.sign(key, &done.context)).unwrap_or_default();
-        let object = done.object.map(|object| Object::decode(&object)).transpose();
+        let object = done.object.map(|object| object.decode()).transpose();
         let object = object.map_err(|_| PutError::Disk)?;
         Ok(PutResult { context, receipt: done.receipt, object, replies: done.replies, token: done.token })
     }))

@@ -6,12 +6,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_base::planted;
-use gramme_object::{
-    ConflictResolution, CrdtOutcome, CrdtWrite, MutationError, Object, Rank, Replies, TimeBounds,
-};
+use gramme_object::{CrdtOutcome, CrdtWrite, MutationError, Object, Rank, Replies, TimeBounds, WholeObject};
 use gramme_quorum::PutError;
 use gramme_shard::ShardContext;
-use gramme_step::{IncomingObject, WriteWaiter};
+use gramme_step::WriteWaiter;
 use gramme_wire::peer::{ForwardResult, Priority, ReplicaStatus};
 
 use super::{Answer, Proposal, Stage, is_majority, is_strict_read};
@@ -178,15 +176,9 @@ fn result(
     written: Option<Rank>,
     replies: Replies,
 ) -> ForwardResult {
-    let view = state.strict_view();
-    let context = view.context().clone();
-    let object = proposal.put.options.return_body.then(|| {
-        let visible = view.visible(ConflictResolution::CrdtMerge, TimeBounds::exact(now_ms));
-        visible.unwrap_or_default().encode().into()
-    });
     ForwardResult {
-        context,
-        object,
+        context: state.strict_context(),
+        object: proposal.put.options.return_body.then(|| state.strict_view(now_ms).encode()),
         dot: written.map(Rank::dot),
         replies,
         token: state.token(),
@@ -202,7 +194,7 @@ fn merge_replies(local: &mut ShardContext<'_>, proposal: &Proposal) -> Result<Ar
     for (rank, bytes) in &versions {
         if stored(local, proposal)?.rank() < Some(*rank) {
             let object = Object::decode(bytes).map_err(|_| PutError::Disk)?;
-            merge(local, proposal, IncomingObject::whole(object, bytes.clone()))?;
+            merge(local, proposal, WholeObject { object, stored: bytes.clone() })?;
         }
     }
     if planted!(StrictIgnoreOwnCopy) {
@@ -226,7 +218,7 @@ fn next_rank(local: &mut ShardContext<'_>, proposal: &Proposal) -> Rank {
 /// Stages a new version on this node, and returns its encoding.
 fn stage(local: &mut ShardContext<'_>, proposal: &Proposal, object: Object) -> Result<Bytes, PutError> {
     let stored = Bytes::from(object.encode());
-    let merged = merge(local, proposal, IncomingObject::whole(object, stored.clone()));
+    let merged = merge(local, proposal, WholeObject { object, stored: stored.clone() });
     debug_assert!(merged != Ok(false) || cfg!(gramme_planted), "a new version must outrank the stored one");
     if merged.is_err() {
         local.store.release_dot(proposal.hashed_key.partition);
@@ -234,11 +226,7 @@ fn stage(local: &mut ShardContext<'_>, proposal: &Proposal, object: Object) -> R
     merged.map(|_| stored)
 }
 
-fn merge(
-    local: &mut ShardContext<'_>,
-    proposal: &Proposal,
-    incoming: IncomingObject,
-) -> Result<bool, PutError> {
+fn merge(local: &mut ShardContext<'_>, proposal: &Proposal, incoming: WholeObject) -> Result<bool, PutError> {
     let merged = local.store.merge_strict(
         local.cx,
         &proposal.hashed_key,

@@ -9,8 +9,8 @@ use gramme_api::{
     ScanBound, Scope,
 };
 use gramme_object::{
-    Command, ConflictResolution, ETag, Expiry, Key, MutationError, Object, Precondition, Sibling, TimeBounds,
-    WriteOp,
+    Command, ConflictResolution, ETag, Expiry, Key, MutationError, Object, Precondition, TimeBounds,
+    VisibleObject, VisibleSibling, WriteOp,
 };
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Quorum};
 use gramme_ring::{NodeId, PartitionId};
@@ -75,7 +75,7 @@ pub(crate) async fn export_rows(
     let mut rows: Vec<Row> = rows.into_iter().map(|(hash, key, object)| Row { hash, key, object }).collect();
     for (hash, key) in divergent {
         let found = read(handle, ClientGet::new(key.clone(), read_options.clone())).await?;
-        rows.push(Row { hash, key, object: found.object.encode().into() });
+        rows.push(Row { hash, key, object: found.object.to_backup_row() });
     }
     rows.sort_by(|a, b| (a.hash, &a.key).cmp(&(b.hash, &b.key)));
     Ok(ExportedRows { rows, through, missing })
@@ -168,16 +168,11 @@ async fn properties(handle: &Handle, scope: &Scope) -> Result<BucketProperties, 
 async fn restore_key(
     handle: &Handle,
     key: Key,
-    object: &Object,
+    object: &VisibleObject,
     read_options: &GetOptions,
     allow_mult: bool,
 ) -> Result<RestoreResult, RequestError> {
-    let mut values: Vec<&Sibling> = object
-        .siblings()
-        .iter()
-        .map(|(_, sibling)| sibling)
-        .filter(|sibling| !sibling.is_tombstone())
-        .collect();
+    let mut values: Vec<_> = object.siblings().filter(|sibling| !sibling.is_tombstone()).collect();
     values.sort_by_key(|sibling| sibling.timestamp);
     let mut restored = RestoreResult::default();
     let Some(newest) = values.last() else { return Ok(restored) };
@@ -187,15 +182,16 @@ async fn restore_key(
     let found = read_all(handle, &key, read_options).await?;
     // Under last-writer-wins, the restored value would get a newer timestamp and replace the existing value.
     let is_hidden = !allow_mult && found.object.has_value();
-    let mut existing: Vec<&Sibling> = found.object.siblings().iter().map(|(_, sibling)| sibling).collect();
+    let mut existing: Vec<_> = found.object.siblings().collect();
     for value in values {
-        let is_same =
-            |other: &&Sibling| (&other.content, other.expires_at_ms) == (&value.content, value.expires_at_ms);
+        let is_same = |other: &VisibleSibling<'_>| {
+            (other.content, other.expires_at_ms) == (value.content, value.expires_at_ms)
+        };
         if is_hidden || existing.iter().any(is_same) {
             restored.skipped += 1;
             continue;
         }
-        match write(handle, blind_put(key.clone(), value, read_options.timeout_ms)).await {
+        match write(handle, blind_put(key.clone(), &value, read_options.timeout_ms)).await {
             Ok(_) => restored.written += 1,
             // The value expired during the restore.
             Err(RequestError::Put(PutError::Rejected(MutationError::ExpiryInPast))) => {}
@@ -213,7 +209,7 @@ async fn restore_key(
 async fn restore_strict_key(
     handle: &Handle,
     key: Key,
-    value: &Sibling,
+    value: &VisibleSibling<'_>,
     timeout_ms: u32,
 ) -> Result<RestoreResult, RequestError> {
     let precondition = Precondition { if_none_match: Some(vec![ETag::Any]), ..Precondition::default() };
@@ -244,10 +240,10 @@ async fn read_all(handle: &Handle, key: &Key, read_options: &GetOptions) -> Resu
     }
 }
 
-fn blind_put(key: Key, value: &Sibling, timeout_ms: u32) -> ClientPut {
+fn blind_put(key: Key, value: &VisibleSibling<'_>, timeout_ms: u32) -> ClientPut {
     let expiry = value.expires_at_ms.map_or(Expiry::Never, Expiry::At);
     let options = PutOptions { timeout_ms, ..PutOptions::default() };
-    let change = match value.content.clone() {
+    let change = match value.content.cloned() {
         Some(crdt) if crdt.is_crdt() => WriteOp::Commands(Command::replace(crdt.value(), expiry)),
         content => content.map_or(WriteOp::Delete, WriteOp::Put),
     };

@@ -22,7 +22,7 @@ fn version_superseded_at_owner_is_not_returned() {
         GetAction::Wait,
         "A was not queried"
     );
-    let GetAction::ReplicaResponse(object) =
+    let GetAction::Respond(Whole(object)) =
         get.on_dots_checked(B, empty_reply(), &dots, &ReplyExtras::default())
     else {
         panic!("expected a response")
@@ -40,7 +40,7 @@ fn version_superseded_at_owner_is_not_returned() {
 fn response_contains_superseding_version_from_owner() {
     let (mut get, _) = divergent_get();
     let first = Dot::new(Actor(1), 1);
-    let GetAction::ReplicaResponse(object) =
+    let GetAction::Respond(Whole(object)) =
         get.on_dots_checked(B, GetReply::Object(written(2, 1).into()), &[first], &ReplyExtras::default())
     else {
         panic!("expected a response")
@@ -66,7 +66,7 @@ fn superseded_dots_are_ignored_if_replica_fails_later() {
     assert_eq!(get.on_dots_checked(C, empty_reply(), &[], &ReplyExtras::default()), GetAction::Wait);
     let action =
         get.on_dots_checked(B, GetReply::Failed(ReplicaError::Timeout), &[], &ReplyExtras::default());
-    let GetAction::ReplicaResponse(object) = action else { panic!("{action:?}") };
+    let GetAction::Respond(Whole(object)) = action else { panic!("{action:?}") };
     assert_eq!(object.versions().dots().collect::<Vec<_>>(), [first, third]);
 }
 
@@ -91,7 +91,7 @@ fn observer_promoted_to_fallback_is_queried_again() {
     );
     assert!(get.assign_fallback(position(0, 2), F) && get.is_pending(F));
     let action = get.on_reply(F, GetReply::Object(written(1, 1).into()));
-    assert!(matches!(resolve_queries_as_unseen(&mut get, action), GetAction::ReplicaResponse(_)));
+    assert!(matches!(resolve_queries_as_unseen(&mut get, action), GetAction::Respond(_)));
 }
 
 /// Versions from later replies also trigger dot queries, but no owner is queried twice for one version.
@@ -111,7 +111,7 @@ fn owner_is_queried_once_per_version() {
         GetAction::Wait,
         "B has a second query pending"
     );
-    let GetAction::ReplicaResponse(object) =
+    let GetAction::Respond(Whole(object)) =
         get.on_dots_checked(B, empty_reply(), &[], &ReplyExtras::default())
     else {
         panic!("expected a response")
@@ -140,7 +140,7 @@ fn get_includes_all_versions_seen_by_session() {
     seen.require_session(known.clone());
     seen.on_reply(B, empty_reply());
     let extras = ReplyExtras { seen: known.clone(), ..ReplyExtras::default() };
-    assert!(matches!(seen.on_reply_with(C, empty_reply(), extras), GetAction::ReplicaResponse(_)));
+    assert!(matches!(seen.on_reply_with(C, empty_reply(), extras), GetAction::Respond(_)));
     // A vector entry also covers earlier dots, which a replica with only the last dot may lack.
     let mut entry = GetFsm::new(&quorum_sets(2), 0);
     let mut up_to = Context::new();
@@ -167,7 +167,7 @@ fn get_includes_all_versions_seen_by_session() {
         panic!("expected dot queries")
     };
     lost.on_reply(C, GetReply::Object(written(2, 1).into()));
-    assert!(!matches!(lost.on_deadline(), GetAction::ReplicaResponse(_)));
+    assert!(!matches!(lost.on_deadline(), GetAction::Respond(_)));
 }
 
 /// After the deadline, no dot queries are sent, and replicas with pending queries do not count toward R.
@@ -180,7 +180,7 @@ fn no_query_is_sent_after_deadline() {
     assert!(get.assign_fallback(position(0, 1), F));
     let GetAction::CheckDots(_) = get.on_reply(C, empty_reply()) else { panic!("expected dot queries") };
     get.on_reply(F, GetReply::Object(written(2, 1).into()));
-    assert!(matches!(get.on_deadline(), GetAction::ReplicaResponse(_) | GetAction::Fail(_)));
+    assert!(matches!(get.on_deadline(), GetAction::Respond(_) | GetAction::Fail(_)));
 }
 
 /// If only fallbacks are quorum-eligible, an ineligible owner still receives the dot query, and may time out.
@@ -206,7 +206,7 @@ fn ineligible_owner_still_receives_dot_queries() {
             true => GetReply::Failed(ReplicaError::Timeout),
             false => GetReply::Ineligible(Object::new().into(), ReplicaError::Recovering),
         };
-        let GetAction::ReplicaResponse(object) =
+        let GetAction::Respond(Whole(object)) =
             get.on_dots_checked(C, reply, &[dot], &ReplyExtras::default())
         else {
             panic!("expected a response")
@@ -229,7 +229,7 @@ fn owner_with_failed_dot_query_is_excluded_from_quorum() {
         GetAction::Wait
     );
     let action = get.on_reply(C, GetReply::Object(written(1, 1).into()));
-    assert!(matches!(action, GetAction::ReplicaResponse(_)), "A and C reach R");
+    assert!(matches!(action, GetAction::Respond(_)), "A and C reach R");
     let (mut get, _) = divergent_get();
     assert!(matches!(get.on_deadline(), GetAction::Fail(_)));
 }

@@ -1,5 +1,6 @@
 //! Tests of the quorum rules for gets and puts.
 
+use gramme_object::ReadObject::Whole;
 use gramme_object::{Object, Sibling, Timestamp};
 use gramme_quorum::{
     Ack, ActorEpoch, ContextError, DotQuery, GetAction, GetError, GetFsm, GetReply, PutAction, PutError,
@@ -72,7 +73,7 @@ fn get_responds_at_r_and_repairs_stale_owners() {
     let mut get = GetFsm::new(&quorum_sets(2), 0);
     assert_eq!(get.on_reply(A, GetReply::Object(written(1, 1).into())), GetAction::Wait);
     let action = get.on_reply(B, GetReply::Object(written(2, 1).into()));
-    let GetAction::ReplicaResponse(object) = resolve_queries_as_unseen(&mut get, action) else {
+    let GetAction::Respond(Whole(object)) = resolve_queries_as_unseen(&mut get, action) else {
         panic!("expected a response")
     };
     assert_eq!(object.siblings().len(), 2);
@@ -248,7 +249,7 @@ fn not_found_requires_owner_reply() {
     let mut with_owner = get();
     assert_eq!(with_owner.on_reply(F, GetReply::Object(Object::new().into())), GetAction::Wait);
     let action = with_owner.on_reply(C, GetReply::Object(Object::new().into()));
-    assert_eq!(action, GetAction::ReplicaResponse(Object::new()));
+    assert_eq!(action, GetAction::Respond(Whole(Object::new())));
     // If only fallbacks have replied, their versions are returned, but an empty result is inconclusive.
     let mut alone = get();
     assert_eq!(alone.on_reply(F, GetReply::Object(Object::new().into())), GetAction::Wait);
@@ -266,7 +267,7 @@ fn not_found_requires_owner_reply() {
     let mut found = get();
     found.on_reply(F, GetReply::Object(written(1, 1).into()));
     let action = found.on_reply(NodeId(10), GetReply::Object(Object::new().into()));
-    assert_eq!(action, GetAction::ReplicaResponse(written(1, 1)));
+    assert_eq!(action, GetAction::Respond(Whole(written(1, 1))));
     // Only owners that have replied receive read repairs.
     assert!(found.read_repairs().is_empty());
 }
@@ -280,7 +281,7 @@ fn get_with_pr_waits_for_owners() {
     assert!(get.assign_fallback(position(0, 1), F));
     assert_eq!(get.on_reply(F, GetReply::Object(written(1, 1).into())), GetAction::Wait);
     let action = get.on_reply(C, GetReply::Object(Object::new().into()));
-    assert!(matches!(resolve_queries_as_unseen(&mut get, action), GetAction::ReplicaResponse(_)));
+    assert!(matches!(resolve_queries_as_unseen(&mut get, action), GetAction::Respond(_)));
 }
 
 /// A recovering owner's versions stay in the result, while a fallback fills its position in the quorum.
@@ -297,7 +298,7 @@ fn fallback_replaces_recovering_owner() {
     assert_eq!(get.next_unfilled(), Some(position(0, 2)));
     assert!(get.assign_fallback(position(0, 2), F));
     let action = get.on_reply(F, GetReply::Object(Object::new().into()));
-    let GetAction::ReplicaResponse(object) = resolve_queries_as_unseen(&mut get, action) else {
+    let GetAction::Respond(Whole(object)) = resolve_queries_as_unseen(&mut get, action) else {
         panic!("expected a response with three positions filled")
     };
     assert_eq!(object.siblings().len(), 2);
@@ -345,7 +346,7 @@ fn old_and_new_owners_are_counted_separately() {
         assert_eq!(get.on_reply(node, GetReply::Object(Object::new().into())), GetAction::Wait);
     }
     let action = get.on_reply(next[2], GetReply::Object(Object::new().into()));
-    assert!(matches!(action, GetAction::ReplicaResponse(_)));
+    assert!(matches!(action, GetAction::Respond(_)));
 }
 
 /// During a transfer, one fallback replaces an unreachable owner in both sets, and `pw` applies to each set.
@@ -379,7 +380,7 @@ fn excluded_reply_does_not_count_toward_quorum() {
     assert_eq!(get.exclude(A, ReplicaError::Recovering), GetAction::Wait);
     assert_eq!(get.on_reply(B, GetReply::Object(Object::new().into())), GetAction::Wait);
     let action = get.on_reply(C, GetReply::Object(Object::new().into()));
-    let GetAction::ReplicaResponse(object) = resolve_queries_as_unseen(&mut get, action) else {
+    let GetAction::Respond(Whole(object)) = resolve_queries_as_unseen(&mut get, action) else {
         panic!("expected a response")
     };
     assert_eq!(object, written(1, 1), "the excluded replica's versions stay in the result");
@@ -495,7 +496,7 @@ fn quorum_spans_required_zone_count() {
     let empty_reply = || GetReply::Object(Object::new().into());
     get.on_reply(A, empty_reply());
     assert_eq!(get.on_reply(B, empty_reply()), GetAction::Wait);
-    assert!(matches!(get.on_reply(C, empty_reply()), GetAction::ReplicaResponse(_)));
+    assert!(matches!(get.on_reply(C, empty_reply()), GetAction::Respond(_)));
 }
 
 #[test]
@@ -527,7 +528,7 @@ proptest! {
             };
             let get_action = get.on_reply(node, reply);
             match resolve_queries_as_unseen(&mut get, get_action) {
-                GetAction::ReplicaResponse(_) => { responses[0] += 1; prop_assert_eq!(good.len(), usize::from(required)); }
+                GetAction::Respond(_) => { responses[0] += 1; prop_assert_eq!(good.len(), usize::from(required)); }
                 GetAction::Fail(_) => { responses[0] += 1; prop_assert!(3 - failed.len() < usize::from(required)); }
                 _ => {}
             }

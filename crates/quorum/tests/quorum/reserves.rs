@@ -32,7 +32,7 @@ fn agreeing_quorum_completes_without_reserves() {
     let mut get = started(&quorum_sets(2), 0, &[A, B, C]);
     assert_eq!(get.on_reply(A, empty_reply()), GetAction::Wait);
     assert!(!get.needs_reserves());
-    assert_eq!(get.on_reply(B, empty_reply()), GetAction::ReplicaResponse(Object::new()));
+    assert_eq!(get.on_reply(B, empty_reply()), GetAction::Respond(Whole(Object::new())));
     assert!(get.is_complete() && !get.has_reserves());
 }
 
@@ -45,7 +45,7 @@ fn uncounted_reply_needs_reserves() {
         assert!(get.needs_reserves());
         assert_eq!(get.release_reserves(), [C]);
         get.on_reply(B, empty_reply());
-        assert_eq!(get.on_reply(C, empty_reply()), GetAction::ReplicaResponse(Object::new()));
+        assert_eq!(get.on_reply(C, empty_reply()), GetAction::Respond(Whole(Object::new())));
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests of gets in which replicas omit large values.
 
-use gramme_object::Content;
+use gramme_object::{Content, PartialObject};
 
 use super::*;
 
@@ -20,14 +20,12 @@ fn full(dot: Dot) -> Object {
     Object::from_write(&Context::new(), dot, sibling)
 }
 
-fn omitted_reply(object: &Object) -> (GetReply, ReplyExtras) {
-    let (stripped, omitted) = object.omit_large_values(8, &[]);
-    (GetReply::Object(stripped.into()), ReplyExtras { omitted, ..ReplyExtras::default() })
+fn without_values(object: &Object) -> PartialObject {
+    object.omit_large_values(8, &[]).unwrap_or_else(|| object.clone().into())
 }
 
 fn reply_without_values(get: &mut GetFsm, from: NodeId, object: &Object) -> GetAction {
-    let (reply, extras) = omitted_reply(object);
-    get.on_reply_with(from, reply, extras)
+    get.on_reply(from, GetReply::Object(without_values(object)))
 }
 
 /// Returns `true` if every version has its real value rather than a placeholder.
@@ -47,7 +45,7 @@ fn omitted_value_sent_by_other_owner_is_not_requested() {
     let mut get = GetFsm::new(&quorum_sets(2), 0);
     assert_eq!(reply_without_values(&mut get, B, &full(V)), GetAction::Wait);
     assert_eq!(reply_without_values(&mut get, C, &full(V)), GetAction::WaitForValue);
-    assert_eq!(get.on_reply(A, GetReply::Object(full(V).into())), GetAction::ReplicaResponse(full(V)));
+    assert_eq!(get.on_reply(A, GetReply::Object(full(V).into())), GetAction::Respond(Whole(full(V))));
     assert!(get.is_complete() && get.read_repairs().is_empty());
 }
 
@@ -64,7 +62,7 @@ fn value_purged_by_one_replica_is_fetched_from_another() {
     // If B has purged the value too by now, its placeholder must not become the value.
     assert_eq!(
         get.on_values(B, GetReply::Object(purged.clone().into()), &[], &ReplyExtras::default()),
-        GetAction::ReplicaResponse(purged)
+        GetAction::Respond(Whole(purged))
     );
 }
 
@@ -76,7 +74,7 @@ fn missing_value_is_requested_after_timeout() {
     assert_eq!(get.on_value_timeout(), fetch_action(B, &[V]));
     assert_eq!(
         get.on_values(B, GetReply::Object(full(V).into()), &[], &ReplyExtras::default()),
-        GetAction::ReplicaResponse(full(V))
+        GetAction::Respond(Whole(full(V)))
     );
 }
 
@@ -103,7 +101,7 @@ fn failed_value_request_goes_to_next_replica() {
     );
     assert_eq!(
         get.on_values(C, GetReply::Object(full(V).into()), &[], &ReplyExtras::default()),
-        GetAction::ReplicaResponse(full(V))
+        GetAction::Respond(Whole(full(V)))
     );
 }
 
@@ -118,7 +116,7 @@ fn slow_value_request_is_repeated_at_next_replica() {
     assert_eq!(get.on_value_timeout(), GetAction::Wait, "no replica remains to fetch from");
     assert_eq!(
         get.on_values(C, GetReply::Object(full(V).into()), &[], &ReplyExtras::default()),
-        GetAction::ReplicaResponse(full(V))
+        GetAction::Respond(Whole(full(V)))
     );
     assert!(!get.is_complete(), "A has not replied");
     assert_eq!(get.on_deadline(), GetAction::Finished);
@@ -132,7 +130,7 @@ fn omitted_value_deleted_concurrently_reads_as_not_found() {
     reply_without_values(&mut get, C, &full(V));
     assert_eq!(get.on_reply(A, GetReply::Failed(ReplicaError::Overloaded)), fetch_action(B, &[V]));
     let action = get.on_values(B, empty_reply(), &[V], &ReplyExtras::default());
-    let GetAction::ReplicaResponse(object) = action else { panic!("{action:?}") };
+    let GetAction::Respond(Whole(object)) = action else { panic!("{action:?}") };
     assert!(object.versions().is_empty() && object.context().covers(V));
 }
 
@@ -144,7 +142,7 @@ fn omitted_value_superseded_concurrently_reads_as_new_version() {
     get.on_value_timeout();
     let mut newer = full(next);
     newer.merge(&Object::from_write(&[V].into_iter().collect(), next, full(next).siblings()[0].1.clone()));
-    let GetAction::ReplicaResponse(object) =
+    let GetAction::Respond(Whole(object)) =
         get.on_values(B, GetReply::Object(newer.into()), &[V], &ReplyExtras::default())
     else {
         panic!("expected a response")
@@ -160,13 +158,13 @@ fn lost_value_is_not_returned_as_empty() {
     reply_without_values(&mut get, B, &full(V));
     get.on_value_timeout();
     assert_eq!(get.on_values(B, empty_reply(), &[], &ReplyExtras::default()), GetAction::Wait);
-    assert_eq!(get.on_reply(A, empty_reply()), GetAction::ReplicaResponse(Object::new()));
+    assert_eq!(get.on_reply(A, empty_reply()), GetAction::Respond(Whole(Object::new())));
 }
 
 #[test]
 fn omitted_value_is_requested_for_read_repair() {
     let mut get = GetFsm::new(&quorum_sets(1), 0);
-    assert_eq!(get.on_reply(A, empty_reply()), GetAction::ReplicaResponse(Object::new()));
+    assert_eq!(get.on_reply(A, empty_reply()), GetAction::Respond(Whole(Object::new())));
     reply_without_values(&mut get, B, &full(V));
     assert_eq!(reply_without_values(&mut get, C, &full(V)), fetch_action(B, &[V]));
     assert!(!get.is_complete());
@@ -197,26 +195,24 @@ fn value_omitted_from_dot_check_is_fetched() {
     get.on_reply(A, empty_reply());
     assert!(matches!(reply_without_values(&mut get, B, &full(V)), GetAction::CheckDots(_)));
     reply_without_values(&mut get, C, &full(V));
-    let (reply, extras) = omitted_reply(&full(V));
-    assert_eq!(get.on_dots_checked(A, reply, &[], &extras), fetch_action(A, &[V]));
+    let reply = GetReply::Object(without_values(&full(V)));
+    assert_eq!(get.on_dots_checked(A, reply, &[], &ReplyExtras::default()), fetch_action(A, &[V]));
     let action = get.on_values(A, GetReply::Object(full(V).into()), &[], &ReplyExtras::default());
-    assert_eq!(action, GetAction::ReplicaResponse(full(V)));
+    assert_eq!(action, GetAction::Respond(Whole(full(V))));
 }
 
 #[test]
 fn value_that_was_received_is_not_lost_to_later_omission() {
     let (mut get, both) = (GetFsm::new(&quorum_sets(2), 0), versions(0b11));
     get.on_reply(A, GetReply::Object(full(V).into()));
-    let (reply, extras) = omitted_reply(&both);
-    assert!(matches!(get.on_reply_with(B, reply, extras), GetAction::CheckDots(_)));
+    assert!(matches!(reply_without_values(&mut get, B, &both), GetAction::CheckDots(_)));
     get.on_reply(C, GetReply::Failed(ReplicaError::Down));
-    let ((reply, extras), other) = (omitted_reply(&full(V)), Dot::new(Actor(2), 1));
-    assert_eq!(get.on_dots_checked(A, reply, &[], &extras), fetch_action(B, &[other]));
-    let (stripped, omitted) = both.omit_large_values(8, &[other]);
-    let extras = ReplyExtras { omitted, ..ReplyExtras::default() };
+    let (reply, other) = (GetReply::Object(without_values(&full(V))), Dot::new(Actor(2), 1));
+    assert_eq!(get.on_dots_checked(A, reply, &[], &ReplyExtras::default()), fetch_action(B, &[other]));
+    let stripped = both.omit_large_values(8, &[other]).expect("a large value");
     assert_eq!(
-        get.on_values(B, GetReply::Object(stripped.into()), &[], &extras),
-        GetAction::ReplicaResponse(both)
+        get.on_values(B, GetReply::Object(stripped), &[], &ReplyExtras::default()),
+        GetAction::Respond(Whole(both))
     );
 }
 
@@ -230,11 +226,11 @@ fn versions(bits: u8) -> Object {
     object
 }
 
-fn reply(object: Object, is_eligible: bool) -> GetReply {
+fn reply(object: PartialObject, is_eligible: bool) -> GetReply {
     if is_eligible {
-        GetReply::Object(object.into())
+        GetReply::Object(object)
     } else {
-        GetReply::Ineligible(object.into(), ReplicaError::Recovering)
+        GetReply::Ineligible(object, ReplicaError::Recovering)
     }
 }
 
@@ -250,7 +246,7 @@ proptest! {
     ) {
         let replica_of = |node: NodeId| -> Replica { replicas[node.0 as usize - 1] };
         let query_reply = |node| match replica_of(node) {
-            (bits, is_eligible, _, true) => reply(versions(bits), is_eligible),
+            (bits, is_eligible, _, true) => reply(versions(bits).into(), is_eligible),
             _ => GetReply::Failed(ReplicaError::Timeout),
         };
         let mut get = GetFsm::new(&quorum_sets(required), 0);
@@ -261,11 +257,8 @@ proptest! {
                 queue.push(get.on_value_timeout());
             }
             let (bits, is_eligible, omits_values, _) = replica_of(node);
-            let (mut object, mut extras) = (versions(bits), ReplyExtras::default());
-            if omits_values {
-                (object, extras.omitted) = object.omit_large_values(8, &[]);
-            }
-            queue.push(get.on_reply_with(node, reply(object, is_eligible), extras));
+            let object = if omits_values { without_values(&versions(bits)) } else { versions(bits).into() };
+            queue.push(get.on_reply(node, reply(object, is_eligible)));
             while let Some(action) = queue.pop() {
                 match action {
                     GetAction::CheckDots(queries) => for DotQuery { node, .. } in queries {
@@ -274,14 +267,14 @@ proptest! {
                     GetAction::FetchValues(queries) => for DotQuery { node, .. } in queries {
                         queue.push(get.on_values(node, query_reply(node), &[], &ReplyExtras::default()));
                     },
-                    GetAction::ReplicaResponse(object) => {
+                    GetAction::Respond(Whole(object)) => {
                         prop_assert!(returned.replace(object).is_none());
                     }
                     _ => {}
                 }
             }
         }
-        if let GetAction::ReplicaResponse(object) = get.on_deadline() {
+        if let GetAction::Respond(Whole(object)) = get.on_deadline() {
             returned = Some(object);
         }
         prop_assert!(get.has_responded() && get.is_complete());

@@ -6,13 +6,11 @@
 
 use bytes::Bytes;
 use gramme_api::{HashedKey, ScanBound};
-use gramme_object::{Key, Object};
+use gramme_object::{IncomingObject, Key, Object};
 use gramme_quorum::ReplicaPosition;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, repair_durability, request_header};
-use gramme_step::{
-    IncomingObject, Instant, RequestId, ScanRange, ScanWaiter, SpaceUse, WriteOptions, WriteWaiter,
-};
+use gramme_step::{Instant, RequestId, ScanRange, ScanWaiter, SpaceUse, WriteOptions, WriteWaiter};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{CompareRangeReply, Priority, Repair};
 

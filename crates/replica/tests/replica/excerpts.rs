@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
-use gramme_object::{Command, Key, Object, Projection, REDIS_TYPE};
+use gramme_object::{Command, Key, Object, Projection, REDIS_TYPE, VisibleObject};
 use gramme_quorum::{GetOptions, Quorum, ReplicaPosition};
 use gramme_ring::NodeId;
 use gramme_step::{ClientRequestId, Input, RequestId};
@@ -48,7 +48,7 @@ fn owner_with(key: &Key, object: &Bytes) -> Harness {
 
 /// Reads a hash through a node that does not own it, in a cluster of five. The first `stale` owners lack the
 /// last write. Returns the result, the newest state, and the number of bytes that the owners sent.
-fn read(projection: Option<Projection>, stale: usize) -> (Object, Object, usize) {
+fn read(projection: Option<Projection>, stale: usize) -> (VisibleObject, Object, usize) {
     let mut local = harness(5);
     local.connect();
     let mut keys = (0..).map(|number| Key::new(REDIS_TYPE, "0", format!("{number}")).expect("valid parts"));
@@ -69,7 +69,7 @@ fn read(projection: Option<Projection>, stale: usize) -> (Object, Object, usize)
         owner.step(Input::Message { from: B, id, message });
         let Some((_, _, PeerMessage::ReadReply(mut reply))) = owner.sent.pop() else { panic!("no reply") };
         let excerpt = reply.extras.as_ref().and_then(|extras| extras.excerpt.as_ref());
-        bytes += reply.object.as_bytes().len() + excerpt.map_or(0, gramme_object::Excerpt::size);
+        bytes += reply.object_size() + excerpt.map_or(0, gramme_object::Excerpt::size);
         reply.header = header(reply.header.status);
         local.step(Input::Message { from: to, id, message: PeerMessage::ReadReply(reply) });
     }
@@ -78,9 +78,8 @@ fn read(projection: Option<Projection>, stale: usize) -> (Object, Object, usize)
 }
 
 /// Returns `true` if one of the object's values contains `needle`.
-fn contains(object: &Object, needle: &[u8]) -> bool {
-    let mut contents = object.siblings().iter().filter_map(|(_, sibling)| sibling.content.as_ref());
-    contents.any(|content| content.as_bytes().windows(needle.len()).any(|window| window == needle))
+fn contains(object: &VisibleObject, needle: &[u8]) -> bool {
+    object.contents().any(|content| content.as_bytes().windows(needle.len()).any(|window| window == needle))
 }
 
 #[test]

@@ -1,7 +1,9 @@
 //! Tests for expiring values: visibility to readers, purging, and convergence of replicas.
 
 use gramme_api::{ClientPut, CoordinatorScope, GetResult, LWW_TYPE, Response};
-use gramme_object::{Content, Expiry, Key, MutationError, Object, Sibling, Timestamp, WriteOp, write_id};
+use gramme_object::{
+    Content, Expiry, Key, MutationError, Object, Sibling, Timestamp, VisibleObject, WriteOp, write_id,
+};
 use gramme_quorum::{GetError, PutError};
 use gramme_step::{ClientRequestId, Input, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
@@ -52,7 +54,7 @@ fn stored(harness: &Harness) -> Option<Object> {
     harness.objects.get(&key()).map(|stored| Object::decode(stored).expect("an object"))
 }
 
-fn read(harness: &mut Harness) -> Result<Object, GetError> {
+fn read(harness: &mut Harness) -> Result<VisibleObject, GetError> {
     harness.replies.clear();
     harness.get(2);
     let Response::Get(found) = harness.take_response() else { panic!("expected a get response") };
@@ -72,7 +74,11 @@ fn expired_value_reads_as_deleted_and_is_purged_later() {
     harness.drive(2 * SECOND, |_, _, _| None);
     // An expired value reads as deleted, with the context that the next write needs.
     let found = read(&mut harness).expect("a tombstone");
-    assert!(!found.has_value() && found.versions().is_live(dot) && found.context().covers(dot));
+    assert!(
+        !found.has_value()
+            && found.siblings().any(|sibling| sibling.dot == dot)
+            && found.context().covers(dot)
+    );
     harness.drive(60 * SECOND, |_, _, _| None);
     assert_eq!(stored(&harness), None);
     let stats = harness.replica.stats();
@@ -321,7 +327,7 @@ fn get_of_expiring_value_fails_without_peer_clock_samples() {
         harness.sent.iter().filter(|(.., message)| message.name() == "Read").cloned().collect();
     for (to, id, _) in reads {
         let (header, object) = (header(ReplicaStatus::DoneSynced), object.encode().into());
-        let reply = gramme_wire::peer::ReadReply { header, object, extras: None };
+        let reply = gramme_wire::peer::ReadReply::new(header, object, None);
         harness.step(Input::Message { from: to, id, message: PeerMessage::ReadReply(reply) });
     }
     assert!(matches!(harness.take_response(), Response::Get(Err(GetError::ClockSkew))));
@@ -431,7 +437,7 @@ fn touch_never_beats_concurrent_write() {
         harness.replies.clear();
         harness.step(Input::Client { request_id: ClientRequestId(3), request: get_request(key.clone()) });
         let Response::Get(Ok(found)) = harness.take_response() else { panic!("a response") };
-        let visible = found.object.siblings().iter().map(|(_, sibling)| sibling.content.clone());
+        let visible = found.object.siblings().map(|sibling| sibling.content.cloned());
         assert_eq!(visible.collect::<Vec<_>>(), [content]);
     }
 }
@@ -454,7 +460,7 @@ fn new_owner_touches_value_stored_only_on_old_owners() {
     for (from, id, message) in std::mem::take(&mut harness.sent) {
         if let PeerMessage::Read(_) = message {
             let (header, object) = (header(ReplicaStatus::DoneSynced), object.encode().into());
-            let message = PeerMessage::ReadReply(ReadReply { header, object, extras: None });
+            let message = PeerMessage::ReadReply(ReadReply::new(header, object, None));
             harness.step(Input::Message { from, id, message });
         }
     }

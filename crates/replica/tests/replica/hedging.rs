@@ -1,7 +1,7 @@
 //! Tests of which owners a get queries, and when it queries the others.
 
 use gramme_api::{PropertiesPatch, Response};
-use gramme_object::StoredObject;
+use gramme_object::ReplyObject;
 use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
 use gramme_step::{ClientRequestId, Input, RequestId};
@@ -33,7 +33,7 @@ fn start_get(harness: &mut Harness) -> Vec<(NodeId, RequestId)> {
 }
 
 fn reply(harness: &mut Harness, (from, id): (NodeId, RequestId), status: ReplicaStatus) {
-    let reply = ReadReply { header: header(status), object: StoredObject::default(), extras: None };
+    let reply = ReadReply::new(header(status), ReplyObject::default(), None);
     harness.step(Input::Message { from, id, message: PeerMessage::ReadReply(reply) });
 }
 

@@ -1,7 +1,5 @@
 //! Tests for storing hints for unreachable owners and delivering them later.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use gramme_api::{ClientPut, ClientRequest, ClusterStatus, HashedKey, Namespace, Response, ring_slice};
 use gramme_object::{Content, Key, Object, Sibling, Timestamp};
@@ -11,7 +9,9 @@ use gramme_ring::change::{LayoutDelta, PartitionChange, Roster};
 use gramme_step::{ClientRequestId, Input, Limits, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Durability, Heartbeat, Hint, HintReply, Read, ReplicaStatus, RequestHeader, Write};
+use gramme_wire::peer::{
+    Durability, Heartbeat, Hint, HintReply, Read, ReadReplyDecoder, ReplicaStatus, RequestHeader, Write,
+};
 
 use crate::harness::*;
 use crate::peers::*;
@@ -114,11 +114,12 @@ impl Harness {
         });
         let reply = replies.last().expect("a reply");
         assert_eq!(reply.header.status, ReplicaStatus::DoneSynced);
-        if reply.object.as_bytes().is_empty() {
-            Object::new()
-        } else {
-            Arc::unwrap_or_clone(reply.object.clone().object().expect("an object"))
-        }
+        ReadReplyDecoder::default()
+            .decode(reply.clone())
+            .0
+            .expect("an object")
+            .complete()
+            .expect("all values")
     }
 }
 

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use gramme_api::{ClientPut, Response};
 use gramme_object::{
-    Command, CommandContext, CommandOutcome, ConflictResolution, Expiry, Freshness, Key, Mutation,
-    NewVersion, Object, PatchPolicy, Program, REDIS_TYPE, Script, TimeBounds, Timestamp, Value, WriteOp,
+    Command, CommandContext, CommandOutcome, ConflictResolution, Expiry, Freshness, IncomingObject, Key,
+    Mutation, NewVersion, Object, PatchPolicy, Program, REDIS_TYPE, Script, TimeBounds, Timestamp, Value,
+    WriteOp,
 };
 use gramme_quorum::{PutError, Quorum};
 use gramme_ring::NodeId;
@@ -121,7 +122,7 @@ fn stored(harness: &Harness) -> Object {
 fn assert_fields(harness: &Harness, added: &[&str]) {
     let time = TimeBounds::exact(WALL_CLOCK_MS + harness.now / 1_000);
     let visible = stored(harness).visible(ConflictResolution::CrdtMerge, time).expect("an exact time");
-    let value = visible.versions().values().find_map(|sibling| Some(sibling.content.as_ref()?.value()));
+    let value = visible.contents().next().map(gramme_object::Content::value);
     let Some(Value::Hash(fields)) = value else { panic!("not a hash: {value:?}") };
     assert_eq!(fields.len(), FIELDS + added.len());
     assert!(added.iter().all(|name| fields.contains_key(name.as_bytes())));
@@ -364,7 +365,10 @@ fn script_patches_fold_that_replaced_its_base() {
 
     // The patch now depends on the fold, so a replica with only the old base must reject it.
     let (.., sent) = harness.take_writes().pop().expect("a write");
-    assert_eq!(Object::decode_partial(&sent.object).expect("an object").1, [fold.dot]);
+    let Ok(IncomingObject::WithoutBases(partial)) = IncomingObject::decode(sent.object.clone()) else {
+        panic!("a base should be withheld")
+    };
+    assert!(partial.complete(&Object::new(), |dot| dot == fold.dot).is_some(), "only the fold is withheld");
     let patch = (sent.dot, sent.object);
     assert_eq!(deliver(&mut owner_with(&base), &crdt_key(), patch), ReplicaStatus::MissingBase);
 }

@@ -136,7 +136,7 @@ fn slow_load_is_reported_as_overload() {
     harness.blocked_keys.push(crdt_key());
     harness.put(1, commands(vec![INCREMENT]));
     let (header, object) = (header(ReplicaStatus::DoneSynced), Object::new().encode().into());
-    let message = PeerMessage::ReadReply(ReadReply { header, object, extras: None });
+    let message = PeerMessage::ReadReply(ReadReply::new(header, object, None));
     harness.step(Input::Message { from: B, id: harness.last_id("Read"), message });
     harness.now += 1_000_000;
     harness.step(Input::Timer);

@@ -78,8 +78,7 @@ impl Harness {
         self.replies.clear();
         self.step(Input::Client { request_id: ClientRequestId(9), request: get_request(crdt_key()) });
         let Response::Get(Ok(found)) = self.take_response() else { panic!("the get should succeed") };
-        let value =
-            found.object.versions().values().find_map(|sibling| Some(sibling.content.as_ref()?.value()));
+        let value = found.object.contents().next().map(gramme_object::Content::value);
         let Some(Value::String(content)) = value else { panic!("not a string: {value:?}") };
         assert_eq!(content.as_body(), expected.as_bytes());
     }

@@ -260,8 +260,7 @@ impl Owner {
                 other => panic!("not a number: {other:?}"),
             },
             Response::Get(Ok(found)) => {
-                let value =
-                    found.object.versions().values().find_map(|it| Some(it.content.as_ref()?.value()));
+                let value = found.object.contents().next().map(gramme_object::Content::value);
                 let Some(Value::String(content)) = value else { panic!("not a string: {value:?}") };
                 String::from_utf8_lossy(content.as_body()).parse().expect("a number")
             }

@@ -10,7 +10,7 @@ use gramme_vclock::{Actor, Context, Dot, SeenSet};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
     CompareRange, CompareRangeReply, DiskPressure, Hint, LeavesReply, PartitionLeaves, RangeDigest, Read,
-    Repair, ReplicaStatus, RetireActors, RetireActorsReply, RootsReply, Write, WriteReply,
+    ReadReplyDecoder, Repair, ReplicaStatus, RetireActors, RetireActorsReply, RootsReply, Write, WriteReply,
 };
 
 use crate::harness::*;
@@ -286,9 +286,9 @@ fn version_arriving_during_read_is_not_reported_superseded() {
         _ => None,
     });
     let reply = reply.expect("a reply");
-    let visible = reply.object.clone().object().expect("an object");
+    let visible = ReadReplyDecoder::default().decode(reply.clone()).0.expect("an object");
     let superseded = reply.extras.as_ref().expect("the requested extras").superseded.clone();
-    assert!(superseded.is_empty() || visible.versions().is_live(second), "{reply:?}");
+    assert!(superseded.is_empty() || visible.is_live(second), "{reply:?}");
 }
 
 /// If a context covers dots that no replica has, their actor is retired once all members confirm that it is

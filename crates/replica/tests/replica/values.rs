@@ -1,14 +1,13 @@
 //! Tests that a read transfers a large value only once.
 
-use bytes::Bytes;
 use gramme_api::{ClientPut, Response};
-use gramme_object::{Content, Object, WriteOp};
+use gramme_object::{Content, Object, VisibleObject, VisibleSibling, WriteOp};
 use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
 use gramme_step::{ClientRequestId, Input, RequestId};
 use gramme_vclock::Dot;
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Read, ReadExtras, ReadReply, ReplicaStatus};
+use gramme_wire::peer::{Read, ReadExtras, ReadReply, ReadReplyDecoder, ReplicaStatus};
 
 use crate::harness::*;
 
@@ -70,12 +69,8 @@ fn silent_value_source_is_replaced_after_hedge_delay() {
     let id = harness.last_id("Read");
     assert!(reads.len() == 3 && reads[0].1, "{reads:?}");
     for &(from, _) in &reads[1..] {
-        let (object, omitted) = large_object().omit_large_values(8_192, &[]);
-        let reply = ReadReply {
-            header: header(ReplicaStatus::DoneSynced),
-            object: Bytes::from(object.encode()).into(),
-            extras: Some(Box::new(gramme_wire::peer::ReadReplyExtras { omitted, ..Default::default() })),
-        };
+        let object = large_object().omit_large_values(8_192, &[]).expect("a large value");
+        let reply = ReadReply::partial(header(ReplicaStatus::DoneSynced), object, None);
         harness.step(Input::Message { from, id, message: PeerMessage::ReadReply(reply) });
     }
     harness.sent.clear();
@@ -117,12 +112,12 @@ fn only_values_over_size_limit_are_omitted() {
     };
     harness.put(1, large());
     let without_values = read(&mut harness, 8_192);
-    let object = without_values.object.clone().object().expect("an object");
-    assert_eq!(without_values.extras.expect("which").omitted, object.versions().dots().collect::<Vec<_>>());
-    assert!(without_values.object.as_bytes().len() < 200 && object.siblings().len() == 1);
+    let object = ReadReplyDecoder::default().decode(without_values.clone()).0.expect("an object");
+    assert_eq!(object.missing(), object.dots().collect::<Vec<_>>());
+    assert!(without_values.object_size() < 200 && object.dots().len() == 1);
     for omit_threshold in [0, LARGE_VALUE_BYTES as u32 * 2] {
         let complete = read(&mut harness, omit_threshold);
-        assert!(complete.extras.is_none() && complete.object.as_bytes().len() > LARGE_VALUE_BYTES);
+        assert!(complete.extras.is_none() && complete.object_size() > LARGE_VALUE_BYTES);
     }
     assert_eq!(harness.replica.stats().values_omitted, 1);
 }
@@ -161,43 +156,33 @@ fn value_omitted_by_all_owners_is_fetched() {
     let visible = get_omitted_value(2);
     assert!(visible.has_value());
     // A read that needed no peer does not return the value, but read repair still stores it.
-    assert!(get_omitted_value(1).is_empty());
+    assert_eq!(get_omitted_value(1), VisibleObject::default());
 }
 
 /// Runs a get with read quorum `r` in which both peers omit the value, and returns the resulting object.
-fn get_omitted_value(r: u8) -> Object {
+fn get_omitted_value(r: u8) -> VisibleObject {
     let mut harness = harness(3);
     harness.connect();
     harness.sent.clear();
     let request = get_request_with_r(key(), Quorum::Count(r));
     harness.step(Input::Client { request_id: ClientRequestId(1), request });
     let complete = large_object();
-    let (without_values, omitted) = complete.omit_large_values(8_192, &[]);
+    let without_values = complete.omit_large_values(8_192, &[]).expect("a large value");
     let first = harness.last_id("Read");
-    let extras = gramme_wire::peer::ReadReplyExtras { omitted, ..Default::default() };
-    let reply = |object: &Object, extras: Option<gramme_wire::peer::ReadReplyExtras>| {
-        let object = Bytes::from(object.encode());
-        PeerMessage::ReadReply(ReadReply {
-            header: header(ReplicaStatus::DoneSynced),
-            object: object.into(),
-            extras: extras.map(Box::new),
-        })
-    };
     for from in [B, C] {
-        harness.step(Input::Message {
-            from,
-            id: first,
-            message: reply(&without_values, Some(extras.clone())),
-        });
+        let reply = ReadReply::partial(header(ReplicaStatus::DoneSynced), without_values.clone(), None);
+        harness.step(Input::Message { from, id: first, message: PeerMessage::ReadReply(reply) });
     }
     // The coordinator first queries its own replica for the version's status, then fetches the value from one
     // peer.
     let (holder, query_id) = harness.sent.last().map(|(to, id, _)| (*to, *id)).expect("a follow-up read");
     assert_ne!(query_id, first);
-    harness.step(Input::Message { from: holder, id: query_id, message: reply(&complete, None) });
+    let reply = ReadReply::new(header(ReplicaStatus::DoneSynced), complete.encode().into(), None);
+    harness.step(Input::Message { from: holder, id: query_id, message: PeerMessage::ReadReply(reply) });
     let Response::Get(Ok(found)) = harness.take_response() else { panic!("no value") };
     harness.commit_all();
     assert_eq!(Object::decode(&harness.objects[&key()]).expect("an object").siblings(), complete.siblings());
-    assert!(found.object.is_empty() || found.object.siblings() == complete.siblings());
+    let expected = complete.siblings().iter().map(VisibleSibling::from);
+    assert!(found.object == VisibleObject::default() || found.object.siblings().eq(expected));
     found.object
 }

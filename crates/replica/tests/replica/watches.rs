@@ -1,7 +1,7 @@
 //! Tests of watches, in which the test plays the other owners and decides when commits complete.
 
 use gramme_api::{ClientRequest, ClientWatch, Response};
-use gramme_object::{Precondition, StoredObject};
+use gramme_object::{Precondition, ReplyObject};
 use gramme_quorum::{GetError, GetOptions, Quorum};
 use gramme_ring::NodeId;
 use gramme_step::{ClientRequestId, Input, RequestId};
@@ -59,11 +59,7 @@ fn receive(harness: &mut Harness, from: NodeId, message: PeerMessage) {
 fn reply_absent(harness: &mut Harness) {
     let id = harness.last_id("Read");
     for from in [B, C] {
-        let reply = ReadReply {
-            header: header(ReplicaStatus::DoneSynced),
-            object: StoredObject::default(),
-            extras: None,
-        };
+        let reply = ReadReply::new(header(ReplicaStatus::DoneSynced), ReplyObject::default(), None);
         harness.step(Input::Message { from, id, message: PeerMessage::ReadReply(reply) });
     }
 }

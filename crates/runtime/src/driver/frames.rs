@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use gramme_api::Response;
 use gramme_base::ClusterVersion;
-use gramme_object::StoredObject;
+use gramme_object::ReplyObject;
 use gramme_ring::{Layout, NodeId};
 use gramme_step::{Input, RequestId};
 use gramme_transport::{Connection, ConnectionEvent, Frame, FrameHeader, Kind, Protocol, Role, SendError};
@@ -50,11 +50,7 @@ impl Worker {
             Err(SendError::Busy) => {
                 if let (PeerMessage::ReadReply(reply), Some(connection)) = (message, connection) {
                     let header = ReplyHeader { status: ReplicaStatus::Overloaded, ..reply.header.clone() };
-                    let busy = PeerMessage::ReadReply(ReadReply {
-                        header,
-                        object: StoredObject::default(),
-                        extras: None,
-                    });
+                    let busy = PeerMessage::ReadReply(ReadReply::new(header, ReplyObject::default(), None));
                     // A small reply always fits in the send queue.
                     let _ = connection.send_with(priority, frame_header, |out| busy.encode(out));
                 }

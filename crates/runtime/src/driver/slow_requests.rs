@@ -61,6 +61,5 @@ impl Subject {
 }
 
 fn value_bytes(result: &GetResult) -> usize {
-    let contents = result.object.siblings().iter().filter_map(|(_, sibling)| sibling.content.as_ref());
-    contents.map(Content::as_body).map(<[u8]>::len).sum()
+    result.object.contents().map(Content::as_body).map(<[u8]>::len).sum()
 }

@@ -171,7 +171,7 @@ fn is_ok(response: &Response) -> bool {
 
 fn values(response: &Response) -> Vec<Bytes> {
     let Response::Get(Ok(found)) = response else { panic!("{response:?}") };
-    found.object.versions().values().filter_map(|sibling| Some(sibling.content.as_ref()?.body())).collect()
+    found.object.contents().map(Content::body).collect()
 }
 
 #[tokio::test(start_paused = true)]

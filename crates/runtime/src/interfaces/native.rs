@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, ClientWatch, Response};
-use gramme_object::{Command, ETag, Object, Precondition, WriteOp};
+use gramme_object::{Command, ETag, Precondition, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions};
 use gramme_wire::ClientMessage;
 use gramme_wire::client::{self, GetReply, GetResult, PutReply, PutResult, RangeQueryReply, RangeResult};
@@ -105,9 +105,8 @@ pub(crate) fn without_value(message: ClientMessage) -> ClientMessage {
 /// Converts a response to a native protocol reply. Returns `None` for responses that native clients cannot
 /// request.
 pub(crate) fn to_reply(ring: u64, response: Response) -> Option<ClientMessage> {
-    let encoded = |object: Object| Bytes::from(object.encode());
     let found =
-        |found: gramme_api::GetResult| GetResult { context: found.context, object: encoded(found.object) };
+        |found: gramme_api::GetResult| GetResult { context: found.context, object: found.object.encode() };
     Some(match response {
         Response::Get(outcome) => ClientMessage::GetReply(GetReply { ring, outcome: outcome.map(found) }),
         Response::Range(outcome) => {
@@ -121,7 +120,7 @@ pub(crate) fn to_reply(ring: u64, response: Response) -> Option<ClientMessage> {
             let stored = |stored: gramme_api::PutResult| PutResult {
                 context: stored.context,
                 receipt: stored.receipt,
-                object: stored.object.map(encoded),
+                object: stored.object.map(|object| object.encode()),
                 replies: stored.replies,
                 token: stored.token,
             };

@@ -223,9 +223,9 @@ const ENTRY_OVERHEAD_BYTES: u64 = 512;
 mod tests {
     use std::sync::Arc;
 
-    use gramme_object::{Key, Object};
+    use gramme_object::{IncomingObject, Key, Object};
     use gramme_ring::{KeyHash, PartitionId};
-    use gramme_step::{DurabilityLevel, IncomingObject, RequestId, WriteOptions, WriteWaiter};
+    use gramme_step::{DurabilityLevel, RequestId, WriteOptions, WriteWaiter};
 
     use super::*;
 

@@ -8,13 +8,15 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use gramme_api::{HashedKey, Namespace, digest_of};
 use gramme_base::planted;
-use gramme_object::{Object, Sibling, limits};
+use gramme_object::{IncomingObject, Object, Sibling, WholeObject, limits};
 use gramme_step::{
-    BatchOp, BatchSeq, CachedObject, CommitWaiter, DurabilityLevel, IncomingObject, KeyOp, NewDots,
-    RowSummary, SpaceUse, StagedUpdate, StepContext, Superseded, WriteOptions, WriteWaiter, done_status,
+    BatchOp, BatchSeq, CachedObject, CommitWaiter, DurabilityLevel, KeyOp, NewDots, RowSummary, SpaceUse,
+    StagedUpdate, StepContext, Superseded, WriteOptions, WriteWaiter, done_status,
 };
+use gramme_vclock::Dot;
 use gramme_wire::peer::{Priority, ReplicaStatus};
 
 use super::ShardStore;
@@ -23,6 +25,33 @@ use super::ShardStore;
 /// about the row, even after garbage collection.
 pub(super) fn min_level(hashed_key: &HashedKey) -> DurabilityLevel {
     if hashed_key.key.is_strict() { DurabilityLevel::Synced } else { DurabilityLevel::Written }
+}
+
+/// An incoming object after the replica has supplied its bases and removed its superseded versions.
+struct Accepted {
+    object: Object,
+    /// The received bytes, if they are still the encoding of `object`.
+    received: Option<Bytes>,
+    superseded: Vec<Dot>,
+    /// Whether the key had versions, and none of those that the merge can remove needs a tombstone.
+    has_ended: bool,
+}
+
+impl Accepted {
+    /// Returns the merge with the local state, or `None` if the incoming object is already the result.
+    ///
+    /// That is the case if it includes the local state, as a normal overwrite does, unless it has values that were
+    /// purged locally.
+    fn merged_with(&self, old: &Object) -> Option<Object> {
+        let includes_ours = self.superseded.is_empty()
+            && self.object.context().includes(old.context())
+            && !old.siblings().iter().any(|(dot, ours)| self.object.differs(*dot, ours));
+        (!includes_ours).then(|| {
+            let mut merged = old.clone();
+            merged.merge(&self.object);
+            merged
+        })
+    }
 }
 
 impl ShardStore {
@@ -87,7 +116,20 @@ impl ShardStore {
             // Checked this late because the actor may have been retired while the key was loading.
             return cx.notify(writer, ReplicaStatus::ActorRetired);
         }
-        let IncomingObject { mut object, stored, withheld } = incoming;
+        let Some(accepted) = self.accept(hashed_key, &old, incoming) else {
+            return cx.notify(writer, ReplicaStatus::MissingBase);
+        };
+        cx.stats.superseded_versions_rejected += accepted.superseded.len() as u64;
+        self.stage_merge(cx, hashed_key, &old, accepted, WriteOptions { writer, level, priority });
+    }
+
+    /// Completes an incoming object and removes its superseded versions. Returns `None` if a base is missing.
+    fn accept(
+        &self,
+        hashed_key: &HashedKey,
+        old: &CachedObject,
+        incoming: IncomingObject,
+    ) -> Option<Accepted> {
         // A version that was seen locally but is no longer live was superseded, and is rejected from any
         // source.
         let owned = self.owned(hashed_key.partition).filter(|_| hashed_key.namespace == Namespace::Data);
@@ -95,18 +137,15 @@ impl ShardStore {
             let is_seen = owned.is_some_and(|owned| owned.has_seen(dot)) && !planted!(AcceptSuperseded);
             (is_seen || old.object.context().covers(dot)) && !old.object.versions().is_live(dot)
         };
-        // A patch is useless without its base, or the version that has superseded the base.
-        if !withheld.iter().all(|dot| object.restore_base(*dot, &old.object) || is_superseded(*dot))
-            && !planted!(PatchWithoutBase)
-        {
-            return cx.notify(writer, ReplicaStatus::MissingBase);
-        }
-        let (before, mut superseded) = (object.versions().len(), Vec::new());
-        // `has_ended` is set if there were versions and none of those being removed needs a tombstone.
-        let had_versions = if old.stored.is_empty() { before > 0 } else { !old.object.versions().is_empty() };
+        let (mut object, received) = match incoming {
+            IncomingObject::Whole(WholeObject { object, stored }) => (object, Some(stored)),
+            IncomingObject::WithoutBases(partial) => (partial.complete(&old.object, is_superseded)?, None),
+        };
+        let versions = if old.stored.is_empty() { object.versions() } else { old.object.versions() };
         let mut has_ended = owned.is_some()
-            && had_versions
+            && !versions.is_empty()
             && old.object.siblings().iter().all(|(_, sibling)| sibling.needs_no_tombstone());
+        let mut superseded = Vec::new();
         object.versions_mut().retain(|dot, sibling| {
             let is_superseded = is_superseded(dot);
             if is_superseded {
@@ -115,41 +154,40 @@ impl ShardStore {
             }
             !is_superseded
         });
-        cx.stats.superseded_versions_rejected += superseded.len() as u64;
-        let status = if before > 0 && superseded.len() == before {
-            ReplicaStatus::Superseded
-        } else {
-            done_status(level)
+        Some(Accepted { object, received: received.filter(|_| superseded.is_empty()), superseded, has_ended })
+    }
+
+    /// Merges an accepted object into the key's state `old`, stages the change if there is one, and notifies the writer.
+    fn stage_merge(
+        &mut self,
+        cx: &mut StepContext,
+        hashed_key: &HashedKey,
+        old: &CachedObject,
+        accepted: Accepted,
+        WriteOptions { writer, level, priority }: WriteOptions,
+    ) {
+        let merged = accepted.merged_with(&old.object);
+        let Accepted { object, received, superseded, has_ended } = accepted;
+        let new = merged.as_ref().unwrap_or(&object);
+        let is_same = *new == *old.object;
+        let stored = match received {
+            _ if is_same => old.stored.clone(),
+            Some(received) if merged.is_none() => received,
+            _ => new.encode().into(),
         };
+        let is_all_superseded = !superseded.is_empty() && object.versions().is_empty();
+        let status = if is_all_superseded { ReplicaStatus::Superseded } else { done_status(level) };
         // The sender drops any version that is reported as superseded, so the superseding version must be
         // synced here first.
-        let level = if superseded.is_empty() { level } else { DurabilityLevel::Synced };
-        // An incoming state that includes the local one, as a normal overwrite does, is stored as received,
-        // unless it has values that were purged locally.
-        let includes_ours = superseded.is_empty()
-            && object.context().includes(old.object.context())
-            && !old.object.siblings().iter().any(|(dot, ours)| object.differs(*dot, ours));
-        let merged = (!includes_ours).then(|| {
-            let mut merged = (*old.object).clone();
-            merged.merge(&object);
-            merged
-        });
-        let is_same = *merged.as_ref().unwrap_or(&object) == *old.object;
-        let stored = match &merged {
-            _ if is_same => old.stored.clone(),
-            Some(merged) => merged.encode().into(),
-            None if withheld.is_empty() => stored,
-            None => object.encode().into(),
-        };
-        let superseded = match superseded.is_empty() {
-            true => Superseded::default(),
-            false => Superseded { dots: superseded, object: stored.clone() },
+        let (level, superseded) = match superseded.is_empty() {
+            true => (level, Superseded::default()),
+            false => (DurabilityLevel::Synced, Superseded { dots: superseded, object: stored.clone() }),
         };
         if stored.len() as u64 > limits::MAX_STORED_OBJECT_BYTES && stored.len() > old.stored.len() {
             cx.stats.repairs_too_large += 1;
             return cx.notify(writer, ReplicaStatus::TooLarge);
         }
-        if !is_same && !cx.has_disk_space_for(SpaceUse::of(&old.object, merged.as_ref().unwrap_or(&object))) {
+        if !is_same && !cx.has_disk_space_for(SpaceUse::of(&old.object, new)) {
             return cx.notify(writer, ReplicaStatus::DiskFull);
         }
         let Some(mut new_dots) = self.mark_seen(hashed_key, &object, &writer) else {
@@ -158,24 +196,20 @@ impl ShardStore {
         // After an operator has accepted a data loss, a local version may be missing from the seen-set.
         new_dots
             .extend(merged.iter().flat_map(|merged| self.mark_seen(hashed_key, merged, &writer)).flatten());
-        let has_no_versions = merged.as_ref().unwrap_or(&object).versions().is_empty();
-        if has_no_versions && has_ended && new_dots.is_empty() {
+        let sequence = if new.versions().is_empty() && has_ended && new_dots.is_empty() {
             if !old.stored.is_empty() {
-                self.stage_or_remove(cx, hashed_key, &old, Object::new());
+                self.stage_or_remove(cx, hashed_key, old, Object::new());
             }
-            let sequence = cx.barrier(level);
-            return cx.notify_when_durable(sequence, level, writer, status, superseded);
-        }
-        if is_same && new_dots.is_empty() {
-            let sequence = match old.staged {
+            cx.barrier(level)
+        } else if is_same && new_dots.is_empty() {
+            match old.staged {
                 Some((sequence, staged)) if staged >= level => sequence,
                 _ => cx.barrier(level),
-            };
-            return cx.notify_when_durable(sequence, level, writer, status, superseded);
-        }
-        let object = Arc::new(merged.unwrap_or(object));
-        let sequence =
-            self.stage(cx, hashed_key, StagedUpdate { old: &old, object, stored, new_dots, level, priority });
+            }
+        } else {
+            let object = Arc::new(merged.unwrap_or(object));
+            self.stage(cx, hashed_key, StagedUpdate { old, object, stored, new_dots, level, priority })
+        };
         cx.notify_when_durable(sequence, level, writer, status, superseded);
     }
 

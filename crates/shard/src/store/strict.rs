@@ -10,11 +10,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gramme_api::HashedKey;
 use gramme_base::planted;
-use gramme_object::{Ballot, Object, Rank};
+use gramme_object::{Ballot, IncomingObject, Object, Rank, WholeObject};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{
-    Completion, DurabilityLevel, IncomingObject, KeyOp, ReplyTo, RequestId, SpaceUse, StagedUpdate,
-    StepContext, Superseded, WriteOptions, WriteWaiter,
+    Completion, DurabilityLevel, KeyOp, ReplyTo, RequestId, SpaceUse, StagedUpdate, StepContext, Superseded,
+    WriteOptions, WriteWaiter,
 };
 use gramme_wire::peer::{PartitionBallots, Priority, ReplicaStatus, StrictReply, StrictRequest};
 
@@ -81,7 +81,7 @@ impl ShardStore {
         hashed_key: &HashedKey,
         reply_to: ReplyTo,
         ballot: Ballot,
-        write: Option<IncomingObject>,
+        write: Option<WholeObject>,
     ) {
         let (partition, is_read) = (hashed_key.partition, write.is_none());
         let promise = self.ballots(partition).promise;
@@ -129,11 +129,11 @@ impl ShardStore {
         &mut self,
         cx: &mut StepContext,
         hashed_key: &HashedKey,
-        incoming: IncomingObject,
+        incoming: WholeObject,
         writer: &WriteWaiter,
         priority: Priority,
     ) -> Result<bool, ReplicaStatus> {
-        let IncomingObject { object, stored, .. } = incoming;
+        let WholeObject { object, stored } = incoming;
         let owned = self.owned(hashed_key.partition).ok_or(ReplicaStatus::NotOwner)?;
         let old = self.cache.cached(hashed_key).cloned().ok_or(ReplicaStatus::DiskError)?;
         let rank = object.rank().filter(|_| object.siblings().len() == 1).ok_or(ReplicaStatus::Rejected)?;
@@ -175,6 +175,10 @@ impl ShardStore {
         incoming: IncomingObject,
         WriteOptions { writer, priority, .. }: WriteOptions,
     ) {
+        let IncomingObject::Whole(incoming) = incoming else {
+            debug_assert!(false, "admitted a patch for a strict key");
+            return cx.notify(writer, ReplicaStatus::Rejected);
+        };
         let dots = incoming.object.versions().dots().collect();
         let (status, superseded) = match self.merge_strict(cx, hashed_key, incoming, &writer, priority) {
             Ok(true) => (ReplicaStatus::DoneSynced, Superseded::default()),
@@ -226,7 +230,7 @@ impl ShardContext<'_> {
             }
             let Some(stored) = write else { return Ok(None) };
             let object = Object::decode(&stored).map_err(|_| ReplicaStatus::Rejected)?;
-            Ok(Some(Box::new(IncomingObject::whole(object, stored))))
+            Ok(Some(Box::new(WholeObject { object, stored })))
         };
         match admit() {
             Ok(write) => self.store.submit(self.cx, &hashed_key, KeyOp::Strict { reply_to, ballot, write }),

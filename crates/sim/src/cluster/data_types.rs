@@ -2,7 +2,7 @@
 //! faults are injected.
 
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
-use gramme_object::{Content, Key, Object, REDIS_TYPE, WriteOp};
+use gramme_object::{Content, Key, REDIS_TYPE, VisibleObject, WriteOp};
 use gramme_quorum::{GetOptions, PutOptions, Quorum, Receipt, RetryClass};
 use gramme_step::ClientRequestId;
 use rand::RngExt;
@@ -48,8 +48,8 @@ pub(super) fn new_put(key: Key, change: WriteOp, consistency: Consistency, timeo
 }
 
 /// Returns the value in the result of a read of a CRDT or last-write-wins key.
-pub(super) fn content_of(object: &Object) -> Option<&Content> {
-    object.versions().values().find_map(|sibling| sibling.content.as_ref())
+pub(super) fn content_of(object: &VisibleObject) -> Option<&Content> {
+    object.contents().next()
 }
 
 impl Cluster {
@@ -122,7 +122,7 @@ impl Cluster {
     }
 
     /// Reads `key` after all faults are healed. Records a violation if the read fails.
-    pub(super) fn read_healed(&mut self, key: &Key) -> Option<Object> {
+    pub(super) fn read_healed(&mut self, key: &Key) -> Option<VisibleObject> {
         match self.start_read(key.clone()).and_then(|request_id| self.wait_for(request_id)) {
             Some(Response::Get(Ok(found))) => Some(found.object),
             other => {

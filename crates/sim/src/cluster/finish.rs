@@ -478,8 +478,8 @@ impl Cluster {
         match self.responses.remove(&request_id) {
             Some(Response::Get(Ok(found))) => {
                 let partition = self.initial_partition(self.keys[key].hash).prefix;
-                clients::record_dots(partition, &found.object, &mut self.history);
-                let values = clients::values(&found.object);
+                clients::record_dots(partition, found.object.siblings(), &mut self.history);
+                let values = clients::values(found.object.siblings());
                 let (client, by_fallbacks) = (usize::MAX, found.owners == 0);
                 let read = ReadRecord {
                     client,
@@ -512,10 +512,11 @@ impl Cluster {
                 let stored = self.nodes[node].disk.objects().get(&key).cloned().unwrap_or_default();
                 let object = if stored.is_empty() { Ok(Object::new()) } else { Object::decode(&stored) };
                 if let Ok(object) = &object {
-                    clients::record_dots(partition, object, &mut self.history);
+                    clients::record_dots(partition, object.siblings(), &mut self.history);
                 }
-                let versions = object
-                    .map(|object| (object.versions().dots().collect::<Vec<_>>(), clients::values(&object)));
+                let versions = object.map(|object| {
+                    (object.versions().dots().collect::<Vec<_>>(), clients::values(object.siblings()))
+                });
                 versions_by_node.push((node, versions));
             }
             if versions_by_node.windows(2).any(|pair| pair[0].1 != pair[1].1) {

@@ -172,7 +172,7 @@ impl Cluster {
         for (key, [put, delete]) in covered {
             let item = items.next_if(|(returned, _)| returned == key);
             let is_right = item.map_or(!is_known(put) || *delete != WriteState::None, |(_, found)| {
-                let values = found.object.versions().values().flat_map(|sibling| &sibling.content);
+                let values = found.object.contents();
                 values.map(Content::as_body).eq([key.key()]) && *put != WriteState::None && !is_known(delete)
             });
             if !is_right {

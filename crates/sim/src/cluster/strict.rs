@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientRequest, PlanCommand, Response, Stats};
 use gramme_object::{
-    Command, Content, ETag, Expiry, Key, MutationError, Object, Rank, Reply, STRICT_TYPE, WriteOp,
-    parse_integer,
+    Command, Content, ETag, Expiry, Key, MutationError, Object, Rank, Reply, STRICT_TYPE, VisibleObject,
+    WriteOp, parse_integer,
 };
 use gramme_quorum::{GetOptions, PutError, RetryClass};
 use gramme_step::ClientRequestId;
@@ -115,7 +115,7 @@ impl StrictWorkload {
     }
 }
 
-fn number_in(object: &Object) -> Option<i64> {
+fn number_in(object: &VisibleObject) -> Option<i64> {
     content_of(object).map(|content| parse_integer(content.as_body()).unwrap_or(-1))
 }
 

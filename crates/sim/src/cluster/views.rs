@@ -74,6 +74,6 @@ impl Cluster {
     fn stored_values(&self, node: usize, key: usize) -> Vec<WriteId> {
         let stored = self.nodes[node].disk.objects().get(&self.keys[key].key);
         let object = stored.and_then(|stored| Object::decode(stored).ok());
-        object.map(|object| clients::values(&object)).unwrap_or_default()
+        object.map(|object| clients::values(object.siblings())).unwrap_or_default()
     }
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, ClientWatch, LWW_TYPE, MAX_WAIT_MS, Response};
 use gramme_object::{
     Content, DEFAULT_TYPE, ETag, Expiry, GROUPED_TYPE, Key, Precondition, REDIS_TYPE, STRICT_TYPE,
-    object_etag,
+    VisibleObject, object_etag,
 };
 use gramme_quorum::{GetError, GetOptions};
 use gramme_step::{ClientRequestId, Input};
@@ -91,13 +91,8 @@ fn values_of(response: &Response) -> Option<Values> {
         Response::Range(Ok(page)) => page.items.iter().map(|(_, found)| &found.object).collect(),
         _ => return None,
     };
-    let siblings = objects.into_iter().flat_map(|object| object.versions().values());
-    Some(
-        siblings
-            .flat_map(|sibling| &sibling.content)
-            .map(|content| Bytes::copy_from_slice(content.as_bytes()))
-            .collect(),
-    )
+    let contents = objects.into_iter().flat_map(VisibleObject::contents);
+    Some(contents.map(|content| Bytes::copy_from_slice(content.as_bytes())).collect())
 }
 
 impl Cluster {

@@ -21,7 +21,9 @@ use gramme_admin::rows::Row;
 use gramme_admin::sanitize::escape_json;
 use gramme_config::exit::{USAGE, exit_error};
 use gramme_config::time::unix_time;
-use gramme_object::{ConflictResolution, Content, Key, Object, Sibling, TimeBounds, Timestamp};
+use gramme_object::{
+    ConflictResolution, Content, Key, Object, Sibling, TimeBounds, Timestamp, VisibleSibling,
+};
 use gramme_vclock::{Actor, Context as CausalContext, Dot};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -93,8 +95,8 @@ fn parse_rfc3339_millis(text: &str) -> anyhow::Result<u64> {
 }
 
 impl Line {
-    fn from_sibling(key: &Key, sibling: &Sibling) -> Option<Self> {
-        let content = sibling.content.as_ref()?;
+    fn from_sibling(key: &Key, sibling: VisibleSibling<'_>) -> Option<Self> {
+        let content = sibling.content?;
         let ((bucket, bucket_base64), (key_text, key_base64)) =
             (text_or_base64(key.bucket()), text_or_base64(key.key()));
         let collection = Collection::from_content(content);
@@ -205,9 +207,7 @@ pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<()> {
             let object = object
                 .visible(ConflictResolution::for_key(&row.key, keeps_siblings), TimeBounds::exact(now))
                 .unwrap_or_default();
-            for line in
-                object.siblings().iter().filter_map(|(_, sibling)| Line::from_sibling(&row.key, sibling))
-            {
+            for line in object.siblings().filter_map(|sibling| Line::from_sibling(&row.key, sibling)) {
                 out.write_all(escape_json(&serde_json::to_string(&line)?).as_bytes())?;
                 out.write_all(b"\n")?;
                 count += 1;
@@ -296,7 +296,8 @@ mod tests {
                 origin: Default::default(),
                 strict: None,
             };
-            let line = Line::from_sibling(&key, &sibling).expect("a value");
+            let version = (Dot::new(Actor(1), 1), sibling.clone());
+            let line = Line::from_sibling(&key, VisibleSibling::from(&version)).expect("a value");
             let text = serde_json::to_string(&line).expect("JSON");
             let (parsed_key, other) =
                 serde_json::from_str::<Line>(&text).expect("valid JSON").parse(0).expect("valid");

@@ -103,7 +103,7 @@ impl<W: Write> SegmentWriter<W> {
 
     /// Appends a key to the partition's backup file, unless all its versions are deleted or expired.
     fn add(&mut self, row: &Row, object: Object) -> anyhow::Result<()> {
-        if object.visible_at(self.now).has_value() {
+        if object.purged_at(self.now).has_value() {
             row.write_to(&mut self.buffer);
             self.keys += 1;
         }

@@ -1,4 +1,4 @@
-//! An encoded object with a cache of its decoded form.
+//! The encoded object in the reply to a read, with a cache of its decoded form.
 //!
 //! A node sends requests to itself with the same messages that it sends to peers. Local messages carry the
 //! decoded object along with its bytes, which avoids decoding data that never left the process.
@@ -7,72 +7,73 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_base::Codec;
+use gramme_vclock::Dot;
 
-use crate::{DecodeError, Object};
+use crate::{DecodeError, Object, PartialObject};
 
-/// An encoded object, with its decoded form cached if available.
+/// An encoded [`PartialObject`] without its missing dots, with its decoded form cached if available.
 ///
 /// The bytes are empty if nothing is stored. Cloning is cheap.
 ///
 /// ```
-/// use gramme_object::{Object, StoredObject};
-/// assert_eq!(StoredObject::default().object(), Ok(Object::new().into()));
+/// use gramme_object::{Object, ReplyObject};
+/// assert_eq!(ReplyObject::default().decode(Vec::new()), Ok(Object::new().into()));
 /// ```
 #[derive(Clone, Debug, Default)]
-pub struct StoredObject {
+pub struct ReplyObject {
     bytes: Bytes,
     object: Option<Arc<Object>>,
 }
 
-impl StoredObject {
-    /// Creates a stored object from an object and its encoding.
+impl ReplyObject {
+    /// Creates a reply's object from an object and its encoding.
     #[must_use]
     pub fn new(object: Arc<Object>, bytes: Bytes) -> Self {
         Self { bytes, object: Some(object) }
     }
 
-    /// Returns the encoded object.
+    /// Returns the encoded size in bytes.
     #[must_use]
-    pub const fn as_bytes(&self) -> &Bytes {
-        &self.bytes
+    pub const fn size(&self) -> usize {
+        self.bytes.len()
     }
 
-    /// Returns the decoded object, decoding and caching it on first use.
+    /// Returns the object, given the versions that the reply lists as `omitted`. Decodes and caches it on first use.
     ///
     /// # Errors
     /// Returns [`DecodeError`] if the bytes are not a valid object.
-    pub fn object(&mut self) -> Result<Arc<Object>, DecodeError> {
+    pub fn decode(&mut self, omitted: Vec<Dot>) -> Result<PartialObject, DecodeError> {
         let object = match self.object.take() {
             Some(object) => object,
             None if self.bytes.is_empty() => Arc::default(),
             None => Object::decode(&self.bytes)?.into(),
         };
         self.object = Some(Arc::clone(&object));
-        Ok(object)
+        Ok(PartialObject::new(object, omitted))
     }
 }
 
-impl From<Bytes> for StoredObject {
+impl From<Bytes> for ReplyObject {
     fn from(bytes: Bytes) -> Self {
         Self { bytes, object: None }
     }
 }
 
-impl From<Vec<u8>> for StoredObject {
+impl From<Vec<u8>> for ReplyObject {
     fn from(bytes: Vec<u8>) -> Self {
         Bytes::from(bytes).into()
     }
 }
 
-impl PartialEq for StoredObject {
+impl PartialEq for ReplyObject {
     fn eq(&self, other: &Self) -> bool {
         self.bytes == other.bytes
     }
 }
 
-impl Eq for StoredObject {}
+impl Eq for ReplyObject {}
 
-impl Codec for StoredObject {
+impl Codec for ReplyObject {
     const MIN_SIZE: usize = Bytes::MIN_SIZE;
 
     fn encode_to(&self, out: &mut Vec<u8>) {

@@ -1,0 +1,277 @@
+//! Objects that lack values or versions, because their sender has left out what the recipient probably has.
+//!
+//! These types expose neither their siblings nor their bytes. Only `complete` turns them into an [`Object`].
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use gramme_base::planted;
+use gramme_vclock::{Context, Dot};
+
+use crate::{Content, DecodeError, Excerpt, Object, ReadObject, ReplyObject, Sibling, Timestamp};
+
+/// The versions in one or several replies to a read, whose large values may be missing. Cloning is cheap.
+///
+/// It must be completed before it is merged into a key's state:
+///
+/// ```
+/// # use gramme_object::{Object, PartialObject};
+/// fn repair(stored: &mut Object, reply: PartialObject) {
+///     if let Ok(reply) = reply.complete() {
+///         stored.merge(&reply);
+///     }
+/// }
+/// ```
+///
+/// ```compile_fail,E0308
+/// # use gramme_object::{Object, PartialObject};
+/// fn repair(stored: &mut Object, reply: PartialObject) {
+///     stored.merge(&reply);
+/// }
+/// ```
+///
+/// Its encoding is not that of an `Object` either:
+///
+/// ```compile_fail,E0308
+/// # use gramme_object::{Object, PartialObject};
+/// fn decode(reply: PartialObject) -> Option<Object> {
+///     let (encoded, _omitted) = reply.into_reply();
+///     Object::decode(&encoded).ok()
+/// }
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PartialObject {
+    /// The versions. An empty placeholder, which loses any merge, takes the place of an omitted value.
+    object: Arc<Object>,
+    missing: Vec<Dot>,
+}
+
+impl From<Object> for PartialObject {
+    fn from(object: Object) -> Self {
+        Self::new(Arc::new(object), Vec::new())
+    }
+}
+
+impl Object {
+    /// Returns a copy without the values that are larger than `limit` bytes, except those of the versions `kept`.
+    /// Returns `None` if there is nothing to omit.
+    #[must_use]
+    pub fn omit_large_values(&self, limit: usize, kept: &[Dot]) -> Option<PartialObject> {
+        let is_omitted = |(dot, sibling): &&(Dot, Sibling)| {
+            // A patch is smaller than its base, but the reader is just as likely to have it already.
+            let limit = if sibling.is_patch() { limit / 8 } else { limit };
+            sibling.content.as_ref().is_some_and(|content| content.as_bytes().len() > limit)
+                && !kept.contains(dot)
+        };
+        let mut omitted = self.siblings().iter().filter(is_omitted).peekable();
+        omitted.peek()?;
+        let (mut object, mut missing) = (self.clone(), Vec::new());
+        for (dot, sibling) in omitted {
+            let placeholder = Sibling { content: Some(Content::from_body(b"")), ..sibling.clone() };
+            object.versions_mut().replace(*dot, placeholder);
+            missing.push(*dot);
+        }
+        Some(PartialObject::new(Arc::new(object), missing))
+    }
+}
+
+impl PartialObject {
+    pub(crate) const fn new(object: Arc<Object>, missing: Vec<Dot>) -> Self {
+        Self { object, missing }
+    }
+
+    /// Merges the replies of different replicas, and removes the superseded versions. The context still covers
+    /// those, so read repair removes them where they are live.
+    ///
+    /// A replica that has purged a value does not supply it: it may have missed a change of the expiry.
+    pub fn merge_all<'a>(
+        replies: impl Iterator<Item = &'a Self> + Clone,
+        is_superseded: impl Fn(Dot) -> bool,
+    ) -> Self {
+        let mut objects = replies.clone().map(|reply| &reply.object);
+        let mut object = objects.next().cloned().unwrap_or_default();
+        for other in objects {
+            if *other != object {
+                Arc::make_mut(&mut object).merge(other);
+            }
+        }
+        if object.versions().dots().any(&is_superseded) {
+            Arc::make_mut(&mut object).versions_mut().retain(|dot, _| !is_superseded(dot));
+        }
+        let is_missing = |dot: &Dot| {
+            replies.clone().any(|reply| reply.missing.contains(dot))
+                && !replies.clone().any(|reply| reply.has_whole(*dot) && !reply.has_tombstone(*dot))
+        };
+        let missing: Vec<Dot> = object.versions().dots().filter(is_missing).collect();
+        let was_sent = |dot| {
+            replies
+                .clone()
+                .any(|reply| reply.has_whole(dot) && reply.object.sibling(dot) == object.sibling(dot))
+        };
+        debug_assert!(
+            object.versions().dots().all(|dot| missing.contains(&dot) || was_sent(dot)),
+            "a placeholder has become a value"
+        );
+        Self { object, missing }
+    }
+
+    /// Merges a later reply of the same replica, and removes the versions that it reports as `superseded`.
+    ///
+    /// If the replica has purged a missing value in the meantime, the version becomes a tombstone.
+    pub fn update(&mut self, mut later: Self, superseded: &[Dot]) {
+        if planted!(ForgetOmitted) {
+            later.missing.clear();
+        }
+        let all = self.missing.iter().chain(&later.missing).copied();
+        self.missing = all.filter(|dot| !later.has_whole(*dot) && !self.has_whole(*dot)).collect();
+        let object = Arc::make_mut(&mut self.object);
+        object.merge(&later.object);
+        object.versions_mut().retain(|dot, _| !superseded.contains(&dot));
+        self.missing.retain(|dot| object.versions().is_live(*dot));
+    }
+
+    /// Returns the complete object.
+    ///
+    /// # Errors
+    /// Returns `self` if a value is missing.
+    pub fn complete(self) -> Result<Object, Self> {
+        if self.is_complete() { Ok(Arc::unwrap_or_clone(self.object)) } else { Err(self) }
+    }
+
+    /// Returns `true` if no value is missing.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.missing.is_empty() || planted!(ReturnOmitted)
+    }
+
+    /// Returns the versions whose values are missing.
+    #[must_use]
+    pub fn missing(&self) -> &[Dot] {
+        &self.missing
+    }
+
+    /// Returns the causal context.
+    #[must_use]
+    pub fn context(&self) -> &Context {
+        self.object.context()
+    }
+
+    /// Returns the dots of the live versions, in ascending order.
+    pub fn dots(&self) -> impl ExactSizeIterator<Item = Dot> {
+        self.object.versions().dots()
+    }
+
+    /// Returns `true` if the version `dot` is live, with or without its value.
+    #[must_use]
+    pub fn is_live(&self, dot: Dot) -> bool {
+        self.object.versions().is_live(dot)
+    }
+
+    /// Returns `true` if the version `dot` is a tombstone, possibly because its value was purged.
+    #[must_use]
+    pub fn has_tombstone(&self, dot: Dot) -> bool {
+        self.object.sibling(dot).is_some_and(Sibling::is_tombstone)
+    }
+
+    /// Returns `true` if the version `dot` is live, and nothing of it was omitted.
+    fn has_whole(&self, dot: Dot) -> bool {
+        self.is_live(dot) && !self.missing.contains(&dot)
+    }
+
+    /// Replaces all values with an excerpt that was taken from the same versions.
+    #[must_use]
+    pub fn with_excerpt(self, excerpt: Excerpt) -> ReadObject {
+        Arc::unwrap_or_clone(self.object).with_excerpt(excerpt)
+    }
+
+    /// Encodes the object for the reply to a read, and returns it with the dots that the reply must list as omitted.
+    #[must_use]
+    pub fn into_reply(self) -> (ReplyObject, Vec<Dot>) {
+        let bytes = self.object.encode().into();
+        (ReplyObject::new(self.object, bytes), self.missing)
+    }
+}
+
+/// An object received from another replica, to be merged into the local state.
+#[derive(Clone, Debug)]
+pub enum IncomingObject {
+    Whole(WholeObject),
+    WithoutBases(ObjectWithoutBases),
+}
+
+/// A complete object with its encoding.
+#[derive(Clone, Debug)]
+pub struct WholeObject {
+    pub object: Object,
+    pub stored: Bytes,
+}
+
+/// An object whose sender has left out the bases of its patches, although its context covers them.
+///
+/// ```
+/// # use gramme_object::{Object, ObjectWithoutBases};
+/// fn write(stored: &mut Object, patch: ObjectWithoutBases) {
+///     if let Some(patch) = patch.complete(stored, |_| false) {
+///         stored.merge(&patch);
+///     }
+/// }
+/// ```
+///
+/// ```compile_fail,E0308
+/// # use gramme_object::{Object, ObjectWithoutBases};
+/// fn write(stored: &mut Object, patch: ObjectWithoutBases) {
+///     stored.merge(&patch);
+/// }
+/// ```
+#[derive(Clone, Debug)]
+pub struct ObjectWithoutBases {
+    object: Object,
+    withheld: Vec<Dot>,
+    size: usize,
+}
+
+impl IncomingObject {
+    /// Decodes the result of [`Object::encode`] or [`Object::encode_without_bases`].
+    ///
+    /// # Errors
+    /// Returns [`DecodeError`] as [`Object::decode`] does.
+    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+        let (object, withheld) = Object::decode_withholding(&bytes)?;
+        Ok(match withheld.is_empty() {
+            true => Self::whole(object, bytes),
+            false => Self::WithoutBases(ObjectWithoutBases { object, withheld, size: bytes.len() }),
+        })
+    }
+
+    /// Creates an incoming object from a complete object and its encoding.
+    #[must_use]
+    pub const fn whole(object: Object, stored: Bytes) -> Self {
+        Self::Whole(WholeObject { object, stored })
+    }
+
+    /// Returns the encoded size in bytes.
+    #[must_use]
+    pub const fn size(&self) -> usize {
+        match self {
+            Self::Whole(whole) => whole.stored.len(),
+            Self::WithoutBases(partial) => partial.size,
+        }
+    }
+
+    /// Returns the timestamp of the version `dot`, if the sender has included that version.
+    #[must_use]
+    pub fn timestamp_of(&self, dot: Dot) -> Option<Timestamp> {
+        let (Self::Whole(WholeObject { object, .. }) | Self::WithoutBases(ObjectWithoutBases { object, .. })) =
+            self;
+        Some(object.sibling(dot)?.timestamp)
+    }
+}
+
+impl ObjectWithoutBases {
+    /// Copies the bases from the replica's own state. Returns `None` if one is neither there nor superseded.
+    pub fn complete(self, local: &Object, is_superseded: impl Fn(Dot) -> bool) -> Option<Object> {
+        let Self { mut object, withheld, .. } = self;
+        let has_bases = withheld.iter().all(|dot| object.restore_base(*dot, local) || is_superseded(*dot));
+        (has_bases || planted!(PatchWithoutBase)).then_some(object)
+    }
+}
