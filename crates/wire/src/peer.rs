@@ -4,11 +4,12 @@ mod change;
 mod exchange;
 mod header;
 mod pubsub;
+mod read_reply;
 mod strict;
 
 use bytes::Bytes;
 use gramme_base::ClusterVersion;
-use gramme_object::{Excerpt, Key, Mutation, Projection, Rank, Replies, StoredObject, Timestamp};
+use gramme_object::{EncodedView, Excerpt, Key, Mutation, Projection, Rank, Replies, Timestamp};
 use gramme_quorum::{GetOptions, PutError, PutOptions, Receipt, ReplicaPosition};
 use gramme_ring::{NodeId, PartitionId, change::LayoutId};
 use gramme_vclock::{Context, Dot};
@@ -27,6 +28,7 @@ pub use header::{
 pub use pubsub::{
     ChannelMessage, CountSubscribers, CountSubscribersReply, Publish, SubscriptionFilter, SubscriptionKind,
 };
+pub use read_reply::{ReadReply, ReadReplyDecoder};
 pub use strict::{PartitionBallots, StrictReply, StrictRequest};
 
 use crate::message::{message_enum, messages};
@@ -83,16 +85,6 @@ messages! {
         /// The key up to which a replica's rows for a range query are complete, or `None` if there are no
         /// further rows.
         pub through: Option<Key>,
-    }
-
-    /// The reply to [`Read`].
-    pub struct ReadReply {
-        pub header: ReplyHeader,
-        /// The replica's versions of the key.
-        pub object: StoredObject,
-        /// The replica's answers to a read's optional queries: superseded versions, seen session writes,
-        /// omitted values and range rows.
-        pub extras: Option<Box<ReadReplyExtras>>,
     }
 
     /// The optional parts of a replica's read reply, in addition to the object.
@@ -197,8 +189,8 @@ messages! {
         pub context: Context,
         /// The replica acknowledgments received by the time of the reply.
         pub receipt: Receipt,
-        /// The stored object, if `return_body` was set.
-        pub object: Option<Bytes>,
+        /// The key as a reader sees it after the put, if `return_body` was set.
+        pub object: Option<EncodedView>,
         /// The write ID (dot) of the version that the forwarded put created, or `None` if its CRDT commands
         /// left the key unchanged.
         pub dot: Option<Dot>,
@@ -492,7 +484,36 @@ impl PeerMessage {
             | Self::CompareRange(CompareRange { header, .. })
             | Self::RetireActors(RetireActors { header, .. })
             | Self::Drain(Drain { header, .. }) => Some(header),
-            _ => None,
+            Self::Heartbeat(_)
+            | Self::ReadReply(_)
+            | Self::WriteReply(_)
+            | Self::ForwardReply(_)
+            | Self::Properties(_)
+            | Self::PropertiesReply(_)
+            | Self::Unsupported(_)
+            | Self::ListKeysReply(_)
+            | Self::DuplicateIdentity(_)
+            | Self::Gossip(_)
+            | Self::HintReply(_)
+            | Self::Roots(_)
+            | Self::RootsReply(_)
+            | Self::Leaves(_)
+            | Self::LeavesReply(_)
+            | Self::CompareRangeReply(_)
+            | Self::RetireActorsReply(_)
+            | Self::GetLayout(_)
+            | Self::NewLayout(_)
+            | Self::Paxos(_)
+            | Self::GetProgress(_)
+            | Self::Progress(_)
+            | Self::DrainReply(_)
+            | Self::LayoutDeltas(_)
+            | Self::Watch(_)
+            | Self::Changed(_)
+            | Self::StrictReply(_)
+            | Self::Publish(_)
+            | Self::CountSubscribers(_)
+            | Self::CountSubscribersReply(_) => None,
         }
     }
 
@@ -509,14 +530,83 @@ impl PeerMessage {
             | Self::CompareRangeReply(CompareRangeReply { header, .. })
             | Self::RetireActorsReply(RetireActorsReply { header, .. })
             | Self::DrainReply(DrainReply { header, .. }) => Some(header),
-            _ => None,
+            Self::Heartbeat(_)
+            | Self::Read(_)
+            | Self::Write(_)
+            | Self::Repair(_)
+            | Self::Forward(_)
+            | Self::Properties(_)
+            | Self::PropertiesReply(_)
+            | Self::Unsupported(_)
+            | Self::ListKeys(_)
+            | Self::DuplicateIdentity(_)
+            | Self::Gossip(_)
+            | Self::Hint(_)
+            | Self::Roots(_)
+            | Self::RootsReply(_)
+            | Self::Leaves(_)
+            | Self::LeavesReply(_)
+            | Self::CompareRange(_)
+            | Self::RetireActors(_)
+            | Self::GetLayout(_)
+            | Self::NewLayout(_)
+            | Self::Paxos(_)
+            | Self::GetProgress(_)
+            | Self::Progress(_)
+            | Self::Drain(_)
+            | Self::LayoutDeltas(_)
+            | Self::Watch(_)
+            | Self::Changed(_)
+            | Self::Strict(_)
+            | Self::Publish(_)
+            | Self::CountSubscribers(_)
+            | Self::CountSubscribersReply(_) => None,
         }
     }
 
     /// Returns `true` if this message belongs to publish/subscribe, which does not involve the replica.
     #[must_use]
     pub const fn is_pubsub(&self) -> bool {
-        matches!(self, Self::Publish(_) | Self::CountSubscribers(_) | Self::CountSubscribersReply(_))
+        match self {
+            Self::Publish(_) | Self::CountSubscribers(_) | Self::CountSubscribersReply(_) => true,
+            Self::Heartbeat(_)
+            | Self::Read(_)
+            | Self::ReadReply(_)
+            | Self::Write(_)
+            | Self::WriteReply(_)
+            | Self::Repair(_)
+            | Self::Forward(_)
+            | Self::ForwardReply(_)
+            | Self::Properties(_)
+            | Self::PropertiesReply(_)
+            | Self::Unsupported(_)
+            | Self::ListKeys(_)
+            | Self::ListKeysReply(_)
+            | Self::DuplicateIdentity(_)
+            | Self::Gossip(_)
+            | Self::Hint(_)
+            | Self::HintReply(_)
+            | Self::Roots(_)
+            | Self::RootsReply(_)
+            | Self::Leaves(_)
+            | Self::LeavesReply(_)
+            | Self::CompareRange(_)
+            | Self::CompareRangeReply(_)
+            | Self::RetireActors(_)
+            | Self::RetireActorsReply(_)
+            | Self::GetLayout(_)
+            | Self::NewLayout(_)
+            | Self::Paxos(_)
+            | Self::GetProgress(_)
+            | Self::Progress(_)
+            | Self::Drain(_)
+            | Self::DrainReply(_)
+            | Self::LayoutDeltas(_)
+            | Self::Watch(_)
+            | Self::Changed(_)
+            | Self::Strict(_)
+            | Self::StrictReply(_) => false,
+        }
     }
 
     /// Returns the message's priority. Background messages are sent on a separate stream.
@@ -540,30 +630,76 @@ impl PeerMessage {
             | Self::Progress(_)
             | Self::Drain(_)
             | Self::DrainReply(_) => Priority::Background,
-            _ => Priority::Foreground,
+            Self::Heartbeat(_)
+            | Self::Read(_)
+            | Self::ReadReply(_)
+            | Self::Write(_)
+            | Self::WriteReply(_)
+            | Self::Forward(_)
+            | Self::ForwardReply(_)
+            | Self::Properties(_)
+            | Self::PropertiesReply(_)
+            | Self::Unsupported(_)
+            | Self::ListKeys(_)
+            | Self::ListKeysReply(_)
+            | Self::DuplicateIdentity(_)
+            | Self::Gossip(_)
+            | Self::HintReply(_)
+            | Self::GetLayout(_)
+            | Self::NewLayout(_)
+            | Self::Paxos(_)
+            | Self::LayoutDeltas(_)
+            | Self::Watch(_)
+            | Self::Changed(_)
+            | Self::Strict(_)
+            | Self::StrictReply(_) => Priority::Foreground,
         }
     }
 
     /// Returns `true` if this message is a reply, which may be dropped together with its request.
     #[must_use]
     pub const fn is_reply(&self) -> bool {
-        matches!(
-            self,
+        match self {
             Self::ReadReply(_)
-                | Self::WriteReply(_)
-                | Self::ForwardReply(_)
-                | Self::StrictReply(_)
-                | Self::PropertiesReply(_)
-                | Self::Unsupported(_)
-                | Self::CountSubscribersReply(_)
-                | Self::ListKeysReply(_)
-                | Self::HintReply(_)
-                | Self::RootsReply(_)
-                | Self::LeavesReply(_)
-                | Self::CompareRangeReply(_)
-                | Self::RetireActorsReply(_)
-                | Self::Progress(_)
-                | Self::DrainReply(_)
-        )
+            | Self::WriteReply(_)
+            | Self::ForwardReply(_)
+            | Self::StrictReply(_)
+            | Self::PropertiesReply(_)
+            | Self::Unsupported(_)
+            | Self::CountSubscribersReply(_)
+            | Self::ListKeysReply(_)
+            | Self::HintReply(_)
+            | Self::RootsReply(_)
+            | Self::LeavesReply(_)
+            | Self::CompareRangeReply(_)
+            | Self::RetireActorsReply(_)
+            | Self::Progress(_)
+            | Self::DrainReply(_) => true,
+            Self::Heartbeat(_)
+            | Self::Read(_)
+            | Self::Write(_)
+            | Self::Repair(_)
+            | Self::Forward(_)
+            | Self::Properties(_)
+            | Self::ListKeys(_)
+            | Self::DuplicateIdentity(_)
+            | Self::Gossip(_)
+            | Self::Hint(_)
+            | Self::Roots(_)
+            | Self::Leaves(_)
+            | Self::CompareRange(_)
+            | Self::RetireActors(_)
+            | Self::GetLayout(_)
+            | Self::NewLayout(_)
+            | Self::Paxos(_)
+            | Self::GetProgress(_)
+            | Self::Drain(_)
+            | Self::LayoutDeltas(_)
+            | Self::Watch(_)
+            | Self::Changed(_)
+            | Self::Strict(_)
+            | Self::Publish(_)
+            | Self::CountSubscribers(_) => false,
+        }
     }
 }
