@@ -46,7 +46,7 @@ type ReadParams = (u32, Option<Box<peer::ReadExtras>>);
 /// An in-flight follow-up query from a get to one replica, which fetches omitted values or checks whether
 /// specific versions were superseded.
 #[derive(Debug)]
-pub(crate) struct Reading {
+pub(crate) struct PendingQuery {
     get: RequestId,
     pub(crate) query: DotQuery,
     /// Whether this follow-up query of a get fetches large values that replicas omitted from their first
@@ -54,7 +54,7 @@ pub(crate) struct Reading {
     is_value_fetch: bool,
 }
 
-impl Reading {
+impl PendingQuery {
     /// Passes a replica's reply to a follow-up query about specific versions to the get's state machine.
     fn apply_reply(
         &self,
@@ -540,11 +540,11 @@ impl Coordinator {
     ) {
         local.cx.stats.version_queries += queries.len() as u64;
         for query in queries {
-            self.send_query(local, Reading { get, query, is_value_fetch });
+            self.send_query(local, PendingQuery { get, query, is_value_fetch });
         }
     }
 
-    fn send_query(&mut self, local: &mut ShardContext<'_>, pending: Reading) {
+    fn send_query(&mut self, local: &mut ShardContext<'_>, pending: PendingQuery) {
         let Some(get) = self.gets.get(&pending.get) else { return };
         let (query_id, to) = (local.cx.next_request_id(), pending.query.node);
         let (dots, needs_values) = (pending.query.dots.clone(), pending.is_value_fetch);
@@ -565,7 +565,7 @@ impl Coordinator {
         &mut self,
         local: &mut ShardContext<'_>,
         from: NodeId,
-        pending: Reading,
+        pending: PendingQuery,
         mut reply: ReadReply,
     ) {
         let Some(get) = self.gets.get_mut(&pending.get).filter(|_| pending.query.node == from) else {
@@ -597,7 +597,7 @@ impl Coordinator {
         }
     }
 
-    fn fail_query(&mut self, local: &mut ShardContext<'_>, pending: &Reading, failure: ReplicaError) {
+    fn fail_query(&mut self, local: &mut ShardContext<'_>, pending: &PendingQuery, failure: ReplicaError) {
         self.update_get(local, pending.get, |get| pending.apply_reply(get, GetReply::Failed(failure), None));
     }
 

@@ -25,7 +25,7 @@ use crate::dedup::{DedupTable, PutId};
 use crate::explain::PendingExplain;
 use crate::export::PendingExport;
 use crate::forward::PendingForward;
-use crate::get::{PendingGet, Reading};
+use crate::get::{PendingGet, PendingQuery};
 use crate::list::PendingList;
 use crate::put::{PendingPut, PutQueues, ScriptLocks};
 use crate::range::PendingRange;
@@ -52,7 +52,7 @@ pub struct Coordinator {
     pub read_router: ReadRouter,
     /// The in-flight follow-up queries that gets sent to replicas to fetch values or check for superseded
     /// versions, by request ID.
-    queries: BTreeMap<RequestId, Reading>,
+    queries: BTreeMap<RequestId, PendingQuery>,
     puts: BTreeMap<RequestId, Box<PendingPut>>,
     /// Whether any put may be waiting for another one to send a base to a replica.
     has_writes_awaiting_base: bool,
