@@ -8,7 +8,7 @@ use gramme_resp::{Pattern, Reply};
 
 use crate::error::from_command_error;
 use crate::query::Query;
-use crate::script::ReadOnly;
+use crate::script::{ReadOnly, is_script};
 use crate::set_algebra::SetOperation;
 use crate::sorted::{score_reply, with_scores};
 
@@ -33,18 +33,27 @@ pub struct ScanOptions {
 pub struct Step {
     pub key: Key,
     pub action: Action,
-    /// The `MULTI` block to which this step of a Redis command belongs, if any.
-    ///
-    /// A block's writes to one key are stored together, and separately from other writes.
-    pub multi: Option<usize>,
     /// The reason that the step's script may not write. Such a script runs on this node instead of in a put.
     pub read_only: Option<ReadOnly>,
+    /// The reply, or `None` until the step has run.
+    pub reply: Option<Reply>,
 }
 
 impl Step {
-    /// Creates a step that is not part of a `MULTI` block.
+    /// Creates a pending step.
     pub const fn new(key: Key, action: Action) -> Self {
-        Self { key, action, multi: None, read_only: None }
+        Self { key, action, read_only: None, reply: None }
+    }
+
+    /// Returns `true` if the step has no reply yet.
+    pub const fn is_pending(&self) -> bool {
+        self.reply.is_none()
+    }
+
+    /// Returns the reply of a step that has run.
+    pub fn into_reply(self) -> Reply {
+        debug_assert!(!self.is_pending(), "the step has not run");
+        self.reply.unwrap_or(Reply::Null)
     }
 }
 
@@ -52,6 +61,32 @@ impl Step {
 pub enum Action {
     Read(Query),
     Write(Command, Render),
+}
+
+impl Action {
+    /// Returns the query of a read.
+    pub const fn query(&self) -> Option<&Query> {
+        match self {
+            Self::Read(query) => Some(query),
+            Self::Write(..) => None,
+        }
+    }
+
+    /// Returns the command of a write.
+    pub const fn command(&self) -> Option<&Command> {
+        match self {
+            Self::Read(_) => None,
+            Self::Write(command, _) => Some(command),
+        }
+    }
+
+    /// Returns `true` if the reply may be large.
+    pub const fn returns_data(&self) -> bool {
+        match self {
+            Self::Read(_) => true,
+            Self::Write(command, _) => command.returns_string() || is_script(command),
+        }
+    }
 }
 
 /// The value and expiry of an existing key. After a read with a projection, the value may be an excerpt.
@@ -109,6 +144,7 @@ impl Fold {
     ///
     /// A step that ran in a transaction has the encoded reply of the same command with only that step's key.
     pub fn apply(self, mut replies: Vec<Reply>) -> Reply {
+        debug_assert!(!replies.is_empty(), "a plan has at least one step");
         let number = |reply: &Reply| match reply {
             Reply::Integer(number) => *number,
             Reply::Encoded(bytes) => bytes

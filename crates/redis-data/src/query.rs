@@ -160,7 +160,7 @@ impl Query {
 /// Returns the part of a key's value that answers all `queries`, or `None` if they need the whole value.
 ///
 /// Allocates only if a query names a field or member.
-pub fn projection(queries: &[Query]) -> Option<Projection> {
+pub fn projection<'a>(queries: impl IntoIterator<Item = &'a Query>) -> Option<Projection> {
     let mut projection = Projection::default();
     for query in queries {
         let names: &[Bytes] = match &query.0 {

@@ -45,7 +45,9 @@ impl SetOperation {
         }
         match self {
             Self::IntersectionSize(limit) => result.len().min(limit).into(),
-            _ => Reply::Set(bulks(in_redis_order(result.into_iter()))),
+            Self::Intersection | Self::Union | Self::Difference => {
+                Reply::Set(bulks(in_redis_order(result.into_iter())))
+            }
         }
     }
 }

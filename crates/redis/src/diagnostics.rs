@@ -4,7 +4,6 @@
 //! Each command is charged an equal share of the batch's duration. A slow batch adds one entry to the slow
 //! log, which names the command that ran longest.
 
-use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -25,8 +24,8 @@ const DEFAULT_SLOW_LOG_ENTRIES: i64 = 10;
 /// The slowest get or put of a batch.
 pub(crate) struct SlowestRequest {
     pub(crate) duration: Duration,
-    /// The index of its first step among the steps of the batch.
-    pub(crate) position: usize,
+    /// The name of its first command.
+    pub(crate) name: &'static str,
     pub(crate) key: Key,
     /// The size of the value that was read, or of the data that was written, in bytes.
     pub(crate) bytes: usize,
@@ -34,12 +33,8 @@ pub(crate) struct SlowestRequest {
 
 /// A call of a known command in the current batch.
 struct Call {
-    /// The index of the command's reply in the batch.
-    index: usize,
     spec: &'static CommandSpec,
     outcome: CallOutcome,
-    steps: Range<usize>,
-    is_barrier: bool,
 }
 
 /// The calls of a connection's current batch, in the order of their replies.
@@ -49,50 +44,33 @@ pub(crate) struct BatchTrace {
 }
 
 impl BatchTrace {
-    /// Records the command whose plan has the given index in the batch.
-    pub(crate) fn planned(&mut self, index: usize, spec: &'static CommandSpec) {
-        self.calls.push(Call {
-            index,
-            spec,
-            outcome: CallOutcome::Succeeded,
-            steps: 0..0,
-            is_barrier: false,
-        });
+    /// Records a command that has no reply of its own.
+    pub(crate) fn succeeded(&mut self, spec: &'static CommandSpec) {
+        self.calls.push(Call { spec, outcome: CallOutcome::Succeeded });
     }
 
-    /// Records that an error has replaced the plans from `index` on.
-    pub(crate) fn truncate(&mut self, session: &Session, index: usize) {
-        let kept = self.calls.partition_point(|call| call.index < index);
-        record_rejected(session, self.calls.drain(kept..).next().map(|call| call.spec));
-    }
-
-    fn call(&mut self, index: usize) -> Option<&mut Call> {
-        let at = self.calls.binary_search_by_key(&index, |call| call.index).ok()?;
-        self.calls.get_mut(at)
-    }
-
-    /// Records the positions of the steps of the command at `index`, before it runs.
-    pub(crate) fn started(&mut self, index: usize, plan: &Plan, steps: Range<usize>) {
-        if let Some(call) = self.call(index) {
-            (call.steps, call.is_barrier) = (steps, plan.is_barrier());
-        }
-    }
-
-    /// Records the reply at `index`.
-    pub(crate) fn replied(&mut self, session: &Session, index: usize, reply: &Reply) {
-        let text = match reply {
-            Reply::Error(text) => text.as_bytes(),
-            Reply::Encoded(bytes) if bytes.starts_with(b"-") => &bytes[1..],
-            _ => return,
+    /// Records a reply, and the command that it answers, if any.
+    pub(crate) fn replied(&mut self, session: &Session, spec: Option<&'static CommandSpec>, reply: &Reply) {
+        let error = match reply {
+            Reply::Error(text) => Some(text.as_bytes()),
+            Reply::Encoded(bytes) => bytes.strip_prefix(b"-"),
+            _ => None,
         };
-        session.server.command_stats.record_error(text);
-        if let Some(call) = self.call(index) {
-            call.outcome = CallOutcome::Failed;
+        if let Some(text) = error {
+            session.server.command_stats.record_error(text);
         }
+        let outcome = if error.is_some() { CallOutcome::Failed } else { CallOutcome::Succeeded };
+        self.calls.extend(spec.map(|spec| Call { spec, outcome }));
     }
 
-    /// Adds the batch to the statistics, and to the slow log if it was slow.
-    pub(crate) fn finish(&mut self, session: &Session, started_at: Instant, slowest: Option<SlowestRequest>) {
+    /// Adds the batch to the statistics, and to the slow log if it was slow. `barrier` is the name of its first barrier.
+    pub(crate) fn finish(
+        &mut self,
+        session: &Session,
+        started_at: Instant,
+        slowest: Option<SlowestRequest>,
+        barrier: Option<&'static str>,
+    ) {
         let (duration, shared) = (started_at.elapsed(), &session.server.handle.shared);
         let share = duration.as_nanos() as u64 / self.calls.len().max(1) as u64;
         for call in &self.calls {
@@ -101,16 +79,13 @@ impl BatchTrace {
         if let Some(last) = self.calls.last() {
             shared.slow_log.observe(duration, || {
                 // A barrier runs after the steps, and takes the rest of the time.
-                let barrier = self.calls.iter().find(|call| call.is_barrier);
                 let slowest = slowest.filter(|slowest| barrier.is_none() || slowest.duration > duration / 2);
-                let owner = slowest.as_ref().and_then(|slowest| {
-                    self.calls.iter().find(|call| call.steps.contains(&slowest.position))
-                });
+                let owner = slowest.as_ref().map(|slowest| slowest.name);
                 SlowRequest {
                     finished_at: shared.clock.unix_time(),
                     interface: "redis",
                     database: session.bucket(),
-                    command: owner.or(barrier).unwrap_or(last).spec.name(),
+                    command: owner.or(barrier).unwrap_or(last.spec.name()),
                     bytes: slowest.as_ref().map_or(0, |slowest| slowest.bytes),
                     key: slowest.map(|slowest| slowest.key),
                     client: session.peer.to_string(),

@@ -9,8 +9,10 @@ mod error;
 mod executor;
 mod handshake;
 mod info;
+mod key_batch;
 mod keyspace;
 mod listing;
+mod memory;
 mod plan;
 mod pubsub;
 mod scripts;
@@ -19,6 +21,7 @@ mod server;
 mod session;
 mod table;
 mod transaction;
+mod unit;
 
 use std::os::fd::AsRawFd;
 use std::sync::Arc;

@@ -10,18 +10,22 @@
 //! the one that is behind.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::BytesMut;
 use gramme_api::{ClientListKeys, Cursor, MAX_SHARDS, StrictKeys};
+use gramme_connections::sockets::Stream;
 use gramme_object::{Command, Key, REDIS_TYPE, STRICT_TYPE};
 use gramme_quorum::DEFAULT_TIMEOUT_MS;
 use gramme_resp::{Pattern, Reply};
 use gramme_ring::{KeyHash, Partitioner};
 use gramme_runtime::driver::Handle;
 use gramme_runtime::requests;
+use tokio::io::AsyncReadExt;
 
 use crate::error::{Outcome, abandoned, error, from_request_error};
 use crate::executor::Executor;
-use crate::plan::{Action, BarrierCommand, Query, ScanOptions, Step};
+use crate::plan::{Action, BarrierCommand, Plan, Query, ScanOptions, Step};
 use crate::server::Server;
 use crate::session::DATABASES;
 use crate::{keyspace, plan};
@@ -38,6 +42,28 @@ const MAX_SCAN_PAGES: usize = MAX_SHARDS as usize + 4;
 const SAMPLE_KEYS: usize = 1_000;
 /// The maximum number of full pages that a sample reads for each bucket type.
 const SAMPLE_PAGES: usize = 4;
+/// The time that a listing continues after the end of the client's input. Tools such as `nc` close their side
+/// of the connection and still expect the reply.
+const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
+
+/// The socket and input buffer of a client that waits for a listing.
+pub(crate) struct ClientInput<'a> {
+    pub(crate) stream: &'a mut Box<dyn Stream>,
+    pub(crate) input: &'a mut BytesMut,
+}
+
+impl ClientInput<'_> {
+    /// Completes shortly after the client has closed the connection. Buffers further requests in the spare capacity
+    /// of `input`, and never completes once that is used up.
+    async fn closed(&mut self) {
+        while self.input.len() < self.input.capacity() {
+            if !matches!(self.stream.read_buf(self.input).await, Ok(1..)) {
+                return tokio::time::sleep(HALF_CLOSE_GRACE).await;
+            }
+        }
+        std::future::pending::<()>().await;
+    }
+}
 
 /// A key listing in progress.
 struct Pages {
@@ -129,24 +155,20 @@ pub(crate) async fn sample(
 }
 
 impl Executor<'_> {
-    /// Runs a command that waits for all earlier commands. A listing stops when `client_gone` completes.
-    pub(crate) async fn run_barrier(
-        &mut self,
-        barrier: BarrierCommand,
-        client_gone: impl Future<Output = ()>,
-    ) -> Outcome {
-        let is_listing = matches!(
-            barrier,
-            BarrierCommand::Scan { .. }
-                | BarrierCommand::Keys(..)
-                | BarrierCommand::DbSize(_)
-                | BarrierCommand::Flush(_)
-        );
-        tokio::select! {
-            biased;
-            outcome = self.run_to_completion(barrier) => outcome,
-            () = client_gone, if is_listing => Err(abandoned()),
-        }
+    /// Runs `plan` if it is a barrier, and replaces it with its reply. A listing stops when the client disconnects.
+    pub(crate) async fn run_barrier<S>(&mut self, plan: &mut Plan<S>, client: &mut ClientInput<'_>) {
+        *plan = match std::mem::replace(plan, Plan::Done(Reply::Null)) {
+            Plan::Barrier(barrier) => {
+                let is_listing = barrier.is_listing();
+                let (Ok(reply) | Err(reply)) = tokio::select! {
+                    biased;
+                    outcome = self.run_to_completion(*barrier) => outcome,
+                    () = client.closed(), if is_listing => Err(abandoned()),
+                };
+                Plan::Done(reply)
+            }
+            other @ (Plan::Done(_) | Plan::Steps(..) | Plan::PubSub(_)) => other,
+        };
     }
 
     async fn run_to_completion(&mut self, barrier: BarrierCommand) -> Outcome {

@@ -4,25 +4,22 @@ use std::sync::Arc;
 
 use gramme_object::Key;
 use gramme_redis_data::plan as data;
-pub(crate) use gramme_redis_data::plan::{Action, Entry, Fold, Render, ScanOptions, Step, as_ok};
+pub(crate) use gramme_redis_data::plan::{Action, Entry, Fold, ScanOptions, Step, as_ok};
 pub(crate) use gramme_redis_data::query::{Query, projection, type_reply};
 use gramme_resp::{Pattern, Reply};
 
 use crate::info::InfoReport;
 use crate::pubsub::PubSubCommand;
 use crate::scripts::commands::ScriptCommand;
-use crate::scripts::is_script;
 use crate::transaction::{WatchedBlock, WatchedKey};
 
-/// The estimated memory for one single-key read or write of a Redis command and its small reply, in bytes.
-pub(crate) const STEP_BYTES: usize = 512;
-
-pub(crate) enum Plan {
+/// The plan of a command. A transaction stores its steps by key, so its plans hold keys in place of steps.
+pub(crate) enum Plan<S = Step> {
     /// The execution plan of a Redis command whose reply is already known and needs no key access.
     Done(Reply),
     /// The execution plan of a Redis command as single-key reads or writes, and the rule that combines their
     /// replies.
-    Steps(Vec<Step>, Fold),
+    Steps(Vec<S>, Fold),
     /// A Redis command, such as `RENAME` or `SCAN`, that runs after all earlier commands in the pipeline and
     /// before all later ones.
     Barrier(Box<BarrierCommand>),
@@ -42,11 +39,23 @@ pub(crate) enum BarrierCommand {
     Exec(WatchedBlock),
 }
 
+impl BarrierCommand {
+    /// Returns `true` if the command iterates over a database.
+    pub(crate) const fn is_listing(&self) -> bool {
+        match self {
+            Self::Scan { .. } | Self::Keys(..) | Self::DbSize(_) | Self::Flush(_) => true,
+            Self::Rename(..) | Self::Info(_) | Self::Script(_) | Self::Watch(_) | Self::Exec(_) => false,
+        }
+    }
+}
+
 impl Plan {
     pub(crate) fn read(key: Key, query: Query) -> Self {
         data::Plan::read(key, query).into()
     }
+}
 
+impl<S> Plan<S> {
     pub(crate) const fn is_barrier(&self) -> bool {
         matches!(self, Self::Barrier(_))
     }
@@ -57,31 +66,39 @@ impl Plan {
         match self {
             // Subscriptions determine which commands are allowed, and a count can have a large reply. A
             // subscriber must receive its own message before a later command can end the subscription.
-            Self::PubSub(command) => is_subscribed || !matches!(**command, PubSubCommand::Publish(_)),
-            other => other.is_barrier(),
+            Self::PubSub(command) => match **command {
+                PubSubCommand::Publish(_) => is_subscribed,
+                PubSubCommand::Subscribe(..) | PubSubCommand::Unsubscribe(..) | PubSubCommand::Count(_) => {
+                    true
+                }
+            },
+            Self::Barrier(_) => true,
+            Self::Done(_) | Self::Steps(..) => false,
         }
     }
 
-    /// Returns the memory used by a Redis command's execution plan in bytes, excluding the command's
-    /// arguments.
-    pub(crate) fn memory(&self) -> usize {
+    pub(crate) fn steps(&self) -> &[S] {
         match self {
-            Self::Done(reply) => reply.size(),
-            Self::Steps(steps, _) => steps.len() * STEP_BYTES,
-            Self::Barrier(_) | Self::PubSub(_) => STEP_BYTES,
+            Self::Steps(steps, _) => steps,
+            Self::Done(_) | Self::Barrier(_) | Self::PubSub(_) => &[],
         }
     }
 
-    /// Returns the number of potentially large replies in a Redis command's execution plan.
-    pub(crate) fn reads(&self) -> usize {
-        let is_small = |step: &&Step| match &step.action {
-            Action::Write(command, _) => !command.returns_string() && !is_script(command),
-            Action::Read(_) => false,
-        };
+    /// Replaces the steps, if the plan has any.
+    pub(crate) fn map_steps<T>(self, map: impl FnOnce(Vec<S>, Fold) -> Vec<T>) -> Plan<T> {
         match self {
-            Self::Done(_) | Self::PubSub(_) => 0,
-            Self::Steps(steps, _) => steps.len() - steps.iter().filter(is_small).count(),
-            Self::Barrier(_) => 1,
+            Self::Done(reply) => Plan::Done(reply),
+            Self::Steps(steps, fold) => Plan::Steps(map(steps, fold), fold),
+            Self::Barrier(barrier) => Plan::Barrier(barrier),
+            Self::PubSub(command) => Plan::PubSub(command),
+        }
+    }
+
+    /// Replaces the plan with `error`, unless its reply is known.
+    pub(crate) fn fail(&mut self, error: &Reply) {
+        match self {
+            Self::Done(_) => {}
+            Self::Steps(..) | Self::Barrier(_) | Self::PubSub(_) => *self = Self::Done(error.clone()),
         }
     }
 }

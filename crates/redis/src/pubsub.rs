@@ -19,9 +19,10 @@ use gramme_resp::{Reply, Version};
 use gramme_runtime::access::Permission;
 use gramme_runtime::metrics::Rejection;
 
-use crate::error::{Outcome, coded, error, escape_truncated, out_of_memory, syntax, too_large};
+use crate::error::{Outcome, coded, error, escape_truncated, syntax, too_large};
 use crate::executor::BatchState;
-use crate::plan::{Plan, STEP_BYTES};
+use crate::memory::reserve_now;
+use crate::plan::Plan;
 use crate::server::Server;
 use crate::session::{Args, DATABASES, Session};
 
@@ -179,12 +180,7 @@ async fn count(session: &Session, filter: SubscriptionFilter, memory: &mut Reser
         };
         Reply::Array(names.into_iter().flat_map(pair).collect())
     };
-    let bytes = reply.size().saturating_sub(STEP_BYTES);
-    if memory.bytes() + bytes > shared.memory.max_request_bytes() || !memory.try_grow(bytes) {
-        shared.rejections.record(Rejection::Memory, &peer);
-        return Err(out_of_memory());
-    }
-    Ok(reply)
+    reserve_now(session, memory, reply)
 }
 
 fn add(session: &mut Session, command: &'static str, kind: SubscriptionKind, names: Vec<Bytes>) -> Outcome {

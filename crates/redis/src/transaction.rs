@@ -1,13 +1,14 @@
 //! `MULTI` blocks and `WATCH`.
 //!
-//! The commands of a block are first planned like any others. If a key's commands then do not form exactly one
-//! get or one put, they are replaced by a transaction that the key's coordinator runs like a script. A
-//! command with several keys, such as `DEL a b`, contributes one single-key command to each transaction.
+//! The commands of a block are first planned like any others, and their steps are then grouped by key. The executor
+//! sends each group as one get or put. If a key's steps do not fit in one, they are replaced by a script that the
+//! key's coordinator runs. A command with several keys, such as `DEL a b`, contributes one single-key command to each
+//! script.
 //!
 //! `WATCH` reads the key and records its version. `EXEC` sends the whole block as one transaction, with that
 //! version as its precondition. Both are barriers, so the connection plans no later command until they have run.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -18,11 +19,16 @@ use gramme_resp::{Reply, Version};
 
 use crate::error::{Outcome, coded, error, too_large};
 use crate::executor::Executor;
+use crate::key_batch::StepGroup;
+use crate::listing::ClientInput;
+use crate::memory::RequestMemory;
 use crate::plan::{Action, BarrierCommand, Fold, Plan, Step};
 use crate::pubsub::{self, PubSubCommand};
 use crate::scripts::commands::ScriptCommand;
 use crate::scripts::{ReadOnly, max_job_bytes, script_step};
 use crate::session::{Args, Multi, Session};
+use crate::table::CommandSpec;
+use crate::unit::{BlockEffects, Work};
 
 /// The effect of a connection's `WATCH` commands on its next `EXEC`.
 #[derive(Clone)]
@@ -50,11 +56,16 @@ pub(crate) struct WatchedVersion {
 /// A `MULTI` block that runs only if the watched key is unchanged.
 pub(crate) struct WatchedBlock {
     watched: Arc<WatchedKey>,
-    /// The reply to each command, or `None` if the next step provides it.
-    replies: Vec<Option<Reply>>,
+    replies: Vec<WatchedReply>,
     steps: Vec<Step>,
-    /// The messages to publish if the block runs, each with the index of its reply.
-    messages: Vec<(usize, Message)>,
+}
+
+/// The source of the reply to a command of a watched block.
+enum WatchedReply {
+    Known(Reply),
+    NextStep,
+    /// A message that is published if the block runs.
+    Publish(Message),
 }
 
 pub(crate) fn multi(args: &mut Args<'_>) -> Outcome<Plan> {
@@ -93,13 +104,13 @@ pub(crate) fn watch(args: &mut Args<'_>) -> Outcome<Plan> {
         // Clients do not send `UNWATCH` after a failed `WATCH`. If later ones failed too, a pooled connection
         // would never reach the `EXEC` that clears its state.
         Some(Watch::Key(_)) => Some(Watch::Failed),
-        failed => failed,
+        failed @ Some(Watch::Failed | Watch::Rejected) => failed,
     };
     args.session.state.watch = Some(watch.clone().unwrap_or(Watch::Rejected));
     match watch {
         None => Err(second_key(args.session)),
         Some(Watch::Key(watched)) => Ok(BarrierCommand::Watch(watched).into()),
-        Some(_) => Ok(Reply::OK.into()),
+        Some(Watch::Failed | Watch::Rejected) => Ok(Reply::OK.into()),
     }
 }
 
@@ -108,49 +119,219 @@ fn second_key(session: &Session) -> Reply {
     unsupported(session, "watch|second-key", reason)
 }
 
-/// Returns the error of an `EXEC` after a command could not be queued.
-pub(crate) fn aborted() -> Reply {
-    coded("EXECABORT", "Transaction discarded because of previous errors.")
+/// Plans the `EXEC` of the open block.
+pub(crate) fn plan_exec(memory: &mut RequestMemory<'_>) -> Outcome<Work> {
+    let state = &mut memory.session.state;
+    debug_assert!(state.multi.is_some(), "the command table rejects `EXEC` without `MULTI`");
+    let (multi, watch) = (state.multi.take(), state.watch.take());
+    let aborted = || coded("EXECABORT", "Transaction discarded because of previous errors.");
+    let multi = multi.filter(|multi| !multi.has_failed).ok_or_else(aborted)?;
+    // Commands such as `SELECT` take effect when they are planned, so they change a copy of the state.
+    let before = state.clone();
+    let block = plan_block(memory, multi);
+    let session = &mut *memory.session;
+    let state = std::mem::replace(&mut session.state, before);
+    debug_assert_eq!(state.version, session.state.version, "a block cannot change the protocol");
+    let block = block?;
+    if let Some(watch) = watch {
+        let specs = block.iter().filter_map(|queued| queued.call.spec).collect();
+        return Ok(Work::Watched(
+            plan_watched(session, watch, block)?,
+            Box::new(BlockEffects { specs, state }),
+        ));
+    }
+    let to_script = |key: &Key, commands, read_only| script_steps(session, key, commands, read_only);
+    let transaction = Transaction::new(block, session.server.handle.shared.max_value_bytes, &to_script)?;
+    session.state = state;
+    Ok(Work::Transaction(transaction))
 }
 
-/// Changes the plans of a block, so that the commands on each key run atomically. `commands` are the arguments
-/// from which they were planned.
-pub(crate) fn make_atomic(
-    session: &Session,
-    block: &mut [(Plan, Version)],
-    commands: &[Vec<Bytes>],
-) -> Outcome<()> {
-    let plans: Vec<&Plan> = block.iter().map(|(plan, _)| plan).collect();
-    for group in split_groups(&plans, session.server.handle.shared.max_value_bytes) {
-        let own = group.positions.iter().map(|&(at, nth)| match &block[at].0 {
-            Plan::Steps(_, Fold::Sets(_)) => {
-                vec![Bytes::from_static(b"smembers"), Bytes::copy_from_slice(group.key.key())]
-            }
-            Plan::Steps(steps, _) => single_key_command(&commands[at], nth, steps.len()),
-            _ => commands[at].clone(),
-        });
-        let steps = transaction_steps(session, &group.key, group.multi, own.collect(), group.read_only)?;
-        for ((at, nth), step) in group.positions.into_iter().zip(steps) {
-            if let Plan::Steps(planned, _) = &mut block[at].0 {
-                planned[nth] = step;
+fn plan_block(memory: &mut RequestMemory<'_>, multi: Multi) -> Outcome<Vec<QueuedCall>> {
+    memory.admit_exec(multi.memory)?;
+    let planned = multi.commands.into_iter().map(|words| {
+        // An earlier command in the transaction may have selected another database.
+        let call = match CommandSpec::lookup_authorized(memory.session, &words) {
+            Ok(spec) => Call { spec: Some(spec), plan: spec.plan(memory.session, words.clone()) },
+            Err(denied) => Call { spec: None, plan: denied.into() },
+        };
+        memory.admit(&call.plan, 0)?;
+        Ok(QueuedCall { call, words })
+    });
+    planned.collect()
+}
+
+/// A planned command of a block.
+pub(crate) struct Call<S = Step> {
+    /// The command, or `None` if the client may not run it.
+    pub(crate) spec: Option<&'static CommandSpec>,
+    pub(crate) plan: Plan<S>,
+}
+
+impl<S> Call<S> {
+    fn name(&self) -> &'static str {
+        self.spec.map_or("", CommandSpec::name)
+    }
+}
+
+/// A call and its request, which is needed if the call runs in a script.
+struct QueuedCall {
+    call: Call,
+    words: Vec<Bytes>,
+}
+
+/// A function that converts commands on one key to the steps of a script.
+type ToScript<'a> = dyn Fn(&Key, Vec<Vec<Bytes>>, Option<ReadOnly>) -> Outcome<Vec<Step>> + 'a;
+
+/// A `MULTI` block without `WATCH`. Its barriers divide it into parts that run one after another.
+pub(crate) struct Transaction {
+    parts: Vec<Part>,
+}
+
+/// Consecutive commands of a block, of which only the last can be a barrier.
+struct Part {
+    calls: Vec<Call<Key>>,
+    by_key: BTreeMap<Key, KeySteps>,
+}
+
+/// The steps of a part on one key, in the order of their commands. They form one get or one put.
+struct KeySteps {
+    /// The name of the first command.
+    name: &'static str,
+    steps: VecDeque<Step>,
+}
+
+impl Transaction {
+    fn new(mut block: Vec<QueuedCall>, max_value_bytes: usize, to_script: &ToScript<'_>) -> Outcome<Self> {
+        let parts = block.split_inclusive_mut(|queued| queued.call.plan.is_barrier());
+        Ok(Self {
+            parts: parts.map(|part| Part::new(part, max_value_bytes, to_script)).collect::<Outcome<_>>()?,
+        })
+    }
+
+    pub(crate) fn calls(&self) -> impl Iterator<Item = &Call<Key>> {
+        self.parts.iter().flat_map(|part| &part.calls)
+    }
+
+    /// Returns the names of the barriers that have not run.
+    pub(crate) fn barriers(&self) -> impl Iterator<Item = &'static str> {
+        self.calls().filter(|call| call.plan.is_barrier()).map(Call::name)
+    }
+
+    pub(crate) fn steps(&self) -> impl Iterator<Item = &Step> {
+        self.parts.iter().flat_map(|part| part.by_key.values()).flat_map(|own| &own.steps)
+    }
+
+    /// Returns the pending steps that precede the first barrier.
+    pub(crate) fn first_groups(&mut self) -> impl Iterator<Item = StepGroup<'_>> {
+        self.parts.iter_mut().take(1).flat_map(Part::groups)
+    }
+
+    /// Fails the commands that did not run while they were planned.
+    pub(crate) fn fail(&mut self, error: &Reply) {
+        debug_assert!(self.steps().all(Step::is_pending), "the transaction has started");
+        for part in &mut self.parts {
+            part.by_key.clear();
+            part.calls.iter_mut().for_each(|call| call.plan.fail(error));
+        }
+    }
+
+    /// Runs the pending steps and the barriers.
+    pub(crate) async fn run(&mut self, executor: &mut Executor<'_>, client: &mut ClientInput<'_>) {
+        for part in &mut self.parts {
+            let groups = part.groups().collect();
+            executor.run_groups(groups, false).await;
+            if let Some(last) = part.calls.last_mut() {
+                executor.run_barrier(&mut last.plan, client).await;
             }
         }
     }
-    Ok(())
+
+    /// Returns the commands, each with its own steps.
+    pub(crate) fn into_calls(self) -> Vec<Call> {
+        let mut all = Vec::new();
+        for Part { calls, mut by_key } in self.parts {
+            for Call { spec, plan } in calls {
+                let next_step = |key: &Key| by_key.get_mut(key)?.steps.pop_front();
+                let plan = plan.map_steps(|keys, _| {
+                    let mut steps = Vec::with_capacity(keys.len());
+                    steps.extend(keys.iter().filter_map(next_step));
+                    debug_assert_eq!(steps.len(), keys.len(), "each key has a step");
+                    steps
+                });
+                all.push(Call { spec, plan });
+            }
+        }
+        all
+    }
+}
+
+impl Part {
+    /// Takes the plans of `block`, and groups their steps by key.
+    fn new(block: &mut [QueuedCall], max_value_bytes: usize, to_script: &ToScript<'_>) -> Outcome<Self> {
+        let (mut calls, mut uses) =
+            (Vec::with_capacity(block.len()), BTreeMap::<Key, Vec<KeyUse<'_>>>::new());
+        for QueuedCall { call, words } in block {
+            let (name, words) = (call.name(), &words[..]);
+            let plan = std::mem::replace(&mut call.plan, Reply::Null.into()).map_steps(|steps, fold| {
+                let (keys, count) = (steps.iter().map(|step| step.key.clone()).collect(), steps.len());
+                for (nth, step) in steps.into_iter().enumerate() {
+                    let own = uses.entry(step.key.clone()).or_insert_with(|| Vec::with_capacity(1));
+                    own.push(KeyUse { step, name, words, fold, nth, count });
+                }
+                keys
+            });
+            calls.push(Call { spec: call.spec, plan });
+        }
+        let mut by_key = BTreeMap::new();
+        for (key, uses) in uses {
+            let (name, steps): (_, Vec<&Step>) = (uses[0].name, uses.iter().map(|used| &used.step).collect());
+            let steps = if needs_script(&steps, max_value_bytes) {
+                let read_only = steps.into_iter().fold(Some(ReadOnly::Script), with_step);
+                to_script(&key, uses.iter().map(KeyUse::command).collect(), read_only)?
+            } else {
+                uses.into_iter().map(|used| used.step).collect()
+            };
+            by_key.insert(key, KeySteps { name, steps: steps.into() });
+        }
+        Ok(Self { calls, by_key })
+    }
+
+    fn groups(&mut self) -> impl Iterator<Item = StepGroup<'_>> {
+        self.by_key.values_mut().filter_map(|own| StepGroup::atomic(own.name, own.steps.make_contiguous()))
+    }
+}
+
+/// Step `nth` of a command with `count` steps.
+struct KeyUse<'a> {
+    step: Step,
+    name: &'static str,
+    words: &'a [Bytes],
+    fold: Fold,
+    nth: usize,
+    count: usize,
+}
+
+impl KeyUse<'_> {
+    /// Returns the command that performs only this step.
+    fn command(&self) -> Vec<Bytes> {
+        match self.fold {
+            Fold::Sets(_) => {
+                vec![Bytes::from_static(b"smembers"), Bytes::copy_from_slice(self.step.key.key())]
+            }
+            Fold::First | Fold::Sum | Fold::Array => single_key_command(self.words, self.nth, self.count),
+        }
+    }
 }
 
 /// Returns the command for step `nth` of a command with `count` steps, each of which has equally many arguments.
 fn single_key_command(words: &[Bytes], nth: usize, count: usize) -> Vec<Bytes> {
+    debug_assert!((words.len() - 1).is_multiple_of(count));
     let width = (words.len() - 1) / count;
     [&words[..1], &words[1 + nth * width..][..width]].concat()
 }
 
 /// Converts the plans of a block to the single plan of an `EXEC` after `WATCH`.
-pub(crate) fn plan_watched(
-    session: &Session,
-    watch: Watch,
-    block: impl Iterator<Item = (Plan, Vec<Bytes>)>,
-) -> Outcome<Plan> {
+fn plan_watched(session: &Session, watch: Watch, block: Vec<QueuedCall>) -> Outcome<Plan> {
     let watched = match watch {
         // After a change of `strict_keys`, the name may refer to another stored key.
         Watch::Key(watched)
@@ -162,58 +343,56 @@ pub(crate) fn plan_watched(
         Watch::Rejected => return Err(second_key(session)),
     };
     let (mut replies, mut commands, mut read_only) = (Vec::new(), Vec::new(), Some(ReadOnly::Script));
-    let mut messages = Vec::new();
-    for (plan, words) in block {
-        match plan {
-            Plan::Done(reply) => {
-                replies.push(Some(reply));
-                continue;
-            }
+    for QueuedCall { call, words } in block {
+        let reply = match call.plan {
+            Plan::Done(reply) => WatchedReply::Known(reply),
             Plan::Steps(steps, _) if steps.iter().all(|step| step.key == watched.key) => {
                 read_only = steps.iter().fold(read_only, with_step);
+                WatchedReply::NextStep
             }
             Plan::Barrier(barrier) => match *barrier {
                 BarrierCommand::Script(ScriptCommand::Eval { bucket, read_only: own, .. })
                     if bucket.as_bytes() == watched.key.bucket() =>
                 {
                     read_only = combine(read_only, own);
+                    WatchedReply::NextStep
                 }
-                BarrierCommand::Info(report) => {
-                    replies.push(Some(report.finish(&session.server)));
-                    continue;
-                }
-                _ => return Err(second_key(session)),
+                BarrierCommand::Info(report) => WatchedReply::Known(report.finish(&session.server)),
+                BarrierCommand::Rename(..)
+                | BarrierCommand::Scan { .. }
+                | BarrierCommand::Keys(..)
+                | BarrierCommand::DbSize(_)
+                | BarrierCommand::Flush(_)
+                | BarrierCommand::Script(_)
+                | BarrierCommand::Watch(_)
+                | BarrierCommand::Exec(_) => return Err(second_key(session)),
             },
             Plan::Steps(..) => return Err(second_key(session)),
-            Plan::PubSub(command) => {
-                let PubSubCommand::Publish(message) = *command else {
-                    return Err(unsupported(
-                        session,
-                        "watch|pubsub",
-                        "run PUBSUB outside the transaction; nothing was changed",
-                    ));
-                };
-                messages.push((replies.len(), message));
-                replies.push(Some(Reply::Null));
-                continue;
-            }
+            Plan::PubSub(command) => match *command {
+                PubSubCommand::Publish(message) => WatchedReply::Publish(message),
+                PubSubCommand::Subscribe(..) | PubSubCommand::Unsubscribe(..) | PubSubCommand::Count(_) => {
+                    let reason = "run PUBSUB outside the transaction; nothing was changed";
+                    return Err(unsupported(session, "watch|pubsub", reason));
+                }
+            },
+        };
+        if let WatchedReply::NextStep = reply {
+            commands.push(words);
         }
-        replies.push(None);
-        commands.push(words);
+        replies.push(reply);
     }
     if commands.is_empty() {
         // The version is checked together with a step.
         commands.push(vec![Bytes::from_static(b"ping")]);
     }
-    let steps = transaction_steps(session, &watched.key, Some(0), commands, read_only)?;
-    Ok(BarrierCommand::Exec(WatchedBlock { watched, replies, steps, messages }).into())
+    let steps = script_steps(session, &watched.key, commands, read_only)?;
+    Ok(BarrierCommand::Exec(WatchedBlock { watched, replies, steps }).into())
 }
 
 /// Returns one step for each command. The executor sends them as one script.
-fn transaction_steps(
+fn script_steps(
     session: &Session,
     key: &Key,
-    multi: Option<usize>,
     commands: Vec<Vec<Bytes>>,
     read_only: Option<ReadOnly>,
 ) -> Outcome<Vec<Step>> {
@@ -227,10 +406,7 @@ fn transaction_steps(
         );
         return Err(too_large(&session.server, &session.peer.ip(), text));
     }
-    Ok(scripts
-        .into_iter()
-        .map(|script| Step { multi, ..script_step(key.clone(), script, read_only) })
-        .collect())
+    Ok(scripts.into_iter().map(|script| script_step(key.clone(), script, read_only)).collect())
 }
 
 /// Returns the reason that a transaction cannot write, given the reasons of two of its parts.
@@ -242,57 +418,22 @@ const fn combine(one: Option<ReadOnly>, other: Option<ReadOnly>) -> Option<ReadO
 }
 
 fn with_step(read_only: Option<ReadOnly>, step: &Step) -> Option<ReadOnly> {
-    if matches!(step.action, Action::Read(_)) { read_only } else { combine(read_only, step.read_only) }
-}
-
-/// The index of a command in its block, and that of a step in the command.
-type Position = (usize, usize);
-
-/// The commands of a block on one key that must run as a transaction.
-struct Group {
-    key: Key,
-    multi: Option<usize>,
-    positions: Vec<Position>,
-    read_only: Option<ReadOnly>,
-}
-
-/// Returns the commands of each key whose steps would be split into several requests.
-///
-/// Does not group commands across a barrier.
-fn split_groups(plans: &[&Plan], max_value_bytes: usize) -> Vec<Group> {
-    let mut by_key: BTreeMap<(usize, &Key), Vec<(Position, &Step)>> = BTreeMap::new();
-    let mut barriers = 0;
-    for (at, plan) in plans.iter().enumerate() {
-        barriers += usize::from(plan.is_barrier());
-        let Plan::Steps(steps, _) = plan else { continue };
-        for (nth, step) in steps.iter().enumerate() {
-            by_key.entry((barriers, &step.key)).or_default().push(((at, nth), step));
-        }
+    match step.action {
+        Action::Read(_) => read_only,
+        Action::Write(..) => combine(read_only, step.read_only),
     }
-    let groups = by_key.into_iter().filter_map(|((_, key), uses)| {
-        let (positions, steps): (Vec<Position>, Vec<&Step>) = uses.into_iter().unzip();
-        if is_one_request(&steps, max_value_bytes) {
-            return None;
-        }
-        let read_only = steps.iter().copied().fold(Some(ReadOnly::Script), with_step);
-        Some(Group { key: key.clone(), multi: steps.first()?.multi, positions, read_only })
-    });
-    groups.collect()
 }
 
-/// Returns `true` if the executor combines a block's steps on one key into a single get or put.
-fn is_one_request(steps: &[&Step], max_value_bytes: usize) -> bool {
-    let commands = steps.iter().map(|step| match &step.action {
-        Action::Write(command, _) if step.read_only.is_none() => Some(command),
-        _ => None,
-    });
+/// Returns `true` if a block's steps on one key are neither all reads, nor writes within the limits of a put.
+fn needs_script(steps: &[&Step], max_value_bytes: usize) -> bool {
+    let commands = steps.iter().map(|step| step.action.command().filter(|_| step.read_only.is_none()));
     match commands.collect::<Option<Vec<&Command>>>().as_deref() {
         Some([earlier @ .., _]) => {
-            earlier.len() < limits::MAX_COMMANDS
-                && !earlier.iter().copied().any(Command::returns_string)
-                && earlier.iter().copied().map(Command::size).sum::<usize>() <= max_value_bytes
+            earlier.len() >= limits::MAX_COMMANDS
+                || earlier.iter().copied().any(Command::returns_string)
+                || earlier.iter().copied().map(Command::size).sum::<usize>() > max_value_bytes
         }
-        _ => steps.len() == 1 || steps.iter().all(|step| matches!(step.action, Action::Read(_))),
+        Some([]) | None => steps.len() > 1 && steps.iter().any(|step| step.action.command().is_some()),
     }
 }
 
@@ -315,19 +456,26 @@ impl Executor<'_> {
 
     /// Runs a block if its watched key is unchanged, and returns the reply to `EXEC`.
     pub(crate) async fn exec(&mut self, block: WatchedBlock) -> Outcome {
-        let WatchedBlock { watched, mut replies, steps, messages } = block;
+        let WatchedBlock { watched, replies, steps } = block;
+        debug_assert!(watched.version.get().is_some(), "the block would run unguarded");
+        debug_assert!(!steps.is_empty() && steps.iter().all(|step| step.key == watched.key));
         (self.watched, self.is_guarded) = (Some(watched), true);
         let mut results = self.run(steps).await;
         // The replies of a transaction that has run are encoded, including its errors.
         if let Some(failed) = results.iter().position(|reply| !matches!(reply, Reply::Encoded(_))) {
             return Err(results.swap_remove(failed));
         }
-        self.state.has_run_watched_block = true;
-        for (at, message) in messages {
-            replies[at] = Some(pubsub::send(self.server, self.state, message).await);
+        let (mut results, mut array) = (results.into_iter(), Vec::with_capacity(replies.len()));
+        for reply in replies {
+            match reply {
+                WatchedReply::Known(reply) => array.push(reply),
+                WatchedReply::NextStep => array.extend(results.next()),
+                WatchedReply::Publish(message) => {
+                    array.push(pubsub::send(self.server, self.state, message).await);
+                }
+            }
         }
-        let mut results = results.into_iter();
-        Ok(Reply::Array(replies.into_iter().filter_map(|reply| reply.or_else(|| results.next())).collect()))
+        Ok(Reply::Array(array))
     }
 }
 
@@ -338,8 +486,10 @@ mod tests {
     use gramme_redis_data::plan::passthrough;
 
     use super::*;
-    use crate::executor::count_requests;
+    use crate::key_batch::{self, KeyBatch};
     use crate::plan::{Query, type_reply};
+    use crate::scripts::transaction_commands;
+    use crate::unit::Unit;
 
     const MAX_VALUE_BYTES: usize = 8;
 
@@ -352,7 +502,7 @@ mod tests {
                 let program = Program::Lua { source: Bytes::new(), keys: Vec::new(), arguments: Vec::new() };
                 script_step(key.clone(), Script { program, is_resp3: false }, read_only)
             };
-            let step = match &command[..1] {
+            match &command[..1] {
                 "R" => Step::new(key.clone(), Action::Read(Query::summary(type_reply))),
                 "D" => write(Command::Delete),
                 "G" => write(Command::GetDel),
@@ -360,8 +510,7 @@ mod tests {
                 "E" => eval(None),
                 "O" => eval(Some(ReadOnly::Script)),
                 _ => eval(Some(ReadOnly::User)),
-            };
-            Step { multi: Some(0), ..step }
+            }
         };
         match command {
             "|" => BarrierCommand::DbSize("0").into(),
@@ -369,49 +518,120 @@ mod tests {
         }
     }
 
-    fn groups(block: &str) -> Vec<(Vec<usize>, Option<ReadOnly>)> {
-        let plans: Vec<Plan> = block.split_whitespace().map(plan).collect();
-        let groups = split_groups(&plans.iter().collect::<Vec<_>>(), MAX_VALUE_BYTES);
-        groups
-            .into_iter()
-            .map(|group| (group.positions.iter().map(|(at, _)| *at).collect(), group.read_only))
-            .collect()
+    fn transaction(block: &str) -> Transaction {
+        let queued = block.split_whitespace().map(|command| QueuedCall {
+            call: Call { spec: None, plan: plan(command) },
+            words: command.bytes().map(|letter| vec![letter].into()).collect(),
+        });
+        let to_script = |key: &Key, commands: Vec<Vec<Bytes>>, read_only| {
+            let script = |words| Script { program: Program::Transaction(vec![words]), is_resp3: false };
+            Ok(commands.into_iter().map(|words| script_step(key.clone(), script(words), read_only)).collect())
+        };
+        Transaction::new(queued.collect(), MAX_VALUE_BYTES, &to_script).expect("the block is small")
+    }
+
+    /// Describes each request by the commands of its script, or else by its key and its number of steps.
+    fn describe(groups: Vec<StepGroup<'_>>, max_bytes: usize) -> Vec<String> {
+        let describe = |batch: &KeyBatch<'_>| {
+            let script = batch.commands().filter_map(transaction_commands).flatten();
+            let script: Vec<_> = script.map(|words| words.concat().escape_ascii().to_string()).collect();
+            match script.is_empty() {
+                true => format!("{}{}", batch.key().key().escape_ascii(), batch.steps.len()),
+                false => script.join(" "),
+            }
+        };
+        key_batch::combine(groups, max_bytes).iter().map(describe).collect()
+    }
+
+    /// Returns the requests of a pipeline whose blocks are in brackets.
+    fn requests(pipeline: &str) -> Vec<String> {
+        let work = pipeline.split(['[', ']']).enumerate().flat_map(|(nth, text)| match nth % 2 {
+            0 => text.split_whitespace().map(plan).map(Work::Command).collect(),
+            _ => vec![Work::Transaction(transaction(text))],
+        });
+        let unit = |work| Unit { spec: None, version: Version::Resp2, request_bytes: 0, work };
+        let (mut units, mut groups) = (work.map(unit).collect::<Vec<_>>(), Vec::new());
+        units.iter_mut().for_each(|unit| unit.lend_steps(&mut groups));
+        describe(groups, MAX_VALUE_BYTES)
     }
 
     #[test]
-    fn blocks_without_transaction_need_one_request() {
+    fn pipelined_steps_on_one_key_share_requests() {
+        assert_eq!(requests("Da Db Da Ra Rab Da"), ["a2", "b1", "a2", "b1", "a1"]);
+        for pipeline in ["Da Ga Da", "Sa Sa Sa", "Oa Oa Ea"] {
+            assert_eq!(requests(pipeline), ["a2", "a1"], "{pipeline}");
+        }
+        assert_eq!(requests("Sa Sa Da"), ["a3"]);
+        for command in ["Da ", "Ra "] {
+            assert_eq!(requests(&command.repeat(limits::MAX_COMMANDS + 1)), ["a64", "a1"]);
+        }
+    }
+
+    #[test]
+    fn blocks_share_gets_but_not_puts() {
+        assert_eq!(requests("Da [Da Da] [Da] Da"), ["a1", "a2", "a1", "a1"]);
+        assert_eq!(requests("Ra [Ra Ra] [Ra] Ra"), ["a5"]);
+    }
+
+    #[test]
+    fn blocks_that_fit_in_one_request_need_no_script() {
         let (deletes, reads) = ("Da ".repeat(limits::MAX_COMMANDS), "Ra ".repeat(200));
         for block in ["Da Ga", "Sa Sa", "Ea Da Ea", "Oa", "Daa", &deletes, &reads] {
-            assert!(groups(block).is_empty(), "{block}");
-            let steps = block.split_whitespace().flat_map(|command| match plan(command) {
-                Plan::Steps(steps, _) => steps,
-                _ => Vec::new(),
-            });
-            assert_eq!(count_requests(steps.collect(), MAX_VALUE_BYTES), 1, "{block}");
+            assert_eq!(requests(&format!("[{block}]")), [format!("a{}", block.matches('a').count())]);
         }
     }
 
     #[test]
-    fn commands_that_would_be_split_form_transaction() {
-        for block in ["Ra Da", "Ga Da", "Ra Dab", "Rba Da", "Oa Ea"] {
-            assert_eq!(groups(block), [(vec![0, 1], None)], "{block}");
+    fn other_blocks_run_as_script() {
+        let deletes = ["Da"; limits::MAX_COMMANDS + 1].join(" ");
+        for block in ["Ra Da", "Ga Da", "Oa Ea", "Sa Sa Sa", &deletes] {
+            assert_eq!(requests(&format!("[{block}]")), [block]);
         }
-        assert_eq!(groups("Sa Sa Sa"), [(vec![0, 1, 2], None)]);
-        assert_eq!(groups(&"Da ".repeat(limits::MAX_COMMANDS + 1)).len(), 1);
-        assert_eq!(groups("Ra Rb Db Dc Da"), [(vec![0, 4], None), (vec![1, 2], None)]);
+        assert_eq!(requests("[Ra Rb Db Dc Da]"), ["Ra Da", "Rb Db", "c1"]);
     }
 
     #[test]
-    fn transaction_spans_neither_keys_nor_barriers() {
-        assert_eq!(groups("Rab Dba"), [(vec![0, 1], None), (vec![0, 1], None)]);
-        assert_eq!(groups("Ra | Ra Da"), [(vec![2, 3], None)]);
+    fn block_is_atomic_on_keys_of_multi_key_commands() {
+        assert_eq!(requests("[Ra Dab]"), ["Ra Da", "b1"]);
+        assert_eq!(requests("[Rba Da]"), ["Ra Da", "b1"]);
+        assert_eq!(requests("[Rab Dba]"), ["Ra Da", "Rb Db"]);
+    }
+
+    #[test]
+    fn block_is_one_request_whatever_the_limit_for_pipelines() {
+        let kinds = ["Ra", "Da", "Ga", "Sa", "Ea", "Oa", "Ua", "Daa"];
+        for nth in 0..kinds.len().pow(3) {
+            let block = [0, 1, 2].map(|digit| kinds[nth / kinds.len().pow(digit) % kinds.len()]).join(" ");
+            assert_eq!(describe(transaction(&block).first_groups().collect(), 0).len(), 1, "{block}");
+        }
+    }
+
+    #[test]
+    fn script_does_not_span_barrier() {
+        assert_eq!(requests("[Ra | Ra Da]"), ["a1"]);
+        assert_eq!(describe(transaction("Ra | Ra Da").parts[1].groups().collect(), 0), ["Ra Da"]);
+    }
+
+    #[test]
+    fn replies_return_to_their_commands() {
+        let mut transaction = transaction("Rba Daab");
+        let batches = key_batch::combine(transaction.first_groups().collect(), 0);
+        for (nth, step) in batches.into_iter().flat_map(|batch| batch.steps).enumerate() {
+            step.reply = Some(nth.into());
+        }
+        assert_eq!(transaction.first_groups().count(), 0);
+        let calls = transaction.into_calls();
+        let replies = calls.iter().flat_map(|call| call.plan.steps()).flat_map(|step| step.reply.clone());
+        assert_eq!(replies.collect::<Vec<_>>(), [3, 0, 1, 2, 4].map(Reply::Integer));
     }
 
     #[test]
     fn transaction_of_reader_never_writes() {
-        assert_eq!(groups("Ra Oa"), [(vec![0, 1], Some(ReadOnly::Script))]);
+        let reasons = |block| transaction(block).steps().map(|step| step.read_only).collect::<Vec<_>>();
+        assert_eq!(reasons("Oa Ea"), [None; 2]);
+        assert_eq!(reasons("Ra Oa"), [Some(ReadOnly::Script); 2]);
         for block in ["Ra Ua", "Oa Ua", "Ua Oa"] {
-            assert_eq!(groups(block), [(vec![0, 1], Some(ReadOnly::User))], "{block}");
+            assert_eq!(reasons(block), [Some(ReadOnly::User); 2], "{block}");
         }
     }
 

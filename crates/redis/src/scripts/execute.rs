@@ -20,16 +20,17 @@ impl Executor<'_> {
     pub(crate) async fn run_scripts(
         &self,
         key: &Key,
-        commands: &[Command],
+        commands: &[&Command],
         read_only: Option<ReadOnly>,
     ) -> Result<(Replies, Bytes), RequestError> {
         let joined = join_transaction(commands);
+        let joined = joined.as_ref();
         let commands = joined.as_ref().map_or(commands, std::slice::from_ref);
         let (replies, context) = match read_only {
             Some(reason) => (self.run_on_snapshot(key, commands, reason).await?, Bytes::new()),
             None => match self.write(key, commands).await {
                 Ok(stored) => (stored.replies, stored.context),
-                Err(RequestError::Put(PutError::ReadOnly)) if commands.iter().all(is_script) => {
+                Err(RequestError::Put(PutError::ReadOnly)) if commands.iter().copied().all(is_script) => {
                     (self.run_on_snapshot(key, commands, ReadOnly::Bucket).await?, Bytes::new())
                 }
                 Err(failed) => return Err(failed),
@@ -42,7 +43,7 @@ impl Executor<'_> {
     async fn run_on_snapshot(
         &self,
         key: &Key,
-        scripts: &[Command],
+        scripts: &[&Command],
         reason: ReadOnly,
     ) -> Result<Replies, RequestError> {
         let found = self.get(key, None).await?;
@@ -50,8 +51,9 @@ impl Executor<'_> {
             let checked = version.condition.check_write(&found.object);
             checked.map_err(|changed| RequestError::Put(PutError::Rejected(changed.into())))?;
         }
-        let (entry, key, scripts, peer) =
-            (Entry::from_object(&found.object), key.clone(), scripts.to_vec(), self.peer);
+        debug_assert!(scripts.iter().copied().all(is_script), "other commands need a put");
+        let scripts: Vec<Command> = scripts.iter().copied().cloned().collect();
+        let (entry, key, peer) = (Entry::from_object(&found.object), key.clone(), self.peer);
         let work = move |attempt: &mut Attempt<'_>| -> Result<Replies, MutationError> {
             let mut sandbox = Sandbox::new(attempt, key.bucket(), Some(key.clone()), Some(peer));
             let mut replies = Replies::new();
@@ -121,9 +123,10 @@ impl Executor<'_> {
 
 /// Joins the steps of a transaction, each of which holds one Redis command, into one script. Returns `None` if
 /// `commands` are not such steps.
-fn join_transaction(commands: &[Command]) -> Option<Command> {
+fn join_transaction(commands: &[&Command]) -> Option<Command> {
     let Command::Script(Script { is_resp3, .. }) = commands.first()? else { return None };
-    let parts: Vec<&[Vec<Bytes>]> = commands.iter().map(transaction_commands).collect::<Option<_>>()?;
+    let parts: Vec<&[Vec<Bytes>]> =
+        commands.iter().copied().map(transaction_commands).collect::<Option<_>>()?;
     Some(Command::Script(Script { program: Program::Transaction(parts.concat()), is_resp3: *is_resp3 }))
 }
 
@@ -145,8 +148,8 @@ mod tests {
     #[test]
     fn steps_of_transaction_run_as_one_script() {
         let steps = [transaction(&["a"]), transaction(&["b"])];
-        assert_eq!(join_transaction(&steps), Some(transaction(&["a", "b"])));
-        assert_eq!(join_transaction(&[transaction(&["a"]), Command::Delete]), None);
+        assert_eq!(join_transaction(&steps.each_ref()), Some(transaction(&["a", "b"])));
+        assert_eq!(join_transaction(&[&steps[0], &Command::Delete]), None);
         let encoded = [Bytes::from(":1\r\n"), Bytes::from(":2\r\n")];
         let replies = split_transaction(vec![Ok(gramme_object::Reply::Strings(encoded.to_vec()))]);
         assert_eq!(replies.into_iter().map(render).collect::<Vec<_>>(), encoded.map(Reply::Encoded));

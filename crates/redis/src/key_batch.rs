@@ -1,0 +1,153 @@
+//! Combines the steps of a pipeline into gets and puts.
+//!
+//! Steps on the same key keep their order: consecutive writes become one put, and consecutive reads become one get. A
+//! hot counter therefore needs only one put for many increments. Steps arrive in groups, which are never split, so
+//! the atomicity of a transaction does not depend on the rules in this module.
+
+use std::time::Duration;
+
+use gramme_object::{Command, Key, MutationError, limits};
+use gramme_quorum::PutError;
+use gramme_resp::Reply;
+
+use crate::error::is_disk_full;
+use crate::plan::{Action, Step};
+use crate::scripts::is_script;
+
+/// One or more pending steps on one key that run in the same get or put.
+pub(crate) struct StepGroup<'a> {
+    /// The name of the first step's command, for the slow log.
+    name: &'static str,
+    steps: &'a mut [Step],
+    is_atomic: bool,
+}
+
+impl<'a> StepGroup<'a> {
+    /// Creates the group of a step outside a transaction.
+    pub(crate) const fn single(name: &'static str, step: &'a mut Step) -> Self {
+        Self { name, steps: std::slice::from_mut(step), is_atomic: false }
+    }
+
+    /// Creates a group of reads that see one value, or of writes that are stored together and separately from all
+    /// others. Omits the steps that have run, and returns `None` if all have.
+    pub(crate) fn atomic(name: &'static str, steps: &'a mut [Step]) -> Option<Self> {
+        let first = steps.iter().position(Step::is_pending)?;
+        Some(Self { name, steps: &mut steps[first..], is_atomic: true })
+    }
+
+    fn key(&self) -> &Key {
+        &self.steps[0].key
+    }
+}
+
+/// The steps of one get or one put.
+pub(crate) struct KeyBatch<'a> {
+    /// The name of the first step's command, for the slow log.
+    pub(crate) name: &'static str,
+    pub(crate) steps: Vec<&'a mut Step>,
+    /// Whether the steps include an atomic group.
+    pub(crate) is_atomic: bool,
+    /// The number of batches for the same key that must run before this one.
+    pub(crate) round: usize,
+    /// The duration of the get or put.
+    pub(crate) duration: Duration,
+    /// The size of the value that was read, or of the data that is written, in bytes.
+    pub(crate) bytes: usize,
+}
+
+impl<'a> KeyBatch<'a> {
+    pub(crate) fn new(group: StepGroup<'a>, round: usize) -> Self {
+        let (name, duration) = (group.name, Duration::ZERO);
+        let mut batch = Self { name, steps: Vec::new(), is_atomic: false, round, duration, bytes: 0 };
+        batch.append(group);
+        batch
+    }
+
+    pub(crate) fn key(&self) -> &Key {
+        &self.steps[0].key
+    }
+
+    pub(crate) fn commands(&self) -> impl Iterator<Item = &Command> {
+        self.steps.iter().filter_map(|step| step.action.command())
+    }
+
+    pub(crate) fn has_scripts(&self) -> bool {
+        self.commands().any(is_script)
+    }
+
+    /// Returns `true` if a group on the same key can share the get or put, given that a put is limited to about
+    /// `max_bytes`.
+    fn can_append(&self, group: &StepGroup<'_>, max_bytes: usize) -> bool {
+        let (last, next) = (&self.steps[self.steps.len() - 1], &group.steps[0]);
+        let is_full = self.steps.len() >= limits::MAX_COMMANDS;
+        match (&last.action, &next.action) {
+            (Action::Read(_), Action::Read(_)) => !is_full || group.is_atomic,
+            (Action::Write(previous, _), Action::Write(command, _)) => {
+                !(is_full || self.is_atomic || group.is_atomic || previous.returns_string())
+                    && last.read_only == next.read_only
+                    && (self.bytes <= max_bytes || command.size() == 0)
+            }
+            (Action::Read(_), Action::Write(..)) | (Action::Write(..), Action::Read(_)) => false,
+        }
+    }
+
+    fn append(&mut self, group: StepGroup<'a>) {
+        self.is_atomic |= group.is_atomic;
+        for step in group.steps {
+            debug_assert!(step.is_pending(), "a step runs once");
+            if let Some(last) = self.steps.last() {
+                debug_assert!(last.key == step.key && last.read_only == step.read_only);
+                debug_assert_eq!(last.action.query().is_some(), step.action.query().is_some());
+                debug_assert!(
+                    !last.action.command().is_some_and(Command::returns_string),
+                    "a put reserves memory only for its last reply"
+                );
+            }
+            self.bytes += step.action.command().map_or(0, Command::size);
+            self.steps.push(step);
+        }
+    }
+
+    /// Sets the reply of each pending step.
+    pub(crate) fn answer_pending(&mut self, reply: &Reply) {
+        for step in &mut self.steps {
+            step.reply.get_or_insert_with(|| reply.clone());
+        }
+    }
+
+    /// Drops all replies, so that the steps are pending again.
+    pub(crate) fn drop_replies(&mut self) {
+        self.steps.iter_mut().for_each(|step| step.reply = None);
+    }
+
+    /// Returns `true` if the batch changed nothing, and some of its commands may succeed by themselves.
+    pub(crate) fn should_split(&self, failed: &PutError) -> bool {
+        let may_concern_one = match failed {
+            PutError::Rejected(
+                MutationError::TooLarge { .. }
+                | MutationError::ScriptTimeout { .. }
+                | MutationError::RepliesTooLarge { .. },
+            ) => true,
+            PutError::ReadOnly => self.has_scripts(),
+            other => is_disk_full(other),
+        };
+        may_concern_one && !self.is_atomic && self.steps.len() > 1
+    }
+}
+
+/// Combines groups into gets and puts of about `max_bytes` at most, sorted by the round in which they run.
+pub(crate) fn combine(mut groups: Vec<StepGroup<'_>>, max_bytes: usize) -> Vec<KeyBatch<'_>> {
+    groups.sort_by(|one, other| one.key().cmp(other.key()));
+    let mut batches: Vec<KeyBatch<'_>> = Vec::with_capacity(groups.len());
+    for group in groups {
+        match batches.last_mut().filter(|last| last.key() == group.key()) {
+            Some(last) if last.can_append(&group, max_bytes) => last.append(group),
+            last => {
+                let round = last.map_or(0, |last| last.round + 1);
+                batches.push(KeyBatch::new(group, round));
+            }
+        }
+    }
+    batches.sort_by_key(|batch| batch.round);
+    batches
+}

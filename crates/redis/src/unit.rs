@@ -1,0 +1,168 @@
+//! Units, which are the commands and transactions of a pipeline.
+//!
+//! A unit owns its steps, and each step owns its reply. The executor only borrows the steps, so a unit can run partly
+//! with its batch, and continue alone with the steps that have no reply.
+
+use std::ops::AddAssign;
+
+use gramme_resp::{Reply, Version};
+
+use crate::executor::Executor;
+use crate::key_batch::StepGroup;
+use crate::listing::ClientInput;
+use crate::memory::STEP_BYTES;
+use crate::plan::{Plan, Step};
+use crate::session::ConnectionState;
+use crate::table::CommandSpec;
+use crate::transaction::Transaction;
+
+/// The number of commands at which a batch ends.
+pub(crate) const MAX_BATCH_COMMANDS: usize = 128;
+
+/// The size of a batch, or of a part of it.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct BatchSize {
+    pub(crate) commands: usize,
+    /// The memory of the arguments and plans, in bytes.
+    pub(crate) bytes: usize,
+}
+
+impl AddAssign for BatchSize {
+    fn add_assign(&mut self, other: Self) {
+        self.commands += other.commands;
+        self.bytes += other.bytes;
+    }
+}
+
+/// The units that run together, in the order of their requests.
+#[derive(Default)]
+pub(crate) struct Batch {
+    pub(crate) units: Vec<Unit>,
+    pub(crate) size: BatchSize,
+}
+
+impl Batch {
+    pub(crate) fn push(&mut self, unit: Unit) {
+        debug_assert!(self.units.last().and_then(Unit::barrier).is_none(), "a barrier ends its batch");
+        let queued = match &unit.work {
+            Work::Command(_) | Work::Watched(..) => 0,
+            Work::Transaction(transaction) => transaction.calls().count(),
+        };
+        self.size += BatchSize { commands: 1 + queued, bytes: unit.request_bytes };
+        self.units.push(unit);
+    }
+}
+
+/// A command or a transaction, from its plan to its reply.
+pub(crate) struct Unit {
+    /// The command to count in the statistics, or `None` if the request was queued or rejected.
+    pub(crate) spec: Option<&'static CommandSpec>,
+    /// The protocol version of the reply.
+    pub(crate) version: Version,
+    /// The memory of the arguments and plans, in bytes.
+    pub(crate) request_bytes: usize,
+    pub(crate) work: Work,
+}
+
+pub(crate) enum Work {
+    Command(Plan),
+    Transaction(Transaction),
+    /// An `EXEC` after `WATCH`, whose whole block has one plan.
+    Watched(Plan, Box<BlockEffects>),
+}
+
+/// The effects of a watched block on its connection.
+pub(crate) struct BlockEffects {
+    /// The commands to count in the statistics.
+    pub(crate) specs: Vec<&'static CommandSpec>,
+    /// The state after commands such as `SELECT`, which applies only if the block runs.
+    pub(crate) state: ConnectionState,
+}
+
+impl Unit {
+    /// Creates the unit of a request that could not be planned.
+    pub(crate) fn rejected(error: Reply, version: Version) -> Self {
+        Self { spec: None, version, request_bytes: 0, work: Work::Command(error.into()) }
+    }
+
+    fn name(&self) -> &'static str {
+        self.spec.map_or("", CommandSpec::name)
+    }
+
+    /// Returns the sum of `measure` over all steps.
+    fn sum_steps(&self, measure: impl Fn(&Step) -> usize) -> usize {
+        match &self.work {
+            Work::Command(plan) | Work::Watched(plan, _) => plan.steps().iter().map(measure).sum(),
+            Work::Transaction(transaction) => transaction.steps().map(measure).sum(),
+        }
+    }
+
+    /// Returns the number of potentially large replies that are still missing.
+    pub(crate) fn reads(&self) -> usize {
+        let barriers = match &self.work {
+            Work::Command(plan) | Work::Watched(plan, _) => usize::from(plan.is_barrier()),
+            Work::Transaction(transaction) => transaction.barriers().count(),
+        };
+        barriers + self.sum_steps(|step| usize::from(step.is_pending() && step.action.returns_data()))
+    }
+
+    /// Returns the memory of the steps and their replies, in bytes.
+    pub(crate) fn step_bytes(&self) -> usize {
+        self.sum_steps(|step| STEP_BYTES + step.reply.as_ref().unwrap_or(&Reply::Null).size())
+    }
+
+    /// Returns the name of the first barrier that has not run.
+    pub(crate) fn barrier(&self) -> Option<&'static str> {
+        match &self.work {
+            Work::Command(plan) | Work::Watched(plan, _) => plan.is_barrier().then(|| self.name()),
+            Work::Transaction(transaction) => transaction.barriers().next(),
+        }
+    }
+
+    /// Returns `true` if a step or a barrier has not run.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.barrier().is_some() || self.sum_steps(|step| usize::from(step.is_pending())) > 0
+    }
+
+    /// Returns `true` if no later command may be planned until this unit has run.
+    pub(crate) fn ends_batch(&self, is_subscribed: bool) -> bool {
+        match &self.work {
+            Work::Command(plan) | Work::Watched(plan, _) => plan.ends_batch(is_subscribed),
+            Work::Transaction(transaction) => {
+                transaction.calls().any(|call| call.plan.ends_batch(is_subscribed))
+            }
+        }
+    }
+
+    /// Fails the commands that did not run while they were planned.
+    pub(crate) fn fail(&mut self, error: &Reply) {
+        match &mut self.work {
+            Work::Command(plan) | Work::Watched(plan, _) => plan.fail(error),
+            Work::Transaction(transaction) => transaction.fail(error),
+        }
+    }
+
+    /// Adds the pending steps that precede the first barrier to `groups`.
+    pub(crate) fn lend_steps<'a>(&'a mut self, groups: &mut Vec<StepGroup<'a>>) {
+        let name = self.name();
+        match &mut self.work {
+            Work::Command(Plan::Steps(steps, _)) => {
+                let pending = steps.iter_mut().filter(|step| step.is_pending());
+                groups.extend(pending.map(|step| StepGroup::single(name, step)));
+            }
+            Work::Command(Plan::Done(_) | Plan::Barrier(_) | Plan::PubSub(_)) | Work::Watched(..) => {}
+            Work::Transaction(transaction) => groups.extend(transaction.first_groups()),
+        }
+    }
+
+    /// Runs the pending steps and the barriers.
+    pub(crate) async fn run(&mut self, executor: &mut Executor<'_>, client: &mut ClientInput<'_>) {
+        let mut groups = Vec::new();
+        self.lend_steps(&mut groups);
+        executor.run_groups(groups, false).await;
+        match &mut self.work {
+            Work::Command(plan) | Work::Watched(plan, _) => executor.run_barrier(plan, client).await,
+            Work::Transaction(transaction) => transaction.run(executor, client).await,
+        }
+    }
+}
