@@ -18,7 +18,7 @@ use gramme_quorum::PutError;
 use gramme_ring::NodeId;
 use gramme_step::{ClientRequestId, Instant, RequestId};
 use gramme_vclock::Context;
-use gramme_wire::peer::{ForwardResult, Put};
+use gramme_wire::peer::{Put, PutOutput};
 use smallvec::SmallVec;
 
 /// The maximum number of puts in the deduplication table. Beyond this, the oldest are evicted early.
@@ -54,7 +54,7 @@ pub(crate) struct PutId {
     pub(crate) boot: u64,
 }
 
-type Outcome = Result<ForwardResult, PutError>;
+type Outcome = Result<PutOutput, PutError>;
 /// The clients and peers that are waiting for the outcome of one put. There is usually only one.
 type Requesters = SmallVec<[PutRequester; 1]>;
 
@@ -110,7 +110,7 @@ pub(crate) enum DedupResult {
 /// The object is dropped because it can be large. The context must then not cover the object's other
 /// versions, which the writer has not seen. If the command replies are large, a duplicate gets an error
 /// meaning that the put may have been stored.
-fn outcome_for_duplicates(done: ForwardResult, writer_context: Context) -> Outcome {
+fn outcome_for_duplicates(done: PutOutput, writer_context: Context) -> Outcome {
     if done.replies.len() > MAX_STORED_REPLIES
         || done.dot.is_none() && done.object.is_some()
         || done
@@ -123,7 +123,7 @@ fn outcome_for_duplicates(done: ForwardResult, writer_context: Context) -> Outco
     let Some(dot) = done.dot.filter(|_| done.object.is_some()) else { return Ok(done) };
     let mut context = writer_context;
     context.insert(dot);
-    Ok(ForwardResult { context, object: None, ..done })
+    Ok(PutOutput { context, object: None, ..done })
 }
 
 /// The puts that a shard has accepted recently, with their outcomes or the requesters that wait for them.

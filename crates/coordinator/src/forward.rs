@@ -311,7 +311,7 @@ impl Coordinator {
         &mut self,
         cx: &mut StepContext,
         id: RequestId,
-        outcome: Result<peer::ForwardResult, PutError>,
+        outcome: Result<peer::PutOutput, PutError>,
     ) {
         let Some(forward) = self.forwards.remove(cx, id) else { return debug_panic!("the put has ended") };
         self.complete(cx, forward.put_id, outcome);

@@ -701,7 +701,7 @@ fn session_context(cx: &StepContext, key: &Key, contexts: &[Bytes]) -> Result<Co
 /// Returns the object of a get that had no projection.
 fn whole(object: ReadObject) -> Result<Object, GetError> {
     let ReadObject::Whole(object) = object else {
-        debug_assert!(false, "a get without a projection returned an excerpt");
+        debug_panic!("a get without a projection returned an excerpt");
         return Err(GetError::Other);
     };
     Ok(object)

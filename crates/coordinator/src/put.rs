@@ -46,7 +46,7 @@ use gramme_step::{
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    self, Durability, ForwardResult, Priority, ReplicaStatus, ReplyHeader, Write, WriteReply,
+    self, Durability, Priority, PutOutput, ReplicaStatus, ReplyHeader, Write, WriteReply,
 };
 
 pub(crate) use self::apply::CurrentValue;
@@ -422,7 +422,7 @@ impl Coordinator {
                 self.notify_puts_ended(local.cx);
             }
             (Stage::Preparing(..), Exit::Unchanged(replies)) => {
-                self.complete(local.cx, put_id, Ok(ForwardResult { replies, ..ForwardResult::default() }));
+                self.complete(local.cx, put_id, Ok(PutOutput { replies, ..PutOutput::default() }));
             }
             (Stage::Preparing(..), Exit::Failed(error)) => {
                 local.cx.stats.puts_too_many_siblings += u64::from(error.code() == "too-many-siblings");
@@ -843,7 +843,7 @@ impl Coordinator {
         &mut self,
         cx: &mut StepContext,
         put_id: PutId,
-        outcome: Result<ForwardResult, PutError>,
+        outcome: Result<PutOutput, PutError>,
     ) {
         if self.put_queues.is_running(put_id) {
             return self.complete_batch(cx, put_id, outcome);

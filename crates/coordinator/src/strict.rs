@@ -25,7 +25,7 @@ use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
 use gramme_step::{ClientRequestId, LoadFailed, RequestId, StepContext, Timer};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{ForwardResult, Put, StrictReply, StrictRequest};
+use gramme_wire::peer::{Put, PutOutput, StrictReply, StrictRequest};
 
 use self::decide::{Decision, decide};
 use crate::dedup::{PutId, PutRequester};
@@ -42,7 +42,7 @@ const MAX_RUNNING_REWRITES: usize = 32;
 const MAX_WAITING_REWRITES: usize = 8_192;
 
 /// What the client is told once a majority has confirmed it: a result, or a rejection such as a failed condition.
-type Answer = Result<ForwardResult, PutError>;
+type Answer = Result<PutOutput, PutError>;
 
 /// The operations that one shard is proposing.
 #[derive(Debug, Default)]
@@ -67,7 +67,7 @@ struct Proposal {
     accepted: Vec<(NodeId, Option<(Rank, Bytes)>)>,
     failed: Vec<(NodeId, ReplicaError)>,
     /// The versions in which the operation has changed the key, oldest first. Any of them may take effect.
-    writes: Vec<(Rank, ForwardResult)>,
+    writes: Vec<(Rank, PutOutput)>,
     /// Whether an owner has rejected the current ballot, so that a retry is scheduled.
     is_preempted: bool,
     backoff_us: u64,
@@ -499,8 +499,8 @@ impl Coordinator {
             return debug_panic!("the operation has ended");
         };
         let Some(put_id) = proposal.put_id else { return };
-        let with_receipt = |result: ForwardResult| match result.dot {
-            Some(_) => ForwardResult { receipt: proposal.receipt(local), ..result },
+        let with_receipt = |result: PutOutput| match result.dot {
+            Some(_) => PutOutput { receipt: proposal.receipt(local), ..result },
             None => result,
         };
         let outcome = answer.map(with_receipt);

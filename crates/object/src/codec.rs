@@ -18,7 +18,7 @@
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 use gramme_vclock::{Actor, Context, Dot, VersionSet};
 
-use crate::crdt_layout::EncodedState;
+use crate::crdt::layout::EncodedState;
 use crate::{Ballot, Content, ContentError, Object, Rank, Sibling, StrictVersion, Timestamp};
 
 /// The version of the object encoding. No other version exists yet.

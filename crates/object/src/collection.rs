@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::crdt_element::{Kind, field_value};
-use crate::crdt_layout::{EncodedState, entry_name};
-use crate::crdt_state::CrdtState;
+use crate::crdt::element::{Kind, field_value};
+use crate::crdt::layout::{EncodedState, entry_name};
+use crate::crdt::state::CrdtState;
 use crate::{Content, Score, SortedSet};
 
 /// The string, hash, set or sorted set stored under a key in a bucket of type `redis`.

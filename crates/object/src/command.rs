@@ -6,9 +6,9 @@
 use bytes::Bytes;
 use gramme_vclock::Actor;
 
-use crate::crdt_element::{Kind, WriteOrigin};
-use crate::crdt_executor::CommandExecutor;
-use crate::crdt_state::CrdtState;
+use crate::crdt::element::{Kind, WriteOrigin};
+use crate::crdt::executor::CommandExecutor;
+use crate::crdt::state::CrdtState;
 use crate::{Content, Expiry, MemberRange, Score, ScoreCondition, Script, Timestamp, Value};
 
 /// The minimum encoded size of a hash field or set member, excluding its name, in bytes.

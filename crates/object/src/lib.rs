@@ -4,13 +4,7 @@
 mod codec;
 mod collection;
 mod command;
-mod crdt_apply;
-mod crdt_element;
-mod crdt_executor;
-mod crdt_layout;
-mod crdt_patch;
-mod crdt_read;
-mod crdt_state;
+mod crdt;
 mod expiry;
 mod float;
 #[cfg(any(test, fuzzing))]
@@ -34,8 +28,8 @@ mod visible;
 pub use codec::{DecodeError, FORMAT_VERSION};
 pub use collection::{Collection, Value, ValueView};
 pub use command::{Command, CommandError, Replies, Reply, parse_integer};
-pub use crdt_apply::{CommandContext, CommandOutcome, CrdtOutcome, CrdtVersion, CrdtWrite, Freshness};
-pub use crdt_patch::{Excerpt, PatchPolicy, Projection};
+pub use crdt::apply::{CommandContext, CommandOutcome, CrdtOutcome, CrdtVersion, CrdtWrite, Freshness};
+pub use crdt::patch::{Excerpt, PatchPolicy, Projection};
 pub use expiry::Expiry;
 pub use float::Float;
 pub use key::{DEFAULT_TYPE, GROUPED_TYPE, Key, KeyError, REDIS_TYPE, STRICT_TYPE};

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 
 use crate::Score;
-use crate::crdt_layout::{EncodedState, entry_name};
+use crate::crdt::layout::{EncodedState, entry_name};
 
 /// A member's score and its index in order of name. The derived order is that of the sorted set.
 type Position = (Score, usize);

@@ -12,9 +12,9 @@ use std::fmt;
 
 use gramme_vclock::{Actor, Context, Dot, VersionSet};
 
-use crate::crdt_element::WriteOrigin;
-use crate::crdt_layout::EncodedState;
-use crate::crdt_state::CrdtState;
+use crate::crdt::element::WriteOrigin;
+use crate::crdt::layout::EncodedState;
+use crate::crdt::state::CrdtState;
 use crate::{ConflictResolution, CrdtVersion, Object, Sibling, TimeBounds, Timestamp, VisibleObject};
 
 /// The actor and timestamp of all commands on strict keys.

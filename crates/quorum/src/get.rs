@@ -25,7 +25,7 @@
 //! excerpt in place of its large values. It describes exactly that owner's versions, so it is used only if they
 //! are the versions of the merged replies.
 
-use gramme_base::{NodeId, planted};
+use gramme_base::{NodeId, debug_panic, planted};
 use gramme_object::{Excerpt, Object, PartialObject, Projection, ReadObject};
 use gramme_vclock::{Context, Dot};
 
@@ -460,7 +460,7 @@ impl GetFsm {
         let Some(participant) =
             self.tracker.participants.iter_mut().find(|participant| participant.node == from)
         else {
-            debug_assert!(false, "a follow-up request went to a node that is not a participant");
+            debug_panic!("a follow-up request went to a node that is not a participant");
             return GetAction::Wait;
         };
         // The reply is late if the replica has failed or the request was abandoned in the meantime.

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use gramme_api::{ClientGet, ClientPut};
+use gramme_base::debug_panic;
 use gramme_connections::reservation::MemoryTimeout;
 use gramme_connections::turns;
 use gramme_object::{Command, Expiry, Key, Projection, WriteOp};
@@ -440,7 +441,7 @@ impl<'a> Executor<'a> {
         let context = match outcome {
             Ok(Progress::Done { context }) => context,
             Ok(Progress::NeedsMemory { .. }) => {
-                return debug_assert!(false, "a deferred batch has no outcome");
+                return debug_panic!("a deferred batch has no outcome");
             }
             Err(failed) => {
                 batch.drop_replies();

@@ -181,9 +181,9 @@ messages! {
         pub put: Put,
     }
 
-    /// The result of a forwarded put that was acknowledged.
+    /// The result of an acknowledged put, before the node that serves the client signs its context.
     #[derive(Default)]
-    pub struct ForwardResult {
+    pub struct PutOutput {
         /// The writer's causal context, including this write. If `return_body` was set, the context of the
         /// returned object.
         pub context: Context,
@@ -191,7 +191,7 @@ messages! {
         pub receipt: Receipt,
         /// The key as a reader sees it after the put, if `return_body` was set.
         pub object: Option<EncodedView>,
-        /// The write ID (dot) of the version that the forwarded put created, or `None` if its CRDT commands
+        /// The write ID (dot) of the version that the put created, or `None` if its CRDT commands
         /// left the key unchanged.
         pub dot: Option<Dot>,
         pub replies: Replies,
@@ -206,7 +206,7 @@ messages! {
         pub header: ReplyHeader,
         /// The coordinator's hybrid logical clock, which is at least the timestamp of the write.
         pub timestamp: Timestamp,
-        pub outcome: Result<ForwardResult, PutError>,
+        pub outcome: Result<PutOutput, PutError>,
     }
 
     /// A node's status, sent to peers periodically and immediately on a new connection.

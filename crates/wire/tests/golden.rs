@@ -23,12 +23,12 @@ use gramme_wire::client::{
 use gramme_wire::join::{Join, JoinError, JoinReply};
 use gramme_wire::peer::{
     CompareRange, CompareRangeReply, DiskPressure, Drain, DrainReply, DuplicateIdentity, Durability, Forward,
-    ForwardReply, ForwardResult, GetLayout, GetProgress, Gossip, HandoffWatermark, Health, Heartbeat, Hint,
-    HintReply, LayoutDeltas, Leaves, LeavesReply, ListKeys, ListKeysReply, ListedRow, LogPosition, NewLayout,
+    ForwardReply, GetLayout, GetProgress, Gossip, HandoffWatermark, Health, Heartbeat, Hint, HintReply,
+    LayoutDeltas, Leaves, LeavesReply, ListKeys, ListKeysReply, ListedRow, LogPosition, NewLayout,
     PartitionLeaves, PartitionSeenSet, PaxosMessage, Progress, Properties, PropertiesReply,
-    PropertiesVersion, Put, RangeDigest, Read, ReadExtras, ReadReply, ReadReplyExtras, Repair, ReplicaStatus,
-    ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Roots, RootsReply, SignedPosition,
-    StrictReply, StrictRequest, Timeline, Unsupported, WatchedHash, Write, WriteReply,
+    PropertiesVersion, Put, PutOutput, RangeDigest, Read, ReadExtras, ReadReply, ReadReplyExtras, Repair,
+    ReplicaStatus, ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Roots, RootsReply,
+    SignedPosition, StrictReply, StrictRequest, Timeline, Unsupported, WatchedHash, Write, WriteReply,
 };
 use gramme_wire::{ClientMessage, JoinMessage, PeerMessage, WireError};
 use proptest::prelude::*;
@@ -171,7 +171,7 @@ fn peer_messages() -> Vec<PeerMessage> {
     let receipt = Receipt { acks: 3, primaries: 3, fallbacks: 0, zones: 1, synced: 2 };
     let promise = Ballot { round: 3, actor: Actor(4) };
     let rank = Rank { ballot: promise, counter: 5 };
-    let done = ForwardResult {
+    let done = PutOutput {
         token: Some(rank),
         context: context(),
         receipt,

@@ -1,6 +1,6 @@
 //! Sends the bases of a patched collection to a replica that lacks them.
 //!
-//! A write that creates a patch leaves out its bases (`object/src/crdt_patch.rs`). A replica lacks one if it was
+//! A write that creates a patch leaves out its bases (`object/src/crdt/patch.rs`). A replica lacks one if it was
 //! down, if it is a fallback, or if the patch has overtaken the much larger write that created the base. It then
 //! rejects every write to the key. Answering each with the whole state would delay the base even more, so at most
 //! one whole state per key and replica is in flight. The other writes wait for it, and are then sent again.

@@ -21,7 +21,7 @@ use gramme_object::{Key, Mutation, WriteOp};
 use gramme_quorum::{GetOptions, PutError, PutOptions};
 use gramme_shard::ShardContext;
 use gramme_step::{Instant, RequestId, StepContext, Timer};
-use gramme_wire::peer::{ForwardResult, Put};
+use gramme_wire::peer::{Put, PutOutput};
 
 use crate::Coordinator;
 use crate::dedup::PutId;
@@ -230,7 +230,7 @@ impl Coordinator {
         &mut self,
         cx: &mut StepContext,
         put_id: PutId,
-        outcome: Result<ForwardResult, PutError>,
+        outcome: Result<PutOutput, PutError>,
     ) {
         let Some(Batch { key, started_at, written_bytes, puts }) = self.put_queues.running.remove(&put_id)
         else {
@@ -245,7 +245,7 @@ impl Coordinator {
                 let mut replies = std::mem::take(&mut result.replies).into_iter();
                 for WaitingPut { put_id, put, .. } in puts.into_iter().map(|each| each.state) {
                     let replies = replies.by_ref().take(put.mutation.commands().len()).collect();
-                    self.complete(cx, put_id, Ok(ForwardResult { replies, ..result.clone() }));
+                    self.complete(cx, put_id, Ok(PutOutput { replies, ..result.clone() }));
                 }
             }
             Err(PutError::Overloaded) if puts.iter().any(is_late) => {

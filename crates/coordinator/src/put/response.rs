@@ -14,7 +14,7 @@ use gramme_shard::empty_header;
 use gramme_step::StepContext;
 use gramme_vclock::Context;
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{ForwardReply, ForwardResult, ReplicaStatus};
+use gramme_wire::peer::{ForwardReply, PutOutput, ReplicaStatus};
 
 use super::{PreparedWrite, PutParams};
 use crate::dedup::PutRequester;
@@ -36,7 +36,7 @@ pub(super) fn build_result(
     fsm: &PutFsm,
     prepared: &PreparedWrite,
     receipt: Receipt,
-) -> ForwardResult {
+) -> PutOutput {
     let visible = (params.options.return_body && prepared.is_stored).then(|| {
         let state = (*prepared.state).clone();
         state
@@ -65,7 +65,7 @@ pub(super) fn build_result(
         }
     };
     let object = visible.map(|object| object.encode());
-    ForwardResult {
+    PutOutput {
         context,
         receipt,
         object,
@@ -79,7 +79,7 @@ pub(super) fn build_result(
 pub(super) fn send_outcome(
     cx: &mut StepContext,
     requester: PutRequester,
-    outcome: Result<ForwardResult, PutError>,
+    outcome: Result<PutOutput, PutError>,
 ) {
     match requester {
         PutRequester::Client(request_id, key) => {
@@ -104,7 +104,7 @@ pub(super) fn send_outcome(
     }
 }
 
-fn put_response(cx: &StepContext, key: &Key, outcome: Result<ForwardResult, PutError>) -> Response {
+fn put_response(cx: &StepContext, key: &Key, outcome: Result<PutOutput, PutError>) -> Response {
     Response::Put(outcome.and_then(|done| {
         let context = done.dot.map(|_| cx.config.signing_keys.sign(key, &done.context)).unwrap_or_default();
         let object = done.object.map(|object| object.decode()).transpose();

@@ -10,7 +10,7 @@ use gramme_object::{CrdtOutcome, CrdtWrite, MutationError, Object, Rank, Replies
 use gramme_quorum::PutError;
 use gramme_shard::ShardContext;
 use gramme_step::WriteWaiter;
-use gramme_wire::peer::{ForwardResult, Priority, ReplicaStatus};
+use gramme_wire::peer::{Priority, PutOutput, ReplicaStatus};
 
 use super::{Answer, Proposal, Stage, is_majority, is_strict_read};
 
@@ -129,7 +129,7 @@ fn confirm(
 ///
 /// # Errors
 /// Fails if the key has changed in a later ballot, which hides whether the write took effect.
-fn earlier_result(proposal: &Proposal, current: &Object) -> Result<Option<ForwardResult>, PutError> {
+fn earlier_result(proposal: &Proposal, current: &Object) -> Result<Option<PutOutput>, PutError> {
     let Some((first, _)) = proposal.writes.first().filter(|_| !planted!(StrictRetryBlindly)) else {
         return Ok(None);
     };
@@ -175,14 +175,14 @@ fn result(
     now_ms: u64,
     written: Option<Rank>,
     replies: Replies,
-) -> ForwardResult {
-    ForwardResult {
+) -> PutOutput {
+    PutOutput {
         context: state.strict_context(),
         object: proposal.put.options.return_body.then(|| state.strict_view(now_ms).encode()),
         dot: written.map(Rank::dot),
         replies,
         token: state.token(),
-        ..ForwardResult::default()
+        ..PutOutput::default()
     }
 }
 

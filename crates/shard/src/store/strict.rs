@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_api::HashedKey;
-use gramme_base::planted;
+use gramme_base::{debug_panic, planted};
 use gramme_object::{Ballot, IncomingObject, Object, Rank, WholeObject};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{
@@ -176,7 +176,7 @@ impl ShardStore {
         WriteOptions { writer, priority, .. }: WriteOptions,
     ) {
         let IncomingObject::Whole(incoming) = incoming else {
-            debug_assert!(false, "admitted a patch for a strict key");
+            debug_panic!("admitted a patch for a strict key");
             return cx.notify(writer, ReplicaStatus::Rejected);
         };
         let dots = incoming.object.versions().dots().collect();

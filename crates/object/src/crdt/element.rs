@@ -83,7 +83,7 @@ pub(crate) enum ElementValue {
     /// The key's expiry time, and the time from which the writer has kept the key alive without interruption.
     /// Both are in Unix milliseconds.
     Deadline { expires_at: u64, since: u64 },
-    /// The record in a [patch](crate::crdt_patch) that a write has changed or removed an entry.
+    /// The record in a [patch](crate::crdt::patch) that a write has changed or removed an entry.
     Mark,
 }
 

@@ -6,9 +6,9 @@
 use gramme_base::planted;
 use gramme_vclock::{Context, VersionSet};
 
-use crate::crdt_element::{Kind, NEVER};
-use crate::crdt_layout::EncodedState;
-use crate::crdt_state::CrdtState;
+use crate::crdt::element::{Kind, NEVER};
+use crate::crdt::layout::EncodedState;
+use crate::crdt::state::CrdtState;
 use crate::{Content, Key, Object, Sibling, Timestamp, VisibleObject};
 
 /// How long an expired string's bytes are retained if its key cannot be garbage-collected yet, in

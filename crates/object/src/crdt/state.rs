@@ -1,7 +1,7 @@
 //! The CRDT state for strings, counters, hashes, sets and sorted sets (`docs/crdts.md`).
 //!
 //! Two nodes may update one key concurrently. With last-write-wins, an increment or a set member would be
-//! lost. Each version therefore holds the whole value as [elements](crate::crdt_element), each with its actor
+//! lost. Each version therefore holds the whole value as [elements](crate::crdt::element), each with its actor
 //! and timestamp, and concurrent versions are merged. A version includes everything that it supersedes, so
 //! the store can replicate, replace or collect it without inspecting it.
 //!
@@ -9,10 +9,10 @@
 //! place of counters. `cleared_before` is an extension: it lets a delete remove writes that it has not
 //! observed, as a logout requires.
 //!
-//! The merge is lazy. [`CrdtState`] keeps the versions [encoded](crate::crdt_layout), merges a field or
+//! The merge is lazy. [`CrdtState`] keeps the versions [encoded](crate::crdt::layout), merges a field or
 //! member when it is accessed, and holds changes in an overlay. A command on one of n fields therefore takes
 //! O(log n) time, and encoding the result mostly copies bytes. For a large collection, the result is
-//! only a [patch](crate::crdt_patch).
+//! only a [patch](crate::crdt::patch).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -21,9 +21,9 @@ use bytes::Bytes;
 use gramme_base::planted;
 use gramme_vclock::Actor;
 
-use crate::crdt_element::{self, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
-use crate::crdt_layout::{EncodedState, Encoder, Form, entry_name, has_writers_below, without_marks};
-use crate::crdt_patch::{PatchPolicy, Projection, is_too_obsolete};
+use crate::crdt::element::{self, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
+use crate::crdt::layout::{EncodedState, Encoder, Form, entry_name, has_writers_below, without_marks};
+use crate::crdt::patch::{PatchPolicy, Projection, is_too_obsolete};
 use crate::{Content, Sibling, Timestamp, limits};
 
 /// The merged state of a CRDT key, with the changes of the current write.

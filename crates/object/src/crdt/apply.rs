@@ -1,5 +1,5 @@
 //! The write path for CRDT keys: merges all versions, runs the commands, and replaces the versions with a
-//! single one, or with a [patch](crate::crdt_patch) and its bases.
+//! single one, or with a [patch](crate::crdt::patch) and its bases.
 //!
 //! A write has three stages: [`Object::begin_write`] makes a private copy of the key, [`CrdtWrite::run_all`]
 //! changes the copy, and [`Object::commit`] adds the result as a new version. The second stage needs no access
@@ -9,10 +9,10 @@ use bytes::Bytes;
 use gramme_base::planted;
 use gramme_vclock::{Actor, Context, Dot};
 
-use crate::crdt_element::WriteOrigin;
-use crate::crdt_executor::CommandExecutor;
-use crate::crdt_layout::EncodedState;
-use crate::crdt_state::CrdtState;
+use crate::crdt::element::WriteOrigin;
+use crate::crdt::executor::CommandExecutor;
+use crate::crdt::layout::EncodedState;
+use crate::crdt::state::CrdtState;
 use crate::strict::{ENDLESS_WRITE, HAD_VALUE};
 use crate::{
     Command, CommandError, ConflictResolution, Mutation, MutationError, MutationResult, NewVersion, Object,

@@ -26,7 +26,7 @@
 //! | 8 | score count | `varint` writer index, `varint` generation, `f64` rounded total, `f64` rounding error |
 //!
 //! The kind is that of the entries: 0 if there are none, 1 for a hash, 2 for a set and 3 for a sorted set.
-//! The form is 0 for a whole state, 1 for a patch and 2 for an excerpt (see [`crate::crdt_patch`]). A patch has a
+//! The form is 0 for a whole state, 1 for a patch and 2 for an excerpt (see [`crate::crdt::patch`]). A patch has a
 //! kind even if it has no entries, and each of its entries ends with at least one mark.
 //!
 //! Fixed-width numbers are little-endian, and varints are LEB128. Writers are in order of first use, so that
@@ -39,7 +39,7 @@ use gramme_base::DecodeError;
 use gramme_vclock::Actor;
 use smallvec::SmallVec;
 
-use crate::crdt_element::{self, Count, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
+use crate::crdt::element::{self, Count, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
 use crate::score::ScoreSum;
 use crate::{Content, Score, Timestamp, limits};
 

@@ -16,9 +16,9 @@ use bytes::Bytes;
 use gramme_base::planted;
 use gramme_vclock::Actor;
 
-use crate::crdt_element::{self, Count, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
-use crate::crdt_patch::{PatchPolicy, Projection};
-use crate::crdt_state::CrdtState;
+use crate::crdt::element::{self, Count, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
+use crate::crdt::patch::{PatchPolicy, Projection};
+use crate::crdt::state::CrdtState;
 use crate::score::ScoreSum;
 use crate::{
     Collection, Command, CommandError, Content, Expiry, Float, MemberRange, Reply, Score, ScoreCondition,

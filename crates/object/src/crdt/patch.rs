@@ -27,7 +27,7 @@ use bytes::Bytes;
 use gramme_base::{Codec, DecodeError, structs};
 use gramme_vclock::Dot;
 
-use crate::crdt_layout::{EncodedState, is_patch};
+use crate::crdt::layout::{EncodedState, is_patch};
 use crate::{Content, Object, Sibling};
 
 /// The factor in the size limit of a patch. With entries of about 70 bytes, including their marks, it minimizes
@@ -169,7 +169,7 @@ impl Object {
         if self.collection_bytes() < MIN_EXCERPTED_BYTES && !self.has_patch() {
             return None;
         }
-        let state = self.merged_crdt().filter(crate::crdt_state::CrdtState::is_uniform_collection)?;
+        let state = self.merged_crdt().filter(crate::crdt::state::CrdtState::is_uniform_collection)?;
         state.encode_excerpt(projection).map(Excerpt)
     }
 }

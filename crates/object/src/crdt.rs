@@ -1,0 +1,9 @@
+//! The replicated data types (`docs/crdts.md`). [`state`] defines their merge, and [`apply`] their write path.
+
+pub(crate) mod apply;
+pub(crate) mod element;
+pub(crate) mod executor;
+pub(crate) mod layout;
+pub(crate) mod patch;
+pub(crate) mod read;
+pub(crate) mod state;
