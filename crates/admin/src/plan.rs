@@ -66,8 +66,7 @@ pub struct UnsafeRecoverRequest {
     pub accept_data_loss: bool,
 }
 
-/// The data loss that removing permanently lost members without a majority vote (an unsafe recovery) would
-/// cause.
+/// The data loss that an unsafe recovery would cause.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DataLossResponse {
     /// The total number of partitions.

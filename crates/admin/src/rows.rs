@@ -10,7 +10,7 @@ use bytes::Bytes;
 use gramme_base::{Codec, structs};
 use gramme_object::{Key, limits};
 
-/// The maximum encoded size of a backup row (a key with all its versions), in bytes.
+/// The maximum encoded size of a backup row, in bytes.
 const MAX_ROW_BYTES: usize = limits::MAX_STORED_OBJECT_BYTES as usize + (64 << 10);
 
 /// A key with all its versions, as stored in backup files and sent by the backup API.
@@ -35,8 +35,7 @@ impl Row {
         out[start..start + 4].copy_from_slice(&length.to_le_bytes());
     }
 
-    /// Reads the next length-prefixed row (a key with all its versions) from the input. Returns `None` at the
-    /// end of the input.
+    /// Reads the next length-prefixed row from the input. Returns `None` at the end of the input.
     pub fn read_from(input: &mut impl Read) -> io::Result<Option<Self>> {
         let mut length = [0; 4];
         // The input may end before a row, but not within its length.
@@ -56,7 +55,7 @@ impl Row {
         Self::decode_exact(bytes.into()).map(Some).map_err(|_| malformed())
     }
 
-    /// Reads all length-prefixed rows (keys with all their versions) from the input.
+    /// Reads all length-prefixed rows from the input.
     pub fn read_all(mut input: &[u8]) -> io::Result<Vec<Self>> {
         std::iter::from_fn(|| Self::read_from(&mut input).transpose()).collect()
     }

@@ -231,8 +231,7 @@ pub struct ScrubStatus {
     pub elapsed_ms: u64,
 }
 
-/// A key group (keys that are stored together in one partition) that exceeds the recommended size. `keys` and
-/// `bytes` are lower bounds.
+/// A key group that exceeds the recommended size. `keys` and `bytes` are lower bounds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LargeGroup {
     pub bucket: String,

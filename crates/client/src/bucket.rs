@@ -402,7 +402,7 @@ impl Get {
         self
     }
 
-    /// Sets whether fallback nodes can replace unreachable owners (a sloppy quorum).
+    /// Sets whether fallback nodes can replace unreachable owners.
     ///
     /// The default is the bucket's setting.
     pub const fn sloppy(mut self, sloppy: bool) -> Self {
@@ -574,7 +574,7 @@ impl Put<'_> {
         self
     }
 
-    /// Sets whether fallback nodes can replace unreachable owners (a sloppy quorum).
+    /// Sets whether fallback nodes can replace unreachable owners.
     ///
     /// The default is the bucket's setting.
     pub const fn sloppy(mut self, sloppy: bool) -> Self {

@@ -41,8 +41,7 @@ impl Bucket {
     }
 }
 
-/// A request for one page of keys and values from a key group (keys stored together in one partition), sent
-/// when it is awaited.
+/// A request for one page of keys and values from a key group, sent when it is awaited.
 #[derive(Clone, Debug)]
 #[must_use = "the query is not sent until it is awaited"]
 pub struct RangeQuery {

@@ -189,8 +189,8 @@ impl Peers {
         (peer.map_or(Instant(0), |peer| peer.since), received_at)
     }
 
-    /// Returns each node's last reported boot time as a lower bound on the actor epochs (writer incarnations)
-    /// under which it currently writes.
+    /// Returns each node's last reported boot time as a lower bound on the actor epochs under which it
+    /// currently writes.
     pub fn run_epochs(&self, nodes: impl Iterator<Item = NodeId>) -> Vec<(NodeId, ActorEpoch)> {
         let run_epoch =
             |node| Some((node, ActorEpoch { actor: None, started_at_us: self.heartbeat(node)?.boot }));

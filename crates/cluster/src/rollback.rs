@@ -44,13 +44,11 @@ use gramme_wire::peer::{Heartbeat, LogPosition, SignedPosition, Timeline};
 
 use crate::partition_map::PartitionMap;
 
-/// The on-disk record kind for this data directory's history of timelines (one per process run), which is
-/// used to detect rollbacks.
+/// The on-disk record kind for this data directory's history of timelines, which is used to detect rollbacks.
 const TIMELINES: RecordKind<Vec<Timeline>> = RecordKind::new("lineage");
 const PEER_POSITIONS: RecordKind<Vec<(NodeId, SignedPosition)>> = RecordKind::new("heard");
-/// The maximum number of timelines (one per process run) that the data directory's history retains for
-/// rollback detection. If a peer echoes a position on a timeline that was dropped from the history, the node
-/// treats this as data loss.
+/// The maximum number of timelines that the data directory's history retains for rollback detection. If a
+/// peer echoes a position on a timeline that was dropped from the history, the node treats this as data loss.
 const MAX_TIMELINES: usize = 1_024;
 /// The sentinel end position that marks a timeline (one process run's writes) which this data directory has
 /// lost but a peer still remembers.
@@ -165,8 +163,8 @@ impl RollbackDetector {
         self.sequence.fetch_max(self.base + through, Ordering::Relaxed);
     }
 
-    /// Returns the history of timelines (process runs) to send to a peer for rollback detection: from
-    /// `known_timeline` onward, or all if it is unknown.
+    /// Returns the history of timelines to send to a peer for rollback detection: from `known_timeline`
+    /// onward, or all if it is unknown.
     pub fn timelines_for(&self, known_timeline: Option<u64>) -> Vec<Timeline> {
         if self.log_position().timeline == 0 {
             return Vec::new();
@@ -202,8 +200,8 @@ impl RollbackDetector {
         same.is_none()
     }
 
-    /// Advances the log position recorded for a peer, if the new position is later and in the same timeline
-    /// (process run). New timelines are accepted only from heartbeats.
+    /// Advances the log position recorded for a peer, if the new position is later and in the same timeline.
+    /// New timelines are accepted only from heartbeats.
     pub fn record_position(&mut self, from: NodeId, timeline: u64, sequence: u64) {
         if let Some(known) = self.peer_positions.get_mut(&from)
             && known.timeline == timeline
@@ -276,8 +274,8 @@ impl RollbackDetector {
         }
     }
 
-    /// Records a detected rollback by starting a new timeline (log history segment) and marking the
-    /// `reported` one as lost, so it is detected only once.
+    /// Records a detected rollback by starting a new timeline and marking the `reported` one as lost, so it
+    /// is detected only once.
     ///
     /// Also starts a new timeline with the ID `timeline_id`, because part of the current timeline may have
     /// been lost.

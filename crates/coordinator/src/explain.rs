@@ -123,8 +123,8 @@ impl Coordinator {
         }
     }
 
-    /// Completes a diagnostic (explain) request for a key's replicas, reporting the nodes that have not
-    /// responded as timed out.
+    /// Completes an explain request for a key's replicas, reporting the nodes that have not responded as
+    /// timed out.
     pub fn on_explain_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(mut explain) = self.explains.remove(local.cx, id).map(|explain| explain.state) else {
             return debug_panic!("the request has ended");

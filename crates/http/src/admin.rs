@@ -339,8 +339,7 @@ fn large_collections(status: &ClusterStatus, handle: &Handle) -> Vec<LargeCollec
     all.into_iter().map(render).collect()
 }
 
-/// Returns the oversized key groups (keys that share a partition key) that the requesting user may see, for
-/// the cluster status.
+/// Returns the oversized key groups that the requesting user may see, for the cluster status.
 ///
 /// A group name is part of its keys, so it is visible only to users who may read the bucket.
 fn large_groups(status: &ClusterStatus, handle: &Handle) -> Vec<LargeGroup> {

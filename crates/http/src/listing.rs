@@ -43,8 +43,7 @@ const DEFAULT_LIMIT: u32 = 100;
 
 type BodySender = Sender<Bytes, std::io::Error>;
 
-/// Handles an HTTP request that lists a bucket's keys, or that reads a sorted range of keys sharing a
-/// partition key (a key group).
+/// Handles an HTTP request that lists a bucket's keys, or that reads a sorted range of a key group.
 ///
 /// `?keys=true` returns one JSON object, and `?keys=stream` returns a sequence of objects. Both are sent page
 /// by page. A range query waits for up to `wait_ms` milliseconds for a change.

@@ -66,7 +66,7 @@ pub(crate) enum Resource {
     Transfers,
     /// The HTTP endpoint that lists the cluster's members and the partitions that they own.
     Ring,
-    /// The HTTP endpoint for raw rows (keys with all their versions), for backups.
+    /// The HTTP endpoint for raw rows, for backups.
     Rows,
     /// The HTTP endpoint for the digests of the leaves of a partition's Merkle tree, for backups.
     Leaves,

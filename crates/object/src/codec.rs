@@ -146,8 +146,8 @@ impl Object {
         out
     }
 
-    /// Decodes a key's stored state (its versions and causal context) from bytes, and verifies its checksum.
-    /// Its values share the memory of `bytes`.
+    /// Decodes a key's stored state from bytes, and verifies its checksum. Its values share the memory of
+    /// `bytes`.
     ///
     /// # Errors
     /// Returns [`DecodeError`] if the checksum does not match, the version is unknown or the encoding is not

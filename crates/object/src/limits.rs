@@ -23,6 +23,6 @@ pub const DEFAULT_MAX_SIBLINGS: u32 = 100;
 pub const MAX_COMMANDS: usize = 64;
 /// The maximum number of keys in one page of a range query.
 pub const MAX_PAGE_KEYS: u32 = 1_000;
-/// The key count and size in bytes above which the cluster status reports a key group (keys that share a
-/// partition key) as large. No write is rejected.
+/// The key count and size in bytes above which the cluster status reports a key group as large. No write is
+/// rejected.
 pub const LARGE_GROUP_THRESHOLD: (u64, u64) = (100_000, 1 << 30);

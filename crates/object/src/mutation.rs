@@ -19,8 +19,8 @@ use crate::{Command, Content, Expiry, Key, Object, Precondition, Sibling, Timest
 /// The maximum size in bytes of a key's other siblings for which a write replicates the key's full state
 /// instead of only the new version.
 const MAX_FULL_STATE_BYTES: u64 = 64 << 10;
-/// The number of non-contiguous version IDs (dots) in a key's causal context above which a write replicates
-/// the full state regardless of its size.
+/// The number of non-contiguous dots in a key's causal context above which a write replicates the full state
+/// regardless of its size.
 const MAX_EXTRA_DOTS: usize = 64;
 
 /// The operation that a write performs on a key.
@@ -213,8 +213,7 @@ impl TimeBounds {
     }
 }
 
-/// The unique version ID (dot), timestamp and random number that the coordinator of a write assigns to the
-/// new version.
+/// The dot, timestamp and random number that the coordinator of a write assigns to the new version.
 #[derive(Clone, Copy, Debug)]
 pub struct NewVersion {
     pub dot: Dot,
@@ -228,7 +227,7 @@ pub struct NewVersion {
 /// The result of applying a write: the key's new state and the data to replicate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MutationResult {
-    /// The unique ID (writer and counter) of the version that a write created.
+    /// The unique ID of the version that a write created.
     pub dot: Dot,
     /// The client's causal context, or the context of the state that the write was evaluated against.
     pub context: Context,
@@ -249,8 +248,7 @@ pub enum MutationError {
     /// A touch, which changes only a value's expiry, found no value.
     #[error("cannot change the expiry because the key has no value")]
     NotFound,
-    /// A request to change only a value's expiry (a touch) failed, because the key has the given number of
-    /// siblings instead of one value.
+    /// A touch failed, because the key has the given number of siblings instead of one value.
     #[error(
         "the key has {0} siblings; its expiry was not changed. Read the key, merge the values, and \
          write the result with the context of that read"
@@ -311,8 +309,7 @@ gramme_base::enums! {
     }
 }
 
-/// The existing value that an expiry-only write (a touch) rewrites, with the timestamp and version ID of the
-/// original write.
+/// The existing value that a touch rewrites, with the timestamp and version ID of the original write.
 struct TouchedValue {
     content: Option<Content>,
     stamp: Timestamp,
@@ -387,8 +384,8 @@ impl Object {
         Ok(MutationResult { dot: version.dot, context, state, delta })
     }
 
-    /// Returns the key's single visible value for an expiry-only write (a touch) to rewrite, or an error if
-    /// there are none or several.
+    /// Returns the key's single visible value for a touch to rewrite, or an error if there are none or
+    /// several.
     fn touched_value(visible: &VisibleObject) -> Result<TouchedValue, MutationError> {
         let mut values = visible.siblings().filter(|sibling| !sibling.is_tombstone());
         let sibling = values.next().ok_or(MutationError::NotFound)?;

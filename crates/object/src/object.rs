@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 use crate::{Content, Sibling, Timestamp};
 
-/// The stored state of a key: its concurrent versions (siblings) and their causal context.
+/// The stored state of a key: its siblings and their causal context.
 ///
 /// It is always complete, and is the only form that can be stored or used for repair. The other forms are
 /// [`PartialObject`](crate::PartialObject), [`ObjectWithoutBases`](crate::ObjectWithoutBases),
@@ -42,7 +42,7 @@ impl Object {
         Self { versions: VersionSet::from_parts(Context::new(), live) }
     }
 
-    /// Returns a key's concurrent versions with their unique IDs (dots) and causal context.
+    /// Returns a key's concurrent versions with their dots and causal context.
     #[must_use]
     pub const fn versions(&self) -> &VersionSet<Sibling> {
         &self.versions
@@ -59,13 +59,13 @@ impl Object {
         self.versions.context()
     }
 
-    /// Returns a key's concurrent versions, including tombstones, each with its unique ID (dot).
+    /// Returns a key's concurrent versions, including tombstones, each with its dot.
     #[must_use]
     pub fn siblings(&self) -> &[(Dot, Sibling)] {
         self.versions.versions()
     }
 
-    /// Returns the key's version with the given ID (dot), if it is stored and has not been superseded.
+    /// Returns the key's version with the given dot, if it is stored and has not been superseded.
     #[must_use]
     pub fn sibling(&self, dot: Dot) -> Option<&Sibling> {
         let at = self.siblings().binary_search_by_key(&dot, |(dot, _)| *dot).ok()?;
@@ -105,8 +105,7 @@ impl Object {
         }
     }
 
-    /// Removes versions that only changed a value's expiry (touches) if a delete cancels them or another
-    /// touch of that value expires later.
+    /// Removes touches if a delete cancels them or another touch of the same value expires later.
     ///
     /// A delete that observed the touched value wins, regardless of concurrent changes to the value's expiry.
     /// Several touches of one write have the same value, so only the one that expires last is kept. All other
@@ -147,8 +146,8 @@ impl Object {
         self.filter_versions(|dot| *dot == winner)
     }
 
-    /// Returns a copy of a key's state with only the siblings whose version IDs (dots) match `predicate`. The
-    /// full context is kept.
+    /// Returns a copy of a key's state with only the siblings whose dots match `predicate`. The full context
+    /// is kept.
     #[must_use]
     pub fn filter_versions(&self, predicate: impl Fn(&Dot) -> bool) -> Self {
         let mut filtered = self.clone();
@@ -234,8 +233,8 @@ fn conflict_order(sibling: &Sibling) -> impl Ord + '_ {
     (is_crdt, content.is_none(), sibling.expires_at_ms, sibling.timestamp, sibling.write_id, content)
 }
 
-/// Returns the input to a key's Merkle digest: the IDs (dots) and expiry times of its current versions,
-/// including tombstones.
+/// Returns the input to a key's Merkle digest: the dots and expiry times of its current versions, including
+/// tombstones.
 ///
 /// Replicas with the same dots hold the same values, except for purged values, which do not count as a
 /// difference. Contexts are excluded because they can differ between replicas that agree.

@@ -1,4 +1,4 @@
-//! Siblings (single versions of a key) and their content.
+//! Siblings and their content.
 
 use bytes::{Buf, BufMut, Bytes};
 use gramme_base::{Codec, DecodeError};

@@ -1,4 +1,4 @@
-//! Tests of touches (expiry updates) that are concurrent with other writes.
+//! Tests of touches that are concurrent with other writes.
 
 use gramme_object::{
     BucketPolicy, Content, Expiry, Mutation, NewVersion, Object, TimeBounds, Timestamp, WriteOp,

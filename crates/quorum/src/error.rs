@@ -24,13 +24,11 @@ pub enum ReplicaError {
     DiskFull,
     /// The replica may lack acknowledged writes, so it does not count toward quorums.
     Recovering,
-    /// The replica did not serve the request because it knows a newer version (epoch) of the partition's
-    /// ownership than the request.
+    /// The replica did not serve the request because it knows a newer partition epoch than the request.
     StaleEpoch,
     /// The replica does not own the partition.
     NotOwner,
-    /// The replica rejected the write because its timestamp is too far in the future or its writer ID (actor)
-    /// is retired.
+    /// The replica rejected the write because its timestamp is too far in the future or its actor is retired.
     Rejected,
     /// The replica has restarted, and other members have not yet verified that its data was not rolled back.
     Unverified,
@@ -194,8 +192,7 @@ pub enum GetError {
     /// The node is overloaded. Retry later or on another node.
     #[error("this node is overloaded and did not start the request; try again later")]
     Overloaded,
-    /// The range query is invalid because its prefix does not name a key group (keys that share a partition
-    /// key), or it requests too many keys.
+    /// The range query is invalid because its prefix does not name a key group, or it requests too many keys.
     #[error(
         "invalid range query: it requires a bucket of type `grouped`, a prefix that contains a / (such \
          as alice/) and a limit of 1 to 1,000 keys; `after` must be a complete key in the same group"

@@ -211,7 +211,7 @@ enum ValueWait {
 /// ```
 #[derive(Clone, Debug)]
 pub struct GetFsm {
-    /// The number of owners (primaries) that must respond.
+    /// The number of owners that must respond.
     pr: u8,
     tracker: QuorumTracker<ReplicaResponse>,
     /// The versions that the client's session has read or written.
@@ -303,7 +303,7 @@ impl GetFsm {
         self.tracker.assign_fallback(position, node)
     }
 
-    /// Returns the number of owners (primary replicas) whose responses count toward the read quorum.
+    /// Returns the number of owners whose responses count toward the read quorum.
     #[must_use]
     pub fn owners_responded(&self) -> u8 {
         // The count is at most the number of replica positions, so it fits.
@@ -386,8 +386,8 @@ impl GetFsm {
         })
     }
 
-    /// Returns `true` if `node` takes part in the read as an owner (primary replica), not as a fallback or an
-    /// extra node outside the quorum.
+    /// Returns `true` if `node` takes part in the read as an owner, not as a fallback or an extra node
+    /// outside the quorum.
     #[must_use]
     pub fn is_owner(&self, node: NodeId) -> bool {
         self.tracker.participants.iter().any(|participant| participant.node == node && participant.is_owner)

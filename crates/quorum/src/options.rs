@@ -9,11 +9,11 @@ use crate::Quorum;
 pub struct GetOptions {
     /// The number of replicas that must respond (R).
     pub r: Quorum,
-    /// The number of responding replicas that must be owners (primaries).
+    /// The number of responding replicas that must be owners.
     pub pr: Quorum,
     /// The request timeout, in milliseconds.
     pub timeout_ms: u32,
-    /// Whether fallbacks may replace owners (sloppy quorum). `None` uses the bucket's setting.
+    /// Whether fallbacks may replace owners. `None` uses the bucket's setting.
     pub sloppy: Option<bool>,
     /// The causal contexts from the client session's earlier responses for this key. The result must include
     /// everything that they cover.
@@ -27,7 +27,7 @@ pub struct GetOptions {
 pub struct PutOptions {
     /// The number of replicas that must acknowledge the write (W).
     pub w: Quorum,
-    /// The number of acknowledging replicas that must be owners (primaries).
+    /// The number of acknowledging replicas that must be owners.
     pub pw: Quorum,
     /// The number of acknowledging replicas that must have synced the write to disk.
     pub dw: Quorum,
@@ -35,7 +35,7 @@ pub struct PutOptions {
     pub timeout_ms: u32,
     /// Whether the response includes the stored object.
     pub return_body: bool,
-    /// Whether fallbacks may replace owners (sloppy quorum). `None` uses the bucket's setting.
+    /// Whether fallbacks may replace owners. `None` uses the bucket's setting.
     pub sloppy: Option<bool>,
     /// The number of zones in which the write must be acknowledged. 0 or 1 means no requirement.
     pub zones: u8,

@@ -12,7 +12,7 @@ use crate::{QuorumNotMet, QuorumSets, ReplicaError, ReplicaPosition};
 /// earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ActorEpoch {
-    /// The ID (actor) under which the node writes versions during this period, or `None` if it is unknown.
+    /// The actor under which the node writes versions during this period, or `None` if it is unknown.
     pub actor: Option<Actor>,
     /// The time at which the node started writing to the partition under this actor ID, in microseconds on
     /// its clock. Later actor epochs always have later start times.
@@ -32,16 +32,15 @@ pub struct Ack {
     /// The replica's current actor epoch: the period during which it writes to the partition under one actor
     /// ID.
     pub actor_epoch: ActorEpoch,
-    /// The latest actor epochs (periods of writing under one actor ID) of the other members that this replica
-    /// has observed.
+    /// The latest actor epochs of the other members that this replica has observed.
     pub known_epochs: Vec<(NodeId, ActorEpoch)>,
 }
 
 /// The numbers of primary (`pw`) and durable (`dw`) acknowledgments that a put needs in addition to W.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PutRequirements {
-    /// The number of write acknowledgments that must come from owners (primary replicas), for each replica
-    /// set. The sets may differ in size.
+    /// The number of write acknowledgments that must come from owners, for each replica set. The sets may
+    /// differ in size.
     pub pw: [u8; 2],
     /// The number of replicas in each replica set that must acknowledge the write as synced to disk.
     pub dw: u8,

@@ -49,7 +49,7 @@ pub struct QuorumSets {
     pub zones: ZoneRequirement,
 }
 
-/// The number of zones (failure domains) that a quorum must span, and each node's zone.
+/// The number of zones that a quorum must span, and each node's zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ZoneRequirement {
     /// The number of zones that the quorum must span in each replica set. 0 or 1 means no requirement.
@@ -81,8 +81,8 @@ type PositionMask = [u32; MAX_SETS];
 pub(crate) struct Participant<T> {
     pub(crate) node: NodeId,
     positions: PositionMask,
-    /// Whether a node takes part in the request as an owner (primary replica), not as a fallback or an extra
-    /// node outside the quorum.
+    /// Whether a node takes part in the request as an owner, not as a fallback or an extra node outside the
+    /// quorum.
     pub(crate) is_owner: bool,
     pub(crate) round: Round,
     pub(crate) response: Option<ResponseState<T>>,

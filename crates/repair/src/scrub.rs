@@ -52,8 +52,7 @@ const MAX_MISMATCHED_LEAVES: usize = 1_024;
 /// partition keeps changing. The next pass returns to it.
 const MAX_RECHECKS: u8 = 8;
 
-/// The maximum number of oversized key groups (keys that share a partition key) that the scrub tracks for the
-/// cluster status.
+/// The maximum number of oversized key groups that the scrub tracks for the cluster status.
 const MAX_LARGE_GROUPS: usize = 8;
 /// The maximum number of collections near the size limit that the scrub tracks for the cluster status.
 const MAX_LARGE_COLLECTIONS: usize = 8;
@@ -108,8 +107,8 @@ struct ScrubCursor {
     /// `changes` is its change count at the start.
     bytes: u64,
     changes: Option<u64>,
-    /// The oversized key groups (keys that share a partition key) that the scrub found in the current Merkle
-    /// leaf, followed by the group being read.
+    /// The oversized key groups that the scrub found in the current Merkle leaf, followed by the group being
+    /// read.
     groups: Vec<GroupSize>,
     /// The collections near the size limit that the scrub found in the current Merkle leaf.
     collections: Vec<LargeCollection>,
@@ -132,8 +131,7 @@ pub struct Scrub {
     /// Whether the scrub next scans a whole partition of its current pass, instead of single Merkle leaves.
     /// The pass alternates with single leaves, so that neither starves the other.
     is_pass_next: bool,
-    /// The key groups (keys that share a partition key) that exceeded the size threshold when the scrub last
-    /// scanned them.
+    /// The key groups that exceeded the size threshold when the scrub last scanned them.
     oversized_groups: Vec<(HashedKey, GroupSize)>,
     /// The largest collections that had at least half of the maximum size when the scrub last scanned them.
     large_collections: Vec<LargeCollection>,
@@ -169,8 +167,8 @@ impl Scrub {
         Some(ScrubProgress { done: done as u64, total: pass.total as u64, elapsed_us })
     }
 
-    /// Returns the oversized key groups (keys that share a partition key) that the scrub found and whose
-    /// Merkle leaves are still large enough to contain them.
+    /// Returns the oversized key groups that the scrub found and whose Merkle leaves are still large enough
+    /// to contain them.
     pub fn large_groups(&self, store: &ShardStore) -> Vec<GroupSize> {
         let current = |(hashed_key, group): &(HashedKey, GroupSize)| {
             let keys = store.leaf(hashed_key.partition, store.leaf_of(hashed_key))?.count.min(group.keys);
@@ -444,8 +442,7 @@ impl ScrubCursor {
         is_collected
     }
 
-    /// Adds a scrubbed row to the measured size of its key group (keys that share a partition key), if it
-    /// belongs to one.
+    /// Adds a scrubbed row to the measured size of its key group, if it belongs to one.
     fn measure_group(&mut self, HashedKey { key, .. }: &HashedKey, bytes: u64) {
         match self.groups.last_mut() {
             Some(group) if group.key.partition_key() == key.partition_key() => {

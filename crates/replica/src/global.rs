@@ -484,8 +484,7 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// Returns this node's records of seen writes (seen-sets) for the `partitions` that `peer` owns, as many
-    /// as fit in one reply.
+    /// Returns this node's seen-sets for the `partitions` that `peer` owns, as many as fit in one reply.
     fn seen_sets_for(&self, peer: NodeId, partitions: &[PartitionId]) -> Vec<PartitionSeenSet> {
         let (mut all, mut bytes) = (Vec::new(), 0);
         for &partition in partitions {

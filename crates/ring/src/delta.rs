@@ -114,8 +114,8 @@ impl Layout {
         Ok(next.validate()?)
     }
 
-    /// Sets the epoch (last-changed layout version) of each partition with a newly removed owner to the
-    /// current version, because fewer owners must now respond.
+    /// Sets the epoch of each partition with a newly removed owner to the current version, because fewer
+    /// owners must now respond.
     fn remove_lost(&mut self, before: &Roster) {
         let removed = &self.roster.removed;
         let lost: Vec<NodeId> =

@@ -27,8 +27,7 @@ use crate::store::to_range_digest;
 pub const MAX_PARTITIONS_PER_REQUEST: usize = 16;
 /// The maximum total size of the objects in one reply, in bytes. A single object may exceed it.
 pub const MAX_REPLY_BYTES: usize = 1 << 20;
-/// The maximum number of a partition's writer IDs (actors in version vectors) that one request between
-/// replicas may retire.
+/// The maximum number of a partition's actors that one request between replicas may retire.
 pub const MAX_ACTORS_PER_ROUND: usize = 256;
 
 impl ShardContext<'_> {
@@ -545,8 +544,8 @@ impl ShardContext<'_> {
         self.store.has_former_data(partition) || self.store.hint_backlogs().keys().any(owned)
     }
 
-    /// Handles a peer's request to check whether writer IDs (actors) of a partition are still in use, or to
-    /// retire them if none is.
+    /// Handles a peer's request to check whether actors of a partition are still in use, or to retire them if
+    /// none is.
     pub fn on_retire_actors(&mut self, from: NodeId, id: RequestId, request: &RetireActors) {
         let (reply_to, partition) = (ReplyTo { node: from, id }, request.header.partition);
         if let Err(status) = self.admit_partition(&request.header) {

@@ -61,8 +61,8 @@ impl ShardContext<'_> {
                 .is_verified(cluster.map.others(cx.local_id()).collect::<Vec<_>>().into_iter())
     }
 
-    /// Records the current writer identity (actor epoch) that a partition's owner reports in a reply, or
-    /// requests the sender's layout if it is newer.
+    /// Records the current actor epoch that a partition's owner reports in a reply, or requests the sender's
+    /// layout if it is newer.
     ///
     /// Returns `true` if the sender's layout is newer.
     pub fn observe_reply(&mut self, from: NodeId, partition: PartitionId, header: &ReplyHeader) -> bool {
@@ -121,8 +121,8 @@ pub(crate) fn reply_header(
     ReplyHeader { epoch, actor_epoch, disk_id, log_position, ..empty_header(status) }
 }
 
-/// Returns the latest known writer identity (actor epoch) of each of a partition's owners, for inclusion in a
-/// write acknowledgment.
+/// Returns the latest known actor epoch of each of a partition's owners, for inclusion in a write
+/// acknowledgment.
 ///
 /// A fallback knows only each owner's boot time. An owner's acknowledgment from before that time does not
 /// count together with this node's.

@@ -650,8 +650,8 @@ fn value(content: &Content) -> WriteId {
     content.body().first_chunk().map_or(0, |bytes| WriteId::from_le_bytes(*bytes))
 }
 
-/// Records in the simulation history which write each of an object's version IDs (dots) identifies, and the
-/// reverse, to check that both are unique.
+/// Records in the simulation history which write each of an object's dots identifies, and the reverse, to
+/// check that both are unique.
 pub(crate) fn record_dots<'a>(
     partition: u32,
     siblings: impl IntoIterator<Item: Into<VisibleSibling<'a>>>,

@@ -288,8 +288,8 @@ impl History {
         self.writes.get(id.checked_sub(1)? as usize)
     }
 
-    /// Writes the recorded test history as JSON Lines, omitting the observed dots (version IDs) and the
-    /// bucket property records.
+    /// Writes the recorded test history as JSON Lines, omitting the observed dots and the bucket property
+    /// records.
     ///
     /// # Errors
     /// Returns any I/O error from `out`.

@@ -36,8 +36,7 @@ pub struct Config {
     pub limits: Limits,
     /// The settings of the throttle that keeps background work from slowing down client requests.
     pub background: ThrottleConfig,
-    /// The interval between the starts of two full scrubs (background integrity checks of all stored data),
-    /// in microseconds.
+    /// The interval between the starts of two full scrubs, in microseconds.
     pub scrub_interval_us: u64,
     /// The metadata that this node publishes to all nodes through gossip. The embedding application defines
     /// its format.
@@ -81,8 +80,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Returns one shard's share of the node's limits, which is twice an even share if there are several
-    /// (2^`bits`) shards.
+    /// Returns one shard's share of the node's limits, if there are 2^`bits` shards.
     ///
     /// If there are several shards, each gets twice its even share, because keys and requests may be
     /// distributed unevenly.

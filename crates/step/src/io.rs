@@ -155,8 +155,7 @@ pub struct LoadFailed;
 /// The set of rows that a scan reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScanRange {
-    /// A scan of the rows in one key group (keys that share a partition key) whose keys start with `prefix`,
-    /// optionally in reverse order.
+    /// A scan of the rows in one key group whose keys start with `prefix`, optionally in reverse order.
     Group { prefix: Box<HashedKey>, is_reversed: bool },
     /// The rows in an inclusive hash range, which lies within `partition`: a partition or a shard's range of the
     /// ring.

@@ -225,8 +225,7 @@ pub struct KeyScan {
     pub unavailable: Vec<(PartitionId, ReplicaStatus)>,
 }
 
-/// A coordinator's pending request for a range of keys within one key group (keys that share a partition
-/// key).
+/// A coordinator's pending request for a range of keys within one key group.
 #[derive(Clone, Debug)]
 pub struct RangeReadScan {
     pub reply_to: ReplyTo,
@@ -264,7 +263,7 @@ pub struct RowSummary {
     pub bytes: u64,
 }
 
-/// The write IDs (dots) that a write adds to a partition's set of seen writes. There is usually only one.
+/// The dots that a write adds to a partition's set of seen writes. There is usually only one.
 pub type NewDots = SmallVec<[Dot; 1]>;
 
 /// A key's old and new state, with the durability and priority at which the new state is to be written to
@@ -275,7 +274,7 @@ pub struct StagedUpdate<'a> {
     pub object: Arc<Object>,
     /// The encoded form of `object`.
     pub stored: Bytes,
-    /// The write IDs (dots) that this update adds to the partition's set of seen writes.
+    /// The dots that this update adds to the partition's set of seen writes.
     pub new_dots: NewDots,
     pub level: DurabilityLevel,
     pub priority: Priority,
@@ -387,8 +386,7 @@ pub struct Superseded {
 pub enum Completion {
     /// Loading the key for a put succeeded or failed.
     Loaded { put: RequestId, result: Result<(), LoadFailed> },
-    /// A local read of a key has finished, either with an error or with a state that a crash cannot undo. A
-    /// crash cannot undo the returned state.
+    /// A local read of a key has finished, either with an error or with a state that a crash cannot undo.
     Read { reader: ReadWaiter, hashed_key: HashedKey, result: Result<ObjectSnapshot, LoadFailed> },
     /// A write reached the requested durability or failed. `superseded` lists its versions that were already
     /// superseded.

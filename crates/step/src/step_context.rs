@@ -75,8 +75,8 @@ pub struct StepContext {
     pub completions: VecDeque<Completion>,
     /// The peers that are missing data. The shard schedules an early anti-entropy exchange with each.
     pub stale_replicas: Vec<NodeId>,
-    /// The highest commit log position that this shard has received for each peer and timeline (one
-    /// continuous history of its log), awaiting node-wide processing.
+    /// The highest commit log position that this shard has received for each peer and timeline, awaiting
+    /// node-wide processing.
     pub peer_positions: BTreeMap<(NodeId, u64), u64>,
     pub tasks: VecDeque<GlobalTask>,
     pub out: Vec<Effect>,

@@ -17,8 +17,8 @@ pub enum Timer {
     AntiEntropy,
     /// Adapt the rate limit for background work.
     Throttle,
-    /// A timer that runs tombstone garbage collection, the retirement of unused writer IDs (actors), and the
-    /// background integrity scrub.
+    /// A timer that runs tombstone garbage collection, the retirement of unused actors, and the background
+    /// integrity scrub.
     Gc,
     /// Check the progress of partition transfers.
     Transfer,

@@ -65,7 +65,7 @@ impl Context {
 }
 
 impl SeenSet {
-    /// Appends the encoded set of writes that a replica has seen (seen-set) to `out`.
+    /// Appends the encoded seen-set to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         encode_length(self.len(), out);
         for (actor, seen) in self.actors() {
@@ -80,7 +80,7 @@ impl SeenSet {
         }
     }
 
-    /// Decodes a replica's set of seen writes (seen-set) from the front of `input` and advances past it.
+    /// Decodes a replica's seen-set from the front of `input` and advances past it.
     ///
     /// # Errors
     /// Returns [`DecodeError`] if the input is truncated or not in the form that [`SeenSet::encode`] writes.

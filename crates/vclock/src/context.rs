@@ -4,14 +4,13 @@ use gramme_base::planted;
 
 use crate::{Actor, Dot, VersionVector};
 
-/// A sorted list of the individual write IDs (dots) in a causal context that its version vector does not
-/// cover.
+/// A sorted list of the individual dots in a causal context that its version vector does not cover.
 ///
 /// One dot is stored inline, because a context often has one briefly, until a vector entry covers it.
 pub(crate) type ExtraDots = smallvec::SmallVec<[Dot; 1]>;
 
 /// A causal context, which records the writes that a client or replica has observed as a version vector plus
-/// individual write IDs (dots).
+/// individual dots.
 ///
 /// A read returns a context with the versions that it covers, and the client sends it back with the write
 /// that supersedes them. Extra dots are exact. A vector entry is not: it covers whichever of the actor's dots
@@ -31,7 +30,7 @@ pub(crate) type ExtraDots = smallvec::SmallVec<[Dot; 1]>;
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(from = "Parts"))]
 pub struct Context {
     vector: VersionVector,
-    /// The sorted write IDs (dots) in a causal context that its version vector does not cover.
+    /// The sorted dots in a causal context that its version vector does not cover.
     extra_dots: ExtraDots,
 }
 
@@ -61,8 +60,8 @@ impl Context {
         Self { vector: VersionVector::new(), extra_dots: ExtraDots::new_const() }
     }
 
-    /// Creates a causal context from a stored version vector and the extra write IDs (dots) beyond it.
-    /// `extra_dots` must be sorted and not covered by `vector`.
+    /// Creates a causal context from a stored version vector and the extra dots beyond it. `extra_dots` must
+    /// be sorted and not covered by `vector`.
     pub(crate) const fn from_parts(vector: VersionVector, extra_dots: ExtraDots) -> Self {
         Self { vector, extra_dots }
     }
@@ -89,8 +88,8 @@ impl Context {
         self.vector.descends(&other.vector) && other.extra_dots.iter().all(|&dot| self.covers(dot))
     }
 
-    /// Returns a causal context with those version vector entries and individual write IDs (dots) of `other`
-    /// that this context fully covers.
+    /// Returns a causal context with those version vector entries and individual dots of `other` that this
+    /// context fully covers.
     ///
     /// Vector entries must be covered by vector entries. Extra dots may be covered by either entries or dots.
     #[must_use]
@@ -101,7 +100,7 @@ impl Context {
         part
     }
 
-    /// Adds exactly one write ID (dot) to the causal context, without advancing the version vector.
+    /// Adds exactly one dot to the causal context, without advancing the version vector.
     pub fn insert(&mut self, dot: Dot) {
         if planted!(AdvanceToDot) {
             return self.advance(dot.actor, dot.counter);
@@ -115,7 +114,7 @@ impl Context {
     }
 
     /// Raises the causal context's version vector entry for the writer `actor` to `counter`, and drops the
-    /// individual write IDs (dots) that it now covers.
+    /// individual dots that it now covers.
     ///
     /// This is correct only if every live dot of `actor` on this key, up to `counter`, is either contained in
     /// or superseded by the state that carries this context.
@@ -141,7 +140,7 @@ impl Context {
     }
 
     /// Returns the part of the causal context that concerns the writer `actor`: its version vector entry and
-    /// its individual write IDs (dots).
+    /// its individual dots.
     #[must_use]
     pub fn for_actor(&self, actor: Actor) -> Self {
         let extra_dots = self.extra_dots.iter().filter(|dot| dot.actor == actor);
@@ -150,7 +149,7 @@ impl Context {
         filtered
     }
 
-    /// Returns the IDs of the writers (actors) that appear in the causal context, possibly with duplicates.
+    /// Returns the actors that appear in the causal context, possibly with duplicates.
     pub fn actors(&self) -> impl Iterator<Item = Actor> {
         self.vector.iter().map(|(actor, _)| actor).chain(self.extra_dots.iter().map(|dot| dot.actor))
     }
@@ -161,15 +160,13 @@ impl Context {
         &self.vector
     }
 
-    /// Returns the causal context's individual write IDs (dots) that its version vector does not cover, in
-    /// sorted order.
+    /// Returns the causal context's individual dots that its version vector does not cover, in sorted order.
     #[must_use]
     pub fn extra_dots(&self) -> &[Dot] {
         &self.extra_dots
     }
 
-    /// Returns the size of the causal context, as its number of version vector entries plus individual write
-    /// IDs (dots).
+    /// Returns the size of the causal context, as its number of version vector entries plus individual dots.
     #[must_use]
     pub fn len(&self) -> usize {
         self.vector.len() + self.extra_dots.len()

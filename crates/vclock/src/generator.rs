@@ -11,7 +11,7 @@
 
 use crate::{Actor, Context, Dot, VersionSet};
 
-/// A generator of unique write IDs (dots) for one writer, such as a device, process or replica.
+/// A generator of dots for one writer, such as a device, process or replica.
 ///
 /// A generator may write to any number of sets, but always to the same replica of each. There are two ways to
 /// handle restarts:
@@ -42,8 +42,8 @@ pub struct DotGenerator {
 }
 
 impl DotGenerator {
-    /// Creates a generator of write IDs (dots) for `actor` that has issued none yet. `actor` must never have
-    /// been used before, so choose it randomly.
+    /// Creates a generator of dots for `actor` that has issued none yet. `actor` must never have been used
+    /// before, so choose it randomly.
     #[must_use]
     pub const fn new(actor: Actor) -> Self {
         Self { actor, last: 0 }
@@ -56,8 +56,8 @@ impl DotGenerator {
     }
 }
 
-/// Error returned if a write would reuse a write ID (dot) because the writer's counter was rolled back, for
-/// example by a restore.
+/// Error returned if a write would reuse a dot because the writer's counter was rolled back, for example by a
+/// restore.
 ///
 /// Nothing was changed. Continue with a new generator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -66,7 +66,7 @@ pub struct DotReusedError(pub Dot);
 
 impl<V> VersionSet<V> {
     /// Writes a new version of a key that supersedes exactly the versions that the causal context `read`
-    /// covers, and returns its write ID (dot).
+    /// covers, and returns its dot.
     ///
     /// `read` is the [`context`](Self::context) of this set or of another replica, read together with all of
     /// its values. Takes O(siblings + entries) time.
@@ -188,8 +188,8 @@ mod tests {
     }
 
     struct Model {
-        /// Whether the test's write ID (dot) generators are saved with their version sets before the sets are
-        /// shared. If not, each restart uses a new actor.
+        /// Whether the test's dot generators are saved with their version sets before the sets are shared. If
+        /// not, each restart uses a new actor.
         persists_generators: bool,
         actors: u64,
         values: u32,

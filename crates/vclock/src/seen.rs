@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 
 use crate::{Actor, Context, Dot};
 
-/// The exact set of write IDs (dots) that a replica has observed, across all of its keys.
+/// The exact set of dots that a replica has observed, across all of its keys.
 ///
 /// For each dot in the set, the replica has durably merged a state of the dot's key that contains or
 /// supersedes the dot. The literature calls this structure a node clock or bitmapped version vector.
@@ -34,7 +34,7 @@ pub(crate) struct ActorRanges {
 }
 
 impl SeenSet {
-    /// Creates an empty set of the writes (dots) that a replica has seen.
+    /// Creates an empty set of the dots that a replica has seen.
     #[must_use]
     pub const fn new() -> Self {
         Self { actors: BTreeMap::new() }
@@ -46,8 +46,7 @@ impl SeenSet {
         self.actors.get(&dot.actor).is_some_and(|seen| seen.is_retired || seen.contains(dot.counter))
     }
 
-    /// Adds one write ID (dot) to the replica's set of seen writes. Returns `true` if it was not already in
-    /// the set.
+    /// Adds one dot to the replica's set of seen writes. Returns `true` if it was not already in the set.
     pub fn insert(&mut self, dot: Dot) -> bool {
         self.insert_range(dot.actor, dot.counter, dot.counter)
     }
@@ -69,7 +68,7 @@ impl SeenSet {
         seen.ranges.clear();
     }
 
-    /// Adds all write IDs (dots) and retired writers of `other` to this set of seen writes.
+    /// Adds all dots and retired writers of `other` to this set of seen writes.
     pub fn join(&mut self, other: &Self) {
         for (&actor, seen) in &other.actors {
             self.insert_range(actor, 1, seen.base);
@@ -82,8 +81,7 @@ impl SeenSet {
         }
     }
 
-    /// Returns `true` if this set of seen writes contains all write IDs (dots) and retired writers of
-    /// `other`.
+    /// Returns `true` if this set of seen writes contains all dots and retired writers of `other`.
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
         other.actors.iter().all(|(actor, theirs)| {
@@ -114,8 +112,8 @@ impl SeenSet {
             && context.extra_dots().iter().all(|&dot| self.contains(dot))
     }
 
-    /// Returns the part of a causal context that the replica has seen: its seen individual write IDs (dots)
-    /// and its fully seen version vector entries.
+    /// Returns the part of a causal context that the replica has seen: its seen individual dots and its fully
+    /// seen version vector entries.
     #[must_use]
     pub fn intersection(&self, context: &Context) -> Context {
         let dots = context.extra_dots().iter().copied().filter(|&dot| self.contains(dot));
@@ -137,13 +135,13 @@ impl SeenSet {
             || self.actors.get(&actor).is_some_and(|seen| seen.is_retired || seen.contains_range(first, last))
     }
 
-    /// Returns the number of writers (actors) in the replica's set of seen writes.
+    /// Returns the number of actors in the replica's set of seen writes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.actors.len()
     }
 
-    /// Returns `true` if the replica's set of seen writes contains no writers (actors).
+    /// Returns `true` if the replica's set of seen writes contains no actors.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.actors.is_empty()

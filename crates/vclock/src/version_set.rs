@@ -4,8 +4,7 @@ use alloc::vec::Vec;
 
 use crate::{Context, Dot};
 
-/// A dotted version vector set: the concurrent versions (siblings) of one key, with their dots and causal
-/// context.
+/// A dotted version vector set: the siblings of one key, with their dots and causal context.
 ///
 /// Invariants: live dots are sorted and distinct, and the context covers each of them. A set may have a
 /// non-empty context and no siblings.

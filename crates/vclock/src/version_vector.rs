@@ -6,8 +6,8 @@ use core::cmp::Ordering;
 
 use crate::{Actor, Dot};
 
-/// A version vector, which maps each writer (actor) to the counter up to which all of its writes to one key
-/// are covered.
+/// A version vector, which maps each actor to the counter up to which all of its writes to one key are
+/// covered.
 ///
 /// Entries are sorted by actor and are never 0. Lookups take O(log n) time, and joins O(n + m).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

@@ -42,15 +42,14 @@ messages! {
 
     /// The reply to [`Get`].
     pub struct GetReply {
-        /// The version of the replying node's cluster layout (the assignment of partitions to nodes).
+        /// The version of the replying node's cluster layout.
         pub ring: u64,
         /// The result of the client's read: the key's versions and causal context, or an error. The object of
         /// a key that was never written has no versions.
         pub outcome: Result<GetResult, GetError>,
     }
 
-    /// A request to read a range of keys and their values, in key order, from a key group (keys that share a
-    /// partition key).
+    /// A request to read a range of keys and their values, in key order, from a key group.
     pub struct RangeQuery {
         /// The common prefix of the keys, which must include at least the key group's name and a `/`.
         pub prefix: Key,
@@ -68,7 +67,7 @@ messages! {
 
     /// The reply to [`RangeQuery`].
     pub struct RangeQueryReply {
-        /// The version of the replying node's cluster layout (the assignment of partitions to nodes).
+        /// The version of the replying node's cluster layout.
         pub ring: u64,
         pub outcome: Result<RangeResult, GetError>,
     }
@@ -123,7 +122,7 @@ messages! {
 
     /// The reply to [`Put`].
     pub struct PutReply {
-        /// The version of the replying node's cluster layout (the assignment of partitions to nodes).
+        /// The version of the replying node's cluster layout.
         pub ring: u64,
         pub outcome: Result<PutResult, PutError>,
     }

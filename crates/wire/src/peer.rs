@@ -49,8 +49,7 @@ messages! {
     /// writes the replica has seen, and a key range.
     #[derive(Default)]
     pub struct ReadExtras {
-        /// The write IDs (dots) of the versions that the replica being read should check for having been
-        /// superseded.
+        /// The dots of the versions that the replica being read should check for having been superseded.
         pub dots: Vec<Dot>,
         /// The causal context of the client's session. The reply reports which part of it the replica has
         /// seen.
@@ -90,8 +89,8 @@ messages! {
     /// The optional parts of a replica's read reply, in addition to the object.
     #[derive(Default)]
     pub struct ReadReplyExtras {
-        /// The write IDs (dots) from the read request whose versions the replica has seen but no longer holds
-        /// as live versions.
+        /// The dots from the read request whose versions the replica has seen but no longer holds as live
+        /// versions.
         pub superseded: Vec<Dot>,
         /// The part of the client session's causal context whose writes the replica has already merged or
         /// overwritten.
@@ -122,7 +121,7 @@ messages! {
         pub position: ReplicaPosition,
         /// The durability level that the write must reach before it is acknowledged.
         pub durability: Durability,
-        /// The unique write ID (dot) of the new version.
+        /// The dot of the new version.
         pub dot: Dot,
         /// The state to merge, encoded as a stored object: the new version, the context that it supersedes,
         /// and possibly its siblings.
@@ -191,8 +190,8 @@ messages! {
         pub receipt: Receipt,
         /// The key as a reader sees it after the put, if `return_body` was set.
         pub object: Option<EncodedView>,
-        /// The write ID (dot) of the version that the put created, or `None` if its CRDT commands
-        /// left the key unchanged.
+        /// The dot of the version that the put created, or `None` if its CRDT commands left the key
+        /// unchanged.
         pub dot: Option<Dot>,
         pub replies: Replies,
         /// The fencing token of a strict key after the put, if the key has a version.
@@ -394,8 +393,7 @@ messages! {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timeline {
     pub id: u64,
-    /// The last commit log position in this period of a data directory's history (timeline), or
-    /// `u64::MAX` for the current period.
+    /// The last commit log position in this timeline, or `u64::MAX` for the current one.
     pub end: u64,
 }
 

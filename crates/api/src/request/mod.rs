@@ -32,8 +32,7 @@ pub enum ClientRequest {
     Get(ClientGet),
     /// Writes or deletes a key.
     Put(Box<ClientPut>),
-    /// Reads a range of keys and their values, in key order, from a key group (keys stored together in one
-    /// partition).
+    /// Reads a range of keys and their values, in key order, from a key group.
     Range(Box<gramme_wire::client::RangeQuery>),
     /// Reads a key or a page of a key group once it has changed.
     Watch(Box<ClientWatch>),

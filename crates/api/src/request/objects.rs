@@ -225,8 +225,8 @@ pub struct ExplainResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GcBlocker {
     pub node: NodeId,
-    /// Whether the owner's record of the writes it has seen (its seen-set) lacks some of the key's versions.
-    /// `false` means that the owner has not reported a seen-set since the queried node started.
+    /// Whether the owner's seen-set lacks some of the key's versions. `false` means that the owner has not
+    /// reported a seen-set since the queried node started.
     pub is_missing_versions: bool,
 }
 
@@ -242,8 +242,8 @@ pub struct ReplicaInfo {
     pub content: ReplicaContent,
 }
 
-/// One node's response to a diagnostic (explain) request: the object that it stores for the key, or the
-/// reason that this is unknown.
+/// One node's response to an explain request: the object that it stores for the key, or the reason that this
+/// is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplicaContent {
     /// The object that the node stores for the key. Empty if the node has none.

@@ -28,8 +28,8 @@ const MAX_WRITERS: usize = 16;
 #[derive(Clone, Copy, Debug)]
 pub struct CommandContext {
     pub time: TimeBounds,
-    /// The unique ID (dot) and timestamp of the version that a CRDT write creates. Its dot is used only if
-    /// the key changes.
+    /// The dot and timestamp of the version that a CRDT write creates. Its dot is used only if the key
+    /// changes.
     pub new_version: NewVersion,
     /// The ID of the coordinating node.
     pub node: u64,

@@ -48,10 +48,9 @@ pub(super) struct FullSync {
     /// The ID of the local disk when this full sync of a partition started. If it changes, the data merged so
     /// far is lost.
     local_disk_id: u64,
-    /// The number of new writes (dots) that the partition had logged when this full sync started.
+    /// The number of new dots that the partition had logged when this full sync started.
     dot_log_start: usize,
-    /// The peer's record of the writes it had seen (seen-set) when the full sync started, or `None` until it
-    /// arrives.
+    /// The peer's seen-set when the full sync started, or `None` until it arrives.
     seen: Option<PartitionSeenSet>,
     /// Whether the peer's replica of the partition being synced counts toward quorums.
     is_eligible: bool,
@@ -90,8 +89,7 @@ impl FullSync {
         Some((partition, sync))
     }
 
-    /// Records, for a full sync of a partition, the peer's record of the writes it has seen (seen-set) and
-    /// whether the Merkle roots differ.
+    /// Records, for a full sync of a partition, the peer's seen-set and whether the Merkle roots differ.
     pub(super) fn on_seen(&mut self, seen: &PartitionSeenSet, reply: &RootsReply, is_differing: bool) {
         self.seen = Some(seen.clone());
         self.is_eligible = !reply.ineligible.contains(&seen.partition);
@@ -114,8 +112,7 @@ impl FullSync {
         }
     }
 
-    /// Fails a partition's full sync if the peer's disk ID has changed since it sent its record of seen
-    /// writes (seen-set).
+    /// Fails a partition's full sync if the peer's disk ID has changed since it sent its seen-set.
     pub(super) fn on_disk_id(&mut self, disk_id: u64) {
         if self.seen.as_ref().is_some_and(|seen| seen.disk_id != disk_id) {
             self.progress = SyncProgress::Failed;

@@ -659,7 +659,7 @@ impl AntiEntropy {
     }
 
     /// Handles a former or current owner's request that this node copy all data from that owner's replica of
-    /// a partition (a drain).
+    /// a partition.
     pub fn on_drain(&mut self, local: &mut ShardContext<'_>, from: NodeId, id: RequestId, request: &Drain) {
         let (partition, now) = (request.header.partition, local.cx.now.monotonic);
         let is_stable = local.cluster.map.is_stable(partition) && local.store.owns(partition);
@@ -676,7 +676,7 @@ impl AntiEntropy {
 
     // Actor retirement.
 
-    /// Handles a member's reply to a request to retire writer IDs (actors) that are no longer used.
+    /// Handles a member's reply to a request to retire actors that are no longer used.
     pub fn on_retire_actors_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -687,8 +687,8 @@ impl AntiEntropy {
         self.retirement.on_reply(local, from, id, reply);
     }
 
-    /// Does the periodic work that tombstone GC depends on: requests the other owners' records of seen writes,
-    /// and retires writer IDs (actors) that are no longer used.
+    /// Does the periodic work that tombstone GC depends on: requests the other owners' records of seen
+    /// writes, and retires actors that are no longer used.
     pub fn on_gc_timer(&mut self, local: &mut ShardContext<'_>) {
         self.retirement.on_timer(local);
         let now = local.cx.now.monotonic;
@@ -717,8 +717,8 @@ fn charge(token_bucket: &mut TokenBucket, cx: &StepContext, bytes: u64) {
     token_bucket.consume(bytes);
 }
 
-/// Returns the partitions that have unused writer IDs (actors) to retire, or whose tombstone GC is blocked
-/// while all their owners are alive.
+/// Returns the partitions that have unused actors to retire, or whose tombstone GC is blocked while all their
+/// owners are alive.
 fn gc_partitions(local: &ShardContext<'_>) -> impl Iterator<Item = PartitionId> {
     let peers = &local.cluster.peers;
     let is_alive = move |node| peers.state(node) == MemberState::Alive;

@@ -50,11 +50,11 @@ pub(super) struct PeerSchedule {
     /// The local and remote digests of the Merkle leaves that differed in the previous anti-entropy exchange
     /// with this peer.
     pub(super) previous_digests: LeafDigests,
-    /// The last partition for which the peer has sent its record of seen writes (seen-set) for a full sync.
-    /// The next exchange continues after it.
+    /// The last partition for which the peer has sent its seen-set for a full sync. The next exchange
+    /// continues after it.
     pub(super) full_sync_cursor: Option<PartitionId>,
-    /// The peer's records of seen writes (seen-sets) that an earlier full sync could not adopt, because some
-    /// of those writes were still in transit.
+    /// The peer's seen-sets that an earlier full sync could not adopt, because some of those writes were
+    /// still in transit.
     pub(super) previous_seen_sets: BTreeMap<PartitionId, PartitionSeenSet>,
     pub(super) hot_leaves: HotLeaves,
     pub(super) reports: ReportPoll,
@@ -202,8 +202,7 @@ impl PeerSchedule {
         exchange.pending_request.take_if(|(pending, _)| *pending == id).map(|_| exchange)
     }
 
-    /// Finishes the completed full partition syncs from a peer, adopting its records of seen writes
-    /// (seen-sets) where possible.
+    /// Finishes the completed full partition syncs from a peer, adopting its seen-sets where possible.
     pub(super) fn finish_full_syncs(
         &mut self,
         local: &mut ShardContext<'_>,

@@ -29,7 +29,7 @@ use super::{MAX_FULL_SYNCS_PER_EXCHANGE, combined_digest};
 /// the delay after which the owners collect a tombstone.
 const POLL_INTERVAL_US: u64 = 2_500_000;
 
-/// Requests one peer's records of seen writes (seen-sets) for the partitions that have garbage to collect.
+/// Requests one peer's seen-sets for the partitions that have garbage to collect.
 #[derive(Debug, Default)]
 pub(super) struct ReportPoll {
     next_at: Instant,

@@ -32,28 +32,27 @@ use gramme_wire::peer::{Drain, RetireActors, RetireActorsReply};
 
 use super::full_sync::CompletedSync;
 
-/// The maximum number of partitions that concurrently retire unused writer IDs (actors), which tombstone GC
-/// requires.
+/// The maximum number of partitions that concurrently retire unused actors, which tombstone GC requires.
 const MAX_CONCURRENT_ROUNDS: usize = 16;
-/// The interval for resending requests to retire unused writer IDs (actors) to members that have not
-/// responded, in microseconds.
+/// The interval for resending requests to retire unused actors to members that have not responded, in
+/// microseconds.
 const RETRY_INTERVAL_US: u64 = 5_000_000;
-/// The timeout of one attempt to retire a partition's unused writer IDs (actors), in microseconds.
+/// The timeout of one attempt to retire a partition's unused actors, in microseconds.
 const ROUND_TIMEOUT_US: u64 = 300_000_000;
-/// The delay after an aborted attempt to retire a partition's unused writer IDs (actors) before the next one,
-/// in microseconds.
+/// The delay after an aborted attempt to retire a partition's unused actors before the next one, in
+/// microseconds.
 const ROUND_BACKOFF_US: u64 = 30_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Query,
     Retire,
-    /// The stage of retiring unused writer IDs (actors) that waits until this node has merged all the
-    /// partition's data from the other owners. Only syncs that started at or after this time count.
+    /// The stage of retiring unused actors that waits until this node has merged all the partition's data
+    /// from the other owners. Only syncs that started at or after this time count.
     FullSync(Instant),
 }
 
-/// One attempt to retire a partition's inactive writer IDs (actors), so that tombstone GC can proceed.
+/// One attempt to retire a partition's inactive actors, so that tombstone GC can proceed.
 #[derive(Debug)]
 struct RetirementRound {
     actors: Vec<Actor>,
@@ -68,18 +67,17 @@ struct RetirementRound {
 #[derive(Debug, Default)]
 pub(super) struct ActorRetirement {
     rounds: BTreeMap<PartitionId, RetirementRound>,
-    /// The partition and stage of each in-flight request to retire inactive writer IDs (actors).
+    /// The partition and stage of each in-flight request to retire inactive actors.
     requests: BTreeMap<RequestId, (PartitionId, Stage)>,
-    /// The time until which each partition must wait before its next attempt to retire unused writer IDs
-    /// (actors).
+    /// The time until which each partition must wait before its next attempt to retire unused actors.
     backoff_until: BTreeMap<PartitionId, Instant>,
-    /// The partition at which the next search for unused writer IDs (actors) that block tombstone GC starts.
+    /// The partition at which the next search for unused actors that block tombstone GC starts.
     next: Option<PartitionId>,
 }
 
 impl ActorRetirement {
-    /// Starts new attempts to retire unused writer IDs (actors), aborts those that timed out, and resends
-    /// requests to members that have not responded.
+    /// Starts new attempts to retire unused actors, aborts those that timed out, and resends requests to
+    /// members that have not responded.
     pub(super) fn on_timer(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
         self.backoff_until.retain(|_, deadline| *deadline > now);
@@ -108,8 +106,8 @@ impl ActorRetirement {
         local.cx.stats.partitions_retiring_actors = self.rounds.len() as u64;
     }
 
-    /// Aborts the retirement of unused writer IDs (actors) in partitions whose owners changed, because
-    /// earlier responses are no longer valid.
+    /// Aborts the retirement of unused actors in partitions whose owners changed, because earlier responses
+    /// are no longer valid.
     pub(super) fn on_layout(&mut self, now: Instant, changed: &[PartitionId]) {
         for &partition in changed {
             if self.rounds.contains_key(&partition) {
@@ -118,7 +116,7 @@ impl ActorRetirement {
         }
     }
 
-    /// Aborts all attempts to retire unused writer IDs (actors), which a local data loss has invalidated.
+    /// Aborts all attempts to retire unused actors, which a local data loss has invalidated.
     pub(super) fn on_data_loss(&mut self, now: Instant) {
         for partition in self.rounds.keys().copied().collect::<Vec<_>>() {
             self.back_off(partition, now);
@@ -131,8 +129,8 @@ impl ActorRetirement {
         self.backoff_until.insert(partition, now + ROUND_BACKOFF_US);
     }
 
-    /// Sends the request for the current stage of retiring a partition's unused writer IDs (actors) to the
-    /// members that have not responded.
+    /// Sends the request for the current stage of retiring a partition's unused actors to the members that
+    /// have not responded.
     fn send_requests(&mut self, local: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(round) = self.rounds.get_mut(&partition) else { return debug_panic!("the round has ended") };
         let ShardContext { cx, cluster, .. } = local;
@@ -181,8 +179,7 @@ impl ActorRetirement {
         }
     }
 
-    /// Records completed full syncs from other owners as progress toward retiring inactive writer IDs
-    /// (actors).
+    /// Records completed full syncs from other owners as progress toward retiring inactive actors.
     pub(super) fn on_full_sync(&mut self, local: &mut ShardContext<'_>, completed: &[CompletedSync]) {
         for completed in completed {
             let Some(round) = self.rounds.get_mut(&completed.partition) else { continue };
@@ -195,8 +192,8 @@ impl ActorRetirement {
         }
     }
 
-    /// Advances the retirement of a partition's unused writer IDs (actors) to its next stage if the current
-    /// stage is complete.
+    /// Advances the retirement of a partition's unused actors to its next stage if the current stage is
+    /// complete.
     fn advance(&mut self, local: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(round) = self.rounds.get_mut(&partition) else { return debug_panic!("the round has ended") };
         let (local_id, now) = (local.cx.local_id(), local.cx.now.monotonic);

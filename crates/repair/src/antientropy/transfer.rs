@@ -23,8 +23,8 @@ const MAX_CONCURRENT_DRAINS: usize = 4_096;
 /// The interval between anti-entropy exchanges with peers that still have partition data to transfer to this
 /// node, in microseconds.
 const POLL_INTERVAL_US: u64 = 500_000;
-/// How long a peer's request that this node copy its replica of a partition (a drain) stays active unless it
-/// is repeated, in microseconds.
+/// How long a peer's request that this node copy its replica of a partition stays active unless it is
+/// repeated, in microseconds.
 ///
 /// The sender repeats the request every few seconds while it has the partition. This is also how long a
 /// transfer source may keep failing to read its rows.
@@ -64,8 +64,7 @@ impl PartitionTransfers {
         self.read_errors.retain(|(from, _), _| *from != peer);
     }
 
-    /// Registers a peer's request that this node copy all data from the peer's replica of `partition` (a
-    /// drain).
+    /// Registers a peer's request that this node copy all data from the peer's replica of `partition`.
     pub(super) fn on_drain(
         &mut self,
         now: Instant,
@@ -167,7 +166,7 @@ impl PartitionTransfers {
     }
 
     /// Records completed full partition syncs as transfer progress, and acknowledges peers' requests to copy
-    /// their replicas (drains) once the data is durable.
+    /// their replicas once the data is durable.
     pub(super) fn on_full_sync(&mut self, local: &mut ShardContext<'_>, completed: &[CompletedSync]) {
         for &CompletedSync { partition, peer, started_at, is_eligible, fenced } in completed {
             self.read_errors.remove(&(peer, partition));

@@ -67,7 +67,7 @@ impl PartitionCleanup {
         self.drop_next(local);
     }
 
-    /// Requests that the current owners fetch (drain) the data of partitions that this node no longer owns.
+    /// Requests that the current owners fetch the data of partitions that this node no longer owns.
     fn request_drains(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
         let Self { outbound, pending, .. } = self;

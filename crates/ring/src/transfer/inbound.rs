@@ -12,7 +12,7 @@ use gramme_base::planted;
 /// The state of one partition that is being transferred to this node.
 #[derive(Clone, Debug)]
 struct InboundTransfer {
-    /// The partition's epoch (the layout that last changed it) for this inbound transfer.
+    /// The partition's epoch for this inbound transfer.
     epoch: LayoutId,
     /// The old owners from which the partition is transferred, which may include this node.
     from: Vec<NodeId>,

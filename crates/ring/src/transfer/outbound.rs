@@ -90,7 +90,7 @@ impl OutboundTransfers {
         due
     }
 
-    /// Reschedules a failed request to hand off (drain) a partition to a current owner for `retry_at`.
+    /// Reschedules a failed request to drain a partition to a current owner for `retry_at`.
     pub fn on_failed(&mut self, partition: PartitionId, owner: NodeId, retry_at: u64) {
         if let Some(scheduled) =
             self.by_partition.get_mut(&partition).and_then(|transfer| transfer.retry_at.get_mut(&owner))

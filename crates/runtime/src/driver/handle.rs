@@ -58,7 +58,7 @@ pub struct Shared {
     /// detect an outdated copy.
     snapshot_version: AtomicU64,
     stats: Mutex<StatsSnapshot>,
-    /// The time at which the node's event loop (driver) last reported that the node is ready.
+    /// The time at which the node's driver last reported that the node is ready.
     ready_at: Mutex<Option<std::time::Instant>>,
     /// The members to which clients can connect, with the time at which the driver published them.
     client_routes: Mutex<Option<(std::time::Instant, Arc<ClientRoutes>)>>,
@@ -232,8 +232,8 @@ impl Shared {
     }
 }
 
-/// How long the node counts as ready to serve requests after its event loop (driver) last reported readiness.
-/// The driver renews it several times per second.
+/// How long the node counts as ready to serve requests after its driver last reported readiness. The driver
+/// renews it several times per second.
 const READY_TTL: Duration = Duration::from_secs(3);
 /// The time without a report from the threads that serve clients after which the node is unresponsive.
 /// They report every two seconds.

@@ -254,7 +254,7 @@ impl MainWorker {
     }
 }
 
-/// The reason that the node's event loop (driver) exited without being asked to stop.
+/// The reason that the node's driver exited without being asked to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum ExitReason {
     #[error("the node cannot continue: {0}; restart it to recover from its disk")]

@@ -474,7 +474,7 @@ fn run_main_thread(
     exit
 }
 
-/// Runs the node's main event loop (driver) until it is stopped or cannot continue.
+/// Runs the node's driver until it is stopped or cannot continue.
 pub(super) async fn drive(
     mut main_worker: MainWorker,
     resources: ThreadResources,

@@ -53,8 +53,7 @@ fn get_result(response: Option<Response>) -> Result<GetResult, RequestError> {
     }
 }
 
-/// Sends a client's write, delete or expiry update (touch) of a key to the local node, and waits for the
-/// result.
+/// Sends a client's write, delete or touch of a key to the local node, and waits for the result.
 pub async fn write(handle: &Handle, put: ClientPut) -> Result<PutResult, RequestError> {
     match handle.request(ClientRequest::Put(Box::new(put))).await {
         Some(Response::Put(result)) => result.map_err(RequestError::Put),

@@ -24,8 +24,8 @@ use super::{OwnerReport, ShardStore};
 /// How long before a partition's next sweep the other owners' reports are kept up to date, in milliseconds.
 const REPORT_LEAD_MS: u64 = 20_000;
 
-/// A partition's storage identity (disk ID) and change count, which are compared between two times to detect
-/// whether any of its rows changed. If two markers are equal, no row changed between them.
+/// A partition's disk ID and change count, which are compared between two times to detect whether any of its
+/// rows changed. If two markers are equal, no row changed between them.
 pub type ChangeMarker = Option<(u64, u64)>;
 
 impl ShardStore {
@@ -146,13 +146,13 @@ impl ShardStore {
 
     // Seen-sets and tombstone GC.
 
-    /// Returns a partition's storage identity (disk ID) and the set of writes that it has seen, or `None` if
-    /// it is not readable here.
+    /// Returns a partition's disk ID and the set of writes that it has seen, or `None` if it is not readable
+    /// here.
     pub fn seen(&self, partition: PartitionId) -> Option<(u64, &SeenSet)> {
         self.readable(partition).map(|readable| (readable.disk_id(), readable.seen()))
     }
 
-    /// Starts recording the IDs (dots) of a partition's new writes, and returns a position from which later
+    /// Starts recording the dots of a partition's new writes, and returns a position from which later
     /// arrivals can be checked.
     ///
     /// Returns the current position in the log of new dots, or `None` if this node does not own the
@@ -161,20 +161,20 @@ impl ShardStore {
         self.owned_mut(partition).map(super::Partition::watch)
     }
 
-    /// Ends one recording of a partition's new writes (dots) that `watch` started.
+    /// Ends one recording of a partition's new dots that `watch` started.
     pub fn unwatch(&mut self, partition: PartitionId) {
         if let Some(owned) = self.partitions.get_mut(&partition) {
             owned.unwatch();
         }
     }
 
-    /// Returns `true` if any of the given writes (dots) reached the partition after recording position
-    /// `since`, other than through anti-entropy with `peer`.
+    /// Returns `true` if any of the given dots reached the partition after recording position `since`, other
+    /// than through anti-entropy with `peer`.
     pub fn has_new_dots(&self, partition: PartitionId, since: usize, dots: &SeenSet, peer: NodeId) -> bool {
         self.owned(partition).is_none_or(|owned| owned.has_new_dots(since, dots, peer))
     }
 
-    /// Merges another owner's synced set of seen writes (seen-set) for a partition into the local one.
+    /// Merges another owner's synced seen-set for a partition into the local one.
     ///
     /// All data that the owner had at that time must already have been merged locally.
     pub fn merge_seen(

@@ -104,8 +104,8 @@ impl TombstoneGc {
             .collect()
     }
 
-    /// Records which writes another owner of a partition has seen (its seen-set), for tombstone GC. All data
-    /// that the owner held at that time must have been merged locally.
+    /// Records which writes another owner of a partition has seen, for tombstone GC. All data that the owner
+    /// held at that time must have been merged locally.
     pub(super) fn record_report(&mut self, partition: PartitionId, node: NodeId, report: OwnerReport) {
         let theirs = self.partitions.get_mut(&partition).and_then(|state| state.others.get_mut(&node));
         if let Some(theirs) = theirs {
@@ -157,8 +157,8 @@ impl TombstoneGc {
         Some(ours.into_iter().chain(others).collect())
     }
 
-    /// Returns the writer IDs (actors) whose writes some owner has not seen, and that block tombstone GC of
-    /// an overdue key in the partition.
+    /// Returns the actors whose writes some owner has not seen, and that block tombstone GC of an overdue key
+    /// in the partition.
     ///
     /// These are dots that some owner has not seen, even though all owners have sent their seen-sets.
     pub(super) fn blocking_actors(&self, partition: PartitionId, ours: &SeenSet) -> BTreeSet<Actor> {

@@ -39,8 +39,7 @@ pub type HintTotals = BTreeMap<(NodeId, u8), HintBacklog>;
 /// A finished read of a key's hints: the waiting reader, the key and the merged result.
 pub(super) type CompletedRead = (ReadWaiter, HashedKey, Result<CachedObject, LoadFailed>);
 
-/// The writer ID (actor) and write counter that this node uses as a fallback for one partition it does not
-/// own.
+/// The actor and write counter that this node uses as a fallback for one partition it does not own.
 #[derive(Clone, Copy, Debug)]
 struct FallbackActor {
     actor: Actor,
@@ -82,7 +81,7 @@ impl Hints {
         &self.hint_backlogs
     }
 
-    /// Issues the next write ID (dot) for a partition that this node does not own.
+    /// Issues the next dot for a partition that this node does not own.
     pub(super) fn next_dot(&mut self, cx: &mut StepContext, partition: PartitionId) -> Dot {
         let actor = Actor(cx.random());
         let fallback = self.actors.entry(partition).or_insert(FallbackActor { actor, counter: 0 });
@@ -94,20 +93,20 @@ impl Hints {
         self.actors.entry(partition).and_modify(|fallback| fallback.counter -= 1);
     }
 
-    /// Returns the writer ID (actor) that this node uses to coordinate writes to `partition` as a fallback
-    /// for unreachable owners, if it has one.
+    /// Returns the actor that this node uses to coordinate writes to `partition` as a fallback for
+    /// unreachable owners, if it has one.
     pub(super) fn actor(&self, partition: PartitionId) -> Option<Actor> {
         self.actors.get(&partition).map(|fallback| fallback.actor)
     }
 
-    /// Drops the writer ID (actor) that this node uses as a fallback for a partition. This is required when
-    /// its owners change, because writes then go to different hints.
+    /// Drops the actor that this node uses as a fallback for a partition. This is required when its owners
+    /// change, because writes then go to different hints.
     pub(super) fn remove_actor(&mut self, partition: PartitionId) {
         self.actors.remove(&partition);
     }
 
-    /// Drops all writer IDs (actors) that this node uses as a fallback for partitions it does not own. Later
-    /// writes draw new ones.
+    /// Drops all actors that this node uses as a fallback for partitions it does not own. Later writes draw
+    /// new ones.
     pub(super) fn clear_actors(&mut self) {
         self.actors.clear();
     }

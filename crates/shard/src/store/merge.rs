@@ -213,7 +213,7 @@ impl ShardStore {
         cx.notify_when_durable(sequence, level, writer, status, superseded);
     }
 
-    /// Adds an object's write IDs (dots) to the partition's set of seen writes, and returns the new ones.
+    /// Adds an object's dots to the partition's set of seen writes, and returns the new ones.
     ///
     /// Returns `None` if this node does not own the partition. Hints have no seen-set.
     pub(super) fn mark_seen(

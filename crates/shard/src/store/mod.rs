@@ -69,8 +69,7 @@ pub struct ShardStore {
     /// Whether this data directory has ever lost data, and whether the loss may include Paxos votes that
     /// still matter.
     data_loss: DataLossState,
-    /// The start time of the newest writer identity (actor epoch) that this shard has created for a
-    /// partition, in microseconds.
+    /// The start time of the newest actor epoch that this shard has created for a partition, in microseconds.
     latest_epoch_start_us: u64,
     /// Why the first of this shard's partitions that does not count toward quorums is excluded (recovering or
     /// unverified), if there is one.
@@ -81,8 +80,7 @@ pub struct ShardStore {
     hints: Hints,
     gc: TombstoneGc,
     retired_actors: RetiredActors,
-    /// The writer ID and start time (actor epoch) that this process reports for partitions that it does not
-    /// own.
+    /// The actor epoch that this process reports for partitions that it does not own.
     actor_epoch: ActorEpoch,
     /// The total size of all objects in partitions, in bytes. After a split, this includes estimates.
     bytes: i64,
@@ -149,8 +147,7 @@ impl ShardStore {
         self.partitions.get_mut(&partition).filter(|partition| partition.is_owned())
     }
 
-    /// Returns this node's current writer ID and start time (actor epoch) for `partition`, and the random ID
-    /// of its stored data (disk ID).
+    /// Returns this node's current actor epoch for `partition`, and its disk ID.
     pub fn actor_epoch(&self, partition: PartitionId) -> (ActorEpoch, u64) {
         match self.partitions.get(&partition) {
             Some(entry) if entry.is_owned() => (entry.actor_epoch(), entry.disk_id()),
@@ -160,8 +157,8 @@ impl ShardStore {
         }
     }
 
-    /// Returns the latest known writer ID and start time (actor epoch) of each other owner, or `None` if this
-    /// node does not own `partition`.
+    /// Returns the latest known actor epoch of each other owner, or `None` if this node does not own
+    /// `partition`.
     pub(crate) fn known_actor_epochs(&self, partition: PartitionId) -> Option<Vec<(NodeId, ActorEpoch)>> {
         self.owned(partition).map(Partition::known_epochs)
     }
@@ -380,8 +377,7 @@ impl ShardStore {
         }
     }
 
-    /// Issues the unique ID (dot) for a new write to a partition, as an owner or as a fallback for
-    /// unreachable owners.
+    /// Issues the dot for a new write to a partition, as an owner or as a fallback for unreachable owners.
     pub fn next_dot(&mut self, cx: &mut StepContext, partition: PartitionId) -> Dot {
         match self.owned_mut(partition) {
             Some(owned) => owned.next_dot(),
@@ -389,7 +385,7 @@ impl ShardStore {
         }
     }
 
-    /// Releases a partition's most recently issued write ID (dot) because nothing was written.
+    /// Releases a partition's most recently issued dot because nothing was written.
     ///
     /// A gap in the dots would block tombstone GC of later contexts.
     pub fn release_dot(&mut self, partition: PartitionId) {
@@ -399,8 +395,7 @@ impl ShardStore {
         }
     }
 
-    /// Records the current writer ID and start time (actor epoch) of another owner of a partition, as
-    /// reported in its reply.
+    /// Records the current actor epoch of another owner of a partition, as reported in its reply.
     pub(crate) fn record_actor_epoch(
         &mut self,
         partition: PartitionId,

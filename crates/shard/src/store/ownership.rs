@@ -91,8 +91,8 @@ impl ShardStore {
         self.data_loss = DataLossState::Data;
     }
 
-    /// Returns the start time of the newest writer identity (actor epoch) that this shard has created for a
-    /// partition, in microseconds.
+    /// Returns the start time of the newest actor epoch that this shard has created for a partition, in
+    /// microseconds.
     pub const fn latest_epoch_start_us(&self) -> u64 {
         self.latest_epoch_start_us
     }

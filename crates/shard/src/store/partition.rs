@@ -37,8 +37,7 @@ pub struct Partition {
     role: Role,
     actor: Actor,
     started_at_us: u64,
-    /// The number of write IDs (dots) that this replica has issued for the partition under its current writer
-    /// ID.
+    /// The number of dots that this replica has issued for the partition under its current actor.
     counter: u64,
     /// A random ID for this replica's stored data. It changes after a data loss or rollback, and is 0 once
     /// all rows are dropped.
@@ -53,11 +52,10 @@ pub struct Partition {
     /// The total size of all objects, in bytes. After a split, each half has an estimate, which may be
     /// negative. Only their sum is exact.
     bytes: i64,
-    /// The latest known writer ID and start time (actor epoch) of each of the partition's other owners,
-    /// updated from their replies.
+    /// The latest known actor epoch of each of the partition's other owners, updated from their replies.
     known_epochs: SmallVec<[(NodeId, ActorEpoch); 2]>,
-    /// The writer IDs (actors) whose new writes the partition rejects, but whose existing writes may not all
-    /// be stored locally yet.
+    /// The actors whose new writes the partition rejects, but whose existing writes may not all be stored
+    /// locally yet.
     retiring: BTreeSet<Actor>,
     is_recovering: bool,
     is_verified: bool,
@@ -66,12 +64,12 @@ pub struct Partition {
     /// The batch that last changed `ballots`.
     pub(super) ballots_batch: BatchSeq,
     delta_count: u32,
-    /// The log of the partition's new writes (dots), recorded during full syncs. See [`Self::watch`].
+    /// The log of the partition's new dots, recorded during full syncs. See [`Self::watch`].
     dot_log: DotLog,
 }
 
-/// A log of the IDs (dots) of a partition's newly seen writes, each with the sending peer if it arrived
-/// through anti-entropy.
+/// A log of the dots of a partition's newly seen writes, each with the sending peer if it arrived through
+/// anti-entropy.
 #[derive(Clone, Debug, Default)]
 struct DotLog {
     watchers: usize,
@@ -80,25 +78,24 @@ struct DotLog {
     ballots: Vec<(usize, Ballot, Option<NodeId>)>,
 }
 
-/// The maximum length of a partition's log of new writes (dots) during full syncs. A full sync during which
-/// the log fills up must be repeated.
+/// The maximum length of a partition's log of new dots during full syncs. A full sync during which the log
+/// fills up must be repeated.
 const MAX_DOT_LOG_LEN: usize = 65_536;
 
-/// The writer ID, start time and spare disk ID with which a replica starts a new period of issuing write IDs
-/// (actor epoch) for a partition.
+/// The actor, start time and spare disk ID with which a replica starts a new actor epoch for a partition.
 #[derive(Clone, Copy, Debug)]
 pub struct NewEpoch {
     pub actor: Actor,
     /// The random ID to assign to the replica's stored data if the partition is new or has lost data.
     pub disk_id: u64,
-    /// The start time of a replica's new writer identity (actor epoch) in microseconds, which must be later
-    /// than that of every earlier one.
+    /// The start time of a replica's new actor epoch in microseconds, which must be later than that of every
+    /// earlier one.
     pub started_at_us: u64,
 }
 
 impl Partition {
-    /// Loads a partition's stored metadata at startup, and gives the replica a new writer ID (actor) for its
-    /// future writes.
+    /// Loads a partition's stored metadata at startup, and gives the replica a new actor for its future
+    /// writes.
     pub fn open(
         id: PartitionId,
         stored: &StoredPartition,
@@ -331,8 +328,8 @@ impl Partition {
         self.seen.contains(dot)
     }
 
-    /// Issues the unique ID (dot) for a new write, which consists of this replica's writer ID and its next
-    /// counter value. The dot is added to the seen-set with the batch that stores the write.
+    /// Issues the dot for a new write, which consists of this replica's actor and its next counter value.
+    /// The dot is added to the seen-set with the batch that stores the write.
     pub(crate) const fn next_dot(&mut self) -> Dot {
         self.counter += 1;
         Dot::new(self.actor, self.counter)
@@ -342,8 +339,8 @@ impl Partition {
         self.counter -= 1;
     }
 
-    /// Adds the write IDs (dots) of an object's versions, and its context's individually listed dots, to the
-    /// partition's seen writes, and returns the new ones.
+    /// Adds the dots of an object's versions, and its context's individually listed dots, to the partition's
+    /// seen writes, and returns the new ones.
     ///
     /// The version vector is never added, because it also covers dots that this replica has not received.
     /// `from` is the peer if the object arrived through anti-entropy.
@@ -370,8 +367,7 @@ impl Partition {
         &self.seen
     }
 
-    /// Merges another replica's set of seen writes (seen-set) into the local one. Returns `true` if any dot
-    /// was new.
+    /// Merges another replica's seen-set into the local one. Returns `true` if any dot was new.
     ///
     /// All data that the replica had at that time must already be stored locally.
     pub(crate) fn merge_seen(&mut self, theirs: &SeenSet) -> bool {
@@ -386,8 +382,8 @@ impl Partition {
         is_new
     }
 
-    /// Starts logging the partition's new writes (dots) until [`Self::unwatch`] is called. Returns the
-    /// current position in the dot log.
+    /// Starts logging the partition's new dots until [`Self::unwatch`] is called. Returns the current
+    /// position in the dot log.
     pub(crate) const fn watch(&mut self) -> usize {
         self.dot_log.watchers += 1;
         self.dot_log.dots.len()
@@ -400,8 +396,8 @@ impl Partition {
         }
     }
 
-    /// Returns `true` if any of the given writes (dots) may have reached the partition after recording
-    /// position `since`, other than through anti-entropy with `peer`.
+    /// Returns `true` if any of the given dots may have reached the partition after recording position
+    /// `since`, other than through anti-entropy with `peer`.
     ///
     /// Also returns `true` if the dot log has overflowed.
     pub(crate) fn has_new_dots(&self, since: usize, dots: &SeenSet, peer: NodeId) -> bool {
@@ -451,8 +447,7 @@ impl Partition {
         self.record()
     }
 
-    /// Records the writer ID and start time (actor epoch) of another owner of the partition, if it started
-    /// later than the known one.
+    /// Records the actor epoch of another owner of the partition, if it started later than the known one.
     pub(crate) fn record_actor_epoch(&mut self, node: NodeId, actor_epoch: ActorEpoch) {
         match self.known_epochs.iter_mut().find(|(other, _)| *other == node) {
             _ if actor_epoch.actor.is_none() => {}
@@ -464,13 +459,12 @@ impl Partition {
         }
     }
 
-    /// Discards the recorded writer identities (actor epochs) of nodes that no longer own the partition.
+    /// Discards the recorded actor epochs of nodes that no longer own the partition.
     pub fn retain_owner_epochs(&mut self, is_owner: impl Fn(NodeId) -> bool) {
         self.known_epochs.retain(|(node, _)| is_owner(*node));
     }
 
-    /// Returns the latest known writer ID and start time (actor epoch) of each of the partition's other
-    /// owners.
+    /// Returns the latest known actor epoch of each of the partition's other owners.
     pub(crate) fn known_epochs(&self) -> Vec<(NodeId, ActorEpoch)> {
         self.known_epochs.to_vec()
     }
@@ -482,14 +476,14 @@ impl Partition {
             || self.known_epochs.iter().any(|(_, actor_epoch)| actor_epoch.actor == Some(actor))
     }
 
-    /// Returns the writer IDs (actors) whose new writes the partition rejects, but whose existing writes may
-    /// not all be stored locally yet.
+    /// Returns the actors whose new writes the partition rejects, but whose existing writes may not all be
+    /// stored locally yet.
     pub(crate) fn retiring(&self) -> impl Iterator<Item = Actor> {
         self.retiring.iter().copied()
     }
 
-    /// Returns `true` if a write must be rejected because its writer ID (actor) is retired, or is being
-    /// retired and the write is new.
+    /// Returns `true` if a write must be rejected because its actor is retired, or is being retired and the
+    /// write is new.
     ///
     /// This is the case if its actor is retired, or is being retired and the write was not accepted before.
     /// All dots of a retired actor count as seen, even those that never arrived, so the write must not be
@@ -498,8 +492,8 @@ impl Partition {
         self.retiring.contains(&dot.actor) && !self.seen.contains(dot) || self.seen.is_retired(dot.actor)
     }
 
-    /// Starts retiring the given writer IDs (`actors`), so that the partition rejects their new writes.
-    /// Returns `true` if any actor was added.
+    /// Starts retiring `actors`, so that the partition rejects their new writes. Returns `true` if any actor
+    /// was added.
     pub(crate) fn retire(&mut self, actors: &[Actor]) -> bool {
         let seen = &self.seen;
         let before = self.retiring.len();
@@ -507,8 +501,8 @@ impl Partition {
         self.retiring.len() > before
     }
 
-    /// Finishes retiring the given writer IDs (`actors`) by marking all of their writes (dots) as seen. All
-    /// of their writes must be stored locally.
+    /// Finishes retiring `actors` by marking all of their dots as seen. All of their writes must be stored
+    /// locally.
     pub(crate) fn finish_retirement(&mut self, actors: &[Actor]) {
         for actor in actors {
             self.retiring.remove(actor);

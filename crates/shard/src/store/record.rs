@@ -26,8 +26,7 @@ const FORMAT: u8 = 3;
 
 /// The on-disk record kind for the boot time of this node's latest run.
 pub const BOOT: RecordKind<u64> = RecordKind::new("boot");
-/// The maximum number of new writer identities (actor epochs) that layout changes create between two restarts
-/// of a node.
+/// The maximum number of new actor epochs that layout changes create between two restarts of a node.
 ///
 /// Each starts one microsecond after the previous one. Only the run's boot time is recorded, locally and on
 /// other nodes, so the next run must skip this range.
@@ -36,8 +35,7 @@ pub const MAX_EPOCHS_PER_RUN: u64 = 1 << 20;
 /// The on-disk record kind that stores whether this data directory has lost data, and whether Paxos votes may
 /// have been lost with it.
 pub const DATA_LOSS: RecordKind<DataLossState> = RecordKind::new("lost");
-/// The on-disk record kind for the retired writer IDs (actors), whose new writes are rejected, of a partition
-/// that this node does not own.
+/// The on-disk record kind for the retired actors of a partition that this node does not own.
 pub(crate) const RETIRED_ACTORS: RecordKind<Vec<Actor>> = RecordKind::new("closed/");
 
 /// The kind of data loss that a data directory has had, if any.
@@ -54,12 +52,10 @@ pub enum DataLossState {
 
 gramme_base::enums! { DataLossState { None = 0, DataAndVotes = 1, Data = 2 } }
 
-/// The retired writer IDs (actors), whose new writes are rejected, for each partition that this node does not
-/// own.
+/// The retired actors, whose new writes are rejected, for each partition that this node does not own.
 pub(crate) type RetiredActors = BTreeMap<PartitionId, BTreeSet<Actor>>;
 
-/// Loads from the stored metadata the retired writer IDs (actors), whose new writes are rejected, of
-/// partitions that this node does not own.
+/// Loads from the stored metadata the retired actors of partitions that this node does not own.
 pub fn load_retired_actors(meta: &MetaRecords) -> Result<RetiredActors, DecodeError> {
     let all = RETIRED_ACTORS.all(meta)?;
     Ok(all.into_iter().map(|(partition, actors)| (partition, actors.into_iter().collect())).collect())
@@ -114,7 +110,7 @@ gramme_base::structs! {
 }
 
 /// An incremental update to a partition's stored metadata, saved with one write batch: its counters, size and
-/// newly seen write IDs (dots).
+/// newly seen dots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PartitionDelta {
     pub(crate) actor: Actor,

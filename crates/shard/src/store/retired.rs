@@ -15,21 +15,20 @@ use gramme_wire::peer::Priority;
 use super::ShardStore;
 use super::record::RETIRED_ACTORS;
 
-/// The number of partitions searched in one call for unused writer IDs (actors) that block tombstone GC and
-/// should be retired.
+/// The number of partitions searched in one call for unused actors that block tombstone GC and should be
+/// retired.
 const SEARCH_BATCH_SIZE: usize = 64;
 
 impl ShardStore {
-    /// Returns the subset of the given writer IDs (`actors`) that this node still uses for writes to
-    /// `partition`.
+    /// Returns the subset of `actors` that this node still uses for writes to `partition`.
     pub fn active_actors(&self, partition: PartitionId, actors: &[Actor]) -> Vec<Actor> {
         let entry = self.partitions.get(&partition).and_then(|entry| entry.actor_epoch().actor);
         let ours = [entry, self.hints.actor(partition)];
         actors.iter().copied().filter(|actor| ours.contains(&Some(*actor))).collect()
     }
 
-    /// Durably records that a partition must reject new writes from the given writer IDs (`actors`), and then
-    /// notifies the requester.
+    /// Durably records that a partition must reject new writes from `actors`, and then notifies the
+    /// requester.
     pub fn retire_actors(
         &mut self,
         cx: &mut StepContext,
@@ -50,8 +49,8 @@ impl ShardStore {
         cx.commit_and_notify(row.into_iter().collect(), DurabilityLevel::Synced, writer);
     }
 
-    /// Returns `true` if a write must be rejected because the writer ID (actor) in its `dot` has been retired
-    /// from use for the partition.
+    /// Returns `true` if a write must be rejected because the actor in its `dot` has been retired from use
+    /// for the partition.
     pub(super) fn is_retired(&self, partition: PartitionId, dot: Dot) -> bool {
         match self.owned(partition) {
             Some(owned) => owned.is_retired(dot),
@@ -73,8 +72,8 @@ impl ShardStore {
         }
     }
 
-    /// Searches a batch of partitions for unused writer IDs (actors) that block tombstone GC or are being
-    /// retired, and returns them with where to resume.
+    /// Searches a batch of partitions for unused actors that block tombstone GC or are being retired, and
+    /// returns them with where to resume.
     ///
     /// Searches `SEARCH_BATCH_SIZE` partitions starting at `from`, and also returns the partition at which to
     /// continue.
@@ -97,8 +96,8 @@ impl ShardStore {
         (all, self.partitions.iter_from(from).nth(SEARCH_BATCH_SIZE).map(|(id, _)| *id))
     }
 
-    /// Returns the owned partitions with writer IDs (actors) whose new writes are rejected, but whose
-    /// retirement has not finished.
+    /// Returns the owned partitions with actors whose new writes are rejected, but whose retirement has not
+    /// finished.
     pub fn retiring_partitions(&self) -> impl Iterator<Item = PartitionId> {
         let retiring =
             self.partitions.iter().filter(|(_, entry)| entry.is_owned() && entry.retiring().next().is_some());

@@ -20,8 +20,7 @@ pub enum Invariant {
     Integrity,
     /// A read returned two values as siblings although one superseded the other.
     Siblings,
-    /// The simulator found a version ID (dot) that identified two writes, or a write that was stored under
-    /// two version IDs.
+    /// The simulator found a dot that identified two writes, or a write that was stored under two dots.
     DotUniqueness,
     /// A value that a read had returned later disappeared, or the final reads of a key differed, without any
     /// write to explain it.

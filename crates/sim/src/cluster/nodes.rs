@@ -20,8 +20,7 @@ use crate::settings::{START_TIME_US, Settings, partitioner};
 
 /// The usual maximum delay of an input forwarded between shards, in microseconds.
 const MAX_CROSS_SHARD_DELAY_US: u64 = 300;
-/// The interval between scrubs (background integrity checks of stored data) on a simulated node, in
-/// microseconds.
+/// The interval between scrubs on a simulated node, in microseconds.
 const SCRUB_INTERVAL_US: u64 = 20_000_000;
 
 impl Cluster {

@@ -15,7 +15,7 @@ messages! {
     pub struct Roots {
         /// A digest of the Merkle roots of all partitions in `shard_range` that both nodes own.
         pub digest: u128,
-        /// The partitions for which the sender requests the replica's sets of seen writes (seen-sets).
+        /// The partitions for which the sender requests the replica's seen-sets.
         pub seen_set_partitions: Vec<PartitionId>,
         /// The part of the ring to compare, given as a hash prefix like a partition ID.
         pub shard_range: PartitionId,
@@ -30,17 +30,17 @@ messages! {
         /// The partitions owned by both nodes, across the whole ring, whose replicas on the replying node may
         /// not count toward quorums.
         pub ineligible: Vec<PartitionId>,
-        /// The replica's sets of seen writes (seen-sets) for the requested partitions, as of the Merkle root
-        /// comparison. All of them are synced to disk.
+        /// The replica's seen-sets for the requested partitions, as of the Merkle root comparison. All of
+        /// them are synced to disk.
         pub seen: Vec<PartitionSeenSet>,
         /// The layout that the replica has durably adopted. The replica rejects writes from earlier layouts.
         pub fenced: LayoutId,
     }
 
-    /// The set of writes (dots) that a replica has seen for one partition.
+    /// The set of dots that a replica has seen for one partition.
     pub struct PartitionSeenSet {
         pub partition: PartitionId,
-        /// The random ID of the replica's stored data for this partition (disk ID).
+        /// The random ID of the replica's stored data for this partition.
         pub disk_id: u64,
         pub dots: SeenSet,
         /// The partition's epoch as known to the replica.
@@ -61,7 +61,7 @@ messages! {
     /// The Merkle leaves of one partition on a replica.
     pub struct PartitionLeaves {
         pub partition: PartitionId,
-        /// The random ID of the replica's stored data for this partition (disk ID).
+        /// The random ID of the replica's stored data for this partition.
         pub disk_id: u64,
         /// The non-empty leaves, by index.
         pub leaves: Vec<(u32, RangeDigest)>,
@@ -99,22 +99,22 @@ messages! {
         pub is_corrupt: bool,
     }
 
-    /// A request that asks whether a member still uses any of the given writer IDs (actors), or tells it to
-    /// retire them permanently.
+    /// A request that asks whether a member still uses any of the given actors, or tells it to retire them
+    /// permanently.
     pub struct RetireActors {
         pub header: RequestHeader,
         pub actors: Vec<Actor>,
-        /// Whether to retire the requested writer IDs (actors) because no member writes as them anymore. If
-        /// `false`, the request is only a query.
+        /// Whether to retire the requested actors because no member writes as them anymore. If `false`, the
+        /// request is only a query.
         pub commit: bool,
     }
 
     /// The reply to [`RetireActors`].
     pub struct RetireActorsReply {
-        /// The header of a replica's reply to a request to retire writer IDs (actors). A `Done` status means
-        /// that the actors are durably retired, or that the request was only a query.
+        /// The header of a replica's reply to a request to retire actors. A `Done` status means that the
+        /// actors are durably retired, or that the request was only a query.
         pub header: ReplyHeader,
-        /// The requested writer IDs (actors) that the replica still uses for writes.
+        /// The requested actors that the replica still uses for writes.
         pub active: Vec<Actor>,
         /// Whether the replica still has hints for the partition's owners, or data as a former owner.
         pub has_pending_handoff: bool,

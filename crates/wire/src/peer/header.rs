@@ -28,8 +28,8 @@ messages! {
         pub actor_epoch: ActorEpoch,
         /// The replica's disk ID, a random number that changes when data is lost or rolled back.
         pub disk_id: u64,
-        /// The latest actor epoch (a period of writing under one writer ID) that the replica knows for each
-        /// other member. Set only in the reply to a write.
+        /// The latest actor epoch that the replica knows for each other member. Set only in the reply to a
+        /// write.
         pub known_epochs: Vec<(NodeId, ActorEpoch)>,
         /// The current log position of the replica's data directory, which the recipient records. See
         /// [`SignedPosition`](crate::peer::SignedPosition).
@@ -37,12 +37,10 @@ messages! {
     }
 }
 
-/// A position in a node's commit log, given as a sequence number and the ID of the timeline (the period
-/// since a node start) that contains it.
+/// A position in a node's commit log, given as a sequence number and the ID of the timeline that contains it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogPosition {
-    /// The random ID of the period in the data directory's history (timeline) that this log position
-    /// belongs to, or 0 until that ID is persisted.
+    /// The ID of the timeline that this log position belongs to, or 0 until that ID is persisted.
     pub timeline: u64,
     /// The sequence number up to which the log is synced.
     pub sequence: u64,
@@ -68,8 +66,7 @@ pub enum ReplicaStatus {
     DoneBuffered,
     /// Nothing was written, because the replica has already seen this version superseded.
     Superseded,
-    /// The replica rejected the write because the writer ID (actor) of its version has been permanently
-    /// retired.
+    /// The replica rejected the write because the actor of its version has been permanently retired.
     ActorRetired,
     /// The replica is overloaded. Nothing was changed.
     Overloaded,
