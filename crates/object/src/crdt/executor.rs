@@ -256,7 +256,7 @@ impl CommandExecutor {
 
     fn increment_float(&mut self, field: Option<&Bytes>, by: &[u8]) -> Result<Bytes, CommandError> {
         let current = match field.map(|field| self.state.elements(Some(field))) {
-            Some(elements) => (!elements.is_empty()).then(|| crdt_element::field_value(&elements)),
+            Some(elements) => (!elements.is_empty()).then(|| element::field_value(&elements)),
             None => self.string(),
         };
         let current = current.map_or(Some(Float::ZERO), |text| Float::parse(&text));
@@ -298,7 +298,7 @@ impl CommandExecutor {
     ) -> Option<i64> {
         let mut counted = None;
         for (name, score) in members {
-            let current = crdt_element::score(&self.state.elements(Some(name)));
+            let current = element::score(&self.state.elements(Some(name)));
             if condition.allows(current, *score) {
                 let value = ElementValue::Score { score: *score, if_greater: condition.if_greater };
                 self.replace(Kind::SortedSet, name, Some(value));
@@ -319,7 +319,7 @@ impl CommandExecutor {
         by: Score,
         condition: ScoreCondition,
     ) -> Result<Option<Score>, CommandError> {
-        let current = crdt_element::score(&self.state.elements(Some(name)));
+        let current = element::score(&self.state.elements(Some(name)));
         if condition.if_exists == Some(current.is_none()) {
             return Ok(None);
         }
@@ -336,7 +336,7 @@ impl CommandExecutor {
         self.take_over_counts(Kind::SortedSet, Some(name));
         let origin = self.origin;
         let elements = self.state.entry_mut(Kind::SortedSet, name);
-        let delta = ScoreSum::from(score).minus(crdt_element::score_sum(elements));
+        let delta = ScoreSum::from(score).minus(element::score_sum(elements));
         let own = elements.iter_mut().find_map(|element| match &mut element.value {
             ElementValue::ScoreCount(count) if count.writer == origin.actor => Some(count),
             _ => None,
@@ -349,7 +349,7 @@ impl CommandExecutor {
         }
         // Counts cannot represent an infinite score, or one that is tiny compared to them.
         let is_finite = elements.iter().filter_map(Element::score_count).all(|count| count.total.is_finite());
-        if !is_finite || crdt_element::score(elements) != Some(score) {
+        if !is_finite || element::score(elements) != Some(score) {
             self.replace(Kind::SortedSet, name, Some(ElementValue::Score { score, if_greater: None }));
         }
         Ok(Some(score))
@@ -402,7 +402,7 @@ impl CommandExecutor {
 
     fn increment(&mut self, field: Option<&Bytes>, by: i64) -> Result<i64, CommandError> {
         let elements = self.state.elements(field.map(|field| &field[..]));
-        let number = crdt_element::number(&elements).ok_or(CommandError::NotAnInteger)?;
+        let number = element::number(&elements).ok_or(CommandError::NotAnInteger)?;
         let sum = number.checked_add(by).ok_or(CommandError::Overflow)?;
         self.state.key_elements_mut().retain(|element| !element.is_counter_reset());
         self.take_over_counts(Kind::Hash, field);
@@ -418,11 +418,11 @@ impl CommandExecutor {
     /// string is not an integer.
     fn drain_counter(&mut self) -> Option<WriteOrigin> {
         let elements = self.state.key_elements_mut();
-        let assigned = crdt_element::assigned_number(elements).filter(|_| !planted!(CrdtOverwriteCounter))?;
+        let assigned = element::assigned_number(elements).filter(|_| !planted!(CrdtOverwriteCounter))?;
         elements.retain(|element| !element.is_counter_reset());
         self.take_over_counts(Kind::String, None);
         let elements = self.state.key_elements_mut();
-        let mut amounts: BTreeMap<WriteOrigin, i128> = crdt_element::assignment(elements)
+        let mut amounts: BTreeMap<WriteOrigin, i128> = element::assignment(elements)
             .map(|element| (element.anchor, assigned.into()))
             .into_iter()
             .collect();

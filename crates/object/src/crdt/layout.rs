@@ -337,7 +337,7 @@ impl EncodedState {
     fn combined_score(&self, entry: &[u8]) -> Score {
         let elements: SmallVec<[Element; 8]> =
             raw_elements(entry).filter_map(|raw| self.resolve(&raw)).collect();
-        crdt_element::score_sum(&elements).to_score()
+        element::score_sum(&elements).to_score()
     }
 
     /// Converts a part of one of this state's entries to `Bytes` without copying it.

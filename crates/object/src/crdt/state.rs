@@ -259,7 +259,7 @@ impl CrdtState {
             let elements = version.find(name).map(|entry| version.elements(entry));
             elements.or_else(|| (!version.is_patch() || planted!(PatchAsWhole)).then(Vec::new))
         });
-        crdt_element::remove_overwritten_counts(&mut elements);
+        element::remove_overwritten_counts(&mut elements);
         elements
     }
 
@@ -363,7 +363,7 @@ impl CrdtState {
     /// Returns `true` if the key is a counter that was deleted by subtracting its value.
     fn is_drained(&self) -> bool {
         self.key_elements.iter().any(Element::is_counter_reset)
-            && crdt_element::number(&self.key_elements) == Some(0)
+            && element::number(&self.key_elements) == Some(0)
     }
 
     /// Returns the key's data type, or `None` if the key is absent.
@@ -422,8 +422,8 @@ impl CrdtState {
     /// Returns the key's value if it is a string or a counter.
     pub(crate) fn string(&self) -> Option<Content> {
         self.kind().filter(|kind| *kind == Kind::String)?;
-        let assigned = crdt_element::assignment(&self.key_elements).map(|element| &element.value);
-        match (crdt_element::counter_digits(&self.key_elements), assigned) {
+        let assigned = element::assignment(&self.key_elements).map(|element| &element.value);
+        match (element::counter_digits(&self.key_elements), assigned) {
             (Some(digits), _) => {
                 Content::new(&[(b"content-type", b"application/json")], digits.as_bytes()).ok()
             }

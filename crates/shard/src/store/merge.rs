@@ -157,7 +157,7 @@ impl ShardStore {
         Some(Accepted { object, received: received.filter(|_| superseded.is_empty()), superseded, has_ended })
     }
 
-    /// Merges an accepted object into the key's state `old`, stages the change if there is one, and notifies the writer.
+    /// Merges an accepted object into the key's state `old`, stages any change, and notifies the writer.
     fn stage_merge(
         &mut self,
         cx: &mut StepContext,
