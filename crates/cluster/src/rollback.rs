@@ -50,7 +50,7 @@ const PEER_POSITIONS: RecordKind<Vec<(NodeId, SignedPosition)>> = RecordKind::ne
 /// The maximum number of timelines that the data directory's history retains for rollback detection. If a
 /// peer echoes a position on a timeline that was dropped from the history, the node treats this as data loss.
 const MAX_TIMELINES: usize = 1_024;
-/// The sentinel end position that marks a timeline (one process run's writes) which this data directory has
+/// The sentinel end position that marks a timeline which this data directory has
 /// lost but a peer still remembers.
 const LOST_TIMELINE_END: u64 = u64::MAX - 1;
 /// How long, in microseconds from the first confirmation, a restarted node waits for the remaining owners to
@@ -292,7 +292,7 @@ impl RollbackDetector {
         }
     }
 
-    /// Marks an earlier timeline (one process run's writes) as lost, so that peers that remember it accept
+    /// Marks an earlier timeline as lost, so that peers that remember it accept
     /// this node's history again.
     pub fn mark_timeline_lost(&mut self, reported: &SignedPosition) {
         self.timelines.retain(|timeline| timeline.id != reported.log_position.timeline);

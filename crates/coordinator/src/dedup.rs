@@ -172,9 +172,14 @@ impl DedupTable {
         }
     }
 
-    /// Records the outcome of a put and returns the waiting requesters. A second outcome is ignored.
+    /// Records the outcome of a put and returns the waiting requesters.
     pub(crate) fn complete(&mut self, put_id: PutId, outcome: &Outcome) -> Requesters {
-        let Some(Entry { state, .. }) = self.entry(put_id) else { return Requesters::new() };
+        let state = self.entry(put_id).map(|entry| &mut entry.state);
+        debug_assert!(
+            matches!(state, Some(State::InFlight { .. })) || planted!(ForwardDuplicate),
+            "a put has exactly one outcome"
+        );
+        let Some(state) = state else { return Requesters::new() };
         let State::InFlight { writer_context, requesters } = state else { return Requesters::new() };
         let (writer_context, requesters) = (std::mem::take(writer_context), std::mem::take(requesters));
         *state = State::Done(outcome.clone().and_then(|done| outcome_for_duplicates(done, writer_context)));

@@ -208,7 +208,10 @@ impl Coordinator {
 
     /// Stops forwarding a put, and returns it with its remaining time as the timeout.
     fn take_back(&mut self, cx: &mut StepContext, id: RequestId) -> Option<(PutId, HashedKey, peer::Put)> {
-        let forward = self.forwards.remove(cx, id)?;
+        let Some(forward) = self.forwards.remove(cx, id) else {
+            debug_panic!("the put has ended");
+            return None;
+        };
         debug_assert!(forward.sent_to.is_none(), "an owner may still start the put");
         let timeout_ms = forward.remaining_ms(cx);
         let PendingForward { hashed_key, put_id, mut put, .. } = forward.state;

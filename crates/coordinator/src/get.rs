@@ -402,9 +402,8 @@ impl Coordinator {
 
     /// Sends a get's read to one node, which may be this node.
     fn read_from(&mut self, local: &mut ShardContext<'_>, id: RequestId, to: NodeId) {
-        if let Some(get) = self.gets.get(id) {
-            send_first_read(local, id, get, to);
-        }
+        let Some(get) = self.gets.get(id) else { return debug_panic!("the get has ended") };
+        send_first_read(local, id, get, to);
     }
 
     /// Sends a get's read to fallbacks in place of the owners that failed.
@@ -492,10 +491,10 @@ impl Coordinator {
         }
         let Some(get) = self.gets.get_mut(id) else { return debug_panic!("the get has ended") };
         let get = &mut get.state;
-        if let (Some(key_range), Some(extras)) = (&mut get.key_range, &mut reply.extras)
+        if let (Some(key_range), Some(rows)) = (&mut get.key_range, reply.range_rows_mut())
             && get.fsm.is_pending(from)
         {
-            key_range.1.push((std::mem::take(&mut extras.range_rows), counts && get.fsm.is_owner(from)));
+            key_range.1.push((std::mem::take(rows), counts && get.fsm.is_owner(from)));
         }
         let (reply, extras) = to_get_reply(reply, &mut get.decoder);
         let action = get.fsm.on_reply_with(from, reply, to_reply_extras(extras.as_deref()));
@@ -726,7 +725,7 @@ pub(crate) fn to_get_reply(
 
 /// Returns the size of the data in a replica's reply.
 fn reply_bytes(reply: &ReadReply) -> usize {
-    let extras = reply.extras.as_deref();
+    let extras = reply.extras();
     reply.object_size()
         + extras.map_or(0, |extras| {
             rows_bytes(&extras.range_rows) + extras.excerpt.as_ref().map_or(0, Excerpt::size)

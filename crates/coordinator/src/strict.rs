@@ -277,9 +277,10 @@ impl Coordinator {
                 };
             }
             ProposalEvent::ScriptsFinished(result) => {
-                if let Stage::Scripts { outcome, .. } = &mut proposal.stage {
-                    *outcome = Some(Box::new(result));
-                }
+                let Stage::Scripts { outcome, .. } = &mut proposal.stage else {
+                    return debug_panic!("the operation runs no scripts");
+                };
+                *outcome = Some(Box::new(result));
                 return local.store.load_for_put(local.cx, &proposal.hashed_key, id);
             }
             ProposalEvent::Loaded(Err(LoadFailed)) => {

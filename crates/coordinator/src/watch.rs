@@ -355,8 +355,12 @@ impl Coordinator {
     /// Starts the reads that are due, as long as slots are available.
     fn start_watch_reads(&mut self, local: &mut ShardContext<'_>) {
         while let Some(id) = self.watches.acquire_slot(local.cx) {
-            let Some(group) = self.watches.groups.get_mut(&id) else { continue };
-            let Some(watch) = group.watches.values().next() else { continue };
+            let Some(group) = self.watches.groups.get_mut(&id) else {
+                return debug_panic!("the group has ended");
+            };
+            let Some(watch) = group.watches.values().next() else {
+                return debug_panic!("a queued group has no watch");
+            };
             debug_assert!(matches!(group.stage, Stage::Queued(_)), "only a queued group starts a read");
             let request = &watch.request;
             let timeout_ms = request.options.timeout_ms.saturating_sub(group.spent_ms).min(MAX_READ_MS);

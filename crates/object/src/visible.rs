@@ -1,7 +1,8 @@
 //! A key as a reader sees it.
 //!
 //! A view can have tombstones and a context that no write has created, or only some fields of a collection.
-//! Neither it, its siblings nor its encoding can therefore be converted back to their stored forms.
+//! Neither it, its siblings nor its encoding can therefore be converted back to their stored forms. The one exception
+//! is [`VisibleObject::to_backup_row`].
 
 use bytes::Bytes;
 use gramme_base::{Codec, planted};

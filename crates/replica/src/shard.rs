@@ -325,7 +325,10 @@ impl Shard {
             | PeerMessage::GetProgress(_)
             | PeerMessage::Progress(_)
             | PeerMessage::Roots(_)
-            | PeerMessage::Leaves(_) => cx.defer_to_global(Input::Message { from, id, message }),
+            | PeerMessage::Leaves(_) => {
+                debug_assert_eq!(target, 0, "`shard_for` must send a node-wide message to shard 0");
+                cx.defer_to_global(Input::Message { from, id, message });
+            }
             // Handled by the driver, which owns the connections.
             PeerMessage::DuplicateIdentity(_)
             | PeerMessage::Publish(_)

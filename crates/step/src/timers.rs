@@ -92,16 +92,37 @@ impl Timer {
     /// Returns `true` if the coordinator always cancels this kind of timer when its request ends. Timers for
     /// retries are left to expire.
     pub const fn ends_with_request(&self) -> bool {
-        matches!(
-            self,
-            Self::Get(_) | Self::Watch(_) | Self::Put(_) | Self::List(_) | Self::Explain(_) | Self::Export(_)
-        )
+        match self {
+            Self::Get(_)
+            | Self::Watch(_)
+            | Self::Put(_)
+            | Self::List(_)
+            | Self::Explain(_)
+            | Self::Export(_) => true,
+            Self::Heartbeat
+            | Self::Gossip
+            | Self::AntiEntropy
+            | Self::Throttle
+            | Self::Gc
+            | Self::Transfer
+            | Self::Paxos
+            | Self::Plan
+            | Self::ProgressTimeout
+            | Self::HandoffRound
+            | Self::Handoff
+            | Self::VerifyDeadline
+            | Self::Hedge
+            | Self::GetRetry(_)
+            | Self::GetValue(_)
+            | Self::PutBatch(_)
+            | Self::Strict(_)
+            | Self::Forward(_)
+            | Self::Properties(_) => false,
+        }
     }
 }
 
 /// A set of pending timers, ordered by time.
-///
-/// A timer that is no longer needed is harmless, because its handler finds nothing to do.
 #[derive(Debug, Default)]
 pub struct Timers {
     pending: BTreeSet<(Instant, Timer)>,

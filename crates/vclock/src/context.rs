@@ -133,7 +133,7 @@ impl Context {
         self.drop_covered();
     }
 
-    /// Retains only the causal context's extra write IDs (dots outside its version vector) for which `keep`
+    /// Retains only the causal context's extra dots for which `keep`
     /// returns `true`. The other dots are no longer covered.
     pub fn retain_extra_dots(&mut self, mut keep: impl FnMut(Dot) -> bool) {
         self.extra_dots.retain(|dot| keep(*dot));

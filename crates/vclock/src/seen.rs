@@ -24,7 +24,7 @@ pub struct SeenSet {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ActorRanges {
-    /// The counter up to which a replica has seen all of one writer's (actor's) writes, without gaps.
+    /// The counter up to which a replica has seen all of one actor's writes, without gaps.
     pub(crate) base: u64,
     /// The inclusive ranges of an actor's seen write counters beyond its contiguous prefix (the base).
     /// Sorted, disjoint, and not adjacent to each other or the base.

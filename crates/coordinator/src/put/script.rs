@@ -105,6 +105,7 @@ impl Coordinator {
     /// Continues a put whose scripts have finished, and then the puts that were waiting for its key.
     pub fn on_scripts_finished(&mut self, local: &mut ShardContext<'_>, result: ScriptResult) {
         let ScriptResult { put: id, key, outcome } = result;
+        debug_assert!(self.script_locks.is_locked(&key) || planted!(NoScriptLock), "the key is not locked");
         let (started_at, waiting) = self
             .script_locks
             .locks

@@ -208,7 +208,10 @@ impl PeerSchedule {
         local: &mut ShardContext<'_>,
         peer: NodeId,
     ) -> Vec<CompletedSync> {
-        let Some(exchange) = &mut self.exchange else { return Vec::new() };
+        let Some(exchange) = &mut self.exchange else {
+            debug_panic!("no exchange is running");
+            return Vec::new();
+        };
         let mut completed = Vec::new();
         for (partition, sync) in exchange.full_syncs.extract_if(.., |_, sync| sync.is_complete()) {
             completed.extend(sync.finish(local, peer, partition, &mut self.previous_seen_sets));

@@ -68,7 +68,7 @@ fn read(projection: Option<Projection>, stale: usize) -> (VisibleObject, Object,
         let (_, owner) = owners.iter_mut().find(|(node, _)| *node == to).expect("an owner");
         owner.step(Input::Message { from: B, id, message });
         let Some((_, _, PeerMessage::ReadReply(mut reply))) = owner.sent.pop() else { panic!("no reply") };
-        let excerpt = reply.extras.as_ref().and_then(|extras| extras.excerpt.as_ref());
+        let excerpt = reply.extras().and_then(|extras| extras.excerpt.as_ref());
         bytes += reply.object_size() + excerpt.map_or(0, gramme_object::Excerpt::size);
         reply.header = header(reply.header.status);
         local.step(Input::Message { from: to, id, message: PeerMessage::ReadReply(reply) });

@@ -287,7 +287,7 @@ fn read_reply_lists_superseded_dots() {
         harness.step(Input::Message { from: B, id: RequestId(9), message: PeerMessage::Read(read) });
         match harness.sent.pop() {
             Some((B, RequestId(9), PeerMessage::ReadReply(reply))) => {
-                reply.extras.expect("the requested extras").superseded
+                reply.extras().expect("the requested extras").superseded.clone()
             }
             other => panic!("{other:?}"),
         }

@@ -287,7 +287,7 @@ fn version_arriving_during_read_is_not_reported_superseded() {
     });
     let reply = reply.expect("a reply");
     let visible = ReadReplyDecoder::default().decode(reply.clone()).0.expect("an object");
-    let superseded = reply.extras.as_ref().expect("the requested extras").superseded.clone();
+    let superseded = reply.extras().expect("the requested extras").superseded.clone();
     assert!(superseded.is_empty() || visible.is_live(second), "{reply:?}");
 }
 

@@ -117,7 +117,7 @@ fn only_values_over_size_limit_are_omitted() {
     assert!(without_values.object_size() < 200 && object.dots().len() == 1);
     for omit_threshold in [0, LARGE_VALUE_BYTES as u32 * 2] {
         let complete = read(&mut harness, omit_threshold);
-        assert!(complete.extras.is_none() && complete.object_size() > LARGE_VALUE_BYTES);
+        assert!(complete.extras().is_none() && complete.object_size() > LARGE_VALUE_BYTES);
     }
     assert_eq!(harness.replica.stats().values_omitted, 1);
 }
@@ -137,7 +137,9 @@ fn follow_up_query_omits_values_that_it_does_not_need() {
         let read = Read { header: harness.header(), key: key(), omit_above_bytes: 8_192, extras };
         harness.step(Input::Message { from: B, id: RequestId(9), message: PeerMessage::Read(read) });
         match harness.sent.pop() {
-            Some((B, RequestId(9), PeerMessage::ReadReply(reply))) => reply.extras.expect("extras").omitted,
+            Some((B, RequestId(9), PeerMessage::ReadReply(reply))) => {
+                reply.extras().expect("extras").omitted.clone()
+            }
             other => panic!("{other:?}"),
         }
     };

@@ -198,9 +198,10 @@ impl ShardStore {
     }
 
     pub(super) fn drop_loaded(&mut self, cx: &mut StepContext, hashed_key: &HashedKey) {
-        if let Some(old) = self.cache.cached(hashed_key).cloned() {
-            self.drop_state(cx, hashed_key, &old);
-        }
+        let Some(old) = self.cache.cached(hashed_key).cloned() else {
+            return debug_panic!("the key is not loaded");
+        };
+        self.drop_state(cx, hashed_key, &old);
     }
 
     /// Deletes an unreadable row of a partition that is being dropped.

@@ -1,8 +1,8 @@
-//! The reply to a read, whose object is private so that it is decoded only together with its omitted dots.
+//! The reply to a read, whose parts are private so that its object is decoded only together with its omitted dots.
 
 use gramme_object::{DecodeError, PartialObject, ReplyObject};
 
-use super::{ReadReplyExtras, ReplyHeader};
+use super::{RangeRows, ReadReplyExtras, ReplyHeader};
 
 /// The reply to [`Read`](super::Read).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,7 +12,7 @@ pub struct ReadReply {
     object: ReplyObject,
     /// The replica's answers to a read's optional queries: superseded versions, seen session writes,
     /// omitted values and range rows.
-    pub extras: Option<Box<ReadReplyExtras>>,
+    extras: Option<Box<ReadReplyExtras>>,
 }
 
 gramme_base::structs! {
@@ -36,6 +36,17 @@ impl ReadReply {
         let (object, omitted) = object.into_reply();
         extras.get_or_insert_default().omitted = omitted;
         Self { header, object, extras }
+    }
+
+    /// Returns the replica's answers to the read's optional queries.
+    #[must_use]
+    pub fn extras(&self) -> Option<&ReadReplyExtras> {
+        self.extras.as_deref()
+    }
+
+    /// Returns the rows of a range read.
+    pub fn range_rows_mut(&mut self) -> Option<&mut RangeRows> {
+        Some(&mut self.extras.as_mut()?.range_rows)
     }
 
     /// Returns the size of the encoded object in bytes.
