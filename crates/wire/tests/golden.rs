@@ -167,6 +167,7 @@ fn replies() -> Replies {
     vec![Ok(Reply::Number(-1)), Ok(Reply::String(Some("s".into()))), Err(CommandError::Overflow)]
 }
 
+#[expect(clippy::too_many_lines, reason = "a table with one example per message")]
 fn peer_messages() -> Vec<PeerMessage> {
     let receipt = Receipt { acks: 3, primaries: 3, fallbacks: 0, zones: 1, synced: 2 };
     let promise = Ballot { round: 3, actor: Actor(4) };
@@ -492,6 +493,7 @@ fn put_errors() -> Vec<PutError> {
     ]
 }
 
+#[expect(clippy::too_many_lines, reason = "a table with one example per message")]
 fn client_messages() -> Vec<ClientMessage> {
     let members: Vec<_> = (1..=3).map(|id| Member::new(NodeId(id))).collect();
     let request = PlanRequest::new(&members, 3, 1);

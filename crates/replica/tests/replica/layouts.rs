@@ -228,6 +228,7 @@ fn full_sync_stops_after_former_owner_drops_data() {
 /// A full sync is aborted if its transfer is canceled and restarted, because the rows that it had fetched
 /// were dropped.
 #[test]
+#[expect(clippy::too_many_lines, reason = "one interleaving, with the table of its peers' replies")]
 fn full_sync_aborts_when_partition_is_dropped() {
     use crate::peers::*;
     use gramme_wire::peer::*;
