@@ -417,6 +417,19 @@ fn failure_after_write_has_unknown_outcome() {
 }
 
 #[test]
+fn writes_that_wait_for_newer_layout_are_bounded_in_bytes() {
+    let Owner { mut node, key, .. } = Owner::new();
+    let mut header = node.header();
+    header.epoch.version += 1;
+    let request = StrictRequest { header, key, ballot: ballot(1), write: Some(vec![0; 1 << 20].into()) };
+    for id in 0..100 {
+        let message = PeerMessage::Strict(Box::new(request.clone()));
+        node.step(Input::Message { from: B, id: RequestId(id), message });
+    }
+    assert_eq!(node.replica.stats().requests_deferred, 64);
+}
+
+#[test]
 fn reply_beyond_request_memory_does_not_count() {
     let mut owner = Owner::with_promise();
     owner.start_get();
