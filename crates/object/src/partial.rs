@@ -100,7 +100,7 @@ impl PartialObject {
         }
         let is_missing = |dot: &Dot| {
             replies.clone().any(|reply| reply.missing.contains(dot))
-                && !replies.clone().any(|reply| reply.has_whole(*dot) && !reply.has_tombstone(*dot))
+                && !replies.clone().any(|reply| reply.has_value(*dot))
         };
         let missing: Vec<Dot> = object.versions().dots().filter(is_missing).collect();
         let was_sent = |dot| {
@@ -123,7 +123,7 @@ impl PartialObject {
             later.missing.clear();
         }
         let all = self.missing.iter().chain(&later.missing).copied();
-        self.missing = all.filter(|dot| !later.has_whole(*dot) && !self.has_whole(*dot)).collect();
+        self.missing = all.filter(|dot| !later.has_whole(*dot) && !self.has_value(*dot)).collect();
         let object = Arc::make_mut(&mut self.object);
         object.merge(&later.object);
         object.versions_mut().retain(|dot, _| !superseded.contains(&dot));
@@ -176,6 +176,11 @@ impl PartialObject {
     /// Returns `true` if the version `dot` is live, and nothing of it was omitted.
     fn has_whole(&self, dot: Dot) -> bool {
         self.is_live(dot) && !self.missing.contains(&dot)
+    }
+
+    /// Returns `true` if the version `dot` has its value, which was neither omitted nor purged.
+    fn has_value(&self, dot: Dot) -> bool {
+        self.has_whole(dot) && !self.has_tombstone(dot)
     }
 
     /// Replaces all values with an excerpt that was taken from the same versions.

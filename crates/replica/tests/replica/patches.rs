@@ -9,7 +9,9 @@ use gramme_object::{
     Mutation, NewVersion, Object, PatchPolicy, Program, REDIS_TYPE, Script, TimeBounds, Timestamp, Value,
     WriteOp,
 };
-use gramme_quorum::{PutError, Quorum};
+use gramme_quorum::{
+    DotQuery, GetAction, GetFsm, GetReply, PutError, Quorum, QuorumSets, ReplicaError, ReplyExtras,
+};
 use gramme_ring::NodeId;
 use gramme_step::{ClientRequestId, Input, Limits, RequestId, ScriptJob, ScriptResult, StoredState};
 use gramme_vclock::{Actor, Dot};
@@ -371,4 +373,27 @@ fn script_patches_fold_that_replaced_its_base() {
     assert!(partial.complete(&Object::new(), |dot| dot == fold.dot).is_some(), "only the fold is withheld");
     let patch = (sent.dot, sent.object);
     assert_eq!(deliver(&mut owner_with(&base), &crdt_key(), patch), ReplicaStatus::MissingBase);
+}
+
+/// An owner has purged a base, and gets it back between its first reply and the dot query.
+#[test]
+fn base_restored_after_first_reply_is_fetched() {
+    let (a, b, c) = (NodeId(1), NodeId(2), NodeId(3));
+    let base = Remote::base(&[expire(10)]);
+    let extended = base.patch(2, expire(1_000));
+    let mut purged = base.state.clone();
+    purged.purge_all();
+    let dot = Dot::new(Actor(7), 1);
+    let other = Remote { dot, state: Object::new() }.write(dot, vec![set("x")], None).state;
+    let (mut get, extras) = (GetFsm::new(&QuorumSets::single(vec![a, b, c], 2), 0), ReplyExtras::default());
+    get.on_reply(c, GetReply::Failed(ReplicaError::Down));
+    get.on_reply(a, GetReply::Object(purged.into()));
+    assert!(matches!(get.on_reply(b, GetReply::Object(other.clone().into())), GetAction::CheckDots(_)));
+    get.on_dots_checked(b, GetReply::Object(other.into()), &[], &extras);
+    let later = extended.state.omit_large_values(8_192, &[]).expect("a large base");
+    assert_eq!(later.missing(), [base.dot]);
+    assert_eq!(
+        get.on_dots_checked(a, GetReply::Object(later), &[], &extras),
+        GetAction::FetchValues(vec![DotQuery { node: a, dots: vec![base.dot] }])
+    );
 }
