@@ -1,347 +1,377 @@
-//! A test harness for a `gramme dev` cluster whose nodes can be killed, stopped and restarted.
+//! A cluster of node processes that can be killed, stopped, isolated and restarted.
 
-use std::io::{BufRead, BufReader};
-use std::os::unix::fs::MetadataExt;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process, test_kill_process};
-use serde_json::Value;
+use gramme_admin::ring::TransfersResponse;
+use rustix::process::Signal;
+use serde::Deserialize;
 use tempfile::TempDir;
+use xtask::run::{ChildGuard, output};
 
-use super::http::HttpClient;
-use super::ports;
+use crate::endpoint::TrustedCa;
+use crate::http::HttpClient;
+use crate::processes::{has_exited, log_tails, send};
+use crate::programs::text;
+use crate::proxy::{PathFaults, Proxy};
+use crate::supervisor::log_directory;
+use crate::{Builder, Endpoint, wait_for};
 
-/// The maximum time that a test waits for a condition.
-pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The number of lines from the end of a node's log to include in error messages.
-const LOG_TAIL_LINES: usize = 12;
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The number of TLS connections that stay open to each node, because a handshake costs more than a request.
+const IDLE_TLS_CONNECTIONS: usize = 16;
 
-/// A running `gramme dev` cluster. All its processes are stopped on drop.
-pub(crate) struct DevCluster {
-    child: Child,
-    directory: PathBuf,
-    _temporary: Option<TempDir>,
-    cluster: Value,
-    /// The processes of nodes that this harness restarted, by node index. `gramme dev` does not manage them.
-    restarted: Vec<Option<Child>>,
-    /// The `XDG_STATE_HOME` for this cluster's commands, which keeps them separate from the user's own state.
-    pub(crate) state: TempDir,
+/// A running cluster, whose nodes are identified by their index. All its processes are stopped on drop.
+pub struct TestCluster {
+    pub(crate) options: Builder,
+    pub(crate) directory: PathBuf,
+    pub(crate) nodes: Vec<Node>,
+    /// The process of `gramme dev`, if it created the cluster.
+    pub(crate) dev: Option<Child>,
+    pub(crate) proxy: Option<Proxy>,
+    /// A scratch directory. It is also the `XDG_STATE_HOME` of this cluster's commands, which keeps them separate
+    /// from the user's own state.
+    pub state: TempDir,
 }
 
-impl DevCluster {
-    /// Bootstraps a cluster in a temporary directory.
-    pub(crate) fn bootstrap(gramme: &Path, nodes: usize) -> anyhow::Result<Self> {
-        Self::bootstrap_with(gramme, &["--nodes", &nodes.to_string()])
-    }
+pub(crate) struct Node {
+    directory: PathBuf,
+    http: HttpClient,
+    redis: Endpoint,
+    quic: String,
+    process: Process,
+    /// The number of times that this harness has started the node.
+    starts: usize,
+}
 
-    pub(crate) fn bootstrap_with(gramme: &Path, args: &[&str]) -> anyhow::Result<Self> {
-        let temporary = tempfile::tempdir()?;
-        let directory = temporary.path().join("cluster");
-        let mut dev = Self::start(gramme, &directory, args)?;
-        dev._temporary = Some(temporary);
-        Ok(dev)
-    }
+enum Process {
+    Stopped,
+    Child(ChildGuard),
+    /// A child of `gramme dev`.
+    Dev {
+        pid: u32,
+    },
+}
 
-    /// Starts `gramme dev --dir DIRECTORY` and waits until it prints `ready`.
-    pub(crate) fn start(gramme: &Path, directory: &Path, args: &[&str]) -> anyhow::Result<Self> {
-        let state = tempfile::tempdir()?;
-        let nodes = args.iter().skip_while(|arg| **arg != "--nodes").nth(1).unwrap_or(&"3").parse()?;
-        let mut child = Command::new(gramme)
-            .arg("dev")
-            .args(["--dir".as_ref(), directory.as_os_str()])
-            .args(args)
-            .env("XDG_STATE_HOME", state.path())
-            .envs(ports::environment(nodes))
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .spawn()
-            .context("cannot start gramme dev")?;
-        let out = child.stdout.take().context("stdout is not piped")?;
-        let mut lines = BufReader::new(out).lines();
-        loop {
-            match lines.next() {
-                Some(Ok(line)) if line == "ready" => break,
-                Some(Ok(_)) => {}
-                _ => bail!("gramme dev exited before it was ready: {:?}", child.wait()?),
-            }
+/// The part of the `cluster.json` of `gramme dev` that the harness reads.
+#[derive(Deserialize)]
+struct ClusterFile {
+    nodes: Vec<NodeEntry>,
+}
+
+#[derive(Deserialize)]
+struct NodeEntry {
+    dir: PathBuf,
+    http: String,
+    redis: String,
+    quic: [String; 1],
+    pid: u32,
+}
+
+impl Node {
+    pub(crate) fn new(directory: PathBuf, http: &str, redis: &str, quic: String) -> Self {
+        Self {
+            directory,
+            http: HttpClient::new(http),
+            redis: redis.into(),
+            quic,
+            process: Process::Stopped,
+            starts: 0,
         }
-        // Keep draining the pipe so that `gramme dev` does not block on output.
-        std::thread::spawn(move || lines.for_each(drop));
-        let mut dev = Self {
-            child,
-            directory: directory.to_owned(),
-            _temporary: None,
-            cluster: Value::Null,
-            restarted: Vec::new(),
-            state,
-        };
-        // `ready` is printed before `cluster.json` is written, which happens atomically.
-        let started_at = Instant::now();
-        while dev.cluster.is_null() {
-            ensure!(started_at.elapsed() < WAIT_TIMEOUT, "cluster.json was not written");
-            let described = std::fs::read(dev.cluster_json()).ok();
-            let described = described.and_then(|text| serde_json::from_slice::<Value>(&text).ok());
-            // A file left by an earlier run lists processes that have exited.
-            let current =
-                described.filter(|cluster| cluster["nodes"][0]["pid"].as_u64().is_some_and(is_alive));
-            dev.cluster = current.unwrap_or_default();
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        dev.restarted = (0..dev.nodes()).map(|_| None).collect();
-        Ok(dev)
     }
 
-    pub(crate) fn cluster_json(&self) -> PathBuf {
+    pub(crate) fn set_credentials(&mut self, ca: Option<Arc<TrustedCa>>, secret: Option<&str>) {
+        let idle = if ca.is_some() { IDLE_TLS_CONNECTIONS } else { 0 };
+        self.redis = Endpoint { ca: ca.clone(), ..self.redis.with_secret(secret) };
+        self.http = HttpClient::with_pool(Endpoint { ca, ..self.http.endpoint().with_secret(secret) }, idle);
+    }
+}
+
+impl TestCluster {
+    /// Builds a cluster as the production guide does. See [`Builder::start`].
+    pub fn start(nodes: usize) -> anyhow::Result<Self> {
+        Self::builder(nodes).start()
+    }
+
+    /// Starts `gramme dev` with the given binary. See [`Builder::start_dev`].
+    pub fn dev(gramme: &Path, nodes: usize) -> anyhow::Result<Self> {
+        Self::builder(nodes).binary(gramme).start_dev(&[])
+    }
+
+    /// Returns the default options for a cluster of `nodes` nodes.
+    pub fn builder(nodes: usize) -> Builder {
+        Builder::new(nodes)
+    }
+
+    pub(crate) fn empty(options: Builder) -> anyhow::Result<Self> {
+        let state = log_directory()?;
+        let directory = options.directory.clone().unwrap_or_else(|| state.path().join("cluster"));
+        Ok(Self { options, directory, nodes: Vec::new(), dev: None, proxy: None, state })
+    }
+
+    /// Returns the path of the file that configures a native client.
+    pub fn cluster_json(&self) -> PathBuf {
         self.directory.join("cluster.json")
     }
 
-    /// Reloads `cluster.json` after nodes were added or removed.
-    pub(crate) fn refresh(&mut self) -> anyhow::Result<()> {
-        let before: Vec<Value> = self.cluster["nodes"].as_array().cloned().unwrap_or_default();
-        let mut restarted: Vec<_> =
-            before.iter().map(|node| node["id"].clone()).zip(std::mem::take(&mut self.restarted)).collect();
-        self.cluster = serde_json::from_slice(&std::fs::read(self.cluster_json())?)?;
-        for at in 0..self.nodes() {
-            let of_it = restarted.iter().position(|(id, _)| *id == self.node(at)["id"]);
-            self.restarted.push(of_it.and_then(|at| restarted.swap_remove(at).1));
+    /// Returns the path of the cluster's CA certificate.
+    pub fn ca_file(&self) -> PathBuf {
+        self.directory.join("ca.pem")
+    }
+
+    /// Reloads `cluster.json` after `gramme dev` has added or removed nodes.
+    pub fn refresh(&mut self) -> anyhow::Result<()> {
+        let file: ClusterFile = serde_json::from_slice(&fs::read(self.cluster_json())?)?;
+        let mut before = std::mem::take(&mut self.nodes);
+        for NodeEntry { dir, http, redis, quic: [quic], pid } in file.nodes {
+            let is_restarted =
+                |node: &mut Node| node.directory == dir && matches!(node.process, Process::Child(_));
+            let restarted = before.extract_if(.., is_restarted).next();
+            let process = restarted.map_or(Process::Dev { pid }, |node| node.process);
+            self.nodes.push(Node { process, ..Node::new(dir, &http, &redis, quic) });
         }
-        // Removed nodes exit automatically. Reap their processes.
-        restarted
-            .into_iter()
-            .filter_map(|(_, child)| child)
-            .try_for_each(|mut child| child.wait().map(drop))?;
         Ok(())
     }
 
-    pub(crate) fn nodes(&self) -> usize {
-        self.cluster["nodes"].as_array().map_or(0, Vec::len)
+    /// Forgets a node that has left the cluster. The indexes of later nodes decrease by one.
+    pub fn forget_node(&mut self, at: usize) {
+        self.nodes.remove(at);
     }
 
-    pub(crate) fn node(&self, at: usize) -> &Value {
-        &self.cluster["nodes"][at]
+    /// Returns the number of nodes, including stopped ones.
+    pub const fn nodes(&self) -> usize {
+        self.nodes.len()
     }
 
-    /// Returns the process ID of `gramme dev`.
-    pub(crate) fn pid(&self) -> u32 {
-        self.child.id()
+    /// Returns the ID in a node's certificate.
+    pub fn node_id(&self, at: usize) -> anyhow::Result<String> {
+        let config = gramme_config::config::load(&self.config(at))?;
+        Ok(gramme_config::certificates::node_id(&config)?.to_string())
     }
 
-    /// Returns the process ID of the node at index `at`.
-    pub(crate) fn node_pid(&self, at: usize) -> u32 {
-        match &self.restarted[at] {
-            Some(child) => child.id(),
-            None => self.node(at)["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok()).unwrap_or_default(),
+    /// Returns the process ID of `gramme dev`. Panics if it did not create the cluster.
+    pub fn pid(&self) -> u32 {
+        self.dev.as_ref().expect("gramme dev created the cluster").id()
+    }
+
+    /// Returns the process ID of a node. Panics if the node was stopped.
+    pub fn node_pid(&self, at: usize) -> u32 {
+        match &self.nodes[at].process {
+            Process::Stopped => panic!("node {at} is not running"),
+            Process::Child(child) => child.0.id(),
+            Process::Dev { pid } => *pid,
         }
     }
 
-    pub(crate) fn node_dir(&self, at: usize) -> PathBuf {
-        PathBuf::from(self.node(at)["dir"].as_str().unwrap_or_default())
+    /// Returns the directory of a node's files.
+    pub fn node_dir(&self, at: usize) -> PathBuf {
+        self.nodes[at].directory.clone()
     }
 
-    pub(crate) fn http(&self, at: usize) -> HttpClient {
-        HttpClient::new(self.node(at)["http"].as_str().unwrap_or_default())
+    /// Returns the path of a node's configuration file.
+    pub fn config(&self, at: usize) -> PathBuf {
+        self.node_dir(at).join("gramme.toml")
     }
 
-    pub(crate) fn redis(&self, at: usize) -> &str {
-        self.node(at)["redis"].as_str().unwrap_or_default()
+    /// Returns the path of a node's log file.
+    pub fn log(&self, at: usize) -> PathBuf {
+        self.node_dir(at).join("node.log")
+    }
+
+    /// Returns an authenticated HTTP client for a node.
+    pub fn http(&self, at: usize) -> HttpClient {
+        self.nodes[at].http.clone()
+    }
+
+    /// Returns a node's HTTP address.
+    pub fn address(&self, at: usize) -> &str {
+        &self.nodes[at].http.endpoint().address
+    }
+
+    /// Returns a node's Redis port, with its credentials.
+    pub fn redis(&self, at: usize) -> &Endpoint {
+        &self.nodes[at].redis
+    }
+
+    /// Returns the QUIC address that a node advertises.
+    pub fn quic_address(&self, at: usize) -> &str {
+        &self.nodes[at].quic
+    }
+
+    /// Sets the secret of the clients and commands that are returned from now on.
+    pub fn set_secret(&mut self, secret: &str) {
+        for node in &mut self.nodes {
+            node.set_credentials(node.redis.ca.clone(), Some(secret));
+        }
+    }
+
+    /// Returns a `gramme` command that connects to this cluster as an authenticated user.
+    pub fn command(&self) -> Command {
+        let mut command = Command::new(&self.options.gramme);
+        command.env("XDG_STATE_HOME", self.state.path()).stdin(Stdio::null());
+        command.env_remove("GRAMME_ENDPOINT").env_remove("GRAMME_CACERT").env_remove("GRAMME_SECRET");
+        let Some(Node { redis: Endpoint { ca, secret, .. }, .. }) = self.nodes.first() else {
+            return command;
+        };
+        command.envs(ca.as_ref().map(|_| ("GRAMME_CACERT", self.ca_file())));
+        command.envs(secret.as_ref().map(|secret| ("GRAMME_SECRET", secret)));
+        // Commands find `gramme dev` through the state directory.
+        if self.dev.is_none() || self.proxy.is_some() {
+            let addresses: Vec<_> = (0..self.nodes()).map(|at| self.address(at)).collect();
+            command.env("GRAMME_ENDPOINT", addresses.join(","));
+        }
+        command
+    }
+
+    /// Runs [`Self::command`] with `args`, and returns its standard output. Fails if the command fails.
+    pub fn run(&self, args: &[&str]) -> anyhow::Result<String> {
+        let output = self.command().args(args).output()?;
+        ensure!(output.status.success(), "gramme {args:?}: {output:?}");
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
+    /// Runs a `gramme` command with a node's configuration file, and returns its trimmed output.
+    pub fn admin(&self, at: usize, args: &[&str]) -> anyhow::Result<String> {
+        let config = text(&self.config(at));
+        Ok(output(&text(&self.options.gramme), &[args, &["--config", &config]].concat())?.trim().to_owned())
+    }
+
+    /// Returns the proxy between the nodes. Panics if the cluster has none.
+    pub const fn proxy(&self) -> &Proxy {
+        self.proxy.as_ref().expect("the cluster has a proxy")
+    }
+
+    /// Applies `faults` in both directions between the nodes in `side` and all other nodes.
+    pub fn separate(&self, side: &[usize], faults: PathFaults) {
+        for other in (0..self.nodes()).filter(|other| !side.contains(other)) {
+            for &one in side {
+                self.proxy().set(one, other, faults);
+                self.proxy().set(other, one, faults);
+            }
+        }
+    }
+
+    /// Sends `signal` to a running node.
+    pub fn signal(&self, at: usize, signal: Signal) -> anyhow::Result<()> {
+        send(self.node_pid(at), signal)
     }
 
     /// Kills a node with SIGKILL and waits for its process to exit.
-    pub(crate) fn kill(&mut self, at: usize) -> anyhow::Result<()> {
+    pub fn kill(&mut self, at: usize) -> anyhow::Result<()> {
         self.stop(at, Signal::KILL)
     }
 
-    /// Sends `signal` to a node and waits for its process to exit.
-    pub(crate) fn stop(&mut self, at: usize, signal: Signal) -> anyhow::Result<()> {
-        let pid = self.node_pid(at);
-        send(pid, signal)?;
-        if let Some(mut child) = self.restarted[at].take() {
-            child.wait()?;
+    /// Sends `signal` to a node, unless it was already stopped, and waits for its process to exit.
+    pub fn stop(&mut self, at: usize, signal: Signal) -> anyhow::Result<()> {
+        match std::mem::replace(&mut self.nodes[at].process, Process::Stopped) {
+            Process::Stopped => Ok(()),
+            Process::Child(mut child) => {
+                send(child.0.id(), signal)?;
+                Ok(child.0.wait().map(drop)?)
+            }
+            Process::Dev { pid } => {
+                send(pid, signal)?;
+                wait_for("the node exits", || has_exited(pid))
+            }
         }
-        wait_for("the node exits", || has_exited(pid))
     }
 
-    /// Restarts a killed node with the command in `cluster.json`.
-    pub(crate) fn restart(&mut self, at: usize) -> anyhow::Result<()> {
+    /// Returns `true` if a node's process is not running.
+    pub fn has_exited(&self, at: usize) -> bool {
+        matches!(self.nodes[at].process, Process::Stopped) || has_exited(self.node_pid(at))
+    }
+
+    /// Waits for a node's process to exit without signaling it, and returns its exit code.
+    pub fn wait_for_exit(&mut self, at: usize) -> anyhow::Result<Option<i32>> {
+        wait_for("the node exits", || self.has_exited(at))?;
+        match std::mem::replace(&mut self.nodes[at].process, Process::Stopped) {
+            Process::Child(mut child) => Ok(child.0.wait()?.code()),
+            Process::Stopped | Process::Dev { .. } => bail!("node {at} is not a child of this process"),
+        }
+    }
+
+    /// Starts a node that is not running.
+    pub fn restart(&mut self, at: usize) -> anyhow::Result<()> {
         self.restart_with(at, &[])
     }
 
     /// Restarts a node with additional arguments.
-    pub(crate) fn restart_with(&mut self, at: usize, more: &[&str]) -> anyhow::Result<()> {
-        let program = self.node(at)["command"][0]
-            .as_str()
-            .context("cluster.json has no command for the node")?
-            .to_owned();
-        self.restart_as(at, Path::new(&program), more)
-    }
-
-    /// Restarts a node with a different `gramme` binary and additional arguments.
-    pub(crate) fn restart_as(&mut self, at: usize, program: &Path, more: &[&str]) -> anyhow::Result<()> {
-        self.restart_with_environment(at, program, more, &[])
+    pub fn restart_with(&mut self, at: usize, more: &[&str]) -> anyhow::Result<()> {
+        self.restart_with_environment(at, &self.options.gramme.clone(), more, &[])
     }
 
     /// Restarts a node with a different `gramme` binary, additional arguments and environment variables.
-    pub(crate) fn restart_with_environment(
+    pub fn restart_with_environment(
         &mut self,
         at: usize,
         program: &Path,
         more: &[&str],
         environment: &[(&str, &str)],
     ) -> anyhow::Result<()> {
-        let command = self.node(at)["command"].as_array().cloned().unwrap_or_default();
-        let args = command.iter().skip(1).filter_map(Value::as_str);
-        let log = std::fs::File::options().append(true).open(self.node_dir(at).join("node.log"))?;
+        ensure!(self.has_exited(at), "node {at} is already running");
+        // The count cycles through 2, 4 and 1, to test that it can differ between nodes and change on any restart.
+        let node = &mut self.nodes[at];
+        node.starts += 1;
+        let worker_threads = 1 << ((at + node.starts) % 3);
+        let is_configured = self.options.settings.contains("worker_threads");
         let child = Command::new(program)
-            .args(args)
+            .args(["node", "--config", &text(&self.config(at))])
             .args(more)
-            .env("GRAMME_WORKER_THREADS", next_shard_count())
+            .envs((!is_configured).then(|| ("GRAMME_WORKER_THREADS", worker_threads.to_string())))
             .envs(environment.iter().copied())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(log)
+            .stderr(File::options().create(true).append(true).open(self.log(at))?)
             .spawn()?;
-        self.restarted[at] = Some(child);
+        self.nodes[at].process = Process::Child(ChildGuard(child));
         Ok(())
     }
 
-    /// Waits until every node sees all nodes as alive and quorum-eligible.
-    pub(crate) fn wait_until_ready(&self) -> anyhow::Result<()> {
-        let logs = (0..self.nodes()).map(|at| self.node_dir(at).join("node.log"));
-        (0..self.nodes()).try_for_each(|at| wait_until_ready(&self.http(at))).with_context(|| log_tails(logs))
+    /// Waits until every node that was not stopped sees all members as alive and quorum-eligible.
+    pub fn wait_until_ready(&self) -> anyhow::Result<()> {
+        let mut started = (0..self.nodes()).filter(|at| !matches!(self.nodes[*at].process, Process::Stopped));
+        started.try_for_each(|at| {
+            self.http(at).wait_until_ready().with_context(|| log_tails([self.log(at)].into_iter()))
+        })
+    }
+
+    /// Waits until no partition is being transferred, and every node has the layout and nothing to hand off.
+    pub fn wait_until_stable(&self) -> anyhow::Result<()> {
+        let is_stable = |transfers: &TransfersResponse| {
+            transfers.write_both_read_old == 0
+                && transfers.write_both_read_new == 0
+                && transfers
+                    .nodes
+                    .iter()
+                    .all(|node| node.has_layout && !node.pending_handoff && !node.leaving)
+        };
+        let mut seen = None;
+        wait_for("all transfers finish", || {
+            seen.insert(self.http(0).transfers()).as_ref().is_ok_and(is_stable)
+        })
+        .with_context(|| format!("last transfers: {seen:?}"))
+    }
+
+    /// Waits until a node detects that a peer is down. Until then, requests that it forwards to that peer are lost.
+    pub fn wait_until_peer_down(&self, at: usize) -> anyhow::Result<()> {
+        self.http(at).wait_until_peers_down(1)
     }
 
     /// Sends `signal` to `gramme dev` and waits for it to exit.
-    pub(crate) fn shutdown(&mut self, signal: Signal) -> anyhow::Result<std::process::ExitStatus> {
-        send(self.child.id(), signal)?;
-        Ok(self.child.wait()?)
-    }
-}
-
-/// Returns the worker thread count for the next node start.
-///
-/// The count cycles through 1, 2 and 4, to test that it can change on any restart.
-pub(super) fn next_shard_count() -> String {
-    static STARTS: AtomicU32 = AtomicU32::new(0);
-    (1 << (STARTS.fetch_add(1, Ordering::Relaxed) % 3)).to_string()
-}
-
-impl Drop for DevCluster {
-    fn drop(&mut self) {
-        for child in self.restarted.iter_mut().flatten() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+    pub fn shutdown(&mut self, signal: Signal) -> anyhow::Result<ExitStatus> {
+        let dev = self.dev.as_mut().context("gramme dev did not create the cluster")?;
         // The PID of a reaped process may have been reused.
-        if matches!(self.child.try_wait(), Ok(None)) {
-            let _ = send(self.child.id(), Signal::TERM);
-        }
-        let _ = self.child.wait();
+        ensure!(dev.try_wait()?.is_none(), "gramme dev has already exited");
+        send(dev.id(), signal)?;
+        Ok(dev.wait()?)
     }
 }
 
-pub(crate) fn send(pid: u32, signal: Signal) -> anyhow::Result<()> {
-    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).context("invalid process ID")?;
-    Ok(kill_process(pid, signal)?)
-}
-
-/// Sends SIGSTOP to a process, and waits until all its threads have stopped.
-///
-/// SIGSTOP is asynchronous. Other threads keep serving requests until the thread that received the signal is
-/// scheduled.
-pub(crate) fn freeze(pid: u32) -> anyhow::Result<()> {
-    send(pid, Signal::STOP)?;
-    wait_for("all threads of the process are stopped", || {
-        let mut threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-        threads.all(|thread| task_state(&thread.path()).is_none_or(|state| matches!(state, 'T' | 't')))
-    })
-}
-
-/// Returns the state letter of the process or thread with the given `/proc` directory, or `None` if it is gone.
-fn task_state(directory: &Path) -> Option<char> {
-    let stat = std::fs::read_to_string(directory.join("stat")).ok()?;
-    stat.rsplit_once(')')?.1.trim_start().chars().next()
-}
-
-/// Returns the resident memory of a process, in bytes.
-pub(crate) fn rss_bytes(pid: u32) -> anyhow::Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let used = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kilobytes: u64 = used.and_then(|used| used.split_whitespace().next()).context("no VmRSS")?.parse()?;
-    Ok(kilobytes * 1_000)
-}
-
-fn is_alive(pid: u64) -> bool {
-    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
-    pid.is_some_and(|pid| test_kill_process(pid).is_ok())
-}
-
-/// Returns `true` if a process has exited, even if its parent has not reaped it yet.
-///
-/// Some of its threads may still be exiting. The same happens when a supervisor restarts a node, so a
-/// starting node waits for them.
-pub(crate) fn has_exited(pid: u32) -> bool {
-    task_state(Path::new(&format!("/proc/{pid}"))).is_none_or(|state| state == 'Z')
-}
-
-/// Waits until a node is ready and sees all nodes as alive and quorum-eligible. On timeout, the error
-/// includes the node's last status.
-pub(crate) fn wait_until_ready(http: &HttpClient) -> anyhow::Result<()> {
-    let mut seen = Value::Null;
-    wait_for("the node sees all nodes as alive and quorum-eligible", || {
-        seen = http.get("/admin/status").and_then(|response| response.json()).unwrap_or_default();
-        let is_eligible = |node: &Value| node["state"] == "alive" && node["quorum_eligible"] == true;
-        seen["ready"] == true && seen["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(is_eligible))
-    })
-    .with_context(|| format!("last status: {seen}"))
-}
-
-/// Waits until a node detects that at least `count` peers are down.
-///
-/// Until then, a write that it forwards to one of them fails with an unknown outcome. This includes every write
-/// that depends on the current value, such as a delete without a context.
-pub(crate) fn wait_until_peers_down(http: &HttpClient, count: usize) -> anyhow::Result<()> {
-    wait_for("the node detects that its peers are down", || {
-        let status = http.get("/admin/status").and_then(|response| response.json()).unwrap_or_default();
-        let nodes = status["nodes"].as_array().into_iter().flatten();
-        nodes.filter(|node| node["state"] != "alive").count() >= count
-    })
-}
-
-/// Returns the last lines of each log file, for use in error messages.
-pub(crate) fn log_tails(logs: impl Iterator<Item = PathBuf>) -> String {
-    let end = |path: PathBuf| {
-        let log = std::fs::read_to_string(&path).unwrap_or_default();
-        let lines: Vec<&str> = log.lines().collect();
-        let end = &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..];
-        format!("last lines of {}:\n{}\n", path.display(), end.join("\n"))
-    };
-    logs.map(end).collect()
-}
-
-/// Polls `condition` until it returns `true`. Fails after [`WAIT_TIMEOUT`].
-pub(crate) fn wait_for(description: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
-    let started_at = Instant::now();
-    while !condition() {
-        ensure!(started_at.elapsed() < WAIT_TIMEOUT, "timed out waiting for condition: {description}");
-        std::thread::sleep(POLL_INTERVAL);
+impl Drop for TestCluster {
+    fn drop(&mut self) {
+        self.nodes.clear();
+        let _ = self.shutdown(Signal::TERM);
     }
-    Ok(())
-}
-
-/// Returns the disk space allocated to all files under `directory`, in bytes.
-///
-/// File lengths would be misleading because fjall's journal is a large sparse file. Files that are deleted
-/// during the scan are ignored.
-pub(crate) fn disk_usage(directory: &Path) -> u64 {
-    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let size = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path()),
-        metadata => metadata.map_or(0, |metadata| metadata.blocks() * 512),
-    };
-    entries.map(size).sum()
 }

@@ -1,20 +1,31 @@
 //! The binaries that the cluster tests run.
 
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
-/// The paths of the binaries under test.
-pub(crate) struct Programs {
-    pub(crate) gramme: PathBuf,
-    pub(crate) files: PathBuf,
-    pub(crate) cart: PathBuf,
-    pub(crate) sim: PathBuf,
-    /// The client that uses the test-only next version, if `gramme` is known to be a build that can support it.
-    pub(crate) test_next: Option<PathBuf>,
-    /// Whether tests were selected with `--only`, which allows them to run longer variants.
-    pub(crate) is_filtered: bool,
+/// Returns the path of the `gramme` binary under test.
+pub fn gramme() -> &'static Path {
+    static PATH: LazyLock<PathBuf> = LazyLock::new(|| locate("CLUSTER_TEST_BINARY", "gramme"));
+    &PATH
+}
+
+/// Returns the path of one of the native client's example programs.
+pub fn example(name: &str) -> PathBuf {
+    locate("CLUSTER_TEST_EXAMPLES", "examples").join(name)
+}
+
+/// Returns the path of the simulator, which is in the same build as the examples.
+pub fn simulator() -> PathBuf {
+    example("").with_file_name("gramme-sim")
+}
+
+/// Returns the path in `variable`, or else that of `name` in the output directory of the test's Cargo profile.
+fn locate(variable: &str, name: &str) -> PathBuf {
+    let built = || Some(std::env::current_exe().ok()?.parent()?.with_file_name(name));
+    std::env::var_os(variable).map(PathBuf::from).or_else(built).expect("the test executable has a path")
 }
 
 /// Converts a path to a string for use as a command-line argument.
-pub(crate) fn text(path: &Path) -> String {
+pub fn text(path: &Path) -> String {
     path.display().to_string()
 }

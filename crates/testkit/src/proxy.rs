@@ -4,9 +4,10 @@
 //!
 //! The ring contains the proxy's addresses, while the nodes listen on other ports, so all connections between
 //! nodes go through the proxy. The proxy identifies the sender by its source port. It forwards datagrams from
-//! a separate socket for each pair of nodes, so that replies also pass through the proxy.
+//! a separate socket for each pair of nodes, so that replies also pass through the proxy. Other senders, such as
+//! `gramme join`, are not subject to faults.
 
-use std::collections::BinaryHeap;
+use std::collections::{BTreeMap, BinaryHeap};
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
@@ -19,18 +20,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The network faults applied to traffic in one direction between two nodes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct PathFaults {
-    pub(crate) is_blocked: bool,
+pub struct PathFaults {
+    pub is_blocked: bool,
     /// The percentage of datagrams to drop.
-    pub(crate) loss: u32,
+    pub loss: u32,
     /// Maximum delay of a datagram, in milliseconds.
-    pub(crate) delay: u64,
+    pub delay: u64,
 }
 
 /// The network faults for every ordered pair of nodes, indexed by sender and then by receiver.
 type FaultMatrix = Mutex<Vec<Vec<PathFaults>>>;
 
-pub(crate) struct Proxy {
+/// A running proxy, which stops on drop.
+pub struct Proxy {
     faults: Arc<FaultMatrix>,
     stop: Arc<AtomicBool>,
 }
@@ -46,36 +48,35 @@ struct DelayedDatagram {
 impl Proxy {
     /// Starts the proxy. `nodes` contains each node's address in the ring and its listen address.
     pub(crate) fn start(nodes: &[(SocketAddr, SocketAddr)]) -> anyhow::Result<Self> {
-        let faults = Arc::new(Mutex::new(vec![vec![PathFaults::default(); nodes.len()]; nodes.len()]));
+        // The last index stands for all senders that are not nodes.
+        let others = nodes.len();
+        let faults = Arc::new(Mutex::new(vec![vec![PathFaults::default(); others + 1]; others + 1]));
         let stop = Arc::new(AtomicBool::new(false));
         let (late, waiting) = mpsc::channel();
         std::thread::spawn(move || deliver(&waiting));
         let listen: Vec<SocketAddr> = nodes.iter().map(|(_, listens)| *listens).collect();
         for (to, (named, listens)) in nodes.iter().enumerate() {
-            let front = Arc::new(UdpSocket::bind(named)?);
-            front.set_read_timeout(Some(POLL_INTERVAL))?;
-            let mut pairs = Vec::new();
-            for (from, connector) in listen.iter().copied().enumerate() {
-                let back = Arc::new(UdpSocket::bind(("127.0.0.1", 0))?);
-                back.set_read_timeout(Some(POLL_INTERVAL))?;
-                // Replies go to the connecting node, from the address that it connected to.
-                let forwarder =
-                    Forwarder { faults: Arc::clone(&faults), from: to, to: from, delayed: late.clone() };
-                let (receiver, sender) = (Arc::clone(&back), Arc::clone(&front));
-                let stopped = Arc::clone(&stop);
-                std::thread::spawn(move || {
-                    pump(&receiver, &stopped, |_, bytes| forwarder.forward(&sender, connector, bytes));
-                });
-                let forwarder = Forwarder { faults: Arc::clone(&faults), from, to, delayed: late.clone() };
-                pairs.push((forwarder, back));
-            }
-            let (connectors, target, stopped) = (listen.clone(), *listens, Arc::clone(&stop));
+            let front = bind(*named)?;
+            let (connectors, target, stop) = (listen.clone(), *listens, Arc::clone(&stop));
+            let (faults, late) = (Arc::clone(&faults), late.clone());
+            let forwarder =
+                move |from, to| Forwarder { faults: Arc::clone(&faults), from, to, delayed: late.clone() };
             std::thread::spawn(move || {
-                pump(&front, &stopped, |source, bytes| {
-                    let from = connectors.iter().position(|connector| *connector == source);
-                    if let Some((forwarder, back)) = from.and_then(|from| pairs.get(from)) {
-                        forwarder.forward(back, target, bytes);
-                    }
+                let mut pairs = BTreeMap::new();
+                let connect = |source: SocketAddr| {
+                    let from = connectors.iter().position(|connector| *connector == source).unwrap_or(others);
+                    let back = bind(([127, 0, 0, 1], 0).into()).expect("an ephemeral port is free");
+                    // Replies go to the connecting node, from the address that it connected to.
+                    let (receiver, sender) = (Arc::clone(&back), Arc::clone(&front));
+                    let (replies, stop) = (forwarder(to, from), Arc::clone(&stop));
+                    std::thread::spawn(move || {
+                        pump(&receiver, &stop, |_, bytes| replies.forward(&sender, source, bytes));
+                    });
+                    (forwarder(from, to), back)
+                };
+                pump(&front, &stop, |source, bytes| {
+                    let (forwarder, back) = pairs.entry(source).or_insert_with(|| connect(source));
+                    forwarder.forward(back, target, bytes);
                 });
             });
         }
@@ -83,12 +84,12 @@ impl Proxy {
     }
 
     /// Sets the faults for traffic from node `from` to node `to`.
-    pub(crate) fn set(&self, from: usize, to: usize, path: PathFaults) {
+    pub fn set(&self, from: usize, to: usize, path: PathFaults) {
         self.faults.lock().unwrap_or_else(PoisonError::into_inner)[from][to] = path;
     }
 
     /// Removes all faults.
-    pub(crate) fn heal(&self) {
+    pub fn heal(&self) {
         let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
         faults.iter_mut().flatten().for_each(|path| *path = PathFaults::default());
     }
@@ -125,6 +126,12 @@ impl Forwarder {
         // The delivery thread exits only after the last sender is dropped.
         let _ = self.delayed.send(late);
     }
+}
+
+fn bind(address: SocketAddr) -> std::io::Result<Arc<UdpSocket>> {
+    let socket = UdpSocket::bind(address)?;
+    socket.set_read_timeout(Some(POLL_INTERVAL))?;
+    Ok(Arc::new(socket))
 }
 
 fn pump(socket: &UdpSocket, stop: &AtomicBool, mut on_datagram: impl FnMut(SocketAddr, &[u8])) {

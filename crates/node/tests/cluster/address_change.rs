@@ -1,14 +1,14 @@
 //! Tests that nodes learn their peers' new addresses and keep them across restarts.
 
 use anyhow::{Context, ensure};
+use gramme_testkit::ports::free_port;
+use gramme_testkit::{TestCluster, supervise};
 use rustix::process::Signal;
 
-use super::dev::DevCluster;
-use super::ports::free_port;
-use super::programs::Programs;
-
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+#[test]
+fn new_addresses_are_learned_and_survive_restarts() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::start(3)?;
     // Move the nodes one at a time until every address in the ring file is stale, and then move the first
     // node again.
     for at in [0, 1, 2, 0] {
@@ -30,8 +30,8 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 }
 
 /// Changes a node's QUIC address in its configuration file to a port that its peers do not know.
-fn change_port(dev: &DevCluster, at: usize) -> anyhow::Result<()> {
-    let path = dev.node_dir(at).join("gramme.toml");
+fn change_port(dev: &TestCluster, at: usize) -> anyhow::Result<()> {
+    let path = dev.config(at);
     let text = std::fs::read_to_string(&path)?;
     let line = text
         .lines()

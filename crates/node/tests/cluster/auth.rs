@@ -6,13 +6,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use gramme_testkit::http::HttpClient;
+use gramme_testkit::programs::text;
+use gramme_testkit::{TestCluster, supervise, wait_for};
 use serde_json::json;
 
-use super::dev::{DevCluster, wait_for};
-use super::http::HttpClient;
-use super::programs::{Programs, text};
-use super::unsafe_recovery::{is_served, write_cluster_json};
-use crate::run::output;
+use crate::unsafe_recovery::{is_served, write_cluster_json};
 
 /// The methods and paths of HTTP requests that must be rejected without valid credentials.
 const PROTECTED_REQUESTS: [(&str, &str); 12] = [
@@ -30,19 +29,12 @@ const PROTECTED_REQUESTS: [(&str, &str); 12] = [
     ("POST", "/admin/plan/commit"),
 ];
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let dev = DevCluster::bootstrap(&programs.gramme, 1)?;
-    // Test QUIC first, because the load generator can read metrics over HTTP only while there are no users.
-    over_quic(programs, &dev)?;
-    over_http(programs, &dev)
-}
-
-fn over_http(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
-    let (node, config) = (dev.http(0), text(&dev.node_dir(0).join("gramme.toml")));
-    let user = |args: &[&str]| {
-        let printed = output(&text(&programs.gramme), &[&["user"], args, &["--config", &config]].concat())?;
-        anyhow::Ok(printed.trim().to_owned())
-    };
+#[test]
+fn http_rejects_invalid_secrets() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(1)?;
+    let node = dev.http(0);
+    let user = |args: &[&str]| dev.admin(0, &[&["user"], args].concat());
     let admin = user(&["add", "ada", "--role", "admin"])?;
     node.send("PUT", "/buckets/fruit/keys/apple", &secret(&bearer(&admin)), b"red")?.assert_status(204)?;
     let revoked = user(&["add", "eve", "--role", "admin"])?;
@@ -100,17 +92,17 @@ fn assert_unauthorized(node: &HttpClient, wrong: &str) -> anyhow::Result<()> {
     })
 }
 
-fn over_quic(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
-    let other = DevCluster::bootstrap(&programs.gramme, 1)?;
+#[test]
+fn quic_rejects_foreign_and_expired_certificates() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(1)?;
+    let other = TestCluster::start(1)?;
     let credentials = |directory: &std::path::Path, cert: &str, key: &str| json!({ "cert": directory.join(cert), "key": directory.join(key) });
     let foreign = other.node_dir(0);
-    ensure!(
-        is_served(programs, &write_cluster_json(dev, &json!({}))?)?,
-        "the cluster's own client was rejected"
-    );
+    ensure!(is_served(&write_cluster_json(&dev, &json!({}))?)?, "the cluster's own client was rejected");
     let certificate = ["certificate", "issue-client", "joe", "--ttl", "1s", "--dir"];
-    let (short, config) = (dev.state.path().join("short"), text(&dev.node_dir(0).join("gramme.toml")));
-    output(&text(&programs.gramme), &[&certificate[..], &[&text(&short), "--config", &config]].concat())?;
+    let short = dev.state.path().join("short");
+    dev.admin(0, &[&certificate[..], &[&text(&short)]].concat())?;
     // Wait for the certificate to expire.
     std::thread::sleep(Duration::from_secs(2));
     for (who, with) in [
@@ -125,7 +117,7 @@ fn over_quic(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
         ),
         ("a client with an expired certificate", credentials(&short, "client.pem", "client.key")),
     ] {
-        ensure!(!is_served(programs, &write_cluster_json(dev, &with)?)?, "{who} was accepted");
+        ensure!(!is_served(&write_cluster_json(&dev, &with)?)?, "{who} was accepted");
     }
     Ok(())
 }

@@ -5,35 +5,33 @@
 //! cluster.
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use anyhow::{Context, ensure};
-
-use super::dev::{DevCluster, wait_for, wait_until_peers_down};
-use super::http::HttpClient;
-use super::programs::{Programs, text};
+use gramme_testkit::http::HttpClient;
+use gramme_testkit::programs::text;
+use gramme_testkit::{TestCluster, supervise};
 
 const KEYS: usize = 600;
 /// The TTL of the expiring test value: one day.
 const TTL_SECONDS: &str = "86400";
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    dev.wait_until_ready()?;
+#[test]
+fn backups_under_load_and_with_nodes_down_are_restored() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::start(3)?;
     let before = fill(&dev)?;
     let directory = tempfile::tempdir()?;
     let backup = text(directory.path());
-    let written = while_writing(&dev, || run_command(programs, &dev, &["backup", &backup]).map(drop))?;
+    let written = while_writing(&dev, || dev.run(&["backup", &backup]).map(drop))?;
     delete_concurrent_keys(&dev, written)?;
     dev.kill(2)?;
     let node = dev.http(0);
-    wait_until_peers_down(&node, 1)?;
+    node.wait_until_peers_down(1)?;
     node.put("/buckets/late/keys/one", &[], b"written later")?.assert_status(204)?;
     node.send("DELETE", "/buckets/all/keys/7", &[], &[])?.assert_status(204)?;
     // The exit code reports that a node did not respond.
-    let printed = run_incomplete_backup(programs, &dev, &["backup", &backup])?;
+    let printed = run_incomplete_backup(&dev, &["backup", &backup])?;
     let changed = printed.split("; ").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<usize>().ok());
     ensure!(
         changed.is_some_and(|changed| changed < written + 3),
@@ -41,32 +39,25 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     );
     dev.kill(1)?;
     let rest = directory.path().join("rest");
-    run_incomplete_backup(programs, &dev, &["backup", "--partial", &text(&rest)])?;
+    run_incomplete_backup(&dev, &["backup", "--partial", &text(&rest)])?;
     for saved in [backup, text(&rest)] {
-        restore_and_check(programs, &saved, &before, written)?;
+        restore_and_check(&saved, &before, written)?;
     }
-    corrupt_backup_is_detected(programs, &dev, directory.path())?;
-    users_are_restored(programs)
+    Ok(())
 }
 
 /// Checks that `--users` adds missing users with their secrets and permissions, and changes no existing user.
-fn users_are_restored(programs: &Programs) -> anyhow::Result<()> {
-    let (old, new) =
-        (DevCluster::bootstrap(&programs.gramme, 1)?, DevCluster::bootstrap(&programs.gramme, 1)?);
+#[test]
+fn users_are_restored() -> anyhow::Result<()> {
+    supervise!();
+    // Neither cluster has users at first.
+    let start = || TestCluster::builder(1).plaintext().start();
+    let (old, new) = (start()?, start()?);
     let directory = tempfile::tempdir()?;
     let saved = text(directory.path());
-    let as_operator = |dev: &DevCluster, args: &[&str]| {
-        let config = text(&dev.node_dir(0).join("gramme.toml"));
-        let printed = run_command(programs, dev, &[args, &["--config", &config]].concat())?;
-        anyhow::Ok(printed.trim().to_owned())
-    };
-    let as_user = |dev: &DevCluster, secret: &str, args: &[&str], succeeds: bool, expected: &str| {
-        let mut command = Command::new(&programs.gramme);
-        let output = command
-            .args(args)
-            .env("XDG_STATE_HOME", dev.state.path())
-            .env("GRAMME_SECRET", secret)
-            .output()?;
+    let as_user = |dev: &TestCluster, secret: &str, args: &[&str], succeeds: bool, expected: &str| {
+        let mut command = dev.command();
+        let output = command.args(args).env("GRAMME_SECRET", secret).output()?;
         let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
         ensure!(
             output.status.success() == succeeds && printed.contains(expected),
@@ -74,10 +65,10 @@ fn users_are_restored(programs: &Programs) -> anyhow::Result<()> {
         );
         anyhow::Ok(())
     };
-    let old_admin = as_operator(&old, &["user", "add", "ada", "--role", "admin"])?;
+    let old_admin = old.admin(0, &["user", "add", "ada", "--role", "admin"])?;
     as_user(&old, &old_admin, &["put", "carts/1", "full"], true, "")?;
     as_user(&old, &old_admin, &["backup", &saved], true, "1 keys")?;
-    let app = as_operator(&old, &["user", "add", "app", "--role", "write", "--bucket", "carts"])?;
+    let app = old.admin(0, &["user", "add", "app", "--role", "write", "--bucket", "carts"])?;
     as_user(&old, &app, &["backup", &saved], false, "may only write carts")?;
     // An incremental backup must include the new user, although no partition has changed.
     as_user(&old, &old_admin, &["backup", &saved], true, "1 keys")?;
@@ -88,13 +79,13 @@ fn users_are_restored(programs: &Programs) -> anyhow::Result<()> {
     as_user(&new, "", &["restore", &saved, "--users", "--dry-run"], true, "user app, role write")?;
     as_user(&new, "", &restore, false, "nothing was restored")?;
     as_user(&new, "", &["restore", &saved], true, "2 users of the backup were not restored")?;
-    let printed = as_operator(&new, &restore)?;
+    let printed = new.admin(0, &restore)?;
     ensure!(printed.contains("2 users added"), "{printed}");
     as_user(&new, &app, &["get", "carts/1"], true, "full")?;
     as_user(&new, &app, &["get", "orders/1"], false, "may only write carts")?;
 
-    let new_admin = as_operator(&new, &["user", "rotate-secret", "ada"])?;
-    as_operator(&new, &["user", "remove", "app"])?;
+    let new_admin = new.admin(0, &["user", "rotate-secret", "ada"])?;
+    new.admin(0, &["user", "remove", "app"])?;
     as_user(&new, &new_admin, &restore, true, "kept user ada")?;
     as_user(&new, &old_admin, &["user", "list"], false, "no user has this secret")?;
     as_user(&new, &app, &["get", "carts/1"], true, "full")
@@ -102,7 +93,7 @@ fn users_are_restored(programs: &Programs) -> anyhow::Result<()> {
 
 /// Writes plain values, siblings, an expiring value, a tombstone and bucket properties. Returns the paths and
 /// contents of the plain values.
-fn fill(dev: &DevCluster) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
+fn fill(dev: &TestCluster) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     let mut written = Vec::new();
     for key in 0..KEYS {
         let (path, value) = (format!("/buckets/all/keys/{key}"), format!("value {key}").into_bytes());
@@ -124,7 +115,7 @@ fn fill(dev: &DevCluster) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
 }
 
 /// Runs `work` while another thread writes keys, and returns the number of keys written.
-fn while_writing(dev: &DevCluster, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<usize> {
+fn while_writing(dev: &TestCluster, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<usize> {
     let (is_done, written) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| -> anyhow::Result<()> {
@@ -148,30 +139,19 @@ fn concurrent_key_path(key: usize) -> String {
 
 /// Deletes the keys written during the backup, and waits for tombstone GC to restore the previous partition
 /// digests.
-fn delete_concurrent_keys(dev: &DevCluster, written: usize) -> anyhow::Result<()> {
+fn delete_concurrent_keys(dev: &TestCluster, written: usize) -> anyhow::Result<()> {
     let node = dev.http(0);
-    let keys = || -> anyhow::Result<u64> {
-        let status = node.get("/admin/status")?.json()?;
-        let of_this = status["nodes"].as_array().into_iter().flatten().find(|node| node["is_self"] == true);
-        of_this.and_then(|node| node["keys"].as_u64()).context("the status has no key count")
-    };
     for key in 0..written {
         node.send("DELETE", &concurrent_key_path(key), &[], &[])?.assert_status(204)?;
     }
     // The tombstone of the key `deleted` is collected too.
-    wait_for("all tombstones are collected", || keys().is_ok_and(|keys| keys == KEYS as u64 + 3))
+    node.wait_for_status("all tombstones are collected", |status| {
+        status.nodes.iter().any(|node| node.is_self && node.keys == Some(KEYS as u64 + 3))
+    })
 }
 
-pub(super) fn run_command(programs: &Programs, dev: &DevCluster, args: &[&str]) -> anyhow::Result<String> {
-    let output =
-        Command::new(&programs.gramme).args(args).env("XDG_STATE_HOME", dev.state.path()).output()?;
-    ensure!(output.status.success(), "gramme {args:?}: {output:?}");
-    Ok(String::from_utf8(output.stdout)?)
-}
-
-fn run_incomplete_backup(programs: &Programs, dev: &DevCluster, args: &[&str]) -> anyhow::Result<String> {
-    let output =
-        Command::new(&programs.gramme).args(args).env("XDG_STATE_HOME", dev.state.path()).output()?;
+fn run_incomplete_backup(dev: &TestCluster, args: &[&str]) -> anyhow::Result<String> {
+    let output = dev.command().args(args).output()?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
         output.status.code() == Some(5) && stderr.contains("did not respond"),
@@ -180,21 +160,16 @@ fn run_incomplete_backup(programs: &Programs, dev: &DevCluster, args: &[&str]) -
     Ok(String::from_utf8(output.stdout)?)
 }
 
-fn restore_and_check(
-    programs: &Programs,
-    backup: &str,
-    before: &[(String, Vec<u8>)],
-    deleted: usize,
-) -> anyhow::Result<()> {
-    let dev = DevCluster::bootstrap(&programs.gramme, 1)?;
+fn restore_and_check(backup: &str, before: &[(String, Vec<u8>)], deleted: usize) -> anyhow::Result<()> {
+    let dev = TestCluster::start(1)?;
     let node = dev.http(0);
-    run_command(programs, &dev, &["restore", backup])?;
+    dev.run(&["restore", backup])?;
     check(&node, before)?;
     for key in 0..deleted {
         node.get(&concurrent_key_path(key))?.assert_status(404).context("a deleted key was restored")?;
     }
     // A second restore skips all values, as it would when resuming an interrupted restore.
-    let printed = run_command(programs, &dev, &["restore", backup])?;
+    let printed = dev.run(&["restore", backup])?;
     ensure!(printed.starts_with("0 values written"), "{printed}");
     check(&node, before)
 }
@@ -219,13 +194,19 @@ fn check(node: &HttpClient, before: &[(String, Vec<u8>)]) -> anyhow::Result<()> 
 }
 
 /// Checks that `gramme restore --dry-run` detects a flipped bit in a backup file.
-fn corrupt_backup_is_detected(programs: &Programs, dev: &DevCluster, directory: &Path) -> anyhow::Result<()> {
+#[test]
+fn corrupt_backup_is_detected() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(1)?;
+    dev.run(&["put", "b/k", "value"])?;
+    let directory = &dev.state.path().join("backup");
+    dev.run(&["backup", &text(directory)])?;
     let file = std::fs::read_dir(directory.join("rows"))?.next().context("the backup has no files")??.path();
     let mut bytes = std::fs::read(&file)?;
     *bytes.last_mut().context("the backup file is empty")? ^= 1;
     std::fs::write(&file, bytes)?;
-    let mut command = Command::new(&programs.gramme);
-    command.args(["restore", "--dry-run", &text(directory)]).env("XDG_STATE_HOME", dev.state.path());
+    let mut command = dev.command();
+    command.args(["restore", "--dry-run", &text(directory)]);
     let output = command.output()?;
     let printed = String::from_utf8_lossy(&output.stderr);
     ensure!(!output.status.success() && printed.contains("is corrupt"), "{output:?}");

@@ -4,18 +4,9 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, ensure};
-
-use super::dev::DevCluster;
-use super::http::HttpClient;
-use super::programs::Programs;
-
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    concurrent_writers_make_siblings(&dev)?;
-    old_context_does_not_supersede_unread_values(&dev)?;
-    chained_puts_replace_only_themselves(&dev)?;
-    cart(programs, &dev)
-}
+use gramme_testkit::http::HttpClient;
+use gramme_testkit::programs::example;
+use gramme_testkit::{TestCluster, supervise};
 
 /// Returns all sibling values of the key at `path`.
 fn values(http: &HttpClient, path: &str) -> anyhow::Result<BTreeSet<String>> {
@@ -33,7 +24,10 @@ fn set(names: &[&str]) -> BTreeSet<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
-fn concurrent_writers_make_siblings(dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn concurrent_writers_make_siblings() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
     let path = "/buckets/concurrent/keys/k";
     let writer = |number: usize| {
         let http = dev.http(number % dev.nodes());
@@ -57,7 +51,10 @@ fn concurrent_writers_make_siblings(dev: &DevCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn old_context_does_not_supersede_unread_values(dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn old_context_does_not_supersede_unread_values() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
     let path = "/buckets/earlier/keys/k";
     let (a, b) = (dev.http(0), dev.http(1));
     // The context returned by a put covers only that put.
@@ -71,7 +68,10 @@ fn old_context_does_not_supersede_unread_values(dev: &DevCluster) -> anyhow::Res
     Ok(())
 }
 
-fn chained_puts_replace_only_themselves(dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn chained_puts_replace_only_themselves() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
     let path = "/buckets/chained/keys/k";
     dev.http(2).put(path, &[], b"stranger")?.assert_status(204)?;
     let mut context = String::new();
@@ -90,8 +90,11 @@ fn chained_puts_replace_only_themselves(dev: &DevCluster) -> anyhow::Result<()> 
     Ok(())
 }
 
-fn cart(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
-    let output = std::process::Command::new(&programs.cart).arg(dev.cluster_json()).output();
+#[test]
+fn cart_example_loses_no_item() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let output = std::process::Command::new(example("cart")).arg(dev.cluster_json()).output();
     let output = output.context("cannot start the example")?;
     let printed = String::from_utf8_lossy(&output.stdout);
     ensure!(

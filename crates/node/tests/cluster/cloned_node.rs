@@ -3,25 +3,26 @@
 //!
 //! The older process must continue to serve, the newer one must be rejected, and both must report the
 //! conflict.
+
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, ensure};
+use gramme_testkit::http::HttpClient;
+use gramme_testkit::ports::free_port;
+use gramme_testkit::programs::{gramme, text};
+use gramme_testkit::{TestCluster, supervise, wait_for};
+use xtask::run::{ChildGuard, succeeds};
 
-use super::dev::{DevCluster, wait_for};
-use super::http::HttpClient;
-use super::ports::free_port;
-use super::programs::{Programs, text};
-use crate::run::succeeds;
-
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    dev.wait_until_ready()?;
+#[test]
+fn clone_is_rejected_and_original_keeps_serving() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
     write(&dev, "before")?;
     // The node with the lowest ID connects to all others, and so does its clone.
-    let first = (0..dev.nodes()).min_by_key(|at| dev.node(*at)["id"].as_str().unwrap_or_default().to_owned());
+    let first = (0..dev.nodes()).min_by_key(|at| dev.node_id(*at).ok());
     let first = first.context("the cluster has no nodes")?;
-    let (copy, http) = start_clone(programs, &dev, first)?;
+    let (copy, http) = start_clone(&dev, first)?;
     wait_for("the clone reports the duplicate identity", || duplicate_identity(&http).is_some())?;
     wait_for("the original reports the duplicate identity", || {
         duplicate_identity(&dev.http(first)).is_some()
@@ -41,11 +42,10 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 }
 
 fn duplicate_identity(http: &HttpClient) -> Option<String> {
-    let status = http.get("/admin/status").ok()?.json().ok()?;
-    status["identity_conflict"].as_str().map(str::to_owned)
+    http.status().ok()?.identity_conflict
 }
 
-fn write(dev: &DevCluster, key: &str) -> anyhow::Result<()> {
+fn write(dev: &TestCluster, key: &str) -> anyhow::Result<()> {
     for at in 0..dev.nodes() {
         let path = format!("/buckets/copies/keys/{key}-{at}");
         dev.http(at)
@@ -59,26 +59,23 @@ fn write(dev: &DevCluster, key: &str) -> anyhow::Result<()> {
 }
 
 /// Copies a running node's directory, and starts a second process from the copy on different ports.
-fn start_clone(
-    programs: &Programs,
-    dev: &DevCluster,
-    at: usize,
-) -> anyhow::Result<(ClonedProcess, HttpClient)> {
+fn start_clone(dev: &TestCluster, at: usize) -> anyhow::Result<(ChildGuard, HttpClient)> {
     let (original, copied) = (dev.node_dir(at), dev.node_dir(at).with_file_name("copy"));
     let cp = succeeds("cp", &["-r", "-p", &text(&original), &text(&copied)]);
     ensure!(cp, "cannot copy the node directory");
     let settings = copied.join("gramme.toml");
     let mut text = std::fs::read_to_string(&settings)?;
-    let http = format!("127.0.0.1:{}", free_port()?);
+    let mut http = dev.http(at).endpoint().clone();
+    http.address = format!("127.0.0.1:{}", free_port()?);
     for (name, address) in [
-        ("http_addr", http.clone()),
+        ("http_addr", http.address.clone()),
         ("redis_addr", String::new()),
         ("quic_addr", format!("127.0.0.1:{}", free_port()?)),
     ] {
         text = with_setting(&text, name, &address).with_context(|| format!("{name} is missing in {text}"))?;
     }
     std::fs::write(&settings, text)?;
-    Ok((ClonedProcess(spawn(programs, &settings, &copied.join("copy.log"))?), HttpClient::new(&http)))
+    Ok((ChildGuard(spawn(&settings, &copied.join("copy.log"))?), HttpClient::new(&http)))
 }
 
 /// Returns the configuration `text` with the setting `name` changed to `value`, or `None` if the setting is
@@ -88,19 +85,9 @@ fn with_setting(text: &str, name: &str, value: &str) -> Option<String> {
     Some(text.replace(line, &format!("{name} = \"{value}\"")))
 }
 
-fn spawn(programs: &Programs, settings: &Path, log: &Path) -> anyhow::Result<Child> {
+fn spawn(settings: &Path, log: &Path) -> anyhow::Result<Child> {
     let log = std::fs::File::create(log)?;
-    let mut command = Command::new(&programs.gramme);
+    let mut command = Command::new(gramme());
     command.args(["node", "--config"]).arg(settings).stdin(Stdio::null());
     command.stdout(log.try_clone()?).stderr(log).spawn().context("cannot start the clone")
-}
-
-/// The process of a cloned node, which is killed on drop.
-struct ClonedProcess(Child);
-
-impl Drop for ClonedProcess {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }

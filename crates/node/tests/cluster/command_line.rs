@@ -1,29 +1,25 @@
 //! Tests the output, error messages and exit codes of the `gramme` CLI.
 
-use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Output, Stdio};
 
 use anyhow::{Context, ensure};
+use gramme_testkit::processes::{freeze, send};
+use gramme_testkit::programs::{gramme, text};
+use gramme_testkit::{TestCluster, supervise, wait_for};
 use rustix::process::Signal;
 
-use super::dev::{DevCluster, freeze, send, wait_for};
-use super::programs::{Programs, text};
-
-struct Shell<'a> {
-    gramme: &'a Path,
-    state: &'a Path,
-    directory: &'a Path,
-}
+/// Runs commands with a cluster's credentials, in its scratch directory.
+struct Shell<'a>(&'a TestCluster);
 
 impl Shell<'_> {
     fn run_with(&self, args: &[&str], input: &[u8], environment: &[(&str, &str)]) -> anyhow::Result<Output> {
         use std::io::Write;
-        let mut child = Command::new(self.gramme)
+        let mut child = self
+            .0
+            .command()
             .args(args)
-            .env("XDG_STATE_HOME", self.state)
-            .env_remove("GRAMME_ENDPOINT")
             .envs(environment.iter().copied())
-            .current_dir(self.directory)
+            .current_dir(self.0.state.path())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -52,36 +48,26 @@ impl Shell<'_> {
     }
 }
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let directory = tempfile::tempdir()?;
-    let nowhere = tempfile::tempdir()?;
-    let without_cluster =
-        Shell { gramme: &programs.gramme, state: nowhere.path(), directory: directory.path() };
-    without_cluster.run(3, &["get", "b/k"])?;
-    without_cluster.run(3, &["status", "--endpoint", "127.0.0.1:1"])?;
-
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    let state = tempfile::tempdir()?;
-    std::fs::create_dir(state.path().join("gramme"))?;
-    std::fs::copy(dev.state.path().join("gramme/last-cluster"), state.path().join("gramme/last-cluster"))?;
-    let shell = Shell { gramme: &programs.gramme, state: state.path(), directory: directory.path() };
-    values(&shell)?;
-    keys(&shell)?;
-    siblings(&shell)?;
-    usage(&shell)?;
-    endpoints(&shell, &dev)?;
-    frozen_node_is_tried_once(&shell, &dev)?;
-    unreachable(&shell, &mut dev)
+#[test]
+fn commands_fail_without_a_cluster() -> anyhow::Result<()> {
+    supervise!();
+    let empty = TestCluster::builder(0).configure()?;
+    Shell(&empty).run(3, &["get", "b/k"])?;
+    Shell(&empty).run(3, &["status", "--endpoint", "127.0.0.1:1"]).map(drop)
 }
 
-fn values(shell: &Shell<'_>) -> anyhow::Result<()> {
+#[test]
+fn values_are_written_read_and_deleted() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let shell = Shell(&dev);
     shell.run(1, &["get", "fruit/apple"])?;
     shell.run(0, &["put", "fruit/apple", "red"])?;
     ensure!(shell.run(0, &["get", "fruit/apple"])?.0 == "red", "get must print only the raw value");
     // `put` reads first, so this replaces the value.
     shell.run(0, &["put", "fruit/apple", "green"])?;
     ensure!(shell.run(0, &["get", "fruit/apple"])?.0 == "green", "put must replace the value");
-    std::fs::write(shell.directory.join("pear"), b"\x00\xff\n")?;
+    std::fs::write(dev.state.path().join("pear"), b"\x00\xff\n")?;
     shell.run(0, &["put", "fruit/pear/with/slashes", "@pear", "--content-type", "image/x-pear"])?;
     let raw = shell.run_with(&["get", "fruit/pear/with/slashes"], b"", &[])?;
     ensure!(raw.stdout == b"\x00\xff\n", "get must print binary values unchanged");
@@ -107,7 +93,11 @@ fn values(shell: &Shell<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn keys(shell: &Shell<'_>) -> anyhow::Result<()> {
+#[test]
+fn keys_are_listed() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let shell = Shell(&dev);
     for key in ["listed/one", "listed/with/slash", "listed/gone"] {
         shell.run(0, &["put", key, "x", "--w", "all"])?;
     }
@@ -128,7 +118,11 @@ fn keys(shell: &Shell<'_>) -> anyhow::Result<()> {
 
 /// Checks that `gramme put` does not send its write to a paused node after its initial read from that node
 /// timed out.
-fn frozen_node_is_tried_once(shell: &Shell<'_>, dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn frozen_node_is_tried_once() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let shell = Shell(&dev);
     freeze(dev.node_pid(0))?;
     let put = shell.run(0, &["put", "frozen/k", "x", "--timeout", "2s"]);
     send(dev.node_pid(0), Signal::CONT)?;
@@ -136,7 +130,11 @@ fn frozen_node_is_tried_once(shell: &Shell<'_>, dev: &DevCluster) -> anyhow::Res
     dev.wait_until_ready()
 }
 
-fn siblings(shell: &Shell<'_>) -> anyhow::Result<()> {
+#[test]
+fn siblings_are_shown_and_merged() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let shell = Shell(&dev);
     shell.run(0, &["put", "s/k", "left", "--blind"])?;
     shell.run(0, &["put", "s/k", "right", "--blind"])?;
     let (out, err) = shell.run(4, &["get", "s/k"])?;
@@ -165,7 +163,11 @@ fn siblings(shell: &Shell<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn usage(shell: &Shell<'_>) -> anyhow::Result<()> {
+#[test]
+fn arguments_are_validated_and_applied() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let shell = Shell(&dev);
     for args in [
         &["get"][..],
         &["get", "no-slash"],
@@ -214,9 +216,13 @@ fn usage(shell: &Shell<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn endpoints(shell: &Shell<'_>, dev: &DevCluster) -> anyhow::Result<()> {
-    let address = dev.node(1)["http"].as_str().context("the node has no HTTP address")?;
-    let id = dev.node(1)["id"].as_str().context("the node has no ID")?;
+#[test]
+fn endpoint_overrides_the_last_dev_cluster() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::dev(gramme(), 3)?;
+    let shell = Shell(&dev);
+    let address = dev.address(1);
+    let id = dev.node_id(1)?;
     shell.run(0, &["status", "--wait"])?;
     // Each status request polls all nodes. A late response makes the status unhealthy.
     let mut by_flag = String::new();
@@ -224,7 +230,7 @@ fn endpoints(shell: &Shell<'_>, dev: &DevCluster) -> anyhow::Result<()> {
         shell.run(0, &["status", "--endpoint", address]).map(|(out, _)| by_flag = out).is_ok()
     })?;
     let is_queried_node =
-        |line: &str| line.contains("n2 ") && line.contains("(this node)") && line.contains(id);
+        |line: &str| line.contains("n2 ") && line.contains("(this node)") && line.contains(&id);
     ensure!(by_flag.starts_with("HEALTHY: ") && by_flag.lines().any(is_queried_node), "{by_flag}");
     shell.run(0, &["status", "--ready"])?;
     let by_environment = shell.run_with(&["status", "--json"], b"", &[("GRAMME_ENDPOINT", address)])?;
@@ -233,9 +239,13 @@ fn endpoints(shell: &Shell<'_>, dev: &DevCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn unreachable(shell: &Shell<'_>, dev: &mut DevCluster) -> anyhow::Result<()> {
+#[test]
+fn exit_codes_report_unreachable_nodes() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::start(3)?;
     // The first node is down, so the CLI tries the next one.
     dev.kill(0)?;
+    let shell = Shell(&dev);
     shell.run(0, &["put", "late/k", "x"])?;
     ensure!(shell.run(0, &["get", "late/k"])?.0 == "x", "the read must fail over to another node");
     wait_for("the status reports the node as down", || {
@@ -252,11 +262,12 @@ fn unreachable(shell: &Shell<'_>, dev: &mut DevCluster) -> anyhow::Result<()> {
     // An import that rejects a line reports a possible change only if it also wrote a line.
     shell.run_input(4, &["import"], b"invalid\n")?;
     shell.run_input(6, &["import"], b"invalid\n{\"bucket\":\"late\",\"key\":\"new\",\"value\":\"x\"}\n")?;
-    let second = text(&dev.node_dir(1).join("gramme.toml"));
+    let second = text(&dev.config(1));
     let (_, refused) = shell.run(4, &["node", "--config", &second])?;
     ensure!(refused.contains("in use by another process"), "{refused}");
     dev.kill(1)?;
     dev.kill(2)?;
+    let shell = Shell(&dev);
     shell.run(3, &["get", "late/k"])?;
     shell.run(3, &["put", "late/k", "z", "--blind"])?;
     Ok(())

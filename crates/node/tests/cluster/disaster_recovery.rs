@@ -7,12 +7,13 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use serde_json::{Value, json};
-
-use super::dev::{DevCluster, has_exited, wait_for};
-use super::http::{HttpClient, JSON};
-use super::ports::free_port;
-use super::programs::Programs;
+use gramme_admin::ring_change::Change;
+use gramme_testkit::http::{HttpClient, JSON};
+use gramme_testkit::ports::free_port;
+use gramme_testkit::processes::has_exited;
+use gramme_testkit::programs::{gramme, text};
+use gramme_testkit::{TestCluster, supervise, wait_for};
+use serde_json::Value;
 
 const KEYS: usize = 60;
 
@@ -20,30 +21,30 @@ fn path(key: usize) -> String {
     format!("/buckets/b/keys/{key}")
 }
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    single_node_with_lost_disk(programs).context("single node with a lost disk")?;
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 5)?;
-    dev.wait_until_ready()?;
+/// Starts a cluster and writes all keys.
+fn start_with_keys(nodes: usize) -> anyhow::Result<TestCluster> {
+    let dev = TestCluster::start(nodes)?;
     for key in 0..KEYS {
         dev.http(0).put(&path(key), &[], b"v")?.assert_status(204)?;
     }
+    Ok(dev)
+}
+
+#[test]
+fn force_removed_node_can_only_rejoin_as_a_new_node() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = start_with_keys(5)?;
     force_remove_two_nodes(&mut dev).context("two of five nodes permanently lost")?;
-    removed_node_cannot_restart(programs, &mut dev).context("removed node without its data")?;
+    removed_node_cannot_restart(&mut dev).context("removed node without its data")
+}
+
+#[test]
+fn cluster_recovers_from_two_lost_disks() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = start_with_keys(3)?;
     initial_member_with_lost_disk_serves_nothing(&mut dev)
         .context("initial member with a lost disk and all peers down")?;
-    two_new_disks(&mut dev).context("two of three disks lost")?;
-    rolling_disk_replacement(programs, &mut dev).context("rolling disk replacement")?;
-    commit_in_minority_fails(&mut dev).context("commit without a majority")?;
-    restore_after_losing_all_disks(programs, &mut dev).context("all disks lost at the same time")?;
-    new_addresses(&mut dev).context("all addresses changed")
-}
-
-fn stage(node: &HttpClient, change: &Value) -> anyhow::Result<super::http::HttpResponse> {
-    node.send("POST", "/admin/plan", JSON, json!({ "changes": [change] }).to_string().as_bytes())
-}
-
-fn commit(node: &HttpClient) -> anyhow::Result<super::http::HttpResponse> {
-    node.send("POST", "/admin/plan/commit", JSON, b"")
+    two_new_disks(&mut dev).context("two of three disks lost")
 }
 
 fn ring(node: &HttpClient) -> anyhow::Result<Value> {
@@ -76,18 +77,17 @@ fn read_all(node: &HttpClient) -> anyhow::Result<()> {
 /// run.
 ///
 /// Without a peer, the node cannot determine whether the cluster had users.
-fn single_node_with_lost_disk(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 1)?;
+#[test]
+fn single_node_with_lost_disk_waits_for_its_operator() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::start(1)?;
     dev.kill(0)?;
     std::fs::remove_dir_all(dev.node_dir(0).join("data"))?;
     dev.restart_with(0, &["--lost-disk"])?;
     let node = dev.http(0);
     wait_for("the node responds", || node.get("/livez").is_ok_and(|response| response.status == 200))?;
     node.get(&path(1))?.assert_error(503, "not-ready")?;
-    let config = dev.node_dir(0).join("gramme.toml");
-    let accepted =
-        Command::new(&programs.gramme).args(["accept-data-loss", "--config"]).arg(config).status()?;
-    ensure!(accepted.success(), "gramme accept-data-loss failed");
+    dev.admin(0, &["accept-data-loss"])?;
     wait_for("the node accepts writes again", || {
         node.put(&path(1), &[], b"v").is_ok_and(|response| response.status == 204)
     })
@@ -96,41 +96,41 @@ fn single_node_with_lost_disk(programs: &Programs) -> anyhow::Result<()> {
 /// Checks that two dead nodes can be force-removed, but not removed normally.
 ///
 /// The two nodes share some partitions, which are left with a single owner.
-fn force_remove_two_nodes(dev: &mut DevCluster) -> anyhow::Result<()> {
+fn force_remove_two_nodes(dev: &mut TestCluster) -> anyhow::Result<()> {
     let node = dev.http(0);
-    let dead: Vec<Value> = (3..5).map(|at| dev.node(at)["id"].clone()).collect();
-    stage(&node, &json!({ "force_remove": { "node": dead[0] } }))?.assert_error(409, "node-still-alive")?;
+    let dead = (3..5).map(|at| dev.node_id(at)).collect::<anyhow::Result<Vec<_>>>()?;
+    node.stage(&[Change::ForceRemove { node: dead[0].clone() }])?.assert_error(409, "node-still-alive")?;
     (3..5).try_for_each(|at| dev.kill(at))?;
     for id in &dead {
-        let force_remove = json!({ "force_remove": { "node": id } });
+        let force_remove = [Change::ForceRemove { node: id.clone() }];
         wait_for("the node is detected as down", || {
-            stage(&node, &force_remove).is_ok_and(|response| response.status == 200)
+            node.stage(&force_remove).is_ok_and(|response| response.status == 200)
         })?;
     }
     node.send("DELETE", "/admin/plan", JSON, b"")?.assert_status(200)?;
-    stage(&node, &json!({ "remove": { "node": dead[0] } }))?.assert_status(200)?;
-    commit(&node)?.assert_error(409, "node-unreachable")?;
+    node.stage(&[Change::Remove { node: dead[0].clone() }])?.assert_status(200)?;
+    node.commit()?.assert_error(409, "node-unreachable")?;
     node.send("DELETE", "/admin/plan", JSON, b"")?.assert_status(200)?;
     for id in &dead {
-        stage(&node, &json!({ "force_remove": { "node": id } }))?.assert_status(200)?;
+        node.stage(&[Change::ForceRemove { node: id.clone() }])?.assert_status(200)?;
     }
-    commit(&node)?.assert_status(200)?;
+    node.commit()?.assert_status(200)?;
     wait_until_stable(&node, 3)?;
     read_all(&node)
 }
 
 /// Checks that a removed node cannot restart as a member that lost its disk, but can be backed up in rescue
 /// mode and rejoin as a new node.
-fn removed_node_cannot_restart(programs: &Programs, dev: &mut DevCluster) -> anyhow::Result<()> {
+fn removed_node_cannot_restart(dev: &mut TestCluster) -> anyhow::Result<()> {
     dev.restart(3)?;
     let pid = dev.node_pid(3);
     wait_for("the removed node exits", || has_exited(pid))?;
-    let config = dev.node_dir(3).join("gramme.toml");
+    let config = dev.config(3);
     // Data that only the removed node stores can still be backed up.
     dev.restart_with(3, &["--rescue"])?;
     let saved = tempfile::tempdir()?;
     wait_for("the partial backup finishes", || {
-        let mut backup = Command::new(&programs.gramme);
+        let mut backup = Command::new(gramme());
         backup.args(["backup", "--partial"]).arg(saved.path().join("rest")).arg("--config").arg(&config);
         // The backup is incomplete because the other nodes do not respond to a removed node.
         backup.output().is_ok_and(|output| output.status.code() == Some(5))
@@ -143,16 +143,16 @@ fn removed_node_cannot_restart(programs: &Programs, dev: &mut DevCluster) -> any
     dev.kill(3)?;
     std::fs::remove_dir_all(dev.node_dir(3).join("data"))?;
     let gramme = |args: &[&str], config: &Path| {
-        let output = Command::new(&programs.gramme).args(args).arg("--config").arg(config).output()?;
+        let output = Command::new(gramme()).args(args).arg("--config").arg(config).output()?;
         let printed =
             String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
         anyhow::Ok((output.status.success(), printed))
     };
     let (is_started, printed) = gramme(&["node", "--lost-disk"], &config)?;
     ensure!(!is_started && printed.contains("gramme join"), "{printed}");
-    let (_, printed) = gramme(&["node", "--rescue"], &dev.node_dir(0).join("gramme.toml"))?;
+    let (_, printed) = gramme(&["node", "--rescue"], &dev.config(0))?;
     ensure!(printed.contains("start this node without --rescue"), "{printed}");
-    let (_, token) = gramme(&["token", "create"], &dev.node_dir(0).join("gramme.toml"))?;
+    let (_, token) = gramme(&["token", "create"], &dev.config(0))?;
     let (has_joined, printed) = gramme(&["join", token.trim()], &config)?;
     ensure!(has_joined && printed.contains("removed-1"), "{printed}");
     dev.restart(3)?;
@@ -167,7 +167,7 @@ fn removed_node_cannot_restart(programs: &Programs, dev: &mut DevCluster) -> any
 /// peers are down.
 ///
 /// That node's first layout was a single-node cluster, which it must not fall back to.
-fn initial_member_with_lost_disk_serves_nothing(dev: &mut DevCluster) -> anyhow::Result<()> {
+fn initial_member_with_lost_disk_serves_nothing(dev: &mut TestCluster) -> anyhow::Result<()> {
     (0..3).try_for_each(|at| dev.kill(at))?;
     std::fs::remove_dir_all(dev.node_dir(0).join("data"))?;
     dev.restart_with(0, &["--lost-disk"])?;
@@ -182,57 +182,59 @@ fn initial_member_with_lost_disk_serves_nothing(dev: &mut DevCluster) -> anyhow:
         );
     }
     (1..3).try_for_each(|at| dev.restart(at))?;
-    (0..3).try_for_each(|at| super::dev::wait_until_ready(&dev.http(at)))?;
+    dev.wait_until_ready()?;
     read_all(&node)
 }
 
 /// Checks that the layout can still be changed after a second node loses its disk. The first node lost its
 /// disk in the previous step.
-fn two_new_disks(dev: &mut DevCluster) -> anyhow::Result<()> {
+fn two_new_disks(dev: &mut TestCluster) -> anyhow::Result<()> {
     dev.kill(1)?;
     std::fs::remove_dir_all(dev.node_dir(1).join("data"))?;
     dev.restart_with(1, &["--lost-disk"])?;
-    (0..3).try_for_each(|at| super::dev::wait_until_ready(&dev.http(at)))?;
-    let (node, id) = (dev.http(2), dev.node(1)["id"].clone());
-    let change = json!({ "set_weight": { "node": id, "weight": 50 } });
+    dev.wait_until_ready()?;
+    let (node, id) = (dev.http(2), dev.node_id(1)?);
+    let change = [Change::SetWeight { node: id.clone(), weight: 50 }];
     wait_for("a plan is committed", || {
-        stage(&node, &change).is_ok() && commit(&node).is_ok_and(|response| response.status == 200)
+        node.stage(&change).is_ok() && node.commit().is_ok_and(|response| response.status == 200)
     })?;
     wait_until_stable(&node, 3)
 }
 
 /// Checks that no data is lost when every disk is replaced in turn, each as soon as `gramme status --wait`
 /// reports a healthy cluster.
-fn rolling_disk_replacement(programs: &Programs, dev: &mut DevCluster) -> anyhow::Result<()> {
+#[test]
+fn rolling_disk_replacement_loses_no_data() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = start_with_keys(3)?;
     for at in 0..3 {
         // The guarantee holds regardless of which node reports the status.
-        let address = dev.node((at + 1) % 3)["http"].as_str().unwrap_or_default().to_owned();
-        let waited =
-            Command::new(&programs.gramme).args(["status", "--wait", "--endpoint", &address]).status()?;
-        ensure!(waited.success(), "gramme status --wait failed");
+        dev.run(&["status", "--wait", "--endpoint", dev.address((at + 1) % 3)])?;
         dev.kill(at)?;
         std::fs::remove_dir_all(dev.node_dir(at).join("data"))?;
         dev.restart_with(at, &["--lost-disk"])?;
     }
     read_all(&dev.http(1))?;
-    // The next test kills nodes. A node that is killed before it has created its new store cannot restart.
-    (0..3).try_for_each(|at| super::dev::wait_until_ready(&dev.http(at)))
+    dev.wait_until_ready()
 }
 
 /// Checks that a plan whose commit failed without a majority, and that was then aborted, never takes effect.
-fn commit_in_minority_fails(dev: &mut DevCluster) -> anyhow::Result<()> {
-    let (node, id) = (dev.http(0), dev.node(1)["id"].clone());
+#[test]
+fn commit_in_minority_fails() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = start_with_keys(3)?;
+    let (node, id) = (dev.http(0), dev.node_id(1)?);
     let before = ring(&node)?;
-    stage(&node, &json!({ "set_weight": { "node": id, "weight": 70 } }))?.assert_status(200)?;
+    node.stage(&[Change::SetWeight { node: id.clone(), weight: 70 }])?.assert_status(200)?;
     (1..3).try_for_each(|at| dev.kill(at))?;
-    commit(&node)?.assert_error(503, "no-majority")?;
+    node.commit()?.assert_error(503, "no-majority")?;
     node.send("DELETE", "/admin/plan", JSON, b"")?.assert_status(200)?;
     (1..3).try_for_each(|at| dev.restart(at))?;
-    (0..3).try_for_each(|at| super::dev::wait_until_ready(&dev.http(at)))?;
+    dev.wait_until_ready()?;
     // Another change gets the layout version that the aborted plan would have had.
     wait_for("another plan is committed", || {
-        let change = json!({ "set_weight": { "node": id, "weight": 100 } });
-        stage(&node, &change).is_ok() && commit(&node).is_ok_and(|response| response.status == 200)
+        let change = [Change::SetWeight { node: id.clone(), weight: 100 }];
+        node.stage(&change).is_ok() && node.commit().is_ok_and(|response| response.status == 200)
     })?;
     let after = ring(&node)?;
     ensure!(after["version"].as_u64() > before["version"].as_u64(), "{after}");
@@ -244,41 +246,37 @@ fn commit_in_minority_fails(dev: &mut DevCluster) -> anyhow::Result<()> {
     wait_until_stable(&node, 3)
 }
 
-fn new_addresses(dev: &mut DevCluster) -> anyhow::Result<()> {
+#[test]
+fn nodes_reconnect_after_all_addresses_change() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = start_with_keys(3)?;
     (0..3).try_for_each(|at| dev.kill(at))?;
     let addresses: Vec<String> =
         (0..3).map(|_| Ok(format!("127.0.0.1:{}", free_port()?))).collect::<anyhow::Result<_>>()?;
     for at in 0..3 {
         dev.restart_with(at, &["--set", &format!("quic_addr={}", addresses[at]), "--seed", &addresses[0]])?;
     }
-    (0..3).try_for_each(|at| super::dev::wait_until_ready(&dev.http(at)))?;
+    dev.wait_until_ready()?;
     read_all(&dev.http(1))
 }
 
 /// Checks that the documented recovery steps turn a cluster that lost all disks into an empty cluster that
 /// can restore a backup.
-fn restore_after_losing_all_disks(programs: &Programs, dev: &mut DevCluster) -> anyhow::Result<()> {
-    let saved = tempfile::tempdir()?;
-    let address = |at: usize| dev.node(at)["http"].as_str().unwrap_or_default().to_owned();
-    let node = address(0);
-    let gramme = |args: &[&str]| {
-        let output = Command::new(&programs.gramme).args(args).current_dir(saved.path()).output()?;
-        ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
-        Ok(())
-    };
-    gramme(&["backup", "saved", "--endpoint", &node])?;
+#[test]
+fn backup_is_restored_after_losing_all_disks() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = start_with_keys(3)?;
+    let saved = text(&dev.state.path().join("saved"));
+    dev.run(&["backup", &saved])?;
     (0..3).try_for_each(|at| dev.kill(at))?;
     for at in 0..3 {
         std::fs::remove_dir_all(dev.node_dir(at).join("data"))?;
         dev.restart_with(at, &["--lost-disk"])?;
     }
-    let config = |at: usize| dev.node_dir(at).join("gramme.toml").display().to_string();
-    wait_for("the nodes are connected", || {
-        gramme(&["plan", "unsafe-recover", "--config", &config(0)]).is_ok()
-    })?;
-    (0..3).try_for_each(|at| gramme(&["accept-data-loss", "--config", &config(at)]))?;
-    gramme(&["plan", "unsafe-recover", "--accept-data-loss", "--config", &config(0)])?;
-    gramme(&["status", "--wait", "--config", &config(1)])?;
-    gramme(&["restore", "saved", "--endpoint", &node])?;
+    wait_for("the nodes are connected", || dev.admin(0, &["plan", "unsafe-recover"]).is_ok())?;
+    (0..3).try_for_each(|at| dev.admin(at, &["accept-data-loss"]).map(drop))?;
+    dev.admin(0, &["plan", "unsafe-recover", "--accept-data-loss"])?;
+    dev.admin(1, &["status", "--wait"])?;
+    dev.admin(0, &["restore", &saved, "--users"])?;
     read_all(&dev.http(2))
 }

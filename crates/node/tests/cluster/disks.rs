@@ -3,32 +3,72 @@
 //! The node must report the fault, and exit or reject writes. The other nodes must keep serving, and all
 //! acknowledged writes must be present once the disk works again.
 //!
-//! The test runs with every storage engine. The `LD_PRELOAD` shim in `xtask/shims/disk.c` injects the faults.
+//! The test runs with every storage engine. The `LD_PRELOAD` shim in `disk.c` injects the faults.
 
 use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
+use gramme_testkit::programs::{gramme, text};
+use gramme_testkit::{TestCluster, supervise, wait_for};
 use tempfile::TempDir;
-
-use super::dev::wait_for;
-use super::processes::ProxiedCluster;
-use super::programs::{Programs, text};
-use crate::run::root;
+use xtask::run::root;
 
 /// The number of keys written in each phase.
 const KEYS: usize = 30;
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let shim = Shim::build()?;
-    for engine in ["fjall", "sled", "memory"] {
-        for fault in ["sync", "write", "full"] {
-            println!("  {engine}, {fault}");
-            node_survives_disk_fault(programs, &shim, engine, fault)
-                .with_context(|| format!("{engine}, {fault}"))?;
-        }
-    }
-    Ok(())
+#[test]
+fn fjall_survives_failing_syncs() -> anyhow::Result<()> {
+    supervise!();
+    node_survives_disk_fault("fjall", "sync")
+}
+
+#[test]
+fn fjall_survives_failing_writes() -> anyhow::Result<()> {
+    supervise!();
+    node_survives_disk_fault("fjall", "write")
+}
+
+#[test]
+fn fjall_survives_a_full_disk() -> anyhow::Result<()> {
+    supervise!();
+    node_survives_disk_fault("fjall", "full")
+}
+
+#[test]
+fn sled_survives_failing_syncs() -> anyhow::Result<()> {
+    supervise!();
+    node_survives_disk_fault("sled", "sync")
+}
+
+#[test]
+fn sled_survives_failing_writes() -> anyhow::Result<()> {
+    supervise!();
+    node_survives_disk_fault("sled", "write")
+}
+
+#[test]
+fn sled_survives_a_full_disk() -> anyhow::Result<()> {
+    supervise!();
+    node_survives_disk_fault("sled", "full")
+}
+
+#[test]
+fn memory_survives_failing_syncs() -> anyhow::Result<()> {
+    supervise!();
+    node_survives_disk_fault("memory", "sync")
+}
+
+#[test]
+fn memory_survives_failing_writes() -> anyhow::Result<()> {
+    supervise!();
+    node_survives_disk_fault("memory", "write")
+}
+
+#[test]
+fn memory_survives_a_full_disk() -> anyhow::Result<()> {
+    supervise!();
+    node_survives_disk_fault("memory", "full")
 }
 
 struct Shim {
@@ -42,7 +82,7 @@ impl Shim {
     fn build() -> anyhow::Result<Self> {
         let temporary = tempfile::tempdir()?;
         let (library, switch) = (temporary.path().join("disk.so"), temporary.path().join("switch"));
-        let source = root().join("xtask/shims/disk.c");
+        let source = root().join("crates/node/tests/cluster/disk.c");
         let mut cc = Command::new("cc");
         cc.args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(source).arg("-ldl");
         ensure!(cc.status().context("cannot start cc")?.success(), "cannot compile the shim");
@@ -59,19 +99,14 @@ impl Shim {
     }
 }
 
-fn node_survives_disk_fault(
-    programs: &Programs,
-    shim: &Shim,
-    engine: &str,
-    fault: &str,
-) -> anyhow::Result<()> {
-    shim.repair_disk();
-    let mut cluster = ProxiedCluster::start_with(&programs.gramme, 3, engine)?;
+fn node_survives_disk_fault(engine: &str, fault: &str) -> anyhow::Result<()> {
+    let shim = Shim::build()?;
+    let mut cluster = TestCluster::builder(3).engine(engine).start()?;
     let (library, switch) = (text(&shim.library), text(&shim.switch));
     let environment = [("LD_PRELOAD", library.as_str()), ("GRAMME_SHIM", switch.as_str())];
     cluster.kill(1)?;
     [0, 2].into_iter().try_for_each(|at| cluster.wait_until_peer_down(at))?;
-    cluster.restart(1, &environment)?;
+    cluster.restart_with_environment(1, gramme(), &[], &environment)?;
     cluster.wait_until_ready()?;
     write(&cluster, 0, "before", "w=3")?;
     shim.break_disk(fault)?;
@@ -95,12 +130,12 @@ fn node_survives_disk_fault(
     ensure!(is_logged, "the log does not report the fault: {log}");
     ensure!(!log.contains("panicked"), "the node panicked: {log}");
     // On a failing disk, the node either does not start or rejects writes. In both cases it logs the reason.
-    cluster.restart(1, &environment)?;
-    check_start_on_failing_disk(&mut cluster, fault)?;
+    cluster.restart_with_environment(1, gramme(), &[], &environment)?;
+    check_start_on_failing_disk(&cluster, fault)?;
     shim.repair_disk();
     cluster.kill(1)?;
     [0, 2].into_iter().try_for_each(|at| cluster.wait_until_peer_down(at))?;
-    cluster.restart(1, &environment)?;
+    cluster.restart_with_environment(1, gramme(), &[], &environment)?;
     cluster.wait_until_ready()?;
     for (phase, through) in [("before", 1), ("during", 1), ("before", 0), ("during", 2)] {
         read(&cluster, through, phase)?;
@@ -110,7 +145,7 @@ fn node_survives_disk_fault(
 }
 
 /// Checks that a node started on a failing disk either runs or exits with a message, and does not panic.
-fn check_start_on_failing_disk(cluster: &mut ProxiedCluster, fault: &str) -> anyhow::Result<()> {
+fn check_start_on_failing_disk(cluster: &TestCluster, fault: &str) -> anyhow::Result<()> {
     let http = cluster.http(1);
     let mut is_up = false;
     wait_for("the node starts or exits", || {
@@ -130,7 +165,7 @@ fn last_line(log: &str) -> &str {
     log.lines().last().unwrap_or_default()
 }
 
-fn write(cluster: &ProxiedCluster, at: usize, phase: &str, query: &str) -> anyhow::Result<()> {
+fn write(cluster: &TestCluster, at: usize, phase: &str, query: &str) -> anyhow::Result<()> {
     for number in 0..KEYS {
         let path = format!("/buckets/disks/keys/{phase}-{number}?{query}");
         cluster.http(at).put(&path, &[], phase.as_bytes())?.assert_status(204)?;
@@ -138,7 +173,7 @@ fn write(cluster: &ProxiedCluster, at: usize, phase: &str, query: &str) -> anyho
     Ok(())
 }
 
-fn read(cluster: &ProxiedCluster, at: usize, phase: &str) -> anyhow::Result<()> {
+fn read(cluster: &TestCluster, at: usize, phase: &str) -> anyhow::Result<()> {
     for number in 0..KEYS {
         let path = format!("/buckets/disks/keys/{phase}-{number}?r=2");
         cluster.http(at).get(&path)?.assert_status(200)?.assert_body(phase.as_bytes())?;

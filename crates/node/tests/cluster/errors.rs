@@ -3,25 +3,14 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use gramme_testkit::http::HttpClient;
+use gramme_testkit::{TestCluster, supervise, wait_for};
 
-use super::dev::DevCluster;
-use super::http::HttpClient;
-use super::programs::Programs;
-
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+#[test]
+fn bad_requests_are_rejected() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
     let a = dev.http(0);
-    bad_requests(&a)?;
-    contexts(&a)?;
-    not_found(&a)?;
-    too_many_siblings(&a)?;
-    read_only(&a)?;
-    too_large(&a)?;
-    as_text(&a)?;
-    unavailable(&mut dev)
-}
-
-fn bad_requests(a: &HttpClient) -> anyhow::Result<()> {
     let path = "/buckets/b/keys/k";
     let long = format!("/buckets/b/keys/{}", "k".repeat(1_025));
     let long_bucket = format!("/buckets/{}/keys/k", "b".repeat(1_025));
@@ -62,7 +51,11 @@ fn bad_requests(a: &HttpClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn contexts(a: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn invalid_contexts_are_rejected() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let a = dev.http(0);
     let path = "/buckets/contexts/keys/k";
     let context = a.put(path, &[], b"x")?.assert_status(204)?.context()?.to_owned();
     let with = |path: &str, context: &str| a.put(path, &[("x-gramme-context", context)], b"y");
@@ -95,7 +88,11 @@ fn base64_encode(bytes: &[u8]) -> String {
     base64::engine::general_purpose::STANDARD.encode(bytes)
 }
 
-fn not_found(a: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn missing_keys_and_resources_are_not_found() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let a = dev.http(0);
     let missing = a.get("/buckets/b/keys/missing")?.assert_error(404, "not-found")?;
     ensure!(
         missing.header("x-riak-deleted").is_none(),
@@ -105,7 +102,11 @@ fn not_found(a: &HttpClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn too_many_siblings(a: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn sibling_limit_rejects_blind_writes() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let a = dev.http(0);
     a.send("PUT", "/buckets/few/props", &[], br#"{"props":{"max_siblings":3}}"#)?.assert_status(204)?;
     let path = "/buckets/few/keys/k";
     for value in [b"1", b"2", b"3"] {
@@ -120,7 +121,11 @@ fn too_many_siblings(a: &HttpClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn read_only(a: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn read_only_bucket_rejects_writes() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let a = dev.http(0);
     let (path, props) = ("/buckets/fixed/keys/k", "/buckets/fixed/props");
     a.put(path, &[], b"1")?.assert_status(204)?;
     a.send("PUT", props, &[], br#"{"props":{"read_only":true}}"#)?.assert_status(204)?;
@@ -134,7 +139,11 @@ fn read_only(a: &HttpClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn too_large(a: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn oversized_values_are_rejected() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let a = dev.http(0);
     let path = "/buckets/b/keys/large";
     a.put(path, &[], &vec![7; 1 << 20])?.assert_status(204)?;
     a.get(path)?.assert_status(200)?.assert_body(&vec![7; 1 << 20])?;
@@ -145,14 +154,21 @@ fn too_large(a: &HttpClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn as_text(a: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn errors_are_plain_text_on_request() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let a = dev.http(0);
     let response =
         a.send("GET", "/buckets/b/keys/missing", &[("accept", "text/plain")], b"")?.assert_status(404)?;
     ensure!(response.body.starts_with(b"not-found: "), "{:?}", String::from_utf8_lossy(&response.body));
     Ok(())
 }
 
-fn unavailable(dev: &mut DevCluster) -> anyhow::Result<()> {
+#[test]
+fn requests_without_a_quorum_are_unavailable() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::start(3)?;
     let path = "/buckets/down/keys/k";
     dev.http(0).put(path, &[], b"before")?.assert_status(204)?;
     dev.kill(2)?;
@@ -175,7 +191,7 @@ fn unavailable(dev: &mut DevCluster) -> anyhow::Result<()> {
     a.get(path)?.assert_error(503, "unavailable")?;
     a.get(&format!("{path}?r=1"))?.assert_status(200)?;
     a.put(path, &[], b"x")?.assert_error(503, "unavailable")?;
-    super::dev::wait_for("the node reports that it is not ready", || {
+    wait_for("the node reports that it is not ready", || {
         a.get("/readyz").and_then(|response| response.assert_error(503, "not-ready")).is_ok()
     })?;
     a.get("/livez")?.assert_status(200)?;
@@ -185,7 +201,7 @@ fn unavailable(dev: &mut DevCluster) -> anyhow::Result<()> {
 /// Checks that a node in a degraded cluster returns its status within one second, including which nodes are
 /// down and when they were last seen.
 fn status_in_time(a: &HttpClient) -> anyhow::Result<()> {
-    super::dev::wait_for("the status reports a node as down", || {
+    wait_for("the status reports a node as down", || {
         let started_at = Instant::now();
         let status = a.get("/admin/status").and_then(|response| response.assert_status(200)?.json());
         let in_time = started_at.elapsed() < Duration::from_secs(1);

@@ -8,12 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
+use gramme_testkit::http::HttpClient;
+use gramme_testkit::programs::{example, text};
+use gramme_testkit::{TestCluster, supervise};
 use tempfile::TempDir;
-
-use super::dev::DevCluster;
-use super::http::HttpClient;
-use super::programs::{Programs, text};
-use crate::run::{output, root};
+use xtask::run::{output, root};
 
 /// File sizes from 0 bytes to the value size limit, including chunk and frame boundaries.
 const SIZES: [usize; 14] = [
@@ -77,9 +76,11 @@ fn object_path(file: &Path) -> String {
     )
 }
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
+#[test]
+fn acknowledged_files_survive_killed_nodes() -> anyhow::Result<()> {
+    supervise!();
     let files = Files::collect()?;
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+    let mut dev = TestCluster::start(3)?;
     let third = files.names.len() / 3;
     let (first, rest) = files.names.split_at(third);
     let (second, last) = rest.split_at(third);
@@ -87,7 +88,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let mut stored = BTreeMap::new();
     store(&dev, first, &mut stored)?;
     // Kill a node while writes are in progress.
-    let native = NativeStore::spawn(programs, &dev, &files.names)?;
+    let native = NativeStore::spawn(&dev, &files.names)?;
     native.wait_for(files.names.len() / 4);
     dev.kill(1)?;
     store(&dev, second, &mut stored)?;
@@ -103,13 +104,17 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     dev.wait_until_ready()?;
     ensure!(stored.len() == files.names.len(), "not every file was stored");
     check(&[dev.http(0), dev.http(1), dev.http(2)], &stored)?;
-    check_native(programs, &dev, &files.names)?;
+    check_native(&dev, &files.names)?;
     println!("read back {} files unchanged through each node and the native client", stored.len());
     Ok(())
 }
 
 /// Stores files over HTTP, through any node that accepts them.
-fn store(dev: &DevCluster, files: &[PathBuf], stored: &mut BTreeMap<PathBuf, Vec<u8>>) -> anyhow::Result<()> {
+fn store(
+    dev: &TestCluster,
+    files: &[PathBuf],
+    stored: &mut BTreeMap<PathBuf, Vec<u8>>,
+) -> anyhow::Result<()> {
     for (at, file) in files.iter().enumerate() {
         let bytes = std::fs::read(file)?;
         store_one(dev, at, file, &bytes)?;
@@ -118,7 +123,7 @@ fn store(dev: &DevCluster, files: &[PathBuf], stored: &mut BTreeMap<PathBuf, Vec
     Ok(())
 }
 
-fn store_one(dev: &DevCluster, first: usize, file: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+fn store_one(dev: &TestCluster, first: usize, file: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     let path = object_path(file);
     for attempt in 0..MAX_WRITE_ATTEMPTS {
         let http = dev.http((first + attempt) % dev.nodes());
@@ -158,8 +163,8 @@ struct NativeStore {
 }
 
 impl NativeStore {
-    fn spawn(programs: &Programs, dev: &DevCluster, files: &[PathBuf]) -> anyhow::Result<Self> {
-        let mut child = Command::new(&programs.files)
+    fn spawn(dev: &TestCluster, files: &[PathBuf]) -> anyhow::Result<Self> {
+        let mut child = Command::new(example("files"))
             .args(["store".to_owned(), text(&dev.cluster_json()), "native-files".to_owned()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -186,8 +191,8 @@ impl NativeStore {
     }
 }
 
-fn check_native(programs: &Programs, dev: &DevCluster, files: &[PathBuf]) -> anyhow::Result<()> {
-    let mut child = Command::new(&programs.files)
+fn check_native(dev: &TestCluster, files: &[PathBuf]) -> anyhow::Result<()> {
+    let mut child = Command::new(example("files"))
         .args(["check".to_owned(), text(&dev.cluster_json()), "native-files".to_owned()])
         .stdin(Stdio::piped())
         .spawn()

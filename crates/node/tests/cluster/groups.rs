@@ -4,74 +4,75 @@
 //! restore.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use anyhow::ensure;
-
-use super::dev::{DevCluster, wait_until_peers_down};
-use super::programs::Programs;
-use crate::run::text;
+use gramme_testkit::{TestCluster, supervise};
+use xtask::run::text;
 
 const KEYS: &str = "/types/grouped/buckets/orders/keys";
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    let mut keys: BTreeSet<String> = (0..1_500).map(|number| format!("ann/{number:04}")).collect();
-    let others = ["ann", "ann0/1", "bob/1", "cem/1 2%", "cem/2"].map(str::to_owned);
-    import(&programs.gramme, &dev, keys.iter().chain(&others))?;
+#[test]
+fn range_queries_survive_lost_disks_and_a_restore() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::start(3)?;
+    let mut keys = group_keys();
+    import(&dev, &keys)?;
     // After a restart, existing rows are in the engine and newer rows are in memory. This node misses the
     // deletes until it is repaired.
     dev.stop(2, rustix::process::Signal::TERM)?;
-    wait_until_peers_down(&dev.http(0), 1)?;
-    for key in keys.extract_if(.., |key| key.starts_with("ann/07") || key.ends_with("99")) {
-        dev.http(0)
-            .send("DELETE", &format!("{KEYS}/{}", key.replace('/', "%2F")), &[], b"")?
-            .assert_status(204)?;
+    dev.http(0).wait_until_peers_down(1)?;
+    for key in keys.extract_if(.., |key| is_deleted(key)) {
+        delete(&dev, &key)?;
     }
     dev.restart(2)?;
     dev.wait_until_ready()?;
-    check(&programs.gramme, &dev, 2, &keys)?;
+    check(&dev, 2, &keys)?;
     for at in 0..3 {
-        gramme(&programs.gramme, &dev, 0, &["status", "--wait"])?;
+        dev.run(&["status", "--wait"])?;
         dev.kill(at)?;
-        check(&programs.gramme, &dev, (at + 1) % 3, &keys)?;
+        check(&dev, (at + 1) % 3, &keys)?;
         std::fs::remove_dir_all(dev.node_dir(at).join("data"))?;
         dev.restart_with(at, &["--lost-disk"])?;
         dev.wait_until_ready()?;
     }
-    let (backup, other) = (dev.state.path().join("backup"), DevCluster::bootstrap(&programs.gramme, 1)?);
-    gramme(&programs.gramme, &dev, 0, &["backup", text(&backup)?])?;
-    gramme(&programs.gramme, &other, 0, &["restore", text(&backup)?])?;
-    check(&programs.gramme, &other, 0, &keys)?;
-    edges(&dev)
+    let (backup, other) = (dev.state.path().join("backup"), TestCluster::start(1)?);
+    dev.run(&["backup", text(&backup)?])?;
+    other.run(&["restore", text(&backup)?])?;
+    check(&other, 0, &keys)
 }
 
-/// Imports `keys` into the grouped bucket `orders`, each with a 100-byte value.
-pub(crate) fn import(
-    program: &Path,
-    dev: &DevCluster,
-    keys: impl Iterator<Item: AsRef<str>>,
-) -> anyhow::Result<()> {
+fn group_keys() -> BTreeSet<String> {
+    (0..1_500).map(|number| format!("ann/{number:04}")).collect()
+}
+
+fn is_deleted(key: &str) -> bool {
+    key.starts_with("ann/07") || key.ends_with("99")
+}
+
+fn delete(dev: &TestCluster, key: &str) -> anyhow::Result<()> {
+    dev.http(0)
+        .send("DELETE", &format!("{KEYS}/{}", key.replace('/', "%2F")), &[], b"")?
+        .assert_status(204)
+        .map(drop)
+}
+
+/// Imports `keys` and a few keys of other groups into the grouped bucket `orders`, each with a 100-byte value.
+fn import(dev: &TestCluster, keys: &BTreeSet<String>) -> anyhow::Result<()> {
+    let keys = keys.iter().map(String::as_str).chain(["ann", "ann0/1", "bob/1", "cem/1 2%", "cem/2"]);
     let line = |key: &str| serde_json::json!({ "type": "grouped", "bucket": "orders", "key": key, "value": format!("{key:100}") });
     let file = dev.state.path().join("lines");
-    std::fs::write(&file, keys.map(|key| format!("{}\n", line(key.as_ref()))).collect::<String>())?;
-    gramme(program, dev, 0, &["import", text(&file)?]).map(drop)
+    std::fs::write(&file, keys.map(|key| format!("{}\n", line(key))).collect::<String>())?;
+    dev.run(&["import", text(&file)?]).map(drop)
 }
 
-fn gramme(program: &Path, dev: &DevCluster, at: usize, args: &[&str]) -> anyhow::Result<String> {
-    crate::run::output(
-        text(program)?,
-        &[args, &["--endpoint", dev.node(at)["http"].as_str().unwrap_or_default()]].concat(),
-    )
-}
-
-fn check(program: &Path, dev: &DevCluster, at: usize, keys: &BTreeSet<String>) -> anyhow::Result<()> {
+fn check(dev: &TestCluster, at: usize, keys: &BTreeSet<String>) -> anyhow::Result<()> {
     let list = |more: &[&str]| {
-        gramme(
-            program,
-            dev,
-            at,
-            &[&["keys", "orders", "--type", "grouped", "--prefix", "ann/"], more].concat(),
+        dev.run(
+            &[
+                &["keys", "orders", "--type", "grouped", "--prefix", "ann/", "--endpoint", dev.address(at)],
+                more,
+            ]
+            .concat(),
         )
     };
     let expected = keys.iter().rev().map(|key| format!("{key}\t{key:100}"));
@@ -83,7 +84,12 @@ fn check(program: &Path, dev: &DevCluster, at: usize, keys: &BTreeSet<String>) -
     Ok(())
 }
 
-fn edges(dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn range_queries_respect_their_bounds() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    import(&dev, &group_keys())?;
+    group_keys().iter().filter(|key| is_deleted(key)).try_for_each(|key| delete(&dev, key))?;
     let http = dev.http(0);
     for (query, keys, next) in [
         ("prefix=ann/&after=ann/0697&limit=2", "ann/0698 ann/0800", Some("ann/0800")),

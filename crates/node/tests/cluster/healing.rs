@@ -6,13 +6,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use gramme_admin::status::NodeState;
+use gramme_testkit::http::HttpClient;
+use gramme_testkit::proxy::PathFaults;
+use gramme_testkit::{TestCluster, supervise, wait_for};
 use rustix::process::Signal;
-
-use super::dev::{DevCluster, wait_for};
-use super::http::HttpClient;
-use super::processes::ProxiedCluster;
-use super::programs::Programs;
-use super::proxy::PathFaults;
 
 const NODES: usize = 5;
 /// The replication factor N.
@@ -22,22 +20,14 @@ const PAUSE_DURATION: Duration = Duration::from_secs(30);
 /// The number of concurrent clients.
 const CLIENTS: usize = 8;
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    corrupt_files_are_repaired(programs)?;
-    hints_are_delivered_after_two_nodes_restart(programs)?;
-    wiped_node_recovers(programs)?;
-    paused_node_catches_up(programs)?;
-    replicas_converge_despite_packet_loss(programs)?;
-    replicas_converge_after_network_partition(programs)
-}
-
 /// Checks hinted handoff with two of five nodes down.
 ///
 /// On average, three in ten keys lose two owners, and one in ten loses none.
-fn hints_are_delivered_after_two_nodes_restart(programs: &Programs) -> anyhow::Result<()> {
+#[test]
+fn hints_are_delivered_after_two_nodes_restart() -> anyhow::Result<()> {
+    supervise!();
     const KEYS: usize = 10_000;
-    let mut dev = DevCluster::bootstrap(&programs.gramme, NODES)?;
-    dev.wait_until_ready()?;
+    let mut dev = TestCluster::start(NODES)?;
     let nodes: Vec<HttpClient> = (0..NODES).map(|at| dev.http(at)).collect();
     dev.kill(0)?;
     dev.kill(1)?;
@@ -54,10 +44,11 @@ fn hints_are_delivered_after_two_nodes_restart(programs: &Programs) -> anyhow::R
 
 /// Checks that a node restarted with an empty disk recovers its data automatically and becomes
 /// quorum-eligible.
-fn wiped_node_recovers(programs: &Programs) -> anyhow::Result<()> {
+#[test]
+fn wiped_node_recovers() -> anyhow::Result<()> {
+    supervise!();
     const KEYS: usize = 1_000;
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    dev.wait_until_ready()?;
+    let mut dev = TestCluster::start(3)?;
     let nodes: Vec<HttpClient> = (0..3).map(|at| dev.http(at)).collect();
     write_all(&nodes, "wiped", KEYS)?;
     wait_until_converged(&nodes, REPLICAS * KEYS)?;
@@ -79,10 +70,11 @@ fn wiped_node_recovers(programs: &Programs) -> anyhow::Result<()> {
 /// A running node that finds unreadable rows reopens its store in the same process. A node whose engine
 /// cannot be opened starts with an empty engine. In both cases, the missing data is recovered from other
 /// replicas.
-fn corrupt_files_are_repaired(programs: &Programs) -> anyhow::Result<()> {
+#[test]
+fn corrupt_files_are_repaired() -> anyhow::Result<()> {
+    supervise!();
     const KEYS: usize = 3_000;
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    dev.wait_until_ready()?;
+    let mut dev = TestCluster::start(3)?;
     let nodes: Vec<HttpClient> = (0..3).map(|at| dev.http(at)).collect();
     write_all(&nodes, "damaged", KEYS)?;
     wait_until_converged(&nodes, REPLICAS * KEYS)?;
@@ -115,7 +107,7 @@ fn corrupt_files_are_repaired(programs: &Programs) -> anyhow::Result<()> {
         wait_for("the node finishes recovery", || recovering_partitions(&nodes[2]) == Some(0))?;
         dev.wait_until_ready()?;
     }
-    let log = std::fs::read_to_string(dev.node_dir(2).join("node.log"))?;
+    let log = std::fs::read_to_string(dev.log(2))?;
     for expected in ["reopening the store", "replacing it with an empty engine"] {
         ensure!(log.contains(expected), "the log does not contain '{expected}': {log}");
     }
@@ -132,14 +124,16 @@ fn files_below(directory: &Path, files: &mut Vec<PathBuf>) -> anyhow::Result<()>
 
 /// Returns the number of partitions on a node that may be missing acknowledged writes.
 fn recovering_partitions(node: &HttpClient) -> Option<u64> {
-    node.get("/admin/status").ok()?.json().ok()?["partitions_recovering"].as_u64()
+    Some(node.status().ok()?.partitions_recovering)
 }
 
 /// Checks that a node paused for 30 seconds with open connections does not block writes, and catches up
 /// afterward.
-fn paused_node_catches_up(programs: &Programs) -> anyhow::Result<()> {
+#[test]
+fn paused_node_catches_up() -> anyhow::Result<()> {
+    supervise!();
     const KEYS: usize = 2_000;
-    let cluster = ProxiedCluster::start(&programs.gramme, NODES)?;
+    let cluster = TestCluster::builder(NODES).proxy().start()?;
     let nodes: Vec<HttpClient> = (0..NODES).map(|at| cluster.http(at)).collect();
     cluster.signal(0, Signal::STOP)?;
     let stopped = Instant::now();
@@ -155,13 +149,15 @@ fn paused_node_catches_up(programs: &Programs) -> anyhow::Result<()> {
 }
 
 /// Checks that replicas converge with 10% packet loss in each direction.
-fn replicas_converge_despite_packet_loss(programs: &Programs) -> anyhow::Result<()> {
+#[test]
+fn replicas_converge_despite_packet_loss() -> anyhow::Result<()> {
+    supervise!();
     const KEYS: usize = 2_000;
-    let cluster = ProxiedCluster::start(&programs.gramme, NODES)?;
+    let cluster = TestCluster::builder(NODES).proxy().start()?;
     let nodes: Vec<HttpClient> = (0..NODES).map(|at| cluster.http(at)).collect();
     let lossy = PathFaults { loss: 10, ..PathFaults::default() };
     for (one, other) in (0..NODES).flat_map(|one| (0..NODES).map(move |other| (one, other))) {
-        cluster.proxy.set(one, other, lossy);
+        cluster.proxy().set(one, other, lossy);
     }
     write_all(&nodes, "lossy", KEYS)?;
     // Replicas must converge while the packet loss continues.
@@ -170,21 +166,23 @@ fn replicas_converge_despite_packet_loss(programs: &Programs) -> anyhow::Result<
 
 /// Checks that both sides of a network partition accept writes, and that keys written on both sides have
 /// siblings afterward.
-fn replicas_converge_after_network_partition(programs: &Programs) -> anyhow::Result<()> {
+#[test]
+fn replicas_converge_after_network_partition() -> anyhow::Result<()> {
+    supervise!();
     const KEYS: usize = 200;
-    let cluster = ProxiedCluster::start(&programs.gramme, NODES)?;
+    let cluster = TestCluster::builder(NODES).proxy().start()?;
     let nodes: Vec<HttpClient> = (0..NODES).map(|at| cluster.http(at)).collect();
     let blocked = PathFaults { is_blocked: true, ..PathFaults::default() };
     for (one, other) in [0, 1].into_iter().flat_map(|one| [2, 3, 4].map(|other| (one, other))) {
-        cluster.proxy.set(one, other, blocked);
-        cluster.proxy.set(other, one, blocked);
+        cluster.proxy().set(one, other, blocked);
+        cluster.proxy().set(other, one, blocked);
     }
     nodes[..2].iter().try_for_each(|node| wait_until_peers_down(node, 3))?;
     nodes[2..].iter().try_for_each(|node| wait_until_peers_down(node, 2))?;
     write_all(&nodes[..2], "both", KEYS)?;
     write_all(&nodes[2..], "both", KEYS)?;
     write_all(&nodes[..2], "few", KEYS)?;
-    cluster.proxy.heal();
+    cluster.proxy().heal();
     cluster.wait_until_ready()?;
     wait_until_converged(&nodes, REPLICAS * 2 * KEYS)?;
     for node in &nodes {
@@ -227,10 +225,8 @@ fn write_all(nodes: &[HttpClient], bucket: &str, keys: usize) -> anyhow::Result<
 
 /// Waits until a node sees exactly `others` peers as not alive.
 fn wait_until_peers_down(node: &HttpClient, others: usize) -> anyhow::Result<()> {
-    wait_for("the node detects the unreachable peers", || {
-        let Ok(status) = node.get("/admin/status").and_then(|response| response.json()) else { return false };
-        let is_down = |node: &&serde_json::Value| node["state"] != "alive";
-        status["nodes"].as_array().is_some_and(|nodes| nodes.iter().filter(is_down).count() == others)
+    node.wait_for_status("the node detects the unreachable peers", |status| {
+        status.nodes.iter().filter(|node| node.state != NodeState::Alive).count() == others
     })
 }
 

@@ -3,12 +3,9 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use anyhow::{Context, ensure};
-use rustix::process::Signal;
-
-use super::dev::{DevCluster, WAIT_TIMEOUT, wait_for, wait_until_ready};
-use super::programs::Programs;
-use super::redis::raw::RawClient;
+use anyhow::ensure;
+use gramme_testkit::redis::RawClient;
+use gramme_testkit::{TestCluster, WAIT_TIMEOUT, supervise, wait_for};
 
 const HANDSHAKES: usize = 500;
 const READERS: usize = 50;
@@ -17,21 +14,20 @@ const SCANS_PER_BLOCK: usize = 900;
 /// The number of members, and the size of each in bytes, in the set that the readers request.
 const SET_SIZE: (usize, usize) = (500, 1_000);
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap_with(&programs.gramme, &["--nodes", "2", "--worker-threads", "1"])?;
-    dev.stop(0, Signal::TERM)?;
-    dev.restart_with(0, &["--set", "http_tls=true", "--set", "worker_threads=1"])?;
-    wait_until_ready(&dev.http(1))?;
+#[test]
+fn expensive_clients_do_not_make_a_node_suspect() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::builder(2).setting("worker_threads", 1).start()?;
     let members: Vec<_> = (0..SET_SIZE.0).map(|at| format!("{at:0width$}", width = SET_SIZE.1)).collect();
     let add = format!("SADD large {}", members.join(" "));
     wait_for("the node stores the set", || {
         RawClient::connect(dev.redis(0)).and_then(|mut client| client.expect(&add, ":")).is_ok()
     })?;
-    let peer_log = || std::fs::read_to_string(dev.node_dir(1).join("node.log"));
+    let peer_log = || std::fs::read_to_string(dev.log(1));
     let logged_before = peer_log()?.len();
 
     // Connect first, so that all requests become ready at about the same time.
-    let http = dev.node(0)["http"].as_str().context("the node has no HTTP address")?;
+    let http = dev.address(0);
     let mut handshakes = (0..HANDSHAKES).map(|_| TcpStream::connect(http)).collect::<Result<Vec<_>, _>>()?;
     let mut readers =
         (0..READERS).map(|_| RawClient::connect(dev.redis(0))).collect::<Result<Vec<_>, _>>()?;

@@ -1,42 +1,46 @@
 //! Tests every request in `docs/http-api.md`.
 
 use anyhow::{Context, ensure};
+use gramme_testkit::http::{HttpClient, JSON};
+use gramme_testkit::openapi::Openapi;
+use gramme_testkit::{TestCluster, supervise, wait_for};
 
-use super::dev::{DevCluster, wait_for};
-use super::http::{HttpClient, JSON};
-use super::openapi::Openapi;
-use super::programs::Programs;
-
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    let openapi = Openapi::parse(&dev.http(0).get("/openapi.yaml")?.assert_status(200)?.body)?;
-    let (a, b) = (dev.http(0).with_openapi(&openapi), dev.http(1).with_openapi(&openapi));
-    objects(&a, &b)?;
-    keys_are_bytes(&a, &b)?;
-    stored_headers(&a, &b)?;
-    siblings(&a, &b)?;
-    conditions(&a, &b)?;
-    tombstones(&a, &b)?;
-    last_write_wins(&a, &b)?;
-    expiry(&a, &b)?;
-    properties(&a, &b)?;
-    quorums(&a)?;
-    console(&a)?;
-    administration(&a)?;
-    all_others(&a)?;
-    let unused = openapi.unused();
-    ensure!(unused.is_empty(), "described in /openapi.yaml, but not tested: {}", unused.join(", "));
-    Ok(())
+/// Returns the specification that the cluster serves.
+fn openapi(dev: &TestCluster) -> anyhow::Result<Openapi> {
+    Openapi::parse(&dev.http(0).get("/openapi.yaml")?.assert_status(200)?.body)
 }
 
-/// Sends the API requests that the other tests in this module do not cover, and checks their status codes.
-fn all_others(a: &HttpClient) -> anyhow::Result<()> {
+/// Returns clients for the first `N` nodes that validate every response against the specification.
+fn clients<const N: usize>(dev: &TestCluster) -> anyhow::Result<[HttpClient; N]> {
+    let openapi = openapi(dev)?;
+    Ok(std::array::from_fn(|at| dev.http(at).with_openapi(&openapi)))
+}
+
+/// Sends a request for each operation in the specification, and checks its status code.
+#[test]
+fn every_documented_operation_is_served() -> anyhow::Result<()> {
+    supervise!();
+    // Without users, the requests that change users must be rejected.
+    let dev = TestCluster::builder(3).plaintext().start()?;
+    let openapi = openapi(&dev)?;
+    let a = dev.http(0).with_openapi(&openapi);
     let (typed, partition) = ("/types/default/buckets/typed", "partition=0&partition_count=400");
     for (method, path, body, status) in [
         ("PUT", &*format!("{typed}/props"), r#"{"props": {"r": 1}}"#, 204),
         ("POST", &format!("{typed}/keys"), "value", 201),
         ("POST", &format!("{typed}/keys/k"), "value", 204),
         ("GET", &format!("{typed}/keys?keys=true"), "", 200),
+        ("GET", &format!("{typed}/keys/k?r=2"), "", 200),
+        ("PUT", &format!("{typed}/keys/k"), "value", 204),
+        ("GET", &format!("{typed}/props"), "", 200),
+        ("PUT", "/buckets/b/props", r#"{"props": {"r": 2}}"#, 204),
+        ("GET", "/buckets/b/props", "", 200),
+        ("POST", "/buckets/b/keys", "value", 201),
+        ("PUT", "/buckets/b/keys/k", "value", 204),
+        ("GET", "/buckets/b/keys/k", "", 200),
+        ("POST", "/buckets/b/keys/k", "value", 204),
+        ("DELETE", "/buckets/b/keys/k", "", 204),
+        ("GET", "/buckets/b/keys?keys=true", "", 200),
         ("GET", "/admin/explain/typed/k", "", 200),
         ("GET", "/admin/explain/types/default/typed/k", "", 200),
         ("GET", "/admin/backup/properties", "", 200),
@@ -76,13 +80,22 @@ fn all_others(a: &HttpClient) -> anyhow::Result<()> {
             .assert_status(status)
             .with_context(|| format!("{method} {path}"))?;
     }
+    for path in "/ /ping /livez /readyz /stats /metrics /admin/status /console.js /console.css".split(' ') {
+        a.get(path)?.assert_status(200)?;
+    }
     a.send("POST", "/admin/backup/objects", &[("content-type", "application/octet-stream")], b"")?
-        .assert_status(200)
-        .map(drop)
+        .assert_status(200)?;
+    let unused = openapi.unused();
+    ensure!(unused.is_empty(), "described in /openapi.yaml, but not tested: {}", unused.join(", "));
+    Ok(())
 }
 
 /// Checks that browsers receive the console page, and that user input in it is HTML-escaped.
-fn console(a: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn console_escapes_user_input() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let [a] = &clients(&dev)?;
     let path = "/?key=%3Cb%3E%2F%3Ci%3Ek";
     let fetch = || a.send("GET", path, &[("accept", "text/html,*/*;q=0.8")], b"")?.assert_status(200);
     // A new cluster is healthy only after its first anti-entropy exchanges. An error ends the wait.
@@ -106,11 +119,15 @@ fn console(a: &HttpClient) -> anyhow::Result<()> {
     a.get("/console.css")?.assert_status(200).map(drop)
 }
 
-fn objects(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn objects_are_written_and_read() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let [a, b] = &clients(&dev)?;
     let path = "/buckets/objects/keys/first";
     let written = a.put(path, &[], b"one")?.assert_status(204)?;
     let receipt = written.header("x-gramme-receipt").context("the response has no receipt")?.to_owned();
-    ensure!(receipt.ends_with("fallbacks=0; zones=1; synced=2") || receipt.contains("acks=3"), "{receipt}");
+    ensure!(receipt.ends_with("fallbacks=0; zones=2; synced=2") || receipt.contains("acks=3"), "{receipt}");
     ensure!(
         written.header("x-riak-vclock") == written.header("x-gramme-context"),
         "both context headers must have the same value"
@@ -165,7 +182,11 @@ fn objects(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn keys_are_bytes(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn keys_are_bytes() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let [a, b] = &clients(&dev)?;
     let long = "k".repeat(1_024);
     for key in ["a%2Fb", "%00%01%FF", "sp%20ace", "%E2%82%AC", long.as_str(), "."] {
         let path = format!("/buckets/b%2Fc/keys/{key}");
@@ -178,7 +199,11 @@ fn keys_are_bytes(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn stored_headers(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn headers_are_stored_with_the_value() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let [a, b] = &clients(&dev)?;
     let path = "/buckets/headers/keys/k";
     let headers = [
         ("content-type", "application/x-thing; v=1"),
@@ -201,7 +226,11 @@ fn stored_headers(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn siblings(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn siblings_are_returned_in_every_format() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let [a, b] = &clients(&dev)?;
     let path = "/buckets/siblings/keys/k";
     a.put(path, &[("x-riak-meta-side", "left")], b"left")?.assert_status(204)?;
     b.put(path, &[], b"right")?.assert_status(204)?;
@@ -246,7 +275,11 @@ fn siblings(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn conditions(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn conditional_requests_compare_etags() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let [a, b] = &clients(&dev)?;
     let path = "/buckets/conditions/keys/k";
     a.put(path, &[("if-none-match", "*")], b"one")?.assert_status(204)?;
     a.put(path, &[("if-none-match", "*")], b"two")?.assert_error(412, "precondition-failed")?;
@@ -267,7 +300,11 @@ fn conditions(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn tombstones(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn deletes_leave_tombstones() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let [a, b] = &clients(&dev)?;
     let path = "/buckets/tombstones/keys/k";
     a.put(path, &[], b"one")?.assert_status(204)?;
     // A delete without a context reads the key first and deletes the versions it finds. A second delete also
@@ -316,7 +353,11 @@ fn tombstones(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn last_write_wins(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn last_write_wins() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let [a, b] = &clients(&dev)?;
     let path = "/types/lww/buckets/last/keys/k";
     for (http, value) in [(a, "one"), (b, "two"), (a, "three")] {
         http.put(path, &[], value.as_bytes())?.assert_status(204)?;
@@ -329,7 +370,11 @@ fn last_write_wins(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn expiry(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn values_expire() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let [a, b] = &clients(&dev)?;
     let path = "/buckets/expiry/keys/k";
     let expires = |when| [("x-gramme-expires", when)];
     a.put(path, &expires("3600"), b"here")?.assert_status(204)?;
@@ -391,7 +436,11 @@ fn expiry(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn properties(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn properties_reach_every_node() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let [a, b] = &clients(&dev)?;
     let path = "/buckets/props-test/props";
     let props = a.get(path)?.assert_status(200)?.json()?["props"].clone();
     for (name, value) in [
@@ -423,7 +472,11 @@ fn properties(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn quorums(a: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn requests_can_set_their_quorums() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let [a] = &clients(&dev)?;
     let path = "/buckets/quorums/keys/k";
     for query in ["w=1", "w=one", "w=quorum", "w=all", "w=default", "w=3&pw=3&dw=3", "dw=all&timeout=9000"] {
         a.put(&format!("{path}?{query}"), &[], b"x")?.assert_status(204).with_context(|| query.to_owned())?;
@@ -439,7 +492,7 @@ fn quorums(a: &HttpClient) -> anyhow::Result<()> {
     }
     let all = a.put(&format!("{path}?w=all"), &[], b"x")?.assert_status(204)?;
     ensure!(
-        all.header("x-gramme-receipt") == Some("acks=3; primaries=3; fallbacks=0; zones=1; synced=3"),
+        all.header("x-gramme-receipt") == Some("acks=3; primaries=3; fallbacks=0; zones=3; synced=3"),
         "{all:?}"
     );
     let reads = [
@@ -457,8 +510,13 @@ fn quorums(a: &HttpClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn administration(a: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn probes_and_metrics_are_served() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let [a] = &clients(&dev)?;
     a.get("/ping")?.assert_status(200)?.assert_body(b"OK")?;
+    a.put("/buckets/b/keys/k", &[], b"x")?.assert_status(204)?;
     // Counters are published a few times per second.
     wait_for("the put counter increases", || a.stat("puts_coordinated_total").is_ok_and(|puts| puts > 0))?;
     // `gramme dev` reads this gauge, and skips a node that does not report it.
@@ -482,7 +540,10 @@ fn administration(a: &HttpClient) -> anyhow::Result<()> {
 /// Checks that every metric in the packaged alerts and dashboard has a sample of exactly that name in `metrics`.
 fn alerts_and_dashboard_use_exported_metrics(metrics: &str) -> anyhow::Result<()> {
     let exported: Vec<&str> = metrics.lines().filter_map(|line| line.split([' ', '{']).next()).collect();
-    for text in [include_str!("../../package/alerts.yaml"), include_str!("../../package/dashboard.json")] {
+    for text in [
+        include_str!("../../../../xtask/package/alerts.yaml"),
+        include_str!("../../../../xtask/package/dashboard.json"),
+    ] {
         let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
         for name in words.filter(|word| word.starts_with("gramme_") || word.starts_with("process_")) {
             ensure!(exported.contains(&name), "the node does not export {name}");

@@ -8,29 +8,20 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
+use gramme_testkit::ports::free_port;
+use gramme_testkit::processes::{has_exited, send};
+use gramme_testkit::programs::gramme;
+use gramme_testkit::supervisor::log_directory;
+use gramme_testkit::{TestCluster, supervise, wait_for};
 use rustix::process::Signal;
 
-use super::dev::{DevCluster, has_exited, send, wait_for};
-use super::ports::free_port;
-use super::programs::Programs;
-
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    named_directory_persists_cluster(programs)?;
-    nodes_exit_with_dev_process(programs)?;
-    dev_start_restarts_nodes(programs)?;
-    zones_stay_available_during_network_partition(programs)?;
-    first_request_after_restart_succeeds(programs)?;
-    certificates_reload_on_sighup(programs)?;
-    permissions(programs)?;
-    newer_files_prevent_startup(programs)?;
-    corrupt_store_prevents_startup(programs)
-}
-
-fn named_directory_persists_cluster(programs: &Programs) -> anyhow::Result<()> {
-    let parent = tempfile::tempdir()?;
+#[test]
+fn named_directory_persists_cluster() -> anyhow::Result<()> {
+    supervise!();
+    let parent = log_directory()?;
     let directory = parent.path().join("kept");
-    let mut dev = DevCluster::start(&programs.gramme, &directory, &["--nodes", "3"])?;
-    let addresses: Vec<_> = (0..3).map(|at| dev.node(at)["http"].clone()).collect();
+    let mut dev = TestCluster::builder(3).directory(&directory).start_dev(&[])?;
+    let addresses: Vec<_> = (0..3).map(|at| dev.address(at).to_owned()).collect();
     dev.http(0).put("/buckets/kept/keys/k", &[], b"kept")?.assert_status(204)?;
     let pids: Vec<u32> = (0..3).map(|at| dev.node_pid(at)).collect();
     let process = std::fs::read_to_string(format!("/proc/{}/status", pids[0]))?;
@@ -39,7 +30,7 @@ fn named_directory_persists_cluster(programs: &Programs) -> anyhow::Result<()> {
     ensure!(status.success(), "gramme dev exited with {status}");
     ensure!(pids.iter().all(|&pid| has_exited(pid)), "a node outlived gramme dev");
     // Another cluster may have the ports by now, so commands must not try them.
-    let mut put = Command::new(&programs.gramme);
+    let mut put = Command::new(gramme());
     let put = put.args(["put", "kept/k", "lost"]).env("XDG_STATE_HOME", dev.state.path()).output()?;
     let is_refused = String::from_utf8_lossy(&put.stderr).contains("`gramme dev` is not running");
     ensure!(put.status.code() == Some(3) && is_refused, "{put:?}");
@@ -48,39 +39,40 @@ fn named_directory_persists_cluster(programs: &Programs) -> anyhow::Result<()> {
 
     // The cluster starts even if one node's directory is missing.
     std::fs::remove_dir_all(directory.join("n3"))?;
-    let mut dev = DevCluster::start(&programs.gramme, &directory, &[])?;
-    let again: Vec<_> = (0..2).map(|at| dev.node(at)["http"].clone()).collect();
+    let mut dev = TestCluster::builder(0).directory(&directory).start_dev(&[])?;
+    let again: Vec<_> = (0..2).map(|at| dev.address(at).to_owned()).collect();
     ensure!(addresses[..2] == again, "the ports changed after the restart");
     dev.http(1).get("/buckets/kept/keys/k")?.assert_status(200)?.assert_body(b"kept")?;
     dev.shutdown(Signal::INT)?;
     drop(dev);
 
     // The options move a cluster whose port another program has taken.
-    let _taken = TcpListener::bind(addresses[0].as_str().context("the node has no HTTP address")?)?;
+    let _taken = TcpListener::bind(&addresses[0])?;
     let mut port = free_port()?;
     while free_port()? != port + 1 {
         port = free_port()?;
     }
     let args = ["--http-port", &port.to_string(), "--listen", "0.0.0.0"];
-    let dev = DevCluster::start(&programs.gramme, &directory, &args)?;
-    ensure!(dev.node(0)["http"] == format!("127.0.0.1:{port}").as_str(), "the port did not change");
+    let dev = TestCluster::builder(0).directory(&directory).start_dev(&args)?;
+    ensure!(dev.address(0) == format!("127.0.0.1:{port}").as_str(), "the port did not change");
     dev.http(1).get("/buckets/kept/keys/k")?.assert_status(200)?.assert_body(b"kept")?;
     drop(dev);
 
     for args in [["--nodes", "5"], ["--zones", "a,b"]] {
-        let refused =
-            Command::new(&programs.gramme).args(["dev", "--dir"]).arg(&directory).args(args).output()?;
+        let refused = Command::new(gramme()).args(["dev", "--dir"]).arg(&directory).args(args).output()?;
         ensure!(refused.status.code() == Some(2), "{args:?}: {refused:?}");
     }
-    let refused = Command::new(&programs.gramme).args(["dev", "--dir"]).arg("/usr").output()?;
+    let refused = Command::new(gramme()).args(["dev", "--dir"]).arg("/usr").output()?;
     ensure!(!refused.status.success(), "gramme dev must reject a directory with unrelated files");
     Ok(())
 }
 
 /// Checks that a restarted node serves the first request that it accepts, as clients expect during a rolling
 /// restart.
-fn first_request_after_restart_succeeds(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+#[test]
+fn first_request_after_restart_succeeds() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::start(3)?;
     let http = dev.http(0);
     http.put("/buckets/b/keys/k", &[], b"there")?.assert_status(204)?;
     for round in 0..10 {
@@ -100,8 +92,10 @@ fn first_request_after_restart_succeeds(programs: &Programs) -> anyhow::Result<(
     Ok(())
 }
 
-fn nodes_exit_with_dev_process(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+#[test]
+fn nodes_exit_with_dev_process() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::dev(gramme(), 3)?;
     let pids: Vec<u32> = (0..3).map(|at| dev.node_pid(at)).collect();
     // `gramme dev` keeps running when a node dies.
     dev.kill(0)?;
@@ -114,11 +108,13 @@ fn nodes_exit_with_dev_process(programs: &Programs) -> anyhow::Result<()> {
 ///
 /// The command must warn if the started node is the only one running, because that node is not
 /// quorum-eligible.
-fn dev_start_restarts_nodes(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+#[test]
+fn dev_start_restarts_nodes() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::dev(gramme(), 3)?;
     (0..3).try_for_each(|at| dev.kill(at))?;
     let start = |name: &str, is_eligible: bool| {
-        let mut start = Command::new(&programs.gramme);
+        let mut start = Command::new(gramme());
         start.args(["dev", "start", name, "--dir"]).arg(dev.cluster_json().with_file_name(""));
         let output = start.output()?;
         ensure!(output.status.success() && output.stdout.ends_with(b"again\n") == is_eligible, "{output:?}");
@@ -135,16 +131,18 @@ fn dev_start_restarts_nodes(programs: &Programs) -> anyhow::Result<()> {
 /// Checks that both zones accept writes during `gramme dev isolate`.
 ///
 /// The network partition lasts until it is healed or `gramme dev` exits. Rejected commands change nothing.
-fn zones_stay_available_during_network_partition(programs: &Programs) -> anyhow::Result<()> {
-    let parent = tempfile::tempdir()?;
+#[test]
+fn zones_stay_available_during_network_partition() -> anyhow::Result<()> {
+    supervise!();
+    let parent = log_directory()?;
     let (directory, args) = (parent.path().join("kept"), ["--nodes", "2", "--zones", "a,b"]);
     let run = |words: &str, code: i32| {
-        let mut command = Command::new(&programs.gramme);
+        let mut command = Command::new(gramme());
         let output = command.arg("dev").args(words.split(' ')).arg("--dir").arg(&directory).output()?;
         ensure!(output.status.code() == Some(code), "{words}: {output:?}");
         Ok(String::from_utf8(output.stderr)?)
     };
-    let dev = DevCluster::start(&programs.gramme, &directory, &args)?;
+    let dev = TestCluster::builder(0).directory(&directory).start_dev(&args)?;
     [("isolate a c", 1), ("isolate a n2", 2), ("add", 2), ("isolate b", 0), ("add", 4), ("remove n2", 4)]
         .into_iter()
         .try_for_each(|(words, code)| run(words, code).map(drop))?;
@@ -154,7 +152,7 @@ fn zones_stay_available_during_network_partition(programs: &Programs) -> anyhow:
     }
     drop(dev);
     run("heal", 3)?;
-    let mut dev = DevCluster::start(&programs.gramme, &directory, &args)?;
+    let mut dev = TestCluster::builder(0).directory(&directory).start_dev(&args)?;
     dev.http(1).get("/buckets/b/keys/k?r=2")?.assert_status(200)?.assert_body(b"x")?;
     dev.kill(1)?;
     std::fs::remove_dir_all(dev.node_dir(1).join("data"))?;
@@ -165,12 +163,14 @@ fn zones_stay_available_during_network_partition(programs: &Programs) -> anyhow:
 
 /// Checks that a node reloads its certificates on SIGHUP, and keeps serving with the old ones if the new ones
 /// are invalid.
-fn certificates_reload_on_sighup(programs: &Programs) -> anyhow::Result<()> {
-    let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+#[test]
+fn certificates_reload_on_sighup() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
     let certificate = dev.node_dir(0).join("node.pem");
     let own = std::fs::read(&certificate)?;
     let others = std::fs::read(dev.node_dir(1).join("node.pem"))?;
-    let log = dev.node_dir(0).join("node.log");
+    let log = dev.log(0);
     for (bytes, words) in [
         (others.as_slice(), "cannot reload the certificates"),
         (b"nothing", "cannot reload the certificates"),
@@ -187,10 +187,12 @@ fn certificates_reload_on_sighup(programs: &Programs) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn permissions(programs: &Programs) -> anyhow::Result<()> {
-    let parent = tempfile::tempdir()?;
+#[test]
+fn files_must_be_private() -> anyhow::Result<()> {
+    supervise!();
+    let parent = log_directory()?;
     let directory = parent.path().join("private");
-    let mut dev = DevCluster::start(&programs.gramme, &directory, &["--nodes", "1"])?;
+    let mut dev = TestCluster::builder(1).directory(&directory).start_dev(&[])?;
     let node = dev.node_dir(0);
     dev.shutdown(Signal::TERM)?;
     let mode = |path: &Path| anyhow::Ok(std::fs::metadata(path)?.permissions().mode() & 0o777);
@@ -205,7 +207,7 @@ fn permissions(programs: &Programs) -> anyhow::Result<()> {
     {
         let set = |mode| std::fs::set_permissions(node.join(name), std::fs::Permissions::from_mode(mode));
         set(wrong)?;
-        let refused = start_node(programs, &node, &[])?;
+        let refused = start_node(&node, &[])?;
         ensure!(refused.contains("its mode to 0"), "{name}: {refused}");
         set(right)?;
     }
@@ -213,8 +215,8 @@ fn permissions(programs: &Programs) -> anyhow::Result<()> {
 }
 
 /// Starts a node that is expected to fail, and returns its output.
-fn start_node(programs: &Programs, node: &Path, more: &[&str]) -> anyhow::Result<String> {
-    let output = Command::new(&programs.gramme)
+fn start_node(node: &Path, more: &[&str]) -> anyhow::Result<String> {
+    let output = Command::new(gramme())
         .args(["node", "--config"])
         .arg(node.join("gramme.toml"))
         .args(more)
@@ -225,45 +227,46 @@ fn start_node(programs: &Programs, node: &Path, more: &[&str]) -> anyhow::Result
 }
 
 /// Checks that a node does not start if missing store files mean that it may have lost acknowledged writes.
-fn corrupt_store_prevents_startup(programs: &Programs) -> anyhow::Result<()> {
-    let parent = tempfile::tempdir()?;
-    let directory = parent.path().join("damaged");
-    let mut dev = DevCluster::start(&programs.gramme, &directory, &["--nodes", "1"])?;
+#[test]
+fn corrupt_store_prevents_startup() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::start(1)?;
     for key in 0..20 {
         dev.http(0).put(&format!("/buckets/b/keys/{key}"), &[], b"x")?.assert_status(204)?;
     }
     let node = dev.node_dir(0);
-    dev.shutdown(Signal::TERM)?;
+    dev.stop(0, Signal::TERM)?;
     let data = node.join("data");
     let moved = node.join("away");
     for (part, words) in [("MANIFEST", "may lack acknowledged writes"), ("IDENTITY", "holds no store")] {
         std::fs::rename(data.join(part), &moved)?;
-        let refused = start_node(programs, &node, &[])?;
+        let refused = start_node(&node, &[])?;
         ensure!(refused.contains(words), "{part}: {refused}");
         // `--lost-disk` must not overwrite an incomplete store, which may hold the only replica of some data.
-        let refused = start_node(programs, &node, &["--lost-disk"])?;
+        let refused = start_node(&node, &["--lost-disk"])?;
         let words = if part == "IDENTITY" { "not empty" } else { "contains a store" };
         ensure!(refused.contains(words), "{part}: {refused}");
         std::fs::rename(&moved, data.join(part))?;
     }
     // If the whole directory is missing, the disk may be lost, so the node must not start with a new store.
     std::fs::rename(&data, &moved)?;
-    let refused = start_node(programs, &node, &[])?;
+    let refused = start_node(&node, &[])?;
     ensure!(refused.contains("holds no store"), "{refused}");
     std::fs::rename(&moved, &data)?;
-    let dev = DevCluster::start(&programs.gramme, &directory, &[])?;
+    dev.restart(0)?;
+    dev.wait_until_ready()?;
     dev.http(0).get("/buckets/b/keys/7")?.assert_status(200)?.assert_body(b"x")?;
     Ok(())
 }
 
 /// Checks that a node refuses intact files of a newer version without changing any file, even with `--lost-disk`.
-fn newer_files_prevent_startup(programs: &Programs) -> anyhow::Result<()> {
-    let parent = tempfile::tempdir()?;
-    let directory = parent.path().join("newer");
-    let mut dev = DevCluster::start(&programs.gramme, &directory, &["--nodes", "1"])?;
+#[test]
+fn newer_files_prevent_startup() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::start(1)?;
     dev.http(0).put("/buckets/b/keys/k", &[], b"x")?.assert_status(204)?;
     let node = dev.node_dir(0);
-    dev.shutdown(Signal::TERM)?;
+    dev.stop(0, Signal::TERM)?;
     let segment = hash_files(&node.join("data/log"))?.pop_last().context("no log segment")?.0;
     // Each file, the offset of its version, and the offset of its checksum unless that is at the end.
     let files = ["data/IDENTITY", "data/MANIFEST", "cluster.ring"].map(|name| (node.join(name), 8, None));
@@ -277,7 +280,7 @@ fn newer_files_prevent_startup(programs: &Programs) -> anyhow::Result<()> {
         std::fs::write(&path, bytes)?;
         let before = hash_files(&node)?;
         for more in [None, Some("--lost-disk")] {
-            let mut command = Command::new(&programs.gramme);
+            let mut command = Command::new(gramme());
             let output =
                 command.args(["node", "--config"]).arg(node.join("gramme.toml")).args(more).output()?;
             let (name, stderr) = (path.display(), String::from_utf8_lossy(&output.stderr));

@@ -8,54 +8,66 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, ensure};
-
-use super::dev::DevCluster;
-use super::ports::{environment, free_port};
-use super::programs::Programs;
-use crate::run::root;
+use gramme_testkit::ports::{environment, free_port};
+use gramme_testkit::programs::gramme;
+use gramme_testkit::{TestCluster, supervise};
+use xtask::run::root;
 
 const BOOTSTRAP_COMMAND: &str = "gramme dev --nodes";
-const COMMAND_TIMEOUT_SECS: u32 = 300;
-/// The exit code with which `timeout` reports that it stopped the command.
-const TIMEOUT_EXIT_CODE: i32 = 124;
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    run_page(programs, "docs/add-and-remove-nodes.md")
+#[test]
+fn add_and_remove_nodes_page_works() -> anyhow::Result<()> {
+    supervise!();
+    run_page("docs/add-and-remove-nodes.md")
 }
 
-pub(crate) fn backup(programs: &Programs) -> anyhow::Result<()> {
-    run_page(programs, "docs/backup-and-restore.md")
+#[test]
+fn backup_and_restore_page_works() -> anyhow::Result<()> {
+    supervise!();
+    run_page("docs/backup-and-restore.md")
 }
 
-pub(crate) fn losses(programs: &Programs) -> anyhow::Result<()> {
-    run_page(programs, "docs/disaster-recovery.md")
+#[test]
+fn disaster_recovery_page_works() -> anyhow::Result<()> {
+    supervise!();
+    run_page("docs/disaster-recovery.md")
 }
 
-pub(crate) fn two_sites(programs: &Programs) -> anyhow::Result<()> {
-    run_page(programs, "docs/multiple-data-centers.md")
+#[test]
+fn multiple_data_centers_page_works() -> anyhow::Result<()> {
+    supervise!();
+    run_page("docs/multiple-data-centers.md")
 }
 
-pub(crate) fn data_types(programs: &Programs) -> anyhow::Result<()> {
-    run_page(programs, "docs/crdts.md")
+#[test]
+fn crdts_page_works() -> anyhow::Result<()> {
+    supervise!();
+    run_page("docs/crdts.md")
 }
 
-pub(crate) fn groups(programs: &Programs) -> anyhow::Result<()> {
-    run_page(programs, "docs/key-groups.md")
+#[test]
+fn key_groups_page_works() -> anyhow::Result<()> {
+    supervise!();
+    run_page("docs/key-groups.md")
 }
 
-pub(crate) fn quick_start(programs: &Programs) -> anyhow::Result<()> {
-    run_page(programs, "docs/quick-start.md")
+#[test]
+fn quick_start_page_works() -> anyhow::Result<()> {
+    supervise!();
+    run_page("docs/quick-start.md")
 }
 
 /// Runs the README's quick start, with the prebuilt binary in place of `cargo run`.
-pub(crate) fn readme(programs: &Programs) -> anyhow::Result<()> {
+#[test]
+fn readme_works() -> anyhow::Result<()> {
+    supervise!();
     super::redis::require_redis_cli()?;
     let text = std::fs::read_to_string(root().join("README.md"))?;
-    run_page_text(programs, &text.replace("$ cargo run -- ", "$ gramme "), Vec::new())
+    run_page_text(&text.replace("$ cargo run -- ", "$ gramme "), Vec::new())
 }
 
-fn run_page(programs: &Programs, page: &str) -> anyhow::Result<()> {
-    run_page_text(programs, &std::fs::read_to_string(root().join(page))?, Vec::new())
+fn run_page(page: &str) -> anyhow::Result<()> {
+    run_page_text(&std::fs::read_to_string(root().join(page))?, Vec::new())
 }
 
 /// Starts the `gramme dev` cluster that a page describes, and runs the page's commands with the `exported`
@@ -63,22 +75,16 @@ fn run_page(programs: &Programs, page: &str) -> anyhow::Result<()> {
 ///
 /// Ports in the page that count up from 6379 and 8098 are replaced with the nodes' Redis and HTTP ports.
 /// Ports that count up from 5001 are replaced with free ports.
-pub(super) fn run_page_text(
-    programs: &Programs,
-    text: &str,
-    mut exported: Vec<(String, String)>,
-) -> anyhow::Result<()> {
+pub(super) fn run_page_text(text: &str, mut exported: Vec<(String, String)>) -> anyhow::Result<()> {
     let bootstrap_step = steps(text).into_iter().find(|step| step.command.starts_with(BOOTSTRAP_COMMAND));
     let words: Vec<_> =
         bootstrap_step.context("the page does not start a cluster")?.command.split(' ').collect();
     let topology = words.windows(2).filter(|option| ["--nodes", "--zones"].contains(&option[0]));
-    let dev = DevCluster::bootstrap_with(&programs.gramme, &topology.flatten().copied().collect::<Vec<_>>())?;
+    let dev = TestCluster::builder(0).start_dev(&topology.flatten().copied().collect::<Vec<_>>())?;
     exported.extend(environment(2).map(|(name, ports)| (name.to_owned(), ports)));
     let mut ports = BTreeMap::new();
     for at in 0..dev.nodes() {
-        for (first, address) in
-            [(6379, dev.redis(at)), (8098, dev.node(at)["http"].as_str().unwrap_or_default())]
-        {
+        for (first, address) in [(6379, dev.redis(at).address.as_str()), (8098, dev.address(at))] {
             ports.insert((first + at).to_string(), address.rsplit(':').next().unwrap_or_default().to_owned());
         }
         ports.insert((5001 + at).to_string(), free_port()?.to_string());
@@ -95,21 +101,22 @@ pub(super) fn run_page_text(
     // The cluster is already running, so skip the command that starts it.
     let commands: Vec<_> =
         steps(&text).into_iter().filter(|step| !step.command.starts_with(BOOTSTRAP_COMMAND)).collect();
-    DocTestRunner { programs, work_dir: dev.state.path(), exported, background: Vec::new() }
-        .run_steps(&commands)
+    DocTestRunner { work_dir: dev.state.path(), exported, background: Vec::new() }.run_steps(&commands)
 }
 
 /// Runs the console blocks of `text` unchanged in `work_dir`.
-pub(super) fn run_text_in(programs: &Programs, work_dir: &Path, text: &str) -> anyhow::Result<()> {
-    DocTestRunner::new(programs, work_dir).run_steps(&steps(text))
+pub(super) fn run_text_in(work_dir: &Path, text: &str) -> anyhow::Result<()> {
+    DocTestRunner::new(work_dir).run_steps(&steps(text))
 }
 
-pub(crate) fn access(programs: &Programs) -> anyhow::Result<()> {
-    run_bootstrap_page(programs, "docs/security.md")
+#[test]
+fn security_page_works() -> anyhow::Result<()> {
+    supervise!();
+    run_bootstrap_page("docs/security.md")
 }
 
 /// Runs a page whose commands bootstrap their own cluster, with its ports replaced by free ones.
-fn run_bootstrap_page(programs: &Programs, page: &str) -> anyhow::Result<()> {
+fn run_bootstrap_page(page: &str) -> anyhow::Result<()> {
     super::redis::require_redis_cli()?;
     let mut text = std::fs::read_to_string(root().join(page))?;
     for node in 1..=3 {
@@ -118,12 +125,11 @@ fn run_bootstrap_page(programs: &Programs, page: &str) -> anyhow::Result<()> {
         }
     }
     let work_dir = tempfile::tempdir()?;
-    DocTestRunner::new(programs, work_dir.path()).run_steps(&steps(&text))
+    DocTestRunner::new(work_dir.path()).run_steps(&steps(&text))
 }
 
 /// A shell session that runs the commands of a documentation page and checks their output.
 struct DocTestRunner<'a> {
-    programs: &'a Programs,
     /// The working directory of the commands, which is also their `XDG_STATE_HOME`.
     work_dir: &'a Path,
     /// The environment variables set with `export`.
@@ -161,8 +167,8 @@ fn steps(text: &str) -> Vec<Step<'_>> {
 }
 
 impl<'a> DocTestRunner<'a> {
-    const fn new(programs: &'a Programs, work_dir: &'a Path) -> Self {
-        Self { programs, work_dir, exported: Vec::new(), background: Vec::new() }
+    const fn new(work_dir: &'a Path) -> Self {
+        Self { work_dir, exported: Vec::new(), background: Vec::new() }
     }
 
     fn run_steps(&mut self, commands: &[Step<'_>]) -> anyhow::Result<()> {
@@ -180,7 +186,7 @@ impl<'a> DocTestRunner<'a> {
 
     /// Runs a command and returns its output.
     fn run_command(&mut self, command: &str) -> anyhow::Result<String> {
-        let directory = self.programs.gramme.parent().context("the gramme binary has no parent directory")?;
+        let directory = gramme().parent().context("the gramme binary has no parent directory")?;
         let path = std::env::var("PATH").unwrap_or_default();
         let shell = |command: &str| {
             let mut shell = Command::new("sh");
@@ -198,10 +204,9 @@ impl<'a> DocTestRunner<'a> {
             self.background.push(shell(&format!("exec {command}")).spawn()?);
             return Ok(String::new());
         }
-        // Pages wait with `until` loops, which never end if the awaited output has changed.
-        let mut bounded = shell(&format!("timeout {COMMAND_TIMEOUT_SECS} sh -c \"$PAGE_COMMAND\" 2>&1"));
-        let output = bounded.env("PAGE_COMMAND", command).output()?;
-        ensure!(output.status.code() != Some(TIMEOUT_EXIT_CODE), "$ {command}\ndid not finish in time");
+        // If the test times out, its output ends with the command that did not finish.
+        println!("$ {command}");
+        let output = shell(&format!("exec 2>&1; {command}")).output()?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 }

@@ -3,9 +3,7 @@
 //! The context size must depend on the number of concurrent writers, not on the number or size of writes.
 
 use anyhow::{Context, ensure};
-
-use super::dev::DevCluster;
-use super::programs::Programs;
+use gramme_testkit::{TestCluster, supervise};
 
 /// The maximum allowed context size. A context with one entry per node takes a few hundred bytes.
 const MAX_CONTEXT_BYTES: usize = 1_024;
@@ -13,17 +11,21 @@ const MAX_CONTEXT_BYTES: usize = 1_024;
 /// times over.
 const WRITES: usize = 600;
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    for (key, size) in [("large", 66_000), ("small", 10)] {
-        chained(&dev, key, size)?;
-    }
-    Ok(())
+#[test]
+fn context_of_a_large_value_stays_small() -> anyhow::Result<()> {
+    supervise!();
+    chained(&TestCluster::start(3)?, "large", 66_000)
+}
+
+#[test]
+fn context_of_a_small_value_stays_small() -> anyhow::Result<()> {
+    supervise!();
+    chained(&TestCluster::start(3)?, "small", 10)
 }
 
 /// Overwrites a key repeatedly without reading it, passing each response's context to the next write, and
 /// checks the context size.
-fn chained(dev: &DevCluster, key: &str, size: usize) -> anyhow::Result<()> {
+fn chained(dev: &TestCluster, key: &str, size: usize) -> anyhow::Result<()> {
     let path = format!("/buckets/overwritten/keys/{key}");
     let mut context = String::new();
     for number in 0..WRITES {

@@ -6,11 +6,11 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-
-use super::dev::{DevCluster, log_tails, wait_for};
-use super::ports::free_port;
-use super::programs::Programs;
-use crate::run::{ChildGuard, output, succeeds, text};
+use gramme_testkit::ports::free_port;
+use gramme_testkit::processes::log_tails;
+use gramme_testkit::programs::gramme;
+use gramme_testkit::{TestCluster, supervise, wait_for};
+use xtask::run::{ChildGuard, output, succeeds, text};
 
 /// A shell script that creates a CA in the directory `$0`, and a certificate that expires in three days.
 ///
@@ -20,7 +20,9 @@ const ISSUE_SCRIPT: &str = "cd \"$0\" && new='openssl req -x509 -newkey ec -pkey
     $new -subj /CN=store -keyout tls.key -out tls.pem -CA company.pem -CAkey company.key -days 3 \
     -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:store.example";
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
+#[test]
+fn clients_receive_the_configured_certificate() -> anyhow::Result<()> {
+    supervise!();
     let temporary = tempfile::tempdir()?;
     let directory = temporary.path();
     output("sh", &["-c", ISSUE_SCRIPT, text(directory)?])?;
@@ -34,7 +36,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
          redis_tls = true\ntls_cert_file = 'tls.pem'\ntls_key_file = 'tls.key'\n"
     );
     fs::write(&config, settings)?;
-    let (program, config) = (text(&programs.gramme)?, text(&config)?);
+    let (program, config) = (text(gramme())?, text(&config)?);
     let gramme = |args: &[&str]| output(program, &[args, &["--config", config]].concat());
     gramme(&["init"])?;
     let node =
@@ -45,8 +47,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 
     let (company, cluster) = (directory.join("company.pem"), directory.join("ca.pem"));
     let secret = gramme(&["user", "add", "ada", "--role", "admin"])?;
-    let other = DevCluster::bootstrap(&programs.gramme, 1)?;
-    other.wait_until_ready()?;
+    let other = TestCluster::builder(1).plaintext().start()?;
     let url = format!("redis://{}/0", other.redis(0));
     for args in [
         &["import", "--from", url.as_str()][..],

@@ -9,21 +9,24 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
+use gramme_testkit::ports::free_port;
+use gramme_testkit::supervise;
+use gramme_testkit::supervisor::log_directory;
+use xtask::run::{root, text};
 
-use super::operations::run_text_in;
-use super::ports::free_port;
-use super::programs::Programs;
-use crate::run::{root, text};
+use crate::operations::run_text_in;
 
 /// The QUIC, HTTP and Redis ports in the guide.
 const GUIDE_PORTS: [u16; 3] = [7098, 8098, 6379];
 const START_SERVICE: &str = "sudo systemctl enable --now gramme";
 
-pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
+#[test]
+fn production_guide_works() -> anyhow::Result<()> {
+    supervise!();
     super::redis::require_redis_cli()?;
     let guide = fs::read_to_string(root().join("docs/production-guide.md"))?;
     let config = code_blocks(&guide, "```toml\n").next().context("the guide has no configuration file")?;
-    let work_dir = tempfile::tempdir()?;
+    let work_dir = log_directory()?;
     let mut servers = Vec::new();
     for name in ["n1", "n2", "n3"] {
         servers.push(Server::create(name, work_dir.path(), config)?);
@@ -32,7 +35,7 @@ pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
     for line in code_blocks(&guide, "```console\n").flat_map(str::lines) {
         page.extend(translate_line(line, &servers)?);
     }
-    run_text_in(programs, work_dir.path(), &page.join("\n"))
+    run_text_in(work_dir.path(), &page.join("\n"))
 }
 
 /// Returns the contents of the code blocks that start with `opening_fence`.
@@ -74,7 +77,8 @@ impl Server {
         fs::create_dir_all(&state_dir)?;
         let server = Self { name, home_dir, state_dir, ports: [free_port()?, free_port()?, free_port()?] };
         let config = config.replace("n1", name).replace("0.0.0.0", &format!("{name}.example.com"));
-        let packaged = super::packages::CONFIG.replace("/var/lib/gramme", &server.state_dir);
+        let packaged = include_str!("../../../../xtask/package/gramme.toml")
+            .replace("/var/lib/gramme", &server.state_dir);
         fs::write(format!("{}/gramme.toml", server.state_dir), packaged + &server.localize(&config))?;
         Ok(server)
     }
@@ -93,7 +97,7 @@ impl Server {
     fn local_command(&self, command: &str) -> String {
         let Self { home_dir, state_dir, .. } = self;
         if command == START_SERVICE {
-            return format!("$ gramme node --config {state_dir}/gramme.toml 2> {home_dir}/log &");
+            return format!("$ gramme node --config {state_dir}/gramme.toml 2> {home_dir}/node.log &");
         }
         let command = command.replace("sudo -u gramme ", "").replace("/etc/gramme", state_dir);
         format!("$ cd {home_dir} && {command}")

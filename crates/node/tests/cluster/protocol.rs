@@ -1,52 +1,21 @@
 //! Tests HTTP/1.1 edge cases: malformed requests, conditional requests, and slow or idle clients.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::TcpStream;
-use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use gramme_testkit::http::HttpClient;
+use gramme_testkit::{Endpoint, Stream, TestCluster, supervise, wait_for};
 
-use super::dev::{DevCluster, wait_for};
-use super::http::HttpClient;
-use super::programs::Programs;
-
-/// The socket read timeout, which is longer than a node's timeout for a client that does not read.
-const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// The `max_connections` setting of the node that evicts connections.
 const MAX_CONNECTIONS: usize = 100;
 /// The number of unauthenticated connections that a node allows in addition to `max_connections`.
 const SPARE_CONNECTIONS: usize = 64;
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    dev.kill(2)?;
-    dev.restart_with(2, &["--set", &format!("max_connections={MAX_CONNECTIONS}")])?;
-    dev.wait_until_ready()?;
-    let address = dev.node(0)["http"].as_str().context("the node has no HTTP address")?.to_owned();
-    let non_reading = std::thread::spawn({
-        let (http, address) =
-            (dev.http(1), dev.node(1)["http"].as_str().context("the node has no HTTP address")?.to_owned());
-        move || non_reading_client_is_disconnected(&http, &address)
-    });
-    bad_headers(&address)?;
-    conflicting_lengths_close_connection(&address)?;
-    oversized_body_gets_no_100_continue(&address)?;
-    oversized_upload_receives_error_response(&address)?;
-    conditions(&dev)?;
-    idle_connections_are_evicted(
-        &dev.http(2),
-        dev.node(2)["http"].as_str().context("the node has no HTTP address")?,
-    )?;
-    non_reading.join().map_err(|_| anyhow::anyhow!("a test panicked"))?
-}
-
-struct RawConnection(TcpStream);
+struct RawConnection(Stream);
 
 impl RawConnection {
-    fn open(address: &str) -> anyhow::Result<Self> {
-        let stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(READ_TIMEOUT))?;
-        Ok(Self(stream))
+    fn open(address: &Endpoint) -> anyhow::Result<Self> {
+        Ok(Self(address.connect()?))
     }
 
     fn send(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
@@ -61,9 +30,20 @@ impl RawConnection {
     }
 }
 
-const PUT: &str = "PUT /buckets/b/keys/k HTTP/1.1\r\nConnection: close\r\nContent-Type: text/plain\r\n";
+/// Returns the first lines of an authenticated `PUT` request.
+fn put_head(address: &Endpoint) -> String {
+    format!(
+        "PUT /buckets/b/keys/k HTTP/1.1\r\nConnection: close\r\nContent-Type: text/plain\r\n{}",
+        address.authorization_line()
+    )
+}
 
-fn bad_headers(address: &str) -> anyhow::Result<()> {
+#[test]
+fn bad_headers_are_rejected() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let http = dev.http(0);
+    let address = http.endpoint();
     for (rest, reason) in [
         ("Content-Length: 1\r\n\r\nx", "missing Host header"),
         ("Host: localhost\r\nHost: b\r\nContent-Length: 1\r\n\r\nx", "duplicate Host header"),
@@ -81,13 +61,13 @@ fn bad_headers(address: &str) -> anyhow::Result<()> {
         ),
     ] {
         let mut raw = RawConnection::open(address)?;
-        raw.send(format!("{PUT}{rest}").as_bytes())?;
+        raw.send(format!("{}{rest}", put_head(address)).as_bytes())?;
         let response = raw.rest()?;
         ensure!(response.starts_with("HTTP/1.1 400 "), "{reason}: {response}");
     }
     // Unfinished headers must not use more than half of a connection's memory.
     let mut raw = RawConnection::open(address)?;
-    let mut unfinished = format!("{PUT}X: ").into_bytes();
+    let mut unfinished = format!("{}X: ", put_head(address)).into_bytes();
     unfinished.resize(32 << 10, b'a');
     raw.send(&unfinished)?;
     let response = raw.rest()?;
@@ -97,8 +77,13 @@ fn bad_headers(address: &str) -> anyhow::Result<()> {
 
 /// Checks that a request with both `Content-Length` and `Transfer-Encoding` is read as chunked, and cannot
 /// smuggle a second request.
-fn conflicting_lengths_close_connection(address: &str) -> anyhow::Result<()> {
-    let head = PUT.replace("Connection: close\r\n", "");
+#[test]
+fn conflicting_lengths_close_connection() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let http = dev.http(0);
+    let address = http.endpoint();
+    let head = put_head(address).replace("Connection: close\r\n", "");
     let body = "1\r\nx\r\n0\r\n\r\nGET /smuggled HTTP/1.1\r\nHost: localhost\r\n\r\n";
     let mut raw = RawConnection::open(address)?;
     raw.send(
@@ -110,9 +95,17 @@ fn conflicting_lengths_close_connection(address: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn oversized_body_gets_no_100_continue(address: &str) -> anyhow::Result<()> {
+#[test]
+fn oversized_body_gets_no_100_continue() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let http = dev.http(0);
+    let address = http.endpoint();
     let expecting = |length: usize| {
-        format!("{PUT}Host: localhost\r\nExpect: 100-continue\r\nContent-Length: {length}\r\n\r\n")
+        format!(
+            "{}Host: localhost\r\nExpect: 100-continue\r\nContent-Length: {length}\r\n\r\n",
+            put_head(address)
+        )
     };
     let mut raw = RawConnection::open(address)?;
     raw.send(expecting(64 << 20).as_bytes())?;
@@ -131,10 +124,17 @@ fn oversized_body_gets_no_100_continue(address: &str) -> anyhow::Result<()> {
 
 /// Checks that a client receives the 413 response even if it sends an oversized body completely before
 /// reading.
-fn oversized_upload_receives_error_response(address: &str) -> anyhow::Result<()> {
+#[test]
+fn oversized_upload_receives_error_response() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let http = dev.http(0);
+    let address = http.endpoint();
     const BODY_BYTES: usize = 64 << 20;
     let mut raw = RawConnection::open(address)?;
-    raw.send(format!("{PUT}Host: localhost\r\nContent-Length: {BODY_BYTES}\r\n\r\n").as_bytes())?;
+    raw.send(
+        format!("{}Host: localhost\r\nContent-Length: {BODY_BYTES}\r\n\r\n", put_head(address)).as_bytes(),
+    )?;
     let piece = vec![7; 1 << 20];
     for _ in 0..BODY_BYTES / piece.len() {
         raw.send(&piece).context("the node stopped reading")?;
@@ -146,11 +146,19 @@ fn oversized_upload_receives_error_response(address: &str) -> anyhow::Result<()>
 
 /// Checks that a node disconnects a client that requests more data than the buffers can hold and never reads
 /// it.
-fn non_reading_client_is_disconnected(http: &HttpClient, address: &str) -> anyhow::Result<()> {
+#[test]
+fn non_reading_client_is_disconnected() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let http = dev.http(0);
+    let address = http.endpoint();
     http.put("/buckets/deaf/keys/k", &[], &vec![7; 1 << 20])?.assert_status(204)?;
     let mut raw = RawConnection::open(address)?;
-    let request = b"GET /buckets/deaf/keys/k HTTP/1.1\r\nHost: localhost\r\n\r\n";
-    raw.send(&request.repeat(64))?;
+    let request = format!(
+        "GET /buckets/deaf/keys/k HTTP/1.1\r\nHost: localhost\r\n{}\r\n",
+        address.authorization_line()
+    );
+    raw.send(request.repeat(64).as_bytes())?;
     let count = || http.stat("open_connections/http");
     // The connection that requests the statistic is included in the count.
     wait_for("the connection is open", || count().is_ok_and(|open| open == 2))?;
@@ -161,13 +169,18 @@ fn non_reading_client_is_disconnected(http: &HttpClient, address: &str) -> anyho
 /// the connection limit.
 ///
 /// The evicted connection has sent an incomplete request.
-fn idle_connections_are_evicted(http: &HttpClient, address: &str) -> anyhow::Result<()> {
+#[test]
+fn idle_connections_are_evicted() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::builder(3).setting("max_connections", MAX_CONNECTIONS).start()?;
+    let http = HttpClient::new(dev.http(0).endpoint());
+    let address = http.endpoint();
     let mut half = RawConnection::open(address)?;
     half.send(b"GET /ping HT")?;
     // A busy node may reach its connection limit before it reads these bytes, which resets this connection's
     // idle time. Evicting the connection then takes as many new connections again.
     let count = 2 * (MAX_CONNECTIONS + SPARE_CONNECTIONS);
-    let idle = (0..count).map(|_| TcpStream::connect(address)).collect::<Result<Vec<_>, _>>()?;
+    let idle = (0..count).map(|_| address.connect()).collect::<Result<Vec<_>, _>>()?;
     http.get("/livez")?.assert_status(200)?;
     http.get("/metrics")?.assert_status(200)?;
     let ended = half.0.read(&mut [0]);
@@ -179,7 +192,10 @@ fn idle_connections_are_evicted(http: &HttpClient, address: &str) -> anyhow::Res
     Ok(())
 }
 
-fn conditions(dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn conditions_and_accept_follow_the_http_rules() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
     let (a, b) = (dev.http(0), dev.http(1));
     let path = "/buckets/conditional/keys/k";
     a.put(path, &[], b"0")?.assert_status(204)?;

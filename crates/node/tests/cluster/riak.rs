@@ -4,22 +4,15 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, ensure};
+use gramme_testkit::http::HttpClient;
+use gramme_testkit::{TestCluster, supervise, wait_for};
 use serde_json::Value;
 
-use super::dev::{DevCluster, wait_for};
-use super::http::HttpClient;
-use super::programs::Programs;
-
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    let (a, b) = (dev.http(0), dev.http(1));
-    discovery(&a)?;
-    properties(&a, &b)?;
-    listings(&a, &b)?;
-    not_modified(&a, &b)
-}
-
-fn discovery(a: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn clients_can_discover_the_resources() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let a = dev.http(0);
     // Clients parse the version as numbers separated by dots.
     wait_for("/stats is available", || a.get("/stats").is_ok_and(|response| response.status == 200))?;
     let stats = a.get("/stats")?.json()?;
@@ -42,7 +35,11 @@ fn limit_of(http: &HttpClient, path: &str) -> anyhow::Result<Value> {
     Ok(http.get(path)?.assert_status(200)?.json()?["props"]["max_siblings"].clone())
 }
 
-fn properties(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn buckets_inherit_the_properties_of_their_type() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let (a, b) = (&dev.http(0), &dev.http(1));
     let (of_type, of_bucket) = ("/types/lww/props", "/types/lww/buckets/b/props");
     ensure!(
         a.get(of_type)?.assert_status(200)?.json()?["props"]["allow_mult"] == false,
@@ -68,7 +65,11 @@ fn properties(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn listings(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn keys_and_buckets_are_listed() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let (a, b) = (&dev.http(0), &dev.http(1));
     let mut expected: BTreeSet<String> = (0..700).map(|number| format!("key-{number}")).collect();
     for name in &expected {
         a.put(&format!("/buckets/listed/keys/{name}"), &[], b"x")?.assert_status(204)?;
@@ -113,7 +114,11 @@ fn names(list: &Value) -> anyhow::Result<Vec<String>> {
     list.iter().map(|name| Ok(name.as_str().context("a listed name is not a string")?.to_owned())).collect()
 }
 
-fn not_modified(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn if_not_modified_rejects_stale_contexts() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let (a, b) = (&dev.http(0), &dev.http(1));
     let path = "/buckets/unmodified/keys/k";
     let context = a.put(path, &[], b"one")?.assert_status(204)?.context()?.to_owned();
     for header in ["x-riak-if-not-modified", "x-gramme-if-not-modified"] {

@@ -5,19 +5,16 @@
 //! `--only`, the cluster grows to only five nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use gramme_admin::ring_change::Change;
+use gramme_testkit::http::{HttpClient, HttpResponse, JSON};
+use gramme_testkit::{TestCluster, supervise, wait_for};
 use rand::RngExt;
-use serde_json::Value;
-
-use super::dev::{DevCluster, wait_for};
-use super::http::{HttpClient, HttpResponse, JSON};
-use super::programs::Programs;
 
 const WORKERS: usize = 4;
 /// The number of keys per worker. Each key is written by only one worker.
@@ -29,46 +26,47 @@ const MIN_SUCCESSFUL_REQUESTS: u64 = 1_000;
 /// The pause between two requests of a worker.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(4);
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 1)?;
+#[test]
+fn cluster_grows_and_shrinks_without_losing_writes() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::start(1)?;
     let load = Load::start(&dev)?;
-    let grown = grow_and_shrink(programs, &mut dev, &load);
+    let grown = grow_and_shrink(&mut dev, &load);
     let summary = load.stop();
     grown?;
     println!("{}", summary?);
     placement_is_as_planned(&dev, 4)
 }
 
-fn grow_and_shrink(programs: &Programs, dev: &mut DevCluster, load: &Load) -> anyhow::Result<()> {
+fn grow_and_shrink(dev: &mut TestCluster, load: &Load) -> anyhow::Result<()> {
     pause_transfers(&dev.http(0), true)?;
-    let adding = dev_ring(programs, dev, &["add"])?;
+    add_node(dev)?;
     assert_transfers_paused(dev)?;
     pause_transfers(&dev.http(0), false)?;
-    adding.wait_for(dev, load)?;
-    dev_ring(programs, dev, &["add"])?.wait_for(dev, load)?;
-    plan(programs, dev, &["set-replicas", "3"])?;
-    plan(programs, dev, &["commit"])?;
-    wait_until_stable(dev)?;
+    finish_change(dev, load)?;
+    add_node(dev)?;
+    finish_change(dev, load)?;
+    dev.run(&["plan", "set-replicas", "3"])?;
+    dev.run(&["plan", "commit"])?;
+    dev.wait_until_stable()?;
     // A split moves no data, and clients do not notice it.
-    plan(programs, dev, &["split"])?;
-    plan(programs, dev, &["commit"])?;
-    while dev.nodes() < if programs.is_filtered { 8 } else { 5 } {
-        let mut adding = dev_ring(programs, dev, &["add"])?;
+    dev.run(&["plan", "split"])?;
+    dev.run(&["plan", "commit"])?;
+    while dev.nodes() < if std::env::var_os("CLUSTER_TEST_LONG").is_some() { 8 } else { 5 } {
+        add_node(dev)?;
         // Kill a node that is transferring data.
-        kill_and_restart(dev, load, &mut adding, dev.nodes() - 1)?;
-        adding.wait_for(dev, load)?;
+        kill_and_restart(dev, load, dev.nodes() - 2)?;
+        finish_change(dev, load)?;
     }
     while dev.nodes() > 4 {
-        let name = dev.node_dir(1);
-        let name = name
-            .file_name()
-            .and_then(|name| name.to_str())
-            .context("the node directory has no name")?
-            .to_owned();
-        load.remove_node(dev.node(1)["http"].as_str().unwrap_or_default());
-        let mut removing = dev_ring(programs, dev, &["remove", &name])?;
-        kill_and_restart(dev, load, &mut removing, 2)?;
-        removing.wait_for(dev, load)?;
+        dev.wait_until_ready()?;
+        load.remove_node(dev.address(1));
+        dev.http(0).change_layout(&[Change::Remove { node: dev.node_id(1)? }])?;
+        kill_and_restart(dev, load, 2)?;
+        dev.wait_until_stable()?;
+        dev.wait_for_exit(1)?;
+        dev.forget_node(1);
+        finish_change(dev, load)?;
     }
     Ok(())
 }
@@ -80,7 +78,7 @@ fn pause_transfers(node: &HttpClient, is_paused: bool) -> anyhow::Result<()> {
 
 /// Checks that no data is transferred while transfers are paused. Otherwise the transfer would finish almost
 /// immediately.
-fn assert_transfers_paused(dev: &DevCluster) -> anyhow::Result<()> {
+fn assert_transfers_paused(dev: &TestCluster) -> anyhow::Result<()> {
     let transfers =
         || dev.http(0).get("/admin/transfers").and_then(|response| response.json()).unwrap_or_default();
     wait_for("a transfer is pending", || transfers()["write_both_read_old"].as_u64() > Some(0))?;
@@ -95,71 +93,22 @@ fn assert_transfers_paused(dev: &DevCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A `gramme dev` command that changes the ring and runs in the background.
-pub(super) struct RingCommand(Child);
-
-impl RingCommand {
-    pub(super) fn finish(self, dev: &mut DevCluster) -> anyhow::Result<()> {
-        let output = self.0.wait_with_output()?;
-        ensure!(output.status.success(), "{output:?}");
-        dev.refresh()
-    }
-
-    fn wait_for(self, dev: &mut DevCluster, load: &Load) -> anyhow::Result<()> {
-        self.finish(dev)?;
-        load.set_nodes(dev);
-        wait_until_stable(dev)
-    }
+/// Joins a node, and commits a plan that assigns partitions to it.
+fn add_node(dev: &mut TestCluster) -> anyhow::Result<()> {
+    dev.wait_until_ready()?;
+    let add = dev.join_node()?;
+    dev.http(0).change_layout(&[add])
 }
 
-pub(super) fn dev_ring(programs: &Programs, dev: &DevCluster, args: &[&str]) -> anyhow::Result<RingCommand> {
-    let child = Command::new(&programs.gramme)
-        .arg("dev")
-        .args(args)
-        .env("XDG_STATE_HOME", dev.state.path())
-        .envs(super::ports::environment(1))
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()?;
-    Ok(RingCommand(child))
-}
-
-fn plan(programs: &Programs, dev: &DevCluster, args: &[&str]) -> anyhow::Result<()> {
-    let mut command = Command::new(&programs.gramme);
-    let output = command.arg("plan").args(args).env("XDG_STATE_HOME", dev.state.path()).output()?;
-    ensure!(output.status.success(), "gramme plan {args:?}: {output:?}");
+/// Waits for all transfers, and then sends the load to all nodes.
+fn finish_change(dev: &TestCluster, load: &Load) -> anyhow::Result<()> {
+    dev.wait_until_stable()?;
+    load.set_nodes(dev);
     Ok(())
 }
 
-/// Waits until no partition is being transferred, and no node is leaving or has a pending handoff.
-pub(super) fn wait_until_stable(dev: &DevCluster) -> anyhow::Result<()> {
-    let mut seen = Value::Null;
-    wait_for("all transfers finish", || {
-        seen = dev.http(0).get("/admin/transfers").and_then(|response| response.json()).unwrap_or_default();
-        let is_idle = |node: &Value| node["pending_handoff"] == false && node["leaving"] == false;
-        let nodes = seen["nodes"].as_array();
-        seen["write_both_read_old"] == 0
-            && seen["write_both_read_new"] == 0
-            && nodes.is_some_and(|nodes| nodes.iter().all(is_idle))
-    })
-    .with_context(|| seen.to_string())
-}
-
-/// Waits for a ring change to start its transfers, and then kills and restarts a node.
-fn kill_and_restart(
-    dev: &mut DevCluster,
-    load: &Load,
-    changing: &mut RingCommand,
-    at: usize,
-) -> anyhow::Result<()> {
-    let moving = |dev: &DevCluster| {
-        let seen =
-            dev.http(0).get("/admin/transfers").and_then(|response| response.json()).unwrap_or_default();
-        seen["write_both_read_old"].as_u64().unwrap_or_default() > 0
-    };
-    // If the command has failed, waiting for it returns the error.
-    wait_for("a transfer starts", || moving(dev) || matches!(changing.0.try_wait(), Ok(Some(_))))?;
+/// Kills and restarts a node, and allows requests to fail meanwhile.
+fn kill_and_restart(dev: &mut TestCluster, load: &Load, at: usize) -> anyhow::Result<()> {
     load.record_kill();
     dev.kill(at)?;
     dev.restart(at)?;
@@ -168,7 +117,7 @@ fn kill_and_restart(
 }
 
 /// Checks that partitions are spread evenly over the members, and that every key has exactly three replicas.
-fn placement_is_as_planned(dev: &DevCluster, members: u64) -> anyhow::Result<()> {
+fn placement_is_as_planned(dev: &TestCluster, members: u64) -> anyhow::Result<()> {
     dev.wait_until_ready()?;
     let ring = dev.http(0).get("/admin/ring")?.assert_status(200)?.json()?;
     let owned = ring["members"].as_array().context("members")?.iter();
@@ -177,14 +126,9 @@ fn placement_is_as_planned(dev: &DevCluster, members: u64) -> anyhow::Result<()>
     ensure!(owned.len() as u64 == members && owned.iter().sum::<u64>() == replicas, "{ring}");
     let even = |owned: &u64| owned.abs_diff(replicas / members) <= 1;
     ensure!(owned.iter().all(even), "the partitions are not evenly distributed: {ring}");
-    let mut seen = Value::Null;
-    wait_for("every key has exactly three replicas", || {
-        seen = dev.http(0).get("/admin/status").and_then(|response| response.json()).unwrap_or_default();
-        let keys = |node: &Value| node["keys"].as_u64().unwrap_or_default();
-        let sum: u64 = seen["nodes"].as_array().map_or(0, |nodes| nodes.iter().map(keys).sum());
-        sum == 3 * (WORKERS * KEYS) as u64
+    dev.http(0).wait_for_status("every key has exactly three replicas", |status| {
+        status.nodes.iter().filter_map(|node| node.keys).sum::<u64>() == 3 * (WORKERS * KEYS) as u64
     })
-    .with_context(|| seen.to_string())
 }
 
 /// A background load of clients that continuously write, read and verify keys.
@@ -194,7 +138,7 @@ pub(super) struct Load {
 }
 
 struct Shared {
-    nodes: Mutex<Vec<String>>,
+    nodes: Mutex<Vec<HttpClient>>,
     last_kill: Mutex<Option<Instant>>,
     stop: AtomicBool,
     requests: AtomicU64,
@@ -202,7 +146,7 @@ struct Shared {
 }
 
 impl Load {
-    pub(super) fn start(dev: &DevCluster) -> anyhow::Result<Self> {
+    pub(super) fn start(dev: &TestCluster) -> anyhow::Result<Self> {
         let shared = Arc::new(Shared {
             nodes: Mutex::new(Vec::new()),
             last_kill: Mutex::new(None),
@@ -221,14 +165,18 @@ impl Load {
     }
 
     /// Sets the nodes to which clients send requests.
-    pub(super) fn set_nodes(&self, dev: &DevCluster) {
-        let http = (0..dev.nodes()).filter_map(|at| dev.node(at)["http"].as_str().map(str::to_owned));
+    pub(super) fn set_nodes(&self, dev: &TestCluster) {
+        let http = (0..dev.nodes()).map(|at| dev.http(at));
         *self.shared.nodes.lock().unwrap_or_else(PoisonError::into_inner) = http.collect();
     }
 
     /// Stops sending requests to a node that will be removed.
     pub(super) fn remove_node(&self, http: &str) {
-        self.shared.nodes.lock().unwrap_or_else(PoisonError::into_inner).retain(|node| node != http);
+        self.shared
+            .nodes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .retain(|node| node.endpoint().address != http);
         // Requests in flight to that node may fail.
         self.record_kill();
     }
@@ -344,7 +292,7 @@ impl Worker {
 
     fn node(&self) -> HttpClient {
         let nodes = self.shared.nodes.lock().unwrap_or_else(PoisonError::into_inner);
-        HttpClient::new(&nodes[rand::rng().random_range(0..nodes.len())])
+        nodes[rand::rng().random_range(0..nodes.len())].clone()
     }
 
     fn write(&mut self, key: usize) -> anyhow::Result<()> {

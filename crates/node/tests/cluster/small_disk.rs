@@ -4,20 +4,15 @@
 //! The node runs in its own mount namespace, with its data directory on a tmpfs.
 
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use gramme_testkit::programs::gramme;
+use gramme_testkit::redis::RawClient;
+use gramme_testkit::{TestCluster, supervise, wait_for};
 use rustix::process::Signal;
-use tempfile::TempDir;
-
-use super::dev::{DevCluster, log_tails, wait_for, wait_until_ready};
-use super::http::HttpClient;
-use super::programs::Programs;
-use crate::run::{ChildGuard, output, succeeds, text};
+use xtask::run::{ChildGuard, output, succeeds, text};
 
 /// A shell script that copies the store of the node in `$0` to a tmpfs of `$2` MiB, and runs the program `$1`.
 const START_SCRIPT: &str = "mkdir \"$0/small\" && mount -t tmpfs -o \"size=$2m,mode=700\" none \"$0/small\" && \
@@ -28,23 +23,28 @@ const VALUE_BYTES: usize = 100_000;
 /// An amount of free space at which a node on a file system of 256 MiB rejects only writes that add data.
 const LOW_FREE_BYTES: u64 = 30 << 20;
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    if !succeeds("unshare", &[&UNSHARE_ARGS[..], &["mount", "-t", "tmpfs", "none", "/tmp"]].concat()) {
-        println!("skipping the small disk test because this machine does not allow mounting a tmpfs");
-        return Ok(());
-    }
-    let node = Node::start(programs, "fjall", 64)?;
-    overwrites_are_never_rejected(&node)
-        .and_then(|()| overwrites_continue_after_filling(&node))
-        .with_context(|| node.log_tail())?;
-    drop(node);
-    for engine in ["fjall", "sled"] {
-        let node = Node::start(programs, engine, 256)?;
-        log_is_deleted_to_free_space(&node)
-            .and_then(|()| writes_that_add_no_data_are_accepted(&node))
-            .with_context(|| format!("{engine}: {}", node.log_tail()))?;
-    }
-    Ok(())
+#[test]
+fn overwrites_are_accepted_on_a_full_disk() -> anyhow::Result<()> {
+    supervise!();
+    let Some(node) = Node::start("fjall", 64)? else { return Ok(()) };
+    overwrites_are_never_rejected(&node)?;
+    overwrites_continue_after_filling(&node)
+}
+
+#[test]
+fn fjall_frees_its_log_and_then_rejects_only_new_data() -> anyhow::Result<()> {
+    supervise!();
+    let Some(node) = Node::start("fjall", 256)? else { return Ok(()) };
+    log_is_deleted_to_free_space(&node)?;
+    writes_that_add_no_data_are_accepted(&node)
+}
+
+#[test]
+fn sled_frees_its_log_and_then_rejects_only_new_data() -> anyhow::Result<()> {
+    supervise!();
+    let Some(node) = Node::start("sled", 256)? else { return Ok(()) };
+    log_is_deleted_to_free_space(&node)?;
+    writes_that_add_no_data_are_accepted(&node)
 }
 
 /// Repeatedly overwrites values that fill a quarter of the disk.
@@ -107,40 +107,34 @@ fn writes_that_add_no_data_are_accepted(node: &Node) -> anyhow::Result<()> {
 /// A cluster of one node whose store is on a tmpfs.
 struct Node {
     _process: ChildGuard,
-    http: HttpClient,
-    redis: String,
+    cluster: TestCluster,
     /// The path of the tmpfs from outside the node's mount namespace.
     disk: PathBuf,
-    log: PathBuf,
-    _temporary: TempDir,
 }
 
 impl Node {
-    fn start(programs: &Programs, engine: &str, mebibytes: u32) -> anyhow::Result<Self> {
-        let temporary = tempfile::tempdir()?;
-        let args = ["--nodes", "1", "--engine", engine];
-        let mut dev = DevCluster::start(&programs.gramme, &temporary.path().join("cluster"), &args)?;
-        let (directory, http, redis) = (dev.node_dir(0), dev.http(0), dev.redis(0).to_owned());
-        dev.shutdown(Signal::TERM)?;
-        drop(dev);
+    /// Starts the node. Returns `None` if this machine does not allow mounting a tmpfs.
+    fn start(engine: &str, mebibytes: u32) -> anyhow::Result<Option<Self>> {
+        if !succeeds("unshare", &[&UNSHARE_ARGS[..], &["mount", "-t", "tmpfs", "none", "/tmp"]].concat()) {
+            println!("skipping the small disk test because this machine does not allow mounting a tmpfs");
+            return Ok(None);
+        }
+        let mut cluster = TestCluster::builder(1).engine(engine).start()?;
+        cluster.stop(0, Signal::TERM)?;
+        let directory = cluster.node_dir(0);
         let log = directory.join("small-disk.log");
         let process = ChildGuard(
             Command::new("unshare")
                 .args(UNSHARE_ARGS)
                 .args(["sh", "-c", START_SCRIPT])
-                .args([&directory, &programs.gramme])
+                .args([&directory, gramme()])
                 .arg(mebibytes.to_string())
                 .stderr(File::create(&log)?)
                 .spawn()?,
         );
         let disk = format!("/proc/{}/root{}/small", process.0.id(), directory.display()).into();
-        let node = Self { _process: process, http, redis, disk, log, _temporary: temporary };
-        wait_until_ready(&node.http).with_context(|| node.log_tail())?;
-        Ok(node)
-    }
-
-    fn log_tail(&self) -> String {
-        log_tails([self.log.clone()].into_iter())
+        cluster.http(0).wait_until_ready()?;
+        Ok(Some(Self { _process: process, cluster, disk }))
     }
 
     fn free_bytes(&self) -> anyhow::Result<u64> {
@@ -169,7 +163,7 @@ impl Node {
         let path = format!("/types/lww/buckets/small/keys/{key}");
         let mut is_full = false;
         wait_for("the node stores a value", || {
-            self.http.put(&path, &[], &value).is_ok_and(|response| {
+            self.cluster.http(0).put(&path, &[], &value).is_ok_and(|response| {
                 is_full = response.json().is_ok_and(|body| body["error"] == "disk-full");
                 is_full || response.status == 204
             })
@@ -178,15 +172,12 @@ impl Node {
         Ok(())
     }
 
-    /// Sends Redis commands as one pipeline, and checks how each line of the replies starts.
+    /// Sends Redis commands as one pipeline, and checks how each reply starts.
     fn assert_replies(&self, commands: &[(&str, &str)]) -> anyhow::Result<()> {
-        let mut stream = TcpStream::connect(&self.redis)?;
-        stream.set_read_timeout(Some(Duration::from_secs(20)))?;
-        let pipeline: Vec<&str> = commands.iter().flat_map(|(command, _)| [*command, "\r\n"]).collect();
-        stream.write_all(pipeline.concat().as_bytes())?;
-        let mut lines = BufReader::new(stream).lines();
+        let mut client = RawClient::connect(self.cluster.redis(0))?;
+        client.send(&commands.iter().map(|(command, _)| *command).collect::<Vec<_>>().join("\n"))?;
         for (command, expected) in commands {
-            let reply = lines.next().context("the node closed the connection")??;
+            let reply = client.reply()?;
             ensure!(reply.starts_with(expected), "{command}: expected {expected}, got {reply}");
         }
         Ok(())

@@ -1,12 +1,10 @@
 //! Tests strict keys through HTTP and the command line: conditions, fencing tokens, explain, backup and export.
 
 use anyhow::{Context, bail, ensure};
+use gramme_testkit::http::{HttpClient, HttpResponse, JSON};
+use gramme_testkit::programs::text;
+use gramme_testkit::{TestCluster, supervise, wait_for};
 use serde_json::json;
-
-use super::backup::run_command;
-use super::dev::{DevCluster, wait_for};
-use super::http::{HttpClient, HttpResponse, JSON};
-use super::programs::{Programs, text};
 
 const LOCK: &str = "/types/strict/buckets/app/keys/lock";
 const COUNTER: &str = "/types/strict/buckets/app/keys/counter";
@@ -14,14 +12,18 @@ const HASH: &str = "/types/strict/buckets/app/keys/hash";
 const SET: &str = "/types/strict/buckets/app/keys/set";
 const IF_ABSENT: (&str, &str) = ("if-none-match", "*");
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    dev.wait_until_ready()?;
+#[test]
+fn fencing_tokens_grow_and_survive_a_restart() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::start(3)?;
     let token = conditions(&dev)?;
-    let token = restart(&mut dev, &token)?;
-    command_line(programs, &dev, &token)?;
-    backup_and_export(programs, &dev)?;
-    restore_stops_at_rejected_patterns(programs, &dev)
+    restart(&mut dev, &token)
+}
+
+/// Creates the lock with an expiry and metadata, and returns its token.
+fn create_lock(dev: &TestCluster) -> anyhow::Result<String> {
+    let headers = [("x-gramme-expires", "86400"), ("x-gramme-meta-host", "a")];
+    token_of(dev.http(0).put(LOCK, &headers, b"ann")?, 204)
 }
 
 /// Returns the fencing token of a response with the expected status, including its quotes.
@@ -32,7 +34,7 @@ fn token_of(response: HttpResponse, status: u16) -> anyhow::Result<String> {
 }
 
 /// Creates, replaces, deletes and creates the lock, and returns its last token.
-fn conditions(dev: &DevCluster) -> anyhow::Result<String> {
+fn conditions(dev: &TestCluster) -> anyhow::Result<String> {
     let (node, other) = (dev.http(0), dev.http(1));
     for query in ["r=1", "w=1", "sloppy=true", "w_zones=1"] {
         let path = format!("{LOCK}?{query}");
@@ -56,8 +58,8 @@ fn conditions(dev: &DevCluster) -> anyhow::Result<String> {
     Ok(again)
 }
 
-/// Checks that a restart of all nodes keeps the lock's token, and returns the token of a later write.
-fn restart(dev: &mut DevCluster, before: &str) -> anyhow::Result<String> {
+/// Checks that a restart of all nodes keeps the lock's token, and that a later write gets a higher one.
+fn restart(dev: &mut TestCluster, before: &str) -> anyhow::Result<()> {
     (0..3).try_for_each(|at| dev.kill(at))?;
     (0..3).try_for_each(|at| dev.restart(at))?;
     dev.wait_until_ready()?;
@@ -67,11 +69,15 @@ fn restart(dev: &mut DevCluster, before: &str) -> anyhow::Result<String> {
     let headers = [("if-match", before), ("x-gramme-expires", "86400"), ("x-gramme-meta-host", "a")];
     let after = token_of(node.put(LOCK, &headers, b"ann")?, 204)?;
     ensure!(after.as_str() > before, "{after} is not above {before}");
-    Ok(after)
+    Ok(())
 }
 
-fn command_line(programs: &Programs, dev: &DevCluster, token: &str) -> anyhow::Result<()> {
-    let strict = |args: &[&str]| run_command(programs, dev, &[args, &["--type", "strict"]].concat());
+#[test]
+fn commands_show_fencing_tokens() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let token = create_lock(&dev)?;
+    let strict = |args: &[&str]| dev.run(&[args, &["--type", "strict"]].concat());
     let token = token.trim_matches('"');
     let explained = strict(&["explain", "app/lock"])?;
     ensure!(explained.contains("rank ") && explained.contains(&format!("token {token}")), "{explained}");
@@ -89,7 +95,13 @@ fn command_line(programs: &Programs, dev: &DevCluster, token: &str) -> anyhow::R
     Ok(())
 }
 
-fn backup_and_export(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn backup_and_export_copy_strict_keys() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    create_lock(&dev)?;
+    dev.run(&["put", "app/name", "ann", "--type", "strict"])?;
+    dev.run(&["delete", "app/name", "--type", "strict"])?;
     let node = dev.http(0);
     for (path, operations) in [
         (COUNTER, json!({ "increment": 5 })),
@@ -100,18 +112,18 @@ fn backup_and_export(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()
     }
     let directory = tempfile::tempdir()?;
     let (backup, export) = (text(&directory.path().join("backup")), text(&directory.path().join("export")));
-    run_command(programs, dev, &["backup", &backup])?;
-    std::fs::write(&export, run_command(programs, dev, &["export"])?)?;
+    dev.run(&["backup", &backup])?;
+    std::fs::write(&export, dev.run(&["export"])?)?;
 
     for command in [["restore", backup.as_str()], ["import", export.as_str()]] {
-        let target = DevCluster::bootstrap(&programs.gramme, 1)?;
+        let target = TestCluster::start(1)?;
         let copy = target.http(0);
-        run_command(programs, &target, &command)?;
+        target.run(&command)?;
         compare(&node, &copy).with_context(|| format!("after {command:?}"))?;
         // A second run changes neither a restored value nor a newer one.
         let token = token_of(copy.get(LOCK)?, 200)?;
         copy.send("POST", COUNTER, JSON, br#"{"increment":1}"#)?.assert_status(200)?;
-        let printed = run_command(programs, &target, &command)?;
+        let printed = target.run(&command)?;
         ensure!(printed.starts_with("0 values written"), "{printed}");
         ensure!(token_of(copy.get(LOCK)?, 200)? == token);
         copy.get(COUNTER)?.assert_body(b"6")?;
@@ -120,17 +132,21 @@ fn backup_and_export(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()
 }
 
 /// A restore that continued without the patterns would write strict keys that Redis clients cannot see.
-fn restore_stops_at_rejected_patterns(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn restore_stops_at_rejected_patterns() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    dev.http(0).send("POST", COUNTER, JSON, br#"{"increment":5}"#)?.assert_status(200)?;
     let (node, props) = (dev.http(0), "/types/redis/buckets/0/props");
     node.send("PUT", props, &[], br#"{"props":{"strict_keys":"lock:*"}}"#)?.assert_status(204)?;
     let directory = tempfile::tempdir()?;
     let backup = text(directory.path());
-    run_command(programs, dev, &["backup", &backup])?;
+    dev.run(&["backup", &backup])?;
     node.send("DELETE", props, &[], &[])?.assert_status(204)?;
     node.put("/types/redis/buckets/0/keys/lock:plain", &[], b"1")?.assert_status(204)?;
     node.send("DELETE", COUNTER, &[], &[])?.assert_status(204)?;
 
-    let Err(error) = run_command(programs, dev, &["restore", &backup]) else {
+    let Err(error) = dev.run(&["restore", &backup]) else {
         bail!("the restore succeeded without its patterns")
     };
     let printed = error.to_string();

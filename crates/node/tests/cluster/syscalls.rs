@@ -8,33 +8,33 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
+use gramme_testkit::ports::free_port;
+use gramme_testkit::processes::send;
+use gramme_testkit::programs::gramme;
+use gramme_testkit::{TestCluster, supervise, wait_for};
 use rustix::process::Signal;
-
-use super::dev::{DevCluster, send, wait_for};
-use super::ports::free_port;
-use super::programs::Programs;
-use crate::run::{output, require_program};
+use xtask::run::{output, require_program};
 
 const PUTS: usize = 40;
 const TRACED: &str =
     "trace=write,pwrite64,pwritev,writev,fsync,fdatasync,sendto,sendmsg,rename,renameat,renameat2";
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
+#[test]
+fn writes_are_synced_before_they_are_acknowledged() -> anyhow::Result<()> {
+    supervise!();
     require_program("strace", "strace")?;
-    let parent = tempfile::tempdir()?;
-    let directory = parent.path().join("traced");
-    let mut dev = DevCluster::start(&programs.gramme, &directory, &["--nodes", "1"])?;
+    // The trace must show the text of the responses.
+    let mut dev = TestCluster::builder(1).plaintext().start()?;
     let node = dev.node_dir(0);
     let http = dev.http(0);
-    let address = dev.node(0)["http"].as_str().context("the node has no HTTP address")?.to_owned();
-    dev.shutdown(Signal::TERM)?;
-    drop(dev);
+    let address = dev.address(0).to_owned();
+    dev.stop(0, Signal::TERM)?;
 
-    let trace = parent.path().join("trace");
+    let trace = dev.state.path().join("trace");
     let mut strace = Command::new("strace")
         .args(["-f", "-y", "-s", "64", "-e", TRACED, "-o"])
         .arg(&trace)
-        .arg(&programs.gramme)
+        .arg(gramme())
         .args(["node", "--config"])
         .arg(node.join("gramme.toml"))
         .stdin(Stdio::null())
@@ -53,17 +53,21 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     send(node_pid, Signal::TERM)?;
     strace.wait()?;
     let text = std::fs::read_to_string(&trace)?;
-    check(&text, &node.join("data"), &address)?;
-    check_renames(programs, &parent.path().canonicalize()?)
+    check(&text, &node.join("data"), &address)
 }
 
 /// Checks that `gramme init` syncs the directory after each rename, as it writes a node's keys, certificates and
 /// ring file and the store's manifest.
-fn check_renames(programs: &Programs, directory: &Path) -> anyhow::Result<()> {
+#[test]
+fn directories_are_synced_after_renames() -> anyhow::Result<()> {
+    supervise!();
+    require_program("strace", "strace")?;
+    let temporary = tempfile::tempdir()?;
+    let directory = temporary.path().canonicalize()?;
     let (config, trace) = (directory.join("gramme.toml"), directory.join("init-trace"));
     let port = free_port()?;
     std::fs::write(&config, format!("http_addr = '127.0.0.1:{port}'\nquic_addr = '127.0.0.1:{port}'\n"))?;
-    let [gramme, config, trace] = [&programs.gramme, &config, &trace].map(|path| path.display().to_string());
+    let [gramme, config, trace] = [gramme(), &config, &trace].map(|path| path.display().to_string());
     output("strace", &["-f", "-y", "-e", TRACED, "-o", &trace, &gramme, "init", "--config", &config])?;
     let text = std::fs::read_to_string(&trace)?;
     let calls = calls(&text);

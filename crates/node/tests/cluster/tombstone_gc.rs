@@ -2,30 +2,24 @@
 //! own writes.
 
 use anyhow::{Context, ensure};
-
-use super::dev::{DevCluster, wait_for, wait_until_peers_down};
-use super::http::HttpClient;
-use super::programs::Programs;
+use gramme_testkit::http::HttpClient;
+use gramme_testkit::{TestCluster, supervise, wait_for};
 
 const NODES: usize = 3;
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, NODES)?;
-    dev.wait_until_ready()?;
-    let nodes: Vec<HttpClient> = (0..NODES).map(|at| dev.http(at)).collect();
-    values_expire(&nodes)?;
-    deleted_keys_are_collected(&nodes)?;
-    down_owner_blocks_gc(&mut dev, &nodes)?;
-    session_reads_own_writes(&nodes)
+fn clients(dev: &TestCluster) -> Vec<HttpClient> {
+    (0..NODES).map(|at| dev.http(at)).collect()
 }
 
 fn path(bucket: &str, key: usize) -> String {
     format!("/buckets/{bucket}/keys/{key}")
 }
 
-/// Writes values with a short TTL and waits for them to expire. The next test step checks that they are also
-/// garbage-collected.
-fn values_expire(nodes: &[HttpClient]) -> anyhow::Result<()> {
+#[test]
+fn expired_values_are_collected() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(NODES)?;
+    let nodes = &clients(&dev);
     const KEYS: usize = 500;
     for key in 0..KEYS {
         nodes[key % NODES]
@@ -34,10 +28,15 @@ fn values_expire(nodes: &[HttpClient]) -> anyhow::Result<()> {
     }
     wait_for("all values expire", || {
         nodes[0].get(&path("short", KEYS - 1)).is_ok_and(|read| read.status == 404)
-    })
+    })?;
+    wait_until_empty(nodes)
 }
 
-fn deleted_keys_are_collected(nodes: &[HttpClient]) -> anyhow::Result<()> {
+#[test]
+fn deleted_keys_are_collected() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(NODES)?;
+    let nodes = &clients(&dev);
     const KEYS: usize = 1_000;
     for key in 0..KEYS {
         let path = path("all", key);
@@ -48,22 +47,22 @@ fn deleted_keys_are_collected(nodes: &[HttpClient]) -> anyhow::Result<()> {
 }
 
 /// Checks that tombstones are kept while an owner is down, and that the status names that owner.
-fn down_owner_blocks_gc(dev: &mut DevCluster, nodes: &[HttpClient]) -> anyhow::Result<()> {
+#[test]
+fn down_owner_blocks_gc() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::start(NODES)?;
+    let nodes = &clients(&dev);
     const KEYS: usize = 100;
     for key in 0..KEYS {
         nodes[0].put(&path("away", key), &[], b"some value")?.assert_status(204)?;
     }
     dev.kill(2)?;
-    wait_until_peers_down(&nodes[0], 1)?;
+    nodes[0].wait_until_peers_down(1)?;
     for key in 0..KEYS {
         nodes[0].send("DELETE", &path("away", key), &[], &[])?.assert_status(204)?;
     }
-    wait_for("the status names the node that blocks tombstone GC", || {
-        let status = nodes[0].get("/admin/status").and_then(|response| response.json());
-        status.is_ok_and(|status| {
-            status["gc_blocked_by"].as_array().is_some_and(|nodes| nodes.len() == 1)
-                && status["gc_keys_pending"].as_u64() >= Some(KEYS as u64)
-        })
+    nodes[0].wait_for_status("the status names the node that blocks tombstone GC", |status| {
+        status.gc_blocked_by.len() == 1 && status.gc_keys_pending >= KEYS as u64
     })?;
     let explained = nodes[0].get("/admin/explain/away/7")?.json()?;
     ensure!(explained["gc_blocked_by"].as_array().is_some_and(|by| !by.is_empty()), "{explained}");
@@ -88,7 +87,11 @@ fn stored_keys_and_bytes(node: &HttpClient) -> anyhow::Result<(u64, u64)> {
 }
 
 /// Checks that a session reads its own writes with R = W = 1, where quorums alone do not guarantee that.
-fn session_reads_own_writes(nodes: &[HttpClient]) -> anyhow::Result<()> {
+#[test]
+fn session_reads_own_writes() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(NODES)?;
+    let nodes = &clients(&dev);
     for key in 0..500 {
         let path = format!("{}?w=1&r=1", path("session", key));
         let put = nodes[key % NODES].put(&path, &[], b"mine")?.assert_status(204)?;

@@ -4,31 +4,24 @@
 //! client leaves, loses its permission, or whose node stops.
 
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use anyhow::{Context, ensure};
+use gramme_testkit::http::{Headers, HttpClient, HttpResponse};
+use gramme_testkit::{Endpoint, Stream, TestCluster, supervise, wait_for};
 use rustix::process::Signal;
-
-use super::dev::{DevCluster, wait_for};
-use super::http::{Headers, HttpClient, HttpResponse};
-use super::programs::{Programs, text};
-use crate::run::output;
 
 const KEY: &str = "/buckets/carts/keys/ann";
 const GROUP: &str = "/types/grouped/buckets/chats/keys";
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    let (node, other) = (dev.http(0), dev.http(1));
-    keys(&node, &other)?;
-    pages(&node, &other)?;
-    disconnect(&node)?;
-    command_line(programs, &dev)?;
+#[test]
+fn watch_ends_when_its_node_stops() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::start(3)?;
     let absent = "/buckets/carts/keys/bob?wait=60000";
     wait_during(&dev.http(2), absent, &[], || dev.stop(2, Signal::TERM))?
-        .assert_error(503, "shutting-down")?;
-    revoked_permission(programs)
+        .assert_error(503, "shutting-down")
+        .map(drop)
 }
 
 fn wait_until_watches(node: &HttpClient, count: u64) -> anyhow::Result<()> {
@@ -58,7 +51,11 @@ fn put(node: &HttpClient, path: &str, headers: Headers<'_>, value: &[u8]) -> any
     node.put(path, headers, value)?.assert_status(204).map(drop)
 }
 
-fn keys(node: &HttpClient, other: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn watch_returns_when_a_key_changes() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let (node, other) = (&dev.http(0), &dev.http(1));
     let (long, short) = (format!("{KEY}?wait=60000"), format!("{KEY}?wait=30"));
     node.get(&short)?.assert_status(404)?;
     let created = wait_during(node, &long, &[], || put(other, KEY, &[], b"pen"))?.assert_body(b"pen")?;
@@ -77,7 +74,11 @@ fn keys(node: &HttpClient, other: &HttpClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn pages(node: &HttpClient, other: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn watch_returns_when_a_page_changes() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let (node, other) = (&dev.http(0), &dev.http(1));
     let page = format!("{GROUP}?prefix=lobby/");
     let long = format!("{page}&wait=60000");
     let add = || put(other, &format!("{GROUP}/lobby%2F1"), &[], b"hello");
@@ -93,24 +94,32 @@ fn pages(node: &HttpClient, other: &HttpClient) -> anyhow::Result<()> {
 }
 
 /// Sends a waiting read on a connection of its own.
-fn send_raw(node: &HttpClient, headers: &str) -> anyhow::Result<TcpStream> {
-    let mut stream = TcpStream::connect(node.address("").trim_start_matches("http://"))?;
+fn send_raw(node: &Endpoint) -> anyhow::Result<Stream> {
+    let (mut stream, headers) = (node.connect()?, node.authorization_line());
     write!(stream, "GET {KEY}?wait=300000 HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n")?;
     Ok(stream)
 }
 
-fn disconnect(node: &HttpClient) -> anyhow::Result<()> {
+#[test]
+fn watch_ends_when_its_client_disconnects() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let node = &dev.http(0);
     wait_until_watches(node, 0)?;
-    let stream = send_raw(node, "")?;
+    let stream = send_raw(node.endpoint())?;
     wait_until_watches(node, 1)?;
     drop(stream);
     wait_until_watches(node, 0)
 }
 
-fn command_line(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn get_command_prints_each_change() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
     let (node, path) = (dev.http(1), "/buckets/carts/keys/cem");
     put(&node, path, &[], b"one")?;
-    let mut child = Command::new(&programs.gramme)
+    let mut child = dev
+        .command()
         .args(["get", "carts/cem", "--watch", "--endpoint", &node.address("")])
         .stdout(Stdio::piped())
         .spawn()?;
@@ -125,23 +134,16 @@ fn command_line(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
 }
 
 /// Checks that a waiting read does not return a value that was written after its user was removed.
-fn revoked_permission(programs: &Programs) -> anyhow::Result<()> {
-    let dev = DevCluster::bootstrap(&programs.gramme, 1)?;
-    let (node, config) = (dev.http(0), text(&dev.node_dir(0).join("gramme.toml")));
-    let user = |args: &[&str]| {
-        let printed = output(&text(&programs.gramme), &[&["user"], args, &["--config", &config]].concat())?;
-        anyhow::Ok(format!("Bearer {}", printed.trim()))
-    };
-    let admin = user(&["add", "ada", "--role", "admin"])?;
-    let reader = user(&["add", "eve", "--role", "read"])?;
-    let as_admin = [("authorization", admin.as_str())];
-    let stream = send_raw(&node, &format!("Authorization: {reader}\r\n"))?;
-    wait_for("the watch is waiting", || {
-        let metrics = node.send("GET", "/metrics", &as_admin, b"");
-        metrics.is_ok_and(|metrics| String::from_utf8_lossy(&metrics.body).contains("\ngramme_watches 1"))
-    })?;
-    user(&["remove", "eve"])?;
-    node.send("PUT", KEY, &[as_admin[0], ("content-type", "text/plain")], b"secret")?.assert_status(204)?;
+#[test]
+fn removed_user_receives_no_value() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(1)?;
+    let node = dev.http(0);
+    let reader = dev.admin(0, &["user", "add", "eve", "--role", "read"])?;
+    let stream = send_raw(&node.endpoint().with_secret(Some(&reader)))?;
+    wait_until_watches(&node, 1)?;
+    dev.admin(0, &["user", "remove", "eve"])?;
+    put(&node, KEY, &[], b"secret")?;
     let mut status = String::new();
     BufReader::new(stream).read_line(&mut status)?;
     ensure!(status.starts_with("HTTP/1.1 401"), "a removed user received {status}");

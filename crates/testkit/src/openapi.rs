@@ -9,14 +9,15 @@ use serde_json::Value;
 
 /// A node's OpenAPI specification, with a record of which operations were tested.
 #[derive(Clone, Debug)]
-pub(crate) struct Openapi {
+pub struct Openapi {
     spec: Arc<Value>,
     /// The method and path template of each operation whose response was checked.
     used: Arc<Mutex<BTreeSet<(String, String)>>>,
 }
 
 impl Openapi {
-    pub(crate) fn parse(text: &[u8]) -> anyhow::Result<Self> {
+    /// Parses a specification in YAML.
+    pub fn parse(text: &[u8]) -> anyhow::Result<Self> {
         let spec = serde_saphyr::from_slice::<Value>(text).context("openapi.yaml")?;
         Ok(Self { spec: Arc::new(spec), used: Arc::default() })
     }
@@ -114,7 +115,7 @@ impl Openapi {
     }
 
     /// Returns the documented operations for which no response was checked.
-    pub(crate) fn unused(&self) -> Vec<String> {
+    pub fn unused(&self) -> Vec<String> {
         let used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
         let paths = self.spec["paths"].as_object().into_iter().flatten();
         let all = paths.flat_map(|(path, operations)| {

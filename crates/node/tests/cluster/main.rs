@@ -1,0 +1,51 @@
+//! End-to-end tests with real node processes. `cargo xtask cluster` runs them.
+//!
+//! The tests check that clusters behave as documented while nodes are killed, isolated and restarted.
+
+mod address_change;
+mod archive;
+mod auth;
+mod backup;
+mod causality;
+mod cloned_node;
+mod command_line;
+mod containers;
+mod disaster_recovery;
+mod disks;
+mod errors;
+mod faults;
+mod files;
+mod fixtures;
+mod groups;
+mod healing;
+mod hostile_clients;
+mod interface;
+mod jepsen;
+mod lifecycle;
+mod linearizability;
+mod metrics;
+mod operations;
+mod overwrites;
+mod own_certificate;
+mod packages;
+mod production_guide;
+mod protocol;
+mod redis;
+mod riak;
+mod ring;
+mod small_disk;
+mod split_brain;
+mod strict_http;
+mod syscalls;
+mod tombstone_gc;
+mod unsafe_recovery;
+mod upgrade;
+mod watches;
+mod wheel;
+
+mod browser {
+    mod on_demand;
+}
+mod recipes {
+    mod on_demand;
+}

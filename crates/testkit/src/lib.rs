@@ -1,0 +1,35 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+mod builder;
+mod cluster;
+mod endpoint;
+pub mod http;
+pub mod openapi;
+pub mod ports;
+pub mod processes;
+pub mod programs;
+pub mod proxy;
+pub mod redis;
+pub mod supervisor;
+
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+pub use builder::Builder;
+pub use cluster::TestCluster;
+pub use endpoint::{Endpoint, Stream};
+
+/// The maximum time that a test waits for a condition.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Polls `condition` until it returns `true`. Fails after [`WAIT_TIMEOUT`].
+pub fn wait_for(description: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
+    let started_at = Instant::now();
+    while !condition() {
+        ensure!(started_at.elapsed() < WAIT_TIMEOUT, "timed out waiting for condition: {description}");
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
