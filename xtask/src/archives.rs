@@ -7,17 +7,12 @@ use anyhow::{Context, ensure};
 
 use crate::run::{cargo, output, root, target, text};
 
+const UNPUBLISHED: [&str; 5] =
+    ["xtask", "gramme-benchmarks", "gramme-examples", "gramme-sim", "gramme-testkit"];
+
 pub(crate) fn run() -> anyhow::Result<()> {
-    let all = [
-        "package",
-        "--workspace",
-        "--exclude",
-        "xtask",
-        "--exclude",
-        "gramme-examples",
-        "--exclude",
-        "gramme-sim",
-    ];
+    let mut all = vec!["package", "--workspace"];
+    all.extend(UNPUBLISHED.into_iter().flat_map(|name| ["--exclude", name]));
     cargo(&[&all[..], &["--locked", "--quiet", "--no-verify", "--allow-dirty"]].concat())?;
     let outside = tempfile::tempdir()?;
     let (outside, version) = (outside.path(), env!("CARGO_PKG_VERSION"));
@@ -25,7 +20,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     fs::create_dir_all(outside.join("src/bin"))?;
     for entry in fs::read_dir(root().join("crates"))? {
         let name = format!("gramme-{}", entry?.file_name().display());
-        if name == "gramme-sim" {
+        if UNPUBLISHED.contains(&name.as_str()) {
             continue;
         }
         let archive = target().join(format!("package/{name}-{version}.crate"));

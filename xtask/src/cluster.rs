@@ -1,72 +1,35 @@
-//! `cargo xtask cluster`: end-to-end tests with real node processes.
+//! `cargo xtask cluster`: builds and runs the tests in `crates/node/tests/cluster`.
 //!
-//! The tests check that clusters behave as documented while nodes are killed, isolated and restarted.
+//! A test that needs third-party programs or parameters is in a module named `on_demand`. The default run skips
+//! these modules. Other options and tasks each select one, and pass its parameters in environment variables.
 
-mod address_change;
-mod auth;
-mod backup;
-mod causality;
-mod cloned_node;
-mod command_line;
-pub(crate) mod containers;
-pub(crate) mod dev;
-mod disaster_recovery;
-mod disks;
-mod errors;
-mod files;
-pub(crate) mod fixtures;
-pub(crate) mod groups;
-mod healing;
-mod hostile_clients;
-pub(crate) mod http;
-mod interface;
-mod jepsen;
-mod lifecycle;
-mod linearizability;
-mod openapi;
-mod operations;
-mod overwrites;
-mod own_certificate;
-pub(crate) mod packages;
-pub(crate) mod ports;
-pub(crate) mod processes;
-mod production_guide;
-pub(crate) mod programs;
-mod protocol;
-pub(crate) mod proxy;
-mod recipes;
-pub(crate) mod redis;
-mod riak;
-mod ring;
-mod small_disk;
-mod split_brain;
-mod strict_http;
-mod syscalls;
-mod tombstone_gc;
-mod unsafe_recovery;
-mod upgrade;
-mod watches;
-
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::str::FromStr;
 
 use anyhow::{Context, ensure};
 use clap::Args as ClapArgs;
 
-pub(crate) use programs::Programs;
+use crate::run::{ALL_BUT_XTASK, build, cargo, cargo_command, output, root, succeeds, text};
+use crate::tools;
 
-use crate::run::build;
+const ON_DEMAND: &str = "::on_demand::";
+/// The prefix of the environment variables of parameters. Variables that start with `GRAMME_` configure nodes.
+const PARAMETER_PREFIX: &str = "CLUSTER_TEST_";
+
+/// The name and the value of a parameter of the tests.
+pub type Parameter = (&'static str, String);
 
 #[derive(Debug, ClapArgs)]
 #[command(group = clap::ArgGroup::new("timed").args(["jepsen", "linearizability"]))]
 #[command(group = clap::ArgGroup::new("with_redis").args(["differential", "migration"]))]
-pub(crate) struct Args {
+pub struct Args {
     /// Test optimized builds (the `dist` profile)
     #[arg(long)]
     release: bool,
     /// Test this `gramme` binary instead of building one
     #[arg(long, value_name = "PROGRAM")]
-    binary: Option<std::path::PathBuf>,
+    binary: Option<PathBuf>,
     /// Run only tests whose name contains NAME
     #[arg(long, value_name = "NAME")]
     only: Option<String>,
@@ -99,7 +62,7 @@ pub(crate) struct Args {
     rate: u32,
     /// File to save the history to
     #[arg(long, requires = "jepsen")]
-    history: Option<std::path::PathBuf>,
+    history: Option<PathBuf>,
     /// Run only the recipes and the tests of third-party Redis libraries (needs Python, Node.js, their package
     /// registries, redis-cli, and Debian's PHP packages)
     #[arg(long, conflicts_with_all = ["only", "jepsen"])]
@@ -126,142 +89,156 @@ pub(crate) struct Args {
     upgrade_from: Option<String>,
 }
 
-type Test = fn(&Programs) -> anyhow::Result<()>;
+impl Args {
+    /// Returns the module whose on-demand tests the options select, and adds their parameters to `parameters`.
+    fn on_demand(&self, parameters: &mut Vec<Parameter>) -> anyhow::Result<Option<&'static str>> {
+        // The tests run in another directory.
+        let reference = match self.reference.contains('/') {
+            true => path_parameter("REFERENCE", Path::new(&self.reference))?,
+            false => ("REFERENCE", self.reference.clone()),
+        };
+        let seconds = ("SECONDS", self.seconds.to_string());
+        let keys = |default| ("KEYS", self.keys.unwrap_or(default).to_string());
+        Ok(Some(if self.recipes {
+            "recipes"
+        } else if self.differential {
+            parameters.extend([reference, keys(300)]);
+            parameters.extend(self.seed.map(|seed| ("SEED", seed.to_string())));
+            "redis::differential"
+        } else if self.migration {
+            parameters.extend([reference, keys(1_000_000)]);
+            "redis::migration"
+        } else if self.jepsen {
+            parameters.extend([seconds, ("RATE", self.rate.to_string())]);
+            parameters.extend([("NODES", self.nodes.to_string()), ("ENGINE", self.engine.clone())]);
+            parameters.extend(self.history.as_ref().map(|path| path_parameter("HISTORY", path)).transpose()?);
+            "jepsen"
+        } else if self.linearizability {
+            parameters.extend([seconds, ("PLAIN", self.plain.to_string())]);
+            "linearizability"
+        } else if let Some(revision) = &self.upgrade_from {
+            parameters.push(path_parameter("PREVIOUS", &previous_binary(revision)?)?);
+            "upgrade"
+        } else {
+            return Ok(None);
+        }))
+    }
 
-const TESTS: &[(&str, Test)] = &[
-    ("interface", interface::run),
-    ("readme", operations::readme),
-    ("quick-start", operations::quick_start),
-    ("riak", riak::run),
-    ("redis-replies", redis::replies::run),
-    ("redis-limits", redis::limits::run),
-    ("redis-diagnostics", redis::diagnostics::run),
-    ("redis-races", redis::races::run),
-    ("redis-failover", redis::races::failover),
-    ("redis-sentinel", redis::sentinel::run),
-    ("redis-migration", redis::migration::short),
-    ("redis-pubsub", redis::pubsub::run),
-    ("redis-scripts", redis::scripts::run),
-    ("redis-script-limits", redis::scripts::limits),
-    ("one-client", redis::limits::one_client),
-    ("hostile-clients", hostile_clients::run),
-    ("redis-network-partitions", redis::network_partitions::run),
-    ("redis-own-writes", redis::network_partitions::own_writes),
-    ("redis-strict-keys", redis::strict_keys::run),
-    ("data-types", operations::data_types),
-    ("groups", groups::run),
-    ("groups-docs", operations::groups),
-    ("watches", watches::run),
-    ("protocol", protocol::run),
-    ("errors", errors::run),
-    ("causality", causality::run),
-    ("overwrites", overwrites::run),
-    ("cloned-node", cloned_node::run),
-    ("command-line", command_line::run),
-    ("files", files::run),
-    ("fixtures", fixtures::run),
-    ("healing", healing::run),
-    ("tombstone-gc", tombstone_gc::run),
-    ("lifecycle", lifecycle::run),
-    ("address-change", address_change::run),
-    ("ring", ring::run),
-    ("upgrade", upgrade::run),
-    ("production-guide", production_guide::run),
-    ("access", operations::access),
-    ("containers", containers::run),
-    ("packages", packages::run),
-    ("backup", backup::run),
-    ("strict-http", strict_http::run),
-    ("backup-docs", operations::backup),
-    ("unsafe-recovery", unsafe_recovery::run),
-    ("disaster-recovery", disaster_recovery::run),
-    ("split-brain", split_brain::run),
-    ("operations", operations::run),
-    ("recovery-docs", operations::losses),
-    ("two-sites", operations::two_sites),
-    ("auth", auth::run),
-    ("own-certificate", own_certificate::run),
-    ("syscalls", syscalls::run),
-    ("disks", disks::run),
-    ("small-disk", small_disk::run),
-    ("jepsen", jepsen::short),
-    ("linearizability", linearizability::short),
-];
+    /// Builds the programs that the tests run, and returns the parameters that locate them.
+    fn build_programs(&self) -> anyhow::Result<Vec<Parameter>> {
+        let mut parameters = Vec::new();
+        if let Some(binary) = &self.binary {
+            parameters.push(path_parameter("BINARY", &binary.canonicalize()?)?);
+        } else if self.release {
+            parameters.push(path_parameter("BINARY", &build("gramme-node", &["--bin", "gramme"], true)?)?);
+        }
+        build("gramme-client", &["--example", "files"], self.release)?;
+        build("gramme-client", &["--example", "cart"], self.release)?;
+        let sim = build("gramme-sim", &["--bin", "gramme-sim"], self.release)?;
+        parameters.push(path_parameter("EXAMPLES", &sim.with_file_name("examples"))?);
+        Ok(parameters)
+    }
+}
 
-/// Tests that spend most of their time waiting for timeouts. They run on a second thread, in parallel with
-/// the other tests.
-const MOSTLY_IDLE_TESTS: [&str; 8] = [
-    "protocol",
-    "healing",
-    "tombstone-gc",
-    "unsafe-recovery",
-    "disaster-recovery",
-    "split-brain",
-    "disks",
-    "fixtures",
-];
-
-pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
-    let is_wanted = |name: &str| args.only.as_ref().is_none_or(|only| name.contains(only.as_str()));
-    let tests: Vec<_> = TESTS.iter().copied().filter(|(name, _)| is_wanted(name)).collect();
-    let names = |tests: &[(&'static str, Test)]| tests.iter().map(|(name, _)| *name).collect::<Vec<_>>();
-    ensure!(!tests.is_empty(), "--only matches no test; available tests: {}", names(TESTS).join(", "));
+pub fn run(args: &Args) -> anyhow::Result<()> {
+    let mut parameters = args.build_programs()?;
+    let only = args.only.as_ref().map(|name| name.replace('-', "_"));
+    let filter: Vec<&str> = ["--skip", ON_DEMAND].into_iter().chain(only.as_deref()).collect();
+    let names = list(&filter)?;
     if args.list {
-        println!("{}", names(&tests).join("\n"));
+        println!("{}", names.join("\n"));
         return Ok(());
     }
-    let previous = args.upgrade_from.as_deref().map(upgrade::previous_binary).transpose()?;
-    let programs = Programs {
-        gramme: match &args.binary {
-            Some(binary) => binary.canonicalize()?,
-            None => build("gramme-node", &["--bin", "gramme"], args.release)?,
-        },
-        files: build("gramme-client", &["--example", "files"], args.release)?,
-        cart: build("gramme-client", &["--example", "cart"], args.release)?,
-        sim: build("gramme-sim", &["--bin", "gramme-sim"], args.release)?,
-        test_next: (!args.release && args.binary.is_none())
-            .then(|| build("gramme-client", &["--example", "test_next"], false))
-            .transpose()?,
-        is_filtered: args.only.is_some(),
-    };
-    if args.recipes {
-        return recipes::run(&programs);
+    if let Some(module) = args.on_demand(&mut parameters)? {
+        return run_on_demand(module, &parameters);
     }
-    if args.differential {
-        let seed = args.seed.unwrap_or_else(rand::random);
-        return redis::differential::run(&programs, &args.reference, seed, args.keys.unwrap_or(300));
+    if only.is_some() {
+        parameters.push(("LONG", true.to_string()));
     }
-    if args.migration {
-        return redis::migration::long(&programs, &args.reference, args.keys.unwrap_or(1_000_000));
+    if succeeds("cargo", &["nextest", "--version"]) {
+        tools::run(test_command(&["nextest", "run", "--profile", "cluster"], &parameters).args(filter))
+    } else {
+        tools::run(test_command(&["test"], &parameters).args(filter).arg("--test-threads=3"))
     }
-    if args.jepsen {
-        let (duration, keep) = (Duration::from_secs(args.seconds), args.history.as_deref());
-        return jepsen::run(&programs, args.nodes, &args.engine, duration, args.rate, keep);
+}
+
+/// Runs the tests in the submodule `on_demand` of `module`.
+pub fn run_on_demand(module: &str, parameters: &[Parameter]) -> anyhow::Result<()> {
+    run_tests(&format!("{module}{ON_DEMAND}"), parameters)
+}
+
+/// Runs the tests whose name contains `filter`, one at a time and with their output.
+pub(crate) fn run_tests(filter: &str, parameters: &[Parameter]) -> anyhow::Result<()> {
+    let names = list(&[filter])?;
+    tools::run(test_command(&["test"], parameters).args(["--nocapture", "--test-threads=1"]).args(names))
+}
+
+/// Returns a parameter whose value is the absolute form of `path`.
+pub fn path_parameter(name: &'static str, path: &Path) -> anyhow::Result<Parameter> {
+    Ok((name, text(&std::path::absolute(path)?)?.to_owned()))
+}
+
+/// Returns a parameter that `cargo xtask` has passed to the calling test. Fails if it is missing or malformed.
+pub fn parameter<T: FromStr>(name: &str) -> anyhow::Result<T> {
+    let variable = format!("{PARAMETER_PREFIX}{name}");
+    let value = std::env::var(&variable).ok().and_then(|value| value.parse().ok());
+    value.with_context(|| format!("{variable} is missing or malformed; run this test with `cargo xtask`"))
+}
+
+/// Returns a cargo command that ends with `--`, so that further arguments go to the test runner.
+fn test_command(runner: &[&str], parameters: &[Parameter]) -> std::process::Command {
+    let mut command = cargo_command();
+    // Selecting only one package would enable different features and recompile its dependencies.
+    command.args(runner).args(ALL_BUT_XTASK).args(["--locked", "--test", "cluster", "--"]);
+    command.envs(parameters.iter().map(|(name, value)| (format!("{PARAMETER_PREFIX}{name}"), value)));
+    command
+}
+
+/// Builds the tests, and returns the names that `filter` selects. Unlike `cargo test`, fails if there are none.
+fn list(filter: &[&str]) -> anyhow::Result<Vec<String>> {
+    let listed = test_command(&["test"], &[]).arg("--list").args(filter).stderr(Stdio::inherit()).output()?;
+    ensure!(listed.status.success(), "cannot build the cluster tests");
+    let listed = String::from_utf8(listed.stdout)?;
+    let names: Vec<_> =
+        listed.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect();
+    ensure!(!names.is_empty(), "no test matches; `cargo xtask cluster --list` prints the names");
+    Ok(names)
+}
+
+/// Returns the path of the binary to upgrade from. If `revision` is not a file, it is a tag or commit, which is
+/// built in a separate target directory so that the artifacts of the two versions do not mix.
+fn previous_binary(revision: &str) -> anyhow::Result<PathBuf> {
+    if Path::new(revision).is_file() {
+        return Ok(std::path::absolute(revision)?);
     }
-    if args.linearizability {
-        return linearizability::run(&programs, Duration::from_secs(args.seconds), args.plain);
+    let directory = root().join("target/upgrade");
+    let (source, target, known) =
+        (directory.join("source"), directory.join("target"), directory.join("revision"));
+    let commit = output("git", &["rev-parse", "--verify", &format!("{revision}^{{commit}}")])?;
+    if std::fs::read_to_string(&known).ok().as_ref() != Some(&commit) {
+        extract(&commit, &directory, &source)?;
+        std::fs::write(known, &commit)?;
     }
-    if let Some(previous) = previous {
-        return upgrade::run_from(&previous, &programs.gramme);
+    let manifest = source.join("Cargo.toml");
+    let build_args = ["--package", "gramme-node", "--bin", "gramme"];
+    cargo(
+        &[
+            &["build", "--locked", "--target-dir", text(&target)?, "--manifest-path", text(&manifest)?],
+            &build_args[..],
+        ]
+        .concat(),
+    )?;
+    Ok(target.join("debug/gramme"))
+}
+
+fn extract(commit: &str, directory: &Path, source: &Path) -> anyhow::Result<()> {
+    if source.exists() {
+        std::fs::remove_dir_all(source)?;
     }
-    let (waiting, others): (Vec<_>, Vec<_>) =
-        tests.iter().partition(|(name, _)| MOSTLY_IDLE_TESTS.contains(name));
-    let has_failed = AtomicBool::new(false);
-    let run_all = |tests: &[&(&str, Test)]| {
-        for (name, test) in tests.iter().take_while(|_| !has_failed.load(Ordering::Relaxed)) {
-            let started_at = Instant::now();
-            println!("cluster test {name}");
-            let result = test(&programs).with_context(|| format!("cluster test {name} failed"));
-            result.inspect_err(|_| has_failed.store(true, Ordering::Relaxed))?;
-            println!("cluster test {name} passed in {:.1} s", started_at.elapsed().as_secs_f64());
-        }
-        anyhow::Ok(())
-    };
-    std::thread::scope(|scope| {
-        let background = scope.spawn(|| run_all(&waiting));
-        run_all(&others)?;
-        background.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })?;
-    println!("{} passed, 0 failed", tests.len());
-    Ok(())
+    std::fs::create_dir_all(source)?;
+    let archive = directory.join("source.tar");
+    output("git", &["archive", "--output", text(&archive)?, commit.trim()])?;
+    // Set the modification times to the current time, so that cargo does not reuse the build of another
+    // version.
+    output("tar", &["--touch", "-xf", text(&archive)?, "-C", text(source)?]).map(drop)
 }

@@ -12,16 +12,16 @@ use anyhow::{Context, ensure};
 use crate::run::root;
 
 /// The directory with one archive per release.
-pub(crate) const FIXTURES: &str = "compatibility/fixtures";
+pub const FIXTURES: &str = "compatibility/fixtures";
 /// The directory with the snapshots of interfaces, which have one item per line.
-pub(crate) const INTERFACES: &str = "compatibility/interfaces";
+pub const INTERFACES: &str = "compatibility/interfaces";
 
-pub(crate) fn run() -> anyhow::Result<()> {
+pub fn run() -> anyhow::Result<()> {
     check(&root())
 }
 
 /// Returns `true` if a release, such as `0.1.0`, has a tag.
-pub(crate) fn is_tagged(repository: &Path, release: &str) -> bool {
+pub fn is_tagged(repository: &Path, release: &str) -> bool {
     git(repository, &["rev-parse", "--verify", &format!("refs/tags/v{release}")]).is_ok()
 }
 

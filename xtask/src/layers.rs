@@ -78,6 +78,10 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let mut errors = Vec::new();
     for entry in fs::read_dir(root().join("crates"))? {
         let name = entry?.file_name().to_string_lossy().into_owned();
+        // The test harness is not part of the product. It has no layer, so no other crate can depend on it.
+        if name == "testkit" {
+            continue;
+        }
         check_dependencies(&name, &mut errors)?;
         check_internal(&name, &mut errors)?;
         let lines = product_lines(&name)?;

@@ -26,7 +26,7 @@ const CHECKS: [(&str, Check); 10] = [
     ("documentation", doc_lint::run),
     ("golden files, snapshots and fixtures of the last release", frozen::run),
     ("lock files", check_locks),
-    ("clippy", || cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"])),
+    ("clippy", || clippy(&["--", "-D", "warnings"])),
     ("clippy with planted bugs", check_planted),
     ("no_std support of base, vclock, ring and merkle", no_std::run),
 ];
@@ -46,11 +46,16 @@ pub(crate) fn run() -> anyhow::Result<()> {
 
 /// Applies clippy's automatic fixes, updates the fuzz workspace's lock file, and formats the code.
 pub(crate) fn fix() -> anyhow::Result<()> {
-    let fix =
-        ["clippy", "--fix", "--workspace", "--all-targets", "--locked", "--allow-dirty", "--allow-staged"];
-    cargo(&fix)?;
+    clippy(&["--fix", "--allow-dirty", "--allow-staged"])?;
     read_workspace(&[])?;
     cargo(&["fmt", "--all"])
+}
+
+/// Runs clippy on every target. `--all-targets` omits those with `test = false`, and overrides `--test`.
+fn clippy(more: &[&str]) -> anyhow::Result<()> {
+    [&["--all-targets"][..], &["--test", "cluster"]]
+        .into_iter()
+        .try_for_each(|targets| cargo(&[&["clippy", "--workspace", "--locked"], targets, more].concat()))
 }
 
 /// Runs clippy on the simulator with planted bugs enabled. The `cfg` flag is passed only to clippy, so

@@ -5,27 +5,19 @@
 #![allow(clippy::print_stdout, reason = "command-line tool")]
 
 mod archives;
-mod bench;
 mod book;
-mod browser;
-mod cluster;
 mod doc_lint;
-mod figures;
-mod frozen;
 mod fuzz;
 mod layers;
 mod lint;
 mod names;
 mod no_std;
-mod release;
-mod run;
 mod sim;
-mod soak;
 mod test;
-mod tools;
 mod validate;
 
 use clap::{Parser, Subcommand};
+use xtask::{cluster, frozen, release, run, tools};
 
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask")]
@@ -48,9 +40,9 @@ enum Command {
     Cluster(cluster::Args),
     Sim(sim::Args),
     /// Check that stored rows and disk usage level off under a steady load of deleted and expiring keys
-    Soak(soak::Args),
+    Soak(Forwarded),
     /// Benchmark a three-node cluster and print the tables for docs/benchmarks.md
-    Bench(bench::Args),
+    Bench(Forwarded),
     /// Fuzz every decoder (needs a C++ compiler)
     Fuzz(fuzz::Args),
     /// Test the web console in Chromium and take screenshots (needs Chromium and Node.js)
@@ -71,6 +63,14 @@ enum Command {
     Validate(validate::Args),
 }
 
+#[derive(Debug, clap::Args)]
+#[command(disable_help_flag = true)]
+struct Forwarded {
+    /// Arguments of the task; `--help` lists them
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    args: Vec<String>,
+}
+
 fn main() -> anyhow::Result<()> {
     match Cli::parse().command {
         Command::Test(args) => test::run(&args),
@@ -79,18 +79,37 @@ fn main() -> anyhow::Result<()> {
         Command::Layers => layers::run(),
         Command::Cluster(args) => cluster::run(&args),
         Command::Sim(args) => sim::run(&args),
-        Command::Soak(args) => soak::run(&args),
-        Command::Bench(args) => bench::run(&args),
+        Command::Soak(args) => measure("soak", &args.args),
+        Command::Bench(args) => measure("bench", &args.args),
         Command::Fuzz(args) => fuzz::run(&args),
-        Command::Browser => browser::run(),
-        Command::Figures => figures::run(),
+        Command::Browser => cluster::run_on_demand("browser", &[]),
+        Command::Figures => measure("figures", &[]),
         Command::Doc => doc(),
         Command::Reference => reference(),
-        Command::Fixtures => cluster::fixtures::generate::run(),
+        Command::Fixtures => cluster::run_on_demand(
+            "fixtures::generate",
+            &[cluster::path_parameter("OUTPUT", &run::root().join(frozen::FIXTURES))?],
+        ),
         Command::Archives => archives::run(),
         Command::Release(args) => release::run(&args),
         Command::Validate(args) => validate::run(&args),
     }
+}
+
+/// Runs a task of the benchmark package, and exits with its exit code.
+fn measure(task: &str, args: &[String]) -> anyhow::Result<()> {
+    const PACKAGE: &str = "gramme-benchmarks";
+    // The test build includes the package. Other measurements do not need the rest of that build.
+    if args.iter().any(|arg| arg == "--test-build") {
+        run::build(PACKAGE, &["--bin", PACKAGE], false)?;
+    } else {
+        run::cargo(&["build", "--locked", "--package", PACKAGE])?;
+    }
+    let status = std::process::Command::new(run::target().join("debug").join(PACKAGE))
+        .arg(task)
+        .args(args)
+        .status()?;
+    std::process::exit(status.code().unwrap_or(1))
 }
 
 fn doc() -> anyhow::Result<()> {

@@ -11,26 +11,26 @@ use comfy_table::{Table, presets};
 ///
 /// Building xtask together with the other packages would change the features of its dependencies and
 /// recompile them.
-pub(crate) const ALL_BUT_XTASK: [&str; 3] = ["--workspace", "--exclude", "xtask"];
+pub const ALL_BUT_XTASK: [&str; 3] = ["--workspace", "--exclude", "xtask"];
 
 /// Returns the root directory of the workspace.
-pub(crate) fn root() -> PathBuf {
+pub fn root() -> PathBuf {
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
     manifest.parent().unwrap_or(manifest).to_owned()
 }
 
 /// Returns cargo's target directory.
-pub(crate) fn target() -> PathBuf {
+pub fn target() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from)
 }
 
 /// Converts a path to a string for use as a command-line argument. Fails if the path is not UTF-8.
-pub(crate) fn text(path: &Path) -> anyhow::Result<&str> {
+pub fn text(path: &Path) -> anyhow::Result<&str> {
     path.to_str().context("the path is not valid UTF-8")
 }
 
 /// A child process that is killed on drop.
-pub(crate) struct ChildGuard(pub(crate) Child);
+pub struct ChildGuard(pub Child);
 
 impl Drop for ChildGuard {
     fn drop(&mut self) {
@@ -40,7 +40,7 @@ impl Drop for ChildGuard {
 }
 
 /// Returns a cargo command that runs in the workspace root.
-pub(crate) fn cargo_command() -> Command {
+pub fn cargo_command() -> Command {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
     let mut command = without_package_variables(Command::new(cargo));
     command.current_dir(root());
@@ -51,7 +51,7 @@ pub(crate) fn cargo_command() -> Command {
 ///
 /// The build script of the `ring` dependency watches those variables. If they were inherited, every task
 /// would recompile it and all its dependents.
-pub(crate) fn without_package_variables(mut command: Command) -> Command {
+pub fn without_package_variables(mut command: Command) -> Command {
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     for name in names.filter(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
         command.env_remove(name);
@@ -60,12 +60,12 @@ pub(crate) fn without_package_variables(mut command: Command) -> Command {
 }
 
 /// Runs cargo in the workspace root. Fails if cargo exits with an error.
-pub(crate) fn cargo(args: &[&str]) -> anyhow::Result<()> {
+pub fn cargo(args: &[&str]) -> anyhow::Result<()> {
     cargo_with(args, &[])
 }
 
 /// Runs cargo with additional environment variables.
-pub(crate) fn cargo_with(args: &[&str], environment: &[(&str, &str)]) -> anyhow::Result<()> {
+pub fn cargo_with(args: &[&str], environment: &[(&str, &str)]) -> anyhow::Result<()> {
     println!("$ cargo {}", args.join(" "));
     let mut command = cargo_command();
     command.args(args).envs(environment.iter().copied());
@@ -75,14 +75,14 @@ pub(crate) fn cargo_with(args: &[&str], environment: &[(&str, &str)]) -> anyhow:
 }
 
 /// Returns `true` if a program starts and exits successfully. Its output is discarded.
-pub(crate) fn succeeds(program: &str, args: &[&str]) -> bool {
+pub fn succeeds(program: &str, args: &[&str]) -> bool {
     let mut command = Command::new(program);
     command.args(args).current_dir(root()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.status().is_ok_and(|status| status.success())
 }
 
 /// Runs a program and returns its standard output.
-pub(crate) fn output(program: &str, args: &[&str]) -> anyhow::Result<String> {
+pub fn output(program: &str, args: &[&str]) -> anyhow::Result<String> {
     let output = Command::new(program).args(args).current_dir(root()).output();
     let output = output.with_context(|| format!("cannot start {program}"))?;
     ensure!(
@@ -98,12 +98,12 @@ pub(crate) fn output(program: &str, args: &[&str]) -> anyhow::Result<String> {
 static BUILT: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Builds a binary and returns its path. An optimized build uses the `dist` profile, as the packages do.
-pub(crate) fn build(package: &str, selector: &[&str], is_optimized: bool) -> anyhow::Result<PathBuf> {
+pub fn build(package: &str, selector: &[&str], is_optimized: bool) -> anyhow::Result<PathBuf> {
     build_as(package, selector, if is_optimized { "dist" } else { "dev" })
 }
 
 /// Builds a binary with the given cargo profile and returns its path.
-pub(crate) fn build_as(package: &str, selector: &[&str], profile: &str) -> anyhow::Result<PathBuf> {
+pub fn build_as(package: &str, selector: &[&str], profile: &str) -> anyhow::Result<PathBuf> {
     let mut args = vec!["build", "--locked"];
     if profile != "dev" {
         args.extend(["--profile", profile, "--package", package]);
@@ -129,24 +129,23 @@ pub(crate) fn build_as(package: &str, selector: &[&str], profile: &str) -> anyho
 }
 
 /// Returns an empty Markdown table with the given header.
-pub(crate) fn markdown<const N: usize>(header: [&str; N]) -> Table {
+pub fn markdown<const N: usize>(header: [&str; N]) -> Table {
     let mut table = Table::new();
     table.load_preset(presets::ASCII_MARKDOWN).set_header(header);
     table
 }
 
 /// Installs the Debian package that provides `program`, unless `program --version` already succeeds.
-pub(crate) fn require_program(program: &str, package: &str) -> anyhow::Result<()> {
+pub fn require_program(program: &str, package: &str) -> anyhow::Result<()> {
     require_packages(program, &[package], || succeeds(program, &["--version"]))
 }
 
 /// Installs the Debian packages that provide `what`, unless `is_present` already returns `true`.
-pub(crate) fn require_packages(
-    what: &str,
-    packages: &[&str],
-    is_present: impl Fn() -> bool,
-) -> anyhow::Result<()> {
+pub fn require_packages(what: &str, packages: &[&str], is_present: impl Fn() -> bool) -> anyhow::Result<()> {
     let args = [&["install", "--yes"], packages].concat();
+    // Tests run in parallel processes, and apt-get fails while another instance is running.
+    let lock = std::fs::File::open(root().join("xtask/Cargo.toml"))?;
+    lock.lock()?;
     let install = || succeeds("apt-get", &["update"]) && succeeds("apt-get", &args);
     ensure!(
         is_present() || (install() && is_present()),

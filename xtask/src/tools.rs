@@ -12,7 +12,7 @@ use anyhow::{Context, ensure};
 use crate::run::{cargo_with, output, require_program, root, succeeds, text, without_package_variables};
 
 /// A program and the package that provides it.
-pub(crate) enum Tool {
+pub enum Tool {
     /// A program from PyPI. `requirements` pins its package and any others that it needs, as `NAME==VERSION`.
     Python { program: &'static str, requirements: &'static [&'static str] },
     /// A program that is compiled from the crate of the same name, unless that version is on the `PATH`.
@@ -28,7 +28,7 @@ pub(crate) enum Tool {
 
 impl Tool {
     /// Installs the tool if it is missing, and returns the path or name with which to run it.
-    pub(crate) fn install(&self) -> anyhow::Result<PathBuf> {
+    pub fn install(&self) -> anyhow::Result<PathBuf> {
         match *self {
             Self::Python { program, requirements } => {
                 // If the requirements are already satisfied, pip does not use the network.
@@ -59,7 +59,7 @@ impl Tool {
 
     /// Installs the tool if it is missing, and returns a command that runs it in the workspace root. The
     /// other Python tools are on its `PATH`.
-    pub(crate) fn command(&self) -> anyhow::Result<Command> {
+    pub fn command(&self) -> anyhow::Result<Command> {
         let mut command = without_package_variables(Command::new(self.install()?));
         if matches!(self, Self::Python { .. }) {
             let path = std::env::var_os("PATH").unwrap_or_default();
@@ -116,7 +116,7 @@ fn python_dir() -> PathBuf {
 }
 
 /// Creates the virtual environment of the Python tools if it is missing, and returns its interpreter.
-pub(crate) fn python() -> anyhow::Result<PathBuf> {
+pub fn python() -> anyhow::Result<PathBuf> {
     // A failed attempt can leave an interpreter without pip.
     if !python_dir().join("bin/pip").exists() {
         output("python3", &["-m", "venv", text(&python_dir())?])
@@ -126,7 +126,7 @@ pub(crate) fn python() -> anyhow::Result<PathBuf> {
 }
 
 /// Prints and runs a command. Fails if it exits with an error.
-pub(crate) fn run(command: &mut Command) -> anyhow::Result<()> {
+pub fn run(command: &mut Command) -> anyhow::Result<()> {
     let program = command.get_program().display().to_string();
     let args: Vec<_> = command.get_args().map(|arg| arg.to_string_lossy()).collect();
     println!("$ {program} {}", args.join(" "));

@@ -10,8 +10,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
 
-use crate::cluster::dev::DevCluster;
-use crate::run::{build, output, root, text};
+use crate::cluster::{path_parameter, run_on_demand};
+use crate::run::{output, root, text};
 use crate::tools::Tool;
 use crate::{book, release};
 
@@ -144,12 +144,9 @@ fn verify_unit(work: &Path) -> anyhow::Result<()> {
 
 fn check_metrics(work: &Path) -> anyhow::Result<()> {
     let mut promtool = PROMTOOL.command()?;
-    let dev = DevCluster::bootstrap(&build("gramme-node", &["--bin", "gramme"], false)?, 1)?;
-    dev.wait_until_ready()?;
-    // A request creates the series that have labels.
-    dev.http(0).get("/buckets/fruit/keys/apple")?.assert_status(404)?;
     let metrics = work.join("metrics.txt");
-    fs::write(&metrics, to_prometheus_text(&dev.http(0).metrics()?))?;
+    run_on_demand("metrics", &[path_parameter("OUTPUT", &metrics)?])?;
+    fs::write(&metrics, to_prometheus_text(&fs::read_to_string(&metrics)?))?;
     capture(promtool.args(["check", "metrics"]).stdin(Stdio::from(fs::File::open(&metrics)?))).map(drop)
 }
 

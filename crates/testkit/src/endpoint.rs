@@ -58,7 +58,7 @@ impl Endpoint {
         let Some(ca) = &self.ca else { return Ok(Stream { tcp, tls: None }) };
         let mut tls = ClientConnection::new(Arc::clone(&ca.raw), tcp.peer_addr()?.ip().into())?;
         tls.complete_io(&mut tcp)?;
-        Ok(Stream { tcp, tls: Some(tls) })
+        Ok(Stream { tcp, tls: Some(Box::new(tls)) })
     }
 
     /// Returns the header line that authenticates a hand-written HTTP request, which is empty without a secret.
@@ -107,7 +107,7 @@ impl fmt::Display for Endpoint {
 /// A connection to an [`Endpoint`], whose reads and writes time out after [`WAIT_TIMEOUT`].
 pub struct Stream {
     tcp: TcpStream,
-    tls: Option<ClientConnection>,
+    tls: Option<Box<ClientConnection>>,
 }
 
 impl Stream {
@@ -120,7 +120,7 @@ impl Stream {
 impl Read for Stream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Some(tls) = &mut self.tls else { return self.tcp.read(buffer) };
-        match rustls::Stream::new(tls, &mut self.tcp).read(buffer) {
+        match rustls::Stream::new(&mut **tls, &mut self.tcp).read(buffer) {
             // A node that is killed or that evicts a client does not send `close_notify`.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(0),
             result => result,

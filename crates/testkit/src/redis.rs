@@ -44,7 +44,7 @@ impl Frame {
         match self {
             Self::Null(line) => write!(out, "{line}\r\n")?,
             Self::Scalar(kind @ (b'$' | b'='), bytes) => {
-                write!(out, "{}{}\r\n{}\r\n", char::from(*kind), bytes.len(), str::from_utf8(bytes)?)?
+                write!(out, "{}{}\r\n{}\r\n", char::from(*kind), bytes.len(), str::from_utf8(bytes)?)?;
             }
             Self::Scalar(kind, bytes) => write!(out, "{}{}\r\n", char::from(*kind), str::from_utf8(bytes)?)?,
             Self::Aggregate(kind, elements) => {

@@ -24,7 +24,7 @@ pub(super) fn archive_name() -> String {
 
 /// Builds an image with one platform for each of `binaries`, and returns the path of its archive, which is in
 /// the directory `work`. The image contains copies of the files `licenses`.
-pub(crate) fn make(
+pub fn make(
     binaries: &[(Target, PathBuf)],
     licenses: &[PathBuf],
     homepage: Option<&str>,
@@ -71,7 +71,7 @@ pub(crate) fn make(
 
 /// Extracts the file system of one platform of an image into the directory `root`, and returns its runtime
 /// configuration, such as its entrypoint and environment.
-pub(crate) fn extract(image: &Path, target: Target, root: &Path) -> anyhow::Result<Value> {
+pub fn extract(image: &Path, target: Target, root: &Path) -> anyhow::Result<Value> {
     let layout = tempfile::tempdir()?;
     unpack(image, layout.path())?;
     let blob = |descriptor: &Value| -> anyhow::Result<PathBuf> {

@@ -6,7 +6,7 @@
 
 mod deb;
 mod files;
-pub(crate) mod image;
+pub mod image;
 mod licenses;
 mod notes;
 mod target;
@@ -17,8 +17,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use files::{NOTICES, VERSION, copy, empty_dir, names, pack, put, sha256, template};
-pub(crate) use target::Target;
-pub(crate) use test::lintian;
+pub use target::Target;
+pub use test::lintian;
 
 use crate::run::{build, output, root, text};
 
@@ -26,7 +26,7 @@ const CHECKSUMS: &str = "SHA256SUMS";
 const LICENSES: [&str; 3] = ["LICENSE-APACHE", "LICENSE-MIT", NOTICES];
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub struct Args {
     /// A target to build or test. Can be repeated (default: both Linux targets)
     #[arg(long = "target", value_name = "TARGET")]
     targets: Vec<Target>,
@@ -61,11 +61,11 @@ impl Release {
 }
 
 /// Returns the directory of the finished files.
-pub(crate) fn artifacts_dir() -> PathBuf {
+pub fn artifacts_dir() -> PathBuf {
     root().join("target/release-artifacts")
 }
 
-pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
+pub fn run(args: &Args) -> anyhow::Result<()> {
     let mut targets = args.targets.clone();
     if targets.is_empty() {
         targets = vec![Target::LinuxAmd64, Target::LinuxArm64];
@@ -164,7 +164,7 @@ fn write_manuals(binaries: &[(Target, PathBuf)], docs: &Path) -> anyhow::Result<
 }
 
 /// Writes the Helm chart of this version to the subdirectory `gramme` of `parent`, and returns its path.
-pub(crate) fn assemble_chart(parent: &Path) -> anyhow::Result<PathBuf> {
+pub fn assemble_chart(parent: &Path) -> anyhow::Result<PathBuf> {
     let chart = parent.join("gramme");
     copy(&template("chart"), &chart)?;
     for path in ["Chart.yaml", "values.yaml"].map(|name| chart.join(name)) {

@@ -6,7 +6,7 @@ use super::files::VERSION;
 
 /// A platform that the binary is built for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
-pub(crate) enum Target {
+pub enum Target {
     #[value(name = "x86_64-unknown-linux-musl")]
     LinuxAmd64,
     #[value(name = "aarch64-unknown-linux-musl")]
@@ -17,7 +17,7 @@ pub(crate) enum Target {
 
 impl Target {
     /// Returns the Linux target with this machine's CPU architecture.
-    pub(crate) fn native_linux() -> Self {
+    pub fn native_linux() -> Self {
         if ARCH == "aarch64" { Self::LinuxArm64 } else { Self::LinuxAmd64 }
     }
 

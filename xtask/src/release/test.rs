@@ -1,25 +1,19 @@
 //! `cargo xtask release --test`: installs and runs the finished artifacts.
 //!
 //! The cluster tests cover the behavior of the test build. These tests look for faults of the packaging and of
-//! cross-compilation. A Linux binary for another CPU runs under QEMU's user-mode emulation.
+//! cross-compilation. A Linux binary for another CPU runs under QEMU's user-mode emulation. The steps that start
+//! nodes are tests in `crates/node/tests/cluster`.
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::process::Command;
 
 use anyhow::{Context, ensure};
-use rustix::process::Signal;
-use serde_json::Value;
 
-use super::files::{NOTICES, VERSION, names, sha256, unpack};
+use super::files::{NOTICES, names, sha256, unpack};
 use super::{CHECKSUMS, Target, checksums, image, wheel};
-use crate::cluster::dev::{send, wait_for};
-use crate::cluster::ports::free_port;
-use crate::cluster::redis::raw::RawClient;
-use crate::cluster::{containers, packages};
-use crate::run::{ChildGuard, output, text};
+use crate::cluster::{path_parameter, run_on_demand, run_tests};
+use crate::run::{output, text};
 use crate::tools::{self, Tool};
 
 const UVX: Tool = Tool::Python { program: "uvx", requirements: &["uv==0.13.15"] };
@@ -45,7 +39,8 @@ pub(super) fn run(artifacts: &Path, targets: &[Target]) -> anyhow::Result<()> {
             test_deb(artifacts, target).with_context(|| format!("the Debian package of {triple} failed"))?;
         }
         if is_linux && target.is_native() {
-            containers::test(&artifacts.join(image::archive_name())).context("the image failed")?;
+            let image = path_parameter("IMAGE", &artifacts.join(image::archive_name()))?;
+            run_tests("containers::", &[image]).context("the image failed")?;
         }
         println!("passed: {triple}");
     }
@@ -91,9 +86,6 @@ pub(super) fn check_contents(artifacts: &Path, targets: &[Target]) -> anyhow::Re
 }
 
 /// Runs one node from the archive.
-///
-/// This does not use `gramme dev`, because an emulated process can start its own binary only if QEMU is
-/// registered with the kernel.
 fn test_archive(artifacts: &Path, target: Target) -> anyhow::Result<()> {
     let here = tempfile::tempdir()?;
     unpack(&artifacts.join(target.archive_name()), here.path())?;
@@ -101,76 +93,22 @@ fn test_archive(artifacts: &Path, target: Target) -> anyhow::Result<()> {
     for file in ["completions/gramme.bash", "man/gramme.1", "man/gramme-plan.1", "LICENSE-MIT"] {
         ensure!(files.join(file).metadata().is_ok_and(|file| file.len() > 500), "{file} is missing");
     }
-    let mut program = vec![files.join("gramme")];
+    let mut parameters = vec![path_parameter("BINARY", &files.join("gramme"))?];
     if !target.is_native() {
         let qemu = if target == Target::LinuxAmd64 { "qemu-x86_64" } else { "qemu-aarch64" };
-        program.insert(0, Tool::Debian { program: qemu, package: "qemu-user" }.install()?);
+        Tool::Debian { program: qemu, package: "qemu-user" }.install()?;
+        parameters.push(("EMULATOR", qemu.to_owned()));
     }
-    let gramme = |args: &[&str]| {
-        let mut command = Command::new(&program[0]);
-        command.args(&program[1..]).args(args).current_dir(here.path()).env_clear().stdin(Stdio::null());
-        command
-    };
-    let version = String::from_utf8(gramme(&["--version"]).output()?.stdout)?;
-    ensure!(
-        version.starts_with(&format!("gramme {VERSION} (")),
-        "'{version}' lacks this version or a commit"
-    );
-    let (http, quic, redis) = (free_port()?, free_port()?, format!("127.0.0.1:{}", free_port()?));
-    let config = format!(
-        "http_addr = \"127.0.0.1:{http}\"\nquic_addr = \"127.0.0.1:{quic}\"\nredis_addr = \"{redis}\"\n"
-    );
-    fs::write(here.path().join("gramme.toml"), config)?;
-    tools::run(gramme(&["init"]).stdout(Stdio::null()))?;
-    let log = here.path().join("log");
-    let _node = ChildGuard(gramme(&["node"]).stderr(fs::File::create(&log)?).spawn()?);
-    let check = || {
-        let status = ["status", "--ready", "--config", "gramme.toml"];
-        wait_for("the node is ready", || gramme(&status).output().is_ok_and(|done| done.status.success()))?;
-        let mut client = RawClient::connect(&redis)?;
-        client.expect("INCR visits", ":1|")?;
-        // A Lua error is a C++ exception, so this fails if the binary was linked with the wrong unwinder.
-        client.expect("EVAL error('expected') 0", "-")?;
-        client.expect("EVAL return_SP_6*7 0", ":42|")
-    };
-    check().with_context(|| fs::read_to_string(&log).unwrap_or_default())
+    run_on_demand("archive", &parameters)
 }
 
-/// Installs the wheel with an empty cache and an empty `PATH`, starts `gramme dev`, and prints the time until
-/// it answers a Redis command.
 fn test_wheel(artifacts: &Path, target: Target) -> anyhow::Result<()> {
-    let here = tempfile::tempdir()?;
-    let (wheel, directory) = (wheel::find(artifacts, target)?, here.path().join("cluster"));
-    let mut uvx = Command::new(UVX.install()?);
-    uvx.env_clear().env("HOME", here.path()).env("PATH", here.path()).current_dir(here.path());
-    uvx.arg("--offline").arg("--python").arg(tools::python()?).arg("--from").arg(wheel);
-    uvx.args(["gramme", "dev", "--dir"]).arg(&directory).stdin(Stdio::null());
-    let is_default_port_free = TcpListener::bind("127.0.0.1:6379").is_ok();
-    let started_at = Instant::now();
-    let mut dev = uvx.spawn()?;
-    let check = || -> anyhow::Result<()> {
-        let file = directory.join("cluster.json");
-        wait_for("gramme dev is ready", || file.exists())?;
-        let cluster: Value = serde_json::from_slice(&fs::read(&file)?)?;
-        ensure!(cluster["nodes"].as_array().map(Vec::len) == Some(3), "expected three nodes: {cluster}");
-        let redis = cluster["nodes"][0]["redis"].as_str().context("the first node has no Redis address")?;
-        ensure!(
-            !is_default_port_free || redis.ends_with(":6379"),
-            "port 6379 is free, but Redis is on {redis}"
-        );
-        RawClient::connect(redis)?.expect("INCR visits", ":1|")?;
-        println!("the wheel answered INCR {:.1?} after its installation started", started_at.elapsed());
-        Ok(())
-    };
-    let result = check();
-    // uvx could not forward SIGKILL to the cluster.
-    send(dev.id(), Signal::TERM)?;
-    dev.wait()?;
-    result
+    let wheel = path_parameter("WHEEL", &wheel::find(artifacts, target)?)?;
+    run_on_demand("wheel", &[wheel, path_parameter("UVX", &UVX.install()?)?])
 }
 
 /// Returns a command that fails if lintian finds an error in a Debian package.
-pub(crate) fn lintian(package: &Path) -> anyhow::Result<Command> {
+pub fn lintian(package: &Path) -> anyhow::Result<Command> {
     let mut command = LINTIAN.command()?;
     command.args(["--fail-on", "error"]).arg(package);
     Ok(command)
@@ -191,7 +129,5 @@ fn test_deb(artifacts: &Path, target: Target) -> anyhow::Result<()> {
         return Ok(());
     }
     unpack(&package, here.path())?;
-    let read = |path: &str| fs::read_to_string(here.path().join(path));
-    let (unit, config) = (read("usr/lib/systemd/system/gramme.service")?, read("etc/gramme/gramme.toml")?);
-    packages::test(&here.path().join("usr/bin/gramme"), &unit, &config)
+    run_on_demand("packages", &[path_parameter("PACKAGE", here.path())?])
 }

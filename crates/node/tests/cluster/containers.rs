@@ -10,27 +10,35 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
+use gramme_testkit::http::HttpClient;
+use gramme_testkit::ports::{self, free_port};
+use gramme_testkit::processes::send;
+use gramme_testkit::programs::gramme;
+use gramme_testkit::redis::RawClient;
+use gramme_testkit::{supervise, wait_for};
 use rustix::process::Signal;
 use serde_json::Value;
-
-use super::dev::{send, wait_for};
-use super::http::HttpClient;
-use super::ports::{self, free_port};
-use super::programs::Programs;
-use super::redis::raw::RawClient;
-use crate::release::{Target, image};
-use crate::run::{ChildGuard, output, succeeds, text};
+use xtask::cluster::parameter;
+use xtask::release::{Target, image};
+use xtask::run::{ChildGuard, output, succeeds, text};
 
 /// A host name by which clients reach the containers.
 const ALLOWED_HOST: &str = "store.example.org";
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let here = tempfile::tempdir()?;
-    test(&image::make(&[(Target::native_linux(), programs.gramme.clone())], &[], None, here.path())?)
+#[test]
+fn containers_form_a_cluster() -> anyhow::Result<()> {
+    supervise!();
+    with_containers(|[first, second]| test_cluster(first, second))
 }
 
-/// Tests this machine's platform of the image in the archive `image`.
-pub(crate) fn test(image: &Path) -> anyhow::Result<()> {
+#[test]
+fn dev_cluster_is_reachable_from_outside() -> anyhow::Result<()> {
+    supervise!();
+    with_containers(|[dev]| test_dev(dev).with_context(|| dev.log()))
+}
+
+/// Runs `test` with containers named `n1`, `n2`, …. Their image is the parameter `IMAGE`, or else a new one.
+fn with_containers<const N: usize>(test: fn(&[Container; N]) -> anyhow::Result<()>) -> anyhow::Result<()> {
     if !succeeds("unshare", &["--map-root-user", "--root=/", "true"]) {
         println!(
             "skipping the image test because this machine does not allow changing a process's root directory"
@@ -38,10 +46,12 @@ pub(crate) fn test(image: &Path) -> anyhow::Result<()> {
         return Ok(());
     }
     let here = tempfile::tempdir()?;
-    let container = |name| Container::new(image, &here.path().join(name), name);
-    test_cluster(&container("n1")?, &container("n2")?)?;
-    let dev = container("dev")?;
-    test_dev(&dev).with_context(|| dev.log())
+    let image = parameter("IMAGE")
+        .or_else(|_| image::make(&[(Target::native_linux(), gramme().to_owned())], &[], None, here.path()))?;
+    let container = |name: String| Container::new(&image, &here.path().join(&name), &name);
+    let containers =
+        (1..=N).map(|number| container(format!("n{number}"))).collect::<anyhow::Result<Vec<_>>>()?;
+    test(containers[..].try_into()?)
 }
 
 fn test_cluster(first: &Container, second: &Container) -> anyhow::Result<()> {

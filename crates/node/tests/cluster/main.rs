@@ -1,6 +1,7 @@
 //! End-to-end tests with real node processes. `cargo xtask cluster` runs them.
 //!
 //! The tests check that clusters behave as documented while nodes are killed, isolated and restarted.
+#![allow(clippy::print_stdout, reason = "the test runner captures standard output")]
 
 mod address_change;
 mod archive;

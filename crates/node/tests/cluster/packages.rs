@@ -2,30 +2,50 @@
 //! configuration file. `cargo xtask release --test` repeats the test with the files of the finished package.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
+use gramme_testkit::ports::free_port;
+use gramme_testkit::programs::gramme;
+use gramme_testkit::{supervise, wait_for};
+use xtask::cluster::parameter;
+use xtask::run::{ChildGuard, output, root, succeeds, text};
 
-use super::dev::wait_for;
-use super::ports::free_port;
-use super::programs::Programs;
-use crate::run::{ChildGuard, output, succeeds, text};
-
-/// The configuration file that the package installs.
-pub(super) const CONFIG: &str = include_str!("../../package/gramme.toml");
-
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
+#[test]
+fn man_pages_are_generated() -> anyhow::Result<()> {
+    supervise!();
     let man = tempfile::tempdir()?;
-    output(text(&programs.gramme)?, &["man", text(man.path())?])?;
+    output(text(gramme())?, &["man", text(man.path())?])?;
     for page in ["gramme.1", "gramme-plan.1"] {
         ensure!(man.path().join(page).metadata()?.len() > 500, "the man page {page} is too short");
     }
-    test(&programs.gramme, include_str!("../../package/gramme.service"), CONFIG)
+    Ok(())
+}
+
+#[test]
+fn service_forms_a_cluster() -> anyhow::Result<()> {
+    supervise!();
+    let read = |name: &str| fs::read_to_string(root().join("xtask/package").join(name));
+    test(gramme(), &read("gramme.service")?, &read("gramme.toml")?)
+}
+
+mod on_demand {
+    use super::*;
+
+    #[test]
+    fn packaged_service_forms_a_cluster() -> anyhow::Result<()> {
+        supervise!();
+        let package: PathBuf = parameter("PACKAGE")?;
+        let read = |path: &str| fs::read_to_string(package.join(path));
+        let (unit, config) =
+            (read("usr/lib/systemd/system/gramme.service")?, read("etc/gramme/gramme.toml")?);
+        test(&package.join("usr/bin/gramme"), &unit, &config)
+    }
 }
 
 /// Runs a cluster of the binary `gramme`, given the contents of the unit and the configuration file.
-pub(crate) fn test(gramme: &Path, unit: &str, packaged_config: &str) -> anyhow::Result<()> {
+fn test(gramme: &Path, unit: &str, packaged_config: &str) -> anyhow::Result<()> {
     let here = tempfile::tempdir()?;
     let gramme = text(gramme)?.to_owned();
     let condition = unit

@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, ensure};
+use gramme_admin::health_check::CheckCode;
+use gramme_testkit::http::{HttpResponse, JSON};
+use gramme_testkit::ports::free_port;
+use gramme_testkit::programs::{example, gramme, text};
+use gramme_testkit::{TestCluster, supervise, wait_for};
 use rustix::process::Signal;
-use serde_json::Value;
+use xtask::cluster::parameter;
 
-use super::dev::{DevCluster, wait_for};
-use super::http::{HttpResponse, JSON};
 use super::lifecycle::hash_files;
-use super::ports::free_port;
-use super::programs::{Programs, text};
 use super::ring::Load;
-use crate::run::{cargo, output, root};
 
 const NODES: usize = 3;
 /// The number of requests that must succeed after each step of an upgrade.
@@ -44,10 +44,10 @@ impl<'a> Release<'a> {
     }
 
     /// Runs a command, checks its exit code, and returns its output. Kills the process if it keeps running.
-    fn run(self, dev: &DevCluster, args: &[&str], code: i32) -> anyhow::Result<Output> {
+    fn run(self, dev: &TestCluster, args: &[&str], code: i32) -> anyhow::Result<Output> {
         let mut child = Command::new(self.program)
             .args(args)
-            .env("XDG_STATE_HOME", dev.state.path())
+            .envs(dev.command().get_envs().filter_map(|(name, value)| Some((name, value?))))
             .envs(self.environment.iter().copied())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -62,7 +62,7 @@ impl<'a> Release<'a> {
     }
 
     /// Runs a command that must fail with `code`, and name the cluster version `old` and its successor.
-    fn assert_refuses(self, dev: &DevCluster, args: &[&str], code: i32, old: u64) -> anyhow::Result<()> {
+    fn assert_refuses(self, dev: &TestCluster, args: &[&str], code: i32, old: u64) -> anyhow::Result<()> {
         let message = String::from_utf8(self.run(dev, args, code)?.stderr)?;
         let names_both = [old, old + 1].iter().all(|version| message.contains(&format!("version {version}")));
         ensure!(names_both, "gramme {args:?} must name both versions: {message}");
@@ -71,32 +71,36 @@ impl<'a> Release<'a> {
 }
 
 /// Upgrades a cluster to the test-only next version.
-pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let Some(client) = &programs.test_next else {
+#[test]
+fn rolling_upgrade_enables_the_next_version() -> anyhow::Result<()> {
+    supervise!();
+    if parameter::<PathBuf>("BINARY").is_ok() {
         println!("skipped: optimized builds do not support the test-only next version");
         return Ok(());
-    };
-    let old = Release::new(&programs.gramme);
+    }
+    let client = &example("test_next");
+    let old = Release::new(gramme());
     let new = Release { environment: TEST_NEXT, ..old };
     under_load(old, |dev, load| {
-        let version =
-            status(dev, 0)["cluster_version"].as_u64().context("the status has no cluster version")?;
+        let version = u64::from(dev.http(0).status()?.cluster_version);
         replace(dev, load, 0, Signal::TERM, new)?;
         replace(dev, load, 1, Signal::TERM, new)?;
         replace(dev, load, 1, Signal::KILL, old)?;
-        wait_for_check(dev, "mixed-versions")?;
+        wait_for_check(dev, CheckCode::MixedVersions)?;
         new.assert_refuses(dev, &["plan", "upgrade"], REJECTED, version)?;
         assert_features_refused(dev, client).context("with mixed versions")?;
 
         replace(dev, load, 1, Signal::KILL, new)?;
         replace(dev, load, 2, Signal::TERM, new)?;
-        wait_for_check(dev, "upgrade-pending")?;
+        wait_for_check(dev, CheckCode::UpgradePending)?;
         assert_features_refused(dev, client).context("while the upgrade is pending")?;
 
         new.run(dev, &["plan", "upgrade"], 0)?;
         new.run(dev, &["plan", "commit"], 0)?;
         wait_for("every node has the new cluster version", || {
-            (0..NODES).all(|at| status(dev, at)["cluster_version"] == version + 1)
+            (0..NODES).all(|at| {
+                dev.http(at).status().is_ok_and(|status| u64::from(status.cluster_version) == version + 1)
+            })
         })?;
         assert_features_work(dev, client)?;
         load.wait_for_successes(REQUESTS_PER_STEP)?;
@@ -113,38 +117,31 @@ pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
     })
 }
 
-fn status(dev: &DevCluster, at: usize) -> Value {
-    dev.http(at).get("/admin/status").and_then(|response| response.json()).unwrap_or_default()
-}
-
 /// Returns the cluster version in a node's ring file, which is the byte after the magic number.
-fn ring_file_version(dev: &DevCluster, at: usize) -> Option<u64> {
+fn ring_file_version(dev: &TestCluster, at: usize) -> Option<u64> {
     let bytes = std::fs::read(dev.node_dir(at).join("cluster.ring")).ok()?;
     bytes.strip_prefix(b"GRMRINGF")?.first().copied().map(u64::from)
 }
 
 /// Waits until the status of every node has the health check `code`.
-fn wait_for_check(dev: &DevCluster, code: &str) -> anyhow::Result<()> {
-    let has_check = |at| {
-        status(dev, at)["checks"]
-            .as_array()
-            .is_some_and(|checks| checks.iter().any(|check| check["code"] == code))
-    };
-    wait_for(&format!("the status reports {code}"), || (0..NODES).all(has_check))
+fn wait_for_check(dev: &TestCluster, code: CheckCode) -> anyhow::Result<()> {
+    let has_check =
+        |at| dev.http(at).status().is_ok_and(|status| status.checks.iter().any(|check| check.code == code));
+    wait_for(&format!("the status reports {code:?}"), || (0..NODES).all(has_check))
 }
 
 /// Sends the new put option and the new command through the native client, and returns one line for each.
-fn use_native_features(dev: &DevCluster, client: &Path) -> anyhow::Result<String> {
+fn use_native_features(dev: &TestCluster, client: &Path) -> anyhow::Result<String> {
     let output = Command::new(client).arg(dev.cluster_json()).stdin(Stdio::null()).output()?;
     ensure!(output.status.success(), "{output:?}");
     Ok(String::from_utf8(output.stdout)?)
 }
 
-fn set_new_property(dev: &DevCluster, at: usize) -> anyhow::Result<HttpResponse> {
+fn set_new_property(dev: &TestCluster, at: usize) -> anyhow::Result<HttpResponse> {
     dev.http(at).send("PUT", "/buckets/next/props", JSON, br#"{"props": {"test_next": true}}"#)
 }
 
-fn assert_features_refused(dev: &DevCluster, client: &Path) -> anyhow::Result<()> {
+fn assert_features_refused(dev: &TestCluster, client: &Path) -> anyhow::Result<()> {
     let results = use_native_features(dev, client)?;
     ensure!(results.matches("nothing was changed").count() == 2, "{results}");
     for at in 0..NODES {
@@ -153,7 +150,7 @@ fn assert_features_refused(dev: &DevCluster, client: &Path) -> anyhow::Result<()
     dev.http(0).get(NEW_KEY)?.assert_status(404).map(drop)
 }
 
-fn assert_features_work(dev: &DevCluster, client: &Path) -> anyhow::Result<()> {
+fn assert_features_work(dev: &TestCluster, client: &Path) -> anyhow::Result<()> {
     let results = use_native_features(dev, client)?;
     ensure!(results.starts_with("stored\n[Ok(Number("), "{results}");
     set_new_property(dev, 0)?.assert_status(204)?;
@@ -163,7 +160,7 @@ fn assert_features_work(dev: &DevCluster, client: &Path) -> anyhow::Result<()> {
 }
 
 /// Checks that the old release refuses the directory of a stopped node without changing any file.
-fn assert_start_refused(dev: &DevCluster, at: usize, old: Release<'_>, version: u64) -> anyhow::Result<()> {
+fn assert_start_refused(dev: &TestCluster, at: usize, old: Release<'_>, version: u64) -> anyhow::Result<()> {
     let directory = dev.node_dir(at);
     let before = hash_files(&directory)?;
     let config = text(&directory.join("gramme.toml"));
@@ -185,7 +182,7 @@ fn assert_start_refused(dev: &DevCluster, at: usize, old: Release<'_>, version: 
 
 /// Checks that the old release cannot join, and that its attempt does not use up the token.
 fn assert_join_needs_new_release(
-    dev: &DevCluster,
+    dev: &TestCluster,
     old: Release<'_>,
     new: Release<'_>,
     version: u64,
@@ -208,7 +205,7 @@ fn assert_join_needs_new_release(
 
 /// Checks that a backup of the upgraded cluster is restored into another cluster only after its upgrade.
 fn assert_restore_needs_upgrade(
-    dev: &DevCluster,
+    dev: &TestCluster,
     old: Release<'_>,
     new: Release<'_>,
     version: u64,
@@ -216,7 +213,7 @@ fn assert_restore_needs_upgrade(
     let directory = tempfile::tempdir()?;
     let restore = ["restore", &text(directory.path())];
     new.run(dev, &["backup", restore[1]], 0)?;
-    let mut other = DevCluster::bootstrap(old.program, 1)?;
+    let mut other = TestCluster::builder(1).binary(old.program).start()?;
     old.assert_refuses(&other, &restore, TOO_OLD, version)?;
     new.assert_refuses(&other, &restore, REJECTED, version)?;
     other.http(0).get(NEW_KEY)?.assert_status(404)?;
@@ -229,43 +226,8 @@ fn assert_restore_needs_upgrade(
     other.http(0).get(NEW_KEY)?.assert_status(200)?.assert_body(b"new").map(drop)
 }
 
-/// Returns the path of the binary to upgrade from. If `revision` is not a file, it is a tag or commit, which is
-/// built in a separate target directory so that the artifacts of the two versions do not mix.
-pub(super) fn previous_binary(revision: &str) -> anyhow::Result<PathBuf> {
-    if Path::new(revision).is_file() {
-        return Ok(std::path::absolute(revision)?);
-    }
-    let directory = root().join("target/upgrade");
-    let (source, target, known) =
-        (directory.join("source"), directory.join("target"), directory.join("revision"));
-    let commit = output("git", &["rev-parse", "--verify", &format!("{revision}^{{commit}}")])?;
-    if std::fs::read_to_string(&known).ok().as_ref() != Some(&commit) {
-        extract(&commit, &directory, &source)?;
-        std::fs::write(known, &commit)?;
-    }
-    let (target_dir, manifest) = (text(&target), text(&source.join("Cargo.toml")));
-    let build_args = ["--package", "gramme-node", "--bin", "gramme"];
-    cargo(
-        &[&["build", "--locked", "--target-dir", &target_dir, "--manifest-path", &manifest], &build_args[..]]
-            .concat(),
-    )?;
-    Ok(target.join("debug/gramme"))
-}
-
-fn extract(commit: &str, directory: &Path, source: &Path) -> anyhow::Result<()> {
-    if source.exists() {
-        std::fs::remove_dir_all(source)?;
-    }
-    std::fs::create_dir_all(source)?;
-    let archive = text(&directory.join("source.tar"));
-    output("git", &["archive", "--output", &archive, commit.trim()])?;
-    // Set the modification times to the current time, so that cargo does not reuse the build of another
-    // version.
-    output("tar", &["--touch", "-xf", &archive, "-C", &text(source)]).map(drop)
-}
-
 /// Upgrades a cluster from the binary `previous` and downgrades it again, without raising the cluster version.
-pub(super) fn run_from(previous: &Path, gramme: &Path) -> anyhow::Result<()> {
+fn run_from(previous: &Path, gramme: &Path) -> anyhow::Result<()> {
     println!("upgrading from {} to {}", version(previous)?, version(gramme)?);
     let (old, new) = (Release::new(previous), Release::new(gramme));
     // Each release replays a log of the other on the first node.
@@ -284,10 +246,9 @@ pub(super) fn run_from(previous: &Path, gramme: &Path) -> anyhow::Result<()> {
 /// Bootstraps a cluster with the release `first`, and runs `steps` while clients write and verify keys.
 fn under_load(
     first: Release<'_>,
-    steps: impl FnOnce(&mut DevCluster, &Load) -> anyhow::Result<()>,
+    steps: impl FnOnce(&mut TestCluster, &Load) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(first.program, NODES)?;
-    dev.wait_until_ready()?;
+    let mut dev = TestCluster::builder(NODES).binary(first.program).start()?;
     let load = Load::start(&dev)?;
     let result = load.wait_for_successes(REQUESTS_PER_STEP).and_then(|()| steps(&mut dev, &load));
     let summary = load.stop();
@@ -298,7 +259,7 @@ fn under_load(
 
 /// Stops a node with `signal`, and starts `release` on the same data.
 fn replace(
-    dev: &mut DevCluster,
+    dev: &mut TestCluster,
     load: &Load,
     at: usize,
     signal: Signal,
@@ -308,13 +269,13 @@ fn replace(
     start(dev, load, at, release)
 }
 
-fn stop(dev: &mut DevCluster, load: &Load, at: usize, signal: Signal) -> anyhow::Result<()> {
-    load.remove_node(dev.node(at)["http"].as_str().unwrap_or_default());
+fn stop(dev: &mut TestCluster, load: &Load, at: usize, signal: Signal) -> anyhow::Result<()> {
+    load.remove_node(dev.address(at));
     dev.stop(at, signal)
 }
 
 /// Starts a stopped node, and waits until clients make progress again.
-fn start(dev: &mut DevCluster, load: &Load, at: usize, release: Release<'_>) -> anyhow::Result<()> {
+fn start(dev: &mut TestCluster, load: &Load, at: usize, release: Release<'_>) -> anyhow::Result<()> {
     let Release { program, environment } = release;
     load.record_kill();
     dev.restart_with_environment(at, program, &[], environment)?;
@@ -328,4 +289,14 @@ fn version(gramme: &Path) -> anyhow::Result<String> {
     let output = Command::new(gramme).arg("--version").stdin(Stdio::null()).output()?;
     ensure!(output.status.success(), "{output:?}");
     Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+}
+
+mod on_demand {
+    use super::*;
+
+    #[test]
+    fn upgrade_and_downgrade_lose_no_write() -> anyhow::Result<()> {
+        supervise!();
+        run_from(&parameter::<PathBuf>("PREVIOUS")?, gramme())
+    }
 }

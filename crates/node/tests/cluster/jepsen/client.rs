@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use gramme_testkit::http::{HttpClient, HttpResponse};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use super::history::{HistoryRecorder, KEYS};
-use crate::cluster::http::{HttpClient, HttpResponse};
 
 /// A client that records its operations in the shared history.
 pub(super) struct Client {

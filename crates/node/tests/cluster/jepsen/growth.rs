@@ -6,12 +6,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::ensure;
+use gramme_testkit::TestCluster;
+use gramme_testkit::http::HttpClient;
+use gramme_testkit::processes::{disk_usage, rss_bytes};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-
-use crate::cluster::dev::{disk_usage, rss_bytes};
-use crate::cluster::http::HttpClient;
-use crate::cluster::processes::ProxiedCluster;
 
 /// The maximum ratio of peak usage in the last quarter of the measurement to peak usage in the third quarter.
 const MAX_GROWTH_FACTOR: f64 = 1.2;
@@ -47,12 +46,12 @@ pub(super) struct Growth([(u64, u64); 4]);
 impl Growth {
     /// Samples the cluster's memory and disk usage. `part` is the elapsed fraction of the measurement, from 0
     /// to 1.
-    pub(super) fn record(&mut self, cluster: &ProxiedCluster, part: f64) -> anyhow::Result<()> {
+    pub(super) fn record(&mut self, cluster: &TestCluster, part: f64) -> anyhow::Result<()> {
         let peak = &mut self.0[((part * 4.0) as usize).min(3)];
         let (mut memory, mut disk) = (0, 0);
-        for at in 0..cluster.count() {
-            memory += rss_bytes(cluster.pid(at)?)?;
-            let data = cluster.directory(at).join("data");
+        for at in 0..cluster.nodes() {
+            memory += rss_bytes(cluster.node_pid(at))?;
+            let data = cluster.node_dir(at).join("data");
             disk += disk_usage(&data) + SEGMENT_BYTES.saturating_sub(disk_usage(&data.join("log")));
         }
         *peak = (peak.0.max(memory), peak.1.max(disk));

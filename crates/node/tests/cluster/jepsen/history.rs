@@ -8,9 +8,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
+use gramme_testkit::programs::simulator;
 use serde_json::{Value, json};
-
-use crate::cluster::programs::Programs;
 
 /// The number of keys in use at any time.
 pub(super) const KEYS: usize = 6;
@@ -62,11 +61,7 @@ impl HistoryRecorder {
     }
 }
 
-pub(super) fn check_history(
-    programs: &Programs,
-    history: &HistoryRecorder,
-    keep: Option<&Path>,
-) -> anyhow::Result<()> {
+pub(super) fn check_history(history: &HistoryRecorder, keep: Option<&Path>) -> anyhow::Result<()> {
     let temporary = tempfile::tempdir()?;
     let path = keep.map_or_else(|| temporary.path().join("history"), Path::to_owned);
     let mut file = File::create(&path)?;
@@ -86,7 +81,7 @@ pub(super) fn check_history(
     }
     drop(file);
     println!("{acked} of {} writes acknowledged", writes.len());
-    let status = Command::new(&programs.sim).arg("--check").arg(&path).status()?;
+    let status = Command::new(simulator()).arg("--check").arg(&path).status()?;
     if !status.success() {
         bail!("the history violates an invariant: {status}");
     }

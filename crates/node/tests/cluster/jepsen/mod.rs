@@ -9,21 +9,22 @@
 mod client;
 mod growth;
 mod history;
-mod nemesis;
 
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use gramme_testkit::http::HttpClient;
+use gramme_testkit::{Builder, TestCluster, supervise};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
+use xtask::cluster::parameter;
 
-use super::http::HttpClient;
-use super::processes::ProxiedCluster;
-use super::programs::Programs;
+use super::faults::Fault;
 use client::{Client, parse_values, path};
 use growth::Growth;
 use history::{HistoryRecorder, KEYS, check_history};
@@ -32,26 +33,41 @@ const CLIENTS: usize = 8;
 /// The minimum duration of a run that checks resource growth in its second half. In shorter runs, caches are
 /// still filling.
 const LONG_RUN_DURATION: Duration = Duration::from_secs(3_600);
+const FAULTS: [Fault; 6] =
+    [Fault::Kill, Fault::KillAll, Fault::Pause, Fault::OneWay, Fault::Isolation, Fault::PacketLoss];
+const FAULTS_WITHOUT_KILLS: &[Fault] = FAULTS.split_at(2).1;
 
-/// Runs the 15-second variant that is part of the regular cluster tests.
-pub(crate) fn short(programs: &Programs) -> anyhow::Result<()> {
-    run(programs, 3, "sled", Duration::from_secs(15), 1_000, None)
+#[test]
+fn history_is_valid_under_faults() -> anyhow::Result<()> {
+    supervise!();
+    run(TestCluster::builder(3), Duration::from_secs(15), 1_000, None)
+}
+
+#[test]
+fn history_is_valid_under_faults_with_sled() -> anyhow::Result<()> {
+    supervise!();
+    run(TestCluster::builder(3).engine("sled"), Duration::from_secs(15), 1_000, None)
+}
+
+mod on_demand {
+    use super::*;
+
+    #[test]
+    fn long_history_is_valid_under_faults() -> anyhow::Result<()> {
+        supervise!(Duration::MAX);
+        let cluster = TestCluster::builder(parameter("NODES")?).engine(&parameter::<String>("ENGINE")?);
+        let keep: Option<PathBuf> = parameter("HISTORY").ok();
+        run(cluster, Duration::from_secs(parameter("SECONDS")?), parameter("RATE")?, keep.as_deref())
+    }
 }
 
 /// Runs the test at `rate` requests per second, and saves the history to `keep` if it is set.
-pub(crate) fn run(
-    programs: &Programs,
-    nodes: usize,
-    engine: &str,
-    duration: Duration,
-    rate: u32,
-    keep: Option<&Path>,
-) -> anyhow::Result<()> {
-    let mut cluster = ProxiedCluster::start_with(&programs.gramme, nodes, engine)?;
+fn run(cluster: Builder, duration: Duration, rate: u32, keep: Option<&Path>) -> anyhow::Result<()> {
+    let mut cluster = cluster.proxy().start()?;
     let history = Arc::new(HistoryRecorder::default());
     let stop = Arc::new(AtomicBool::new(false));
     let interval = Duration::from_secs(1) * CLIENTS as u32 / rate.max(1);
-    let all: Vec<HttpClient> = (0..nodes).map(|at| cluster.http(at)).collect();
+    let all: Vec<HttpClient> = (0..cluster.nodes()).map(|at| cluster.http(at)).collect();
     let recording = (0..CLIENTS).map(|number| {
         let mut client = Client::new(number, all.clone(), Arc::clone(&history));
         let stop = Arc::clone(&stop);
@@ -69,12 +85,12 @@ pub(crate) fn run(
     let mut rng = StdRng::seed_from_u64(seed);
     let mut growth = Growth::default();
     let disturbed = if duration < LONG_RUN_DURATION {
-        nemesis::inject_faults(&mut cluster, duration, true, &mut rng, &mut Growth::default())
+        inject_faults(&mut cluster, duration, &FAULTS, &mut rng, &mut Growth::default())
     } else {
-        nemesis::inject_faults(&mut cluster, duration / 2, true, &mut rng, &mut Growth::default()).and_then(
+        inject_faults(&mut cluster, duration / 2, &FAULTS, &mut rng, &mut Growth::default()).and_then(
             |first| {
                 let second =
-                    nemesis::inject_faults(&mut cluster, duration / 2, false, &mut rng, &mut growth)?;
+                    inject_faults(&mut cluster, duration / 2, FAULTS_WITHOUT_KILLS, &mut rng, &mut growth)?;
                 Ok(format!("{first}; then {second}"))
             },
         )
@@ -87,16 +103,35 @@ pub(crate) fn run(
     cluster.wait_until_ready()?;
     last_reads(&cluster, &history)?;
     // Check the history first, so that a failed growth check does not waste a long run.
-    check_history(programs, &history, keep)?;
+    check_history(&history, keep)?;
     if duration >= LONG_RUN_DURATION {
         println!("{}", growth.check()?);
     }
     Ok(())
 }
 
+/// Injects one of `faults` every few seconds for `duration`, without waiting for recovery. Returns a summary.
+fn inject_faults(
+    cluster: &mut TestCluster,
+    duration: Duration,
+    faults: &[Fault],
+    rng: &mut StdRng,
+    growth: &mut Growth,
+) -> anyhow::Result<String> {
+    let (started_at, mut counts) = (Instant::now(), BTreeMap::<Fault, u32>::new());
+    while started_at.elapsed() < duration {
+        growth.record(cluster, started_at.elapsed().as_secs_f64() / duration.as_secs_f64())?;
+        let fault = faults[rng.random_range(0..faults.len())];
+        fault.inject(cluster, rng)?;
+        *counts.entry(fault).or_default() += 1;
+        std::thread::sleep(Duration::from_millis(rng.random_range(200..1_500)));
+    }
+    Ok(format!("faults: {counts:?}"))
+}
+
 /// Records a final read of every key from all its replicas, through each of the first three nodes. An
 /// unrecorded first pass triggers read repair.
-fn last_reads(cluster: &ProxiedCluster, history: &HistoryRecorder) -> anyhow::Result<()> {
+fn last_reads(cluster: &TestCluster, history: &HistoryRecorder) -> anyhow::Result<()> {
     for (pass, at) in [0, 0, 1, 2].into_iter().enumerate() {
         for key in 0..history.key(KEYS) {
             let sent = history.now();

@@ -2,9 +2,11 @@
 
 use std::io::ErrorKind;
 
+use gramme_testkit::Endpoint;
+use gramme_testkit::http::{HttpClient, HttpResponse};
+use gramme_testkit::redis::RawClient;
+
 use super::history::{Outcome, Request};
-use crate::cluster::http::{HttpClient, HttpResponse};
-use crate::cluster::redis::raw::RawClient;
 
 /// The script with which most Redis libraries release a lock.
 const RELEASE: &str =
@@ -13,7 +15,7 @@ const RELEASE: &str =
 /// A client of one node. Both interfaces address the same keys.
 pub(super) enum Client {
     Redis {
-        address: String,
+        address: Endpoint,
         connection: Option<RawClient>,
     },
     Http {
@@ -25,7 +27,7 @@ pub(super) enum Client {
 }
 
 impl Client {
-    pub(super) fn redis(address: &str) -> Self {
+    pub(super) fn redis(address: &Endpoint) -> Self {
         Self::Redis { address: address.to_owned(), connection: None }
     }
 
@@ -55,7 +57,12 @@ impl Client {
     }
 }
 
-fn send_redis(address: &str, connection: &mut Option<RawClient>, key: &str, request: Request) -> Outcome {
+fn send_redis(
+    address: &Endpoint,
+    connection: &mut Option<RawClient>,
+    key: &str,
+    request: Request,
+) -> Outcome {
     let Some(mut client) = connection.take().or_else(|| RawClient::connect(address).ok()) else {
         return Outcome::Rejected;
     };

@@ -7,7 +7,6 @@
 //! The same test on plain keys must find a violation, which shows that the faults and the checker are effective.
 
 mod client;
-mod faults;
 mod history;
 
 use std::collections::BTreeMap;
@@ -17,16 +16,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use gramme_testkit::redis::set_strict_keys;
+use gramme_testkit::{TestCluster, supervise, wait_for};
 use rand::seq::SliceRandom;
+use xtask::cluster::parameter;
+use xtask::run::markdown;
 
 use self::client::Client;
-use self::faults::Fault;
 use self::history::{History, Outcome, Request};
-use super::dev::wait_for;
-use super::processes::ProxiedCluster;
-use super::programs::Programs;
-use super::redis::set_strict_keys;
-use crate::run::markdown;
+use super::faults::{Fault, wait_for_recovery};
 
 const NODES: usize = 5;
 /// The number of keys in use at a time. Those at odd positions are locks.
@@ -36,14 +34,25 @@ const COLUMNS: [&str; 6] = ["interface", "operation", "succeeded", "mismatch", "
 
 type SharedHistory = Arc<Mutex<History>>;
 
-/// Runs the 15-second variant that is part of the regular cluster tests.
-pub(super) fn short(programs: &Programs) -> anyhow::Result<()> {
-    run(programs, Duration::from_secs(15), false)
+#[test]
+fn strict_keys_are_linearizable_under_faults() -> anyhow::Result<()> {
+    supervise!();
+    run(Duration::from_secs(15), false)
+}
+
+mod on_demand {
+    use super::*;
+
+    #[test]
+    fn only_strict_keys_are_linearizable() -> anyhow::Result<()> {
+        supervise!(Duration::MAX);
+        run(Duration::from_secs(parameter("SECONDS")?), parameter("PLAIN")?)
+    }
 }
 
 /// Injects faults for `duration`. With `is_plain`, uses plain keys and fails unless it finds a violation.
-pub(super) fn run(programs: &Programs, duration: Duration, is_plain: bool) -> anyhow::Result<()> {
-    let mut cluster = ProxiedCluster::start_with(&programs.gramme, NODES, "fjall")?;
+fn run(duration: Duration, is_plain: bool) -> anyhow::Result<()> {
+    let mut cluster = TestCluster::builder(NODES).proxy().start()?;
     if !is_plain {
         set_strict_keys(&cluster.http(0), "register-* lock-*")?;
     }
@@ -92,7 +101,7 @@ pub(super) fn run(programs: &Programs, duration: Duration, is_plain: bool) -> an
 
 /// Injects all kinds of faults in rounds, and returns how often each occurred.
 fn inject_faults(
-    cluster: &mut ProxiedCluster,
+    cluster: &mut TestCluster,
     duration: Duration,
     is_stopped: &AtomicBool,
 ) -> anyhow::Result<BTreeMap<Fault, u32>> {
@@ -103,7 +112,10 @@ fn inject_faults(
             if started_at.elapsed() >= duration || is_stopped.load(Ordering::Relaxed) {
                 return Ok(counts);
             }
-            fault.inject(cluster).with_context(|| format!("the cluster did not recover from {fault:?}"))?;
+            fault
+                .inject(cluster, &mut rand::rng())
+                .and_then(|()| wait_for_recovery(cluster))
+                .with_context(|| format!("the cluster did not recover from {fault:?}"))?;
             *counts.entry(fault).or_default() += 1;
         }
         round.shuffle(&mut rand::rng());

@@ -1,29 +1,18 @@
 //! Tests the slow log, the statistics of `INFO`, and the warning about large collections.
 
 use anyhow::ensure;
+use gramme_testkit::redis::RawClient;
+use gramme_testkit::{TestCluster, supervise, wait_for};
 
-use super::raw::RawClient;
-use crate::cluster::Programs;
-use crate::cluster::dev::{DevCluster, wait_for};
-use crate::cluster::programs::text;
-use crate::run::output;
-
-const SETTINGS: [&str; 4] = ["--set", "slow_log_threshold_ms=0", "--set", "max_value_bytes=8192"];
-
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 1)?;
-    dev.kill(0)?;
-    dev.restart_with(0, &SETTINGS)?;
-    wait_for("the node is ready", || {
-        dev.http(0).get("/readyz").is_ok_and(|response| response.status == 200)
-    })?;
-    let mut client = RawClient::connect(dev.redis(0))?;
-    statistics(&mut client)?;
-    large_collection(&dev, &mut client)?;
-    key_names_need_permission(programs, &dev, &mut client)
+fn start() -> anyhow::Result<TestCluster> {
+    TestCluster::builder(1).setting("slow_log_threshold_ms", 0).setting("max_value_bytes", 8192).start()
 }
 
-fn statistics(client: &mut RawClient) -> anyhow::Result<()> {
+#[test]
+fn slow_log_and_info_report_commands_and_keys() -> anyhow::Result<()> {
+    supervise!();
+    let dev = start()?;
+    let mut client = RawClient::connect(dev.redis(0))?;
     client.expect("SET a confidential\nSET b 2 EX 1000", "+OK|+OK|")?;
     client.expect("MEMORY USAGE absent\nMEMORY USAGE a SAMPLES 0", "$-1|:")?;
     client.expect("MULTI\nSET c 1\nMEMORY USAGE c\nDEL c\nEXEC", "+OK|+QUEUED|+QUEUED|+QUEUED|*3|+OK|:")?;
@@ -52,7 +41,11 @@ fn statistics(client: &mut RawClient) -> anyhow::Result<()> {
 }
 
 /// Checks the warning, and that its advice to remove members ends it.
-fn large_collection(dev: &DevCluster, client: &mut RawClient) -> anyhow::Result<()> {
+#[test]
+fn status_warns_while_a_collection_is_large() -> anyhow::Result<()> {
+    supervise!();
+    let dev = start()?;
+    let mut client = RawClient::connect(dev.redis(0))?;
     let has_warning = || {
         let status = dev.http(0).get("/admin/status").map(|response| response.body).unwrap_or_default();
         String::from_utf8_lossy(&status).contains("collection 0/index has reached")
@@ -63,20 +56,18 @@ fn large_collection(dev: &DevCluster, client: &mut RawClient) -> anyhow::Result<
     wait_for("the warning ends", || !has_warning())
 }
 
-fn key_names_need_permission(
-    programs: &Programs,
-    dev: &DevCluster,
-    client: &mut RawClient,
-) -> anyhow::Result<()> {
+#[test]
+fn key_names_need_permission() -> anyhow::Result<()> {
+    supervise!();
+    let dev = start()?;
+    let mut client = RawClient::connect(dev.redis(0))?;
     client.expect(&format!("HSET payroll large {}", "x".repeat(5_000)), ":1|")?;
     dev.http(0).put("/buckets/staff/keys/payroll", &[], b"v")?.assert_status(204)?;
-    let config = text(&dev.node_dir(0).join("gramme.toml"));
     let users: [(&[&str], bool); 2] =
         [(&["ada", "--role", "admin"], true), (&["web", "--role", "write", "--bucket", "1"], false)];
     for (user, is_admin) in users {
-        let secret =
-            output(&text(&programs.gramme), &[&["user", "add", "--config", &config], user].concat())?;
-        let authorization = format!("Bearer {}", secret.trim());
+        let secret = dev.admin(0, &[&["user", "add"], user].concat())?;
+        let authorization = format!("Bearer {secret}");
         let console = || {
             let page = dev.http(0).send(
                 "GET",
@@ -87,7 +78,7 @@ fn key_names_need_permission(
             String::from_utf8_lossy(&page.map(|page| page.body).unwrap_or_default()).into_owned()
         };
         wait_for("the console warns about the collection", || console().contains("large-collection"))?;
-        client.expect(&format!("AUTH {}", secret.trim()), "+OK|")?;
+        client.expect(&format!("AUTH {secret}"), "+OK|")?;
         let redis = client.query("SLOWLOG GET -1\nINFO keyspace")?;
         let page = console();
         for (shown, name) in

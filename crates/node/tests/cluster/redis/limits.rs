@@ -2,20 +2,19 @@
 //! quorums.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
 
 use anyhow::{Context, ensure};
+use gramme_testkit::programs::gramme;
+use gramme_testkit::redis::RawClient;
+use gramme_testkit::{TestCluster, supervise, wait_for};
+use xtask::run::text;
 
-use super::raw::RawClient;
-use crate::cluster::dev::{DevCluster, WAIT_TIMEOUT, wait_for};
-use crate::cluster::programs::Programs;
-use crate::run::{output, text};
-
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    sizes(&dev)?;
-    unsupported_commands(&dev)?;
-    let mut client = users(programs, &dev)?;
+#[test]
+fn lost_quorum_allows_a_retry_only_if_nothing_changed() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::start(3)?;
+    let mut client = RawClient::connect(dev.redis(0))?;
+    client.expect("SET k v", "+OK|")?;
     // `TRYAGAIN` is allowed only if nothing was changed, so that a retry is safe.
     (1..3).try_for_each(|at| dev.kill(at))?;
     client.expect("GET k", "-TRYAGAIN ")?;
@@ -26,16 +25,10 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     client.expect("GET k\nSET n 2", "-UNAVAILABLE ")
 }
 
-/// Tests that one client can use a whole node, and that it receives an error beyond that.
-pub(crate) fn one_client(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 1)?;
-    slow_readers(&dev)?;
-    concurrent_native_reads(programs, &dev)?;
-    let limit = large_pipelined_replies(&dev)?;
-    exhausted_memory(&dev, 2 * limit)?;
-    dev.kill(0)?;
-    dev.restart_with(0, &["--set", "max_connections=20"])?;
-    dev.wait_until_ready()?;
+#[test]
+fn connections_beyond_the_limit_are_rejected() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::builder(1).plaintext().setting("max_connections", 20).start()?;
     let mut pool = Vec::new();
     let rejection = loop {
         let mut client = RawClient::connect(dev.redis(0))?;
@@ -47,8 +40,7 @@ pub(crate) fn one_client(programs: &Programs) -> anyhow::Result<()> {
     ensure!(rejection == "-ERR max number of clients reached|", "{rejection}");
     // The test's HTTP connections may also count toward the limit.
     ensure!(pool.len() > 15, "only {} connections were accepted", pool.len());
-    let unauthenticated =
-        (0..100).map(|_| TcpStream::connect(dev.redis(0))).collect::<Result<Vec<_>, _>>()?;
+    let unauthenticated = (0..100).map(|_| dev.redis(0).connect()).collect::<Result<Vec<_>, _>>()?;
     wait_for("unauthenticated connections are evicted", || {
         pool[0].query("INFO stats").is_ok_and(|info| !info.contains("evicted_clients:0|"))
     })?;
@@ -66,7 +58,10 @@ pub(crate) fn one_client(programs: &Programs) -> anyhow::Result<()> {
 }
 
 /// Checks that connections that do not read their replies do not fail the same client's other requests.
-fn slow_readers(dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn slow_readers_do_not_fail_other_requests() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(1)?;
     let mut client = RawClient::connect(dev.redis(0))?;
     client.expect(&format!("SET large {}", "x".repeat(1_000_000)), "+OK|")?;
     let mut stuck = Vec::new();
@@ -83,12 +78,13 @@ fn slow_readers(dev: &DevCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that the memory limit applies to each command of a pipeline separately. Returns the limit in bytes.
-fn large_pipelined_replies(dev: &DevCluster) -> anyhow::Result<usize> {
+/// Checks that the memory limit applies to each command of a pipeline separately.
+#[test]
+fn memory_limit_applies_to_each_pipelined_command() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(1)?;
     let mut client = RawClient::connect(dev.redis(0))?;
-    client.expect(&format!("HSET wide f {}", "x".repeat(1_000_000)), ":1|")?;
-    let rejection = client.query(&format!("HMGET wide{}", " f".repeat(1_000)))?;
-    let limit: usize = rejection.split(' ').find_map(|word| word.parse().ok()).context(rejection.clone())?;
+    let limit = reply_limit(&mut client)?;
     // After a small reply, the node runs the following reads as one batch.
     client.expect("HLEN wide", ":1|")?;
     let count = limit / 1_000_000 / 2 + 1;
@@ -98,26 +94,39 @@ fn large_pipelined_replies(dev: &DevCluster) -> anyhow::Result<usize> {
         ensure!(reply.len() > count * 1_000_000, "{reply:.200}");
     }
     ensure!(client.reply()? == ":1|");
-    Ok(limit)
+    Ok(())
 }
 
-/// Checks that small requests do not wait while stalled uploads hold the client's share of `pool_bytes`, and that
+/// Writes the hash `wide`, and returns the maximum size of a reply in bytes.
+fn reply_limit(client: &mut RawClient) -> anyhow::Result<usize> {
+    client.expect(&format!("HSET wide f {}", "x".repeat(1_000_000)), ":1|")?;
+    let rejection = client.query(&format!("HMGET wide{}", " f".repeat(1_000)))?;
+    rejection.split(' ').find_map(|word| word.parse().ok()).context(rejection.clone())
+}
+
+/// Checks that small requests do not wait while stalled uploads hold the client's share of the pool, and that
 /// a large request evicts one of them.
-fn exhausted_memory(dev: &DevCluster, pool_bytes: usize) -> anyhow::Result<()> {
+#[test]
+fn small_requests_do_not_wait_for_exhausted_memory() -> anyhow::Result<()> {
+    supervise!();
     const UNTRACKED_BYTES: usize = 8 << 10;
     const UPLOAD_BYTES: usize = 1_000_000;
+    let dev = TestCluster::start(1)?;
+    let mut client = RawClient::connect(dev.redis(0))?;
+    client.expect(&format!("SET large {}", "x".repeat(1_000_000)), "+OK|")?;
+    let pool_bytes = 2 * reply_limit(&mut client)?;
+    drop(client);
     let (http, share) = (dev.http(0), pool_bytes - pool_bytes / 4);
-    let address = dev.node(0)["http"].as_str().context("the node has no HTTP address")?;
     let evicted = http.stat("client_rejections_total/slow_client")?;
     let mut uploads = Vec::new();
     // The last upload continues outside the pool.
     let sizes = (0..share).step_by(UPLOAD_BYTES).map(|at| UPLOAD_BYTES.min(share - at));
     for bytes in sizes.chain([UPLOAD_BYTES]) {
-        let mut upload = TcpStream::connect(address)?;
-        upload.set_read_timeout(Some(WAIT_TIMEOUT))?;
+        let mut upload = http.endpoint().connect()?;
         let head = format!(
             "PUT /buckets/b/keys/k HTTP/1.1\r\nHost: localhost\r\nContent-Type: text/plain\r\n\
-             Expect: 100-continue\r\nContent-Length: {}\r\n\r\n",
+             {}Expect: 100-continue\r\nContent-Length: {}\r\n\r\n",
+            http.endpoint().authorization_line(),
             bytes + UNTRACKED_BYTES
         );
         upload.write_all(head.as_bytes())?;
@@ -135,19 +144,26 @@ fn exhausted_memory(dev: &DevCluster, pool_bytes: usize) -> anyhow::Result<()> {
 }
 
 /// Checks that native reads succeed even if their replies together exceed the connection's send buffer.
-fn concurrent_native_reads(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn native_replies_may_exceed_the_send_buffer() -> anyhow::Result<()> {
+    supervise!();
+    // `gramme bench` reads the `cluster.json` of `gramme dev`.
+    let dev = TestCluster::dev(gramme(), 1)?;
     let cluster = dev.cluster_json();
     let common =
         ["bench", "--once", "--keys=600", "--value-size=50000", "--prefix=p", "--cluster", text(&cluster)?];
     for workload in [["--workload=insert", "--concurrency=16"], ["--workload=get", "--concurrency=600"]] {
-        let summary = output(text(&programs.gramme)?, &[&common[..], &workload[..]].concat())?;
+        let summary = dev.run(&[&common[..], &workload[..]].concat())?;
         ensure!(summary.contains(" 0 errors"), "{summary}");
     }
     Ok(())
 }
 
 /// Checks that unsupported commands have their own error code, and are counted and logged.
-fn unsupported_commands(dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn unsupported_commands_are_counted_and_logged() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
     let mut client = RawClient::connect(dev.redis(0))?;
     for command in [
         "FCALL x 0",
@@ -171,13 +187,16 @@ fn unsupported_commands(dev: &DevCluster) -> anyhow::Result<()> {
         "{info}"
     );
     ensure!(dev.http(0).metric(r#"gramme_redis_unsupported_commands_total{command="fcall"}"#)? >= 2.0);
-    let log = dev.node_dir(0).join("node.log");
+    let log = dev.log(0);
     wait_for("the first use of each command is logged", || {
         std::fs::read_to_string(&log).is_ok_and(|log| log.matches("unsupported Redis command").count() == 8)
     })
 }
 
-fn sizes(dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn only_oversized_commands_are_rejected() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
     let (mut client, half) = (RawClient::connect(dev.redis(0))?, "x".repeat(1 << 19));
     client.expect(
         &format!("SET k {half}{half}x\nPING"),
@@ -210,25 +229,26 @@ fn sizes(dev: &DevCluster) -> anyhow::Result<()> {
     // Send more data than the socket buffers in both directions can hold before reading any reply.
     let replies = client.query(&format!("ECHO {half}\n").repeat(40))?;
     ensure!(replies.len() > 40 << 19, "{replies:.200}");
-    let mut browser = TcpStream::connect(dev.redis(0))?;
+    Ok(())
+}
+
+#[test]
+fn http_request_runs_no_commands() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::builder(1).plaintext().start()?;
+    let mut client = RawClient::connect(dev.redis(0))?;
+    client.expect("HSET h f v", ":1|")?;
+    let mut browser = dev.redis(0).connect()?;
     browser.write_all(b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\nDEL h\r\nQUIT\r\n")?;
     ensure!(std::io::read_to_string(browser)?.contains("not HTTP"));
     client.expect("EXISTS h", ":1|")
 }
 
-/// Tests authentication and per-bucket permissions, and returns a client that is authenticated as an admin.
-fn users(programs: &Programs, dev: &DevCluster) -> anyhow::Result<RawClient> {
-    let config = dev.node_dir(0).join("gramme.toml");
-    let user = |args: &[&str]| {
-        output(text(&programs.gramme)?, &[&["user"], args, &["--config", text(&config)?]].concat())
-    };
-    let add = |args: &[&str]| {
-        user(&[&["add"], args].concat())?
-            .lines()
-            .next()
-            .map(str::to_owned)
-            .context("gramme user add printed no secret")
-    };
+#[test]
+fn users_are_limited_to_their_databases() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::builder(3).plaintext().start()?;
+    let add = |args: &[&str]| dev.admin(0, &[&["user", "add"], args].concat());
     let mut client = RawClient::connect(dev.redis(0))?;
     client.expect("PING", "+PONG|")?;
     let (root, web) =
@@ -245,10 +265,9 @@ fn users(programs: &Programs, dev: &DevCluster) -> anyhow::Result<RawClient> {
         "+OK|:1|:1|",
     )?;
     client.expect("RENAME s t\nHMGET t creationTime data\nEXPIRE t 60\nDEL t", "+OK|*2|$1|1|$-1|:1|:1|")?;
-    user(&["remove", "web"])?;
+    dev.admin(0, &["user", "remove", "web"])?;
     client.expect("SELECT 1", "-NOAUTH ")?;
     RawClient::connect(dev.redis(0))?
         .expect("MGET 1 2 3 4 5 6 7 8 9 10", "-ERR Protocol error: unauthenticated multibulk length|")?;
-    client.expect(&format!("HELLO 2 AUTH default {root}"), "*14|")?;
-    Ok(client)
+    client.expect(&format!("HELLO 2 AUTH default {root}"), "*14|")
 }

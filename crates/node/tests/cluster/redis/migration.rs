@@ -7,14 +7,13 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
-use redis::{Connection, Value, cmd};
-
-use super::raw::RawClient;
-use super::set_strict_keys;
-use crate::cluster::dev::{DevCluster, rss_bytes, wait_for};
-use crate::cluster::ports::free_port;
-use crate::cluster::programs::Programs;
-use crate::run::{ChildGuard, output};
+use gramme_testkit::ports::free_port;
+use gramme_testkit::processes::rss_bytes;
+use gramme_testkit::redis::{RawClient, set_strict_keys};
+use gramme_testkit::{Endpoint, TestCluster, supervise, wait_for};
+use redis::{Value, cmd};
+use xtask::cluster::parameter;
+use xtask::run::ChildGuard;
 
 /// The databases that receive keys.
 const DATABASES: [usize; 2] = [0, 5];
@@ -53,13 +52,13 @@ impl Sample {
 
 /// Sends the commands that `append` generates for each sample, and passes each pipeline's replies to `check`.
 fn for_samples(
-    address: &str,
+    address: &Endpoint,
     keys: usize,
     append: impl Fn(&Sample, &mut redis::Pipeline),
     mut check: impl FnMut(&[Sample], Vec<Value>) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     for (at, database) in DATABASES.into_iter().enumerate() {
-        let mut connection = connect(address, database)?;
+        let mut connection = address.redis_connection(database)?;
         let numbers: Vec<usize> = (at..keys).step_by(DATABASES.len()).collect();
         for numbers in numbers.chunks(PIPELINE_KEYS) {
             let samples: Vec<Sample> = numbers.iter().copied().map(Sample::new).collect();
@@ -73,7 +72,7 @@ fn for_samples(
     Ok(())
 }
 
-fn fill(address: &str, keys: usize) -> anyhow::Result<()> {
+fn fill(address: &Endpoint, keys: usize) -> anyhow::Result<()> {
     let append = |sample: &Sample, pipeline: &mut redis::Pipeline| {
         pipeline.cmd(sample.write.0).arg(&sample.name).arg(&sample.write.1);
         if sample.expires_at_ms > 0 {
@@ -84,7 +83,7 @@ fn fill(address: &str, keys: usize) -> anyhow::Result<()> {
 }
 
 /// Checks that a server has exactly the samples, with their contents and expiry times.
-fn verify(address: &str, keys: usize) -> anyhow::Result<()> {
+fn verify(address: &Endpoint, keys: usize) -> anyhow::Result<()> {
     let append = |sample: &Sample, pipeline: &mut redis::Pipeline| {
         pipeline.cmd(sample.read[0]).arg(&sample.name).arg(&sample.read[1..]);
         pipeline.cmd("PEXPIRETIME").arg(&sample.name);
@@ -109,20 +108,16 @@ fn verify(address: &str, keys: usize) -> anyhow::Result<()> {
     })?;
     let mut count = 0;
     for database in DATABASES {
-        count += cmd("DBSIZE").query::<usize>(&mut connect(address, database)?)?;
+        count += cmd("DBSIZE").query::<usize>(&mut address.redis_connection(database)?)?;
     }
     ensure!(count == keys, "{address} has {count} keys instead of {keys}");
     Ok(())
 }
 
-fn connect(address: &str, database: usize) -> anyhow::Result<Connection> {
-    Ok(redis::Client::open(format!("redis://{address}/{database}"))?.get_connection()?)
-}
-
-/// Returns a `gramme` command that finds `dev` as the cluster that was started last.
-fn gramme(programs: &Programs, dev: &DevCluster, args: &[&str]) -> Command {
-    let mut command = Command::new(&programs.gramme);
-    command.args(args).env("XDG_STATE_HOME", dev.state.path()).stdin(Stdio::null());
+/// Returns a `gramme` command that connects to `dev`.
+fn command(dev: &TestCluster, args: &[&str]) -> Command {
+    let mut command = dev.command();
+    command.args(args);
     command
 }
 
@@ -134,13 +129,12 @@ fn expect_exit(command: &mut Command, code: i32) -> anyhow::Result<String> {
     Ok(printed)
 }
 
-pub(crate) fn short(programs: &Programs) -> anyhow::Result<()> {
+#[test]
+fn keys_survive_an_import_and_an_export() -> anyhow::Result<()> {
+    supervise!();
     const KEYS: usize = 320;
-    let (old, mut new) =
-        (DevCluster::bootstrap(&programs.gramme, 1)?, DevCluster::bootstrap(&programs.gramme, 1)?);
-    new.kill(0)?;
-    new.restart_with(0, &["--set", "max_value_bytes=2000"])?;
-    new.wait_until_ready()?;
+    let old = TestCluster::builder(1).plaintext().start()?;
+    let new = TestCluster::builder(1).setting("max_value_bytes", 2000).start()?;
     set_strict_keys(&new.http(0), "lock:*")?;
     fill(old.redis(0), KEYS)?;
     let (mut source, mut destination) =
@@ -148,8 +142,7 @@ pub(crate) fn short(programs: &Programs) -> anyhow::Result<()> {
     let large = "x".repeat(1_500);
     source.expect(&format!("SET string {large}{large}\nHSET hash a {large} b {large}"), "+OK|:2|")?;
     let url = format!("redis://{}", old.redis(0));
-    let import =
-        |more: &[&str]| gramme(programs, &new, &[&["import", "--from", url.as_str()][..], more].concat());
+    let import = |more: &[&str]| command(&new, &[&["import", "--from", url.as_str()][..], more].concat());
 
     let printed = expect_exit(&mut import(&["--dry-run"]), 4)?;
     for line in
@@ -166,30 +159,37 @@ pub(crate) fn short(programs: &Programs) -> anyhow::Result<()> {
     let mut changes = redis::pipe();
     changes.cmd("INCR").arg(Sample::new(6).name).cmd("HSET").arg(Sample::new(2).name).arg("extra").arg(1);
     changes.cmd("SET").arg(Sample::new(8).name).arg("string").arg("EX").arg(1_000);
-    let (incremented, ..): (i64, Value, Value) = changes.query(&mut connect(new.redis(0), 0)?)?;
+    let (incremented, ..): (i64, Value, Value) = changes.query(&mut new.redis(0).redis_connection(0)?)?;
     ensure!(incremented == 7, "an imported counter was incremented to {incremented}");
     expect_exit(&mut import(&[]), 0)?;
     verify(new.redis(0), KEYS)?;
 
     source.expect("FLUSHALL", "+OK|")?;
-    expect_exit(&mut gramme(programs, &new, &["export", "--to", &url, "--db", "5"]), 0)?;
+    expect_exit(&mut command(&new, &["export", "--to", &url, "--db", "5"]), 0)?;
     source.expect("DBSIZE", ":0|")?;
-    expect_exit(&mut gramme(programs, &new, &["export", "--to", &url]), 0)?;
-    verify(old.redis(0), KEYS)?;
+    expect_exit(&mut command(&new, &["export", "--to", &url]), 0)?;
+    verify(old.redis(0), KEYS)
+}
 
-    let config = old.node_dir(0).join("gramme.toml").display().to_string();
-    let add_user = ["user", "add", "ada", "--role", "admin", "--config", &config];
-    let secret = output(crate::run::text(&programs.gramme)?, &add_user)?;
-    let printed = expect_exit(import(&["--dry-run"]).env("GRAMME_REDIS_PASSWORD", "hunter2"), 4)?;
+#[test]
+fn import_rejects_invalid_sources() -> anyhow::Result<()> {
+    supervise!();
+    let (old, new) =
+        (TestCluster::builder(1).plaintext().start()?, TestCluster::builder(1).plaintext().start()?);
+    fill(old.redis(0), 10)?;
+    let url = format!("redis://{}", old.redis(0));
+    let dry_run = || command(&new, &["import", "--from", &url, "--dry-run"]);
+    let secret = old.admin(0, &["user", "add", "ada", "--role", "admin"])?;
+    let printed = expect_exit(dry_run().env("GRAMME_REDIS_PASSWORD", "hunter2"), 4)?;
     ensure!(!printed.contains("hunter2"), "{printed}");
-    expect_exit(import(&["--dry-run"]).env("GRAMME_REDIS_PASSWORD", secret.trim()), 0)?;
-    expect_exit(&mut gramme(programs, &new, &["import", "--from", &format!("redis://{}", new.redis(0))]), 2)?;
-    expect_exit(&mut gramme(programs, &new, &["import", "--from", "redis://127.0.0.1:1"]), 3)?;
-    expect_exit(&mut gramme(programs, &new, &["import", "file", "--dry-run"]), 2).map(drop)
+    expect_exit(dry_run().env("GRAMME_REDIS_PASSWORD", secret), 0)?;
+    expect_exit(&mut command(&new, &["import", "--from", &format!("redis://{}", new.redis(0))]), 2)?;
+    expect_exit(&mut command(&new, &["import", "--from", "redis://127.0.0.1:1"]), 3)?;
+    expect_exit(&mut command(&new, &["import", "file", "--dry-run"]), 2).map(drop)
 }
 
 /// Copies `keys` keys from the Redis server `reference` to three nodes and back, and reports rates and memory.
-pub(crate) fn long(programs: &Programs, reference: &str, keys: usize) -> anyhow::Result<()> {
+fn long(reference: &str, keys: usize) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let start_redis = || {
         let port = free_port()?.to_string();
@@ -197,12 +197,12 @@ pub(crate) fn long(programs: &Programs, reference: &str, keys: usize) -> anyhow:
         server.args(["--bind", "127.0.0.1", "--port", &port, "--save", ""]).current_dir(directory.path());
         let server =
             server.stdout(Stdio::null()).spawn().with_context(|| format!("cannot start {reference}"))?;
-        let (server, address) = (ChildGuard(server), format!("127.0.0.1:{port}"));
+        let (server, address) = (ChildGuard(server), Endpoint::from(&format!("127.0.0.1:{port}")));
         wait_for("Redis accepts connections", || RawClient::connect(&address).is_ok())?;
         anyhow::Ok((server, address))
     };
     let ((_source, source), (_destination, destination)) = (start_redis()?, start_redis()?);
-    let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+    let dev = TestCluster::start(3)?;
     set_strict_keys(&dev.http(0), "lock:*")?;
     let (from, to) = (format!("redis://{source}"), format!("redis://{destination}"));
 
@@ -210,21 +210,21 @@ pub(crate) fn long(programs: &Programs, reference: &str, keys: usize) -> anyhow:
     client.expect("RPUSH list a\nSETRANGE string 400000000 x\nSET  empty", ":1|:400000001|+OK|")?;
     // Only Redis 7.4, Valkey 9 and later versions have `HEXPIRE`.
     let has_field_expiry = client.query("HSET fields a 1\nHEXPIRE fields 1000 FIELDS 1 a")? == ":1|*1|:1|";
-    let printed = expect_exit(&mut gramme(programs, &dev, &["import", "--from", &from, "--dry-run"]), 4)?;
+    let printed = expect_exit(&mut command(&dev, &["import", "--from", &from, "--dry-run"]), 4)?;
     ensure!(printed.contains(&format!("\n{} cannot be copied", 3 + u8::from(has_field_expiry))), "{printed}");
     client.expect("FLUSHALL", "+OK|")?;
 
     fill(&source, keys)?;
-    let mut interrupted = ChildGuard(gramme(programs, &dev, &["import", "--from", &from]).spawn()?);
-    let mut node = connect(dev.redis(0), 0)?;
+    let mut interrupted = ChildGuard(command(&dev, &["import", "--from", &from]).spawn()?);
+    let mut node = dev.redis(0).redis_connection(0)?;
     let names: Vec<Vec<u8>> = (0..keys.min(400)).step_by(2).map(|number| Sample::new(number).name).collect();
     wait_for("the import has copied some keys", || {
         cmd("EXISTS").arg(&names).query::<usize>(&mut node).is_ok_and(|found| found > names.len() / 20)
     })?;
     ensure!(interrupted.0.try_wait()?.is_none(), "the import finished before it was killed; use more keys");
     drop(interrupted);
-    measure("import", keys, &mut gramme(programs, &dev, &["import", "--from", &from]))?;
-    measure("export", keys, &mut gramme(programs, &dev, &["export", "--to", &to]))?;
+    measure("import", keys, &mut command(&dev, &["import", "--from", &from]))?;
+    measure("export", keys, &mut command(&dev, &["export", "--to", &to]))?;
     verify(&destination, keys)?;
     for at in 0..dev.nodes() {
         println!("node {at} uses {} MB", rss_bytes(dev.node_pid(at))? / 1_000_000);
@@ -245,4 +245,14 @@ fn measure(label: &str, keys: usize, command: &mut Command) -> anyhow::Result<()
     let rate = keys as f64 / started_at.elapsed().as_secs_f64();
     println!("{label}: {rate:.0} keys/s, peak memory {} MB", peak / 1_000_000);
     Ok(())
+}
+
+mod on_demand {
+    use super::*;
+
+    #[test]
+    fn keys_survive_a_round_trip_from_redis() -> anyhow::Result<()> {
+        supervise!(std::time::Duration::MAX);
+        long(&parameter::<String>("REFERENCE")?, parameter("KEYS")?)
+    }
 }

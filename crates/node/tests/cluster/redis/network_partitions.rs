@@ -7,50 +7,53 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use redis::{Client, Value};
+use gramme_testkit::proxy::PathFaults;
+use gramme_testkit::redis::RawClient;
+use gramme_testkit::{Endpoint, TestCluster, supervise, wait_for};
+use redis::Value;
+use xtask::run::{output, text};
 
-use super::raw::RawClient;
-use crate::cluster::dev::{wait_for, wait_until_peers_down};
-use crate::cluster::processes::ProxiedCluster;
-use crate::cluster::programs::Programs;
-use crate::cluster::proxy::PathFaults;
-use crate::run::{output, text};
+const LINES: &str = include_str!("../../../../sim/histories/network-partitions.txt");
 
-const LINES: &str = include_str!("../../../../crates/sim/histories/network-partitions.txt");
+struct Client {
+    node: Endpoint,
+    /// The version of RESP.
+    protocol: usize,
+}
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut cluster = ProxiedCluster::start_with(&programs.gramme, 3, "fjall")?;
-    let clients =
-        (0..3).map(|at| Client::open(format!("redis://{}/?protocol={}", cluster.redis(at), 2 + at % 2)));
-    let clients: Vec<Client> = clients.collect::<Result<_, _>>()?;
+#[test]
+fn data_types_converge_after_a_network_partition() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::builder(3).proxy().start()?;
+    let clients: Vec<_> =
+        (0..3).map(|at| Client { node: cluster.redis(at).clone(), protocol: 2 + at % 2 }).collect();
     let node = cluster.address(1).to_owned();
-    let gramme = |args: &[&str]| output(text(&programs.gramme)?, &[args, &["--endpoint", &node]].concat());
-    let (data, old) = (cluster.directory(0).join("data"), cluster.directory(0).join("old"));
-    gramme(&["props", "--type", "redis", "0", "w=all"])?;
+    let (data, old) = (cluster.node_dir(0).join("data"), cluster.node_dir(0).join("old"));
+    cluster.run(&["props", "--type", "redis", "0", "w=all", "--endpoint", &node])?;
     play(&clients, |side, _| side == "first")?;
-    gramme(&["props", "--type", "redis", "0", "r=1", "w=1"])?;
+    cluster.run(&["props", "--type", "redis", "0", "r=1", "w=1", "--endpoint", &node])?;
     for (from, to) in [(0, 1), (1, 0), (0, 2), (2, 0)] {
-        cluster.proxy.set(from, to, PathFaults { is_blocked: true, ..PathFaults::default() });
+        cluster.proxy().set(from, to, PathFaults { is_blocked: true, ..PathFaults::default() });
     }
-    wait_until_peers_down(&cluster.http(0), 2)?;
-    wait_until_peers_down(&cluster.http(1), 1)?;
+    cluster.http(0).wait_until_peers_down(2)?;
+    cluster.http(1).wait_until_peers_down(1)?;
     play(&clients, |side, _| matches!(side, "A" | "B"))?;
     cluster.kill(0)?;
     output("cp", &["-a", text(&data)?, text(&old)?])?;
-    cluster.proxy.heal();
-    cluster.restart(0, &[])?;
+    cluster.proxy().heal();
+    cluster.restart(0)?;
     cluster.wait_until_ready()?;
-    gramme(&["status", "--wait"])?;
+    cluster.run(&["status", "--wait", "--endpoint", &node])?;
     play(&clients, |side, _| side == "then")?;
     for is_empty in [false, true] {
-        gramme(&["status", "--wait"])?;
+        cluster.run(&["status", "--wait", "--endpoint", &node])?;
         cluster.kill(0)?;
         play(&clients[1..], |_, step| assertion(step).is_some())?;
         std::fs::remove_dir_all(&data)?;
         if !is_empty {
             std::fs::rename(&old, &data)?;
         }
-        cluster.restart_with(0, &[], if is_empty { &["--lost-disk"] } else { &[] })?;
+        cluster.restart_with(0, if is_empty { &["--lost-disk"] } else { &[] })?;
         cluster.wait_until_ready()?;
         play(&clients, |_, step| assertion(step).is_some())?;
     }
@@ -59,13 +62,16 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 
 /// Checks that a connection's counters do not restart from zero when the only node that stores its last
 /// increments is down.
-pub(crate) fn own_writes(programs: &Programs) -> anyhow::Result<()> {
-    let mut cluster = ProxiedCluster::start_with(&programs.gramme, 4, "fjall")?;
+#[test]
+fn connection_never_loses_its_own_increments() -> anyhow::Result<()> {
+    supervise!();
+    // Only the layout of `gramme dev` spreads the coordinators of keys evenly over the nodes.
+    let mut cluster = TestCluster::builder(4).proxy().start_dev(&[])?;
     let props =
         ["props", "--type", "redis", "0", "r=1", "w=1", "sloppy=false", "--endpoint", cluster.address(0)];
-    output(text(&programs.gramme)?, &props)?;
+    cluster.run(&props)?;
     for (from, to) in [(1, 2), (1, 3), (2, 1), (3, 1)] {
-        cluster.proxy.set(from, to, PathFaults { is_blocked: true, ..PathFaults::default() });
+        cluster.proxy().set(from, to, PathFaults { is_blocked: true, ..PathFaults::default() });
     }
     // A connection tracks its last 64 writes. Node 1 coordinates about a quarter of the keys.
     let count = |client: usize| (0..60).map(|key| format!("INCR {client}-{key}\n")).collect::<String>();
@@ -147,7 +153,8 @@ fn run_step(clients: &[Client], side: &str, step: &str) -> anyhow::Result<()> {
 
 fn query(client: &Client, command: &str) -> anyhow::Result<String> {
     let words: Vec<&str> = command.split(' ').collect();
-    Ok(format_value(redis::cmd(words[0]).arg(&words[1..]).query(&mut client.get_connection()?)?))
+    let mut connection = client.node.redis_connection(format!("0?protocol={}", client.protocol))?;
+    Ok(format_value(redis::cmd(words[0]).arg(&words[1..]).query(&mut connection)?))
 }
 
 fn format_value(value: Value) -> String {

@@ -2,12 +2,11 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
+use gramme_testkit::redis::{RawClient, overflow_subscriber, receive, subscribe};
+use gramme_testkit::{Endpoint, TestCluster, supervise, wait_for};
 
-use super::raw::RawClient;
-use crate::cluster::dev::{DevCluster, wait_for};
-use crate::cluster::programs::Programs;
-use crate::run::{output, text};
+use super::log_in;
 
 /// The steps of the differential test, each with the index of its connection. Connection 0 subscribes.
 const STEPS: [(usize, &str); 20] = [
@@ -33,18 +32,8 @@ const STEPS: [(usize, &str); 20] = [
     (0, "GET missing"),
 ];
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    dev.wait_until_ready()?;
-    across_nodes(&dev)?;
-    kill(&dev)?;
-    slow_subscriber(&dev)?;
-    order_during_restart(&mut dev)?;
-    permissions(programs, &dev)
-}
-
 /// Checks that a node and a Redis server have the same replies and messages.
-pub(super) fn compare(node: &str, reference: &str, version: u8) -> anyhow::Result<()> {
+pub(super) fn compare(node: &Endpoint, reference: &Endpoint, version: u8) -> anyhow::Result<()> {
     let (actual, expected) = (transcript(node, version)?, transcript(reference, version)?);
     for (((_, commands), actual), expected) in STEPS.iter().zip(actual).zip(expected) {
         ensure!(actual == expected, "RESP{version} {commands:?}: got {actual}, expected {expected}");
@@ -53,7 +42,7 @@ pub(super) fn compare(node: &str, reference: &str, version: u8) -> anyhow::Resul
 }
 
 /// Runs `STEPS`, and returns everything that each step's connection received.
-fn transcript(address: &str, version: u8) -> anyhow::Result<Vec<String>> {
+fn transcript(address: &Endpoint, version: u8) -> anyhow::Result<Vec<String>> {
     let mut clients = [RawClient::connect(address)?, RawClient::connect(address)?];
     for client in &mut clients {
         client.query(&format!("HELLO {version}"))?;
@@ -70,21 +59,10 @@ fn transcript(address: &str, version: u8) -> anyhow::Result<Vec<String>> {
     Ok(transcript)
 }
 
-/// Connects to a node and subscribes to `channel`.
-pub(crate) fn subscribe(address: &str, channel: &str) -> anyhow::Result<RawClient> {
-    let mut client = RawClient::connect(address)?;
-    client.expect(&format!("SUBSCRIBE {channel}"), "*3|$9|subscribe|")?;
-    Ok(client)
-}
-
-/// Receives the next message, and returns its payload.
-pub(crate) fn receive(subscriber: &mut RawClient) -> anyhow::Result<String> {
-    let message = subscriber.reply()?;
-    ensure!(message.contains("message|"), "expected a message, got {message}");
-    message.rsplit('|').nth(1).map(str::to_owned).context("the message is empty")
-}
-
-fn across_nodes(dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn messages_reach_subscribers_on_other_nodes() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
     let (mut publisher, mut named) = (RawClient::connect(dev.redis(0))?, subscribe(dev.redis(1), "news")?);
     let mut by_pattern = RawClient::connect(dev.redis(2))?;
     by_pattern.query("HELLO 3")?;
@@ -116,7 +94,10 @@ fn across_nodes(dev: &DevCluster) -> anyhow::Result<()> {
     named.expect("RESET\nGET k", "+RESET|$-1|")
 }
 
-fn kill(dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn killed_client_receives_the_replies_of_applied_commands() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
     let (mut operator, mut subscriber) = (RawClient::connect(dev.redis(0))?, subscribe(dev.redis(0), "a")?);
     let list = operator.query("CLIENT LIST TYPE pubsub")?;
     ensure!(list.matches("addr=").count() == 2 && list.contains(" flags=P db=0 sub=1 "), "{list}");
@@ -135,27 +116,12 @@ fn kill(dev: &DevCluster) -> anyhow::Result<()> {
     operator.expect("INCRBY killed 0", &format!(":{replies}|"))
 }
 
-/// Publishes at node 0 until node 1 disconnects a subscriber that never reads. Calls `observe` after each batch.
-pub(crate) fn overflow_subscriber(
-    dev: &DevCluster,
-    mut observe: impl FnMut() -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let (mut publisher, _stuck) = (RawClient::connect(dev.redis(0))?, subscribe(dev.redis(1), "stuck")?);
-    let batch = format!("PUBLISH stuck {}\n", "x".repeat(10_000)).repeat(25);
-    for _ in 0..400 {
-        publisher.query(&batch)?;
-        let is_closed = publisher.query("PUBSUB NUMSUB stuck")?.ends_with(":0|");
-        observe()?;
-        if is_closed && dev.http(1).stat("client_rejections_total/slow_client")? > 0 {
-            return Ok(());
-        }
-    }
-    anyhow::bail!("a subscriber that never reads was not disconnected")
-}
-
-fn slow_subscriber(dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn subscriber_that_never_reads_is_disconnected() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
     let mut other = subscribe(dev.redis(1), "other")?;
-    overflow_subscriber(dev, || Ok(()))?;
+    overflow_subscriber(&dev, || Ok(()))?;
     wait_for("the backlog is freed", || {
         dev.http(1).stat("pubsub_backlog_bytes").is_ok_and(|bytes| bytes == 0)
     })?;
@@ -163,7 +129,10 @@ fn slow_subscriber(dev: &DevCluster) -> anyhow::Result<()> {
 }
 
 /// Checks that the numbered messages of three publishers arrive in order and at most once while a node restarts.
-fn order_during_restart(dev: &mut DevCluster) -> anyhow::Result<()> {
+#[test]
+fn messages_stay_in_order_during_a_restart() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::start(3)?;
     let addresses = [0, 1, 2].map(|at| dev.redis(at).to_owned());
     let (mut subscriber, is_done) = (subscribe(&addresses[0], "numbers")?, AtomicBool::new(false));
     let publish = |at: usize| {
@@ -213,26 +182,19 @@ fn order_during_restart(dev: &mut DevCluster) -> anyhow::Result<()> {
     })
 }
 
-fn permissions(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
-    let config = dev.node_dir(0).join("gramme.toml");
-    let user = |args: &[&str]| {
-        output(text(&programs.gramme)?, &[&["user"], args, &["--config", text(&config)?]].concat())
-    };
-    let log_in = |args: &[&str]| -> anyhow::Result<RawClient> {
-        let printed = user(&[&["add"], args].concat())?;
-        let mut client = RawClient::connect(dev.redis(0))?;
-        client.expect(&format!("AUTH {}", printed.lines().next().unwrap_or_default()), "+OK|")?;
-        Ok(client)
-    };
-    let mut root = log_in(&["root", "--role", "admin"])?;
-    let mut reader = log_in(&["reader", "--role", "read", "--bucket", "1"])?;
+#[test]
+fn subscribers_and_publishers_need_permission() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let mut root = log_in(&dev, 0, &["root", "--role", "admin"])?;
+    let mut reader = log_in(&dev, 0, &["reader", "--role", "read", "--bucket", "1"])?;
     let list = reader.query("CLIENT LIST")?;
     ensure!(!list.contains("user=root") && root.query("CLIENT LIST")?.contains("user=reader"), "{list}");
     reader.expect("CLIENT KILL USER root\nSELECT 1\nPUBLISH a m", ":0|+OK|-NOPERM ")?;
     reader.expect("SUBSCRIBE a", "*3|")?;
     root.expect("PUBLISH a hidden\nSELECT 1\nPUBLISH a visible", ":0|+OK|:1|")?;
     ensure!(receive(&mut reader)? == "visible");
-    user(&["remove", "reader"])?;
+    dev.admin(0, &["user", "remove", "reader"])?;
     root.query("PUBLISH a revoked")?;
     ensure!(reader.reply()? == "<CLOSED>");
     Ok(())

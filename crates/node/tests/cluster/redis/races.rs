@@ -1,11 +1,13 @@
 //! Tests that commands which depend on a key's value are atomic, although their clients use different nodes.
 
 use anyhow::{Context, ensure};
+use gramme_testkit::processes::{freeze, send};
+use gramme_testkit::redis::{RawClient, concurrently};
+use gramme_testkit::{TestCluster, supervise, wait_for};
 use rustix::process::Signal;
+use xtask::cluster::parameter;
 
-use super::raw::{RawClient, concurrently};
-use crate::cluster::dev::{DevCluster, freeze, send, wait_for};
-use crate::cluster::programs::Programs;
+use super::connect;
 
 /// Each race is a setup command, the commands that all clients then send at the same time, and the part of the
 /// replies that exactly one client must receive. `KEY` stands for a new key, and `ME` for the client's number.
@@ -48,26 +50,47 @@ const SEQUENCES: [&[(&str, &str)]; 6] = [
     &[("SET KEY x", "+OK|"), ("GET KEY", "$1|x|")],
 ];
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
+#[test]
+fn concurrent_commands_are_atomic() -> anyhow::Result<()> {
+    supervise!();
+    on_clusters(|dev, rounds| {
+        let mut clients = connect(dev, 0..dev.nodes())?;
+        (0..rounds).try_for_each(|round| commands(&mut clients, round).context(format!("in round {round}")))
+    })
+}
+
+#[test]
+fn concurrent_conditional_puts_have_one_winner() -> anyhow::Result<()> {
+    supervise!();
+    on_clusters(|dev, rounds| {
+        (0..rounds).try_for_each(|round| conditional_puts(dev, round).context(format!("in round {round}")))
+    })
+}
+
+#[test]
+fn watched_transactions_lose_no_increment() -> anyhow::Result<()> {
+    supervise!();
+    on_clusters(watched_increments)
+}
+
+/// Calls `race` with a cluster and a number of rounds, for three and for five nodes.
+fn on_clusters(race: fn(&TestCluster, usize) -> anyhow::Result<()>) -> anyhow::Result<()> {
     // Without routing, more than half of all races have several winners.
-    let rounds = if programs.is_filtered { 300 } else { 15 };
+    let rounds = if parameter("LONG").unwrap_or(false) { 300 } else { 15 };
     for nodes in [3, 5] {
-        let dev = DevCluster::bootstrap(&programs.gramme, nodes)?;
-        let mut clients = connect(&dev, 0..nodes)?;
-        for round in 0..rounds {
-            commands(&mut clients, round).with_context(|| format!("in round {round} with {nodes} nodes"))?;
-            conditional_puts(&dev, round).with_context(|| format!("in round {round} with {nodes} nodes"))?;
-        }
-        watched_increments(&dev, rounds)?;
+        race(&TestCluster::start(nodes)?, rounds).with_context(|| format!("with {nodes} nodes"))?;
     }
     Ok(())
 }
 
 /// Checks that the next owner takes over when a key's first owner is frozen or killed.
-pub(crate) fn failover(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+#[test]
+fn next_owner_takes_over_from_a_failed_coordinator() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::start(3)?;
     let explained = dev.http(0).get("/admin/explain/types/redis/0/k")?.assert_status(200)?.json()?;
-    let is_first = |at: &usize| dev.node(*at)["id"] == explained["preference_list"][0]["node"];
+    let is_first =
+        |at: &usize| dev.node_id(*at).is_ok_and(|id| explained["preference_list"][0]["node"] == id);
     let owner = (0..3).find(is_first).context("the key has no owner")?;
     let mut clients = connect(&dev, (0..3).filter(|at| *at != owner))?;
     clients[0].expect("SET k 0\nINCR k", "+OK|:1|")?;
@@ -83,10 +106,6 @@ pub(crate) fn failover(programs: &Programs) -> anyhow::Result<()> {
 
     dev.kill(owner)?;
     continue_counting(&mut clients, 102).context("after the owner was killed")
-}
-
-fn connect(dev: &DevCluster, nodes: impl Iterator<Item = usize>) -> anyhow::Result<Vec<RawClient>> {
-    nodes.map(|at| RawClient::connect(dev.redis(at))).collect()
 }
 
 /// Sends `commands` from all clients before reading any reply. Returns the replies of each client.
@@ -132,7 +151,7 @@ fn commands(clients: &mut [RawClient], round: usize) -> anyhow::Result<()> {
 }
 
 /// Checks that exactly one of the concurrent HTTP requests with the same precondition succeeds.
-fn conditional_puts(dev: &DevCluster, round: usize) -> anyhow::Result<()> {
+fn conditional_puts(dev: &TestCluster, round: usize) -> anyhow::Result<()> {
     let path = format!("/buckets/races/keys/{round}");
     let race = |headers: &[(&str, &str)]| -> anyhow::Result<()> {
         let nodes = (0..dev.nodes()).map(|at| dev.http(at));
@@ -148,7 +167,7 @@ fn conditional_puts(dev: &DevCluster, round: usize) -> anyhow::Result<()> {
 }
 
 /// Checks that no increment is lost when each node's client reads a number and writes it back under `WATCH`.
-fn watched_increments(dev: &DevCluster, increments: usize) -> anyhow::Result<()> {
+fn watched_increments(dev: &TestCluster, increments: usize) -> anyhow::Result<()> {
     let mut client = RawClient::connect(dev.redis(0))?;
     client.expect("SET watched 0", "+OK|")?;
     let total = increments * dev.nodes();

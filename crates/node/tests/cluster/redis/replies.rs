@@ -7,12 +7,10 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, ensure};
+use gramme_testkit::redis::RawClient;
+use gramme_testkit::{TestCluster, supervise};
 use serde_json::json;
-
-use super::raw::RawClient;
-use crate::cluster::dev::DevCluster;
-use crate::cluster::programs::Programs;
-use crate::run::{output, text};
+use xtask::run::text;
 
 const UNSUPPORTED: &str = "is not supported by Gramme";
 /// The commands whose replies differ from Redis, each with a substring of the expected reply.
@@ -34,18 +32,20 @@ const DIFFERENT_REPLIES: [(&str, &str); 12] = [
 /// The commands for which Redis does not guarantee the order of the reply's elements.
 const UNORDERED: [&str; 4] = ["KEYS", "SCAN", "SMEMBERS", "HSCAN"];
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    [2, 3].into_iter().try_for_each(|version| as_redis(&dev, version))?;
-    dev.http(0)
-        .metric(r#"gramme_request_duration_seconds_count{interface="redis",operation="get",result="ok"}"#)?;
-    pipelines(&dev)?;
-    scans(&dev)?;
-    over_http(&dev)?;
-    backup_and_export(programs, &dev)
+#[test]
+fn resp2_replies_match_redis() -> anyhow::Result<()> {
+    supervise!();
+    as_redis(2)
 }
 
-fn as_redis(dev: &DevCluster, version: u8) -> anyhow::Result<()> {
+#[test]
+fn resp3_replies_match_redis() -> anyhow::Result<()> {
+    supervise!();
+    as_redis(3)
+}
+
+fn as_redis(version: u8) -> anyhow::Result<()> {
+    let dev = TestCluster::start(3)?;
     let mut client = RawClient::connect(dev.redis(0))?;
     client.expect(&format!("HELLO {version}"), if version == 2 { "*14|" } else { "%7|" })?;
     for (command, replies) in include_str!("replies.txt").lines().map_while(|line| line.split_once(" => ")) {
@@ -65,6 +65,8 @@ fn as_redis(dev: &DevCluster, version: u8) -> anyhow::Result<()> {
         };
         ensure!(is_right, "RESP{version} {command}: got {reply}, expected {expected}");
     }
+    dev.http(0)
+        .metric(r#"gramme_request_duration_seconds_count{interface="redis",operation="get",result="ok"}"#)?;
     Ok(())
 }
 
@@ -74,7 +76,10 @@ fn sorted(reply: &str) -> Vec<&str> {
     lines
 }
 
-fn pipelines(dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn pipelined_commands_run_in_order() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
     let mut client = RawClient::connect(dev.redis(1))?;
     client.expect(
         "SET p 1\nINCR p\nSET o 9\nGET p\nRENAME p o\nMGET p o",
@@ -89,7 +94,11 @@ fn pipelines(dev: &DevCluster) -> anyhow::Result<()> {
 }
 
 /// Checks that a `SCAN` cursor fits in 53 bits and is valid on every node, and that a scan returns each key exactly once.
-fn scans(dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn scan_continues_on_any_node() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    RawClient::connect(dev.redis(1))?.expect("SELECT 1\nINCR n", "+OK|:1|")?;
     let all = br#"{"props": {"w": "all"}}"#;
     dev.http(0)
         .send("PUT", "/types/redis/buckets/2/props", &[("content-type", "application/json")], all)?
@@ -116,7 +125,15 @@ fn scans(dev: &DevCluster) -> anyhow::Result<()> {
         .expect("SELECT 2\nFLUSHDB\nDBSIZE\nSELECT 1\nEXISTS n", "+OK|+OK|:0|+OK|:1|")
 }
 
-fn over_http(dev: &DevCluster) -> anyhow::Result<()> {
+#[test]
+fn keys_are_accessible_over_http_and_in_backups() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    over_http(&dev)?;
+    backup_and_export(&dev)
+}
+
+fn over_http(dev: &TestCluster) -> anyhow::Result<()> {
     let (http, mut client) = (dev.http(0), RawClient::connect(dev.redis(0))?);
     let path = |key: &str| format!("/types/redis/buckets/0/keys/{key}");
     let post = |key, body: &str| {
@@ -168,12 +185,10 @@ fn over_http(dev: &DevCluster) -> anyhow::Result<()> {
 }
 
 /// Checks that values and expiry times are restored from a backup and from an export.
-fn backup_and_export(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
-    let node = dev.node(0)["http"].as_str().context("the node has no HTTP address")?;
-    let gramme = |args: &[&str]| output(text(&programs.gramme)?, &[args, &["--endpoint", node]].concat());
+fn backup_and_export(dev: &TestCluster) -> anyhow::Result<()> {
     let (backup, export) = (dev.state.path().join("backup"), dev.state.path().join("export"));
-    gramme(&["backup", text(&backup)?])?;
-    std::fs::write(&export, gramme(&["export"])?)?;
+    dev.run(&["backup", text(&backup)?])?;
+    std::fs::write(&export, dev.run(&["export"])?)?;
     let (mut client, reads) = (
         RawClient::connect(dev.redis(0))?,
         "SMEMBERS cart\nPEXPIRETIME cart\nGET views\nHSTRLEN ann f\nHGET ann n\nZRANGE board 0 -1 WITHSCORES",
@@ -181,7 +196,7 @@ fn backup_and_export(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()
     let before = client.query(reads)?;
     for back in [["restore", text(&backup)?], ["import", text(&export)?]] {
         client.expect("DEL cart views ann board", ":4|")?;
-        gramme(&back)?;
+        dev.run(&back)?;
         client.expect(reads, &before)?;
     }
     Ok(())

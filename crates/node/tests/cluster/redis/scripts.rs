@@ -3,11 +3,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, ensure};
+use gramme_testkit::redis::RawClient;
+use gramme_testkit::{TestCluster, supervise};
 
-use super::raw::RawClient;
-use crate::cluster::dev::DevCluster;
-use crate::cluster::programs::Programs;
-use crate::run::{output, text};
+use super::connect;
 
 const READ: &str = "return redis.call('GET', KEYS[1])";
 const WRITE: &str = "redis.call('SET', KEYS[1], 'changed')";
@@ -24,19 +23,26 @@ const GREEDY: [&str; 3] = [
     "local tree = {string.rep('x', 10000)} for _ = 1, 40 do tree = {tree, tree} end return tree",
 ];
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    let mut clients =
-        (0..3).map(|at| RawClient::connect(dev.redis(at))).collect::<anyhow::Result<Vec<_>>>()?;
-    script_cache(&mut clients)?;
-    clients.iter_mut().try_for_each(second_key)?;
-    permissions(programs, &dev)
+#[test]
+fn second_key_fails_and_changes_nothing() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    connect(&dev, 0..3)?.iter_mut().try_for_each(second_key)
+}
+
+#[test]
+fn script_has_the_permissions_of_its_caller() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    (0..3).try_for_each(|at| permissions(&dev, at))
 }
 
 /// Checks that runaway scripts are stopped, change nothing, and do not block their node.
-pub(crate) fn limits(programs: &Programs) -> anyhow::Result<()> {
+#[test]
+fn runaway_scripts_are_stopped() -> anyhow::Result<()> {
+    supervise!();
     // With one node, the other keys have the same coordinator.
-    let dev = DevCluster::bootstrap(&programs.gramme, 1)?;
+    let dev = TestCluster::start(1)?;
     let (mut hostile, mut other) = (RawClient::connect(dev.redis(0))?, RawClient::connect(dev.redis(0))?);
     hostile.expect("SET k kept", "+OK|")?;
     let mut most_rounds = 0;
@@ -81,9 +87,13 @@ fn eval(source: &str, rest: &str) -> String {
 }
 
 /// Checks that a script that one node has loaded or flushed is loaded or flushed on all nodes.
-fn script_cache(clients: &mut [RawClient]) -> anyhow::Result<()> {
+#[test]
+fn script_cache_is_shared_by_all_nodes() -> anyhow::Result<()> {
+    supervise!();
     const SOURCE: &str = "return redis.call('INCR', KEYS[1])";
     const DIGEST: &str = "61636018f4e6b5817b89791bbed242f93fa089e3";
+    let dev = TestCluster::start(3)?;
+    let mut clients = connect(&dev, 0..3)?;
     let (exists, call) = (format!("SCRIPT EXISTS {DIGEST}"), format!("EVALSHA {DIGEST} 1 calls"));
     // The second round loads a script that was flushed.
     for round in 0..2 {
@@ -126,20 +136,15 @@ fn second_key(client: &mut RawClient) -> anyhow::Result<()> {
 }
 
 /// Checks that a script has the permissions of its caller, whichever node runs it.
-fn permissions(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
-    let config = dev.node_dir(0).join("gramme.toml");
+fn permissions(dev: &TestCluster, at: usize) -> anyhow::Result<()> {
     let log_in = |name: &str, options: &[&str]| -> anyhow::Result<RawClient> {
-        let args = [&["user", "add", name, "--config", text(&config)?], options].concat();
-        let printed = output(text(&programs.gramme)?, &args)?;
-        let secret = printed.lines().next().context("gramme user add printed no secret")?;
-        let mut client = RawClient::connect(dev.redis(0))?;
-        client.expect(&format!("AUTH {secret}\nSELECT 1"), "+OK|+OK|")?;
+        let mut client = super::log_in(dev, at, &[&[format!("{name}{at}").as_str()], options].concat())?;
+        client.expect("SELECT 1", "+OK|")?;
         Ok(client)
     };
     let mut admin = log_in("root", &["--role", "admin"])?;
     let mut writer = log_in("writer", &["--role", "write", "--bucket", "1"])?;
     let mut reader = log_in("reader", &["--role", "read", "--bucket", "1"])?;
-    // Different nodes coordinate these keys.
     for key in 0..10 {
         let keys = format!("1 {key}");
         writer.expect(&eval("return redis.call('SET', KEYS[1], 'kept')", &keys), "+OK|")?;

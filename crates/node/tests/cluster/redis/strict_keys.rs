@@ -3,22 +3,28 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, ensure};
-
-use super::raw::RawClient;
-use crate::cluster::dev::{wait_for, wait_until_peers_down};
-use crate::cluster::processes::ProxiedCluster;
-use crate::cluster::programs::Programs;
-use crate::cluster::proxy::PathFaults;
-use crate::run::{output, text};
+use gramme_testkit::proxy::PathFaults;
+use gramme_testkit::redis::RawClient;
+use gramme_testkit::{TestCluster, supervise, wait_for};
 
 const PROPS: &str = "/types/redis/buckets/0/props";
 
-pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let cluster = ProxiedCluster::start_with(&programs.gramme, 3, "fjall")?;
-    let (node, gramme) = (cluster.http(0), text(&programs.gramme)?);
-    let props = |setting: &str| {
-        output(gramme, &["props", "--type", "redis", "0", setting, "--endpoint", cluster.address(0)])
-    };
+/// Sets a property of database 0, and returns all its properties.
+fn props(cluster: &TestCluster, setting: &str) -> anyhow::Result<String> {
+    cluster.run(&["props", "--type", "redis", "0", setting])
+}
+
+/// Makes locks strict, and connects to two nodes.
+fn strict_clients(cluster: &TestCluster) -> anyhow::Result<[RawClient; 2]> {
+    props(cluster, "strict_keys=lock:* *_LOCK")?;
+    Ok([RawClient::connect(cluster.redis(0))?, RawClient::connect(cluster.redis(1))?])
+}
+
+#[test]
+fn patterns_cannot_change_for_existing_keys() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(3)?;
+    let node = cluster.http(0);
     let rejects = |method: &str, path: &str, body: &str, reason: &str| -> anyhow::Result<()> {
         let response = node.send(method, path, &[], body.as_bytes())?;
         let error = response.json()?.to_string();
@@ -35,7 +41,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     rejects("PUT", "/types/redis/buckets/scripts/props", locks, "databases")?;
     rejects("PUT", "/buckets/0/props", locks, "databases")?;
     one.expect("DEL lock:old", ":1|")?;
-    let shown = props("strict_keys=lock:* *_LOCK")?;
+    let shown = props(&cluster, "strict_keys=lock:* *_LOCK")?;
     ensure!(shown.contains("strict_keys=lock:* *_LOCK"), "{shown}");
 
     other.expect("SET a_LOCK 1 NX\nSET a 1", "+OK|+OK|")?;
@@ -43,27 +49,34 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     node.get("/types/strict/buckets/0/keys/a_LOCK")?.assert_status(200)?;
     node.get("/types/redis/buckets/0/keys/a_LOCK")?.assert_status(404)?;
     rejects("PUT", PROPS, locks, "a_LOCK")?;
-    rejects("DELETE", PROPS, "", "a_LOCK")?;
+    rejects("DELETE", PROPS, "", "a_LOCK")
+}
 
-    props("read_only=true")?;
+#[test]
+fn read_only_database_rejects_strict_writes() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(3)?;
+    let [mut one, mut other] = strict_clients(&cluster)?;
+    other.expect("SET a_LOCK 1 NX", "+OK|")?;
+    props(&cluster, "read_only=true")?;
     one.expect("GET a_LOCK\nDEL a_LOCK", "$1|1|-REJECTED")?;
-    props("read_only=false")?;
+    props(&cluster, "read_only=false")?;
+    one.expect("DEL a_LOCK", ":1|")
+}
 
-    scripts_and_transactions(&mut one, &mut other)?;
-    // Neither key is on the side that its name refers to.
-    for path in ["/types/redis/buckets/0/keys/lock:hidden", "/types/strict/buckets/0/keys/hidden"] {
-        node.put(path, &[], b"1")?.assert_status(204)?;
-    }
-    listings(&mut one, &mut other)?;
-
-    props("r=1")?;
-    props("w=1")?;
+#[test]
+fn only_the_majority_serves_strict_keys() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::builder(3).proxy().start()?;
+    let [mut one, mut other] = strict_clients(&cluster)?;
+    props(&cluster, "r=1")?;
+    props(&cluster, "w=1")?;
     one.expect("SET lock:held 1", "+OK|")?;
     for (from, to) in [(0, 1), (1, 0), (0, 2), (2, 0)] {
-        cluster.proxy.set(from, to, PathFaults { is_blocked: true, ..PathFaults::default() });
+        cluster.proxy().set(from, to, PathFaults { is_blocked: true, ..PathFaults::default() });
     }
-    wait_until_peers_down(&node, 2)?;
-    wait_until_peers_down(&cluster.http(1), 1)?;
+    cluster.http(0).wait_until_peers_down(2)?;
+    cluster.http(1).wait_until_peers_down(1)?;
     one.expect("SET plain 1\nGET plain", "+OK|$1|1|")?;
     one.expect("GET lock:held", "-TRYAGAIN")?;
     one.expect("SET lock:free 1 NX", "-")?;
@@ -71,7 +84,11 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn scripts_and_transactions(one: &mut RawClient, other: &mut RawClient) -> anyhow::Result<()> {
+#[test]
+fn scripts_and_transactions_use_strict_keys() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(3)?;
+    let [mut one, mut other] = strict_clients(&cluster)?;
     one.expect("EVAL return_SP_redis.call('incr',KEYS[1]) 1 lock:n", ":1|")?;
     other.expect("EVAL return_SP_redis.call('incr','lock:n') 0", ":2|")?;
     one.expect("EVAL_RO return_SP_redis.call('get',KEYS[1]) 1 lock:n", "$1|2|")?;
@@ -90,7 +107,15 @@ fn scripts_and_transactions(one: &mut RawClient, other: &mut RawClient) -> anyho
     Ok(())
 }
 
-fn listings(one: &mut RawClient, other: &mut RawClient) -> anyhow::Result<()> {
+#[test]
+fn listings_include_strict_and_plain_keys() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(3)?;
+    let [mut one, mut other] = strict_clients(&cluster)?;
+    // Neither key is on the side that its name refers to.
+    for path in ["/types/redis/buckets/0/keys/lock:hidden", "/types/strict/buckets/0/keys/hidden"] {
+        cluster.http(0).put(path, &[], b"1")?.assert_status(204)?;
+    }
     one.expect("KEYS *hidden", "*0|")?;
     one.expect("FLUSHDB\nDBSIZE", "+OK|:0|")?;
     let names: BTreeSet<String> = (0..150).flat_map(|at| [format!("k{at}"), format!("lock:{at}")]).collect();
@@ -99,7 +124,7 @@ fn listings(one: &mut RawClient, other: &mut RawClient) -> anyhow::Result<()> {
     other.expect("DBSIZE\nKEYS *149", ":300|*2|")?;
     let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
     for call in 0.. {
-        let client = if call % 2 == 0 { &mut *one } else { &mut *other };
+        let client = if call % 2 == 0 { &mut one } else { &mut other };
         let reply = client.query(&format!("SCAN {cursor}"))?;
         let mut words = reply.split_terminator('|').filter(|word| !word.starts_with(['*', '$']));
         words.next().context("no cursor")?.clone_into(&mut cursor);

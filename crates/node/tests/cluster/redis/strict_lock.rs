@@ -7,26 +7,23 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
-
-use super::set_strict_keys;
-use crate::cluster::dev::wait_for;
-use crate::cluster::processes::ProxiedCluster;
-use crate::cluster::programs::Programs;
-use crate::cluster::proxy::PathFaults;
-use crate::run::{ChildGuard, root};
+use gramme_testkit::proxy::PathFaults;
+use gramme_testkit::redis::set_strict_keys;
+use gramme_testkit::{TestCluster, wait_for};
+use xtask::run::{ChildGuard, root};
 
 const NODES: usize = 3;
 /// How often each lock must be granted during each fault, and after it.
 const GRANTS: u64 = 5;
 
 /// Runs the test with a Python interpreter that has redis-py.
-pub(crate) fn run(programs: &Programs, python: &Path) -> anyhow::Result<()> {
-    let mut cluster = ProxiedCluster::start_with(&programs.gramme, NODES, "fjall")?;
+pub(crate) fn run(python: &Path) -> anyhow::Result<()> {
+    let mut cluster = TestCluster::builder(NODES).plaintext().proxy().start()?;
     set_strict_keys(&cluster.http(0), "lock:*")?;
     let mut clients = ChildGuard(
         Command::new(python)
             .arg(root().join("xtask/applications/strict_lock.py"))
-            .args((0..NODES).map(|at| cluster.redis(at)))
+            .args((0..NODES).map(|at| &cluster.redis(at).address))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?,
@@ -54,9 +51,9 @@ pub(crate) fn run(programs: &Programs, python: &Path) -> anyhow::Result<()> {
             cluster.wait_until_peer_down((victim + 1) % NODES)?;
             wait_for_grants()?;
             if is_killed {
-                cluster.restart(victim, &[])?;
+                cluster.restart(victim)?;
             }
-            cluster.proxy.heal();
+            cluster.proxy().heal();
             cluster.wait_until_ready()?;
             wait_for_grants()?;
         }

@@ -1,8 +1,7 @@
 //! Compares two replies, ignoring only what can differ between two correct servers.
 
 use anyhow::bail;
-
-use super::connection::Frame;
+use gramme_testkit::redis::Frame;
 
 /// The largest accepted difference between two times, in seconds. The servers run a command one after the
 /// other.

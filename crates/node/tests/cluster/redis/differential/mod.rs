@@ -8,23 +8,22 @@
 //! The test needs a Redis server, so it is not required for every change.
 
 mod compare;
-mod connection;
 mod inputs;
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
+use gramme_testkit::ports::free_port;
+use gramme_testkit::redis::{Frame, RawClient};
+use gramme_testkit::{Endpoint, TestCluster, supervise, wait_for};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use xtask::cluster::parameter;
+use xtask::run::{ChildGuard, output};
 
 use self::compare::Comparison;
-use self::connection::{Connection, Frame};
 use self::inputs::{Grammar, Script, Template, choose, words};
-use crate::cluster::dev::{DevCluster, wait_for};
-use crate::cluster::ports::free_port;
-use crate::cluster::programs::Programs;
-use crate::run::{ChildGuard, output};
 
 const NODES: usize = 3;
 const STEPS_PER_KEY: usize = 20;
@@ -37,8 +36,26 @@ const OPTIONAL_WORDS: [(&str, &str); 4] = [
     ("DELIFEQ", "DELIFEQ probe a"),
 ];
 
+mod on_demand {
+    use super::*;
+
+    #[test]
+    fn replies_match_the_reference() -> anyhow::Result<()> {
+        supervise!(std::time::Duration::MAX);
+        let seed = parameter("SEED").unwrap_or_else(|_| rand::random());
+        run(&parameter::<String>("REFERENCE")?, seed, parameter("KEYS")?)
+    }
+}
+
+/// Connects to a server, and selects the given version of the protocol.
+fn open(server: &Endpoint, version: u8) -> anyhow::Result<RawClient> {
+    let mut client = RawClient::connect(server)?;
+    client.expect(&format!("HELLO {version}"), if version == 2 { "*" } else { "%" })?;
+    Ok(client)
+}
+
 /// Runs the corpus, and random commands on `keys` keys, in both versions of the protocol.
-pub(crate) fn run(programs: &Programs, reference: &str, seed: u64, keys: usize) -> anyhow::Result<()> {
+fn run(reference: &str, seed: u64, keys: usize) -> anyhow::Result<()> {
     let release = output(reference, &["--version"])
         .context("this test needs Redis 7 or later; install redis-server, or set --reference")?;
     println!("seed {seed}, reference {}", release.trim());
@@ -46,23 +63,23 @@ pub(crate) fn run(programs: &Programs, reference: &str, seed: u64, keys: usize) 
     let mut server = Command::new(reference);
     server.args(["--bind", "127.0.0.1", "--port", &port, "--save", ""]).current_dir(directory.path());
     let _server = ChildGuard(server.stdout(Stdio::null()).spawn()?);
-    let address = format!("127.0.0.1:{port}");
-    wait_for("the reference server accepts connections", || Connection::open(&address, 2).is_ok())?;
+    let address = Endpoint::from(&format!("127.0.0.1:{port}"));
+    wait_for("the reference server accepts connections", || open(&address, 2).is_ok())?;
     let mut missing = Vec::new();
     for (word, probe) in OPTIONAL_WORDS {
-        if Connection::open(&address, 2)?.call(&words(probe)?)?.is_error() {
+        if open(&address, 2)?.call(&words(probe)?)?.is_error() {
             println!("skipping {word}, which the reference does not support");
             missing.push(word);
         }
     }
     let (grammar, scripts) = (Grammar::load(&missing)?, inputs::scripts(&missing)?);
-    let dev = DevCluster::bootstrap(&programs.gramme, NODES)?;
+    let dev = TestCluster::start(NODES)?;
     let (mut rng, mut mismatches) = (StdRng::seed_from_u64(seed), BTreeMap::new());
     for version in [2, 3] {
         super::pubsub::compare(dev.redis(0), &address, version)?;
         let mut clients = Vec::new();
         for at in 0..NODES {
-            clients.push([Connection::open(dev.redis(at), version)?, Connection::open(&address, version)?]);
+            clients.push([open(dev.redis(at), version)?, open(&address, version)?]);
         }
         let mut tester = Tester {
             grammar: &grammar,
@@ -107,7 +124,7 @@ struct Tester<'a> {
     grammar: &'a Grammar,
     rng: &'a mut StdRng,
     /// For each node, a connection to it and a connection to the reference.
-    clients: Vec<[Connection; 2]>,
+    clients: Vec<[RawClient; 2]>,
     /// The index of the client that runs the current step.
     turn: usize,
     key: String,

@@ -1,0 +1,198 @@
+//! A load generator for the Redis protocol that serves many connections with one thread.
+//!
+//! It shares the machine with the servers, and is built without optimization. It therefore sends encoded requests,
+//! only finds the end of each reply, and sleeps in `poll` between events.
+
+use std::collections::VecDeque;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use anyhow::{bail, ensure};
+use gramme_testkit::WAIT_TIMEOUT;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use super::common::Sample;
+use super::servers::Cluster;
+
+/// One or more encoded commands that are sent together.
+pub(super) struct Request {
+    pub(super) encoded: String,
+    pub(super) replies: usize,
+}
+
+/// The outcome of a request.
+pub(super) struct Completion {
+    pub(super) started_at: Instant,
+    pub(super) latency: Duration,
+    /// The first error among the replies.
+    pub(super) error: Option<String>,
+}
+
+/// A connection with a request in flight.
+struct Busy {
+    stream: TcpStream,
+    input: Vec<u8>,
+    replies: usize,
+    started_at: Instant,
+}
+
+impl Busy {
+    /// Returns the outcome of the request, or `None` if a reply is incomplete.
+    fn completion(&self) -> Option<Completion> {
+        let (mut rest, mut error) = (&self.input[..], None);
+        for _ in 0..self.replies {
+            let (reply, later) = rest.split_at(reply_length(rest)?);
+            if reply.starts_with(b"-") && error.is_none() {
+                error = Some(String::from_utf8_lossy(reply).trim_end().to_owned());
+            }
+            rest = later;
+        }
+        Some(Completion { started_at: self.started_at, latency: self.started_at.elapsed(), error })
+    }
+}
+
+/// Returns the length of the first RESP2 reply in `input`, or `None` if it is incomplete.
+fn reply_length(input: &[u8]) -> Option<usize> {
+    let line = input.iter().position(|byte| *byte == b'\n')? + 1;
+    let count = input.get(1..line).and_then(|digits| std::str::from_utf8(digits).ok());
+    match (input[0], count.and_then(|digits| digits.trim_end().parse::<usize>().ok())) {
+        (b'$', Some(bytes)) => Some(line + bytes + 2).filter(|length| *length <= input.len()),
+        (b'*', Some(count)) => (0..count).try_fold(line, |at, _| Some(at + reply_length(&input[at..])?)),
+        _ => Some(line),
+    }
+}
+
+/// Connections that each have at most one request in flight, and are used in turn.
+pub(super) struct Connections {
+    idle: VecDeque<TcpStream>,
+    busy: Vec<Busy>,
+    buffer: Vec<u8>,
+}
+
+impl Connections {
+    /// Opens `count` connections, divided evenly among `addresses`, and waits until all are accepted.
+    pub(super) fn open(addresses: &[&str], count: usize) -> anyhow::Result<Self> {
+        let mut idle = VecDeque::new();
+        for address in addresses.iter().cycle().take(count) {
+            let (mut stream, mut pong) = (TcpStream::connect(*address)?, [0; 7]);
+            stream.set_nodelay(true)?;
+            stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
+            stream.set_write_timeout(Some(WAIT_TIMEOUT))?;
+            stream.write_all(b"*1\r\n$4\r\nPING\r\n")?;
+            stream.read_exact(&mut pong)?;
+            ensure!(pong == *b"+PONG\r\n", "{address} rejected a connection");
+            idle.push_back(stream);
+        }
+        Ok(Self { idle, busy: Vec::new(), buffer: vec![0; 16 << 10] })
+    }
+
+    pub(super) fn has_idle(&self) -> bool {
+        !self.idle.is_empty()
+    }
+
+    /// Sends a request whose latency counts from `started_at`. Fails if no connection is idle.
+    pub(super) fn send(&mut self, request: &Request, started_at: Instant) -> anyhow::Result<()> {
+        let Some(mut stream) = self.idle.pop_front() else { bail!("no connection is idle") };
+        stream.write_all(request.encoded.as_bytes())?;
+        self.busy.push(Busy { stream, input: Vec::new(), replies: request.replies, started_at });
+        Ok(())
+    }
+
+    /// Waits up to `timeout` for input, and returns the requests that it completes.
+    pub(super) fn receive(&mut self, timeout: Duration) -> anyhow::Result<Vec<Completion>> {
+        let mut polled: Vec<PollFd<'_>> =
+            self.busy.iter().map(|busy| PollFd::new(&busy.stream, PollFlags::IN)).collect();
+        if poll(&mut polled, Some(&Timespec::try_from(timeout)?))? == 0 {
+            let is_stuck = self.busy.iter().any(|busy| busy.started_at.elapsed() > WAIT_TIMEOUT);
+            ensure!(!is_stuck, "a request got no reply within {WAIT_TIMEOUT:?}");
+        }
+        // In descending order, a removal does not move a connection that is still to be read.
+        let ready: Vec<usize> =
+            (0..polled.len()).rev().filter(|at| !polled[*at].revents().is_empty()).collect();
+        let mut completions = Vec::new();
+        for at in ready {
+            let busy = &mut self.busy[at];
+            let bytes = busy.stream.read(&mut self.buffer)?;
+            ensure!(bytes > 0, "the server closed a connection");
+            busy.input.extend_from_slice(&self.buffer[..bytes]);
+            if let Some(completion) = busy.completion() {
+                completions.push(completion);
+                self.idle.push_back(self.busy.swap_remove(at).stream);
+            }
+        }
+        Ok(completions)
+    }
+}
+
+/// Clients that cycle through a list of requests, and each wait for a reply before they send the next.
+pub(super) struct ClosedLoop {
+    connections: Connections,
+    requests: Vec<Request>,
+    /// The number of requests that were sent in all runs.
+    sent: usize,
+    processes: Vec<u32>,
+}
+
+impl ClosedLoop {
+    pub(super) fn new(cluster: &Cluster, connections: Connections, requests: Vec<Request>) -> Self {
+        Self { connections, requests, sent: 0, processes: cluster.process_ids() }
+    }
+
+    /// Sends each request once.
+    pub(super) fn run_once(&mut self) -> anyhow::Result<()> {
+        let count = self.requests.len();
+        self.run_while(|sent| sent < count).map(drop)
+    }
+
+    /// Sends requests for `duration`, but at least one, and returns their latencies.
+    pub(super) fn run_for(&mut self, duration: Duration) -> anyhow::Result<Vec<Duration>> {
+        let started_at = Instant::now();
+        self.run_while(|sent| sent == 0 || started_at.elapsed() < duration)
+    }
+
+    /// Sends requests for `duration`, and measures their cost.
+    pub(super) fn measure(&mut self, duration: Duration) -> anyhow::Result<Sample> {
+        Sample::from_run(&self.processes.clone(), || self.run_for(duration))
+    }
+
+    /// Sends requests while `should_send` returns `true` for the number sent, and waits for all replies. Fails if a
+    /// reply is an error.
+    fn run_while(&mut self, should_send: impl Fn(usize) -> bool) -> anyhow::Result<Vec<Duration>> {
+        let (first, mut latencies) = (self.sent, Vec::new());
+        loop {
+            while self.connections.has_idle() && should_send(self.sent - first) {
+                self.connections.send(&self.requests[self.sent % self.requests.len()], Instant::now())?;
+                self.sent += 1;
+            }
+            if latencies.len() == self.sent - first {
+                return Ok(latencies);
+            }
+            for completion in self.connections.receive(WAIT_TIMEOUT)? {
+                if let Some(error) = completion.error {
+                    bail!("a request failed: {error}");
+                }
+                latencies.push(completion.latency);
+            }
+        }
+    }
+}
+
+/// Returns `length` random lowercase letters, which a storage engine cannot compress much.
+pub(super) fn random_letters(length: usize) -> String {
+    (0..length).map(|_| char::from(rand::random_range(b'a'..=b'z'))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reply_ends_at_its_last_byte() {
+        for reply in ["+OK\r\n", ":12\r\n", "$-1\r\n", "$2\r\n\r\n\r\n", "*0\r\n", "*2\r\n$1\r\na\r\n:1\r\n"]
+        {
+            assert_eq!(reply_length(format!("{reply}+OK\r\n").as_bytes()), Some(reply.len()));
+            assert!((0..reply.len()).all(|end| reply_length(&reply.as_bytes()[..end]).is_none()), "{reply}");
+        }
+    }
+}

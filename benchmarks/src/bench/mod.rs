@@ -1,0 +1,222 @@
+//! `cargo xtask bench`: the benchmarks that produce the tables in `docs/benchmarks.md`.
+
+mod admission;
+mod atomic;
+mod collections;
+pub(crate) mod common;
+mod compare;
+mod engines;
+mod failover;
+mod groups;
+mod instructions;
+mod load;
+mod nodes;
+mod pubsub;
+mod rebalance;
+mod redis;
+mod requests;
+mod servers;
+mod shards;
+mod store;
+mod strict;
+mod table;
+mod tail;
+mod watch;
+
+use std::num::{NonZeroU32, NonZeroUsize};
+use std::path::PathBuf;
+
+use clap::{Args as ClapArgs, Subcommand};
+use xtask::run::build;
+
+use self::common::{RowSelection, example};
+use self::servers::Comparison;
+
+#[derive(Debug, ClapArgs)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(crate) struct Args {
+    /// Measure this `gramme` binary instead of building one
+    #[arg(long, global = true, value_name = "PROGRAM")]
+    binary: Option<PathBuf>,
+    #[command(subcommand)]
+    what: Option<BenchCommand>,
+    #[command(flatten)]
+    rows: RowSelection,
+}
+
+#[derive(Debug, Subcommand)]
+enum BenchCommand {
+    /// Count the allocations and instructions of a put and a get, and compare them with docs/benchmarks.md
+    Path {
+        /// Use the test build instead of the `dist` profile (the baseline requires the environment variables
+        /// of .ci/run)
+        #[arg(long)]
+        test_build: bool,
+    },
+    /// Measure the cost and speed of gossip in simulations of 10, 100 and 1,000 members
+    Gossip,
+    /// Measure the reads and traffic of an anti-entropy exchange between two replicas, and the cost of the
+    /// Merkle tree
+    Antientropy,
+    /// Measure how node recovery and a threefold overload affect clients
+    Admission {
+        /// Number of keys to recover
+        #[arg(long, default_value_t = 50_000)]
+        keys: u64,
+    },
+    /// Measure the cost of adding a node, and of a large ring
+    Rebalance {
+        /// Number of keys in the cluster
+        #[arg(long, default_value_t = 50_000)]
+        keys: u64,
+    },
+    /// Measure the startup time and idle CPU usage of large clusters on this machine
+    Nodes {
+        /// Cluster sizes to measure, in sequence
+        #[arg(default_values_t = [10, 40, 100])]
+        nodes: Vec<usize>,
+    },
+    /// Measure how evenly a node's work is spread over its worker threads
+    Workers {
+        /// Worker thread counts to measure, in sequence
+        #[arg(default_values_t = [1, 2, 4])]
+        worker_threads: Vec<u8>,
+        /// Number of nodes in each cluster
+        #[arg(long, default_value_t = 3)]
+        nodes: usize,
+        /// Number of runs for each thread count
+        #[arg(long, default_value_t = 3)]
+        rounds: usize,
+    },
+    /// Compare the Redis interface with the native client, and with Redis and Valkey if installed (needs
+    /// redis-benchmark)
+    Redis,
+    /// Measure tail latency at 4,000 requests per second, on a new cluster for each run
+    Tail {
+        #[command(flatten)]
+        comparison: Comparison,
+        /// Number of runs for each server
+        #[arg(long, default_value = "3")]
+        rounds: NonZeroUsize,
+        /// Duration of each run, in seconds. Runs of more than 30 seconds also report background work
+        #[arg(long, default_value = "6")]
+        seconds: NonZeroU32,
+    },
+    /// Measure the CPU time and thread wake-ups of GET and SET without pipelining
+    Requests {
+        #[command(flatten)]
+        comparison: Comparison,
+        /// Number of slices of each load
+        #[arg(long, default_value = "15")]
+        rounds: NonZeroUsize,
+    },
+    /// Compare the cost of commands on collections of 10 and 10,000 members
+    Collections {
+        #[command(flatten)]
+        comparison: Comparison,
+        /// Number of slices of each load
+        #[arg(long, default_value = "5")]
+        rounds: NonZeroUsize,
+    },
+    /// Measure pub/sub at 10,000 messages per second, during a flood, and with a subscriber that never reads
+    Pubsub,
+    /// Measure a Lua script on one key, and the cost of routing INCR to the key's coordinator
+    Atomic {
+        /// Also compare the CPU time of plain SET and GET with this `gramme` binary
+        #[arg(long, value_name = "PROGRAM")]
+        against: Option<PathBuf>,
+    },
+    /// Compare compare-and-set on strict keys with a plain put and with etcd's transaction (needs etcd)
+    Strict {
+        /// The etcd server to compare with
+        #[arg(long, value_name = "PROGRAM", default_value = "etcd")]
+        etcd: PathBuf,
+    },
+    /// Measure range queries on a key group, and the anti-entropy traffic of a frequently written key group
+    Groups {
+        /// Duration of the write phase, in seconds
+        #[arg(long, default_value_t = 600)]
+        seconds: u64,
+    },
+    /// Measure the delay of watches, and the CPU usage of 10,000 idle watches
+    Watch {
+        /// Also compare puts that nobody watches with this `gramme` binary
+        #[arg(long, value_name = "PROGRAM")]
+        against: Option<PathBuf>,
+    },
+    /// Measure client latency and errors when one of three nodes is killed or paused
+    Failover {
+        /// Also measure this `gramme` binary
+        #[arg(long, value_name = "PROGRAM")]
+        against: Option<PathBuf>,
+    },
+    /// Measure inserts, cold reads and node startup with a large data set
+    Store {
+        /// Number of keys
+        #[arg(long, default_value_t = 300_000)]
+        keys: u64,
+    },
+    /// Compare the storage engines by insert rate, read cost, memory, disk usage and startup time
+    Engines {
+        /// Number of keys
+        #[arg(long, default_value_t = 1_000_000)]
+        keys: u64,
+        /// Measure only this engine
+        #[arg(long)]
+        only: Option<String>,
+    },
+    /// Compare this build with another build by alternating between them, and print the ratios
+    Against {
+        /// Path to the other build's `gramme` binary
+        program: PathBuf,
+        /// Use the other build's own `gramme bench`, for builds with an incompatible native protocol
+        #[arg(long)]
+        own_load: bool,
+        /// Number of runs for each build
+        #[arg(long, default_value_t = 5)]
+        rounds: usize,
+        #[command(flatten)]
+        rows: RowSelection,
+    },
+}
+
+pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
+    let gramme = || args.binary.clone().map_or_else(gramme, Ok);
+    match &args.what {
+        None => table::run(&gramme()?, &args.rows),
+        Some(BenchCommand::Path { test_build }) => instructions::run(*test_build),
+        Some(BenchCommand::Gossip) => example("gramme-gossip", "measure"),
+        Some(BenchCommand::Antientropy) => example("gramme-replica", "repair_cost"),
+        Some(BenchCommand::Admission { keys }) => admission::run(&gramme()?, *keys),
+        Some(BenchCommand::Rebalance { keys }) => rebalance::run(&gramme()?, *keys),
+        Some(BenchCommand::Nodes { nodes }) => nodes::run(&gramme()?, nodes),
+        Some(BenchCommand::Workers { worker_threads, nodes, rounds }) => {
+            shards::run(&gramme()?, worker_threads, *nodes, *rounds)
+        }
+        Some(BenchCommand::Groups { seconds }) => groups::run(&gramme()?, *seconds),
+        Some(BenchCommand::Watch { against }) => watch::run(&gramme()?, against.as_deref()),
+        Some(BenchCommand::Redis) => redis::run(&gramme()?, 3),
+        Some(BenchCommand::Tail { comparison, rounds, seconds }) => {
+            tail::run(&comparison.programs(&gramme()?), rounds.get(), seconds.get())
+        }
+        Some(BenchCommand::Requests { comparison, rounds }) => {
+            requests::run(&comparison.programs(&gramme()?), rounds.get())
+        }
+        Some(BenchCommand::Collections { comparison, rounds }) => {
+            collections::run(&comparison.programs(&gramme()?), rounds.get())
+        }
+        Some(BenchCommand::Pubsub) => pubsub::run(&gramme()?),
+        Some(BenchCommand::Atomic { against }) => atomic::run(&gramme()?, against.as_deref()),
+        Some(BenchCommand::Strict { etcd }) => strict::run(&gramme()?, etcd),
+        Some(BenchCommand::Failover { against }) => failover::run(&gramme()?, against.as_deref()),
+        Some(BenchCommand::Store { keys }) => store::run(&gramme()?, *keys),
+        Some(BenchCommand::Engines { keys, only }) => engines::run(&gramme()?, *keys, only.as_deref()),
+        Some(BenchCommand::Against { program, own_load, rounds, rows }) => {
+            compare::run(&gramme()?, program, *own_load, *rounds, rows)
+        }
+    }
+}
+
+fn gramme() -> anyhow::Result<PathBuf> {
+    build("gramme-node", &["--bin", "gramme"], true)
+}

@@ -1,0 +1,25 @@
+//! The measurements of real processes that `cargo xtask bench`, `figures` and `soak` run.
+#![forbid(unsafe_code)]
+#![allow(clippy::print_stdout, reason = "command-line tool")]
+
+mod bench;
+mod figures;
+mod soak;
+
+use clap::Parser;
+
+#[derive(Debug, Parser)]
+#[command(bin_name = "cargo xtask")]
+enum Command {
+    Bench(bench::Args),
+    Figures,
+    Soak(soak::Args),
+}
+
+fn main() -> anyhow::Result<()> {
+    match Command::parse() {
+        Command::Bench(args) => bench::run(&args),
+        Command::Figures => figures::run(),
+        Command::Soak(args) => soak::run(&args),
+    }
+}
