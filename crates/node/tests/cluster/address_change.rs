@@ -8,30 +8,30 @@ use rustix::process::Signal;
 #[test]
 fn new_addresses_are_learned_and_survive_restarts() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = TestCluster::start(3)?;
+    let mut cluster = TestCluster::start(3)?;
     // Move the nodes one at a time until every address in the ring file is stale, and then move the first
     // node again.
     for at in [0, 1, 2, 0] {
-        dev.stop(at, Signal::TERM)?;
-        change_port(&dev, at)?;
-        dev.restart(at)?;
-        dev.wait_until_ready()?;
-        dev.http(at).put("/buckets/b/keys/k?w=3", &[], b"x")?.assert_status(204)?;
+        cluster.stop(at, Signal::TERM)?;
+        change_port(&cluster, at)?;
+        cluster.restart(at)?;
+        cluster.wait_until_ready()?;
+        cluster.http(at).put("/buckets/b/keys/k?w=3", &[], b"x")?.assert_status(204)?;
     }
     // The new addresses survive restarts.
     for at in 0..3 {
-        dev.kill(at)?;
+        cluster.kill(at)?;
     }
     for at in 0..3 {
-        dev.restart(at)?;
+        cluster.restart(at)?;
     }
-    dev.wait_until_ready()?;
-    dev.http(1).get("/buckets/b/keys/k?r=3")?.assert_status(300).map(drop)
+    cluster.wait_until_ready()?;
+    cluster.http(1).get("/buckets/b/keys/k?r=3")?.assert_status(300).map(drop)
 }
 
 /// Changes a node's QUIC address in its configuration file to a port that its peers do not know.
-fn change_port(dev: &TestCluster, at: usize) -> anyhow::Result<()> {
-    let path = dev.config(at);
+fn change_port(cluster: &TestCluster, at: usize) -> anyhow::Result<()> {
+    let path = cluster.config(at);
     let text = std::fs::read_to_string(&path)?;
     let line = text
         .lines()

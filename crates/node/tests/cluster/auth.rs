@@ -32,9 +32,9 @@ const PROTECTED_REQUESTS: [(&str, &str); 12] = [
 #[test]
 fn http_rejects_invalid_secrets() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(1)?;
-    let node = dev.http(0);
-    let user = |args: &[&str]| dev.admin(0, &[&["user"], args].concat());
+    let cluster = TestCluster::start(1)?;
+    let node = cluster.http(0);
+    let user = |args: &[&str]| cluster.admin(0, &[&["user"], args].concat());
     let admin = user(&["add", "ada", "--role", "admin"])?;
     node.send("PUT", "/buckets/fruit/keys/apple", &secret(&bearer(&admin)), b"red")?.assert_status(204)?;
     let revoked = user(&["add", "eve", "--role", "admin"])?;
@@ -95,14 +95,14 @@ fn assert_unauthorized(node: &HttpClient, wrong: &str) -> anyhow::Result<()> {
 #[test]
 fn quic_rejects_foreign_and_expired_certificates() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(1)?;
+    let cluster = TestCluster::start(1)?;
     let other = TestCluster::start(1)?;
     let credentials = |directory: &std::path::Path, cert: &str, key: &str| json!({ "cert": directory.join(cert), "key": directory.join(key) });
     let foreign = other.node_dir(0);
-    ensure!(is_served(&write_cluster_json(&dev, &json!({}))?)?, "the cluster's own client was rejected");
+    ensure!(is_served(&write_cluster_json(&cluster, &json!({}))?)?, "the cluster's own client was rejected");
     let certificate = ["certificate", "issue-client", "joe", "--ttl", "1s", "--dir"];
-    let short = dev.state.path().join("short");
-    dev.admin(0, &[&certificate[..], &[&text(&short)]].concat())?;
+    let short = cluster.state.path().join("short");
+    cluster.admin(0, &[&certificate[..], &[&text(&short)]].concat())?;
     // Wait for the certificate to expire.
     std::thread::sleep(Duration::from_secs(2));
     for (who, with) in [
@@ -117,7 +117,7 @@ fn quic_rejects_foreign_and_expired_certificates() -> anyhow::Result<()> {
         ),
         ("a client with an expired certificate", credentials(&short, "client.pem", "client.key")),
     ] {
-        ensure!(!is_served(&write_cluster_json(&dev, &with)?)?, "{who} was accepted");
+        ensure!(!is_served(&write_cluster_json(&cluster, &with)?)?, "{who} was accepted");
     }
     Ok(())
 }

@@ -19,27 +19,27 @@ const TTL_SECONDS: &str = "86400";
 #[test]
 fn backups_under_load_and_with_nodes_down_are_restored() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = TestCluster::start(3)?;
-    let before = fill(&dev)?;
+    let mut cluster = TestCluster::start(3)?;
+    let before = fill(&cluster)?;
     let directory = tempfile::tempdir()?;
     let backup = text(directory.path());
-    let written = while_writing(&dev, || dev.run(&["backup", &backup]).map(drop))?;
-    delete_concurrent_keys(&dev, written)?;
-    dev.kill(2)?;
-    let node = dev.http(0);
+    let written = while_writing(&cluster, || cluster.run(&["backup", &backup]).map(drop))?;
+    delete_concurrent_keys(&cluster, written)?;
+    cluster.kill(2)?;
+    let node = cluster.http(0);
     node.wait_until_peers_down(1)?;
     node.put("/buckets/late/keys/one", &[], b"written later")?.assert_status(204)?;
     node.send("DELETE", "/buckets/all/keys/7", &[], &[])?.assert_status(204)?;
     // The exit code reports that a node did not respond.
-    let printed = run_incomplete_backup(&dev, &["backup", &backup])?;
+    let printed = run_incomplete_backup(&cluster, &["backup", &backup])?;
     let changed = printed.split("; ").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<usize>().ok());
     ensure!(
         changed.is_some_and(|changed| changed < written + 3),
         "the backup copied unchanged partitions: {printed}"
     );
-    dev.kill(1)?;
+    cluster.kill(1)?;
     let rest = directory.path().join("rest");
-    run_incomplete_backup(&dev, &["backup", "--partial", &text(&rest)])?;
+    run_incomplete_backup(&cluster, &["backup", "--partial", &text(&rest)])?;
     for saved in [backup, text(&rest)] {
         restore_and_check(&saved, &before, written)?;
     }
@@ -55,8 +55,8 @@ fn users_are_restored() -> anyhow::Result<()> {
     let (old, new) = (start()?, start()?);
     let directory = tempfile::tempdir()?;
     let saved = text(directory.path());
-    let as_user = |dev: &TestCluster, secret: &str, args: &[&str], succeeds: bool, expected: &str| {
-        let mut command = dev.command();
+    let as_user = |cluster: &TestCluster, secret: &str, args: &[&str], succeeds: bool, expected: &str| {
+        let mut command = cluster.command();
         let output = command.args(args).env("GRAMME_SECRET", secret).output()?;
         let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
         ensure!(
@@ -93,14 +93,14 @@ fn users_are_restored() -> anyhow::Result<()> {
 
 /// Writes plain values, siblings, an expiring value, a tombstone and bucket properties. Returns the paths and
 /// contents of the plain values.
-fn fill(dev: &TestCluster) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
+fn fill(cluster: &TestCluster) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     let mut written = Vec::new();
     for key in 0..KEYS {
         let (path, value) = (format!("/buckets/all/keys/{key}"), format!("value {key}").into_bytes());
-        dev.http(key % 3).put(&path, &[("x-riak-meta-colour", "red")], &value)?.assert_status(204)?;
+        cluster.http(key % 3).put(&path, &[("x-riak-meta-colour", "red")], &value)?.assert_status(204)?;
         written.push((path, value));
     }
-    let node = dev.http(0);
+    let node = cluster.http(0);
     for value in ["one", "two"] {
         node.put("/buckets/some/keys/siblings", &[], value.as_bytes())?.assert_status(204)?;
         node.put("/types/lww/buckets/some/keys/last", &[], value.as_bytes())?.assert_status(204)?;
@@ -115,13 +115,13 @@ fn fill(dev: &TestCluster) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
 }
 
 /// Runs `work` while another thread writes keys, and returns the number of keys written.
-fn while_writing(dev: &TestCluster, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<usize> {
+fn while_writing(cluster: &TestCluster, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<usize> {
     let (is_done, written) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| -> anyhow::Result<()> {
             while !is_done.load(Ordering::Relaxed) {
                 let key = written.fetch_add(1, Ordering::Relaxed);
-                dev.http(1).put(&concurrent_key_path(key), &[], b"x")?.assert_status(204)?;
+                cluster.http(1).put(&concurrent_key_path(key), &[], b"x")?.assert_status(204)?;
             }
             Ok(())
         });
@@ -139,8 +139,8 @@ fn concurrent_key_path(key: usize) -> String {
 
 /// Deletes the keys written during the backup, and waits for tombstone GC to restore the previous partition
 /// digests.
-fn delete_concurrent_keys(dev: &TestCluster, written: usize) -> anyhow::Result<()> {
-    let node = dev.http(0);
+fn delete_concurrent_keys(cluster: &TestCluster, written: usize) -> anyhow::Result<()> {
+    let node = cluster.http(0);
     for key in 0..written {
         node.send("DELETE", &concurrent_key_path(key), &[], &[])?.assert_status(204)?;
     }
@@ -150,8 +150,8 @@ fn delete_concurrent_keys(dev: &TestCluster, written: usize) -> anyhow::Result<(
     })
 }
 
-fn run_incomplete_backup(dev: &TestCluster, args: &[&str]) -> anyhow::Result<String> {
-    let output = dev.command().args(args).output()?;
+fn run_incomplete_backup(cluster: &TestCluster, args: &[&str]) -> anyhow::Result<String> {
+    let output = cluster.command().args(args).output()?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
         output.status.code() == Some(5) && stderr.contains("did not respond"),
@@ -161,15 +161,15 @@ fn run_incomplete_backup(dev: &TestCluster, args: &[&str]) -> anyhow::Result<Str
 }
 
 fn restore_and_check(backup: &str, before: &[(String, Vec<u8>)], deleted: usize) -> anyhow::Result<()> {
-    let dev = TestCluster::start(1)?;
-    let node = dev.http(0);
-    dev.run(&["restore", backup])?;
+    let cluster = TestCluster::start(1)?;
+    let node = cluster.http(0);
+    cluster.run(&["restore", backup])?;
     check(&node, before)?;
     for key in 0..deleted {
         node.get(&concurrent_key_path(key))?.assert_status(404).context("a deleted key was restored")?;
     }
     // A second restore skips all values, as it would when resuming an interrupted restore.
-    let printed = dev.run(&["restore", backup])?;
+    let printed = cluster.run(&["restore", backup])?;
     ensure!(printed.starts_with("0 values written"), "{printed}");
     check(&node, before)
 }
@@ -197,15 +197,15 @@ fn check(node: &HttpClient, before: &[(String, Vec<u8>)]) -> anyhow::Result<()> 
 #[test]
 fn corrupt_backup_is_detected() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(1)?;
-    dev.run(&["put", "b/k", "value"])?;
-    let directory = &dev.state.path().join("backup");
-    dev.run(&["backup", &text(directory)])?;
+    let cluster = TestCluster::start(1)?;
+    cluster.run(&["put", "b/k", "value"])?;
+    let directory = &cluster.state.path().join("backup");
+    cluster.run(&["backup", &text(directory)])?;
     let file = std::fs::read_dir(directory.join("rows"))?.next().context("the backup has no files")??.path();
     let mut bytes = std::fs::read(&file)?;
     *bytes.last_mut().context("the backup file is empty")? ^= 1;
     std::fs::write(&file, bytes)?;
-    let mut command = dev.command();
+    let mut command = cluster.command();
     command.args(["restore", "--dry-run", &text(directory)]);
     let output = command.output()?;
     let printed = String::from_utf8_lossy(&output.stderr);

@@ -27,10 +27,10 @@ fn set(names: &[&str]) -> BTreeSet<String> {
 #[test]
 fn concurrent_writers_make_siblings() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
+    let cluster = TestCluster::start(3)?;
     let path = "/buckets/concurrent/keys/k";
     let writer = |number: usize| {
-        let http = dev.http(number % dev.nodes());
+        let http = cluster.http(number % cluster.nodes());
         std::thread::spawn(move || {
             http.put(path, &[], format!("writer-{number}").as_bytes())?.assert_status(204).map(drop)
         })
@@ -40,13 +40,13 @@ fn concurrent_writers_make_siblings() -> anyhow::Result<()> {
         writer.join().map_err(|_| anyhow::anyhow!("a writer panicked"))??;
     }
     let expected: BTreeSet<_> = (0..12).map(|number| format!("writer-{number}")).collect();
-    for at in 0..dev.nodes() {
-        ensure!(values(&dev.http(at), path)? == expected, "unexpected values through node {at}");
+    for at in 0..cluster.nodes() {
+        ensure!(values(&cluster.http(at), path)? == expected, "unexpected values through node {at}");
     }
-    let context = dev.http(0).get(path)?.context()?.to_owned();
-    dev.http(1).put(path, &[("x-gramme-context", &context)], b"merged")?.assert_status(204)?;
-    for at in 0..dev.nodes() {
-        ensure!(values(&dev.http(at), path)? == set(&["merged"]), "unexpected values through node {at}");
+    let context = cluster.http(0).get(path)?.context()?.to_owned();
+    cluster.http(1).put(path, &[("x-gramme-context", &context)], b"merged")?.assert_status(204)?;
+    for at in 0..cluster.nodes() {
+        ensure!(values(&cluster.http(at), path)? == set(&["merged"]), "unexpected values through node {at}");
     }
     Ok(())
 }
@@ -54,9 +54,9 @@ fn concurrent_writers_make_siblings() -> anyhow::Result<()> {
 #[test]
 fn old_context_does_not_supersede_unread_values() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
+    let cluster = TestCluster::start(3)?;
     let path = "/buckets/earlier/keys/k";
-    let (a, b) = (dev.http(0), dev.http(1));
+    let (a, b) = (cluster.http(0), cluster.http(1));
     // The context returned by a put covers only that put.
     let own = a.put(path, &[], b"first")?.assert_status(204)?.context()?.to_owned();
     b.put(path, &[], b"stranger")?.assert_status(204)?;
@@ -71,21 +71,21 @@ fn old_context_does_not_supersede_unread_values() -> anyhow::Result<()> {
 #[test]
 fn chained_puts_replace_only_themselves() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
+    let cluster = TestCluster::start(3)?;
     let path = "/buckets/chained/keys/k";
-    dev.http(2).put(path, &[], b"stranger")?.assert_status(204)?;
+    cluster.http(2).put(path, &[], b"stranger")?.assert_status(204)?;
     let mut context = String::new();
     for number in 0..30 {
-        let http = dev.http(number % dev.nodes());
+        let http = cluster.http(number % cluster.nodes());
         let value = format!("link-{number}");
         let headers = [("x-gramme-context", context.as_str())];
         let headers = if context.is_empty() { &headers[..0] } else { &headers[..] };
         context = http.put(path, headers, value.as_bytes())?.assert_status(204)?.context()?.to_owned();
     }
     ensure!(
-        values(&dev.http(0), path)? == set(&["link-29", "stranger"]),
+        values(&cluster.http(0), path)? == set(&["link-29", "stranger"]),
         "{:?}",
-        values(&dev.http(0), path)?
+        values(&cluster.http(0), path)?
     );
     Ok(())
 }
@@ -93,8 +93,8 @@ fn chained_puts_replace_only_themselves() -> anyhow::Result<()> {
 #[test]
 fn cart_example_loses_no_item() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let output = std::process::Command::new(example("cart")).arg(dev.cluster_json()).output();
+    let cluster = TestCluster::start(3)?;
+    let output = std::process::Command::new(example("cart")).arg(cluster.cluster_json()).output();
     let output = output.context("cannot start the example")?;
     let printed = String::from_utf8_lossy(&output.stdout);
     ensure!(

@@ -17,27 +17,27 @@ use xtask::run::{ChildGuard, succeeds};
 #[test]
 fn clone_is_rejected_and_original_keeps_serving() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    write(&dev, "before")?;
+    let cluster = TestCluster::start(3)?;
+    write(&cluster, "before")?;
     // The node with the lowest ID connects to all others, and so does its clone.
-    let first = (0..dev.nodes()).min_by_key(|at| dev.node_id(*at).ok());
+    let first = (0..cluster.nodes()).min_by_key(|at| cluster.node_id(*at).ok());
     let first = first.context("the cluster has no nodes")?;
-    let (copy, http) = start_clone(&dev, first)?;
+    let (copy, http) = start_clone(&cluster, first)?;
     wait_for("the clone reports the duplicate identity", || duplicate_identity(&http).is_some())?;
     wait_for("the original reports the duplicate identity", || {
-        duplicate_identity(&dev.http(first)).is_some()
+        duplicate_identity(&cluster.http(first)).is_some()
     })?;
     // The original and the other nodes still serve requests.
-    write(&dev, "beside")?;
+    write(&cluster, "beside")?;
     wait_for("the clone reports that it is not ready", || {
         http.get("/readyz").is_ok_and(|response| response.status == 503)
     })?;
     let refused = http.put("/buckets/copies/keys/copy", &[], b"x")?;
     ensure!(refused.status == 503, "the clone did not reject a put: {}", refused.status);
     drop(copy);
-    write(&dev, "after")?;
+    write(&cluster, "after")?;
     wait_for("the original stops reporting the duplicate identity", || {
-        duplicate_identity(&dev.http(first)).is_none()
+        duplicate_identity(&cluster.http(first)).is_none()
     })
 }
 
@@ -45,27 +45,28 @@ fn duplicate_identity(http: &HttpClient) -> Option<String> {
     http.status().ok()?.identity_conflict
 }
 
-fn write(dev: &TestCluster, key: &str) -> anyhow::Result<()> {
-    for at in 0..dev.nodes() {
+fn write(cluster: &TestCluster, key: &str) -> anyhow::Result<()> {
+    for at in 0..cluster.nodes() {
         let path = format!("/buckets/copies/keys/{key}-{at}");
-        dev.http(at)
+        cluster
+            .http(at)
             .put(&format!("{path}?w=3"), &[], b"x")?
             .assert_status(204)
             .with_context(|| path.clone())?;
-        dev.http(at).get(&format!("{path}?r=3"))?.assert_status(200)?;
-        ensure!(dev.http(at).get("/readyz")?.status == 200, "node {at} is not ready");
+        cluster.http(at).get(&format!("{path}?r=3"))?.assert_status(200)?;
+        ensure!(cluster.http(at).get("/readyz")?.status == 200, "node {at} is not ready");
     }
     Ok(())
 }
 
 /// Copies a running node's directory, and starts a second process from the copy on different ports.
-fn start_clone(dev: &TestCluster, at: usize) -> anyhow::Result<(ChildGuard, HttpClient)> {
-    let (original, copied) = (dev.node_dir(at), dev.node_dir(at).with_file_name("copy"));
+fn start_clone(cluster: &TestCluster, at: usize) -> anyhow::Result<(ChildGuard, HttpClient)> {
+    let (original, copied) = (cluster.node_dir(at), cluster.node_dir(at).with_file_name("copy"));
     let cp = succeeds("cp", &["-r", "-p", &text(&original), &text(&copied)]);
     ensure!(cp, "cannot copy the node directory");
     let settings = copied.join("gramme.toml");
     let mut text = std::fs::read_to_string(&settings)?;
-    let mut http = dev.http(at).endpoint().clone();
+    let mut http = cluster.http(at).endpoint().clone();
     http.address = format!("127.0.0.1:{}", free_port()?);
     for (name, address) in [
         ("http_addr", http.address.clone()),

@@ -59,15 +59,15 @@ fn commands_fail_without_a_cluster() -> anyhow::Result<()> {
 #[test]
 fn values_are_written_read_and_deleted() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let shell = Shell(&dev);
+    let cluster = TestCluster::start(3)?;
+    let shell = Shell(&cluster);
     shell.run(1, &["get", "fruit/apple"])?;
     shell.run(0, &["put", "fruit/apple", "red"])?;
     ensure!(shell.run(0, &["get", "fruit/apple"])?.0 == "red", "get must print only the raw value");
     // `put` reads first, so this replaces the value.
     shell.run(0, &["put", "fruit/apple", "green"])?;
     ensure!(shell.run(0, &["get", "fruit/apple"])?.0 == "green", "put must replace the value");
-    std::fs::write(dev.state.path().join("pear"), b"\x00\xff\n")?;
+    std::fs::write(cluster.state.path().join("pear"), b"\x00\xff\n")?;
     shell.run(0, &["put", "fruit/pear/with/slashes", "@pear", "--content-type", "image/x-pear"])?;
     let raw = shell.run_with(&["get", "fruit/pear/with/slashes"], b"", &[])?;
     ensure!(raw.stdout == b"\x00\xff\n", "get must print binary values unchanged");
@@ -96,8 +96,8 @@ fn values_are_written_read_and_deleted() -> anyhow::Result<()> {
 #[test]
 fn keys_are_listed() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let shell = Shell(&dev);
+    let cluster = TestCluster::start(3)?;
+    let shell = Shell(&cluster);
     for key in ["listed/one", "listed/with/slash", "listed/gone"] {
         shell.run(0, &["put", key, "x", "--w", "all"])?;
     }
@@ -121,20 +121,20 @@ fn keys_are_listed() -> anyhow::Result<()> {
 #[test]
 fn frozen_node_is_tried_once() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let shell = Shell(&dev);
-    freeze(dev.node_pid(0))?;
+    let cluster = TestCluster::start(3)?;
+    let shell = Shell(&cluster);
+    freeze(cluster.node_pid(0))?;
     let put = shell.run(0, &["put", "frozen/k", "x", "--timeout", "2s"]);
-    send(dev.node_pid(0), Signal::CONT)?;
+    send(cluster.node_pid(0), Signal::CONT)?;
     put?;
-    dev.wait_until_ready()
+    cluster.wait_until_ready()
 }
 
 #[test]
 fn siblings_are_shown_and_merged() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let shell = Shell(&dev);
+    let cluster = TestCluster::start(3)?;
+    let shell = Shell(&cluster);
     shell.run(0, &["put", "s/k", "left", "--blind"])?;
     shell.run(0, &["put", "s/k", "right", "--blind"])?;
     let (out, err) = shell.run(4, &["get", "s/k"])?;
@@ -166,8 +166,8 @@ fn siblings_are_shown_and_merged() -> anyhow::Result<()> {
 #[test]
 fn arguments_are_validated_and_applied() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let shell = Shell(&dev);
+    let cluster = TestCluster::start(3)?;
+    let shell = Shell(&cluster);
     for args in [
         &["get"][..],
         &["get", "no-slash"],
@@ -242,10 +242,10 @@ fn endpoint_overrides_the_last_dev_cluster() -> anyhow::Result<()> {
 #[test]
 fn exit_codes_report_unreachable_nodes() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = TestCluster::start(3)?;
+    let mut cluster = TestCluster::start(3)?;
     // The first node is down, so the CLI tries the next one.
-    dev.kill(0)?;
-    let shell = Shell(&dev);
+    cluster.kill(0)?;
+    let shell = Shell(&cluster);
     shell.run(0, &["put", "late/k", "x"])?;
     ensure!(shell.run(0, &["get", "late/k"])?.0 == "x", "the read must fail over to another node");
     wait_for("the status reports the node as down", || {
@@ -262,12 +262,12 @@ fn exit_codes_report_unreachable_nodes() -> anyhow::Result<()> {
     // An import that rejects a line reports a possible change only if it also wrote a line.
     shell.run_input(4, &["import"], b"invalid\n")?;
     shell.run_input(6, &["import"], b"invalid\n{\"bucket\":\"late\",\"key\":\"new\",\"value\":\"x\"}\n")?;
-    let second = text(&dev.config(1));
+    let second = text(&cluster.config(1));
     let (_, refused) = shell.run(4, &["node", "--config", &second])?;
     ensure!(refused.contains("in use by another process"), "{refused}");
-    dev.kill(1)?;
-    dev.kill(2)?;
-    let shell = Shell(&dev);
+    cluster.kill(1)?;
+    cluster.kill(2)?;
+    let shell = Shell(&cluster);
     shell.run(3, &["get", "late/k"])?;
     shell.run(3, &["put", "late/k", "z", "--blind"])?;
     Ok(())

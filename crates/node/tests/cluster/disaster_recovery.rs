@@ -23,28 +23,28 @@ fn path(key: usize) -> String {
 
 /// Starts a cluster and writes all keys.
 fn start_with_keys(nodes: usize) -> anyhow::Result<TestCluster> {
-    let dev = TestCluster::start(nodes)?;
+    let cluster = TestCluster::start(nodes)?;
     for key in 0..KEYS {
-        dev.http(0).put(&path(key), &[], b"v")?.assert_status(204)?;
+        cluster.http(0).put(&path(key), &[], b"v")?.assert_status(204)?;
     }
-    Ok(dev)
+    Ok(cluster)
 }
 
 #[test]
 fn force_removed_node_can_only_rejoin_as_a_new_node() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = start_with_keys(5)?;
-    force_remove_two_nodes(&mut dev).context("two of five nodes permanently lost")?;
-    removed_node_cannot_restart(&mut dev).context("removed node without its data")
+    let mut cluster = start_with_keys(5)?;
+    force_remove_two_nodes(&mut cluster).context("two of five nodes permanently lost")?;
+    removed_node_cannot_restart(&mut cluster).context("removed node without its data")
 }
 
 #[test]
 fn cluster_recovers_from_two_lost_disks() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = start_with_keys(3)?;
-    initial_member_with_lost_disk_serves_nothing(&mut dev)
+    let mut cluster = start_with_keys(3)?;
+    initial_member_with_lost_disk_serves_nothing(&mut cluster)
         .context("initial member with a lost disk and all peers down")?;
-    two_new_disks(&mut dev).context("two of three disks lost")
+    two_new_disks(&mut cluster).context("two of three disks lost")
 }
 
 fn ring(node: &HttpClient) -> anyhow::Result<Value> {
@@ -80,14 +80,14 @@ fn read_all(node: &HttpClient) -> anyhow::Result<()> {
 #[test]
 fn single_node_with_lost_disk_waits_for_its_operator() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = TestCluster::start(1)?;
-    dev.kill(0)?;
-    std::fs::remove_dir_all(dev.node_dir(0).join("data"))?;
-    dev.restart_with(0, &["--lost-disk"])?;
-    let node = dev.http(0);
+    let mut cluster = TestCluster::start(1)?;
+    cluster.kill(0)?;
+    std::fs::remove_dir_all(cluster.node_dir(0).join("data"))?;
+    cluster.restart_with(0, &["--lost-disk"])?;
+    let node = cluster.http(0);
     wait_for("the node responds", || node.get("/livez").is_ok_and(|response| response.status == 200))?;
     node.get(&path(1))?.assert_error(503, "not-ready")?;
-    dev.admin(0, &["accept-data-loss"])?;
+    cluster.admin(0, &["accept-data-loss"])?;
     wait_for("the node accepts writes again", || {
         node.put(&path(1), &[], b"v").is_ok_and(|response| response.status == 204)
     })
@@ -96,11 +96,11 @@ fn single_node_with_lost_disk_waits_for_its_operator() -> anyhow::Result<()> {
 /// Checks that two dead nodes can be force-removed, but not removed normally.
 ///
 /// The two nodes share some partitions, which are left with a single owner.
-fn force_remove_two_nodes(dev: &mut TestCluster) -> anyhow::Result<()> {
-    let node = dev.http(0);
-    let dead = (3..5).map(|at| dev.node_id(at)).collect::<anyhow::Result<Vec<_>>>()?;
+fn force_remove_two_nodes(cluster: &mut TestCluster) -> anyhow::Result<()> {
+    let node = cluster.http(0);
+    let dead = (3..5).map(|at| cluster.node_id(at)).collect::<anyhow::Result<Vec<_>>>()?;
     node.stage(&[Change::ForceRemove { node: dead[0].clone() }])?.assert_error(409, "node-still-alive")?;
-    (3..5).try_for_each(|at| dev.kill(at))?;
+    (3..5).try_for_each(|at| cluster.kill(at))?;
     for id in &dead {
         let force_remove = [Change::ForceRemove { node: id.clone() }];
         wait_for("the node is detected as down", || {
@@ -121,13 +121,13 @@ fn force_remove_two_nodes(dev: &mut TestCluster) -> anyhow::Result<()> {
 
 /// Checks that a removed node cannot restart as a member that lost its disk, but can be backed up in rescue
 /// mode and rejoin as a new node.
-fn removed_node_cannot_restart(dev: &mut TestCluster) -> anyhow::Result<()> {
-    dev.restart(3)?;
-    let pid = dev.node_pid(3);
+fn removed_node_cannot_restart(cluster: &mut TestCluster) -> anyhow::Result<()> {
+    cluster.restart(3)?;
+    let pid = cluster.node_pid(3);
     wait_for("the removed node exits", || has_exited(pid))?;
-    let config = dev.config(3);
+    let config = cluster.config(3);
     // Data that only the removed node stores can still be backed up.
-    dev.restart_with(3, &["--rescue"])?;
+    cluster.restart_with(3, &["--rescue"])?;
     let saved = tempfile::tempdir()?;
     wait_for("the partial backup finishes", || {
         let mut backup = Command::new(gramme());
@@ -135,13 +135,13 @@ fn removed_node_cannot_restart(dev: &mut TestCluster) -> anyhow::Result<()> {
         // The backup is incomplete because the other nodes do not respond to a removed node.
         backup.output().is_ok_and(|output| output.status.code() == Some(5))
     })?;
-    let health_checks = &dev.http(3).get("/admin/status")?.json()?["checks"];
+    let health_checks = &cluster.http(3).get("/admin/status")?.json()?["checks"];
     ensure!(
         health_checks[1].is_null() && health_checks.to_string().contains("backup saved --partial"),
         "{health_checks}"
     );
-    dev.kill(3)?;
-    std::fs::remove_dir_all(dev.node_dir(3).join("data"))?;
+    cluster.kill(3)?;
+    std::fs::remove_dir_all(cluster.node_dir(3).join("data"))?;
     let gramme = |args: &[&str], config: &Path| {
         let output = Command::new(gramme()).args(args).arg("--config").arg(config).output()?;
         let printed =
@@ -150,28 +150,28 @@ fn removed_node_cannot_restart(dev: &mut TestCluster) -> anyhow::Result<()> {
     };
     let (is_started, printed) = gramme(&["node", "--lost-disk"], &config)?;
     ensure!(!is_started && printed.contains("gramme join"), "{printed}");
-    let (_, printed) = gramme(&["node", "--rescue"], &dev.config(0))?;
+    let (_, printed) = gramme(&["node", "--rescue"], &cluster.config(0))?;
     ensure!(printed.contains("start this node without --rescue"), "{printed}");
-    let (_, token) = gramme(&["token", "create"], &dev.config(0))?;
+    let (_, token) = gramme(&["token", "create"], &cluster.config(0))?;
     let (has_joined, printed) = gramme(&["join", token.trim()], &config)?;
     ensure!(has_joined && printed.contains("removed-1"), "{printed}");
-    dev.restart(3)?;
+    cluster.restart(3)?;
     wait_for("the node has joined", || {
-        ring(&dev.http(0))
+        ring(&cluster.http(0))
             .is_ok_and(|ring| ring["unassigned_nodes"].as_array().is_some_and(|joined| joined.len() == 1))
     })?;
-    dev.kill(3)
+    cluster.kill(3)
 }
 
 /// Checks that the node that bootstrapped the cluster serves no requests after losing its disk while its
 /// peers are down.
 ///
 /// That node's first layout was a single-node cluster, which it must not fall back to.
-fn initial_member_with_lost_disk_serves_nothing(dev: &mut TestCluster) -> anyhow::Result<()> {
-    (0..3).try_for_each(|at| dev.kill(at))?;
-    std::fs::remove_dir_all(dev.node_dir(0).join("data"))?;
-    dev.restart_with(0, &["--lost-disk"])?;
-    let node = dev.http(0);
+fn initial_member_with_lost_disk_serves_nothing(cluster: &mut TestCluster) -> anyhow::Result<()> {
+    (0..3).try_for_each(|at| cluster.kill(at))?;
+    std::fs::remove_dir_all(cluster.node_dir(0).join("data"))?;
+    cluster.restart_with(0, &["--lost-disk"])?;
+    let node = cluster.http(0);
     wait_for("the node responds", || node.get("/livez").is_ok_and(|response| response.status == 200))?;
     for _ in 0..10 {
         let status = node.get(&path(1))?.status;
@@ -181,19 +181,19 @@ fn initial_member_with_lost_disk_serves_nothing(dev: &mut TestCluster) -> anyhow
             "a node that lost its data accepted a write"
         );
     }
-    (1..3).try_for_each(|at| dev.restart(at))?;
-    dev.wait_until_ready()?;
+    (1..3).try_for_each(|at| cluster.restart(at))?;
+    cluster.wait_until_ready()?;
     read_all(&node)
 }
 
 /// Checks that the layout can still be changed after a second node loses its disk. The first node lost its
 /// disk in the previous step.
-fn two_new_disks(dev: &mut TestCluster) -> anyhow::Result<()> {
-    dev.kill(1)?;
-    std::fs::remove_dir_all(dev.node_dir(1).join("data"))?;
-    dev.restart_with(1, &["--lost-disk"])?;
-    dev.wait_until_ready()?;
-    let (node, id) = (dev.http(2), dev.node_id(1)?);
+fn two_new_disks(cluster: &mut TestCluster) -> anyhow::Result<()> {
+    cluster.kill(1)?;
+    std::fs::remove_dir_all(cluster.node_dir(1).join("data"))?;
+    cluster.restart_with(1, &["--lost-disk"])?;
+    cluster.wait_until_ready()?;
+    let (node, id) = (cluster.http(2), cluster.node_id(1)?);
     let change = [Change::SetWeight { node: id.clone(), weight: 50 }];
     wait_for("a plan is committed", || {
         node.stage(&change).is_ok() && node.commit().is_ok_and(|response| response.status == 200)
@@ -206,31 +206,31 @@ fn two_new_disks(dev: &mut TestCluster) -> anyhow::Result<()> {
 #[test]
 fn rolling_disk_replacement_loses_no_data() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = start_with_keys(3)?;
+    let mut cluster = start_with_keys(3)?;
     for at in 0..3 {
         // The guarantee holds regardless of which node reports the status.
-        dev.run(&["status", "--wait", "--endpoint", dev.address((at + 1) % 3)])?;
-        dev.kill(at)?;
-        std::fs::remove_dir_all(dev.node_dir(at).join("data"))?;
-        dev.restart_with(at, &["--lost-disk"])?;
+        cluster.run(&["status", "--wait", "--endpoint", cluster.address((at + 1) % 3)])?;
+        cluster.kill(at)?;
+        std::fs::remove_dir_all(cluster.node_dir(at).join("data"))?;
+        cluster.restart_with(at, &["--lost-disk"])?;
     }
-    read_all(&dev.http(1))?;
-    dev.wait_until_ready()
+    read_all(&cluster.http(1))?;
+    cluster.wait_until_ready()
 }
 
 /// Checks that a plan whose commit failed without a majority, and that was then aborted, never takes effect.
 #[test]
 fn commit_in_minority_fails() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = start_with_keys(3)?;
-    let (node, id) = (dev.http(0), dev.node_id(1)?);
+    let mut cluster = start_with_keys(3)?;
+    let (node, id) = (cluster.http(0), cluster.node_id(1)?);
     let before = ring(&node)?;
     node.stage(&[Change::SetWeight { node: id.clone(), weight: 70 }])?.assert_status(200)?;
-    (1..3).try_for_each(|at| dev.kill(at))?;
+    (1..3).try_for_each(|at| cluster.kill(at))?;
     node.commit()?.assert_error(503, "no-majority")?;
     node.send("DELETE", "/admin/plan", JSON, b"")?.assert_status(200)?;
-    (1..3).try_for_each(|at| dev.restart(at))?;
-    dev.wait_until_ready()?;
+    (1..3).try_for_each(|at| cluster.restart(at))?;
+    cluster.wait_until_ready()?;
     // Another change gets the layout version that the aborted plan would have had.
     wait_for("another plan is committed", || {
         let change = [Change::SetWeight { node: id.clone(), weight: 100 }];
@@ -249,15 +249,16 @@ fn commit_in_minority_fails() -> anyhow::Result<()> {
 #[test]
 fn nodes_reconnect_after_all_addresses_change() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = start_with_keys(3)?;
-    (0..3).try_for_each(|at| dev.kill(at))?;
+    let mut cluster = start_with_keys(3)?;
+    (0..3).try_for_each(|at| cluster.kill(at))?;
     let addresses: Vec<String> =
         (0..3).map(|_| Ok(format!("127.0.0.1:{}", free_port()?))).collect::<anyhow::Result<_>>()?;
     for at in 0..3 {
-        dev.restart_with(at, &["--set", &format!("quic_addr={}", addresses[at]), "--seed", &addresses[0]])?;
+        cluster
+            .restart_with(at, &["--set", &format!("quic_addr={}", addresses[at]), "--seed", &addresses[0]])?;
     }
-    dev.wait_until_ready()?;
-    read_all(&dev.http(1))
+    cluster.wait_until_ready()?;
+    read_all(&cluster.http(1))
 }
 
 /// Checks that the documented recovery steps turn a cluster that lost all disks into an empty cluster that
@@ -265,18 +266,18 @@ fn nodes_reconnect_after_all_addresses_change() -> anyhow::Result<()> {
 #[test]
 fn backup_is_restored_after_losing_all_disks() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = start_with_keys(3)?;
-    let saved = text(&dev.state.path().join("saved"));
-    dev.run(&["backup", &saved])?;
-    (0..3).try_for_each(|at| dev.kill(at))?;
+    let mut cluster = start_with_keys(3)?;
+    let saved = text(&cluster.state.path().join("saved"));
+    cluster.run(&["backup", &saved])?;
+    (0..3).try_for_each(|at| cluster.kill(at))?;
     for at in 0..3 {
-        std::fs::remove_dir_all(dev.node_dir(at).join("data"))?;
-        dev.restart_with(at, &["--lost-disk"])?;
+        std::fs::remove_dir_all(cluster.node_dir(at).join("data"))?;
+        cluster.restart_with(at, &["--lost-disk"])?;
     }
-    wait_for("the nodes are connected", || dev.admin(0, &["plan", "unsafe-recover"]).is_ok())?;
-    (0..3).try_for_each(|at| dev.admin(at, &["accept-data-loss"]).map(drop))?;
-    dev.admin(0, &["plan", "unsafe-recover", "--accept-data-loss"])?;
-    dev.admin(1, &["status", "--wait"])?;
-    dev.admin(0, &["restore", &saved, "--users"])?;
-    read_all(&dev.http(2))
+    wait_for("the nodes are connected", || cluster.admin(0, &["plan", "unsafe-recover"]).is_ok())?;
+    (0..3).try_for_each(|at| cluster.admin(at, &["accept-data-loss"]).map(drop))?;
+    cluster.admin(0, &["plan", "unsafe-recover", "--accept-data-loss"])?;
+    cluster.admin(1, &["status", "--wait"])?;
+    cluster.admin(0, &["restore", &saved, "--users"])?;
+    read_all(&cluster.http(2))
 }

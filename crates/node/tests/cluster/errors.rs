@@ -9,8 +9,8 @@ use gramme_testkit::{TestCluster, supervise, wait_for};
 #[test]
 fn bad_requests_are_rejected() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let a = dev.http(0);
+    let cluster = TestCluster::start(3)?;
+    let a = cluster.http(0);
     let path = "/buckets/b/keys/k";
     let long = format!("/buckets/b/keys/{}", "k".repeat(1_025));
     let long_bucket = format!("/buckets/{}/keys/k", "b".repeat(1_025));
@@ -54,8 +54,8 @@ fn bad_requests_are_rejected() -> anyhow::Result<()> {
 #[test]
 fn invalid_contexts_are_rejected() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let a = dev.http(0);
+    let cluster = TestCluster::start(3)?;
+    let a = cluster.http(0);
     let path = "/buckets/contexts/keys/k";
     let context = a.put(path, &[], b"x")?.assert_status(204)?.context()?.to_owned();
     let with = |path: &str, context: &str| a.put(path, &[("x-gramme-context", context)], b"y");
@@ -91,8 +91,8 @@ fn base64_encode(bytes: &[u8]) -> String {
 #[test]
 fn missing_keys_and_resources_are_not_found() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let a = dev.http(0);
+    let cluster = TestCluster::start(3)?;
+    let a = cluster.http(0);
     let missing = a.get("/buckets/b/keys/missing")?.assert_error(404, "not-found")?;
     ensure!(
         missing.header("x-riak-deleted").is_none(),
@@ -105,8 +105,8 @@ fn missing_keys_and_resources_are_not_found() -> anyhow::Result<()> {
 #[test]
 fn sibling_limit_rejects_blind_writes() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let a = dev.http(0);
+    let cluster = TestCluster::start(3)?;
+    let a = cluster.http(0);
     a.send("PUT", "/buckets/few/props", &[], br#"{"props":{"max_siblings":3}}"#)?.assert_status(204)?;
     let path = "/buckets/few/keys/k";
     for value in [b"1", b"2", b"3"] {
@@ -124,8 +124,8 @@ fn sibling_limit_rejects_blind_writes() -> anyhow::Result<()> {
 #[test]
 fn read_only_bucket_rejects_writes() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let a = dev.http(0);
+    let cluster = TestCluster::start(3)?;
+    let a = cluster.http(0);
     let (path, props) = ("/buckets/fixed/keys/k", "/buckets/fixed/props");
     a.put(path, &[], b"1")?.assert_status(204)?;
     a.send("PUT", props, &[], br#"{"props":{"read_only":true}}"#)?.assert_status(204)?;
@@ -142,8 +142,8 @@ fn read_only_bucket_rejects_writes() -> anyhow::Result<()> {
 #[test]
 fn oversized_values_are_rejected() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let a = dev.http(0);
+    let cluster = TestCluster::start(3)?;
+    let a = cluster.http(0);
     let path = "/buckets/b/keys/large";
     a.put(path, &[], &vec![7; 1 << 20])?.assert_status(204)?;
     a.get(path)?.assert_status(200)?.assert_body(&vec![7; 1 << 20])?;
@@ -157,8 +157,8 @@ fn oversized_values_are_rejected() -> anyhow::Result<()> {
 #[test]
 fn errors_are_plain_text_on_request() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let a = dev.http(0);
+    let cluster = TestCluster::start(3)?;
+    let a = cluster.http(0);
     let response =
         a.send("GET", "/buckets/b/keys/missing", &[("accept", "text/plain")], b"")?.assert_status(404)?;
     ensure!(response.body.starts_with(b"not-found: "), "{:?}", String::from_utf8_lossy(&response.body));
@@ -168,11 +168,11 @@ fn errors_are_plain_text_on_request() -> anyhow::Result<()> {
 #[test]
 fn requests_without_a_quorum_are_unavailable() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = TestCluster::start(3)?;
+    let mut cluster = TestCluster::start(3)?;
     let path = "/buckets/down/keys/k";
-    dev.http(0).put(path, &[], b"before")?.assert_status(204)?;
-    dev.kill(2)?;
-    let a = dev.http(0);
+    cluster.http(0).put(path, &[], b"before")?.assert_status(204)?;
+    cluster.kill(2)?;
+    let a = cluster.http(0);
     // Two of three nodes are enough for a quorum, but not for `all`.
     a.put("/buckets/down/keys/other", &[], b"x")?.assert_status(204)?;
     a.get(path)?.assert_status(200)?.assert_body(b"before")?;
@@ -187,7 +187,7 @@ fn requests_without_a_quorum_are_unavailable() -> anyhow::Result<()> {
     let props = a.send("PUT", "/buckets/b/props?timeout=300", &[], br#"{"props":{"r":1}}"#)?;
     props.assert_error(503, "properties-unacknowledged")?;
     status_in_time(&a)?;
-    dev.kill(1)?;
+    cluster.kill(1)?;
     a.get(path)?.assert_error(503, "unavailable")?;
     a.get(&format!("{path}?r=1"))?.assert_status(200)?;
     a.put(path, &[], b"x")?.assert_error(503, "unavailable")?;

@@ -80,53 +80,53 @@ fn object_path(file: &Path) -> String {
 fn acknowledged_files_survive_killed_nodes() -> anyhow::Result<()> {
     supervise!();
     let files = Files::collect()?;
-    let mut dev = TestCluster::start(3)?;
+    let mut cluster = TestCluster::start(3)?;
     let third = files.names.len() / 3;
     let (first, rest) = files.names.split_at(third);
     let (second, last) = rest.split_at(third);
 
     let mut stored = BTreeMap::new();
-    store(&dev, first, &mut stored)?;
+    store(&cluster, first, &mut stored)?;
     // Kill a node while writes are in progress.
-    let native = NativeStore::spawn(&dev, &files.names)?;
+    let native = NativeStore::spawn(&cluster, &files.names)?;
     native.wait_for(files.names.len() / 4);
-    dev.kill(1)?;
-    store(&dev, second, &mut stored)?;
-    check(&[dev.http(0), dev.http(2)], &stored)?;
+    cluster.kill(1)?;
+    store(&cluster, second, &mut stored)?;
+    check(&[cluster.http(0), cluster.http(2)], &stored)?;
     native.finish()?;
-    dev.restart(1)?;
-    dev.wait_until_ready()?;
-    store(&dev, last, &mut stored)?;
+    cluster.restart(1)?;
+    cluster.wait_until_ready()?;
+    store(&cluster, last, &mut stored)?;
 
     // Kill all nodes before restarting any of them.
-    (0..3).try_for_each(|at| dev.kill(at))?;
-    (0..3).try_for_each(|at| dev.restart(at))?;
-    dev.wait_until_ready()?;
+    (0..3).try_for_each(|at| cluster.kill(at))?;
+    (0..3).try_for_each(|at| cluster.restart(at))?;
+    cluster.wait_until_ready()?;
     ensure!(stored.len() == files.names.len(), "not every file was stored");
-    check(&[dev.http(0), dev.http(1), dev.http(2)], &stored)?;
-    check_native(&dev, &files.names)?;
+    check(&[cluster.http(0), cluster.http(1), cluster.http(2)], &stored)?;
+    check_native(&cluster, &files.names)?;
     println!("read back {} files unchanged through each node and the native client", stored.len());
     Ok(())
 }
 
 /// Stores files over HTTP, through any node that accepts them.
 fn store(
-    dev: &TestCluster,
+    cluster: &TestCluster,
     files: &[PathBuf],
     stored: &mut BTreeMap<PathBuf, Vec<u8>>,
 ) -> anyhow::Result<()> {
     for (at, file) in files.iter().enumerate() {
         let bytes = std::fs::read(file)?;
-        store_one(dev, at, file, &bytes)?;
+        store_one(cluster, at, file, &bytes)?;
         stored.insert(file.clone(), bytes);
     }
     Ok(())
 }
 
-fn store_one(dev: &TestCluster, first: usize, file: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+fn store_one(cluster: &TestCluster, first: usize, file: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     let path = object_path(file);
     for attempt in 0..MAX_WRITE_ATTEMPTS {
-        let http = dev.http((first + attempt) % dev.nodes());
+        let http = cluster.http((first + attempt) % cluster.nodes());
         // Use the context of a new read, since an earlier attempt with unknown outcome may have been stored.
         let Ok(read) = http.get(&path) else { continue };
         let context = read.header("x-gramme-context").unwrap_or_default().to_owned();
@@ -163,9 +163,9 @@ struct NativeStore {
 }
 
 impl NativeStore {
-    fn spawn(dev: &TestCluster, files: &[PathBuf]) -> anyhow::Result<Self> {
+    fn spawn(cluster: &TestCluster, files: &[PathBuf]) -> anyhow::Result<Self> {
         let mut child = Command::new(example("files"))
-            .args(["store".to_owned(), text(&dev.cluster_json()), "native-files".to_owned()])
+            .args(["store".to_owned(), text(&cluster.cluster_json()), "native-files".to_owned()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -191,9 +191,9 @@ impl NativeStore {
     }
 }
 
-fn check_native(dev: &TestCluster, files: &[PathBuf]) -> anyhow::Result<()> {
+fn check_native(cluster: &TestCluster, files: &[PathBuf]) -> anyhow::Result<()> {
     let mut child = Command::new(example("files"))
-        .args(["check".to_owned(), text(&dev.cluster_json()), "native-files".to_owned()])
+        .args(["check".to_owned(), text(&cluster.cluster_json()), "native-files".to_owned()])
         .stdin(Stdio::piped())
         .spawn()
         .context("cannot start the example")?;

@@ -14,29 +14,29 @@ const KEYS: &str = "/types/grouped/buckets/orders/keys";
 #[test]
 fn range_queries_survive_lost_disks_and_a_restore() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = TestCluster::start(3)?;
+    let mut cluster = TestCluster::start(3)?;
     let mut keys = group_keys();
-    import(&dev, &keys)?;
+    import(&cluster, &keys)?;
     // After a restart, existing rows are in the engine and newer rows are in memory. This node misses the
     // deletes until it is repaired.
-    dev.stop(2, rustix::process::Signal::TERM)?;
-    dev.http(0).wait_until_peers_down(1)?;
+    cluster.stop(2, rustix::process::Signal::TERM)?;
+    cluster.http(0).wait_until_peers_down(1)?;
     for key in keys.extract_if(.., |key| is_deleted(key)) {
-        delete(&dev, &key)?;
+        delete(&cluster, &key)?;
     }
-    dev.restart(2)?;
-    dev.wait_until_ready()?;
-    check(&dev, 2, &keys)?;
+    cluster.restart(2)?;
+    cluster.wait_until_ready()?;
+    check(&cluster, 2, &keys)?;
     for at in 0..3 {
-        dev.run(&["status", "--wait"])?;
-        dev.kill(at)?;
-        check(&dev, (at + 1) % 3, &keys)?;
-        std::fs::remove_dir_all(dev.node_dir(at).join("data"))?;
-        dev.restart_with(at, &["--lost-disk"])?;
-        dev.wait_until_ready()?;
+        cluster.run(&["status", "--wait"])?;
+        cluster.kill(at)?;
+        check(&cluster, (at + 1) % 3, &keys)?;
+        std::fs::remove_dir_all(cluster.node_dir(at).join("data"))?;
+        cluster.restart_with(at, &["--lost-disk"])?;
+        cluster.wait_until_ready()?;
     }
-    let (backup, other) = (dev.state.path().join("backup"), TestCluster::start(1)?);
-    dev.run(&["backup", text(&backup)?])?;
+    let (backup, other) = (cluster.state.path().join("backup"), TestCluster::start(1)?);
+    cluster.run(&["backup", text(&backup)?])?;
     other.run(&["restore", text(&backup)?])?;
     check(&other, 0, &keys)
 }
@@ -49,27 +49,37 @@ fn is_deleted(key: &str) -> bool {
     key.starts_with("ann/07") || key.ends_with("99")
 }
 
-fn delete(dev: &TestCluster, key: &str) -> anyhow::Result<()> {
-    dev.http(0)
+fn delete(cluster: &TestCluster, key: &str) -> anyhow::Result<()> {
+    cluster
+        .http(0)
         .send("DELETE", &format!("{KEYS}/{}", key.replace('/', "%2F")), &[], b"")?
         .assert_status(204)
         .map(drop)
 }
 
 /// Imports `keys` and a few keys of other groups into the grouped bucket `orders`, each with a 100-byte value.
-fn import(dev: &TestCluster, keys: &BTreeSet<String>) -> anyhow::Result<()> {
+fn import(cluster: &TestCluster, keys: &BTreeSet<String>) -> anyhow::Result<()> {
     let keys = keys.iter().map(String::as_str).chain(["ann", "ann0/1", "bob/1", "cem/1 2%", "cem/2"]);
     let line = |key: &str| serde_json::json!({ "type": "grouped", "bucket": "orders", "key": key, "value": format!("{key:100}") });
-    let file = dev.state.path().join("lines");
+    let file = cluster.state.path().join("lines");
     std::fs::write(&file, keys.map(|key| format!("{}\n", line(key))).collect::<String>())?;
-    dev.run(&["import", text(&file)?]).map(drop)
+    cluster.run(&["import", text(&file)?]).map(drop)
 }
 
-fn check(dev: &TestCluster, at: usize, keys: &BTreeSet<String>) -> anyhow::Result<()> {
+fn check(cluster: &TestCluster, at: usize, keys: &BTreeSet<String>) -> anyhow::Result<()> {
     let list = |more: &[&str]| {
-        dev.run(
+        cluster.run(
             &[
-                &["keys", "orders", "--type", "grouped", "--prefix", "ann/", "--endpoint", dev.address(at)],
+                &[
+                    "keys",
+                    "orders",
+                    "--type",
+                    "grouped",
+                    "--prefix",
+                    "ann/",
+                    "--endpoint",
+                    cluster.address(at),
+                ],
                 more,
             ]
             .concat(),
@@ -87,10 +97,10 @@ fn check(dev: &TestCluster, at: usize, keys: &BTreeSet<String>) -> anyhow::Resul
 #[test]
 fn range_queries_respect_their_bounds() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    import(&dev, &group_keys())?;
-    group_keys().iter().filter(|key| is_deleted(key)).try_for_each(|key| delete(&dev, key))?;
-    let http = dev.http(0);
+    let cluster = TestCluster::start(3)?;
+    import(&cluster, &group_keys())?;
+    group_keys().iter().filter(|key| is_deleted(key)).try_for_each(|key| delete(&cluster, key))?;
+    let http = cluster.http(0);
     for (query, keys, next) in [
         ("prefix=ann/&after=ann/0697&limit=2", "ann/0698 ann/0800", Some("ann/0800")),
         ("prefix=ann/&after=ann/1496&limit=2", "ann/1497 ann/1498", None),

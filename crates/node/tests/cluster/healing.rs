@@ -27,18 +27,18 @@ const CLIENTS: usize = 8;
 fn hints_are_delivered_after_two_nodes_restart() -> anyhow::Result<()> {
     supervise!();
     const KEYS: usize = 10_000;
-    let mut dev = TestCluster::start(NODES)?;
-    let nodes: Vec<HttpClient> = (0..NODES).map(|at| dev.http(at)).collect();
-    dev.kill(0)?;
-    dev.kill(1)?;
+    let mut cluster = TestCluster::start(NODES)?;
+    let nodes: Vec<HttpClient> = (0..NODES).map(|at| cluster.http(at)).collect();
+    cluster.kill(0)?;
+    cluster.kill(1)?;
     // Wait for failure detection first, because a put forwarded to a failed node has an unknown outcome.
     nodes[2..].iter().try_for_each(|node| wait_until_peers_down(node, 2))?;
     write_all(&nodes[2..], "away", KEYS)?;
     let (_, hints) = keys_and_hints(&nodes[2..])?;
     ensure!(hints > KEYS / 2, "only {hints} hints are stored for the nodes that are down");
-    dev.restart(0)?;
-    dev.restart(1)?;
-    dev.wait_until_ready()?;
+    cluster.restart(0)?;
+    cluster.restart(1)?;
+    cluster.wait_until_ready()?;
     wait_until_converged(&nodes, REPLICAS * KEYS)
 }
 
@@ -48,20 +48,20 @@ fn hints_are_delivered_after_two_nodes_restart() -> anyhow::Result<()> {
 fn wiped_node_recovers() -> anyhow::Result<()> {
     supervise!();
     const KEYS: usize = 1_000;
-    let mut dev = TestCluster::start(3)?;
-    let nodes: Vec<HttpClient> = (0..3).map(|at| dev.http(at)).collect();
+    let mut cluster = TestCluster::start(3)?;
+    let nodes: Vec<HttpClient> = (0..3).map(|at| cluster.http(at)).collect();
     write_all(&nodes, "wiped", KEYS)?;
     wait_until_converged(&nodes, REPLICAS * KEYS)?;
-    dev.kill(2)?;
-    std::fs::remove_dir_all(dev.node_dir(2).join("data"))?;
-    dev.restart_with(2, &["--lost-disk"])?;
+    cluster.kill(2)?;
+    std::fs::remove_dir_all(cluster.node_dir(2).join("data"))?;
+    cluster.restart_with(2, &["--lost-disk"])?;
     // Poll a counter, because recovery can start and finish between two polls of the status.
     wait_for("the node detects its data loss", || {
         nodes[2].stat("data_loss_events_total").is_ok_and(|events| events > 0)
     })?;
     wait_until_converged(&nodes, REPLICAS * KEYS)?;
     wait_for("the node finishes recovery", || recovering_partitions(&nodes[2]) == Some(0))?;
-    dev.wait_until_ready()?;
+    cluster.wait_until_ready()?;
     nodes[2].get(&format!("{}?r=3&pr=3", path("wiped", 7)))?.assert_status(200).map(drop)
 }
 
@@ -74,15 +74,15 @@ fn wiped_node_recovers() -> anyhow::Result<()> {
 fn corrupt_files_are_repaired() -> anyhow::Result<()> {
     supervise!();
     const KEYS: usize = 3_000;
-    let mut dev = TestCluster::start(3)?;
-    let nodes: Vec<HttpClient> = (0..3).map(|at| dev.http(at)).collect();
+    let mut cluster = TestCluster::start(3)?;
+    let nodes: Vec<HttpClient> = (0..3).map(|at| cluster.http(at)).collect();
     write_all(&nodes, "damaged", KEYS)?;
     wait_until_converged(&nodes, REPLICAS * KEYS)?;
     let corrupt_partitions = || nodes[2].stat("partitions_corrupt_total").ok();
     for is_open in [true, false] {
-        dev.stop(2, Signal::TERM)?;
+        cluster.stop(2, Signal::TERM)?;
         let mut tables = Vec::new();
-        files_below(&dev.node_dir(2).join("data"), &mut tables)?;
+        files_below(&cluster.node_dir(2).join("data"), &mut tables)?;
         tables.retain(|path| {
             path.components().any(|part| part.as_os_str().to_string_lossy().starts_with("engine"))
         });
@@ -99,15 +99,15 @@ fn corrupt_files_are_repaired() -> anyhow::Result<()> {
             tables.retain(|path| path.file_name().is_none_or(|name| name != "version"));
             tables.iter().try_for_each(|path| std::fs::write(path, b"nothing"))?;
         }
-        dev.restart(2)?;
+        cluster.restart(2)?;
         wait_for("the node detects the corruption", || {
             corrupt_partitions().is_some_and(|partitions| partitions > 0)
         })?;
         wait_until_converged(&nodes, REPLICAS * KEYS)?;
         wait_for("the node finishes recovery", || recovering_partitions(&nodes[2]) == Some(0))?;
-        dev.wait_until_ready()?;
+        cluster.wait_until_ready()?;
     }
-    let log = std::fs::read_to_string(dev.log(2))?;
+    let log = std::fs::read_to_string(cluster.log(2))?;
     for expected in ["reopening the store", "replacing it with an empty engine"] {
         ensure!(log.contains(expected), "the log does not contain '{expected}': {log}");
     }

@@ -17,20 +17,20 @@ const SET_SIZE: (usize, usize) = (500, 1_000);
 #[test]
 fn expensive_clients_do_not_make_a_node_suspect() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::builder(2).setting("worker_threads", 1).start()?;
+    let cluster = TestCluster::builder(2).setting("worker_threads", 1).start()?;
     let members: Vec<_> = (0..SET_SIZE.0).map(|at| format!("{at:0width$}", width = SET_SIZE.1)).collect();
     let add = format!("SADD large {}", members.join(" "));
     wait_for("the node stores the set", || {
-        RawClient::connect(dev.redis(0)).and_then(|mut client| client.expect(&add, ":")).is_ok()
+        RawClient::connect(cluster.redis(0)).and_then(|mut client| client.expect(&add, ":")).is_ok()
     })?;
-    let peer_log = || std::fs::read_to_string(dev.log(1));
+    let peer_log = || std::fs::read_to_string(cluster.log(1));
     let logged_before = peer_log()?.len();
 
     // Connect first, so that all requests become ready at about the same time.
-    let http = dev.address(0);
+    let http = cluster.address(0);
     let mut handshakes = (0..HANDSHAKES).map(|_| TcpStream::connect(http)).collect::<Result<Vec<_>, _>>()?;
     let mut readers =
-        (0..READERS).map(|_| RawClient::connect(dev.redis(0))).collect::<Result<Vec<_>, _>>()?;
+        (0..READERS).map(|_| RawClient::connect(cluster.redis(0))).collect::<Result<Vec<_>, _>>()?;
     let hello = client_hello();
     handshakes.iter_mut().try_for_each(|stream| stream.write_all(&hello))?;
     let commands = "SMEMBERS large\n".repeat(READS_PER_READER);

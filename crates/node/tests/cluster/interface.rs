@@ -6,14 +6,14 @@ use gramme_testkit::openapi::Openapi;
 use gramme_testkit::{TestCluster, supervise, wait_for};
 
 /// Returns the specification that the cluster serves.
-fn openapi(dev: &TestCluster) -> anyhow::Result<Openapi> {
-    Openapi::parse(&dev.http(0).get("/openapi.yaml")?.assert_status(200)?.body)
+fn openapi(cluster: &TestCluster) -> anyhow::Result<Openapi> {
+    Openapi::parse(&cluster.http(0).get("/openapi.yaml")?.assert_status(200)?.body)
 }
 
 /// Returns clients for the first `N` nodes that validate every response against the specification.
-fn clients<const N: usize>(dev: &TestCluster) -> anyhow::Result<[HttpClient; N]> {
-    let openapi = openapi(dev)?;
-    Ok(std::array::from_fn(|at| dev.http(at).with_openapi(&openapi)))
+fn clients<const N: usize>(cluster: &TestCluster) -> anyhow::Result<[HttpClient; N]> {
+    let openapi = openapi(cluster)?;
+    Ok(std::array::from_fn(|at| cluster.http(at).with_openapi(&openapi)))
 }
 
 /// Sends a request for each operation in the specification, and checks its status code.
@@ -21,9 +21,9 @@ fn clients<const N: usize>(dev: &TestCluster) -> anyhow::Result<[HttpClient; N]>
 fn every_documented_operation_is_served() -> anyhow::Result<()> {
     supervise!();
     // Without users, the requests that change users must be rejected.
-    let dev = TestCluster::builder(3).plaintext().start()?;
-    let openapi = openapi(&dev)?;
-    let a = dev.http(0).with_openapi(&openapi);
+    let cluster = TestCluster::builder(3).plaintext().start()?;
+    let openapi = openapi(&cluster)?;
+    let a = cluster.http(0).with_openapi(&openapi);
     let (typed, partition) = ("/types/default/buckets/typed", "partition=0&partition_count=400");
     for (method, path, body, status) in [
         ("PUT", &*format!("{typed}/props"), r#"{"props": {"r": 1}}"#, 204),
@@ -94,8 +94,8 @@ fn every_documented_operation_is_served() -> anyhow::Result<()> {
 #[test]
 fn console_escapes_user_input() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let [a] = &clients(&dev)?;
+    let cluster = TestCluster::start(3)?;
+    let [a] = &clients(&cluster)?;
     let path = "/?key=%3Cb%3E%2F%3Ci%3Ek";
     let fetch = || a.send("GET", path, &[("accept", "text/html,*/*;q=0.8")], b"")?.assert_status(200);
     // A new cluster is healthy only after its first anti-entropy exchanges. An error ends the wait.
@@ -122,8 +122,8 @@ fn console_escapes_user_input() -> anyhow::Result<()> {
 #[test]
 fn objects_are_written_and_read() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let [a, b] = &clients(&dev)?;
+    let cluster = TestCluster::start(3)?;
+    let [a, b] = &clients(&cluster)?;
     let path = "/buckets/objects/keys/first";
     let written = a.put(path, &[], b"one")?.assert_status(204)?;
     let receipt = written.header("x-gramme-receipt").context("the response has no receipt")?.to_owned();
@@ -185,8 +185,8 @@ fn objects_are_written_and_read() -> anyhow::Result<()> {
 #[test]
 fn keys_are_bytes() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let [a, b] = &clients(&dev)?;
+    let cluster = TestCluster::start(3)?;
+    let [a, b] = &clients(&cluster)?;
     let long = "k".repeat(1_024);
     for key in ["a%2Fb", "%00%01%FF", "sp%20ace", "%E2%82%AC", long.as_str(), "."] {
         let path = format!("/buckets/b%2Fc/keys/{key}");
@@ -202,8 +202,8 @@ fn keys_are_bytes() -> anyhow::Result<()> {
 #[test]
 fn headers_are_stored_with_the_value() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let [a, b] = &clients(&dev)?;
+    let cluster = TestCluster::start(3)?;
+    let [a, b] = &clients(&cluster)?;
     let path = "/buckets/headers/keys/k";
     let headers = [
         ("content-type", "application/x-thing; v=1"),
@@ -229,8 +229,8 @@ fn headers_are_stored_with_the_value() -> anyhow::Result<()> {
 #[test]
 fn siblings_are_returned_in_every_format() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let [a, b] = &clients(&dev)?;
+    let cluster = TestCluster::start(3)?;
+    let [a, b] = &clients(&cluster)?;
     let path = "/buckets/siblings/keys/k";
     a.put(path, &[("x-riak-meta-side", "left")], b"left")?.assert_status(204)?;
     b.put(path, &[], b"right")?.assert_status(204)?;
@@ -278,8 +278,8 @@ fn siblings_are_returned_in_every_format() -> anyhow::Result<()> {
 #[test]
 fn conditional_requests_compare_etags() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let [a, b] = &clients(&dev)?;
+    let cluster = TestCluster::start(3)?;
+    let [a, b] = &clients(&cluster)?;
     let path = "/buckets/conditions/keys/k";
     a.put(path, &[("if-none-match", "*")], b"one")?.assert_status(204)?;
     a.put(path, &[("if-none-match", "*")], b"two")?.assert_error(412, "precondition-failed")?;
@@ -303,8 +303,8 @@ fn conditional_requests_compare_etags() -> anyhow::Result<()> {
 #[test]
 fn deletes_leave_tombstones() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let [a, b] = &clients(&dev)?;
+    let cluster = TestCluster::start(3)?;
+    let [a, b] = &clients(&cluster)?;
     let path = "/buckets/tombstones/keys/k";
     a.put(path, &[], b"one")?.assert_status(204)?;
     // A delete without a context reads the key first and deletes the versions it finds. A second delete also
@@ -356,8 +356,8 @@ fn deletes_leave_tombstones() -> anyhow::Result<()> {
 #[test]
 fn last_write_wins() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let [a, b] = &clients(&dev)?;
+    let cluster = TestCluster::start(3)?;
+    let [a, b] = &clients(&cluster)?;
     let path = "/types/lww/buckets/last/keys/k";
     for (http, value) in [(a, "one"), (b, "two"), (a, "three")] {
         http.put(path, &[], value.as_bytes())?.assert_status(204)?;
@@ -373,8 +373,8 @@ fn last_write_wins() -> anyhow::Result<()> {
 #[test]
 fn values_expire() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let [a, b] = &clients(&dev)?;
+    let cluster = TestCluster::start(3)?;
+    let [a, b] = &clients(&cluster)?;
     let path = "/buckets/expiry/keys/k";
     let expires = |when| [("x-gramme-expires", when)];
     a.put(path, &expires("3600"), b"here")?.assert_status(204)?;
@@ -439,8 +439,8 @@ fn values_expire() -> anyhow::Result<()> {
 #[test]
 fn properties_reach_every_node() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let [a, b] = &clients(&dev)?;
+    let cluster = TestCluster::start(3)?;
+    let [a, b] = &clients(&cluster)?;
     let path = "/buckets/props-test/props";
     let props = a.get(path)?.assert_status(200)?.json()?["props"].clone();
     for (name, value) in [
@@ -475,8 +475,8 @@ fn properties_reach_every_node() -> anyhow::Result<()> {
 #[test]
 fn requests_can_set_their_quorums() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let [a] = &clients(&dev)?;
+    let cluster = TestCluster::start(3)?;
+    let [a] = &clients(&cluster)?;
     let path = "/buckets/quorums/keys/k";
     for query in ["w=1", "w=one", "w=quorum", "w=all", "w=default", "w=3&pw=3&dw=3", "dw=all&timeout=9000"] {
         a.put(&format!("{path}?{query}"), &[], b"x")?.assert_status(204).with_context(|| query.to_owned())?;
@@ -513,8 +513,8 @@ fn requests_can_set_their_quorums() -> anyhow::Result<()> {
 #[test]
 fn probes_and_metrics_are_served() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let [a] = &clients(&dev)?;
+    let cluster = TestCluster::start(3)?;
+    let [a] = &clients(&cluster)?;
     a.get("/ping")?.assert_status(200)?.assert_body(b"OK")?;
     a.put("/buckets/b/keys/k", &[], b"x")?.assert_status(204)?;
     // Counters are published a few times per second.

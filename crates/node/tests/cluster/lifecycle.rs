@@ -72,12 +72,12 @@ fn named_directory_persists_cluster() -> anyhow::Result<()> {
 #[test]
 fn first_request_after_restart_succeeds() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = TestCluster::start(3)?;
-    let http = dev.http(0);
+    let mut cluster = TestCluster::start(3)?;
+    let http = cluster.http(0);
     http.put("/buckets/b/keys/k", &[], b"there")?.assert_status(204)?;
     for round in 0..10 {
-        dev.stop(0, Signal::TERM)?;
-        dev.restart(0)?;
+        cluster.stop(0, Signal::TERM)?;
+        cluster.restart(0)?;
         let mut first = None;
         wait_for("the node accepts connections", || {
             first = http.get("/buckets/b/keys/k").ok();
@@ -166,11 +166,11 @@ fn zones_stay_available_during_network_partition() -> anyhow::Result<()> {
 #[test]
 fn certificates_reload_on_sighup() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let certificate = dev.node_dir(0).join("node.pem");
+    let cluster = TestCluster::start(3)?;
+    let certificate = cluster.node_dir(0).join("node.pem");
     let own = std::fs::read(&certificate)?;
-    let others = std::fs::read(dev.node_dir(1).join("node.pem"))?;
-    let log = dev.log(0);
+    let others = std::fs::read(cluster.node_dir(1).join("node.pem"))?;
+    let log = cluster.log(0);
     for (bytes, words) in [
         (others.as_slice(), "cannot reload the certificates"),
         (b"nothing", "cannot reload the certificates"),
@@ -178,11 +178,11 @@ fn certificates_reload_on_sighup() -> anyhow::Result<()> {
     ] {
         std::fs::write(&certificate, bytes)?;
         let before = std::fs::metadata(&log)?.len() as usize;
-        send(dev.node_pid(0), Signal::HUP)?;
+        send(cluster.node_pid(0), Signal::HUP)?;
         wait_for(words, || {
             std::fs::read(&log).is_ok_and(|log| String::from_utf8_lossy(&log[before..]).contains(words))
         })?;
-        dev.http(0).put("/buckets/b/keys/k?w=3", &[], b"x")?.assert_status(204)?;
+        cluster.http(0).put("/buckets/b/keys/k?w=3", &[], b"x")?.assert_status(204)?;
     }
     Ok(())
 }
@@ -230,12 +230,12 @@ fn start_node(node: &Path, more: &[&str]) -> anyhow::Result<String> {
 #[test]
 fn corrupt_store_prevents_startup() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = TestCluster::start(1)?;
+    let mut cluster = TestCluster::start(1)?;
     for key in 0..20 {
-        dev.http(0).put(&format!("/buckets/b/keys/{key}"), &[], b"x")?.assert_status(204)?;
+        cluster.http(0).put(&format!("/buckets/b/keys/{key}"), &[], b"x")?.assert_status(204)?;
     }
-    let node = dev.node_dir(0);
-    dev.stop(0, Signal::TERM)?;
+    let node = cluster.node_dir(0);
+    cluster.stop(0, Signal::TERM)?;
     let data = node.join("data");
     let moved = node.join("away");
     for (part, words) in [("MANIFEST", "may lack acknowledged writes"), ("IDENTITY", "holds no store")] {
@@ -253,9 +253,9 @@ fn corrupt_store_prevents_startup() -> anyhow::Result<()> {
     let refused = start_node(&node, &[])?;
     ensure!(refused.contains("holds no store"), "{refused}");
     std::fs::rename(&moved, &data)?;
-    dev.restart(0)?;
-    dev.wait_until_ready()?;
-    dev.http(0).get("/buckets/b/keys/7")?.assert_status(200)?.assert_body(b"x")?;
+    cluster.restart(0)?;
+    cluster.wait_until_ready()?;
+    cluster.http(0).get("/buckets/b/keys/7")?.assert_status(200)?.assert_body(b"x")?;
     Ok(())
 }
 
@@ -263,10 +263,10 @@ fn corrupt_store_prevents_startup() -> anyhow::Result<()> {
 #[test]
 fn newer_files_prevent_startup() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = TestCluster::start(1)?;
-    dev.http(0).put("/buckets/b/keys/k", &[], b"x")?.assert_status(204)?;
-    let node = dev.node_dir(0);
-    dev.stop(0, Signal::TERM)?;
+    let mut cluster = TestCluster::start(1)?;
+    cluster.http(0).put("/buckets/b/keys/k", &[], b"x")?.assert_status(204)?;
+    let node = cluster.node_dir(0);
+    cluster.stop(0, Signal::TERM)?;
     let segment = hash_files(&node.join("data/log"))?.pop_last().context("no log segment")?.0;
     // Each file, the offset of its version, and the offset of its checksum unless that is at the end.
     let files = ["data/IDENTITY", "data/MANIFEST", "cluster.ring"].map(|name| (node.join(name), 8, None));

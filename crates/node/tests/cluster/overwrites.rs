@@ -25,7 +25,7 @@ fn context_of_a_small_value_stays_small() -> anyhow::Result<()> {
 
 /// Overwrites a key repeatedly without reading it, passing each response's context to the next write, and
 /// checks the context size.
-fn chained(dev: &TestCluster, key: &str, size: usize) -> anyhow::Result<()> {
+fn chained(cluster: &TestCluster, key: &str, size: usize) -> anyhow::Result<()> {
     let path = format!("/buckets/overwritten/keys/{key}");
     let mut context = String::new();
     for number in 0..WRITES {
@@ -33,7 +33,7 @@ fn chained(dev: &TestCluster, key: &str, size: usize) -> anyhow::Result<()> {
         let headers = if context.is_empty() { &headers[..0] } else { &headers[..] };
         let mut value = number.to_string().into_bytes();
         value.resize(size, b'.');
-        let put = dev.http(number % dev.nodes()).put(&path, headers, &value)?;
+        let put = cluster.http(number % cluster.nodes()).put(&path, headers, &value)?;
         context = put.assert_status(204).with_context(|| format!("write {number}"))?.context()?.to_owned();
         ensure!(
             context.len() <= MAX_CONTEXT_BYTES,
@@ -41,12 +41,12 @@ fn chained(dev: &TestCluster, key: &str, size: usize) -> anyhow::Result<()> {
             context.len()
         );
     }
-    for at in 0..dev.nodes() {
-        let read = dev.http(at).get(&path)?.assert_status(200)?;
+    for at in 0..cluster.nodes() {
+        let read = cluster.http(at).get(&path)?.assert_status(200)?;
         ensure!(read.context()?.len() <= MAX_CONTEXT_BYTES, "{} bytes of context", read.context()?.len());
         ensure!(read.body.len() == size, "{} bytes", read.body.len());
     }
-    let http = dev.http(0);
+    let http = cluster.http(0);
     http.send("DELETE", &path, &[("x-gramme-context", &context)], b"")?.assert_status(204)?;
     http.get(&path)?.assert_error(404, "not-found").map(drop)
 }

@@ -41,8 +41,8 @@ fn put_head(address: &Endpoint) -> String {
 #[test]
 fn bad_headers_are_rejected() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let http = dev.http(0);
+    let cluster = TestCluster::start(3)?;
+    let http = cluster.http(0);
     let address = http.endpoint();
     for (rest, reason) in [
         ("Content-Length: 1\r\n\r\nx", "missing Host header"),
@@ -80,8 +80,8 @@ fn bad_headers_are_rejected() -> anyhow::Result<()> {
 #[test]
 fn conflicting_lengths_close_connection() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let http = dev.http(0);
+    let cluster = TestCluster::start(3)?;
+    let http = cluster.http(0);
     let address = http.endpoint();
     let head = put_head(address).replace("Connection: close\r\n", "");
     let body = "1\r\nx\r\n0\r\n\r\nGET /smuggled HTTP/1.1\r\nHost: localhost\r\n\r\n";
@@ -98,8 +98,8 @@ fn conflicting_lengths_close_connection() -> anyhow::Result<()> {
 #[test]
 fn oversized_body_gets_no_100_continue() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let http = dev.http(0);
+    let cluster = TestCluster::start(3)?;
+    let http = cluster.http(0);
     let address = http.endpoint();
     let expecting = |length: usize| {
         format!(
@@ -127,8 +127,8 @@ fn oversized_body_gets_no_100_continue() -> anyhow::Result<()> {
 #[test]
 fn oversized_upload_receives_error_response() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let http = dev.http(0);
+    let cluster = TestCluster::start(3)?;
+    let http = cluster.http(0);
     let address = http.endpoint();
     const BODY_BYTES: usize = 64 << 20;
     let mut raw = RawConnection::open(address)?;
@@ -149,8 +149,8 @@ fn oversized_upload_receives_error_response() -> anyhow::Result<()> {
 #[test]
 fn non_reading_client_is_disconnected() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let http = dev.http(0);
+    let cluster = TestCluster::start(3)?;
+    let http = cluster.http(0);
     let address = http.endpoint();
     http.put("/buckets/deaf/keys/k", &[], &vec![7; 1 << 20])?.assert_status(204)?;
     let mut raw = RawConnection::open(address)?;
@@ -172,8 +172,8 @@ fn non_reading_client_is_disconnected() -> anyhow::Result<()> {
 #[test]
 fn idle_connections_are_evicted() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::builder(3).setting("max_connections", MAX_CONNECTIONS).start()?;
-    let http = HttpClient::new(dev.http(0).endpoint());
+    let cluster = TestCluster::builder(3).setting("max_connections", MAX_CONNECTIONS).start()?;
+    let http = HttpClient::new(cluster.http(0).endpoint());
     let address = http.endpoint();
     let mut half = RawConnection::open(address)?;
     half.send(b"GET /ping HT")?;
@@ -195,8 +195,8 @@ fn idle_connections_are_evicted() -> anyhow::Result<()> {
 #[test]
 fn conditions_and_accept_follow_the_http_rules() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let (a, b) = (dev.http(0), dev.http(1));
+    let cluster = TestCluster::start(3)?;
+    let (a, b) = (cluster.http(0), cluster.http(1));
     let path = "/buckets/conditional/keys/k";
     a.put(path, &[], b"0")?.assert_status(204)?;
     // If a condition holds, the write replaces the versions that it was checked against, with or without a context.

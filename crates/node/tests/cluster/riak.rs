@@ -11,8 +11,8 @@ use serde_json::Value;
 #[test]
 fn clients_can_discover_the_resources() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let a = dev.http(0);
+    let cluster = TestCluster::start(3)?;
+    let a = cluster.http(0);
     // Clients parse the version as numbers separated by dots.
     wait_for("/stats is available", || a.get("/stats").is_ok_and(|response| response.status == 200))?;
     let stats = a.get("/stats")?.json()?;
@@ -38,8 +38,8 @@ fn limit_of(http: &HttpClient, path: &str) -> anyhow::Result<Value> {
 #[test]
 fn buckets_inherit_the_properties_of_their_type() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let (a, b) = (&dev.http(0), &dev.http(1));
+    let cluster = TestCluster::start(3)?;
+    let (a, b) = (&cluster.http(0), &cluster.http(1));
     let (of_type, of_bucket) = ("/types/lww/props", "/types/lww/buckets/b/props");
     ensure!(
         a.get(of_type)?.assert_status(200)?.json()?["props"]["allow_mult"] == false,
@@ -68,8 +68,8 @@ fn buckets_inherit_the_properties_of_their_type() -> anyhow::Result<()> {
 #[test]
 fn keys_and_buckets_are_listed() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let (a, b) = (&dev.http(0), &dev.http(1));
+    let cluster = TestCluster::start(3)?;
+    let (a, b) = (&cluster.http(0), &cluster.http(1));
     let mut expected: BTreeSet<String> = (0..700).map(|number| format!("key-{number}")).collect();
     for name in &expected {
         a.put(&format!("/buckets/listed/keys/{name}"), &[], b"x")?.assert_status(204)?;
@@ -117,8 +117,8 @@ fn names(list: &Value) -> anyhow::Result<Vec<String>> {
 #[test]
 fn if_not_modified_rejects_stale_contexts() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let (a, b) = (&dev.http(0), &dev.http(1));
+    let cluster = TestCluster::start(3)?;
+    let (a, b) = (&cluster.http(0), &cluster.http(1));
     let path = "/buckets/unmodified/keys/k";
     let context = a.put(path, &[], b"one")?.assert_status(204)?.context()?.to_owned();
     for header in ["x-riak-if-not-modified", "x-gramme-if-not-modified"] {

@@ -29,44 +29,44 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(4);
 #[test]
 fn cluster_grows_and_shrinks_without_losing_writes() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = TestCluster::start(1)?;
-    let load = Load::start(&dev)?;
-    let grown = grow_and_shrink(&mut dev, &load);
+    let mut cluster = TestCluster::start(1)?;
+    let load = Load::start(&cluster)?;
+    let grown = grow_and_shrink(&mut cluster, &load);
     let summary = load.stop();
     grown?;
     println!("{}", summary?);
-    placement_is_as_planned(&dev, 4)
+    placement_is_as_planned(&cluster, 4)
 }
 
-fn grow_and_shrink(dev: &mut TestCluster, load: &Load) -> anyhow::Result<()> {
-    pause_transfers(&dev.http(0), true)?;
-    add_node(dev)?;
-    assert_transfers_paused(dev)?;
-    pause_transfers(&dev.http(0), false)?;
-    finish_change(dev, load)?;
-    add_node(dev)?;
-    finish_change(dev, load)?;
-    dev.run(&["plan", "set-replicas", "3"])?;
-    dev.run(&["plan", "commit"])?;
-    dev.wait_until_stable()?;
+fn grow_and_shrink(cluster: &mut TestCluster, load: &Load) -> anyhow::Result<()> {
+    pause_transfers(&cluster.http(0), true)?;
+    add_node(cluster)?;
+    assert_transfers_paused(cluster)?;
+    pause_transfers(&cluster.http(0), false)?;
+    finish_change(cluster, load)?;
+    add_node(cluster)?;
+    finish_change(cluster, load)?;
+    cluster.run(&["plan", "set-replicas", "3"])?;
+    cluster.run(&["plan", "commit"])?;
+    cluster.wait_until_stable()?;
     // A split moves no data, and clients do not notice it.
-    dev.run(&["plan", "split"])?;
-    dev.run(&["plan", "commit"])?;
-    while dev.nodes() < if std::env::var_os("CLUSTER_TEST_LONG").is_some() { 8 } else { 5 } {
-        add_node(dev)?;
+    cluster.run(&["plan", "split"])?;
+    cluster.run(&["plan", "commit"])?;
+    while cluster.nodes() < if std::env::var_os("CLUSTER_TEST_LONG").is_some() { 8 } else { 5 } {
+        add_node(cluster)?;
         // Kill a node that is transferring data.
-        kill_and_restart(dev, load, dev.nodes() - 2)?;
-        finish_change(dev, load)?;
+        kill_and_restart(cluster, load, cluster.nodes() - 2)?;
+        finish_change(cluster, load)?;
     }
-    while dev.nodes() > 4 {
-        dev.wait_until_ready()?;
-        load.remove_node(dev.address(1));
-        dev.http(0).change_layout(&[Change::Remove { node: dev.node_id(1)? }])?;
-        kill_and_restart(dev, load, 2)?;
-        dev.wait_until_stable()?;
-        dev.wait_for_exit(1)?;
-        dev.forget_node(1);
-        finish_change(dev, load)?;
+    while cluster.nodes() > 4 {
+        cluster.wait_until_ready()?;
+        load.remove_node(cluster.address(1));
+        cluster.http(0).change_layout(&[Change::Remove { node: cluster.node_id(1)? }])?;
+        kill_and_restart(cluster, load, 2)?;
+        cluster.wait_until_stable()?;
+        cluster.wait_for_exit(1)?;
+        cluster.forget_node(1);
+        finish_change(cluster, load)?;
     }
     Ok(())
 }
@@ -78,9 +78,9 @@ fn pause_transfers(node: &HttpClient, is_paused: bool) -> anyhow::Result<()> {
 
 /// Checks that no data is transferred while transfers are paused. Otherwise the transfer would finish almost
 /// immediately.
-fn assert_transfers_paused(dev: &TestCluster) -> anyhow::Result<()> {
+fn assert_transfers_paused(cluster: &TestCluster) -> anyhow::Result<()> {
     let transfers =
-        || dev.http(0).get("/admin/transfers").and_then(|response| response.json()).unwrap_or_default();
+        || cluster.http(0).get("/admin/transfers").and_then(|response| response.json()).unwrap_or_default();
     wait_for("a transfer is pending", || transfers()["write_both_read_old"].as_u64() > Some(0))?;
     std::thread::sleep(Duration::from_secs(2));
     let seen = transfers();
@@ -94,39 +94,39 @@ fn assert_transfers_paused(dev: &TestCluster) -> anyhow::Result<()> {
 }
 
 /// Joins a node, and commits a plan that assigns partitions to it.
-fn add_node(dev: &mut TestCluster) -> anyhow::Result<()> {
-    dev.wait_until_ready()?;
-    let add = dev.join_node()?;
-    dev.http(0).change_layout(&[add])
+fn add_node(cluster: &mut TestCluster) -> anyhow::Result<()> {
+    cluster.wait_until_ready()?;
+    let add = cluster.join_node()?;
+    cluster.http(0).change_layout(&[add])
 }
 
 /// Waits for all transfers, and then sends the load to all nodes.
-fn finish_change(dev: &TestCluster, load: &Load) -> anyhow::Result<()> {
-    dev.wait_until_stable()?;
-    load.set_nodes(dev);
+fn finish_change(cluster: &TestCluster, load: &Load) -> anyhow::Result<()> {
+    cluster.wait_until_stable()?;
+    load.set_nodes(cluster);
     Ok(())
 }
 
 /// Kills and restarts a node, and allows requests to fail meanwhile.
-fn kill_and_restart(dev: &mut TestCluster, load: &Load, at: usize) -> anyhow::Result<()> {
+fn kill_and_restart(cluster: &mut TestCluster, load: &Load, at: usize) -> anyhow::Result<()> {
     load.record_kill();
-    dev.kill(at)?;
-    dev.restart(at)?;
+    cluster.kill(at)?;
+    cluster.restart(at)?;
     load.record_kill();
     Ok(())
 }
 
 /// Checks that partitions are spread evenly over the members, and that every key has exactly three replicas.
-fn placement_is_as_planned(dev: &TestCluster, members: u64) -> anyhow::Result<()> {
-    dev.wait_until_ready()?;
-    let ring = dev.http(0).get("/admin/ring")?.assert_status(200)?.json()?;
+fn placement_is_as_planned(cluster: &TestCluster, members: u64) -> anyhow::Result<()> {
+    cluster.wait_until_ready()?;
+    let ring = cluster.http(0).get("/admin/ring")?.assert_status(200)?.json()?;
     let owned = ring["members"].as_array().context("members")?.iter();
     let owned: Vec<u64> = owned.map(|member| member["partitions"].as_u64().unwrap_or_default()).collect();
     let replicas = 3 * ring["partitions"].as_u64().context("partitions")?;
     ensure!(owned.len() as u64 == members && owned.iter().sum::<u64>() == replicas, "{ring}");
     let even = |owned: &u64| owned.abs_diff(replicas / members) <= 1;
     ensure!(owned.iter().all(even), "the partitions are not evenly distributed: {ring}");
-    dev.http(0).wait_for_status("every key has exactly three replicas", |status| {
+    cluster.http(0).wait_for_status("every key has exactly three replicas", |status| {
         status.nodes.iter().filter_map(|node| node.keys).sum::<u64>() == 3 * (WORKERS * KEYS) as u64
     })
 }
@@ -146,7 +146,7 @@ struct Shared {
 }
 
 impl Load {
-    pub(super) fn start(dev: &TestCluster) -> anyhow::Result<Self> {
+    pub(super) fn start(cluster: &TestCluster) -> anyhow::Result<Self> {
         let shared = Arc::new(Shared {
             nodes: Mutex::new(Vec::new()),
             last_kill: Mutex::new(None),
@@ -155,7 +155,7 @@ impl Load {
             excused: AtomicU64::new(0),
         });
         let this = Self { shared, workers: Vec::new() };
-        this.set_nodes(dev);
+        this.set_nodes(cluster);
         let worker = |number| {
             let mut worker = Worker::new(number, Arc::clone(&this.shared));
             std::thread::spawn(move || worker.run())
@@ -165,8 +165,8 @@ impl Load {
     }
 
     /// Sets the nodes to which clients send requests.
-    pub(super) fn set_nodes(&self, dev: &TestCluster) {
-        let http = (0..dev.nodes()).map(|at| dev.http(at));
+    pub(super) fn set_nodes(&self, cluster: &TestCluster) {
+        let http = (0..cluster.nodes()).map(|at| cluster.http(at));
         *self.shared.nodes.lock().unwrap_or_else(PoisonError::into_inner) = http.collect();
     }
 

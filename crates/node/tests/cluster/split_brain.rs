@@ -56,47 +56,47 @@ fn node_is_removed_despite_a_broken_path() -> anyhow::Result<()> {
 #[test]
 fn stale_initial_member_layout_is_rejected() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = TestCluster::start(1)?;
+    let mut cluster = TestCluster::start(1)?;
     let old = tempfile::tempdir()?;
-    dev.stop(0, Signal::TERM)?;
-    copy(&dev.node_dir(0), old.path())?;
-    dev.restart(0)?;
-    dev.http(0).wait_until_ready()?;
-    let plan = [dev.join_node()?, dev.join_node()?, Change::SetReplicas { n: 3 }];
-    dev.http(0).change_layout(&plan)?;
-    dev.wait_until_stable()?;
-    (0..KEYS).try_for_each(|key| dev.http(0).put(&path(key), &[], b"v")?.assert_status(204).map(drop))?;
+    cluster.stop(0, Signal::TERM)?;
+    copy(&cluster.node_dir(0), old.path())?;
+    cluster.restart(0)?;
+    cluster.http(0).wait_until_ready()?;
+    let plan = [cluster.join_node()?, cluster.join_node()?, Change::SetReplicas { n: 3 }];
+    cluster.http(0).change_layout(&plan)?;
+    cluster.wait_until_stable()?;
+    (0..KEYS).try_for_each(|key| cluster.http(0).put(&path(key), &[], b"v")?.assert_status(204).map(drop))?;
     let version = |node: &HttpClient| node.status().map(|status| status.layout_version);
-    let real = version(&dev.http(0))?;
+    let real = version(&cluster.http(0))?;
 
-    (0..3).try_for_each(|at| dev.kill(at))?;
-    let (now, lost) = (dev.node_dir(0), old.path().join("now"));
+    (0..3).try_for_each(|at| cluster.kill(at))?;
+    let (now, lost) = (cluster.node_dir(0), old.path().join("now"));
     std::fs::rename(&now, &lost)?;
     copy(old.path(), &now)?;
-    dev.restart(0)?;
-    let alone = dev.http(0);
+    cluster.restart(0)?;
+    let alone = cluster.http(0);
     alone.wait_until_ready()?;
-    let id = dev.node_id(0)?;
+    let id = cluster.node_id(0)?;
     for weight in 1.. {
         alone.change_layout(&[Change::SetWeight { node: id.clone(), weight }])?;
         if version(&alone)? > real + 1 {
             break;
         }
     }
-    (1..3).try_for_each(|at| dev.restart(at))?;
+    (1..3).try_for_each(|at| cluster.restart(at))?;
     wait_for("the other nodes report the conflict", || {
-        (1..3).all(|at| dev.http(at).status().is_ok_and(|status| status.identity_conflict.is_some()))
+        (1..3).all(|at| cluster.http(at).status().is_ok_and(|status| status.identity_conflict.is_some()))
     })?;
-    ensure!(version(&dev.http(1))? == real, "a member adopted the stale node's layout");
-    (0..KEYS).try_for_each(|key| dev.http(1).get(&path(key))?.assert_status(200).map(drop))?;
+    ensure!(version(&cluster.http(1))? == real, "a member adopted the stale node's layout");
+    (0..KEYS).try_for_each(|key| cluster.http(1).get(&path(key))?.assert_status(200).map(drop))?;
 
     // To recover, replace the stale copy with the node's current directory.
-    dev.kill(0)?;
+    cluster.kill(0)?;
     std::fs::remove_dir_all(&now)?;
     std::fs::rename(&lost, &now)?;
-    dev.restart(0)?;
-    dev.wait_until_ready()?;
-    (0..KEYS).try_for_each(|key| dev.http(0).get(&path(key))?.assert_status(200).map(drop))
+    cluster.restart(0)?;
+    cluster.wait_until_ready()?;
+    (0..KEYS).try_for_each(|key| cluster.http(0).get(&path(key))?.assert_status(200).map(drop))
 }
 
 /// Checks that all nodes report split brain after each side of a network partition has removed the other.

@@ -15,15 +15,15 @@ const IF_ABSENT: (&str, &str) = ("if-none-match", "*");
 #[test]
 fn fencing_tokens_grow_and_survive_a_restart() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = TestCluster::start(3)?;
-    let token = conditions(&dev)?;
-    restart(&mut dev, &token)
+    let mut cluster = TestCluster::start(3)?;
+    let token = conditions(&cluster)?;
+    restart(&mut cluster, &token)
 }
 
 /// Creates the lock with an expiry and metadata, and returns its token.
-fn create_lock(dev: &TestCluster) -> anyhow::Result<String> {
+fn create_lock(cluster: &TestCluster) -> anyhow::Result<String> {
     let headers = [("x-gramme-expires", "86400"), ("x-gramme-meta-host", "a")];
-    token_of(dev.http(0).put(LOCK, &headers, b"ann")?, 204)
+    token_of(cluster.http(0).put(LOCK, &headers, b"ann")?, 204)
 }
 
 /// Returns the fencing token of a response with the expected status, including its quotes.
@@ -34,8 +34,8 @@ fn token_of(response: HttpResponse, status: u16) -> anyhow::Result<String> {
 }
 
 /// Creates, replaces, deletes and creates the lock, and returns its last token.
-fn conditions(dev: &TestCluster) -> anyhow::Result<String> {
-    let (node, other) = (dev.http(0), dev.http(1));
+fn conditions(cluster: &TestCluster) -> anyhow::Result<String> {
+    let (node, other) = (cluster.http(0), cluster.http(1));
     for query in ["r=1", "w=1", "sloppy=true", "w_zones=1"] {
         let path = format!("{LOCK}?{query}");
         node.get(&path)?.assert_error(400, "bad-parameter")?;
@@ -59,11 +59,11 @@ fn conditions(dev: &TestCluster) -> anyhow::Result<String> {
 }
 
 /// Checks that a restart of all nodes keeps the lock's token, and that a later write gets a higher one.
-fn restart(dev: &mut TestCluster, before: &str) -> anyhow::Result<()> {
-    (0..3).try_for_each(|at| dev.kill(at))?;
-    (0..3).try_for_each(|at| dev.restart(at))?;
-    dev.wait_until_ready()?;
-    let node = dev.http(2);
+fn restart(cluster: &mut TestCluster, before: &str) -> anyhow::Result<()> {
+    (0..3).try_for_each(|at| cluster.kill(at))?;
+    (0..3).try_for_each(|at| cluster.restart(at))?;
+    cluster.wait_until_ready()?;
+    let node = cluster.http(2);
     wait_for("the lock can be read", || node.get(LOCK).is_ok_and(|read| read.status == 200))?;
     ensure!(token_of(node.get(LOCK)?, 200)? == before, "the token changed without a write");
     let headers = [("if-match", before), ("x-gramme-expires", "86400"), ("x-gramme-meta-host", "a")];
@@ -75,13 +75,13 @@ fn restart(dev: &mut TestCluster, before: &str) -> anyhow::Result<()> {
 #[test]
 fn commands_show_fencing_tokens() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let token = create_lock(&dev)?;
-    let strict = |args: &[&str]| dev.run(&[args, &["--type", "strict"]].concat());
+    let cluster = TestCluster::start(3)?;
+    let token = create_lock(&cluster)?;
+    let strict = |args: &[&str]| cluster.run(&[args, &["--type", "strict"]].concat());
     let token = token.trim_matches('"');
     let explained = strict(&["explain", "app/lock"])?;
     ensure!(explained.contains("rank ") && explained.contains(&format!("token {token}")), "{explained}");
-    let console = dev
+    let console = cluster
         .http(0)
         .send("GET", "/?key=/types/strict/app/lock", &[("accept", "text/html")], &[])?
         .assert_status(200)?;
@@ -98,11 +98,11 @@ fn commands_show_fencing_tokens() -> anyhow::Result<()> {
 #[test]
 fn backup_and_export_copy_strict_keys() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    create_lock(&dev)?;
-    dev.run(&["put", "app/name", "ann", "--type", "strict"])?;
-    dev.run(&["delete", "app/name", "--type", "strict"])?;
-    let node = dev.http(0);
+    let cluster = TestCluster::start(3)?;
+    create_lock(&cluster)?;
+    cluster.run(&["put", "app/name", "ann", "--type", "strict"])?;
+    cluster.run(&["delete", "app/name", "--type", "strict"])?;
+    let node = cluster.http(0);
     for (path, operations) in [
         (COUNTER, json!({ "increment": 5 })),
         (HASH, json!({ "set": { "color": "red" } })),
@@ -112,8 +112,8 @@ fn backup_and_export_copy_strict_keys() -> anyhow::Result<()> {
     }
     let directory = tempfile::tempdir()?;
     let (backup, export) = (text(&directory.path().join("backup")), text(&directory.path().join("export")));
-    dev.run(&["backup", &backup])?;
-    std::fs::write(&export, dev.run(&["export"])?)?;
+    cluster.run(&["backup", &backup])?;
+    std::fs::write(&export, cluster.run(&["export"])?)?;
 
     for command in [["restore", backup.as_str()], ["import", export.as_str()]] {
         let target = TestCluster::start(1)?;
@@ -135,18 +135,18 @@ fn backup_and_export_copy_strict_keys() -> anyhow::Result<()> {
 #[test]
 fn restore_stops_at_rejected_patterns() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    dev.http(0).send("POST", COUNTER, JSON, br#"{"increment":5}"#)?.assert_status(200)?;
-    let (node, props) = (dev.http(0), "/types/redis/buckets/0/props");
+    let cluster = TestCluster::start(3)?;
+    cluster.http(0).send("POST", COUNTER, JSON, br#"{"increment":5}"#)?.assert_status(200)?;
+    let (node, props) = (cluster.http(0), "/types/redis/buckets/0/props");
     node.send("PUT", props, &[], br#"{"props":{"strict_keys":"lock:*"}}"#)?.assert_status(204)?;
     let directory = tempfile::tempdir()?;
     let backup = text(directory.path());
-    dev.run(&["backup", &backup])?;
+    cluster.run(&["backup", &backup])?;
     node.send("DELETE", props, &[], &[])?.assert_status(204)?;
     node.put("/types/redis/buckets/0/keys/lock:plain", &[], b"1")?.assert_status(204)?;
     node.send("DELETE", COUNTER, &[], &[])?.assert_status(204)?;
 
-    let Err(error) = dev.run(&["restore", &backup]) else {
+    let Err(error) = cluster.run(&["restore", &backup]) else {
         bail!("the restore succeeded without its patterns")
     };
     let printed = error.to_string();

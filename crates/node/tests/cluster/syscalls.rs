@@ -24,13 +24,13 @@ fn writes_are_synced_before_they_are_acknowledged() -> anyhow::Result<()> {
     supervise!();
     require_program("strace", "strace")?;
     // The trace must show the text of the responses.
-    let mut dev = TestCluster::builder(1).plaintext().start()?;
-    let node = dev.node_dir(0);
-    let http = dev.http(0);
-    let address = dev.address(0).to_owned();
-    dev.stop(0, Signal::TERM)?;
+    let mut cluster = TestCluster::builder(1).plaintext().start()?;
+    let node = cluster.node_dir(0);
+    let http = cluster.http(0);
+    let address = cluster.address(0).to_owned();
+    cluster.stop(0, Signal::TERM)?;
 
-    let trace = dev.state.path().join("trace");
+    let trace = cluster.state.path().join("trace");
     let mut strace = Command::new("strace")
         .args(["-f", "-y", "-s", "64", "-e", TRACED, "-o"])
         .arg(&trace)

@@ -7,8 +7,8 @@ use gramme_testkit::{TestCluster, supervise, wait_for};
 
 const NODES: usize = 3;
 
-fn clients(dev: &TestCluster) -> Vec<HttpClient> {
-    (0..NODES).map(|at| dev.http(at)).collect()
+fn clients(cluster: &TestCluster) -> Vec<HttpClient> {
+    (0..NODES).map(|at| cluster.http(at)).collect()
 }
 
 fn path(bucket: &str, key: usize) -> String {
@@ -18,8 +18,8 @@ fn path(bucket: &str, key: usize) -> String {
 #[test]
 fn expired_values_are_collected() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(NODES)?;
-    let nodes = &clients(&dev);
+    let cluster = TestCluster::start(NODES)?;
+    let nodes = &clients(&cluster);
     const KEYS: usize = 500;
     for key in 0..KEYS {
         nodes[key % NODES]
@@ -35,8 +35,8 @@ fn expired_values_are_collected() -> anyhow::Result<()> {
 #[test]
 fn deleted_keys_are_collected() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(NODES)?;
-    let nodes = &clients(&dev);
+    let cluster = TestCluster::start(NODES)?;
+    let nodes = &clients(&cluster);
     const KEYS: usize = 1_000;
     for key in 0..KEYS {
         let path = path("all", key);
@@ -50,13 +50,13 @@ fn deleted_keys_are_collected() -> anyhow::Result<()> {
 #[test]
 fn down_owner_blocks_gc() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = TestCluster::start(NODES)?;
-    let nodes = &clients(&dev);
+    let mut cluster = TestCluster::start(NODES)?;
+    let nodes = &clients(&cluster);
     const KEYS: usize = 100;
     for key in 0..KEYS {
         nodes[0].put(&path("away", key), &[], b"some value")?.assert_status(204)?;
     }
-    dev.kill(2)?;
+    cluster.kill(2)?;
     nodes[0].wait_until_peers_down(1)?;
     for key in 0..KEYS {
         nodes[0].send("DELETE", &path("away", key), &[], &[])?.assert_status(204)?;
@@ -67,8 +67,8 @@ fn down_owner_blocks_gc() -> anyhow::Result<()> {
     let explained = nodes[0].get("/admin/explain/away/7")?.json()?;
     ensure!(explained["gc_blocked_by"].as_array().is_some_and(|by| !by.is_empty()), "{explained}");
     nodes[1].get(&path("away", 7))?.assert_status(404)?;
-    dev.restart(2)?;
-    dev.wait_until_ready()?;
+    cluster.restart(2)?;
+    cluster.wait_until_ready()?;
     wait_until_empty(nodes)
 }
 
@@ -90,8 +90,8 @@ fn stored_keys_and_bytes(node: &HttpClient) -> anyhow::Result<(u64, u64)> {
 #[test]
 fn session_reads_own_writes() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(NODES)?;
-    let nodes = &clients(&dev);
+    let cluster = TestCluster::start(NODES)?;
+    let nodes = &clients(&cluster);
     for key in 0..500 {
         let path = format!("{}?w=1&r=1", path("session", key));
         let put = nodes[key % NODES].put(&path, &[], b"mine")?.assert_status(204)?;

@@ -18,25 +18,25 @@ const KEYS: usize = 100;
 #[test]
 fn survivors_continue_after_losing_the_majority() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = TestCluster::start(5)?;
-    let node = dev.http(0);
+    let mut cluster = TestCluster::start(5)?;
+    let node = cluster.http(0);
     let path = |key: usize| format!("/buckets/b/keys/{key}");
     for key in 0..KEYS {
         node.put(&path(key), &[], b"v")?.assert_status(204)?;
     }
-    let lost = (2..5).map(|at| dev.node_id(at)).collect::<anyhow::Result<Vec<_>>>()?;
+    let lost = (2..5).map(|at| cluster.node_id(at)).collect::<anyhow::Result<Vec<_>>>()?;
     // A node that has recovered from a lost disk can vote again.
-    dev.kill(1)?;
-    std::fs::remove_dir_all(dev.node_dir(1).join("data"))?;
-    dev.restart_with(1, &["--lost-disk"])?;
-    dev.wait_until_ready()?;
+    cluster.kill(1)?;
+    std::fs::remove_dir_all(cluster.node_dir(1).join("data"))?;
+    cluster.restart_with(1, &["--lost-disk"])?;
+    cluster.wait_until_ready()?;
     unsafe_recover(&node, &lost, true)?.assert_error(409, "node-still-alive")?;
-    dev.kill(2)?;
+    cluster.kill(2)?;
     let is_rejected = |lost: &[String], code| {
         unsafe_recover(&node, lost, false).is_ok_and(|response| response.assert_error(409, code).is_ok())
     };
     wait_for("the first lost node is detected as down", || is_rejected(&lost[..1], "majority-available"))?;
-    (3..5).try_for_each(|at| dev.kill(at))?;
+    (3..5).try_for_each(|at| cluster.kill(at))?;
     wait_for("all lost nodes are detected as down", || {
         unsafe_recover(&node, &lost, false).is_ok_and(|response| response.status == 200)
     })?;
@@ -52,19 +52,19 @@ fn survivors_continue_after_losing_the_majority() -> anyhow::Result<()> {
             && moving["write_both_read_new"] == 0
             && moving["under_replicated"] == false
     })?;
-    let other = dev.http(1);
+    let other = cluster.http(1);
     let found = (0..KEYS).filter(|key| other.get(&path(*key)).is_ok_and(|read| read.status == 200)).count();
     ensure!(found > KEYS / 2, "only {found} of {KEYS} keys remain");
     for key in 0..KEYS {
         other.put(&path(key), &[], b"new")?.assert_status(204)?;
     }
     // A lost node that restarts is notified of its removal, and exits.
-    dev.restart(3)?;
-    let pid = dev.node_pid(3);
+    cluster.restart(3)?;
+    let pid = cluster.node_pid(3);
     wait_for("the removed node exits", || has_exited(pid))?;
     // The marker file prevents later starts, even if the node cannot reach any peer.
-    ensure!(dev.node_dir(3).join("cluster.removed").exists(), "the removal marker file is missing");
-    let accepts_cert_of = |at| is_served_as(&dev, at);
+    ensure!(cluster.node_dir(3).join("cluster.removed").exists(), "the removal marker file is missing");
+    let accepts_cert_of = |at| is_served_as(&cluster, at);
     ensure!(
         accepts_cert_of(1)? && !accepts_cert_of(3)?,
         "a member's certificate must be accepted, and a removed node's must be rejected"
@@ -75,9 +75,9 @@ fn survivors_continue_after_losing_the_majority() -> anyhow::Result<()> {
 #[test]
 fn revoked_client_is_rejected() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let node = dev.http(0);
-    let client = write_cluster_json(&dev, &json!({}))?;
+    let cluster = TestCluster::start(3)?;
+    let node = cluster.http(0);
+    let client = write_cluster_json(&cluster, &json!({}))?;
     ensure!(is_served(&client)?, "the cluster's own client was rejected");
     let plan = json!({ "changes": [{ "revoke_client": { "client": "test" } }] }).to_string();
     node.send("POST", "/admin/plan", JSON, plan.as_bytes())?.assert_status(200)?;
@@ -86,21 +86,21 @@ fn revoked_client_is_rejected() -> anyhow::Result<()> {
 }
 
 /// Returns `true` if the cluster serves a native client that uses the certificate of the node at index `at`.
-fn is_served_as(dev: &TestCluster, at: usize) -> anyhow::Result<bool> {
-    let [cert, key] = ["node.pem", "node.key"].map(|file| dev.node_dir(at).join(file));
-    is_served(&write_cluster_json(dev, &json!({ "cert": cert, "key": key }))?)
+fn is_served_as(cluster: &TestCluster, at: usize) -> anyhow::Result<bool> {
+    let [cert, key] = ["node.pem", "node.key"].map(|file| cluster.node_dir(at).join(file));
+    is_served(&write_cluster_json(cluster, &json!({ "cert": cert, "key": key }))?)
 }
 
 /// Writes a `cluster.json` that lists only the first node, and returns its path. Fields in `with` override
 /// the client's credential paths.
-pub(super) fn write_cluster_json(dev: &TestCluster, with: &Value) -> anyhow::Result<PathBuf> {
-    let mut cluster: Value = serde_json::from_slice(&std::fs::read(dev.cluster_json())?)?;
+pub(super) fn write_cluster_json(cluster: &TestCluster, with: &Value) -> anyhow::Result<PathBuf> {
+    let mut file: Value = serde_json::from_slice(&std::fs::read(cluster.cluster_json())?)?;
     for (field, file) in with.as_object().into_iter().flatten() {
-        cluster["client"][field] = file.clone();
+        file["client"][field] = file.clone();
     }
-    cluster["nodes"] = json!([cluster["nodes"][0]]);
-    let described = dev.state.path().join("described.json");
-    std::fs::write(&described, cluster.to_string())?;
+    file["nodes"] = json!([file["nodes"][0]]);
+    let described = cluster.state.path().join("described.json");
+    std::fs::write(&described, file.to_string())?;
     Ok(described)
 }
 

@@ -17,9 +17,9 @@ const GROUP: &str = "/types/grouped/buckets/chats/keys";
 #[test]
 fn watch_ends_when_its_node_stops() -> anyhow::Result<()> {
     supervise!();
-    let mut dev = TestCluster::start(3)?;
+    let mut cluster = TestCluster::start(3)?;
     let absent = "/buckets/carts/keys/bob?wait=60000";
-    wait_during(&dev.http(2), absent, &[], || dev.stop(2, Signal::TERM))?
+    wait_during(&cluster.http(2), absent, &[], || cluster.stop(2, Signal::TERM))?
         .assert_error(503, "shutting-down")
         .map(drop)
 }
@@ -54,8 +54,8 @@ fn put(node: &HttpClient, path: &str, headers: Headers<'_>, value: &[u8]) -> any
 #[test]
 fn watch_returns_when_a_key_changes() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let (node, other) = (&dev.http(0), &dev.http(1));
+    let cluster = TestCluster::start(3)?;
+    let (node, other) = (&cluster.http(0), &cluster.http(1));
     let (long, short) = (format!("{KEY}?wait=60000"), format!("{KEY}?wait=30"));
     node.get(&short)?.assert_status(404)?;
     let created = wait_during(node, &long, &[], || put(other, KEY, &[], b"pen"))?.assert_body(b"pen")?;
@@ -77,8 +77,8 @@ fn watch_returns_when_a_key_changes() -> anyhow::Result<()> {
 #[test]
 fn watch_returns_when_a_page_changes() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let (node, other) = (&dev.http(0), &dev.http(1));
+    let cluster = TestCluster::start(3)?;
+    let (node, other) = (&cluster.http(0), &cluster.http(1));
     let page = format!("{GROUP}?prefix=lobby/");
     let long = format!("{page}&wait=60000");
     let add = || put(other, &format!("{GROUP}/lobby%2F1"), &[], b"hello");
@@ -103,8 +103,8 @@ fn send_raw(node: &Endpoint) -> anyhow::Result<Stream> {
 #[test]
 fn watch_ends_when_its_client_disconnects() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let node = &dev.http(0);
+    let cluster = TestCluster::start(3)?;
+    let node = &cluster.http(0);
     wait_until_watches(node, 0)?;
     let stream = send_raw(node.endpoint())?;
     wait_until_watches(node, 1)?;
@@ -115,10 +115,10 @@ fn watch_ends_when_its_client_disconnects() -> anyhow::Result<()> {
 #[test]
 fn get_command_prints_each_change() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(3)?;
-    let (node, path) = (dev.http(1), "/buckets/carts/keys/cem");
+    let cluster = TestCluster::start(3)?;
+    let (node, path) = (cluster.http(1), "/buckets/carts/keys/cem");
     put(&node, path, &[], b"one")?;
-    let mut child = dev
+    let mut child = cluster
         .command()
         .args(["get", "carts/cem", "--watch", "--endpoint", &node.address("")])
         .stdout(Stdio::piped())
@@ -137,12 +137,12 @@ fn get_command_prints_each_change() -> anyhow::Result<()> {
 #[test]
 fn removed_user_receives_no_value() -> anyhow::Result<()> {
     supervise!();
-    let dev = TestCluster::start(1)?;
-    let node = dev.http(0);
-    let reader = dev.admin(0, &["user", "add", "eve", "--role", "read"])?;
+    let cluster = TestCluster::start(1)?;
+    let node = cluster.http(0);
+    let reader = cluster.admin(0, &["user", "add", "eve", "--role", "read"])?;
     let stream = send_raw(&node.endpoint().with_secret(Some(&reader)))?;
     wait_until_watches(&node, 1)?;
-    dev.admin(0, &["user", "remove", "eve"])?;
+    cluster.admin(0, &["user", "remove", "eve"])?;
     put(&node, KEY, &[], b"secret")?;
     let mut status = String::new();
     BufReader::new(stream).read_line(&mut status)?;
