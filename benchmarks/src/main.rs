@@ -11,6 +11,7 @@ use clap::Parser;
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask")]
 enum Command {
+    /// Benchmark a three-node cluster and print the tables for docs/benchmarks.md
     Bench(bench::Args),
     Figures,
     Soak(soak::Args),

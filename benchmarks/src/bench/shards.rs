@@ -71,6 +71,10 @@ pub(super) fn run(
             }
         }
     }
+    print_table(&results, shard_counts)
+}
+
+fn print_table(results: &BTreeMap<(&str, u8), Vec<[f64; 2]>>, shard_counts: &[u8]) -> anyhow::Result<()> {
     let mut table = markdown([
         "operation",
         "worker threads",
@@ -81,7 +85,7 @@ pub(super) fn run(
     ]);
     let median =
         |samples: &[[f64; 2]], column: usize| median(samples.iter().map(|both| both[column]).collect());
-    for ((workload, count), samples) in &results {
+    for ((workload, count), samples) in results {
         let first = results
             .get(&(workload, shard_counts[0]))
             .context("the result for the first thread count is missing")?;

@@ -100,7 +100,7 @@ fn play(clients: &[Client], is_due: fn(&str, &str) -> bool) -> anyhow::Result<()
             .filter(|(side, step)| is_due(side, step));
         steps
             .try_for_each(|(side, step)| {
-                run_step(clients, side, &step.replacen(" k", &format!(" k{number}"), 1))
+                run_step(clients, side, &lengthen_ttl(step).replacen(" k", &format!(" k{number}"), 1))
             })
             .context(line)
     };
@@ -109,6 +109,18 @@ fn play(clients: &[Client], is_due: fn(&str, &str) -> bool) -> anyhow::Result<()
         let threads: Vec<_> = lines.map(|(number, line)| scope.spawn(move || one(number, line))).collect();
         threads.into_iter().try_for_each(|thread| thread.join().ok().context("a scenario panicked")?)
     })
+}
+
+/// Lengthens the five-second TTLs, and the waits for their expiry.
+///
+/// These keys must still exist when both sides have detected the network partition, which can take longer than five
+/// seconds on a busy machine.
+fn lengthen_ttl(step: &str) -> String {
+    match step.rsplit_once(' ') {
+        Some((command, "5")) if command.contains("EX") => format!("{command} 15"),
+        Some(("wait", "6")) => "wait 16".to_owned(),
+        _ => step.to_owned(),
+    }
 }
 
 /// Parses an assertion step into its read command and expected reply. Returns `None` if the step is not an

@@ -91,7 +91,8 @@ fn messages_reach_subscribers_on_other_nodes() -> anyhow::Result<()> {
     publisher
         .expect("WATCH k\nMULTI\nPUBLISH news last\nDEL k\nEXEC", "+OK|+OK|+QUEUED|+QUEUED|*2|:0|:1|")?;
     ensure!(receive(&mut named)? == "last");
-    named.expect("RESET\nGET k", "+RESET|$-1|")
+    let secret = dev.redis(1).secret.as_deref().unwrap_or_default();
+    named.expect(&format!("RESET\nAUTH {secret}\nGET k"), "+RESET|+OK|$-1|")
 }
 
 #[test]

@@ -45,7 +45,8 @@ fn resp3_replies_match_redis() -> anyhow::Result<()> {
 }
 
 fn as_redis(version: u8) -> anyhow::Result<()> {
-    let dev = TestCluster::start(3)?;
+    // The replies were recorded from a server without a password.
+    let dev = TestCluster::builder(3).plaintext().start()?;
     let mut client = RawClient::connect(dev.redis(0))?;
     client.expect(&format!("HELLO {version}"), if version == 2 { "*14|" } else { "%7|" })?;
     for (command, replies) in include_str!("replies.txt").lines().map_while(|line| line.split_once(" => ")) {

@@ -73,7 +73,8 @@ fn run(reference: &str, seed: u64, keys: usize) -> anyhow::Result<()> {
         }
     }
     let (grammar, scripts) = (Grammar::load(&missing)?, inputs::scripts(&missing)?);
-    let dev = TestCluster::start(NODES)?;
+    // The reference has no password, which affects the replies after `RESET`.
+    let dev = TestCluster::builder(NODES).plaintext().start()?;
     let (mut rng, mut mismatches) = (StdRng::seed_from_u64(seed), BTreeMap::new());
     for version in [2, 3] {
         super::pubsub::compare(dev.redis(0), &address, version)?;
