@@ -1,0 +1,274 @@
+//! Tests the output, error messages and exit codes of the `gramme` CLI.
+
+use std::process::{Output, Stdio};
+
+use anyhow::{Context, ensure};
+use gramme_testkit::processes::{freeze, send};
+use gramme_testkit::programs::{gramme, text};
+use gramme_testkit::{TestCluster, supervise, wait_for};
+use rustix::process::Signal;
+
+/// Runs commands with a cluster's credentials, in its scratch directory.
+struct Shell<'a>(&'a TestCluster);
+
+impl Shell<'_> {
+    fn run_with(&self, args: &[&str], input: &[u8], environment: &[(&str, &str)]) -> anyhow::Result<Output> {
+        use std::io::Write;
+        let mut child = self
+            .0
+            .command()
+            .args(args)
+            .envs(environment.iter().copied())
+            .current_dir(self.0.state.path())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .context("cannot start gramme")?;
+        child.stdin.take().context("stdin is not piped")?.write_all(input)?;
+        Ok(child.wait_with_output()?)
+    }
+
+    /// Runs a command, checks its exit code, and returns its standard output and standard error.
+    fn run(&self, code: i32, args: &[&str]) -> anyhow::Result<(String, String)> {
+        self.run_input(code, args, b"")
+    }
+
+    fn run_input(&self, code: i32, args: &[&str], input: &[u8]) -> anyhow::Result<(String, String)> {
+        let output = self.run_with(args, input, &[])?;
+        let out = String::from_utf8_lossy(&output.stdout).into_owned();
+        let err = String::from_utf8_lossy(&output.stderr).into_owned();
+        ensure!(
+            output.status.code() == Some(code),
+            "gramme {}: {}, expected exit code {code}\n{out}{err}",
+            args.join(" "),
+            output.status
+        );
+        Ok((out, err))
+    }
+}
+
+#[test]
+fn commands_fail_without_a_cluster() -> anyhow::Result<()> {
+    supervise!();
+    let empty = TestCluster::builder(0).configure()?;
+    Shell(&empty).run(3, &["get", "b/k"])?;
+    Shell(&empty).run(3, &["status", "--endpoint", "127.0.0.1:1"]).map(drop)
+}
+
+#[test]
+fn values_are_written_read_and_deleted() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(3)?;
+    let shell = Shell(&cluster);
+    shell.run(1, &["get", "fruit/apple"])?;
+    shell.run(0, &["put", "fruit/apple", "red"])?;
+    ensure!(shell.run(0, &["get", "fruit/apple"])?.0 == "red", "get must print only the raw value");
+    // `put` reads first, so this replaces the value.
+    shell.run(0, &["put", "fruit/apple", "green"])?;
+    ensure!(shell.run(0, &["get", "fruit/apple"])?.0 == "green", "put must replace the value");
+    std::fs::write(cluster.state.path().join("pear"), b"\x00\xff\n")?;
+    shell.run(0, &["put", "fruit/pear/with/slashes", "@pear", "--content-type", "image/x-pear"])?;
+    let raw = shell.run_with(&["get", "fruit/pear/with/slashes"], b"", &[])?;
+    ensure!(raw.stdout == b"\x00\xff\n", "get must print binary values unchanged");
+    shell.run_input(0, &["put", "fruit/plum", "-"], b"from standard input")?;
+    ensure!(
+        shell.run(0, &["get", "fruit/plum"])?.0 == "from standard input",
+        "put must read the value from stdin"
+    );
+    let (_, stderr) = shell.run(0, &["put", "fruit/plum", "x", "--verbose", "--w", "all"])?;
+    ensure!(stderr.contains("receipt: acks=3; primaries=3") && stderr.contains("context: "), "{stderr}");
+    shell.run(0, &["delete", "fruit/plum"])?;
+    let (out, err) = shell.run(1, &["get", "fruit/plum"])?;
+    ensure!(out.is_empty() && err.contains("deleted"), "{out}{err}");
+    // A blind write that is concurrent with a tombstone leaves one value.
+    shell.run(0, &["put", "fruit/plum", "again", "--blind"])?;
+    ensure!(shell.run(0, &["get", "fruit/plum"])?.0 == "again", "expected a single value");
+    shell.run(0, &["delete", "fruit/plum"])?;
+    shell.run(0, &["put", "k/k", "x", "--type", "lww"])?;
+    ensure!(
+        shell.run(0, &["get", "k/k", "--type", "lww", "--r", "all"])?.0 == "x",
+        "expected the value from the lww bucket type"
+    );
+    Ok(())
+}
+
+#[test]
+fn keys_are_listed() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(3)?;
+    let shell = Shell(&cluster);
+    for key in ["listed/one", "listed/with/slash", "listed/gone"] {
+        shell.run(0, &["put", key, "x", "--w", "all"])?;
+    }
+    shell.run(0, &["delete", "listed/gone", "--w", "all"])?;
+    shell.run(0, &["put", "listed/other", "x", "--type", "lww", "--w", "all"])?;
+    let (out, _) = shell.run(0, &["keys", "listed"])?;
+    let mut lines: Vec<_> = out.lines().collect();
+    lines.sort_unstable();
+    ensure!(lines == ["one", "with/slash"], "{out}");
+    ensure!(
+        shell.run(0, &["keys", "listed", "--type", "lww"])?.0 == "other\n",
+        "expected the key from the lww bucket type"
+    );
+    ensure!(shell.run(0, &["keys", "nothing-here"])?.0.is_empty(), "expected no keys");
+    shell.run(2, &["keys", "listed", "--type", "none"])?;
+    Ok(())
+}
+
+/// Checks that `gramme put` does not send its write to a paused node after its initial read from that node
+/// timed out.
+#[test]
+fn frozen_node_is_tried_once() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(3)?;
+    let shell = Shell(&cluster);
+    freeze(cluster.node_pid(0))?;
+    let put = shell.run(0, &["put", "frozen/k", "x", "--timeout", "2s"]);
+    send(cluster.node_pid(0), Signal::CONT)?;
+    put?;
+    cluster.wait_until_ready()
+}
+
+#[test]
+fn siblings_are_shown_and_merged() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(3)?;
+    let shell = Shell(&cluster);
+    shell.run(0, &["put", "s/k", "left", "--blind"])?;
+    shell.run(0, &["put", "s/k", "right", "--blind"])?;
+    let (out, err) = shell.run(4, &["get", "s/k"])?;
+    ensure!(
+        out.is_empty() && err.contains("left") && err.contains("right") && err.contains("--sibling"),
+        "{out}{err}"
+    );
+    let each = [
+        shell.run(0, &["get", "s/k", "--sibling", "1"])?.0,
+        shell.run(0, &["get", "s/k", "--sibling", "2"])?.0,
+    ];
+    ensure!(each.contains(&"left".to_owned()) && each.contains(&"right".to_owned()), "{each:?}");
+    shell.run(1, &["get", "s/k", "--sibling", "3"])?;
+    let (table, _) = shell.run(0, &["get", "s/k", "--output", "table"])?;
+    ensure!(table.contains("left") && table.contains("right"), "{table}");
+    let (_, refused) = shell.run(4, &["put", "s/k", "third"])?;
+    ensure!(refused.contains("--context") && refused.contains("left"), "{refused}");
+    shell.run(4, &["delete", "s/k"])?;
+    let json: serde_json::Value =
+        serde_json::from_str(&shell.run(0, &["get", "s/k", "--output", "json"])?.0)?;
+    ensure!(json["versions"].as_array().is_some_and(|versions| versions.len() == 2), "{json}");
+    let context = json["context"].as_str().context("the output has no context")?;
+    shell.run(0, &["put", "s/k", "merged", "--context", context])?;
+    ensure!(shell.run(0, &["get", "s/k"])?.0 == "merged", "the siblings were not merged");
+    shell.run(2, &["put", "s/other", "x", "--context", context])?;
+    Ok(())
+}
+
+#[test]
+fn arguments_are_validated_and_applied() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(3)?;
+    let shell = Shell(&cluster);
+    for args in [
+        &["get"][..],
+        &["get", "no-slash"],
+        &["keys"],
+        &["keys", ""],
+        &["get", "/k"],
+        &["get", "b/"],
+        &["get", "b/k", "--r", "many"],
+        &["put", "b/k", "v", "--blind", "--context", "x"],
+        &["nothing"],
+        &["get", "b/k", "--endpoint", "127.0.0.1:65536"],
+        &["get", "b/k", "--endpoint", "127.0.0.1"],
+        &["dev", "--nodes", "0"],
+        &["node", "--config", "/nonexistent/gramme.toml"],
+    ] {
+        shell.run(2, args)?;
+    }
+    let misspelled = shell.run_with(&["node"], b"", &[("GRAMME_HTTP_ADR", "hidden-value")])?;
+    let stderr = String::from_utf8(misspelled.stderr)?;
+    ensure!(
+        stderr.contains("did you mean GRAMME_HTTP_ADDR?") && !stderr.contains("hidden-value"),
+        "{stderr}"
+    );
+    shell.run(0, &["--help"])?;
+    shell.run(0, &["--version"])?;
+    ensure!(shell.run(0, &["completions", "bash"])?.0.contains("_gramme"), "expected a completion script");
+    shell.run(0, &["put", "props/a1", "x"])?;
+    shell.run(0, &["put", "props/b1", "x"])?;
+    ensure!(
+        shell.run(0, &["keys", "props", "--prefix", "a"])?.0.trim() == "a1",
+        "expected only the key with the prefix"
+    );
+    ensure!(
+        shell.run(0, &["buckets"])?.0.lines().any(|bucket| bucket == "props"),
+        "the bucket is not listed"
+    );
+    let (set, _) = shell.run(0, &["props", "props", "w=all", "ttl=1m", "sloppy=false"])?;
+    let is_set = |line: &str| set.lines().any(|other| other == line);
+    ensure!(is_set("w=all") && is_set("ttl=1m") && is_set("sloppy=false"), "{set}");
+    ensure!(
+        shell.run(0, &["props", "props", "--reset"])?.0.contains("w=quorum"),
+        "--reset must restore the defaults"
+    );
+    shell.run(2, &["props", "props", "colour=1"])?;
+    shell.run(2, &["put", "b/k", "@no-such-file"])?;
+    Ok(())
+}
+
+#[test]
+fn endpoint_overrides_the_last_dev_cluster() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::dev(gramme(), 3)?;
+    let shell = Shell(&dev);
+    let address = dev.address(1);
+    let id = dev.node_id(1)?;
+    shell.run(0, &["status", "--wait"])?;
+    // Each status request polls all nodes. A late response makes the status unhealthy.
+    let mut by_flag = String::new();
+    wait_for("the status is healthy", || {
+        shell.run(0, &["status", "--endpoint", address]).map(|(out, _)| by_flag = out).is_ok()
+    })?;
+    let is_queried_node =
+        |line: &str| line.contains("n2 ") && line.contains("(this node)") && line.contains(&id);
+    ensure!(by_flag.starts_with("HEALTHY: ") && by_flag.lines().any(is_queried_node), "{by_flag}");
+    shell.run(0, &["status", "--ready"])?;
+    let by_environment = shell.run_with(&["status", "--json"], b"", &[("GRAMME_ENDPOINT", address)])?;
+    let status: serde_json::Value = serde_json::from_slice(&by_environment.stdout)?;
+    ensure!(status["node"] == id, "{status}");
+    Ok(())
+}
+
+#[test]
+fn exit_codes_report_unreachable_nodes() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::start(3)?;
+    // The first node is down, so the CLI tries the next one.
+    cluster.kill(0)?;
+    let shell = Shell(&cluster);
+    shell.run(0, &["put", "late/k", "x"])?;
+    ensure!(shell.run(0, &["get", "late/k"])?.0 == "x", "the read must fail over to another node");
+    wait_for("the status reports the node as down", || {
+        shell
+            .run(5, &["status"])
+            .is_ok_and(|(status, _)| status.starts_with("ERROR node-down: cannot reach n1"))
+    })?;
+    // The read before the write fails, so nothing is written.
+    shell.run(4, &["put", "late/k", "y", "--r", "all"])?;
+    // The remaining nodes store these changes, although the requests fail.
+    shell.run(6, &["put", "late/k", "y", "--w", "all"])?;
+    shell.run(6, &["delete", "late/other", "--blind", "--w", "all"])?;
+    shell.run(6, &["props", "other", "w=1"])?;
+    // An import that rejects a line reports a possible change only if it also wrote a line.
+    shell.run_input(4, &["import"], b"invalid\n")?;
+    shell.run_input(6, &["import"], b"invalid\n{\"bucket\":\"late\",\"key\":\"new\",\"value\":\"x\"}\n")?;
+    let second = text(&cluster.config(1));
+    let (_, refused) = shell.run(4, &["node", "--config", &second])?;
+    ensure!(refused.contains("in use by another process"), "{refused}");
+    cluster.kill(1)?;
+    cluster.kill(2)?;
+    let shell = Shell(&cluster);
+    shell.run(3, &["get", "late/k"])?;
+    shell.run(3, &["put", "late/k", "z", "--blind"])?;
+    Ok(())
+}

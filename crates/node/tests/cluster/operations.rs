@@ -1,0 +1,246 @@
+//! Runs the console examples of a documentation page in order, and compares their output with the page.
+//!
+//! In the expected output, a line `…` matches any number of lines, and `…` within a line matches any text. A
+//! command that ends with `&` runs in the background until the end of the page.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use anyhow::{Context, ensure};
+use gramme_testkit::ports::{environment, free_port};
+use gramme_testkit::programs::gramme;
+use gramme_testkit::{TestCluster, supervise};
+use xtask::run::root;
+
+const BOOTSTRAP_COMMAND: &str = "gramme dev --nodes";
+
+#[test]
+fn add_and_remove_nodes_page_works() -> anyhow::Result<()> {
+    supervise!();
+    run_page("docs/add-and-remove-nodes.md")
+}
+
+#[test]
+fn backup_and_restore_page_works() -> anyhow::Result<()> {
+    supervise!();
+    run_page("docs/backup-and-restore.md")
+}
+
+#[test]
+fn disaster_recovery_page_works() -> anyhow::Result<()> {
+    supervise!();
+    run_page("docs/disaster-recovery.md")
+}
+
+#[test]
+fn multiple_data_centers_page_works() -> anyhow::Result<()> {
+    supervise!();
+    run_page("docs/multiple-data-centers.md")
+}
+
+#[test]
+fn crdts_page_works() -> anyhow::Result<()> {
+    supervise!();
+    run_page("docs/crdts.md")
+}
+
+#[test]
+fn key_groups_page_works() -> anyhow::Result<()> {
+    supervise!();
+    run_page("docs/key-groups.md")
+}
+
+#[test]
+fn quick_start_page_works() -> anyhow::Result<()> {
+    supervise!();
+    run_page("docs/quick-start.md")
+}
+
+/// Runs the README's quick start, with the prebuilt binary in place of `cargo run`.
+#[test]
+fn readme_works() -> anyhow::Result<()> {
+    supervise!();
+    super::redis::require_redis_cli()?;
+    let text = std::fs::read_to_string(root().join("README.md"))?;
+    run_page_text(&text.replace("$ cargo run -- ", "$ gramme "), Vec::new())
+}
+
+fn run_page(page: &str) -> anyhow::Result<()> {
+    run_page_text(&std::fs::read_to_string(root().join(page))?, Vec::new())
+}
+
+/// Starts the `gramme dev` cluster that a page describes, and runs the page's commands with the `exported`
+/// environment variables.
+///
+/// Ports in the page that count up from 6379 and 8098 are replaced with the nodes' Redis and HTTP ports.
+/// Ports that count up from 5001 are replaced with free ports.
+pub(super) fn run_page_text(text: &str, mut exported: Vec<(String, String)>) -> anyhow::Result<()> {
+    let bootstrap_step = steps(text).into_iter().find(|step| step.command.starts_with(BOOTSTRAP_COMMAND));
+    let words: Vec<_> =
+        bootstrap_step.context("the page does not start a cluster")?.command.split(' ').collect();
+    let topology = words.windows(2).filter(|option| ["--nodes", "--zones"].contains(&option[0]));
+    let dev = TestCluster::builder(0).start_dev(&topology.flatten().copied().collect::<Vec<_>>())?;
+    exported.extend(environment(2).map(|(name, ports)| (name.to_owned(), ports)));
+    let mut ports = BTreeMap::new();
+    for at in 0..dev.nodes() {
+        for (first, address) in [(6379, dev.redis(at).address.as_str()), (8098, dev.address(at))] {
+            ports.insert((first + at).to_string(), address.rsplit(':').next().unwrap_or_default().to_owned());
+        }
+        ports.insert((5001 + at).to_string(), free_port()?.to_string());
+    }
+    let pieces = text
+        .as_bytes()
+        .chunk_by(|one, other| one.is_ascii_digit() == other.is_ascii_digit())
+        .map(String::from_utf8_lossy);
+    let text: String =
+        pieces.map(|piece| ports.get(&*piece).cloned().unwrap_or_else(|| piece.into_owned())).collect();
+    std::os::unix::fs::symlink(root().join("examples"), dev.state.path().join("examples"))?;
+    let directory = dev.cluster_json().parent().context("cluster.json has no parent directory")?.to_owned();
+    std::os::unix::fs::symlink(directory, dev.state.path().join("demo"))?;
+    // The cluster is already running, so skip the command that starts it.
+    let commands: Vec<_> =
+        steps(&text).into_iter().filter(|step| !step.command.starts_with(BOOTSTRAP_COMMAND)).collect();
+    DocTestRunner { work_dir: dev.state.path(), exported, background: Vec::new() }.run_steps(&commands)
+}
+
+/// Runs the console blocks of `text` unchanged in `work_dir`.
+pub(super) fn run_text_in(work_dir: &Path, text: &str) -> anyhow::Result<()> {
+    DocTestRunner::new(work_dir).run_steps(&steps(text))
+}
+
+#[test]
+fn security_page_works() -> anyhow::Result<()> {
+    supervise!();
+    run_bootstrap_page("docs/security.md")
+}
+
+/// Runs a page whose commands bootstrap their own cluster, with its ports replaced by free ones.
+fn run_bootstrap_page(page: &str) -> anyhow::Result<()> {
+    super::redis::require_redis_cli()?;
+    let mut text = std::fs::read_to_string(root().join(page))?;
+    for node in 1..=3 {
+        for port in ["809", "709", "639"] {
+            text = text.replace(&format!(":{port}{node}"), &format!(":{}", free_port()?));
+        }
+    }
+    let work_dir = tempfile::tempdir()?;
+    DocTestRunner::new(work_dir.path()).run_steps(&steps(&text))
+}
+
+/// A shell session that runs the commands of a documentation page and checks their output.
+struct DocTestRunner<'a> {
+    /// The working directory of the commands, which is also their `XDG_STATE_HOME`.
+    work_dir: &'a Path,
+    /// The environment variables set with `export`.
+    exported: Vec<(String, String)>,
+    background: Vec<Child>,
+}
+
+impl Drop for DocTestRunner<'_> {
+    fn drop(&mut self) {
+        for child in &mut self.background {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+}
+
+struct Step<'a> {
+    command: &'a str,
+    expected: Vec<&'a str>,
+}
+
+fn steps(text: &str) -> Vec<Step<'_>> {
+    let mut steps: Vec<Step<'_>> = Vec::new();
+    let mut is_inside = false;
+    for line in text.lines().map(str::trim_end) {
+        if line.starts_with("```") {
+            is_inside = line == "```console";
+        } else if let Some(command) = line.strip_prefix("$ ").filter(|_| is_inside) {
+            steps.push(Step { command, expected: Vec::new() });
+        } else if let Some(step) = steps.last_mut().filter(|_| is_inside) {
+            step.expected.push(line);
+        }
+    }
+    steps
+}
+
+impl<'a> DocTestRunner<'a> {
+    const fn new(work_dir: &'a Path) -> Self {
+        Self { work_dir, exported: Vec::new(), background: Vec::new() }
+    }
+
+    fn run_steps(&mut self, commands: &[Step<'_>]) -> anyhow::Result<()> {
+        ensure!(commands.len() > 5, "the page has too few commands in console blocks");
+        for Step { command, expected } in commands {
+            let printed = self.run_command(command)?;
+            let lines: Vec<&str> = printed.lines().map(str::trim_end).collect();
+            ensure!(
+                matches(expected, &lines),
+                "$ {command}\n{printed}\ndoes not match the documented output:\n{expected:#?}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Runs a command and returns its output.
+    fn run_command(&mut self, command: &str) -> anyhow::Result<String> {
+        let directory = gramme().parent().context("the gramme binary has no parent directory")?;
+        let path = std::env::var("PATH").unwrap_or_default();
+        let shell = |command: &str| {
+            let mut shell = Command::new("sh");
+            shell.args(["-c", command]).current_dir(self.work_dir).stdin(Stdio::null());
+            shell.env("PATH", format!("{}:{path}", directory.display())).env("XDG_STATE_HOME", self.work_dir);
+            shell.envs(self.exported.iter().cloned());
+            shell
+        };
+        if let Some((name, value)) = command.strip_prefix("export ").and_then(|rest| rest.split_once('=')) {
+            let printed = shell(&format!("printf %s {value}")).output()?;
+            self.exported.push((name.to_owned(), String::from_utf8(printed.stdout)?));
+            return Ok(String::new());
+        }
+        if let Some(command) = command.strip_suffix('&') {
+            self.background.push(shell(&format!("exec {command}")).spawn()?);
+            return Ok(String::new());
+        }
+        // If the test times out, its output ends with the command that did not finish.
+        println!("$ {command}");
+        let output = shell(&format!("exec 2>&1; {command}")).output()?;
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+}
+
+fn matches(expected: &[&str], lines: &[&str]) -> bool {
+    match expected.split_first() {
+        None => lines.is_empty(),
+        Some((&"…", rest)) => (0..=lines.len()).any(|skipped| matches(rest, &lines[skipped..])),
+        Some((first, rest)) => {
+            lines.first().is_some_and(|line| is_like(first, line)) && matches(rest, &lines[1..])
+        }
+    }
+}
+
+/// Returns `true` if `line` matches the pattern `expected`, in which `…` matches any text.
+fn is_like(expected: &str, line: &str) -> bool {
+    match expected.split_once('…') {
+        None => expected == line,
+        Some((before, after)) => line.strip_prefix(before).is_some_and(|rest| {
+            rest.char_indices().map(|(at, _)| at).chain([rest.len()]).any(|at| is_like(after, &rest[at..]))
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ellipsis_matches_any_text() {
+        assert!(matches(&["a …", "…", "z"], &["a 1", "x", "y", "z"]));
+        assert!(matches(&["a", "…"], &["a"]));
+        assert!(!matches(&["a"], &["a", "b"]));
+        assert!(!matches(&["…", "b"], &["a"]));
+        assert!(is_like("… moves, … left", "3 moves, 2 left") && !is_like("a…b", "a1c"));
+    }
+}

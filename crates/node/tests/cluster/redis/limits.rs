@@ -1,0 +1,273 @@
+//! Tests the Redis interface with oversized requests, clients that read late, missing permissions and lost
+//! quorums.
+
+use std::io::{Read, Write};
+
+use anyhow::{Context, ensure};
+use gramme_testkit::programs::gramme;
+use gramme_testkit::redis::RawClient;
+use gramme_testkit::{TestCluster, supervise, wait_for};
+use xtask::run::text;
+
+#[test]
+fn lost_quorum_allows_a_retry_only_if_nothing_changed() -> anyhow::Result<()> {
+    supervise!();
+    let mut dev = TestCluster::start(3)?;
+    let mut client = RawClient::connect(dev.redis(0))?;
+    client.expect("SET k v", "+OK|")?;
+    // `TRYAGAIN` is allowed only if nothing was changed, so that a retry is safe.
+    (1..3).try_for_each(|at| dev.kill(at))?;
+    client.expect("GET k", "-TRYAGAIN ")?;
+    // The node has now detected that the other owners are down, and no longer forwards commands to them.
+    client.expect("DEL k", "-TRYAGAIN ")?;
+    client.expect("INCR n", "-TRYAGAIN ")?;
+    client.expect("SET n 1", "-UNAVAILABLE ")?;
+    client.expect("GET k\nSET n 2", "-UNAVAILABLE ")
+}
+
+#[test]
+fn connections_beyond_the_limit_are_rejected() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::builder(1).plaintext().setting("max_connections", 20).start()?;
+    let mut pool = Vec::new();
+    let rejection = loop {
+        let mut client = RawClient::connect(dev.redis(0))?;
+        match client.query("PING")? {
+            reply if reply == "+PONG|" && pool.len() < 20 => pool.push(client),
+            reply => break reply,
+        }
+    };
+    ensure!(rejection == "-ERR max number of clients reached|", "{rejection}");
+    // The test's HTTP connections may also count toward the limit.
+    ensure!(pool.len() > 15, "only {} connections were accepted", pool.len());
+    let unauthenticated = (0..100).map(|_| dev.redis(0).connect()).collect::<Result<Vec<_>, _>>()?;
+    wait_for("unauthenticated connections are evicted", || {
+        pool[0].query("INFO stats").is_ok_and(|info| !info.contains("evicted_clients:0|"))
+    })?;
+    drop(unauthenticated);
+    pool.iter_mut()
+        .try_for_each(|client| client.expect("CONFIG GET maxclients", "*2|$10|maxclients|$2|20|"))?;
+    ensure!(pool[0].query("INFO stats")?.contains("|rejected_connections:1|"));
+    // An HTTP connection that closed late may have freed a slot.
+    for _ in 0..5 {
+        pool.push(RawClient::connect(dev.redis(0))?);
+        pool.last_mut().context("the pool is empty")?.query("PING")?;
+    }
+    dev.http(0).get("/livez")?.assert_status(200)?;
+    dev.http(0).get("/buckets/b/keys/k")?.assert_error(503, "too-many-connections").map(drop)
+}
+
+/// Checks that connections that do not read their replies do not fail the same client's other requests.
+#[test]
+fn slow_readers_do_not_fail_other_requests() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(1)?;
+    let mut client = RawClient::connect(dev.redis(0))?;
+    client.expect(&format!("SET large {}", "x".repeat(1_000_000)), "+OK|")?;
+    let mut stuck = Vec::new();
+    for _ in 0..12 {
+        let mut reader = RawClient::connect(dev.redis(0))?;
+        reader.send(&"GET large\n".repeat(32))?;
+        ensure!(reader.reply()?.starts_with("$1000000|"), "a pipelined read failed");
+        stuck.push(reader);
+    }
+    client.expect(&format!("MGET{}", " large".repeat(70)), "*70|$1000000|")?;
+    client.expect(&format!("MGET{}", " large".repeat(200)), "-TOOLARGE ")?;
+    dev.http(0).get("/types/redis/buckets/0/keys/large")?.assert_status(200)?;
+    ensure!(dev.http(0).stat("client_rejections_total/too_large")? == 1);
+    Ok(())
+}
+
+/// Checks that the memory limit applies to each command of a pipeline separately.
+#[test]
+fn memory_limit_applies_to_each_pipelined_command() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(1)?;
+    let mut client = RawClient::connect(dev.redis(0))?;
+    let limit = reply_limit(&mut client)?;
+    // After a small reply, the node runs the following reads as one batch.
+    client.expect("HLEN wide", ":1|")?;
+    let count = limit / 1_000_000 / 2 + 1;
+    client.send(&format!("{}DEL wide", format!("HMGET wide{}\n", " f".repeat(count)).repeat(3)))?;
+    for _ in 0..3 {
+        let reply = client.reply()?;
+        ensure!(reply.len() > count * 1_000_000, "{reply:.200}");
+    }
+    ensure!(client.reply()? == ":1|");
+    Ok(())
+}
+
+/// Writes the hash `wide`, and returns the maximum size of a reply in bytes.
+fn reply_limit(client: &mut RawClient) -> anyhow::Result<usize> {
+    client.expect(&format!("HSET wide f {}", "x".repeat(1_000_000)), ":1|")?;
+    let rejection = client.query(&format!("HMGET wide{}", " f".repeat(1_000)))?;
+    rejection.split(' ').find_map(|word| word.parse().ok()).context(rejection.clone())
+}
+
+/// Checks that small requests do not wait while stalled uploads hold the client's share of the pool, and that
+/// a large request evicts one of them.
+#[test]
+fn small_requests_do_not_wait_for_exhausted_memory() -> anyhow::Result<()> {
+    supervise!();
+    const UNTRACKED_BYTES: usize = 8 << 10;
+    const UPLOAD_BYTES: usize = 1_000_000;
+    let dev = TestCluster::start(1)?;
+    let mut client = RawClient::connect(dev.redis(0))?;
+    client.expect(&format!("SET large {}", "x".repeat(1_000_000)), "+OK|")?;
+    let pool_bytes = 2 * reply_limit(&mut client)?;
+    drop(client);
+    let (http, share) = (dev.http(0), pool_bytes - pool_bytes / 4);
+    let evicted = http.stat("client_rejections_total/slow_client")?;
+    let mut uploads = Vec::new();
+    // The last upload continues outside the pool.
+    let sizes = (0..share).step_by(UPLOAD_BYTES).map(|at| UPLOAD_BYTES.min(share - at));
+    for bytes in sizes.chain([UPLOAD_BYTES]) {
+        let mut upload = http.endpoint().connect()?;
+        let head = format!(
+            "PUT /buckets/b/keys/k HTTP/1.1\r\nHost: localhost\r\nContent-Type: text/plain\r\n\
+             {}Expect: 100-continue\r\nContent-Length: {}\r\n\r\n",
+            http.endpoint().authorization_line(),
+            bytes + UNTRACKED_BYTES
+        );
+        upload.write_all(head.as_bytes())?;
+        // The node sends `100 Continue` once it has reserved the memory.
+        upload.read_exact(&mut [0; 25])?;
+        uploads.push(upload);
+    }
+    for (command, reply) in [("SET t x GET", "$-1|"), ("MGET t t", "*2|$1|x|$1|x|"), ("GETDEL t", "$1|x|")] {
+        RawClient::connect(dev.redis(0))?.expect(command, reply)?;
+    }
+    ensure!(http.stat("client_rejections_total/slow_client")? == evicted, "a small request waited");
+    RawClient::connect(dev.redis(0))?.expect("GETDEL large", "$1000000|")?;
+    drop(uploads);
+    Ok(())
+}
+
+/// Checks that native reads succeed even if their replies together exceed the connection's send buffer.
+#[test]
+fn native_replies_may_exceed_the_send_buffer() -> anyhow::Result<()> {
+    supervise!();
+    // `gramme bench` reads the `cluster.json` of `gramme dev`.
+    let dev = TestCluster::dev(gramme(), 1)?;
+    let cluster = dev.cluster_json();
+    let common =
+        ["bench", "--once", "--keys=600", "--value-size=50000", "--prefix=p", "--cluster", text(&cluster)?];
+    for workload in [["--workload=insert", "--concurrency=16"], ["--workload=get", "--concurrency=600"]] {
+        let summary = dev.run(&[&common[..], &workload[..]].concat())?;
+        ensure!(summary.contains(" 0 errors"), "{summary}");
+    }
+    Ok(())
+}
+
+/// Checks that unsupported commands have their own error code, and are counted and logged.
+#[test]
+fn unsupported_commands_are_counted_and_logged() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let mut client = RawClient::connect(dev.redis(0))?;
+    for command in [
+        "FCALL x 0",
+        "FCALL y 0",
+        "FCALL_RO x 0",
+        "CONFIG SET a b",
+        "CONFIG REWRITE",
+        "CLIENT PAUSE 1",
+        "SET k v IFNE w",
+        "HTTL h FIELDS 1 f",
+    ] {
+        client.expect(command, "-UNSUPPORTED ")?;
+    }
+    client.expect("JSON.GET k", "-ERR unknown command")?;
+    client.expect("ZRANDMEMBER k 9223372036854775807 WITHSCORES", "-ERR value is out of range|")?;
+    client.expect("CLIENT MAINT_NOTIFICATIONS ON", "-ERR unknown subcommand")?;
+    let info = client.query("INFO unsupported")?;
+    ensure!(!info.contains("maint_notifications"), "{info}");
+    ensure!(
+        info.contains("|unsupported_fcall:calls=2|") && info.contains("|unsupported_json.get:calls=1|"),
+        "{info}"
+    );
+    ensure!(dev.http(0).metric(r#"gramme_redis_unsupported_commands_total{command="fcall"}"#)? >= 2.0);
+    let log = dev.log(0);
+    wait_for("the first use of each command is logged", || {
+        std::fs::read_to_string(&log).is_ok_and(|log| log.matches("unsupported Redis command").count() == 8)
+    })
+}
+
+#[test]
+fn only_oversized_commands_are_rejected() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let (mut client, half) = (RawClient::connect(dev.redis(0))?, "x".repeat(1 << 19));
+    client.expect(
+        &format!("SET k {half}{half}x\nPING"),
+        "-TOOLARGE a value must have at most 1048576 bytes (max_value_bytes)|+PONG|",
+    )?;
+    client.expect(
+        &format!("SET {half:.1025} v\nSET k {half}{half}"),
+        "-TOOLARGE a key must have 1 to 1024 bytes|+OK|",
+    )?;
+    client.expect(&format!("HSET h f {half}"), ":1|")?;
+    client.expect(
+        &format!("HSET h g {half}"),
+        "-TOOLARGE the hash or set would exceed the limit of 1048576 bytes",
+    )?;
+    client.expect(&format!("HMGET h{}", " f".repeat(1_000)), "-TOOLARGE ")?;
+    // Only the oversized write fails, together with the rest of its MULTI, regardless of how many writes
+    // precede it.
+    client.expect(&format!("HSET t f {}", "x".repeat(1_047_288)), ":1|")?;
+    client.expect(&format!("HSET t a 1\nHSET t g {half:.2000}"), ":1|-TOOLARGE ")?;
+    client.query(&format!("{}MULTI\nHSET t b 1\nHSET t g {half:.2000}\nEXEC", "HSET t a 1\n".repeat(63)))?;
+    client.expect("HEXISTS t b", ":0|")?;
+    for pipeline in [
+        format!("MULTI\n{}EXEC", "HGET t a\n".repeat(200)),
+        format!("INCR c\n{}HMGET h{}", "GET no\n".repeat(32), " f".repeat(1_000)),
+    ] {
+        ensure!(!client.query(&pipeline)?.contains("TRYAGAIN"), "{pipeline:.40}");
+    }
+    client.expect(&format!("HSET full f {}", "x".repeat(1_048_507)), ":1|")?;
+    client.expect("RENAME full moved", "+OK|")?;
+    // Send more data than the socket buffers in both directions can hold before reading any reply.
+    let replies = client.query(&format!("ECHO {half}\n").repeat(40))?;
+    ensure!(replies.len() > 40 << 19, "{replies:.200}");
+    Ok(())
+}
+
+#[test]
+fn http_request_runs_no_commands() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::builder(1).plaintext().start()?;
+    let mut client = RawClient::connect(dev.redis(0))?;
+    client.expect("HSET h f v", ":1|")?;
+    let mut browser = dev.redis(0).connect()?;
+    browser.write_all(b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\nDEL h\r\nQUIT\r\n")?;
+    ensure!(std::io::read_to_string(browser)?.contains("not HTTP"));
+    client.expect("EXISTS h", ":1|")
+}
+
+#[test]
+fn users_are_limited_to_their_databases() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::builder(3).plaintext().start()?;
+    let add = |args: &[&str]| dev.admin(0, &[&["user", "add"], args].concat());
+    let mut client = RawClient::connect(dev.redis(0))?;
+    client.expect("PING", "+PONG|")?;
+    let (root, web) =
+        (add(&["root", "--role", "admin"])?, add(&["web", "--role", "write", "--bucket", "1"])?);
+    client.expect("GET k\nHELLO 3", "-NOAUTH Authentication required.|-NOAUTH HELLO must")?;
+    client.expect("AUTH guess", "-WRONGPASS ")?;
+    client.expect(&format!("AUTH web {web}\nGET k"), "+OK|-NOPERM ")?;
+    client.expect("SELECT 1\nSET k v\nFLUSHALL", "+OK|+OK|-NOPERM ")?;
+    client.expect("MULTI\nSELECT 0\nDEL h\nEXEC", "+OK|+QUEUED|+QUEUED|*2|+OK|-NOPERM ")?;
+    client.expect("MULTI\nSELECT 1\nSET k w\nEXEC", "+OK|+QUEUED|+QUEUED|*2|+OK|+OK|")?;
+    // The commands that Spring Session and ASP.NET's distributed cache send over the lifetime of a session.
+    client.expect(
+        "HMSET s creationTime 1 lastAccessedTime 1\nPEXPIREAT s 99999999999999\nEXISTS s",
+        "+OK|:1|:1|",
+    )?;
+    client.expect("RENAME s t\nHMGET t creationTime data\nEXPIRE t 60\nDEL t", "+OK|*2|$1|1|$-1|:1|:1|")?;
+    dev.admin(0, &["user", "remove", "web"])?;
+    client.expect("SELECT 1", "-NOAUTH ")?;
+    RawClient::connect(dev.redis(0))?
+        .expect("MGET 1 2 3 4 5 6 7 8 9 10", "-ERR Protocol error: unauthenticated multibulk length|")?;
+    client.expect(&format!("HELLO 2 AUTH default {root}"), "*14|")
+}

@@ -1,0 +1,140 @@
+//! Tests of the property `strict_keys`, which makes the matching keys of a Redis database linearizable.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, ensure};
+use gramme_testkit::proxy::PathFaults;
+use gramme_testkit::redis::RawClient;
+use gramme_testkit::{TestCluster, supervise, wait_for};
+
+const PROPS: &str = "/types/redis/buckets/0/props";
+
+/// Sets a property of database 0, and returns all its properties.
+fn props(cluster: &TestCluster, setting: &str) -> anyhow::Result<String> {
+    cluster.run(&["props", "--type", "redis", "0", setting])
+}
+
+/// Makes locks strict, and connects to two nodes.
+fn strict_clients(cluster: &TestCluster) -> anyhow::Result<[RawClient; 2]> {
+    props(cluster, "strict_keys=lock:* *_LOCK")?;
+    Ok([RawClient::connect(cluster.redis(0))?, RawClient::connect(cluster.redis(1))?])
+}
+
+#[test]
+fn patterns_cannot_change_for_existing_keys() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(3)?;
+    let node = cluster.http(0);
+    let rejects = |method: &str, path: &str, body: &str, reason: &str| -> anyhow::Result<()> {
+        let response = node.send(method, path, &[], body.as_bytes())?;
+        let error = response.json()?.to_string();
+        response.assert_status(400)?;
+        ensure!(error.contains(reason), "{error}");
+        Ok(())
+    };
+    let (mut one, mut other) = (RawClient::connect(cluster.redis(0))?, RawClient::connect(cluster.redis(1))?);
+
+    let locks = r#"{"props":{"strict_keys":"lock:*"}}"#;
+    one.expect("SET lock:old 1", "+OK|")?;
+    rejects("PUT", PROPS, locks, "lock:old")?;
+    rejects("PUT", "/types/redis/props", locks, "lock:old")?;
+    rejects("PUT", "/types/redis/buckets/scripts/props", locks, "databases")?;
+    rejects("PUT", "/buckets/0/props", locks, "databases")?;
+    one.expect("DEL lock:old", ":1|")?;
+    let shown = props(&cluster, "strict_keys=lock:* *_LOCK")?;
+    ensure!(shown.contains("strict_keys=lock:* *_LOCK"), "{shown}");
+
+    other.expect("SET a_LOCK 1 NX\nSET a 1", "+OK|+OK|")?;
+    one.expect("SET a_LOCK 2 NX\nGET a_LOCK", "$-1|$1|1|")?;
+    node.get("/types/strict/buckets/0/keys/a_LOCK")?.assert_status(200)?;
+    node.get("/types/redis/buckets/0/keys/a_LOCK")?.assert_status(404)?;
+    rejects("PUT", PROPS, locks, "a_LOCK")?;
+    rejects("DELETE", PROPS, "", "a_LOCK")
+}
+
+#[test]
+fn read_only_database_rejects_strict_writes() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(3)?;
+    let [mut one, mut other] = strict_clients(&cluster)?;
+    other.expect("SET a_LOCK 1 NX", "+OK|")?;
+    props(&cluster, "read_only=true")?;
+    one.expect("GET a_LOCK\nDEL a_LOCK", "$1|1|-REJECTED")?;
+    props(&cluster, "read_only=false")?;
+    one.expect("DEL a_LOCK", ":1|")
+}
+
+#[test]
+fn only_the_majority_serves_strict_keys() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::builder(3).proxy().start()?;
+    let [mut one, mut other] = strict_clients(&cluster)?;
+    props(&cluster, "r=1")?;
+    props(&cluster, "w=1")?;
+    one.expect("SET lock:held 1", "+OK|")?;
+    for (from, to) in [(0, 1), (1, 0), (0, 2), (2, 0)] {
+        cluster.proxy().set(from, to, PathFaults { is_blocked: true, ..PathFaults::default() });
+    }
+    cluster.http(0).wait_until_peers_down(2)?;
+    cluster.http(1).wait_until_peers_down(1)?;
+    one.expect("SET plain 1\nGET plain", "+OK|$1|1|")?;
+    one.expect("GET lock:held", "-TRYAGAIN")?;
+    one.expect("SET lock:free 1 NX", "-")?;
+    wait_for("the majority serves strict keys", || other.expect("GET lock:held", "$1|1|").is_ok())?;
+    Ok(())
+}
+
+#[test]
+fn scripts_and_transactions_use_strict_keys() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(3)?;
+    let [mut one, mut other] = strict_clients(&cluster)?;
+    one.expect("EVAL return_SP_redis.call('incr',KEYS[1]) 1 lock:n", ":1|")?;
+    other.expect("EVAL return_SP_redis.call('incr','lock:n') 0", ":2|")?;
+    one.expect("EVAL_RO return_SP_redis.call('get',KEYS[1]) 1 lock:n", "$1|2|")?;
+    one.expect("MULTI\nINCR lock:n\nGET lock:n\nEXEC", "+OK|+QUEUED|+QUEUED|*2|:3|$1|3|")?;
+    for (command, reply) in
+        [("EXISTS", "*1|:1|"), ("DEL", "*1|:1|"), ("EXISTS", "*1|:0|"), ("INCR", "*1|:1|")]
+    {
+        let block = format!("MULTI\n{command} lock:n\nEXEC");
+        one.expect("WATCH lock:n", "+OK|")?;
+        other.query("GET lock:n")?;
+        one.expect(&block, &format!("+OK|+QUEUED|{reply}"))?;
+        one.expect("WATCH lock:w", "+OK|")?;
+        other.query("INCR lock:w")?;
+        one.expect(&block.replace("lock:n", "lock:w"), "+OK|+QUEUED|*-1|")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn listings_include_strict_and_plain_keys() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(3)?;
+    let [mut one, mut other] = strict_clients(&cluster)?;
+    // Neither key is on the side that its name refers to.
+    for path in ["/types/redis/buckets/0/keys/lock:hidden", "/types/strict/buckets/0/keys/hidden"] {
+        cluster.http(0).put(path, &[], b"1")?.assert_status(204)?;
+    }
+    one.expect("KEYS *hidden", "*0|")?;
+    one.expect("FLUSHDB\nDBSIZE", "+OK|:0|")?;
+    let names: BTreeSet<String> = (0..150).flat_map(|at| [format!("k{at}"), format!("lock:{at}")]).collect();
+    let sets: Vec<String> = names.iter().map(|name| format!("SET {name} 1")).collect();
+    one.expect(&sets.join("\n"), &"+OK|".repeat(names.len()))?;
+    other.expect("DBSIZE\nKEYS *149", ":300|*2|")?;
+    let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
+    for call in 0.. {
+        let client = if call % 2 == 0 { &mut one } else { &mut other };
+        let reply = client.query(&format!("SCAN {cursor}"))?;
+        let mut words = reply.split_terminator('|').filter(|word| !word.starts_with(['*', '$']));
+        words.next().context("no cursor")?.clone_into(&mut cursor);
+        ensure!(cursor.parse::<u64>().is_ok_and(|cursor| cursor < 1 << 53), "{reply}");
+        found.extend(words.map(str::to_owned));
+        if cursor == "0" {
+            break;
+        }
+    }
+    found.sort();
+    ensure!(found.iter().eq(&names), "SCAN returned {found:?}");
+    other.expect("FLUSHALL\nDBSIZE\nEXISTS lock:1", "+OK|:0|:0|")
+}

@@ -1,0 +1,76 @@
+//! Signals processes, and inspects their state, logs and disk usage.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::wait_for;
+
+/// The number of lines from the end of a node's log to include in error messages.
+const LOG_TAIL_LINES: usize = 30;
+
+/// Sends a signal to a process.
+pub fn send(pid: u32, signal: Signal) -> anyhow::Result<()> {
+    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).context("invalid process ID")?;
+    Ok(kill_process(pid, signal)?)
+}
+
+/// Sends SIGSTOP to a process, and waits until all its threads have stopped.
+///
+/// SIGSTOP is asynchronous. Other threads keep serving requests until the thread that received the signal is
+/// scheduled.
+pub fn freeze(pid: u32) -> anyhow::Result<()> {
+    send(pid, Signal::STOP)?;
+    wait_for("all threads of the process are stopped", || {
+        let mut threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+        threads.all(|thread| task_state(&thread.path()).is_none_or(|state| matches!(state, 'T' | 't')))
+    })
+}
+
+/// Returns the state letter of the process or thread with the given `/proc` directory, or `None` if it is gone.
+fn task_state(directory: &Path) -> Option<char> {
+    let stat = std::fs::read_to_string(directory.join("stat")).ok()?;
+    stat.rsplit_once(')')?.1.trim_start().chars().next()
+}
+
+/// Returns the resident memory of a process, in bytes.
+pub fn rss_bytes(pid: u32) -> anyhow::Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let used = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let kilobytes: u64 = used.and_then(|used| used.split_whitespace().next()).context("no VmRSS")?.parse()?;
+    Ok(kilobytes * 1_000)
+}
+
+/// Returns `true` if a process has exited, even if its parent has not reaped it yet.
+///
+/// Some of its threads may still be exiting. The same happens when a supervisor restarts a node, so a
+/// starting node waits for them.
+pub fn has_exited(pid: u32) -> bool {
+    task_state(Path::new(&format!("/proc/{pid}"))).is_none_or(|state| state == 'Z')
+}
+
+/// Returns the last lines of each log file, for use in error messages.
+pub fn log_tails(logs: impl Iterator<Item = PathBuf>) -> String {
+    let end = |path: PathBuf| {
+        let log = std::fs::read_to_string(&path).unwrap_or_default();
+        let lines: Vec<&str> = log.lines().collect();
+        let end = &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..];
+        format!("last lines of {}:\n{}\n", path.display(), end.join("\n"))
+    };
+    logs.map(end).collect()
+}
+
+/// Returns the disk space allocated to all files under `directory`, in bytes.
+///
+/// File lengths would be misleading because fjall's journal is a large sparse file. Files that are deleted
+/// during the scan are ignored.
+pub fn disk_usage(directory: &Path) -> u64 {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let size = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path()),
+        metadata => metadata.map_or(0, |metadata| metadata.blocks() * 512),
+    };
+    entries.map(size).sum()
+}

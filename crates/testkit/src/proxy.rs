@@ -1,0 +1,184 @@
+//! A UDP proxy that injects network faults between the nodes of a test cluster.
+//!
+//! It can drop or delay datagrams, or block one direction, and does not need root privileges.
+//!
+//! The ring contains the proxy's addresses, while the nodes listen on other ports, so all connections between
+//! nodes go through the proxy. The proxy identifies the sender by its source port. It forwards datagrams from
+//! a separate socket for each pair of nodes, so that replies also pass through the proxy. Other senders, such as
+//! `gramme join`, are not subject to faults.
+
+use std::collections::{BTreeMap, BinaryHeap};
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::time::{Duration, Instant};
+
+use rand::RngExt;
+
+/// The socket read timeout, after which a proxy thread checks whether it should stop.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The network faults applied to traffic in one direction between two nodes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PathFaults {
+    pub is_blocked: bool,
+    /// The percentage of datagrams to drop.
+    pub loss: u32,
+    /// Maximum delay of a datagram, in milliseconds.
+    pub delay: u64,
+}
+
+/// The network faults for every ordered pair of nodes, indexed by sender and then by receiver.
+type FaultMatrix = Mutex<Vec<Vec<PathFaults>>>;
+
+/// A running proxy, which stops on drop.
+pub struct Proxy {
+    faults: Arc<FaultMatrix>,
+    stop: Arc<AtomicBool>,
+}
+
+/// A datagram that is queued for delayed delivery.
+struct DelayedDatagram {
+    due: Instant,
+    socket: Arc<UdpSocket>,
+    to: SocketAddr,
+    bytes: Vec<u8>,
+}
+
+impl Proxy {
+    /// Starts the proxy. `nodes` contains each node's address in the ring and its listen address.
+    pub(crate) fn start(nodes: &[(SocketAddr, SocketAddr)]) -> anyhow::Result<Self> {
+        // The last index stands for all senders that are not nodes.
+        let others = nodes.len();
+        let faults = Arc::new(Mutex::new(vec![vec![PathFaults::default(); others + 1]; others + 1]));
+        let stop = Arc::new(AtomicBool::new(false));
+        let (late, waiting) = mpsc::channel();
+        std::thread::spawn(move || deliver(&waiting));
+        let listen: Vec<SocketAddr> = nodes.iter().map(|(_, listens)| *listens).collect();
+        for (to, (named, listens)) in nodes.iter().enumerate() {
+            let front = bind(*named)?;
+            let (connectors, target, stop) = (listen.clone(), *listens, Arc::clone(&stop));
+            let (faults, late) = (Arc::clone(&faults), late.clone());
+            let forwarder =
+                move |from, to| Forwarder { faults: Arc::clone(&faults), from, to, delayed: late.clone() };
+            std::thread::spawn(move || {
+                let mut pairs = BTreeMap::new();
+                let connect = |source: SocketAddr| {
+                    let from = connectors.iter().position(|connector| *connector == source).unwrap_or(others);
+                    let back = bind(([127, 0, 0, 1], 0).into()).expect("an ephemeral port is free");
+                    // Replies go to the connecting node, from the address that it connected to.
+                    let (receiver, sender) = (Arc::clone(&back), Arc::clone(&front));
+                    let (replies, stop) = (forwarder(to, from), Arc::clone(&stop));
+                    std::thread::spawn(move || {
+                        pump(&receiver, &stop, |_, bytes| replies.forward(&sender, source, bytes));
+                    });
+                    (forwarder(from, to), back)
+                };
+                pump(&front, &stop, |source, bytes| {
+                    let (forwarder, back) = pairs.entry(source).or_insert_with(|| connect(source));
+                    forwarder.forward(back, target, bytes);
+                });
+            });
+        }
+        Ok(Self { faults, stop })
+    }
+
+    /// Sets the faults for traffic from node `from` to node `to`.
+    pub fn set(&self, from: usize, to: usize, path: PathFaults) {
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner)[from][to] = path;
+    }
+
+    /// Removes all faults.
+    pub fn heal(&self) {
+        let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
+        faults.iter_mut().flatten().for_each(|path| *path = PathFaults::default());
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+}
+
+/// The sender of datagrams in one direction between two nodes, which applies that direction's faults.
+struct Forwarder {
+    faults: Arc<FaultMatrix>,
+    from: usize,
+    to: usize,
+    delayed: mpsc::Sender<DelayedDatagram>,
+}
+
+impl Forwarder {
+    fn forward(&self, socket: &Arc<UdpSocket>, to: SocketAddr, bytes: &[u8]) {
+        let path = self.faults.lock().unwrap_or_else(PoisonError::into_inner)[self.from][self.to];
+        let mut rng = rand::rng();
+        if path.is_blocked || rng.random_range(0..100) < path.loss {
+            return;
+        }
+        if path.delay == 0 {
+            // A datagram that cannot be sent counts as lost.
+            let _ = socket.send_to(bytes, to);
+            return;
+        }
+        let due = Instant::now() + Duration::from_millis(rng.random_range(0..=path.delay));
+        let late = DelayedDatagram { due, socket: Arc::clone(socket), to, bytes: bytes.to_vec() };
+        // The delivery thread exits only after the last sender is dropped.
+        let _ = self.delayed.send(late);
+    }
+}
+
+fn bind(address: SocketAddr) -> std::io::Result<Arc<UdpSocket>> {
+    let socket = UdpSocket::bind(address)?;
+    socket.set_read_timeout(Some(POLL_INTERVAL))?;
+    Ok(Arc::new(socket))
+}
+
+fn pump(socket: &UdpSocket, stop: &AtomicBool, mut on_datagram: impl FnMut(SocketAddr, &[u8])) {
+    let mut buffer = vec![0; 65_536];
+    while !stop.load(Ordering::Relaxed) {
+        if let Ok((length, source)) = socket.recv_from(&mut buffer) {
+            on_datagram(source, &buffer[..length]);
+        }
+    }
+}
+
+/// Sends delayed datagrams when they are due, until all channel senders are dropped.
+fn deliver(waiting: &mpsc::Receiver<DelayedDatagram>) {
+    let mut queue: BinaryHeap<DelayedDatagram> = BinaryHeap::new();
+    loop {
+        let now = Instant::now();
+        while queue.peek().is_some_and(|late| late.due <= now) {
+            if let Some(DelayedDatagram { socket, to, bytes, .. }) = queue.pop() {
+                let _ = socket.send_to(&bytes, to);
+            }
+        }
+        let wait = queue.peek().map_or(POLL_INTERVAL, |late| late.due.saturating_duration_since(now));
+        match waiting.recv_timeout(wait) {
+            Ok(late) => queue.push(late),
+            Err(mpsc::RecvTimeoutError::Timeout) => {}
+            Err(mpsc::RecvTimeoutError::Disconnected) => return,
+        }
+    }
+}
+
+impl Ord for DelayedDatagram {
+    /// Orders datagrams by descending due time, so that the max-heap returns the earliest first.
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        other.due.cmp(&self.due)
+    }
+}
+
+impl PartialOrd for DelayedDatagram {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for DelayedDatagram {
+    fn eq(&self, other: &Self) -> bool {
+        self.due == other.due
+    }
+}
+
+impl Eq for DelayedDatagram {}
