@@ -290,7 +290,7 @@ impl<'a> Executor<'a> {
             );
             let bytes = reply.size().max(if has_bytes { std::mem::take(&mut uncounted) } else { 0 });
             if !permit.try_grow(bytes) {
-                if batch.is_atomic && step.key.is_strict() {
+                if batch.is_atomic {
                     // The reads of a block must see one value, so they all run again.
                     batch.drop_replies();
                     return Ok(Progress::NeedsMemory { bytes: permit.bytes() + bytes });

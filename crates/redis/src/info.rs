@@ -28,6 +28,13 @@ pub(crate) struct InfoReport {
 }
 
 impl InfoReport {
+    /// Returns the approximate size of the reply, in bytes.
+    pub(crate) fn size(&self) -> usize {
+        const DATABASE_BYTES: usize = 64;
+        let fields: usize = self.sections.iter().map(|(_, fields)| fields.len()).sum();
+        fields + DATABASE_BYTES * self.databases.as_ref().map_or(0, Vec::len)
+    }
+
     /// Adds the latest key counts, and returns the reply.
     pub(crate) fn finish(self, server: &Server) -> Reply {
         let keyspace = self.databases.map(|databases| {

@@ -85,7 +85,8 @@ impl RequestMemory<'_> {
         let (bytes, reply) = match plan {
             Plan::Done(reply) => (reply.size(), Some(reply)),
             Plan::Steps(steps, _) => (steps.len() * STEP_BYTES, None),
-            Plan::Barrier(_) | Plan::PubSub(_) => (STEP_BYTES, None),
+            Plan::Barrier(barrier) => (STEP_BYTES + barrier.reply_bytes(), None),
+            Plan::PubSub(_) => (STEP_BYTES, None),
         };
         self.unit += BatchSize { commands: 1, bytes: bytes + arguments };
         // Such a command has already modified the session, so it must not fail.
@@ -97,7 +98,9 @@ impl RequestMemory<'_> {
         }
         self.check()?;
         // Other plans are about as large as their requests, so the whole batch can wait for their memory.
-        let is_amplified = reply.is_some() && bytes > LARGE_REPLY_BYTES + arguments;
+        // A barrier ends its batch, so only a block can have many.
+        let holds_reply = reply.is_some() || (plan.is_barrier() && self.unit.commands > 1);
+        let is_amplified = holds_reply && bytes > LARGE_REPLY_BYTES + arguments;
         if is_amplified && !self.reservation.try_resize(self.total_bytes()) {
             return Err(reject(self.session));
         }

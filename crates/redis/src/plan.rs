@@ -40,6 +40,21 @@ pub(crate) enum BarrierCommand {
 }
 
 impl BarrierCommand {
+    /// Returns the size of the part of the reply that the plan already holds, in bytes.
+    pub(crate) fn reply_bytes(&self) -> usize {
+        match self {
+            Self::Info(report) => report.size(),
+            Self::Rename(..)
+            | Self::Scan { .. }
+            | Self::Keys(..)
+            | Self::DbSize(_)
+            | Self::Flush(_)
+            | Self::Script(_)
+            | Self::Watch(_)
+            | Self::Exec(_) => 0,
+        }
+    }
+
     /// Returns `true` if the command iterates over a database.
     pub(crate) const fn is_listing(&self) -> bool {
         match self {

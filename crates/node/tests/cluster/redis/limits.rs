@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 
 use anyhow::{Context, ensure};
 use gramme_testkit::programs::gramme;
-use gramme_testkit::redis::RawClient;
+use gramme_testkit::redis::{RawClient, set_strict_keys};
 use gramme_testkit::{TestCluster, supervise, wait_for};
 use xtask::run::text;
 
@@ -94,6 +94,50 @@ fn memory_limit_applies_to_each_pipelined_command() -> anyhow::Result<()> {
         ensure!(reply.len() > count * 1_000_000, "{reply:.200}");
     }
     ensure!(client.reply()? == ":1|");
+    Ok(())
+}
+
+#[test]
+fn block_reads_one_value_although_its_replies_wait_for_memory() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    set_strict_keys(&cluster.http(0), "strict")?;
+    let (mut reader, mut writer) =
+        (RawClient::connect(cluster.redis(0))?, RawClient::connect(cluster.redis(0))?);
+    let values = reply_limit(&mut writer)? / 1_000_000;
+    for key in ["plain", "strict"] {
+        writer.expect(
+            &format!("SET {key} {}\nSET other {}", "x".repeat(1_000_000), "x".repeat(5_000)),
+            "+OK|+OK|",
+        )?;
+        // After a small reply, the node runs the following reads as one batch. They exceed the limit only together.
+        reader.expect("GET missing", "$-1|")?;
+        let [before, within] = [values / 5, values * 9 / 10].map(|count| format!(" {key}").repeat(count));
+        reader.send(&format!("PING\nMGET{before}\nPERSIST other\nGET other\nMULTI\nMGET{within}\nEXEC"))?;
+        // The block continues only after the client has read the earlier replies.
+        ensure!(reader.reply()? == "+PONG|");
+        writer.expect(&format!("SET {key} new"), "+OK|")?;
+        (0..5).try_for_each(|_| reader.reply().map(drop))?;
+        let reply = reader.reply()?;
+        ensure!(
+            reply.contains("|new|") != reply.contains("|xxx"),
+            "the block saw two values of {key}, or none"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn info_replies_of_a_block_count_as_memory() -> anyhow::Result<()> {
+    supervise!();
+    const COUNT: usize = 500;
+    let cluster = TestCluster::start(1)?;
+    let mut client = RawClient::connect(cluster.redis(0))?;
+    let id = client.query("CLIENT ID")?.replace([':', '|'], "");
+    let replies = client.query(&format!("MULTI\n{}EXEC", "INFO all\n".repeat(COUNT)))?;
+    let listed = RawClient::connect(cluster.redis(0))?.query(&format!("CLIENT LIST ID {id}"))?;
+    let charged = listed.split(' ').find_map(|field| field.strip_prefix("tot-mem=")?.parse::<usize>().ok());
+    ensure!(charged >= Some(replies.len()), "the replies have {} bytes: {listed}", replies.len());
     Ok(())
 }
 
