@@ -5,6 +5,7 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::ensure;
 use gramme_testkit::programs::gramme;
@@ -15,6 +16,8 @@ use crate::operations::run_page_text;
 use crate::redis::sentinel::{haproxy_client, sentinel_client};
 use crate::redis::strict_lock;
 
+/// A test may have to install or compile its dependencies first.
+const TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The tested versions of the Node.js libraries. `docs/redis-clients.md` lists them.
 const NPM_PACKAGES: [&str; 8] = [
     "connect-redis@9.0.0",
@@ -64,49 +67,49 @@ fn ioredis() -> anyhow::Result<Command> {
 
 #[test]
 fn redis_py_fails_over_from_a_killed_node() -> anyhow::Result<()> {
-    supervise!();
+    supervise!(TIMEOUT);
     sentinel_client("redis-py", redis_py()?, false)
 }
 
 #[test]
 fn ioredis_fails_over_from_a_killed_node() -> anyhow::Result<()> {
-    supervise!();
+    supervise!(TIMEOUT);
     sentinel_client("ioredis", ioredis()?, false)
 }
 
 #[test]
 fn ioredis_fails_over_from_a_frozen_node() -> anyhow::Result<()> {
-    supervise!();
+    supervise!(TIMEOUT);
     sentinel_client("ioredis", ioredis()?, true)
 }
 
 #[test]
 fn haproxy_fails_over_from_a_killed_node() -> anyhow::Result<()> {
-    supervise!();
+    supervise!(TIMEOUT);
     haproxy_client(redis_py()?)
 }
 
 #[test]
 fn redis_py_lock_is_exclusive_under_faults() -> anyhow::Result<()> {
-    supervise!();
+    supervise!(TIMEOUT);
     strict_lock::run(&Path::new(&install()?).join("bin/python"))
 }
 
 #[test]
 fn redis_clients_examples_work() -> anyhow::Result<()> {
-    supervise!();
+    supervise!(TIMEOUT);
     run_page("docs/redis-clients.md")
 }
 
 #[test]
 fn recipes_examples_work() -> anyhow::Result<()> {
-    supervise!();
+    supervise!(TIMEOUT);
     run_page("docs/recipes.md")
 }
 
 #[test]
 fn network_partition_tutorial_examples_work() -> anyhow::Result<()> {
-    supervise!();
+    supervise!(TIMEOUT);
     run_page("docs/network-partition-tutorial.md")
 }
 
@@ -126,7 +129,7 @@ fn run_page(page: &str) -> anyhow::Result<()> {
 /// programs with Redis 7.0.15.
 #[test]
 fn locks_and_rate_limiters_behave_as_with_redis() -> anyhow::Result<()> {
-    supervise!();
+    supervise!(TIMEOUT);
     let packages = &install()?;
     const SCRIPT: &str = r#"cd xtask/applications
         "$0/bin/python" libraries.py "$@"; NODE_PATH="$0/node_modules" node libraries.js "$@"; php libraries.php "$@""#;
@@ -146,7 +149,7 @@ fn locks_and_rate_limiters_behave_as_with_redis() -> anyhow::Result<()> {
 /// Runs three Socket.IO servers whose Redis adapters are connected to different nodes.
 #[test]
 fn socket_io_broadcasts_across_nodes() -> anyhow::Result<()> {
-    supervise!();
+    supervise!(TIMEOUT);
     let packages = &install()?;
     const PACKAGES: [&str; 3] =
         ["@socket.io/redis-adapter@8.3.0", "socket.io@4.8.4", "socket.io-client@4.8.4"];
@@ -164,7 +167,7 @@ fn socket_io_broadcasts_across_nodes() -> anyhow::Result<()> {
 /// Runs the network partition tutorial with the Rust implementation of the shop instead of the Python one.
 #[test]
 fn tutorial_works_with_the_rust_shop() -> anyhow::Result<()> {
-    supervise!();
+    supervise!(TIMEOUT);
     let packages = &install()?;
     output(
         "cargo",
@@ -185,7 +188,7 @@ fn tutorial_works_with_the_rust_shop() -> anyhow::Result<()> {
 /// queries with each.
 #[test]
 fn generated_clients_work() -> anyhow::Result<()> {
-    supervise!();
+    supervise!(TIMEOUT);
     let packages = &install()?;
     const SCRIPT: &str = r#"cp examples/recipes/generated.* "$0"; cd "$0"; PATH="$0/bin:$0/node_modules/.bin:$PATH"
         openapi-python-client generate --url $1/openapi.yaml --meta none --overwrite --fail-on-warning >&2
