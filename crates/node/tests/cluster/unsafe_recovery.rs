@@ -95,8 +95,8 @@ fn is_served_as(cluster: &TestCluster, at: usize) -> anyhow::Result<bool> {
 /// the client's credential paths.
 pub(super) fn write_cluster_json(cluster: &TestCluster, with: &Value) -> anyhow::Result<PathBuf> {
     let mut file: Value = serde_json::from_slice(&std::fs::read(cluster.cluster_json())?)?;
-    for (field, file) in with.as_object().into_iter().flatten() {
-        file["client"][field] = file.clone();
+    for (field, path) in with.as_object().into_iter().flatten() {
+        file["client"][field] = path.clone();
     }
     file["nodes"] = json!([file["nodes"][0]]);
     let described = cluster.state.path().join("described.json");
