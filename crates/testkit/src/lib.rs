@@ -25,10 +25,18 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Polls `condition` until it returns `true`. Fails after [`WAIT_TIMEOUT`].
-pub fn wait_for(description: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
+pub fn wait_for(description: &str, condition: impl FnMut() -> bool) -> anyhow::Result<()> {
+    wait_up_to(WAIT_TIMEOUT, description, condition)
+}
+
+fn wait_up_to(
+    timeout: Duration,
+    description: &str,
+    mut condition: impl FnMut() -> bool,
+) -> anyhow::Result<()> {
     let started_at = Instant::now();
     while !condition() {
-        ensure!(started_at.elapsed() < WAIT_TIMEOUT, "timed out waiting for condition: {description}");
+        ensure!(started_at.elapsed() < timeout, "timed out waiting for condition: {description}");
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
