@@ -1,7 +1,7 @@
 //! Checks that users of a stable crate can name every type in its public signatures.
 //!
-//! The `unnameable_types` lint covers a crate's own types. For foreign types, the crate must re-export the
-//! type or its whole dependency. The `unreachable_pub` lint guarantees that every item marked `pub`
+//! The `unnameable_types` lint covers a crate's own types. For foreign types, the crate must re-export each
+//! dependency that its signatures mention. The `unreachable_pub` lint guarantees that every item marked `pub`
 //! is part of the public API.
 
 use std::collections::BTreeSet;
@@ -34,9 +34,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
                 true => words(&public).any(|word| word == name),
                 false => public.contains(&format!("{name}::")),
             };
-            let is_missing =
-                |name| is_named(name) && !exports.contains(&format!("pub use {dependency}::{name};"));
-            if (is_named(&dependency) || names.any(is_missing)) && !exports.contains(&export) {
+            if (is_named(&dependency) || names.any(is_named)) && !exports.contains(&export) {
                 errors.insert(format!("\n  {lib} lacks `{export}`"));
             }
         }

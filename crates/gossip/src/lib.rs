@@ -25,6 +25,7 @@ pub use record::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_METADATA_BYTES, MemberRec
 
 // Re-exported because their types appear in public signatures.
 pub use bytes;
+pub use gramme_base;
 pub use rand;
 #[cfg(feature = "tokio")]
 pub use tokio;

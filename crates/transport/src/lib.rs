@@ -43,6 +43,7 @@ pub use tls::{TlsClient, TlsClientStream, TlsServer, certificate_expiry};
 
 // Re-exported because their types appear in public signatures.
 pub use bytes;
+pub use gramme_base;
 pub use gramme_base::NodeId;
 pub use quinn;
 pub use rcgen;
