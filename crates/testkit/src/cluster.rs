@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use gramme_admin::ring::TransfersResponse;
@@ -19,12 +18,10 @@ use crate::processes::{has_exited, log_tails, send};
 use crate::programs::text;
 use crate::proxy::{PathFaults, Proxy};
 use crate::supervisor::log_directory;
-use crate::{Builder, Endpoint, wait_for, wait_up_to};
+use crate::{Builder, Endpoint, wait_for, wait_for_transfers};
 
 /// The number of TLS connections that stay open to each node, because a handshake costs more than a request.
 const IDLE_TLS_CONNECTIONS: usize = 16;
-/// The maximum time for all transfers and handoffs of one layout change, which are throttled on a busy machine.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A running cluster, whose nodes are identified by their index. All its processes are stopped on drop.
 pub struct TestCluster {
@@ -351,7 +348,7 @@ impl TestCluster {
                     .all(|node| node.has_layout && !node.pending_handoff && !node.leaving)
         };
         let mut seen = None;
-        wait_up_to(TRANSFER_TIMEOUT, "all transfers finish", || {
+        wait_for_transfers("all transfers finish", || {
             seen.insert(self.http(0).transfers()).as_ref().is_ok_and(is_stable)
         })
         .with_context(|| format!("last transfers: {seen:?}"))

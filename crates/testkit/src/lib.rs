@@ -22,11 +22,18 @@ pub use endpoint::{Endpoint, Stream};
 
 /// The maximum time that a test waits for a condition.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum time for all transfers and handoffs of one layout change, which are throttled on a busy machine.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Polls `condition` until it returns `true`. Fails after [`WAIT_TIMEOUT`].
 pub fn wait_for(description: &str, condition: impl FnMut() -> bool) -> anyhow::Result<()> {
     wait_up_to(WAIT_TIMEOUT, description, condition)
+}
+
+/// Polls a `condition` that depends on partition transfers, which can take longer than [`WAIT_TIMEOUT`].
+pub fn wait_for_transfers(description: &str, condition: impl FnMut() -> bool) -> anyhow::Result<()> {
+    wait_up_to(TRANSFER_TIMEOUT, description, condition)
 }
 
 fn wait_up_to(

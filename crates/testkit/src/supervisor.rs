@@ -2,10 +2,11 @@
 #![allow(clippy::print_stdout, reason = "the test runner captures standard output")]
 
 use std::fs::{self, File};
-use std::io::Read;
+use std::io::{Read, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::RwLock;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -18,6 +19,9 @@ use crate::processes::log_tails;
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The variable that marks the supervised process. It names a file that the test creates when it starts.
 const STARTED_FILE_ENV: &str = "CLUSTER_TEST_STARTED_FILE";
+
+/// The lock with which a test named `*_on_idle_machine` runs alone under `cargo test`. Nextest's profile does the same.
+static MACHINE: RwLock<()> = RwLock::new(());
 
 /// Runs the rest of the calling `#[test]` function in a child process, with the given timeout or [`DEFAULT_TIMEOUT`].
 ///
@@ -51,6 +55,8 @@ pub fn attach() -> anyhow::Result<bool> {
 pub fn run_current_test(timeout: Duration) -> anyhow::Result<()> {
     let thread = std::thread::current();
     let name = thread.name().context("this thread does not run a test")?;
+    let exclusive = name.ends_with("_on_idle_machine").then(|| MACHINE.write());
+    let _shared = exclusive.is_none().then(|| MACHINE.read());
     let directory = tempfile::tempdir()?;
     let (started, output) = (directory.path().join("started"), directory.path().join("output"));
     let writer = File::create(&output)?;
@@ -70,6 +76,12 @@ pub fn run_current_test(timeout: Duration) -> anyhow::Result<()> {
     child.wait()?;
     result.inspect_err(|_| print!("{}", log_tails(logs_below(directory.path()).into_iter())))?;
     ensure!(started.exists(), "the child process did not run the test {name}");
+    // `cargo test` hides what a successful test prints, but not what it writes to the stream directly.
+    for notice in
+        String::from_utf8_lossy(&fs::read(output)?).lines().filter(|line| line.starts_with("skipping"))
+    {
+        writeln!(std::io::stderr().lock(), "{name}: {notice}")?;
+    }
     Ok(())
 }
 

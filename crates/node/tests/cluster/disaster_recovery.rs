@@ -12,7 +12,7 @@ use gramme_testkit::http::{HttpClient, JSON};
 use gramme_testkit::ports::free_port;
 use gramme_testkit::processes::has_exited;
 use gramme_testkit::programs::{gramme, text};
-use gramme_testkit::{TestCluster, supervise, wait_for};
+use gramme_testkit::{TestCluster, supervise, wait_for, wait_for_transfers};
 use serde_json::Value;
 
 const KEYS: usize = 60;
@@ -52,7 +52,7 @@ fn ring(node: &HttpClient) -> anyhow::Result<Value> {
 }
 
 fn wait_until_stable(node: &HttpClient, members: usize) -> anyhow::Result<()> {
-    wait_for("the layout is stable", || {
+    wait_for_transfers("the layout is stable", || {
         let Ok(ring) = ring(node) else { return false };
         let at = node.get("/admin/transfers").and_then(|response| response.json()).unwrap_or_default();
         let is_draining =
@@ -224,8 +224,8 @@ fn commit_in_minority_fails() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = start_with_keys(3)?;
     let (node, id) = (cluster.http(0), cluster.node_id(1)?);
-    let before = ring(&node)?;
-    node.stage(&[Change::SetWeight { node: id.clone(), weight: 70 }])?.assert_status(200)?;
+    let (before, other) = (ring(&node)?, cluster.node_id(2)?);
+    node.stage(&[Change::SetWeight { node: id, weight: 70 }])?.assert_status(200)?;
     (1..3).try_for_each(|at| cluster.kill(at))?;
     node.commit()?.assert_error(503, "no-majority")?;
     node.send("DELETE", "/admin/plan", JSON, b"")?.assert_status(200)?;
@@ -233,7 +233,7 @@ fn commit_in_minority_fails() -> anyhow::Result<()> {
     cluster.wait_until_ready()?;
     // Another change gets the layout version that the aborted plan would have had.
     wait_for("another plan is committed", || {
-        let change = [Change::SetWeight { node: id.clone(), weight: 100 }];
+        let change = [Change::SetWeight { node: other.clone(), weight: 50 }];
         node.stage(&change).is_ok() && node.commit().is_ok_and(|response| response.status == 200)
     })?;
     let after = ring(&node)?;

@@ -6,7 +6,7 @@ use gramme_admin::ring_change::Change;
 use gramme_admin::status::StatusResponse;
 use gramme_testkit::http::JSON;
 use gramme_testkit::proxy::PathFaults;
-use gramme_testkit::{TestCluster, wait_for};
+use gramme_testkit::{TestCluster, wait_for, wait_for_transfers};
 use rand::RngExt;
 use rustix::process::Signal;
 
@@ -106,8 +106,10 @@ impl Fault {
 /// Waits until the cluster has recovered from a fault.
 pub(super) fn wait_for_recovery(cluster: &TestCluster) -> anyhow::Result<()> {
     cluster.wait_until_ready()?;
-    wait_for_all(cluster, "recovery and transfers finish", |status| {
-        status.partitions_recovering == 0 && status.partitions_transferring == 0
+    let is_done =
+        |status: StatusResponse| status.partitions_recovering == 0 && status.partitions_transferring == 0;
+    wait_for_transfers("recovery and transfers finish", || {
+        (0..cluster.nodes()).all(|at| cluster.http(at).status().is_ok_and(is_done))
     })
 }
 

@@ -90,11 +90,11 @@ fn acknowledged_files_survive_killed_nodes() -> anyhow::Result<()> {
     // Kill a node while writes are in progress.
     let native = NativeStore::spawn(&cluster, &files.names)?;
     native.wait_for(files.names.len() / 4);
-    cluster.kill(1)?;
+    cluster.kill(0)?;
     store(&cluster, second, &mut stored)?;
-    check(&[cluster.http(0), cluster.http(2)], &stored)?;
+    check(&[cluster.http(1), cluster.http(2)], &stored)?;
     native.finish()?;
-    cluster.restart(1)?;
+    cluster.restart(0)?;
     cluster.wait_until_ready()?;
     store(&cluster, last, &mut stored)?;
 

@@ -70,7 +70,7 @@ fn named_directory_persists_cluster() -> anyhow::Result<()> {
 /// Checks that a restarted node serves the first request that it accepts, as clients expect during a rolling
 /// restart.
 #[test]
-fn first_request_after_restart_succeeds() -> anyhow::Result<()> {
+fn first_request_after_restart_succeeds_on_idle_machine() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = TestCluster::start(3)?;
     let http = cluster.http(0);

@@ -10,6 +10,7 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, ensure};
 use gramme_testkit::ports::{environment, free_port};
 use gramme_testkit::programs::gramme;
+use gramme_testkit::supervisor::log_directory;
 use gramme_testkit::{TestCluster, supervise};
 use xtask::run::root;
 
@@ -124,7 +125,7 @@ fn run_bootstrap_page(page: &str) -> anyhow::Result<()> {
             text = text.replace(&format!(":{port}{node}"), &format!(":{}", free_port()?));
         }
     }
-    let work_dir = tempfile::tempdir()?;
+    let work_dir = log_directory()?;
     DocTestRunner::new(work_dir.path()).run_steps(&steps(&text))
 }
 

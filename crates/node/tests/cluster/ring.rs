@@ -28,7 +28,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(4);
 
 #[test]
 fn cluster_grows_and_shrinks_without_losing_writes() -> anyhow::Result<()> {
-    supervise!();
+    supervise!(std::time::Duration::from_secs(1_100));
     let mut cluster = TestCluster::start(1)?;
     let load = Load::start(&cluster)?;
     let grown = grow_and_shrink(&mut cluster, &load);

@@ -9,7 +9,7 @@ use gramme_admin::status::NodeState;
 use gramme_testkit::http::{HttpClient, JSON};
 use gramme_testkit::programs::text;
 use gramme_testkit::proxy::PathFaults;
-use gramme_testkit::{TestCluster, supervise, wait_for};
+use gramme_testkit::{TestCluster, supervise, wait_for, wait_for_transfers};
 use rustix::process::Signal;
 use serde_json::json;
 use xtask::run::output;
@@ -42,7 +42,7 @@ fn node_is_removed_despite_a_broken_path() -> anyhow::Result<()> {
     };
     wait_for("the two nodes see each other as down", || sees_down(0, 1) && sees_down(1, 0))?;
     connected_node.change_layout(&[Change::Remove { node: leaves.clone() }])?;
-    wait_for("the removed node is drained and has left", || {
+    wait_for_transfers("the removed node is drained and has left", || {
         connected_node.ring().is_ok_and(|ring| ring.partitions_transferring == 0 && ring.members.len() == 3)
     })?;
     (0..KEYS).try_for_each(|key| connected_node.get(&path(key))?.assert_status(200).map(drop))

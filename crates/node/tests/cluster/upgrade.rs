@@ -75,7 +75,9 @@ impl<'a> Release<'a> {
 fn rolling_upgrade_enables_the_next_version() -> anyhow::Result<()> {
     supervise!();
     if parameter::<PathBuf>("BINARY").is_ok() {
-        println!("skipped: optimized builds do not support the test-only next version");
+        println!(
+            "skipping the upgrade test because optimized builds do not support the test-only next version"
+        );
         return Ok(());
     }
     let client = &example("test_next");

@@ -13,10 +13,10 @@ use xtask::run::text;
 fn lost_quorum_allows_a_retry_only_if_nothing_changed() -> anyhow::Result<()> {
     supervise!();
     let mut dev = TestCluster::start(3)?;
-    let mut client = RawClient::connect(dev.redis(0))?;
+    let mut client = RawClient::connect(dev.redis(2))?;
     client.expect("SET k v", "+OK|")?;
     // `TRYAGAIN` is allowed only if nothing was changed, so that a retry is safe.
-    (1..3).try_for_each(|at| dev.kill(at))?;
+    (0..2).try_for_each(|at| dev.kill(at))?;
     client.expect("GET k", "-TRYAGAIN ")?;
     // The node has now detected that the other owners are down, and no longer forwards commands to them.
     client.expect("DEL k", "-TRYAGAIN ")?;

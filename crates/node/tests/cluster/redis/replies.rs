@@ -47,7 +47,9 @@ fn resp3_replies_match_redis() -> anyhow::Result<()> {
 fn as_redis(version: u8) -> anyhow::Result<()> {
     // The replies were recorded from a server without a password.
     let dev = TestCluster::builder(3).plaintext().start()?;
-    let mut client = RawClient::connect(dev.redis(0))?;
+    // Each version uses another node, so at least one of them forwards each command to its coordinator.
+    let at = usize::from(version - 2);
+    let mut client = RawClient::connect(dev.redis(at))?;
     client.expect(&format!("HELLO {version}"), if version == 2 { "*14|" } else { "%7|" })?;
     for (command, replies) in include_str!("replies.txt").lines().map_while(|line| line.split_once(" => ")) {
         let (two, three) = replies.split_once("    [3] ").unwrap_or((replies, replies));
@@ -66,7 +68,7 @@ fn as_redis(version: u8) -> anyhow::Result<()> {
         };
         ensure!(is_right, "RESP{version} {command}: got {reply}, expected {expected}");
     }
-    dev.http(0)
+    dev.http(at)
         .metric(r#"gramme_request_duration_seconds_count{interface="redis",operation="get",result="ok"}"#)?;
     Ok(())
 }

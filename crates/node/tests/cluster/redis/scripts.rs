@@ -39,7 +39,7 @@ fn script_has_the_permissions_of_its_caller() -> anyhow::Result<()> {
 
 /// Checks that runaway scripts are stopped, change nothing, and do not block their node.
 #[test]
-fn runaway_scripts_are_stopped() -> anyhow::Result<()> {
+fn runaway_scripts_are_stopped_on_idle_machine() -> anyhow::Result<()> {
     supervise!();
     // With one node, the other keys have the same coordinator.
     let dev = TestCluster::start(1)?;
