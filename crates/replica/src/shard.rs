@@ -104,6 +104,10 @@ impl Shard {
             }
             Input::CommitFailed => cx.out.push(Effect::Fatal("a commit failed")),
             Input::Timer => {
+                // Whatever a request leaves behind remains at least until the next timer.
+                if cfg!(debug_assertions) {
+                    self.coordinator.assert_invariants(cx);
+                }
                 let due = cx.timers.take_due(cx.now.monotonic);
                 due.into_iter().for_each(|timer| self.on_timer(cluster, timer));
             }
@@ -151,9 +155,6 @@ impl Shard {
 
     pub(crate) fn end_step(&mut self) {
         self.store.end_step(&self.cx);
-        if cfg!(debug_assertions) {
-            self.coordinator.assert_invariants(&self.cx);
-        }
         if let Some(at) = self.cx.timers.take_next_wakeup() {
             self.cx.out.push(Effect::SetTimer(at));
         }
