@@ -114,9 +114,17 @@ pub(crate) async fn keys(
 }
 
 /// The request that fetches the next page of a key listing.
+#[derive(Clone)]
 enum Source {
     All(ClientListKeys),
     Group(RangeQuery),
+}
+
+/// An encoded page of a key listing, and the state with which the listing continues.
+struct Chunk {
+    bytes: Bytes,
+    next: Option<Source>,
+    writer: ListingWriter,
 }
 
 impl Source {
@@ -127,9 +135,19 @@ impl Source {
         prefix: &[u8],
         writer: &mut ListingWriter,
     ) -> Result<(Bytes, Option<Self>), HttpError> {
-        let (mut keys, next) = self.read(handle).await?;
-        keys.retain(|key| key.key().starts_with(prefix));
-        Ok((memory::track_chunk(handle, writer.chunk(&keys, next.is_none())).await?, next))
+        let read = || {
+            let (source, mut writer) = (self.clone(), *writer);
+            async move {
+                let (mut keys, next) = source.read(handle).await?;
+                keys.retain(|key| key.key().starts_with(prefix));
+                let bytes = writer.chunk(&keys, next.is_none());
+                Ok::<_, RequestError>(Chunk { bytes, next, writer })
+            }
+        };
+        let (chunk, reservation) =
+            memory::read_reserved(handle, read, |chunk: &Chunk| chunk.bytes.len()).await?;
+        *writer = chunk.writer;
+        Ok((memory::attach_to_chunk(chunk.bytes, reservation), chunk.next))
     }
 
     async fn read(self, handle: &Handle) -> Result<(Vec<Key>, Option<Self>), RequestError> {
@@ -224,6 +242,7 @@ fn abort_body(sender: BodySender) {
 }
 
 /// An incremental JSON encoder for a key listing. Pages may be empty.
+#[derive(Clone, Copy)]
 struct ListingWriter {
     is_stream: bool,
     has_started: bool,

@@ -44,13 +44,6 @@ pub(crate) fn reservation(handle: &Handle) -> Reservation {
     handle.shared.memory.reservation(handle.client_id.clone(), handle.connection.clone(), UNTRACKED_BYTES)
 }
 
-/// Reserves `bytes` of memory for the requesting client. Returns a 429 error if the wait for it times out.
-pub(crate) async fn acquire(handle: &Handle, bytes: usize) -> Result<Reservation, HttpError> {
-    let mut reservation = reservation(handle);
-    reservation.resize(bytes).await?;
-    Ok(reservation)
-}
-
 /// Calls `read`, and reserves `size` bytes for its result.
 ///
 /// If there is no memory, drops the result, waits for the memory and calls `read` again.
@@ -95,22 +88,19 @@ pub(crate) async fn track_response(
     Ok(attach(response, reservation).await)
 }
 
-/// Counts one chunk of a streamed response against the memory limit until it is sent.
-pub(crate) async fn track_chunk(handle: &Handle, bytes: Bytes) -> Result<Bytes, HttpError> {
-    let mut reservation = acquire(handle, bytes.len()).await?;
+/// Attaches a memory reservation to one chunk of a response, so that it is held until the chunk is sent.
+pub(crate) fn attach_to_chunk(bytes: Bytes, mut reservation: Reservation) -> Bytes {
     reservation.begin_transfer();
-    Ok(Bytes::from_owner(AccountedBytes { bytes, _reservation: reservation }))
+    Bytes::from_owner(AccountedBytes { bytes, _reservation: reservation })
 }
 
 /// Attaches a memory reservation to a response, so that it is held until the response is sent.
-pub(crate) async fn attach(response: Response, mut reservation: Reservation) -> Response {
+pub(crate) async fn attach(response: Response, reservation: Reservation) -> Response {
     if reservation.bytes() <= UNTRACKED_BYTES {
         return response;
     }
     let (parts, body) = response.into_parts();
     // The body is already in memory as a single buffer.
     let bytes = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
-    reservation.begin_transfer();
-    let bytes = Bytes::from_owner(AccountedBytes { bytes, _reservation: reservation });
-    Response::from_parts(parts, Body::from(bytes))
+    Response::from_parts(parts, Body::from(attach_to_chunk(bytes, reservation)))
 }

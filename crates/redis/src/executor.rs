@@ -28,6 +28,7 @@ use crate::error::{Outcome, error, from_request_error, may_be_stored, reply_out_
 use crate::key_batch::{KeyBatch, StepGroup, combine};
 use crate::memory::{ReplyMemory, STEP_BYTES};
 use crate::plan::{Action, Entry, Step, as_ok, projection};
+use crate::scripts::ScriptRun;
 use crate::server::Server;
 use crate::session::{KeyTypes, Session};
 use crate::transaction::{Watch, WatchedKey, WatchedVersion};
@@ -56,7 +57,7 @@ pub(crate) struct Executor<'a> {
     /// Whether the steps run only if the watched key is unchanged.
     pub(crate) is_guarded: bool,
     recent_writes: &'a mut RecentWrites,
-    memory: ReplyMemory<'a>,
+    pub(crate) memory: ReplyMemory<'a>,
     pub(crate) state: &'a mut BatchState,
 }
 
@@ -210,11 +211,9 @@ impl<'a> Executor<'a> {
             let entry = self.read(&old, None).await.map_err(|failed| self.fail(&old, &failed))?;
             let entry = entry.ok_or_else(|| error("no such key"))?;
             let bytes = entry.bytes;
-            if self.memory.try_reserve(bytes) {
+            if let Some(entry) = self.reserve_or_wait(bytes, entry).await? {
                 break entry;
             }
-            drop(entry);
-            self.wait_for_memory(bytes).await?;
         };
         let commands = Command::replace(value.to_value(), expires.map_or(Expiry::Never, Expiry::At));
         self.write_all(commands.into_iter().map(|command| (new.clone(), command)).collect()).await?;
@@ -232,12 +231,15 @@ impl<'a> Executor<'a> {
         self.memory.wait(bytes, &mut self.state.timeout).await
     }
 
-    /// Reserves memory for a reply until it is sent, and waits if there is none.
-    pub(crate) async fn reserve_memory(&mut self, bytes: usize) -> Outcome<()> {
-        while !self.memory.try_reserve(bytes) {
-            self.wait_for_memory(bytes).await?;
+    /// Reserves `bytes` for `data` until the reply is sent, and returns `data`.
+    ///
+    /// If there is no memory, drops `data`, waits for the memory and returns `None`. The caller then produces it again.
+    pub(crate) async fn reserve_or_wait<T>(&mut self, bytes: usize, data: T) -> Outcome<Option<T>> {
+        if self.memory.try_reserve(bytes) {
+            return Ok(Some(data));
         }
-        Ok(())
+        drop(data);
+        self.wait_for_memory(bytes).await.map(|()| None)
     }
 
     /// Runs the steps of a batch whose replies got no memory, by waiting for it and sending them again. If
@@ -327,7 +329,10 @@ impl<'a> Executor<'a> {
             }
         }
         let (results, context) = match has_scripts {
-            true => Box::pin(self.run_scripts(key, &commands, read_only)).await?,
+            true => match Box::pin(self.run_scripts(key, &commands, read_only)).await? {
+                ScriptRun::Done { replies, context } => (replies, context),
+                ScriptRun::NeedsMemory { bytes } => return Ok(Progress::NeedsMemory { bytes }),
+            },
             false => self.write(key, &commands).await.map(|stored| (stored.replies, stored.context))?,
         };
         drop(permit);

@@ -177,8 +177,8 @@ impl Executor<'_> {
             BarrierCommand::Scan { bucket, cursor, options } => self.scan(bucket, cursor, options).await,
             BarrierCommand::Keys(bucket, pattern) => {
                 let (mut pages, mut names) = (self.list(Some(bucket), 0)?, Vec::new());
-                while let Some(keys) = pages.read().await? {
-                    names.extend(self.names(&keys, &pattern).await?);
+                while let Some(keys) = self.read_reserved(&mut pages, &pattern).await? {
+                    names.extend(matching_names(&keys, &pattern));
                 }
                 Ok(Reply::Array(names))
             }
@@ -217,7 +217,7 @@ impl Executor<'_> {
         let mut pages = Pages { limit: count.max(MIN_PAGE_ROWS), ..self.list(Some(bucket), first)? };
         let (mut keys, mut read, max_pages) = (Vec::new(), 0, MAX_SCAN_PAGES * pages.next.len());
         while (pages.reached() == Some(cursor) || keys.len() < count && read < max_pages)
-            && let Some(page) = pages.read().await?
+            && let Some(page) = self.read_reserved(&mut pages, &options.pattern).await?
         {
             if page.is_empty() {
                 // Skip deleted keys and those of other databases in larger steps.
@@ -233,7 +233,7 @@ impl Executor<'_> {
         if let Some(wanted) = options.type_filter {
             keys = self.filter_by_type(keys, &wanted).await?;
         }
-        let names = self.names(&keys, &Pattern::ANY).await?;
+        let names = matching_names(&keys, &Pattern::ANY);
         Ok(Reply::Array(vec![Reply::bulk(pages.reached().unwrap_or(0).to_string()), Reply::Array(names)]))
     }
 
@@ -256,13 +256,23 @@ impl Executor<'_> {
         Ok(Pages::new(handle, Arc::clone(self.key_types.patterns()?), bucket, first))
     }
 
-    /// Returns the names of the keys that match `pattern`, and reserves memory for them.
-    async fn names(&mut self, keys: &[Key], pattern: &Pattern) -> Outcome<Vec<Reply>> {
-        let matches = pattern.matcher();
-        let names = keys.iter().map(Key::key).filter(|name| matches(name));
-        let names: Vec<Reply> = names.map(|name| Reply::bulk(name.to_vec())).collect();
-        let bytes = names.iter().map(Reply::size).sum();
-        self.reserve_memory(bytes).await?;
-        Ok(names)
+    /// Reads the next page, and reserves memory for its names that match `pattern`. Returns `None` after the last page.
+    async fn read_reserved(&mut self, pages: &mut Pages, pattern: &Pattern) -> Outcome<Option<Vec<Key>>> {
+        loop {
+            let cursors = pages.next.clone();
+            let Some(keys) = pages.read().await? else { return Ok(None) };
+            let bytes = matching_names(&keys, pattern).iter().map(Reply::size).sum();
+            if let Some(keys) = self.reserve_or_wait(bytes, keys).await? {
+                return Ok(Some(keys));
+            }
+            pages.next = cursors;
+        }
     }
+}
+
+/// Returns the names of the keys that match `pattern`.
+fn matching_names(keys: &[Key], pattern: &Pattern) -> Vec<Reply> {
+    let matches = pattern.matcher();
+    let names = keys.iter().map(Key::key).filter(|name| matches(name));
+    names.map(|name| Reply::bulk(name.to_vec())).collect()
 }

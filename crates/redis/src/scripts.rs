@@ -24,6 +24,7 @@ use crate::scripts::rate_limit::RateLimit;
 use crate::scripts::threads::ScriptThreads;
 pub(crate) use gramme_redis_data::script::{ReadOnly, is_script, render, script_step, transaction_commands};
 
+pub(crate) use execute::ScriptRun;
 use store::ScriptStore;
 
 use crate::server::Server;

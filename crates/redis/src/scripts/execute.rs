@@ -14,29 +14,39 @@ use crate::error::{Outcome, from_request_error};
 use crate::executor::Executor;
 use crate::plan::{Entry, Fold};
 
+/// The result of running commands that include a script.
+pub(crate) enum ScriptRun {
+    /// Each command has a reply. The causal context is empty if nothing was written.
+    Done { replies: Replies, context: Bytes },
+    /// Nothing has run, because there is no memory for the key's value.
+    NeedsMemory { bytes: usize },
+}
+
 impl Executor<'_> {
-    /// Runs commands on one key that include a script. Returns a reply for each, and the causal context of the
-    /// write, which is empty if nothing was written.
+    /// Runs commands on one key that include a script.
     pub(crate) async fn run_scripts(
         &self,
         key: &Key,
         commands: &[&Command],
         read_only: Option<ReadOnly>,
-    ) -> Result<(Replies, Bytes), RequestError> {
+    ) -> Result<ScriptRun, RequestError> {
         let joined = join_transaction(commands);
         let joined = joined.as_ref();
         let commands = joined.as_ref().map_or(commands, std::slice::from_ref);
-        let (replies, context) = match read_only {
-            Some(reason) => (self.run_on_snapshot(key, commands, reason).await?, Bytes::new()),
+        let mut run = match read_only {
+            Some(reason) => self.run_on_snapshot(key, commands, reason).await?,
             None => match self.write(key, commands).await {
-                Ok(stored) => (stored.replies, stored.context),
+                Ok(stored) => ScriptRun::Done { replies: stored.replies, context: stored.context },
                 Err(RequestError::Put(PutError::ReadOnly)) if commands.iter().copied().all(is_script) => {
-                    (self.run_on_snapshot(key, commands, ReadOnly::Bucket).await?, Bytes::new())
+                    self.run_on_snapshot(key, commands, ReadOnly::Bucket).await?
                 }
                 Err(failed) => return Err(failed),
             },
         };
-        Ok((if joined.is_some() { split_transaction(replies) } else { replies }, context))
+        if let (Some(_), ScriptRun::Done { replies, .. }) = (joined, &mut run) {
+            *replies = split_transaction(std::mem::take(replies));
+        }
+        Ok(run)
     }
 
     /// Runs scripts on this node against the result of one get.
@@ -45,7 +55,7 @@ impl Executor<'_> {
         key: &Key,
         scripts: &[&Command],
         reason: ReadOnly,
-    ) -> Result<Replies, RequestError> {
+    ) -> Result<ScriptRun, RequestError> {
         let found = self.get(key, None).await?;
         if let Some(version) = self.required_version() {
             let checked = version.condition.check_write(&found.object);
@@ -54,6 +64,12 @@ impl Executor<'_> {
         debug_assert!(scripts.iter().copied().all(is_script), "other commands need a put");
         let scripts: Vec<Command> = scripts.iter().copied().cloned().collect();
         let (entry, key, peer) = (Entry::from_object(&found.object), key.clone(), self.peer);
+        drop(found);
+        // The job holds the value while it waits for a thread.
+        let (mut permit, bytes) = (self.memory.permit(), entry.as_ref().map_or(0, |entry| entry.bytes));
+        if !permit.try_grow(bytes) {
+            return Ok(ScriptRun::NeedsMemory { bytes });
+        }
         let work = move |attempt: &mut Attempt<'_>| -> Result<Replies, MutationError> {
             let mut sandbox = Sandbox::new(attempt, key.bucket(), Some(key.clone()), Some(peer));
             let mut replies = Replies::new();
@@ -66,7 +82,8 @@ impl Executor<'_> {
             }
             Ok(replies)
         };
-        jobs::run(self.server, work).await.map_err(RequestError::Put)
+        let replies = jobs::run(self.server, work).await.map_err(RequestError::Put)?;
+        Ok(ScriptRun::Done { replies, context: Bytes::new() })
     }
 
     /// Runs a `SCRIPT` command, or a script without keys.
@@ -107,15 +124,16 @@ impl Executor<'_> {
                 sandbox.run(attempt.interpreter, &first_run, Data::Snapshot(None, ReadOnly::Script))?;
             Ok((encoded, sandbox.wanted_key))
         };
-        let finished = jobs::run(self.server, work).await;
-        match finished.map_err(|failed| from_request_error(&RequestError::Put(failed)))? {
-            (_, Some(key)) => {
-                Ok(Fold::First.apply(self.run(vec![script_step(key, script, read_only)]).await))
+        loop {
+            let finished = jobs::run(self.server, work.clone()).await;
+            let (encoded, wanted_key) =
+                finished.map_err(|failed| from_request_error(&RequestError::Put(failed)))?;
+            if let Some(key) = wanted_key {
+                return Ok(Fold::First.apply(self.run(vec![script_step(key, script, read_only)]).await));
             }
-            (encoded, None) => {
-                let reply = render(Ok(gramme_object::Reply::Strings(encoded)));
-                self.reserve_memory(reply.size()).await?;
-                Ok(reply)
+            let reply = render(Ok(gramme_object::Reply::Strings(encoded)));
+            if let Some(reply) = self.reserve_or_wait(reply.size(), reply).await? {
+                return Ok(reply);
             }
         }
     }
