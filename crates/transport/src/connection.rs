@@ -15,7 +15,7 @@ use quinn::{ConnectionError, ReadError, RecvStream, SendStream, VarInt};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
-use crate::client_limits::{BytePermit, ByteSemaphore, ClientLimits};
+use crate::client_limits::{BytePermit, ByteSemaphore, ClientPools};
 use crate::error::{ConnectError, SendError};
 use crate::frame::{Decoder, Frame, FrameHeader, Kind, MAX_FRAME_BYTES};
 use crate::identity::Role;
@@ -114,9 +114,9 @@ struct Inner {
     /// The memory pool for large frames that are queued for sending.
     large_send_memory: ByteSemaphore,
     /// The limits shared by all client connections. `None` unless this is an inbound client connection.
-    client_limits: Option<ClientLimits>,
+    client_limits: Option<ClientPools>,
     /// The memory pools for received frames that have not been handled yet: one for the foreground stream,
-    /// and one for all other streams.
+    /// and one for all other streams. Inbound client connections all share one pool instead.
     recv_memory: [ByteSemaphore; 2],
     /// The maximum size of a frame that the peer may send.
     max_frame: usize,
@@ -330,7 +330,7 @@ pub(crate) async fn establish(
     side: Side,
     peer: (Protocol, Role),
     max_frame: usize,
-    client_limits: Option<&ClientLimits>,
+    client_limits: Option<&ClientPools>,
     sink: EventSink,
 ) -> Result<Connection, ConnectError> {
     let opened = tokio::time::timeout(HANDSHAKE_TIMEOUT, open_streams(&quic, side)).await;
@@ -359,7 +359,10 @@ pub(crate) async fn establish(
         large,
         large_send_memory: ByteSemaphore::new(MAX_QUEUED_LARGE_BYTES),
         client_limits: client_limits.cloned(),
-        recv_memory: [ByteSemaphore::new(RECV_BUFFER_BYTES), ByteSemaphore::new(RECV_BUFFER_BYTES)],
+        recv_memory: std::array::from_fn(|_| match client_limits {
+            Some(client_limits) => client_limits.unhandled_memory.clone(),
+            None => ByteSemaphore::new(RECV_BUFFER_BYTES),
+        }),
         max_frame,
         started_at: Instant::now(),
         acked_until: AtomicU64::new(0),
@@ -488,7 +491,7 @@ async fn deliver(
     events: &mpsc::Sender<ConnectionEvent>,
 ) -> Result<(), ReceiverClosed> {
     let bytes = frames.iter().map(Frame::size).sum::<usize>();
-    let permit = semaphore.acquire(bytes.min(RECV_BUFFER_BYTES)).await.ok_or(ReceiverClosed)?;
+    let permit = semaphore.acquire(bytes).await.ok_or(ReceiverClosed)?;
     let permit = RecvPermit { _permit: permit };
     let event =
         ConnectionEvent::Frames { connection: connection.clone(), frames, received: Instant::now(), permit };
@@ -523,6 +526,8 @@ async fn send_large(connection: Connection, mut frames: mpsc::UnboundedReceiver<
         let Some((frame, _permits)) = frame else { return };
         let mut bytes = Vec::new();
         frame.encode(&mut bytes);
+        // The permits cover only one copy.
+        drop(frame);
         // If a node does not accept the frame in time, only the stream is reset. The connection stays open,
         // and the requester has its own timeout. A client is disconnected instead.
         let sent = tokio::time::timeout(LARGE_FRAME_TIMEOUT, send_one(&connection, &bytes)).await;

@@ -13,7 +13,7 @@ use quinn_proto::{ConnectionIdGenerator, HashedConnectionIdGenerator};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-use crate::client_limits::ClientLimits;
+use crate::client_limits::{ClientLimits, ClientPools};
 use crate::connection::{CLOSED, Connection, EventSink, Side, establish};
 use crate::error::{BindError, ConnectError};
 use crate::fault_socket::FaultSocket;
@@ -23,7 +23,7 @@ use crate::join::{self, JoinRequest};
 use crate::pki::unix_time;
 use crate::runtime_pool::RuntimePool;
 use crate::settings::{
-    self, ADDRESS_VALIDATION_THRESHOLD, HANDSHAKE_PERMIT_TIMEOUT, HANDSHAKE_TIMEOUT,
+    self, ADDRESS_VALIDATION_THRESHOLD, CLIENT_MEMORY_BYTES, HANDSHAKE_PERMIT_TIMEOUT, HANDSHAKE_TIMEOUT,
     MAX_CONCURRENT_HANDSHAKES, MAX_HANDSHAKES_PER_IP, MAX_INCOMING, PROTOCOL_VIOLATION, Protocol,
     bind_socket,
 };
@@ -47,6 +47,7 @@ pub struct Endpoint {
     join_permits: Arc<Semaphore>,
     joins_per_ip: Arc<PerIpLimiter>,
     client_limits: ClientLimits,
+    client_pools: Arc<Mutex<ClientPools>>,
 }
 
 impl Endpoint {
@@ -124,6 +125,7 @@ impl Endpoint {
             join_permits,
             joins_per_ip,
             client_limits,
+            client_pools: Arc::new(Mutex::new(ClientPools::new(CLIENT_MEMORY_BYTES))),
         };
         if bound.listens {
             tokio::spawn(accept_loop(bound.clone()));
@@ -177,6 +179,15 @@ impl Endpoint {
     /// affected.
     pub fn set_max_clients(&self, max: usize) {
         self.client_limits.max_connections.store(max, Ordering::Relaxed);
+    }
+
+    /// Sets the memory limit in each direction for the frames of all clients, which is 256 MiB by default. Existing
+    /// connections are not affected.
+    ///
+    /// Received frames that wait to be handled may use half as much in addition. A lower limit also reduces the QUIC
+    /// windows of client connections.
+    pub fn set_client_memory(&self, bytes: usize) {
+        *self.client_pools.lock().unwrap_or_else(PoisonError::into_inner) = ClientPools::new(bytes);
     }
 
     /// Returns the number of client connections that were rejected because of the connection limit since the
@@ -387,14 +398,16 @@ async fn accept_connection(
     if peer.0 != Protocol::Client {
         return establish(quic, Side::Acceptor, peer, MAX_FRAME_BYTES, None, sink).await.map(drop);
     }
-    let client_limits = &endpoint.client_limits;
-    let Some(permit) = client_limits.try_acquire_connection() else {
+    let Some(permit) = endpoint.client_limits.try_acquire_connection() else {
         quic.close(CLOSED, b"too many clients are connected to this node");
         // The rejection is counted. Logging each one would flood the log.
         return Ok(());
     };
+    let pools = endpoint.client_pools.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    quic.set_send_window(pools.window_bytes.into());
+    quic.set_receive_window(pools.window_bytes.into());
     let max_frame = endpoint.max_client_frame;
-    let connection = establish(quic, Side::Acceptor, peer, max_frame, Some(client_limits), sink).await?;
+    let connection = establish(quic, Side::Acceptor, peer, max_frame, Some(&pools), sink).await?;
     connection.hold_permit(permit, valid_for);
     Ok(())
 }

@@ -75,10 +75,8 @@ pub(crate) const MAX_QUEUED_LARGE_BYTES: usize = 64 << 20;
 /// The limit on received but unhandled frames, in bytes per connection. It fits one frame of the maximum size
 /// and some small frames.
 pub(crate) const RECV_BUFFER_BYTES: usize = crate::frame::MAX_FRAME_BYTES + (4 << 20);
-/// The memory limit for frames queued for sending to all clients of a node, in bytes.
-/// `CLIENT_RECV_MEMORY_BYTES` limits the large frames received from them.
-pub(crate) const CLIENT_SEND_MEMORY_BYTES: usize = 256 << 20;
-pub(crate) const CLIENT_RECV_MEMORY_BYTES: usize = 256 << 20;
+/// The default memory limit in each direction for the frames of all clients of a node, in bytes.
+pub(crate) const CLIENT_MEMORY_BYTES: usize = 256 << 20;
 /// The default maximum number of client connections per node.
 pub(crate) const MAX_CLIENTS: usize = 10_000;
 /// The maximum number of incoming connections waiting to be accepted.
@@ -102,7 +100,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const MTU_BOUND: u16 = 5_246;
 const MTU_STEP: u16 = 200;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
 pub(crate) fn transport() -> Arc<TransportConfig> {
     let mut acks = AckFrequencyConfig::default();
