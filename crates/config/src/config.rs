@@ -41,6 +41,8 @@ pub struct Config {
     pub log_format: LogFormat,
     /// The duration from which a request is added to the slow log, in milliseconds.
     pub slow_log_threshold_ms: usize,
+    /// The memory that the node may use, in MiB, or `None` to use that of the machine or container.
+    pub max_memory_mib: Option<usize>,
     pub max_value_bytes: usize,
     pub max_concurrent_requests: usize,
     /// The maximum number of HTTP and Redis connections, and separately of native connections.
@@ -77,6 +79,8 @@ pub struct Config {
 
 /// The default path of the configuration file.
 pub const DEFAULT_CONFIG_FILE: &str = "gramme.toml";
+/// The smallest amount of memory in which a node's limits fit, in MiB.
+pub const MIN_MEMORY_MIB: usize = 256;
 /// The maximum length of a node name, in bytes.
 const MAX_NAME_LEN: usize = 64;
 
@@ -106,6 +110,7 @@ const SETTINGS: &[Setting] = &[
     setting("log_level", "info"),
     setting("log_format", "text"),
     setting("slow_log_threshold_ms", "100"),
+    setting("max_memory_mib", ""),
     setting("max_value_bytes", "1048576"),
     setting("max_concurrent_requests", "4096"),
     setting("max_connections", "10000"),
@@ -288,6 +293,9 @@ impl ConfigReader {
         let log_level = self.parse("log_level", log_filter);
         let log_format = self.parse("log_format", log_format);
         let slow_log_threshold_ms = self.parse("slow_log_threshold_ms", |value| number(value, 0, 3_600_000));
+        let max_memory_mib = self.parse("max_memory_mib", |value| {
+            (!value.is_empty()).then(|| number(value, MIN_MEMORY_MIB, 1 << 24)).transpose()
+        });
         let max_value_bytes =
             self.parse("max_value_bytes", |value| number(value, 1, limits::MAX_VALUE_BYTES));
         let max_concurrent_requests =
@@ -329,6 +337,7 @@ impl ConfigReader {
             log_level: log_level?,
             log_format: log_format?,
             slow_log_threshold_ms: slow_log_threshold_ms?,
+            max_memory_mib: max_memory_mib?,
             max_value_bytes: max_value_bytes?,
             max_concurrent_requests: max_concurrent_requests?,
             max_connections: max_connections?,

@@ -58,13 +58,13 @@ pub fn raise_fd_limit() {
 }
 
 /// Returns the `configured` connection limit, or logs and returns a lower one if there are too few file
-/// descriptors or the connections could use more than a quarter of `memory_bytes`.
+/// descriptors or the connections could use more than `memory_bytes`.
 ///
 /// `store_files` descriptors are reserved, because the process would exit if the store could not open a file.
 pub fn max_connections(configured: usize, memory_bytes: u64, store_files: u64) -> usize {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let by_files = files.saturating_sub(store_files + RESERVED_FDS + SPARE_CONNECTIONS as u64);
-    let by_memory = memory_bytes / 4 / CONNECTION_BYTES as u64;
+    let by_memory = memory_bytes / CONNECTION_BYTES as u64;
     let limit = (configured as u64).min(by_files.min(by_memory).max(64)) as usize;
     if limit < configured {
         let remedy = if by_files < by_memory {

@@ -12,8 +12,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// their memory limit. Small replies carry a request's outcome.
 const SMALL_REPLY_BYTES: u64 = 4 << 10;
 
-/// The maximum number of watches that wait on one node.
-const MAX_WATCHES: u64 = 65_536;
 /// The memory that is charged for a watch, in bytes, unless its key, tags and contexts are larger.
 const WATCH_BYTES: u64 = 1 << 10;
 
@@ -44,13 +42,13 @@ impl RequestMemory {
         permit
     }
 
-    /// Counts a watch that holds `bytes` until the returned permit is dropped. Returns `None` if the node's limit
-    /// for watches is reached.
+    /// Counts a watch that holds `bytes` until the returned permit is dropped. Returns `None` if the node's watches
+    /// would exceed `max_bytes`.
     #[must_use]
-    pub(crate) fn try_acquire_watch(&self, bytes: usize) -> Option<MemoryPermit> {
+    pub(crate) fn try_acquire_watch(&self, bytes: usize, max_bytes: u64) -> Option<MemoryPermit> {
         let mut permit = MemoryPermit { total: Arc::clone(&self.watches), bytes: 0 };
         permit.add(WATCH_BYTES.max(bytes as u64));
-        (self.watches.load(Ordering::Relaxed) <= MAX_WATCHES * WATCH_BYTES).then_some(permit)
+        (self.watches.load(Ordering::Relaxed) <= max_bytes).then_some(permit)
     }
 }
 
@@ -96,12 +94,12 @@ mod tests {
 
     #[test]
     fn watches_have_their_own_limit() {
-        let memory = RequestMemory::default();
-        let mut permits: Vec<_> = std::iter::from_fn(|| memory.try_acquire_watch(10)).collect();
-        assert_eq!(permits.len() as u64, MAX_WATCHES);
+        let (memory, max_bytes) = (RequestMemory::default(), 100 * WATCH_BYTES);
+        let mut permits: Vec<_> = std::iter::from_fn(|| memory.try_acquire_watch(10, max_bytes)).collect();
+        assert_eq!(permits.len(), 100);
         assert!(!memory.is_full(1));
         permits.pop();
-        assert!(memory.try_acquire_watch(2_000).is_none());
-        assert!(memory.try_acquire_watch(10).is_some());
+        assert!(memory.try_acquire_watch(2_000, max_bytes).is_none());
+        assert!(memory.try_acquire_watch(10, max_bytes).is_some());
     }
 }

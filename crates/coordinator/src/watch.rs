@@ -330,7 +330,7 @@ impl Coordinator {
         mut request: ClientWatch,
     ) {
         let cx = &mut *local.cx;
-        let Some(memory) = self.memory.try_acquire_watch(held_bytes(&request)) else {
+        let Some(memory) = self.memory.try_acquire_watch(held_bytes(&request), cx.limits.watch_bytes) else {
             cx.stats.watches_rejected += 1;
             return cx.reply(watch_id, error_response(&request, GetError::Overloaded));
         };

@@ -23,6 +23,7 @@ mod threads;
 use crate::scripts::rate_limit::RateLimit;
 use crate::scripts::threads::ScriptThreads;
 pub(crate) use gramme_redis_data::script::{ReadOnly, is_script, render, script_step, transaction_commands};
+use gramme_runtime::memory::MemoryBudget;
 
 pub(crate) use execute::ScriptRun;
 use store::ScriptStore;
@@ -42,10 +43,10 @@ pub(crate) struct Scripts {
 }
 
 impl Scripts {
-    pub(crate) fn new(worker_threads: usize) -> Self {
+    pub(crate) fn new(worker_threads: usize, budget: &MemoryBudget) -> Self {
         Self {
-            threads: ScriptThreads::new(worker_threads),
-            store: ScriptStore::new(),
+            threads: ScriptThreads::new(worker_threads.max(2).min(budget.fast_script_threads as usize)),
+            store: ScriptStore::new(budget.script_sources as usize),
             log_limit: RateLimit::new(LOG_LIMIT),
         }
     }

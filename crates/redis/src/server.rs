@@ -54,8 +54,8 @@ impl Server {
         let permits = config.max_concurrent_requests.div_ceil(4);
         let server = Arc::new(Self {
             handle: handle.clone().with_interface(Interface::Redis),
+            scripts: Scripts::new(config.worker_threads.into(), &handle.shared.budget),
             internal_handle: handle,
-            scripts: Scripts::new(config.worker_threads.into()),
             clients: Clients::default(),
             is_insecure: config.insecure_redis,
             sentinel_master_names: config.sentinel_master_names.clone(),

@@ -7,7 +7,7 @@ pub mod driver;
 pub mod history;
 pub mod interfaces;
 pub mod join_server;
-mod memory;
+pub mod memory;
 pub mod metrics;
 pub mod node_info;
 pub mod requests;

@@ -1,18 +1,25 @@
 //! Detects the available memory and divides it among the node's large buffers.
 //!
 //! A node in a small container that sized its buffers for the host's memory would be killed under load. Each
-//! large buffer is therefore a fraction of the available memory, capped at a size that suffices for the
-//! largest machines.
+//! limit therefore grows linearly from its value on the smallest node to a size that suffices for the largest
+//! machines. All limits can be reached at the same time, so a test checks their sum.
 
 use std::fs;
 use std::path::Path;
 
+use gramme_config::config::{Config, MIN_MEMORY_MIB};
+use gramme_config::exit::{USAGE, exit_error};
+use gramme_step::Limits;
+
 /// The amount of memory assumed if the system does not report it.
 const DEFAULT_MEMORY_BYTES: u64 = 4 << 30;
 const MIB: u64 = 1 << 20;
+const MIN_MEMORY_BYTES: u64 = MIN_MEMORY_MIB as u64 * MIB;
+/// The amount of memory at which the limits reach their full size.
+const FULL_MEMORY_BYTES: u64 = 4 << 30;
 
 /// Returns the machine's memory or the process's cgroup limit, whichever is smaller, in bytes.
-pub(crate) fn available() -> u64 {
+fn available() -> u64 {
     let machine = fs::read_to_string("/proc/meminfo")
         .ok()
         .and_then(|text| total(&text))
@@ -52,7 +59,7 @@ fn cgroup_limits(groups: &str) -> Vec<u64> {
 
 /// The memory limits of the node's large buffers, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct MemoryBudget {
+pub struct MemoryBudget {
     /// The limit for in-flight HTTP and Redis requests and responses.
     pub(crate) client_requests: u64,
     /// The memory limit for the storage engine's in-memory buffer of objects, in bytes.
@@ -63,33 +70,93 @@ pub(crate) struct MemoryBudget {
     pub(crate) staged: u64,
     /// The memory limit for the cache of recently used objects, in bytes.
     pub(crate) cached: u64,
+    /// The size of the storage engine's block cache.
+    pub(crate) engine_cache: u64,
+    /// The limit for the buffers that HTTP and Redis connections use without a reservation.
+    pub(crate) connections: u64,
+    /// The limit in each direction for the messages of native clients.
+    pub(crate) native_clients: u64,
+    /// The limit for waiting watches.
+    pub(crate) watches: u64,
+    /// The limit for requests from other nodes that wait for a newer layout.
+    pub(crate) deferred: u64,
+    /// The limit for subscriptions and the messages that wait for them.
+    pub(crate) pubsub: u64,
+    /// The limit for the values on which writing scripts run or wait to run.
+    pub(crate) script_values: u64,
+    /// The limit for cached script sources.
+    pub script_sources: u64,
+    /// The memory that one running Lua script may allocate.
+    pub script_heap: u64,
+    /// The maximum number of threads for short scripts. One more thread runs the long scripts.
+    pub fast_script_threads: u64,
 }
 
 impl MemoryBudget {
-    pub(crate) const fn from_available(available: u64) -> Self {
-        const fn share(all: u64, part: u64, min_mib: u64, max_mib: u64) -> u64 {
-            let share = all / part;
-            if share < min_mib * MIB {
-                min_mib * MIB
-            } else if share > max_mib * MIB {
-                max_mib * MIB
-            } else {
-                share
-            }
+    /// Divides the configured or the detected memory, whichever is smaller. Fails if it is too small for `max_value_bytes`.
+    pub(crate) fn from_config(config: &Config) -> anyhow::Result<Self> {
+        let bytes = available().min(config.max_memory_mib.map_or(u64::MAX, |mib| mib as u64 * MIB));
+        let (budget, mib) = (Self::from_available(bytes), bytes / MIB);
+        if bytes < MIN_MEMORY_BYTES {
+            tracing::warn!("the node may run out of memory with {mib} MiB; give it {MIN_MEMORY_MIB} MiB");
         }
+        let limit = budget.max_value_bytes();
+        if config.max_value_bytes as u64 > limit {
+            let message = format!(
+                "max_value_bytes is too large for {mib} MiB of memory; lower it to {limit}, or give the node \
+                 more memory (see max_memory_mib)"
+            );
+            return Err(exit_error(USAGE, message));
+        }
+        Ok(budget)
+    }
+
+    fn from_available(available: u64) -> Self {
+        let extra = available.clamp(MIN_MEMORY_BYTES, FULL_MEMORY_BYTES) - MIN_MEMORY_BYTES;
+        let scale = |min: u64, max: u64| min + (max - min) * extra / (FULL_MEMORY_BYTES - MIN_MEMORY_BYTES);
         Self {
-            client_requests: share(available, 8, 16, 256),
-            buffer: share(available, 16, 8, 128),
+            client_requests: scale(16, 256) * MIB,
+            buffer: scale(8, 128) * MIB,
             // With a smaller minimum, the largest objects would always be rejected.
-            in_flight: share(available, 8, 64, 256),
-            staged: share(available, 32, 8, 64),
-            cached: share(available, 64, 1, 16),
+            in_flight: scale(64, 256) * MIB,
+            staged: scale(4, 64) * MIB,
+            cached: scale(1, 16) * MIB,
+            engine_cache: scale(4, 64) * MIB,
+            // This keeps growing, so that a large machine can have a higher `max_connections`.
+            connections: scale(24, 1_024) * MIB + available.saturating_sub(FULL_MEMORY_BYTES) / 4,
+            native_clients: scale(8, 256) * MIB,
+            watches: scale(2, 64) * MIB,
+            deferred: scale(2, 64) * MIB,
+            pubsub: scale(8, 128) * MIB,
+            script_values: scale(4, 128) * MIB,
+            script_sources: scale(1, 16) * MIB,
+            script_heap: scale(8, 32) * MIB,
+            fast_script_threads: scale(1, 4),
+        }
+    }
+
+    /// Returns the largest possible value size. One request may use half of `client_requests`, and must fit four values.
+    const fn max_value_bytes(&self) -> u64 {
+        self.client_requests / 8
+    }
+
+    pub(crate) const fn replica_limits(&self) -> Limits {
+        Limits {
+            staged_bytes: self.staged,
+            in_flight_bytes: self.in_flight,
+            script_value_bytes: self.script_values,
+            watch_bytes: self.watches,
+            deferred_bytes: self.deferred as usize,
+            cache_bytes: self.cached,
+            ..Limits::DEFAULT
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use gramme_object::limits::{DEFAULT_MAX_VALUE_BYTES, MAX_STORED_OBJECT_BYTES, MAX_VALUE_BYTES};
+
     use super::*;
 
     #[test]
@@ -100,11 +167,55 @@ mod tests {
     }
 
     #[test]
-    fn budget_scales_with_available_memory() {
+    fn large_machine_has_default_limits() {
         let large = MemoryBudget::from_available(24 << 30);
-        assert_eq!((large.client_requests, large.buffer, large.staged), (256 * MIB, 128 * MIB, 64 * MIB));
-        let MemoryBudget { client_requests, buffer, in_flight, staged, cached } =
-            MemoryBudget::from_available(256 * MIB);
-        assert!(client_requests + 2 * buffer + in_flight + staged + cached < 160 * MIB);
+        assert_eq!(large.replica_limits(), Limits::DEFAULT);
+        assert_eq!((large.client_requests, large.buffer, large.connections), (256 * MIB, 128 * MIB, 6 << 30));
+        assert!(large.max_value_bytes() >= MAX_VALUE_BYTES as u64);
+    }
+
+    #[test]
+    fn sum_of_limits_fits_in_available_memory() {
+        const IDLE_PROCESS_BYTES: u64 = 32 * MIB;
+        for available in (MIN_MEMORY_BYTES..=32 << 30).step_by(MIB as usize) {
+            let budget = MemoryBudget::from_available(available);
+            let MemoryBudget {
+                client_requests,
+                buffer,
+                in_flight,
+                staged,
+                cached,
+                engine_cache,
+                connections,
+                native_clients,
+                watches,
+                deferred,
+                pubsub,
+                script_values,
+                script_sources,
+                script_heap,
+                fast_script_threads,
+            } = budget;
+            let max_value = budget.max_value_bytes();
+            let parts = [
+                IDLE_PROCESS_BYTES + in_flight + engine_cache + connections + watches + deferred,
+                // One request can continue outside the pool.
+                client_requests + client_requests / 2,
+                // A checkpoint holds a second copy.
+                2 * buffer,
+                // Each shard gets twice its even share.
+                2 * (staged + cached),
+                // Both directions, and the frames that wait to be handled.
+                2 * native_clients + native_clients / 2,
+                // The limit for waiting messages has a minimum.
+                pubsub / 2 + (pubsub / 2).max(12 * MIB),
+                script_values + script_sources,
+                // A running script also holds its replies.
+                (fast_script_threads + 1) * (script_heap + max_value + 8 * MIB),
+            ];
+            assert!(parts.iter().sum::<u64>() < available, "{parts:?} exceeds {available}");
+            assert!(max_value >= DEFAULT_MAX_VALUE_BYTES as u64 && in_flight > MAX_STORED_OBJECT_BYTES);
+            assert!(2 * max_value <= native_clients.min(buffer));
+        }
     }
 }

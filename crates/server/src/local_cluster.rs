@@ -25,9 +25,9 @@ use crate::server::{Control, Server, StartOptions};
 
 const MAX_NODES: usize = 16;
 const MAX_REPLICAS: usize = 3;
-/// The amount of memory, in bytes, from which each node of an in-process test cluster sizes its buffers. By
+/// The amount of memory, in MiB, from which each node of an in-process test cluster sizes its buffers. By
 /// default, every node would plan with the whole machine's memory.
-const NODE_MEMORY_BYTES: u64 = 256 << 20;
+const NODE_MEMORY_MIB: usize = 1_024;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -166,6 +166,7 @@ impl LocalCluster {
             // The application's own `GRAMME_*` variables must not reconfigure the nodes.
             let mut config = Config::load(&directory.join(&spec.name).join("gramme.toml"), &[], |_| None)?;
             config.worker_threads = 1;
+            config.max_memory_mib = Some(NODE_MEMORY_MIB);
             Ok(LocalNode {
                 id: certificates::node_id(&config)?,
                 config,
@@ -252,9 +253,8 @@ impl LocalNode {
         let (controls, control_rx) = mpsc::channel(1);
         let ((ready_tx, ready), (result_tx, result)) = (oneshot::channel(), oneshot::channel());
         let run = move || {
-            let options = StartOptions { lost_disk: false, memory_bytes: Some(NODE_MEMORY_BYTES) };
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let server = Server::open(config, options)?;
+            let server = Server::open(config, StartOptions::default())?;
             let handle = server.handle();
             runtime.block_on(server.serve(control_rx, || drop(ready_tx.send(handle))))
         };

@@ -36,8 +36,6 @@ const PARENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 pub struct StartOptions {
     /// Whether the node starts with an empty store that replaces a lost one.
     pub lost_disk: bool,
-    /// The memory from which the node sizes its buffers. Defaults to the memory of the machine or its control group.
-    pub memory_bytes: Option<u64>,
 }
 
 /// A command to a running node: shut down or reload its certificates.
@@ -91,8 +89,7 @@ impl Server {
         }
         raise_fd_limit();
         let renewer = CertRenewer::new(&config);
-        let driver = driver::start(&config, options.memory_bytes)
-            .map_err(|error| add_recovery_hint(error, &config))?;
+        let driver = driver::start(&config).map_err(|error| add_recovery_hint(error, &config))?;
         // A node coordinates the scripts of other nodes' clients even if it has no Redis port.
         let redis = gramme_redis::Server::start(driver.handle.clone(), &config);
         Ok(Self { config, renewer, driver, redis })

@@ -58,6 +58,12 @@ pub struct Limits {
     pub staged_batches: usize,
     /// The maximum total size of the values held by requests that have not responded yet, in bytes.
     pub in_flight_bytes: u64,
+    /// The maximum total size of the values on which writing scripts run or wait to run, in bytes.
+    pub script_value_bytes: u64,
+    /// The maximum total size of the waiting watches, in bytes.
+    pub watch_bytes: u64,
+    /// The maximum total size of the requests from other nodes that wait for a newer layout, in bytes.
+    pub deferred_bytes: usize,
     /// The maximum number of pending row reads plus requests that are waiting for a write batch to become
     /// durable.
     pub pending_reads: usize,
@@ -100,6 +106,9 @@ impl Limits {
     pub const DEFAULT: Self = Self {
         staged_bytes: 64 << 20,
         in_flight_bytes: 256 << 20,
+        script_value_bytes: 128 << 20,
+        watch_bytes: 64 << 20,
+        deferred_bytes: 64 << 20,
         staged_batches: 16_384,
         pending_reads: 65_536,
         cache_bytes: 16 << 20,

@@ -75,7 +75,7 @@ impl ScriptLocks {
         let bytes = local.store.cached(hashed_key).map_or(0, |cached| cached.stored.len());
         let cluster_version = local.cluster.map.layout().cluster_version();
         let cx = &mut *local.cx;
-        let max_bytes = cx.limits.in_flight_bytes / 2 / u64::from(cx.config.shard_count.max(1));
+        let max_bytes = cx.limits.script_value_bytes / u64::from(cx.config.shard_count.max(1));
         if bytes > SMALL_COPY_BYTES && self.copies.is_full(max_bytes) {
             cx.stats.requests_overloaded += 1;
             return Err(PutError::Overloaded);

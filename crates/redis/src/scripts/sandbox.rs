@@ -36,8 +36,6 @@ use crate::server::Server;
 use crate::session::{DATABASES, KeyTypes, Session};
 use crate::table::{CommandSpec, InScript};
 
-/// The memory that a Lua script may allocate, in bytes.
-const MEMORY_BYTES: usize = 32 << 20;
 /// The number of characters after which a script's log message is cut off.
 const MAX_LOG_CHARS: usize = 1_024;
 /// An upper bound on the ratio between the sizes of a hash's reply in memory and its stored value.
@@ -162,6 +160,10 @@ impl Sandbox {
         self.session.server.handle.shared.max_value_bytes
     }
 
+    fn heap_bytes(&self) -> usize {
+        self.session.server.handle.shared.budget.script_heap as usize
+    }
+
     /// Encodes the result of a Lua script or of one command of a transaction, and enforces the job's limits.
     fn finish(&mut self, result: Result<Reply, Abort>) -> Result<Bytes, MutationError> {
         let limit = max_job_bytes(self.max_value_bytes());
@@ -174,7 +176,8 @@ impl Sandbox {
             Err(Abort::Timeout) => return Err(self.budget.timeout()),
             Err(Abort::ReplyTooLarge) => return Err(replies_too_large),
             Err(Abort::Memory) => self.too_large(&format!(
-                "the script needs more than {MEMORY_BYTES} bytes of memory; nothing was changed"
+                "the script needs more than {} bytes of memory; nothing was changed",
+                self.heap_bytes()
             )),
             Err(abort @ Abort::Internal(_)) => internal_error(&abort),
         };
@@ -274,7 +277,8 @@ impl ScriptHost<'_, '_> {
         let interpreter = started(interpreter)?;
         (self.undo, self.may_write) = (None, !is_read_only && !flags.no_writes);
         let reply_bytes = max_job_bytes(self.sandbox.max_value_bytes());
-        let limits = Limits { memory_bytes: MEMORY_BYTES, reply_bytes, is_quick: self.sandbox.is_quick };
+        let limits =
+            Limits { memory_bytes: self.sandbox.heap_bytes(), reply_bytes, is_quick: self.sandbox.is_quick };
         let version = self.sandbox.session.state.version;
         let result = interpreter.run(Invocation { source, keys, arguments, version, limits }, self);
         self.may_write = true;

@@ -43,8 +43,6 @@ const EVAL_WAIT: Duration = Duration::from_millis(100);
 const TEMPORARY: Expiry = Expiry::After(86_400_000);
 /// The bytes of temporary scripts that a node stores for one client at once, and per second.
 const TEMPORARY_LIMIT: (usize, usize) = (4 << 20, 4 << 10);
-/// The maximum size of a node's cache, in bytes.
-const CACHE_BYTES: usize = 16 << 20;
 /// The size that a script is assumed to take in addition to its source, in bytes.
 const OVERHEAD_BYTES: usize = 512;
 
@@ -60,6 +58,7 @@ struct Cache {
     /// The hashes in order of insertion, which is also the order of eviction.
     order: VecDeque<String>,
     bytes: usize,
+    max_bytes: usize,
 }
 
 /// A script's source. The script counts as stored only during its lease.
@@ -73,8 +72,11 @@ struct Cached {
 }
 
 impl ScriptStore {
-    pub(super) fn new() -> Self {
-        Self { cache: Mutex::default(), temporary_limit: ClientRateLimit::new(TEMPORARY_LIMIT) }
+    pub(super) fn new(cache_bytes: usize) -> Self {
+        Self {
+            cache: Mutex::new(Cache::new(cache_bytes)),
+            temporary_limit: ClientRateLimit::new(TEMPORARY_LIMIT),
+        }
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache> {
@@ -83,7 +85,7 @@ impl ScriptStore {
 
     /// Waits until no node uses the scripts that were deleted from the bucket before the call.
     pub(super) async fn expire_leases(&self) {
-        *self.cache() = Cache::default();
+        self.cache().clear();
         tokio::time::sleep(LEASE).await;
     }
 
@@ -93,13 +95,21 @@ impl ScriptStore {
 }
 
 impl Cache {
+    fn new(max_bytes: usize) -> Self {
+        Self { max_bytes, ..Self::default() }
+    }
+
+    fn clear(&mut self) {
+        *self = Self::new(self.max_bytes);
+    }
+
     /// Returns the entry of a script. A new entry has no lease.
     fn insert(&mut self, hash: &str, source: &[u8]) -> Arc<Cached> {
         if let Some(cached) = self.scripts.get(hash) {
             return Arc::clone(cached);
         }
         self.bytes += source.len() + OVERHEAD_BYTES;
-        while self.bytes > CACHE_BYTES
+        while self.bytes > self.max_bytes
             && let Some(oldest) = self.order.pop_front()
         {
             self.bytes -= self.scripts.remove(&oldest).map_or(0, |old| old.source.len() + OVERHEAD_BYTES);
@@ -255,7 +265,7 @@ mod tests {
 
     #[test]
     fn cache_evicts_oldest_scripts() {
-        let (mut cache, source) = (Cache::default(), vec![b' '; CACHE_BYTES / 4]);
+        let (mut cache, source) = (Cache::new(4 << 20), vec![b' '; 1 << 20]);
         for hash in ["a", "b", "c", "c", "d"] {
             assert!(!cache.insert(hash, &source).has_lease());
         }

@@ -105,10 +105,10 @@ struct Queue<S> {
 }
 
 impl<S: Send + Sync + 'static> ScriptThreads<S> {
-    /// Creates the pools for a node with `worker_threads` workers, without starting any thread.
-    pub(crate) fn new(worker_threads: usize) -> Self {
+    /// Creates the pools for `fast_threads` fast threads and one slow thread, without starting any thread.
+    pub(crate) fn new(fast_threads: usize) -> Self {
         let slow = Pool::new("script-slow", 1, SLOW_LIMITS, None);
-        let fast = Pool::new("script", worker_threads.clamp(2, 4), FAST_LIMITS, Some(Arc::clone(&slow)));
+        let fast = Pool::new("script", fast_threads, FAST_LIMITS, Some(Arc::clone(&slow)));
         Self { fast, slow }
     }
 

@@ -13,7 +13,6 @@ use gramme_wire::peer::Priority;
 /// The maximum number of peer requests, across all shards, that are deferred until a newer cluster layout
 /// arrives. Requests that exceed the count, size or time limit are dropped, as if lost in the network.
 const MAX_REQUESTS: usize = 4_096;
-const MAX_BYTES: usize = 64 << 20;
 const DEFER_TIMEOUT_US: u64 = 5_000_000;
 
 #[derive(Debug, Default)]
@@ -34,7 +33,8 @@ impl DeferredRequests {
         let is_background = message.priority() == Priority::Background;
         let divisor = if is_background { 2 } else { 1 } << cx.shard_range.depth;
         if self.waiting.is_empty()
-            || self.waiting.len() < MAX_REQUESTS / divisor && self.bytes + added_bytes <= MAX_BYTES / divisor
+            || self.waiting.len() < MAX_REQUESTS / divisor
+                && self.bytes + added_bytes <= cx.limits.deferred_bytes / divisor
         {
             cx.stats.requests_deferred += 1;
             self.bytes += added_bytes;

@@ -239,7 +239,7 @@ fn late_put_does_not_split_its_batch() {
 #[test]
 fn copies_of_large_values_are_limited() {
     const VALUE_BYTES: usize = 512 << 10;
-    let max_copies = LIMITS.in_flight_bytes / 2 / VALUE_BYTES as u64;
+    let max_copies = LIMITS.script_value_bytes / VALUE_BYTES as u64;
     let mut harness = with_owners([LOCAL_ID, B, C]);
     let set = Command::set(Content::from_body(&vec![b'x'; VALUE_BYTES]), Expiry::Never);
     let large_key = |number: u64| Key::new(REDIS_TYPE, "0", format!("{number}")).expect("valid parts");

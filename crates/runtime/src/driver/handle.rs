@@ -24,6 +24,7 @@ use super::slow_requests::Subject;
 use crate::access::Authorizer;
 use crate::clock::ClusterClock;
 use crate::history::History;
+use crate::memory::MemoryBudget;
 use crate::metrics::{ConnectionCounts, Interface, Metrics, Rejections};
 use crate::slow_log::SlowLog;
 
@@ -34,6 +35,7 @@ pub struct Shared {
     pub rejections: Arc<Rejections>,
     pub clock: ClusterClock,
     pub max_value_bytes: usize,
+    pub budget: MemoryBudget,
     /// Whether the node is running in rescue mode, in which it keeps running although it was force-removed
     /// from its cluster.
     pub is_rescue_mode: bool,
@@ -83,7 +85,7 @@ impl Shared {
     pub(super) fn new(
         ring: RingReply,
         max_value_bytes: usize,
-        memory_limit: u64,
+        budget: MemoryBudget,
         max_connections: usize,
         is_rescue_mode: bool,
         slow_log_threshold: Duration,
@@ -93,7 +95,7 @@ impl Shared {
         let (counts, rejections) = (Arc::new(ConnectionCounts::default()), Arc::new(Rejections::default()));
         let connections = Connections::new(max_connections, Arc::clone(&counts), Arc::clone(&rejections));
         let memory = ClientMemory::new(
-            memory_limit,
+            budget.client_requests,
             max_value_bytes,
             Arc::clone(&connections),
             Arc::clone(&rejections),
@@ -104,13 +106,14 @@ impl Shared {
             rejections,
             clock: ClusterClock::default(),
             max_value_bytes,
+            budget,
             is_rescue_mode,
             stopping: AtomicBool::new(false),
             pause_signal: Arc::new(PauseSignal::new(tokio::time::Instant::now())),
             open_connections: counts,
             connections,
             memory,
-            pubsub: Broker::new(rand::random(), memory_limit / 2),
+            pubsub: Broker::new(rand::random(), budget.pubsub),
             listing_pool: ListingPool::new(),
             cert_expires_at: AtomicU64::new(0),
             last_served_at: Mutex::new(std::time::Instant::now()),

@@ -42,7 +42,7 @@ use super::request_queue::{self, RequestQueue};
 use super::ring_file_writer::RingFileWriter;
 use super::worker::{ControlEvent, Inbox, Sources, WallClock, Worker, WorkerMessage};
 use crate::interfaces::threads::WorkerRuntimes;
-use crate::memory::{self, MemoryBudget};
+use crate::memory::MemoryBudget;
 use crate::node_info::NodeInfo;
 use crate::startup_wait;
 
@@ -94,14 +94,13 @@ impl Driver {
     }
 }
 
-/// Opens the store, and starts the replica and its worker threads. `memory_bytes` overrides the detected
-/// amount of memory.
-pub fn start(config: &Config, memory_bytes: Option<u64>) -> anyhow::Result<Driver> {
+/// Opens the store, and starts the replica and its worker threads.
+pub fn start(config: &Config) -> anyhow::Result<Driver> {
     // Wait before opening the store, because every open counts as a new run, which is reported to the other
     // nodes.
     startup_wait::wait_for_previous_process(config)?;
     let PreparedDriver { main_worker, resources, request_queues, stop, shared } =
-        prepare(config, Environment::real(memory_bytes)?)?;
+        prepare(config, Environment::real()?)?;
     let (exited_tx, exit) = oneshot::channel();
     let (bound, is_bound) = std::sync::mpsc::channel();
     let (quic, (serving, serving_rx)) = (config.quic_addr, watch::channel(()));
@@ -123,28 +122,20 @@ pub fn start(config: &Config, memory_bytes: Option<u64>) -> anyhow::Result<Drive
     }
 }
 
-/// The wall clock, random seed, commit blocking and memory size with which a node's event loop runs, which
-/// tests replace.
+/// The wall clock, random seed and commit blocking with which a node's event loop runs, which tests replace.
 pub(super) struct Environment {
     pub(super) seed: [u8; 32],
     pub(super) wall_clock: WallClock,
     /// Whether commits to the store block until they are synced to disk.
     pub(super) blocks_until_synced: bool,
-    /// The memory size in bytes from which the node sizes its buffers, instead of the detected amount.
-    pub(super) memory_bytes: Option<u64>,
 }
 
 impl Environment {
-    fn real(memory_bytes: Option<u64>) -> anyhow::Result<Self> {
+    fn real() -> anyhow::Result<Self> {
         let wall_clock = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         wall_clock().context("the clock is before 1970")?;
         let wall_clock = move || wall_clock().unwrap_or_default().as_micros() as u64;
-        Ok(Self {
-            seed: rand::random(),
-            wall_clock: Arc::new(wall_clock),
-            blocks_until_synced: false,
-            memory_bytes,
-        })
+        Ok(Self { seed: rand::random(), wall_clock: Arc::new(wall_clock), blocks_until_synced: false })
     }
 }
 
@@ -168,14 +159,13 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
     let RingFile { ring, signing_keys } = file;
     let credentials = certificates::read(config)?;
     let node = node_id_from_cert(config, &credentials, &ring)?;
-    let memory_bytes = env.memory_bytes.unwrap_or_else(memory::available);
-    let budget = MemoryBudget::from_available(memory_bytes);
+    let budget = MemoryBudget::from_config(config)?;
     let connections =
-        max_connections(config.max_connections, memory_bytes, gramme_storage::max_engine_files());
+        max_connections(config.max_connections, budget.connections, gramme_storage::max_engine_files());
     let shared = Arc::new(Shared::new(
         ring.clone(),
         config.max_value_bytes,
-        budget.client_requests,
+        budget,
         connections,
         config.is_rescue_mode,
         std::time::Duration::from_millis(config.slow_log_threshold_ms as u64),
@@ -208,13 +198,7 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
         shard_count: config.worker_threads,
         signing_keys,
         max_requests: config.max_concurrent_requests,
-        limits: Limits {
-            staged_bytes: budget.staged,
-            in_flight_bytes: budget.in_flight,
-            cache_bytes: budget.cached,
-            collection_bytes: config.max_value_bytes,
-            ..Limits::DEFAULT
-        },
+        limits: Limits { collection_bytes: config.max_value_bytes, ..budget.replica_limits() },
         background: config.background,
         metadata: NodeInfo::from_config(config).to_metadata(),
         scrub_interval_us: config.scrub_interval_hours as u64 * 3_600_000_000,
@@ -292,7 +276,7 @@ impl MainWorker {
         let (recovered, local_id) = (disk::stored_state(&opened), config.node);
         let (position, store) = (opened.last_sequence, Arc::new(opened.store));
         let started_at = Instant::now();
-        let Environment { seed, wall_clock, blocks_until_synced, .. } = env;
+        let Environment { seed, wall_clock, blocks_until_synced } = env;
         let others = config.layout.members().iter().map(|member| member.id).filter(|id| *id != config.node);
         let targets = others.map(|node| (node, watch::Sender::new(Target::default()))).collect();
         let ring = shared.ring.clone();
@@ -458,6 +442,8 @@ fn run_main_thread(
         // If the receiver was dropped, the stop signal follows.
         let _ = bound.send(bind_result.map_err(ToString::to_string));
         let endpoint = endpoint.map_err(|error| ExitReason::Failed(error.to_string()))?;
+        // The endpoint accepts no connection until this task yields.
+        endpoint.set_client_memory(main_worker.worker.shared.budget.native_clients as usize);
         endpoint.block(NetworkPartition::current().unreachable_from(quic));
         let exit = run_event_loop(0, drive(main_worker, resources, endpoint, event_rx)).await;
         exit.unwrap_or_else(|| Err(ExitReason::Failed(WORKER_PANICKED.to_owned())))

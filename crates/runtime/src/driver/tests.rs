@@ -92,7 +92,7 @@ impl Cluster {
         let start = self.started_at.elapsed().as_micros() as u64;
         let mut seed = [node; 32];
         seed[..8].copy_from_slice(&start.to_le_bytes());
-        let env = Environment { seed, wall_clock, blocks_until_synced: true, memory_bytes: None };
+        let env = Environment { seed, wall_clock, blocks_until_synced: true };
         let PreparedDriver { main_worker, resources, request_queues, stop, shared } =
             prepare(&config, env).expect("a driver");
         let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
