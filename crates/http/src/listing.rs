@@ -299,26 +299,30 @@ pub(crate) async fn buckets(
         return Err(HttpError::bad_request("bad-parameter", message));
     }
     let mut permit = memory::reservation(handle);
-    let (mut names, mut size) = (BTreeSet::new(), 0);
+    let mut names = BTreeSet::<Vec<u8>>::new();
     let (bucket_type, timeout_ms) = (bucket_type.to_owned(), params.get.timeout_ms);
     let mut keys = ClientListKeys { bucket_type, bucket: None, after: None, limit: PAGE_ROWS, timeout_ms };
     loop {
         let page = requests::keys_page(handle, keys.clone()).await?;
-        for key in &page.keys {
-            if names.insert(key.bucket().to_vec()) {
-                size += key.bucket().len();
-            }
-        }
+        let buckets = page.keys.into_iter().map(|key| key.bucket().to_vec());
+        let added: BTreeSet<Vec<u8>> = buckets.filter(|name| !names.contains(name)).collect();
         // The names are copied twice while the response is built.
-        let (bytes, max_bytes) = (3 * size, handle.shared.memory.max_request_bytes());
-        if names.len() > MAX_BUCKETS || bytes > max_bytes {
+        let added_bytes = 3 * added.iter().map(Vec::len).sum::<usize>();
+        let max_bytes = handle.shared.memory.max_request_bytes();
+        if names.len() + added.len() > MAX_BUCKETS || permit.bytes() + added_bytes > max_bytes {
             let message = format!(
                 "a listing is limited to {MAX_BUCKETS} buckets and to {} bytes of names",
                 max_bytes / 3
             );
             return Err(HttpError::bad_request("too-many-buckets", message));
         }
-        permit.resize(bytes).await?;
+        if !permit.try_grow(added_bytes) {
+            // Read the page again once there is memory for it.
+            drop(added);
+            permit.prepare(added_bytes).await?;
+            continue;
+        }
+        names.extend(added);
         keys.after = page.next;
         if keys.after.is_none() {
             break;
