@@ -37,10 +37,19 @@ fn task_state(directory: &Path) -> Option<char> {
 
 /// Returns the resident memory of a process, in bytes.
 pub fn rss_bytes(pid: u32) -> anyhow::Result<u64> {
+    Ok(status_kib(pid, "VmRSS:")? * 1_000)
+}
+
+/// Returns the highest resident memory that a process has had, in bytes.
+pub fn peak_rss_bytes(pid: u32) -> anyhow::Result<u64> {
+    Ok(status_kib(pid, "VmHWM:")? << 10)
+}
+
+fn status_kib(pid: u32, label: &str) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let used = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kilobytes: u64 = used.and_then(|used| used.split_whitespace().next()).context("no VmRSS")?.parse()?;
-    Ok(kilobytes * 1_000)
+    let used = status.lines().find_map(|line| line.strip_prefix(label));
+    let used = used.and_then(|used| used.split_whitespace().next());
+    Ok(used.with_context(|| format!("the process status has no {label}"))?.parse()?)
 }
 
 /// Returns `true` if a process has exited, even if its parent has not reaped it yet.

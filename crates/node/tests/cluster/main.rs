@@ -24,6 +24,7 @@ mod interface;
 mod jepsen;
 mod lifecycle;
 mod linearizability;
+mod memory;
 mod metrics;
 mod operations;
 mod overwrites;
