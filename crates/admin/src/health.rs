@@ -16,8 +16,8 @@ use gramme_config::time::format_duration;
 use crate::health_check::{CheckCode, HealthCheck, Severity};
 use crate::names::NodeNames;
 use crate::status::{
-    DiskPressure, HintStatus, LargeCollection, LargeGroup, MemberStatus, NodeState, StatusResponse,
-    UnassignedNode,
+    DiskPressure, HintStatus, LargeCollection, LargeGroup, MemberStatus, NodeState, PendingRepair,
+    StatusResponse, UnassignedNode,
 };
 
 /// The prefix of the health check message that tells operators not to stop a node yet. `gramme status --wait`
@@ -330,7 +330,7 @@ fn recovering_partitions(status: &StatusResponse) -> Option<HealthCheck> {
     ))
 }
 
-/// Reports disk pressure, clock skew and unresponsiveness on one member.
+/// Reports a pending repair, disk pressure, clock skew and unresponsiveness on one member.
 fn node_problems(node: &MemberStatus) -> Vec<HealthCheck> {
     // A node with a full disk responds late to some requests, so suspect nodes are included.
     let accepts = match node.disk_pressure.filter(|_| node.state != NodeState::Down) {
@@ -359,7 +359,22 @@ fn node_problems(node: &MemberStatus) -> Vec<HealthCheck> {
             format!("{name} is running but does not respond to clients. Check its log and restart it."),
         )
     });
-    full.into_iter().chain(skew).chain(unresponsive).collect()
+    let repair = node.pending_repair.map(|repair| {
+        HealthCheck::new(CheckCode::RepairPending, format!("{name} {}", describe_repair(repair)))
+    });
+    repair.into_iter().chain(full).chain(skew).chain(unresponsive).collect()
+}
+
+fn describe_repair(repair: PendingRepair) -> String {
+    match repair {
+        PendingRepair::Checking => "had a disk error or found corruption, and is checking its files.".to_owned(),
+        PendingRepair::Unreadable => "cannot read part of its store. It waits until the disk works again, or until all other \
+             members have read their copies. If neither will happen, start it once with `--discard-unreadable`.".to_owned(),
+        PendingRepair::NeedsSpace { bytes } => {
+            format!("has corrupt or unreadable files. Free {} MiB of disk space so that it can repair them.", bytes.div_ceil(1 << 20))
+        }
+        PendingRepair::NeedsRestart => "has corrupt files. It restarts to repair them when all other members are up.".to_owned(),
+    }
 }
 
 /// Reports a replication factor that is too low to tolerate a node failure.
@@ -685,11 +700,12 @@ mod tests {
 
     #[test]
     fn member_problem_sets_code_and_health() {
-        let cases: [(Mutation, CheckCode, bool); 10] = [
+        let cases: [(Mutation, CheckCode, bool); 11] = [
             (|node| node.split_brain = true, CheckCode::SplitBrain, false),
             (|node| node.disk_pressure = Some(DiskPressure::Low), CheckCode::DiskLow, false),
             (|node| node.disk_pressure = Some(DiskPressure::Full), CheckCode::DiskFull, false),
             (|node| node.clock_skew_ms = Some(5_000), CheckCode::ClockSkew, false),
+            (|node| node.pending_repair = Some(PendingRepair::Unreadable), CheckCode::RepairPending, false),
             (|node| node.unresponsive = true, CheckCode::NodeUnresponsive, false),
             (|node| node.certificate_expires_in_s = Some(0), CheckCode::CertificateExpired, false),
             (|node| node.certificate_expires_in_s = Some(60), CheckCode::CertificateExpiring, true),

@@ -90,6 +90,7 @@ check_codes! {
     NodeDown => Error,
     NodesIneligible => Error,
     PartitionsRecovering => Error,
+    RepairPending => Error,
     DiskLow => Error,
     DiskFull => Error,
     ClockSkew => Error,

@@ -153,6 +153,9 @@ pub struct MemberStatus {
     pub split_brain: bool,
     /// Whether the member is running but does not respond to clients.
     pub unresponsive: bool,
+    /// What the repair of the member's store is waiting for, or `None` if it needs no repair.
+    #[serde(default)]
+    pub pending_repair: Option<PendingRepair>,
     /// Whether the member cannot vote on layout changes because it lost its Paxos state.
     pub non_voting: bool,
     /// The member's clock skew in milliseconds, or `None` if it is within the limit.
@@ -214,6 +217,20 @@ pub enum DiskPressure {
     Low,
     /// The disk pressure level at which a node is out of space and accepts no writes.
     Full,
+}
+
+/// What the repair of a node's store is waiting for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", tag = "state")]
+pub enum PendingRepair {
+    /// The disk has returned an error, and the node is reading all of its files.
+    Checking,
+    /// A block is unreadable. The node waits for the disk, or for the other owners to read their copies.
+    Unreadable,
+    /// The repair needs more free disk space.
+    NeedsSpace { bytes: u64 },
+    /// The node restarts to repair its store when all other members are up.
+    NeedsRestart,
 }
 
 /// The current and the configured rate limit for background work.

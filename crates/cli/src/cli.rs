@@ -494,6 +494,10 @@ pub struct NodeArgs {
     /// exists
     #[arg(long)]
     pub lost_disk: bool,
+    /// Give up the blocks of the store that the disk cannot read, even if no other node has their data. Use this for one
+    /// start only
+    #[arg(long)]
+    pub discard_unreadable: bool,
     /// Start a force-removed node so that you can back up its data with `gramme backup --partial`
     #[arg(long)]
     pub rescue: bool,

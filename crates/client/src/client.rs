@@ -510,6 +510,8 @@ fn classify_error(method: u16, body: &Bytes) -> Option<AttemptResult> {
         | ClientMessage::RangeQuery(..)
         | ClientMessage::GetTime(..)
         | ClientMessage::TimeReply(..)
+        | ClientMessage::CheckDisk(..)
+        | ClientMessage::CheckDiskReply(..)
         | ClientMessage::Watch(..) => return None,
     };
     match retry_class {

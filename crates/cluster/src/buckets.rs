@@ -242,6 +242,12 @@ impl Buckets {
         MetadataRecord { scope, version: 1, tiebreaker: 0, content: Content::User(None) }
     }
 
+    /// Returns a record that turns authentication on without granting access, or `None` if it is already on.
+    pub fn require_credentials(&self) -> Option<MetadataRecord> {
+        let scope = Scope { bucket_type: USERS.to_owned(), bucket: Some(Bytes::from_static(b"(lost)")) };
+        self.users.keys().all(Bytes::is_empty).then(|| MetadataRecord { scope, ..Self::users_marker() })
+    }
+
     /// Returns all users, or `None` if this node has not received the user records yet.
     pub(crate) fn users(&self) -> Option<Users> {
         self.record(&Self::users_marker().scope)?;

@@ -11,7 +11,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use gramme_api::{LEAF_BITS, SigningKeys};
 use gramme_ring::{Layout, Member, NodeId, PlanRequest, plan};
-use gramme_storage::{EngineKind, Options, Store};
+use gramme_storage::{EngineKind, Fault, Options, Store};
 use gramme_transport::{CertificateAuthority, IssuedCertificate};
 use gramme_wire::client::RingReply;
 
@@ -159,9 +159,9 @@ pub fn ensure_uninitialized(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns `true` if `directory` contains a node's data store, as shown by its `IDENTITY` file.
+/// Returns `true` if `directory` contains a node's data store, as shown by its `IDENTITY` file. A failing disk may hold one.
 pub fn has_store(directory: &Path) -> bool {
-    directory.join("IDENTITY").exists()
+    directory.join("IDENTITY").try_exists().unwrap_or_else(|error| Fault::of(&error) == Fault::Device)
 }
 
 /// Returns `true` if `directory` has no store but contains files other than the lock, the lost-disk marker
@@ -176,7 +176,7 @@ pub fn has_unknown_files(directory: &Path) -> anyhow::Result<bool> {
     };
     let is_ignored =
         |name: &std::ffi::OsStr| name == "LOCK" || name == "lost+found" || name == LOST_DISK_MARKER;
-    Ok(entries.flatten().any(|entry| !is_ignored(&entry.file_name())))
+    Ok(entries.into_iter().any(|entry| !entry.is_ok_and(|entry| is_ignored(&entry.file_name()))))
 }
 
 /// Returns the options with which this process creates or opens a node's store.

@@ -53,7 +53,8 @@ pub(crate) fn removed_at(ring: &Path) -> Option<SystemTime> {
 pub fn check(ring: &Path) -> anyhow::Result<()> {
     match fs::read_to_string(marker_path(ring)) {
         Ok(reason) => bail!("{reason}"),
-        Err(_) => Ok(()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error).with_context(|| format!("cannot read {}", marker_path(ring).display())),
     }
 }
 
@@ -69,8 +70,9 @@ pub(crate) fn archive_files(config: &Config) -> anyhow::Result<Vec<PathBuf>> {
         name.push(format!(".removed-{number}"));
         PathBuf::from(name)
     };
+    let auth_marker = crate::auth_marker::path(ring_file);
     // Move the marker last: without it, the remaining files would look like those of a member.
-    let files = [data_dir, ca_file, ca_key_file, cert_file, key_file, ring_file, &marker];
+    let files = [data_dir, ca_file, ca_key_file, cert_file, key_file, ring_file, &auth_marker, &marker];
     let number = (1..)
         .find(|number| !files.iter().any(|file| with_suffix(file, *number).exists()))
         .unwrap_or_default();

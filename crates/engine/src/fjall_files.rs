@@ -1,4 +1,4 @@
-//! Validates the files of a fjall database before fjall opens them.
+//! Validates the files of a fjall database before fjall opens them, and edits its table list.
 //!
 //! fjall deletes files that look like leftovers of an interrupted creation. If the 25-byte file `current` is
 //! missing, it deletes the tree with all of its rows. It does not verify its table list, and deletes tables
@@ -8,11 +8,16 @@
 //! A database that has ever held a checkpoint is therefore opened only if its trees are intact. Files that
 //! hold no data are recreated if they are missing or corrupt.
 
-use std::fs;
-use std::io;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Cursor, Write};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use gramme_log::raw::{is_corruption, write_atomically};
+use bytes::{Buf, BufMut, TryGetError};
+use fjall::{AnyTree, Keyspace};
+use gramme_log::raw::{sync_directory, write_atomically};
+use lsm_tree::SequenceNumberCounter;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::EngineError;
@@ -23,47 +28,181 @@ const VERSION: &[u8] = b"FJL\x03";
 /// Checks the files of a fjall database before it is opened, fails if opening would lose rows, and recreates
 /// missing files that hold no data.
 pub(super) fn check(database: &Path) -> Result<(), EngineError> {
-    let to_engine_error = |error: io::Error| EngineError {
-        engine: "fjall",
-        action: "open",
-        message: error.to_string(),
-        is_corruption: is_corruption(&error),
+    let check = || {
+        let Trees { names, rows } = Trees::read(database)?;
+        for list in [names, rows] {
+            list.tables().try_for_each(|table| check_trailer(&list.path_of(table.id)))?;
+            // fjall deletes the tables of earlier lists, and the last run may have ended before this one was durable.
+            sync_directory(&list.tree)?;
+        }
+        recreate_missing_files(database)
     };
-    let trees = entries(&database.join("keyspaces")).map_err(to_engine_error)?;
-    // Tree 0 stores the names of the other trees.
-    if trees.len() < 2 || !trees.iter().any(|tree| tree.ends_with("0")) {
-        return Err(EngineError::corruption("fjall", "open", "a tree is missing"));
-    }
-    for tree in trees {
-        check_tables(&tree).map_err(to_engine_error)?;
-    }
-    recreate_missing_files(database).map_err(to_engine_error)
+    check().map_err(|error| EngineError::io("fjall", "open", &error))
 }
 
-/// Verifies a fjall LSM tree's list of table files against the checksum in the tree's `current` file.
+/// The table lists of a database.
+pub(super) struct Trees {
+    /// The tree in which fjall stores the name and the options of the other tree.
+    pub(super) names: TableList,
+    pub(super) rows: TableList,
+}
+
+impl Trees {
+    pub(super) fn read(database: &Path) -> io::Result<Self> {
+        let trees = database.join("keyspaces");
+        let is_rows = |tree: &PathBuf| file_number(tree).is_some_and(|number| number > 0);
+        let rows =
+            entries(&trees)?.into_iter().find(is_rows).ok_or_else(|| corrupt(&trees, "a tree is missing"))?;
+        Ok(Self { names: TableList::read(&trees.join("0"))?, rows: TableList::read(&rows)? })
+    }
+}
+
+/// An entry of a [`TableList`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ListedTable {
+    pub(super) id: u64,
+    /// The XXH3 hash of the file.
+    pub(super) checksum: u128,
+    /// The number that is added to the sequence number of each row.
+    pub(super) base_seqno: u64,
+}
+
+/// The new table for each of some table IDs, or `None` if the table is removed.
+pub(super) type Replacements = BTreeMap<u64, Option<ListedTable>>;
+
+/// The tables of an LSM tree. The file `current` names the file `vNUMBER`, an archive whose section `tables` lists them:
 ///
-/// fjall itself refuses to open if a listed table is missing.
-fn check_tables(tree: &Path) -> io::Result<()> {
-    let corrupt =
-        |reason: &str| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {reason}", tree.display()));
-    let current = fs::read(tree.join("current"))?;
-    let number = current.first_chunk().map(|bytes| u64::from_le_bytes(*bytes));
-    let checksum = current.get(8..24).and_then(|bytes| bytes.try_into().ok()).map(u128::from_le_bytes);
-    let (Some(number), Some(checksum)) = (number, checksum) else {
-        return Err(corrupt("`current` is too short"));
-    };
-    let list = fs::read(tree.join(format!("v{number}")))?;
-    if xxh3_128(&list) == checksum { Ok(()) } else { Err(corrupt("the table list is corrupt")) }
+/// ```text
+/// current  u64 number | u128 XXH3 of the archive | u8 0
+/// tables   u8 levels | (u8 runs | (u32 tables | (u64 ID | u8 0 | u128 checksum | u64 base seqno)*)*)*
+/// ```
+#[derive(Debug)]
+pub(super) struct TableList {
+    pub(super) tree: PathBuf,
+    pub(super) number: u64,
+    sections: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The sorted runs of each level.
+    levels: Vec<Vec<Vec<ListedTable>>>,
 }
 
-/// Recreates fjall's lock, journal and version files if they are missing. They hold no data.
+impl TableList {
+    const SECTION: &[u8] = b"tables";
+
+    pub(super) fn read(tree: &Path) -> io::Result<Self> {
+        let current = fs::read(tree.join("current"))?;
+        let mut current = current.get(..24).ok_or_else(|| corrupt(tree, "`current` is too short"))?;
+        let (number, checksum) = (current.get_u64_le(), current.get_u128_le());
+        let archive = fs::read(tree.join(format!("v{number}")))?;
+        if xxh3_128(&archive) != checksum {
+            return Err(corrupt(tree, "the table list is corrupt"));
+        }
+        let reader = sfa::Reader::from_reader(&mut Cursor::new(&archive)).map_err(io::Error::other)?;
+        let section = |entry: &sfa::TocEntry| {
+            (entry.name().to_vec(), archive[entry.pos() as usize..][..entry.len() as usize].to_vec())
+        };
+        let mut sections: BTreeMap<_, _> = reader.toc().iter().map(section).collect();
+        let levels =
+            decode_levels(&sections.remove(Self::SECTION).unwrap_or_default()).map_err(io::Error::other)?;
+        Ok(Self { tree: tree.to_owned(), number, sections, levels })
+    }
+
+    pub(super) fn tables(&self) -> impl Iterator<Item = ListedTable> {
+        self.levels.iter().flatten().flatten().copied()
+    }
+
+    pub(super) fn path_of(&self, id: u64) -> PathBuf {
+        table_path(&self.tree, id)
+    }
+
+    /// Replaces tables atomically. Each new table must have a subset of the old one's keys, which keeps the runs sorted.
+    pub(super) fn replace(mut self, replacements: &Replacements) -> io::Result<()> {
+        let replace = |table: &ListedTable| replacements.get(&table.id).copied().unwrap_or(Some(*table));
+        let mut tables = vec![self.levels.len() as u8];
+        for level in &self.levels {
+            let runs = level.iter().map(|run| run.iter().filter_map(replace).collect::<Vec<_>>());
+            let runs: Vec<_> = runs.filter(|run| !run.is_empty()).collect();
+            tables.put_u8(runs.len() as u8);
+            for run in runs {
+                tables.put_u32_le(run.len() as u32);
+                for table in run {
+                    tables.put_u64_le(table.id);
+                    tables.put_u8(0);
+                    tables.put_u128_le(table.checksum);
+                    tables.put_u64_le(table.base_seqno);
+                }
+            }
+        }
+        self.sections.insert(Self::SECTION.to_vec(), tables);
+        let mut archive = sfa::Writer::from_writer(Cursor::new(Vec::new()));
+        for (name, content) in self.sections {
+            archive.start(name)?;
+            archive.write_all(&content)?;
+        }
+        let (number, archive) =
+            (self.number + 1, archive.into_inner().map_err(io::Error::other)?.into_inner());
+        write_atomically(&self.tree.join(format!("v{number}")), &archive)?;
+        let current = [&number.to_le_bytes()[..], &xxh3_128(&archive).to_le_bytes(), &[0]].concat();
+        write_atomically(&self.tree.join("current"), &current)
+    }
+}
+
+fn decode_levels(mut rest: &[u8]) -> Result<Vec<Vec<Vec<ListedTable>>>, TryGetError> {
+    let table = |rest: &mut &[u8]| {
+        let (id, _checksum_type) = (rest.try_get_u64_le()?, rest.try_get_u8()?);
+        Ok(ListedTable { id, checksum: rest.try_get_u128_le()?, base_seqno: rest.try_get_u64_le()? })
+    };
+    let run = |rest: &mut &[u8]| (0..rest.try_get_u32_le()?).map(|_| table(rest)).collect();
+    let level = |rest: &mut &[u8]| (0..rest.try_get_u8()?).map(|_| run(rest)).collect();
+    (0..rest.try_get_u8()?).map(|_| level(&mut rest)).collect()
+}
+
+/// Verifies the table of contents at the end of a table, whose offsets and lengths fjall uses before it verifies them.
+///
+/// ```text
+/// contents | magic and versions (6) | u128 XXH3 of the contents | u64 their offset | u64 their length
+/// ```
+pub(super) fn check_trailer(table: &Path) -> io::Result<()> {
+    const TRAILER_BYTES: usize = 38;
+    const MAX_TAIL_BYTES: u64 = 1 << 10;
+    let file = File::open(table)?;
+    let length = file.metadata()?.len();
+    let start = length.saturating_sub(MAX_TAIL_BYTES);
+    let mut tail = vec![0; (length - start) as usize];
+    file.read_exact_at(&mut tail, start)?;
+    let is_intact = tail.split_last_chunk::<TRAILER_BYTES>().is_some_and(|(before, trailer)| {
+        let mut trailer = &trailer[6..];
+        let (checksum, offset) = (trailer.get_u128_le(), trailer.get_u64_le());
+        offset.checked_sub(start).and_then(|at| before.get(at as usize..)).map(xxh3_128) == Some(checksum)
+    });
+    if is_intact { Ok(()) } else { Err(corrupt(table, "the table's trailer is corrupt")) }
+}
+
+pub(super) fn table_path(tree: &Path, id: u64) -> PathBuf {
+    tree.join("tables").join(id.to_string())
+}
+
+/// Returns the counter that assigns IDs to new tables.
+pub(super) fn table_ids(rows: &Keyspace) -> &SequenceNumberCounter {
+    match &rows.tree {
+        AnyTree::Standard(tree) => &tree.table_id_counter,
+        AnyTree::Blob(tree) => &tree.index.table_id_counter,
+    }
+}
+
+pub(super) fn file_number(path: &Path) -> Option<u64> {
+    path.file_name()?.to_str()?.parse().ok()
+}
+
+pub(super) fn corrupt(path: &Path, reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("{}: {reason}", path.display()))
+}
+
+/// Recreates fjall's lock, journal and version files if they are missing, and empties the journal. They hold no data.
 fn recreate_missing_files(database: &Path) -> io::Result<()> {
-    let is_journal = |file: &PathBuf| file.extension().is_some_and(|extension| extension == "jnl");
-    let has_journal = entries(database)?.iter().any(is_journal);
-    let missing = [("lock", &b""[..], true), ("0.jnl", b"", !has_journal), ("version", VERSION, true)];
-    for (name, content, is_needed) in missing {
+    File::create(database.join("0.jnl"))?;
+    for (name, content) in [("lock", &b""[..]), ("version", VERSION)] {
         let path = database.join(name);
-        if is_needed && !path.exists() {
+        if !path.try_exists()? {
             tracing::warn!(path = %path.display(), "recreating a missing fjall file");
             write_atomically(&path, content)?;
         }
@@ -83,6 +222,6 @@ pub(super) fn repair_version_file(database: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
     fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect()
 }

@@ -83,17 +83,17 @@ impl EngineKind {
         not(any(feature = "fjall", feature = "sled")),
         expect(unused_variables, reason = "no engine has files")
     )]
-    /// Opens the engine in `directory`, or creates an empty one there.
+    /// Opens the engine in `directory`, or creates an empty one there. Its cache holds up to `cache_bytes`.
     ///
     /// # Errors
     ///
     /// Returns [`EngineError`] if the files are corrupt or cannot be accessed.
-    pub fn open(self, directory: &Path) -> Result<Arc<dyn Engine>, EngineError> {
+    pub fn open(self, directory: &Path, cache_bytes: u64) -> Result<Arc<dyn Engine>, EngineError> {
         Ok(match self {
             #[cfg(feature = "sled")]
-            Self::Sled => Arc::new(SledEngine::open(directory)?),
+            Self::Sled => Arc::new(SledEngine::open(directory, cache_bytes)?),
             #[cfg(feature = "fjall")]
-            Self::Fjall => Arc::new(FjallEngine::open(directory)?),
+            Self::Fjall => Arc::new(FjallEngine::open(directory, cache_bytes)?),
             Self::Memory => Arc::new(MemoryEngine::default()),
         })
     }

@@ -7,6 +7,8 @@ mod fjall;
 mod fjall_files;
 #[cfg(feature = "fjall")]
 mod fjall_pacing;
+#[cfg(feature = "fjall")]
+mod fjall_rewrite;
 mod kind;
 mod memory;
 #[cfg(feature = "sled")]
@@ -14,9 +16,13 @@ mod sled;
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
+#[cfg(feature = "fjall")]
+pub use fjall_rewrite::{LostKeys, TableRepair};
+pub use gramme_log::raw::Fault;
 pub use kind::EngineKind;
 
 /// Returns the maximum number of data files that a storage engine keeps open, which is at most a quarter of
@@ -58,8 +64,7 @@ impl EngineOp {
     }
 }
 
-/// Error returned if an engine failed or panicked. Its contents are unknown until it has been reopened and
-/// verified.
+/// Error returned if an engine failed or panicked.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("the {engine} engine failed to {action}: {message}")]
 pub struct EngineError {
@@ -67,17 +72,48 @@ pub struct EngineError {
     /// The name of the storage engine operation that failed.
     pub action: &'static str,
     pub message: String,
-    /// Whether the error indicates corrupt files. Otherwise the operating system denied a resource, such as
-    /// disk space or a file descriptor.
-    pub is_corruption: bool,
+    /// The apparent cause. A short read or a panic also looks like corruption, so a repair needs its own evidence.
+    /// After [`Fault::NoSpace`], the engine is unchanged and still usable.
+    pub fault: Fault,
 }
 
 impl EngineError {
     /// Creates an error that indicates corrupt files.
     pub fn corruption(engine: &'static str, action: &'static str, message: impl Into<String>) -> Self {
-        Self { engine, action, message: message.into(), is_corruption: true }
+        Self { engine, action, message: message.into(), fault: Fault::Corrupt }
+    }
+
+    /// Creates an error for a failed file operation.
+    #[must_use]
+    pub fn io(engine: &'static str, action: &'static str, error: &std::io::Error) -> Self {
+        Self { engine, action, message: error.to_string(), fault: Fault::of(error) }
     }
 }
+
+/// The disk space that an LSM tree uses and needs. All zero for other engines.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// The size of all tables.
+    pub bytes: u64,
+    /// The size of the largest table, which is the space that [`Engine::reclaim`] may need.
+    pub table_bytes: u64,
+    /// An estimate of the space that [`Engine::compact`] may need.
+    pub compaction_bytes: u64,
+    /// The number of tables in level 0. Every write adds one, and every read consults all of them.
+    pub pending_tables: u64,
+}
+
+/// The limits within which background work may continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Allowance {
+    /// The number of further bytes that may be written. At 0, the work fails with [`Fault::NoSpace`].
+    pub bytes: u64,
+    /// Whether to work without pauses.
+    pub is_urgent: bool,
+}
+
+/// A function that background work calls after each step, with the size of its unfinished files in bytes.
+pub type Supervisor = Arc<dyn Fn(u64) -> Allowance + Send + Sync>;
 
 /// A storage engine: an ordered map from byte keys to byte values.
 ///
@@ -143,34 +179,52 @@ pub trait Engine: Send + Sync + fmt::Debug {
     /// Returns [`EngineError`] if the sync fails. None of the changes may then be considered durable.
     fn sync(&self) -> Result<(), EngineError>;
 
-    /// Checks the engine's background threads, deletes obsolete files, and returns the disk space that the
-    /// next compaction may need.
-    ///
-    /// `live_bytes` is an upper bound on the size of the rows that remain after the next checkpoint. If disk
-    /// space is short, this waits for running compactions, whose temporary files would distort the free
-    /// space. The store calls this before each checkpoint and at least once a minute.
+    /// Returns the engine's use of disk space. `live_bytes` is an upper bound on the size of its current rows.
     ///
     /// # Errors
     ///
-    /// Returns [`EngineError`] if a background thread has failed.
-    fn maintain(&self, _live_bytes: u64) -> Result<u64, EngineError> {
-        Ok(0)
+    /// Returns [`EngineError`] if the engine has failed and must be reopened.
+    fn usage(&self, _live_bytes: u64) -> Result<Usage, EngineError> {
+        Ok(Usage::default())
     }
 
-    /// Removes overwritten rows from disk immediately, if the engine normally defers that.
+    /// Deletes the files that failed operations have left.
     ///
-    /// Requires enough free disk space for a copy of all rows.
+    /// This method, [`Self::compact`] and [`Self::reclaim`] must be called from one thread.
     ///
     /// # Errors
     ///
-    /// Returns [`EngineError`] if the operation fails. No rows are lost.
-    fn shrink(&self) -> Result<(), EngineError> {
+    /// Returns [`EngineError`] if a file cannot be deleted.
+    fn remove_leftovers(&self) -> Result<(), EngineError> {
         Ok(())
     }
 
-    /// Returns `true` if writing this number of bytes may start a compaction.
-    fn may_start_merge(&self, _bytes: u64) -> bool {
-        false
+    /// Runs one compaction. Returns `false` if none was due.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`EngineError`] if the compaction fails. No rows are lost.
+    fn compact(&self, _supervisor: &Supervisor) -> Result<bool, EngineError> {
+        Ok(false)
+    }
+
+    /// Rewrites a few tables without their overwritten and deleted rows. Unlike a compaction, this needs space only for
+    /// the current rows of one table.
+    ///
+    /// `queue` holds the tables that a pass over the engine has yet to visit. If it is empty, a pass starts. A table is
+    /// skipped if it does not fit, or would shrink by less than the fraction `min_gain`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`EngineError`] if a table cannot be rewritten. No rows are lost, and the pass can continue.
+    fn reclaim(
+        &self,
+        queue: &mut Vec<u64>,
+        _min_gain: f64,
+        _supervisor: &Supervisor,
+    ) -> Result<(), EngineError> {
+        queue.clear();
+        Ok(())
     }
 
     /// Returns `true` if rows survive a process exit. Otherwise the log is never truncated and is replayed in
@@ -187,15 +241,15 @@ pub trait Engine: Send + Sync + fmt::Debug {
 fn catch_panic<T, E: fmt::Display>(
     engine: &'static str,
     action: &'static str,
-    is_corruption: impl Fn(&E) -> bool,
+    fault: impl Fn(&E) -> Fault,
     call: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, EngineError> {
-    let (message, is_corruption) = match catch_unwind(AssertUnwindSafe(call)) {
+    let (message, fault) = match catch_unwind(AssertUnwindSafe(call)) {
         Ok(Ok(value)) => return Ok(value),
-        Ok(Err(error)) => (error.to_string(), is_corruption(&error)),
-        Err(_) => ("the engine panicked".to_owned(), true),
+        Ok(Err(error)) => (error.to_string(), fault(&error)),
+        Err(_) => ("the engine panicked".to_owned(), Fault::Corrupt),
     };
-    Err(EngineError { engine, action, message, is_corruption })
+    Err(EngineError { engine, action, message, fault })
 }
 
 /// Visits the rows whose keys begin with `prefix`.

@@ -14,11 +14,9 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use bytes::Bytes;
-use gramme_log::raw::is_corruption;
 
-use super::{Engine, EngineError, EngineOp};
+use super::{Engine, EngineError, EngineOp, Fault};
 
-const CACHE_BYTES: u64 = 128 << 20;
 /// The size of sled's log segments, chosen so that no page exceeds a quarter of a segment.
 ///
 /// sled writes larger pages to separate files, which it does not sync and deletes before the next sync when
@@ -51,11 +49,11 @@ impl Drop for LockFile {
 }
 
 impl SledEngine {
-    pub(crate) fn open(directory: &Path) -> Result<Self, EngineError> {
+    pub(crate) fn open(directory: &Path, cache_bytes: u64) -> Result<Self, EngineError> {
         let config = sled::Config::new()
             .path(directory)
             .mode(sled::Mode::HighThroughput)
-            .cache_capacity(CACHE_BYTES)
+            .cache_capacity(cache_bytes)
             .segment_size(SEGMENT_BYTES)
             .flush_every_ms(None);
         let db = catch_panic("open", || config.open())?;
@@ -154,13 +152,13 @@ fn sync_pass(directory: &Path) -> io::Result<()> {
 }
 
 fn catch_panic<T>(action: &'static str, call: impl FnOnce() -> sled::Result<T>) -> Result<T, EngineError> {
-    let is_corruption = |error: &sled::Error| match error {
-        // Another process holds the lock.
-        sled::Error::Io(error) if error.kind() == io::ErrorKind::Other => false,
-        sled::Error::Io(error) => is_corruption(error),
-        _ => true,
+    let fault = |error: &sled::Error| match error {
+        // sled keeps failing after it has run out of space, until it is reopened.
+        sled::Error::Io(error) if Fault::of(error) == Fault::NoSpace => Fault::Other,
+        sled::Error::Io(error) => Fault::of(error),
+        _ => Fault::Corrupt,
     };
-    super::catch_panic("sled", action, is_corruption, call)
+    super::catch_panic("sled", action, fault, call)
 }
 
 #[cfg(test)]
@@ -184,7 +182,7 @@ mod tests {
             }
             let reopened = (0..200_u32).try_for_each(|round| {
                 let rows = (0..300).map(|_| EngineOp::Put(round.to_be_bytes().into(), vec![7; 2_000]));
-                SledEngine::open(directory.path())?.apply(rows.collect())
+                SledEngine::open(directory.path(), 1 << 20)?.apply(rows.collect())
             });
             done.store(true, Ordering::Relaxed);
             reopened.expect("the lock is released");

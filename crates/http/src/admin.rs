@@ -12,7 +12,7 @@ use gramme_admin::health;
 use gramme_admin::recovery::{RecoveryGroup, RecoveryStatus};
 use gramme_admin::status::{
     BackgroundRate, DiskPressure, ExchangeStatus, HintStatus, LargeCollection, LargeGroup, MemberStatus,
-    NodeState, ScrubStatus, StatusResponse, UnassignedNode,
+    NodeState, PendingRepair, ScrubStatus, StatusResponse, UnassignedNode,
 };
 use gramme_api::{ClientRequest, ClusterStatus, NodeStatus, RecoveringPartition, Response as NodeResponse};
 use gramme_config::time::unix_time;
@@ -251,6 +251,7 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus) -> MemberStatus {
         needs_anti_entropy: node.needs_anti_entropy,
         split_brain: node.sees_split_brain,
         unresponsive: node.host.is_unresponsive,
+        pending_repair: node.host.pending_repair.map(pending_repair),
         non_voting: node.lost_acceptor_state,
         clock_skew_ms: node.clock_skew_us.map(millis),
         certificate_expires_in_s: seconds_until(cert_expires_at),
@@ -275,6 +276,15 @@ pub(crate) const fn node_state(member_state: MemberState) -> NodeState {
         MemberState::Alive => NodeState::Alive,
         MemberState::Suspect => NodeState::Suspect,
         MemberState::Down => NodeState::Down,
+    }
+}
+
+const fn pending_repair(repair: peer::PendingRepair) -> PendingRepair {
+    match repair {
+        peer::PendingRepair::Checking => PendingRepair::Checking,
+        peer::PendingRepair::Unreadable => PendingRepair::Unreadable,
+        peer::PendingRepair::NeedsSpace(bytes) => PendingRepair::NeedsSpace { bytes },
+        peer::PendingRepair::NeedsRestart => PendingRepair::NeedsRestart,
     }
 }
 

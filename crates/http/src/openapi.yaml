@@ -598,6 +598,7 @@ components:
             - node-down
             - nodes-ineligible
             - partitions-recovering
+            - repair-pending
             - disk-low
             - disk-full
             - clock-skew
@@ -641,6 +642,9 @@ components:
         partitions: { type: [integer, "null"] }
         disk_pressure: { enum: [normal, low, full, null] }
         disk_free_bytes: { type: [integer, "null"] }
+        pending_repair:
+          type: [object, "null"]
+          properties: { state: { enum: [checking, unreadable, needs-space, needs-restart] }, bytes: { type: integer } }
         zone: { type: string }
     Ring:
       type: object

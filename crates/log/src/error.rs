@@ -11,7 +11,7 @@ use rustix::io::Errno;
 pub enum OpenError {
     #[error("{0} is in use by another process; stop that process first")]
     Locked(PathBuf),
-    /// A part of the log is missing or unreadable.
+    /// A part of the log is missing or invalid.
     #[error("{path}: {reason}; the log may lack acknowledged records")]
     Corrupt { path: PathBuf, reason: String },
     /// A file is intact, but has a format that this version does not know.
@@ -25,8 +25,9 @@ impl OpenError {
     /// Returns a function that converts a read error on `path` to a corruption error or a general I/O error,
     /// depending on its cause.
     pub fn unreadable(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
-        move |error| {
-            if is_corruption(&error) { Self::corrupt(path, error.to_string()) } else { Self::io(path)(error) }
+        move |error| match Fault::of(&error) {
+            Fault::Corrupt => Self::corrupt(path, error.to_string()),
+            Fault::Device | Fault::NoSpace | Fault::Other => Self::io(path)(error),
         }
     }
 
@@ -40,17 +41,34 @@ impl OpenError {
     }
 }
 
-/// Returns `true` if an I/O error indicates file corruption.
-///
-/// This includes a missing or truncated file, an unreadable sector, and corruption that the file system
-/// detected.
-pub fn is_corruption(error: &io::Error) -> bool {
-    const CORRUPTION_ERRNOS: [Errno; 5] =
-        [Errno::NOENT, Errno::IO, Errno::BADMSG, Errno::ILSEQ, Errno::NODATA];
-    match error.raw_os_error() {
-        Some(code) => CORRUPTION_ERRNOS.contains(&Errno::from_raw_os_error(code)),
-        // Errors without an OS code come from a library that decodes the file.
-        None => matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData),
+/// The cause of a failed file operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// The bytes that were read are invalid, or a directory that was read lacks the file.
+    Corrupt,
+    /// The device or the file system could not transfer the bytes. They may be intact, and a retry may succeed.
+    Device,
+    /// The disk is full, or a quota is exceeded.
+    NoSpace,
+    /// Any other cause, such as a lack of permissions or file descriptors.
+    Other,
+}
+
+impl Fault {
+    /// Classifies an I/O error.
+    #[must_use]
+    pub fn of(error: &io::Error) -> Self {
+        match (Errno::from_io_error(error), error.kind()) {
+            (Some(Errno::IO | Errno::BADMSG | Errno::ILSEQ | Errno::NODATA), _) => Self::Device,
+            #[cfg(target_os = "linux")]
+            (Some(Errno::UCLEAN), _) => Self::Device,
+            (_, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => Self::NoSpace,
+            // Errors without an OS code come from a library that decodes the file.
+            (Some(Errno::NOENT), _) | (None, io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData) => {
+                Self::Corrupt
+            }
+            _ => Self::Other,
+        }
     }
 }
 

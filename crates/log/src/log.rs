@@ -16,7 +16,7 @@ use crate::error::{AppendError, OpenError};
 use crate::files::{create_private_dir, lock, sync_directory};
 use crate::frame::encode_frame;
 use crate::recover::{FirstSegment, first_segment, resume, scan};
-use crate::writer::LogWriter;
+use crate::writer::{LogWriter, Position};
 
 /// The size in bytes at which the log rotates to a new segment file.
 const MAX_SEGMENT_BYTES: u64 = 32 << 20;
@@ -208,7 +208,8 @@ fn replay<S: Default>(
 ) -> Result<(S, LogWriter), OpenError> {
     // A crash during compaction may leave a suffix of the replaced records. Skip those until the snapshot.
     let mut state = (oldest.first_sequence == 1).then(S::default);
-    let scan_result = scan(path, oldest.store_id, oldest.number, oldest.first_sequence - 1, |frame| {
+    let from = Position { segment: oldest.number, offset: 0 };
+    let scan_result = scan(path, oldest.store_id, from, oldest.first_sequence - 1, |frame| {
         // The frame's checksum is valid, so a batch that cannot be decoded is not corrupt.
         let batch = Batch::decode(frame.batch).ok_or_else(|| OpenError::NewerFormat(path.to_owned()))?;
         if batch.is_snapshot() {
@@ -223,8 +224,6 @@ fn replay<S: Default>(
 }
 
 /// Appends batches to the log and syncs them, and rotates the segment if it is full.
-///
-/// A failed sync is never retried: the kernel may have dropped the data and would then report success.
 fn write(writer: &mut LogWriter, batches: &[Batch]) -> Result<(), AppendError> {
     let (mut frames, synced) = (Vec::new(), writer.last_sequence());
     for (sequence, batch) in (synced + 1..).zip(batches) {
@@ -234,7 +233,7 @@ fn write(writer: &mut LogWriter, batches: &[Batch]) -> Result<(), AppendError> {
     }
     let appended = writer.append(&frames, synced + batches.len() as u64);
     // Sync even if the disk is full, so that truncated frames cannot reappear after a power loss.
-    writer.sync().map_err(|_| AppendError::Poisoned)?;
+    writer.sync()?;
     appended?;
     if writer.open_bytes() > MAX_SEGMENT_BYTES {
         writer.rotate().map_err(|_| AppendError::Poisoned)
@@ -245,11 +244,8 @@ fn write(writer: &mut LogWriter, batches: &[Batch]) -> Result<(), AppendError> {
 
 /// Writes a snapshot of the state to a new log segment file and deletes all earlier segments.
 fn write_snapshot(writer: &mut LogWriter, snapshot: Batch) -> Result<(), AppendError> {
-    let is_full = |error: &std::io::Error| error.kind() == std::io::ErrorKind::StorageFull;
-    writer
-        .rotate()
-        .map_err(|error| if is_full(&error) { AppendError::DiskFull } else { AppendError::Poisoned })?;
-    let needed = writer.first_needed_segment(writer.last_sequence());
+    writer.rotate()?;
+    let needed = writer.end().segment;
     write(writer, &[snapshot])?;
     // Delete and sync one segment at a time, so that a power loss cannot leave a gap.
     let mut numbers = writer.first_segment_number() + 1..=needed;

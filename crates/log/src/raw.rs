@@ -11,10 +11,10 @@
 //! sync would also have to write the new file length (and wait for the file system journal, if there is one).
 //! Overwriting zeros needs only one write. A completed segment has no zeros after its last frame.
 
-pub use crate::error::is_corruption;
+pub use crate::error::Fault;
 pub use crate::files::*;
 #[doc(hidden)]
 pub use crate::frame::fuzz;
 pub use crate::frame::{Frame, encode_frame};
-pub use crate::recover::{RecoveredLog, inspect, recover, resume_after_corruption};
-pub use crate::writer::LogWriter;
+pub use crate::recover::{RecoveredLog, inspect, recover, salvage, segment_number};
+pub use crate::writer::{LogWriter, Position};

@@ -7,15 +7,16 @@
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use bytes::{Buf, Bytes};
 
 use crate::error::OpenError;
-use crate::files::{create_private_dir, private_options, sync_directory};
+use crate::files::{private_options, sync_directory};
 use crate::frame::{self, Frame, Header, decode_frame};
-use crate::writer::{HEADER_BYTES, LogWriter, MAGIC, Segment, segment_path};
+use crate::writer::{HEADER_BYTES, LogWriter, MAGIC, Position, Segment, segment_path};
 
 /// The header fields of a log's oldest segment.
 pub(crate) struct FirstSegment {
@@ -64,21 +65,27 @@ pub fn inspect<E: From<OpenError>>(
 ) -> Result<(), E> {
     for number in list_segments(directory).unwrap_or_default() {
         let path = segment_path(directory, number);
-        let mut rest = Bytes::from(fs::read(&path).unwrap_or_default());
-        check_format(&path, &rest)?;
+        let bytes = Bytes::from(fs::read(&path).unwrap_or_default());
+        check_format(&path, &bytes)?;
         // The ID in a corrupt header may be guessable, and a client's value could then pass for a frame.
         let Some(store_id) = store_id else { continue };
-        while let Some(offset) = rest.iter().position(|byte| *byte == frame::MAGIC[0]) {
-            rest.advance(offset);
-            if let Some(frame) = decode_frame(&store_id, &mut rest) {
-                visit(&path, frame)?;
-            } else {
-                let size = Header::decode(&store_id, &rest).map_or(1, |header| header.size());
-                rest.advance(size.min(rest.len()));
-            }
-        }
+        intact_frames(store_id, bytes).try_for_each(|frame| visit(&path, frame))?;
     }
     Ok(())
+}
+
+/// Returns the frames in `rest` whose checksums are valid, and skips all other bytes.
+fn intact_frames(store_id: [u8; 16], mut rest: Bytes) -> impl Iterator<Item = Frame> {
+    std::iter::from_fn(move || {
+        loop {
+            rest.advance(rest.iter().position(|byte| *byte == frame::MAGIC[0])?);
+            if let Some(frame) = decode_frame(&store_id, &mut rest) {
+                return Some(frame);
+            }
+            let size = Header::decode(&store_id, &rest).map_or(1, |header| header.size());
+            rest.advance(size.min(rest.len()));
+        }
+    })
 }
 
 /// A log that has been replayed and is open for appending.
@@ -89,25 +96,26 @@ pub struct RecoveredLog {
 
 /// Replays the log, truncates any torn tail, and opens the log for appending.
 ///
-/// Reading starts at segment `first`. `replay` is called for each frame with a sequence number above `after`.
+/// `from` is the [end](LogWriter::end) that the log had when its last sequence number was `after`. `replay` is called
+/// for each later frame. Earlier frames are not read, so damage to them has no effect.
 pub fn recover(
     directory: &Path,
     store_id: [u8; 16],
-    first: u64,
+    from: Position,
     after: u64,
     replay: impl FnMut(Frame) -> Result<(), OpenError>,
 ) -> Result<RecoveredLog, OpenError> {
-    resume(directory, store_id, scan(directory, store_id, first, after, replay)?)
+    resume(directory, store_id, scan(directory, store_id, from, after, replay)?)
 }
 
 /// The result of scanning a write-ahead log during recovery: its valid segment files and last sequence
 /// number.
 pub(crate) struct ScanResult {
     segments: VecDeque<Segment>,
-    /// The contents of the newest log segment file, excluding any incomplete write that a crash left at its
-    /// end.
+    /// The bytes that were read from the newest segment, without a torn tail.
     open_bytes: Bytes,
-    newest: u64,
+    /// The position of `open_bytes`.
+    open_start: Position,
     first: u64,
     last: u64,
 }
@@ -116,61 +124,81 @@ pub(crate) struct ScanResult {
 pub(crate) fn scan(
     directory: &Path,
     store_id: [u8; 16],
-    first: u64,
+    from: Position,
     after: u64,
     mut replay: impl FnMut(Frame) -> Result<(), OpenError>,
 ) -> Result<ScanResult, OpenError> {
     let numbers = list_segments(directory)?;
     let mut segments = VecDeque::new();
-    let mut last = None;
-    let mut open_bytes = Bytes::new();
-    let newest = numbers.iter().copied().max();
-    let needed = numbers.into_iter().filter(|&number| number >= first);
-    for (expected, number) in (first..).zip(needed) {
-        let path = segment_path(directory, number);
+    let (mut last, mut open_bytes, mut open_start) = (after, Bytes::new(), from);
+    let newest = numbers.last().copied();
+    let needed = numbers.into_iter().filter(|&number| number >= from.segment);
+    for (expected, number) in (from.segment..).zip(needed) {
+        let (path, is_newest) = (segment_path(directory, number), newest == Some(number));
         if number != expected {
             return Err(OpenError::corrupt(segment_path(directory, expected), "a log segment is missing"));
         }
-        let bytes = Bytes::from(fs::read(&path).map_err(OpenError::unreadable(&path))?);
-        check_format(&path, &bytes)?;
-        let Some(first_sequence) = read_header(&bytes, store_id, number) else {
-            if newest == Some(number) && last.is_some() && bytes.len() <= HEADER_BYTES {
-                // The process crashed while it created this segment, so nothing was ever appended.
-                fs::remove_file(&path).map_err(OpenError::io(&path))?;
-                sync_directory(directory).map_err(OpenError::io(directory))?;
-                break;
+        let start = from.max(Position { segment: number, offset: 0 });
+        let bytes = read_from(&path, start.offset).map_err(OpenError::unreadable(&path))?;
+        let header_bytes = if start.offset > 0 {
+            check_owner(&path, store_id, &bytes)?;
+            0
+        } else {
+            check_format(&path, &bytes)?;
+            match read_header(&bytes, store_id, number) {
+                Some(first_sequence) if first_sequence == last + 1 => HEADER_BYTES,
+                Some(_) => {
+                    return Err(OpenError::corrupt(path, "batches before this log segment are missing"));
+                }
+                None if is_newest && !segments.is_empty() && bytes.len() <= HEADER_BYTES => {
+                    // The process crashed while it created this segment, so nothing was ever appended.
+                    fs::remove_file(&path).map_err(OpenError::io(&path))?;
+                    sync_directory(directory).map_err(OpenError::io(directory))?;
+                    break;
+                }
+                None => return Err(OpenError::corrupt(path, INVALID_HEADER)),
             }
-            return Err(OpenError::corrupt(
-                path,
-                "the segment header is invalid or belongs to another store",
-            ));
         };
-        if last.is_some_and(|last| first_sequence != last + 1) || first_sequence > after + 1 && last.is_none()
-        {
-            return Err(OpenError::corrupt(path, "batches before this log segment are missing"));
-        }
-        let read = SegmentReader { path: &path, store_id: &store_id, is_newest: newest == Some(number) };
-        let (end, segment_last) =
-            read.replay(
-                &bytes,
-                first_sequence,
-                |frame| {
-                    if frame.sequence > after { replay(frame) } else { Ok(()) }
-                },
-            )?;
-        last = Some(segment_last);
-        open_bytes = bytes.slice(..end);
-        segments.push_back(Segment { number, last: segment_last, bytes: end as u64 });
+        let read = SegmentReader { path: &path, store_id: &store_id, is_newest };
+        let torn_bytes = read.replay(bytes.slice(header_bytes..), &mut last, &mut replay)?;
+        (open_bytes, open_start) = (bytes.slice(..bytes.len() - torn_bytes), start);
+        segments.push_back(Segment { number, last, bytes: start.offset + open_bytes.len() as u64 });
     }
-    let (Some(open), Some(last)) = (segments.back(), last) else {
-        return Err(OpenError::corrupt(segment_path(directory, first), "the commit log is missing"));
-    };
-    let path = segment_path(directory, open.number);
-    if last < after {
-        // A crash cannot cause this, because a checkpoint syncs the log before it writes to the engine.
-        return Err(OpenError::corrupt(path, "the log ends before the last checkpoint"));
+    if segments.is_empty() {
+        return Err(OpenError::corrupt(segment_path(directory, from.segment), "the commit log is missing"));
     }
-    Ok(ScanResult { newest: open.number, segments, open_bytes, first, last })
+    Ok(ScanResult { segments, open_bytes, open_start, first: from.segment, last })
+}
+
+const INVALID_HEADER: &str = "the segment header is invalid or belongs to another store";
+
+/// Reads a segment from `offset` to its end.
+fn read_from(path: &Path, offset: u64) -> io::Result<Bytes> {
+    let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+    if file.metadata()?.len() < offset {
+        // A crash cannot cause this, because a checkpoint syncs the log before it records the offset.
+        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the log ends before the last checkpoint"));
+    }
+    file.seek(SeekFrom::Start(offset))?;
+    file.read_to_end(&mut bytes)?;
+    Ok(bytes.into())
+}
+
+/// Checks that a segment of which only `tail` is needed belongs to this log.
+///
+/// A foreign or erased file would otherwise pass for a torn tail. Any one trace of the store's ID is enough, so that
+/// damage to the header has no effect.
+fn check_owner(path: &Path, store_id: [u8; 16], tail: &[u8]) -> Result<(), OpenError> {
+    if Header::decode(&store_id, tail).is_some() {
+        return Ok(());
+    }
+    let mut header = [0; HEADER_BYTES];
+    File::open(path)
+        .and_then(|mut file| file.read_exact(&mut header))
+        .map_err(OpenError::unreadable(path))?;
+    let is_ours = stored_id(&header) == store_id
+        || intact_frames(store_id, read_from(path, 0).map_err(OpenError::unreadable(path))?).next().is_some();
+    if is_ours { Ok(()) } else { Err(OpenError::corrupt(path, INVALID_HEADER)) }
 }
 
 /// Prepares a replayed log for appending: truncates any torn tail, deletes stale segments and opens the
@@ -180,10 +208,10 @@ pub(crate) fn resume(
     store_id: [u8; 16],
     scan_result: ScanResult,
 ) -> Result<RecoveredLog, OpenError> {
-    let ScanResult { segments, open_bytes, newest, first, last: last_sequence } = scan_result;
-    let path = segment_path(directory, newest);
-    let file = reopen(&path, &open_bytes).map_err(OpenError::io(&path))?;
-    let reserved = open_bytes.len() as u64;
+    let ScanResult { segments, open_bytes, open_start, first, last: last_sequence } = scan_result;
+    let path = segment_path(directory, open_start.segment);
+    let file = Some(reopen(&path, open_start.offset, &open_bytes).map_err(OpenError::io(&path))?);
+    let reserved = open_start.offset + open_bytes.len() as u64;
     for stale in list_segments(directory)?.into_iter().filter(|&number| number < first) {
         let path = segment_path(directory, stale);
         fs::remove_file(&path).map_err(OpenError::io(path))?;
@@ -195,16 +223,32 @@ pub(crate) fn resume(
     })
 }
 
-/// Opens a corrupt write-ahead log for appending by starting a new segment file after the existing ones. The
-/// next checkpoint deletes the earlier segments.
-pub fn resume_after_corruption(
+/// Replays the intact frames of a corrupt log, and opens it for appending in a new segment. No existing file changes.
+///
+/// Reading starts at `from`, and skips the frames up to sequence number `last`. The sequence numbers that `replay`
+/// receives increase, but have gaps.
+pub fn salvage(
     directory: &Path,
     store_id: [u8; 16],
-    last: u64,
+    from: Position,
+    mut last: u64,
+    mut replay: impl FnMut(Frame),
 ) -> Result<LogWriter, OpenError> {
-    create_private_dir(directory).map_err(OpenError::io(directory))?;
     let old = list_segments(directory)?;
-    let number = old.last().map_or(1, |newest| newest + 1);
+    for &segment in old.iter().filter(|number| **number >= from.segment) {
+        let path = segment_path(directory, segment);
+        let bytes = match read_from(&path, from.max(Position { segment, offset: 0 }).offset) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => continue,
+            bytes => bytes.map_err(OpenError::io(&path))?,
+        };
+        for frame in intact_frames(store_id, bytes) {
+            if frame.sequence > last {
+                last = frame.sequence;
+                replay(frame);
+            }
+        }
+    }
+    let number = old.last().map_or(from.segment, |newest| from.segment.max(*newest)) + 1;
     let mut writer =
         LogWriter::create(directory, store_id, number, last).map_err(OpenError::io(directory))?;
     for number in old.into_iter().rev() {
@@ -217,21 +261,24 @@ pub fn resume_after_corruption(
 ///
 /// The bytes are rewritten because a sync may have failed before the restart. The kernel may then consider
 /// the pages clean although they never reached the device, and another sync would do nothing.
-fn reopen(path: &Path, valid: &[u8]) -> io::Result<File> {
-    let mut file = private_options().open(path)?;
-    file.write_all(valid)?;
-    file.set_len(valid.len() as u64)?;
+fn reopen(path: &Path, offset: u64, valid: &[u8]) -> io::Result<File> {
+    let file = private_options().open(path)?;
+    file.write_all_at(valid, offset)?;
+    file.set_len(offset + valid.len() as u64)?;
     file.sync_all()?;
     Ok(file)
+}
+
+/// Returns the number of the segment in the file `path`, or `None` if that is not the name of a segment.
+pub fn segment_number(path: &Path) -> Option<u64> {
+    let digits = path.file_name()?.to_str()?.strip_suffix(".log").filter(|digits| digits.len() == 16)?;
+    u64::from_str_radix(digits, 16).ok()
 }
 
 fn list_segments(directory: &Path) -> Result<Vec<u64>, OpenError> {
     let mut numbers = Vec::new();
     for entry in fs::read_dir(directory).map_err(OpenError::unreadable(directory))? {
-        let name = entry.map_err(OpenError::io(directory))?.file_name();
-        let number =
-            name.to_str().and_then(|name| name.strip_suffix(".log")).filter(|digits| digits.len() == 16);
-        numbers.extend(number.and_then(|number| u64::from_str_radix(number, 16).ok()));
+        numbers.extend(segment_number(&entry.map_err(OpenError::io(directory))?.path()));
     }
     numbers.sort_unstable();
     Ok(numbers)
@@ -275,33 +322,30 @@ struct SegmentReader<'a> {
 }
 
 impl SegmentReader<'_> {
-    /// Replays all valid frames of one log segment. Returns the end offset and sequence number of the last
-    /// valid frame.
+    /// Replays the frames in `rest`, and advances the sequence number `last`. Returns the length of the torn tail.
     fn replay(
         &self,
-        bytes: &Bytes,
-        first_sequence: u64,
+        mut rest: Bytes,
+        last: &mut u64,
         mut replay: impl FnMut(Frame) -> Result<(), OpenError>,
-    ) -> Result<(usize, u64), OpenError> {
-        let mut rest = bytes.slice(HEADER_BYTES..);
-        let mut last = first_sequence - 1;
+    ) -> Result<usize, OpenError> {
         while !rest.is_empty() {
-            let offset = bytes.len() - rest.len();
             let mut after = rest.clone();
             match decode_frame(self.store_id, &mut after) {
-                Some(frame) if frame.sequence == last + 1 => {
-                    last = frame.sequence;
-                    rest = after;
+                Some(frame) if frame.sequence == *last + 1 => {
+                    (*last, rest) = (frame.sequence, after);
                     replay(frame)?;
                 }
-                _ if self.is_newest && self.max_synced_sequence(&rest) <= last => return Ok((offset, last)),
+                _ if self.is_newest && self.max_synced_sequence(&rest) <= *last => break,
                 _ => {
-                    let reason = format!("a synced batch is corrupt at byte {offset}");
-                    return Err(OpenError::corrupt(self.path, reason));
+                    return Err(OpenError::corrupt(
+                        self.path,
+                        format!("synced batch {} is corrupt", *last + 1),
+                    ));
                 }
             }
         }
-        Ok((bytes.len(), last))
+        Ok(rest.len())
     }
 
     /// Returns the highest sequence number that any log entry header in `rest` reports as synced, which

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::BufMut;
 
-use crate::error::AppendError;
+use crate::error::{AppendError, Fault};
 use crate::files::{private_options, sync_directory};
 
 pub(crate) const MAGIC: &[u8; 8] = b"GRMLOG02";
@@ -17,6 +17,15 @@ pub(crate) const HEADER_BYTES: usize = 8 + 8 + 16 + 8 + 4;
 /// update its length.
 const PREALLOCATE_BYTES: usize = 1 << 20;
 static ZEROS: [u8; PREALLOCATE_BYTES] = [0; PREALLOCATE_BYTES];
+
+/// A position in the log. The derived order is the order in which bytes are appended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Position {
+    /// The number of the segment.
+    pub segment: u64,
+    /// The offset in the segment's file, in bytes.
+    pub offset: u64,
+}
 
 #[derive(Debug)]
 pub(crate) struct Segment {
@@ -31,7 +40,8 @@ pub(crate) struct Segment {
 pub struct LogWriter {
     pub(crate) directory: PathBuf,
     pub(crate) store_id: [u8; 16],
-    pub(crate) file: File,
+    /// The open segment, or `None` after a failure that leaves its contents unknown.
+    pub(crate) file: Option<File>,
     /// The file length of the log segment that is open for appending, in bytes, including preallocated zeros.
     pub(crate) reserved: u64,
     /// The write-ahead log's segment files, oldest first. The last one is open.
@@ -43,6 +53,9 @@ impl LogWriter {
     /// `last + 1`.
     pub fn create(directory: &Path, store_id: [u8; 16], number: u64, last: u64) -> io::Result<Self> {
         let file = create_segment(directory, store_id, number, last)?;
+        file.sync_all()?;
+        sync_directory(directory)?;
+        let file = Some(file);
         let segments = [Segment { number, last, bytes: HEADER_BYTES as u64 }].into();
         Ok(Self { directory: directory.to_owned(), store_id, file, reserved: HEADER_BYTES as u64, segments })
     }
@@ -52,19 +65,16 @@ impl LogWriter {
     ///
     /// The log is unchanged after [`AppendError::DiskFull`].
     pub fn append(&mut self, frames: &[u8], last: u64) -> Result<(), AppendError> {
-        let Some(open) = self.segments.back_mut() else { return Err(AppendError::Poisoned) };
+        let (Some(open), Some(file)) = (self.segments.back_mut(), &self.file) else {
+            return Err(AppendError::Poisoned);
+        };
         let end = open.bytes + frames.len() as u64;
-        if let Err(error) = self.file.write_all_at(frames, open.bytes) {
+        if let Err(error) = file.write_all_at(frames, open.bytes) {
             // Remove a partly written frame, so that later frames do not follow it.
-            let truncated = self.file.set_len(open.bytes);
+            let truncated = file.set_len(open.bytes);
             self.reserved = open.bytes;
-            tracing::error!(%error, "cannot write to the commit log");
-            let full = error.kind() == io::ErrorKind::StorageFull;
-            return Err(if full && truncated.is_ok() {
-                AppendError::DiskFull
-            } else {
-                AppendError::Poisoned
-            });
+            let is_unchanged = Fault::of(&error) == Fault::NoSpace && truncated.is_ok();
+            return Err(if is_unchanged { AppendError::DiskFull } else { self.poison("write to", &error) });
         }
         open.bytes = end;
         open.last = last;
@@ -79,14 +89,29 @@ impl LogWriter {
     fn preallocate(&mut self, frames: usize, end: u64) {
         if self.reserved < end + frames as u64 && frames < PREALLOCATE_BYTES / 4 {
             // Frames may still fit if the zeros do not. After a failure, do not retry until the next segment.
-            let is_written = self.file.write_all_at(&ZEROS, end).is_ok();
+            let is_written = self.file.as_ref().is_some_and(|file| file.write_all_at(&ZEROS, end).is_ok());
             self.reserved = if is_written { end + PREALLOCATE_BYTES as u64 } else { u64::MAX };
         }
     }
 
     /// Syncs the write-ahead log to disk, which makes all appended entries durable.
-    pub fn sync(&mut self) -> io::Result<()> {
-        self.file.sync_data()
+    ///
+    /// After a failed sync, whatever its error code, all operations fail. The kernel may have dropped the data, and
+    /// would report success for another sync.
+    pub fn sync(&mut self) -> Result<(), AppendError> {
+        let synced = self.file.as_ref().ok_or(AppendError::Poisoned)?.sync_data();
+        synced.map_err(|error| self.poison("sync", &error))
+    }
+
+    fn poison(&mut self, action: &str, error: &io::Error) -> AppendError {
+        tracing::error!(%error, "cannot {action} the commit log");
+        self.file = None;
+        AppendError::Poisoned
+    }
+
+    /// Returns the position after the last appended frame.
+    pub fn end(&self) -> Position {
+        Position { segment: self.segments.back().map_or(1, |open| open.number), offset: self.open_bytes() }
     }
 
     /// Returns the sequence number of the last appended frame.
@@ -109,28 +134,31 @@ impl LogWriter {
         self.segments.iter().map(|segment| segment.bytes).sum()
     }
 
-    /// Syncs the open log segment and starts a new one. If the disk is full, the current segment stays open.
-    pub fn rotate(&mut self) -> io::Result<()> {
+    /// Syncs the open log segment and starts a new one. After [`AppendError::DiskFull`], the current segment stays open.
+    pub fn rotate(&mut self) -> Result<(), AppendError> {
         self.reserved = self.open_bytes();
-        self.file.set_len(self.reserved)?;
+        let truncated = self.file.as_ref().ok_or(AppendError::Poisoned)?.set_len(self.reserved);
+        truncated.map_err(|error| self.poison("truncate", &error))?;
         self.sync()?;
-        let (number, last) = self.segments.back().map_or((1, 0), |open| (open.number + 1, open.last));
-        let next = create_segment(&self.directory, self.store_id, number, last);
-        if next.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull) {
-            // Remove the partial file so that a retry can reuse its name. The file may not have been created.
-            let _ = fs::remove_file(segment_path(&self.directory, number));
-        }
-        self.file = next?;
-        self.reserved = HEADER_BYTES as u64;
+        let (number, last) = (self.end().segment + 1, self.last_sequence());
+        let file = match create_segment(&self.directory, self.store_id, number, last) {
+            Ok(file) => file,
+            Err(error) if Fault::of(&error) == Fault::NoSpace => {
+                // Only the newest segment may have a torn tail, so the partial file must not outlast a power loss.
+                let removed = match fs::remove_file(segment_path(&self.directory, number)) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                    removed => removed.and_then(|()| sync_directory(&self.directory)),
+                };
+                removed.map_err(|error| self.poison("rotate", &error))?;
+                return Err(AppendError::DiskFull);
+            }
+            Err(error) => return Err(self.poison("rotate", &error)),
+        };
+        let synced = file.sync_all().and_then(|()| sync_directory(&self.directory));
+        synced.map_err(|error| self.poison("sync", &error))?;
+        (self.file, self.reserved) = (Some(file), HEADER_BYTES as u64);
         self.segments.push_back(Segment { number, last, bytes: HEADER_BYTES as u64 });
         Ok(())
-    }
-
-    /// Returns the number of the first log segment file with an entry after `sequence`, or of the open
-    /// segment if there is none.
-    pub fn first_needed_segment(&self, sequence: u64) -> u64 {
-        let open = self.segments.back().map_or(1, |open| open.number);
-        self.segments.iter().find(|segment| segment.last > sequence).map_or(open, |segment| segment.number)
     }
 
     /// Deletes the log segment files numbered below `number`, except the one that is open for appending.
@@ -150,6 +178,7 @@ pub(crate) fn segment_path(directory: &Path, number: u64) -> PathBuf {
     directory.join(format!("{number:016x}.log"))
 }
 
+/// Creates a segment file with its header, without syncing it.
 fn create_segment(directory: &Path, store_id: [u8; 16], number: u64, last: u64) -> io::Result<File> {
     let mut header = Vec::with_capacity(HEADER_BYTES);
     header.extend_from_slice(MAGIC);
@@ -159,8 +188,6 @@ fn create_segment(directory: &Path, store_id: [u8; 16], number: u64, last: u64) 
     header.put_u32_le(crc32fast::hash(&header));
     let mut file = private_options().create_new(true).open(segment_path(directory, number))?;
     file.write_all(&header)?;
-    file.sync_all()?;
-    sync_directory(directory)?;
     Ok(file)
 }
 
@@ -169,7 +196,7 @@ mod tests {
     use super::*;
 
     fn length(log: &LogWriter) -> u64 {
-        log.file.metadata().expect("read file metadata").len()
+        log.file.as_ref().expect("an open segment").metadata().expect("read file metadata").len()
     }
 
     #[test]

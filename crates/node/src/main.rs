@@ -8,7 +8,7 @@ use gramme_cli::{NodeArgs, logging};
 use gramme_config::config::Config;
 use gramme_config::environment::unknown_variables;
 use gramme_config::exit::{USAGE, exit_error};
-use gramme_server::server::{Control, Server, StartOptions, is_reopen_request};
+use gramme_server::server::{Control, Server, StartOptions, is_discard_request, is_reopen_request};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -78,6 +78,7 @@ fn load_config(args: &NodeArgs) -> anyhow::Result<Config> {
         ));
     }
     config.is_rescue_mode = args.rescue;
+    config.discards_unreadable = args.discard_unreadable;
     Ok(config)
 }
 
@@ -110,7 +111,10 @@ fn restart_process(cause: &anyhow::Error) -> anyhow::Error {
     // An upgrade may have replaced or deleted the binary. Linux keeps the running one at `/proc/self/exe`.
     let binary = std::env::current_exe();
     let binary = binary.map(|path| if path.exists() { path } else { "/proc/self/exe".into() });
-    let arguments = std::env::args_os().skip(1).filter(|argument| argument != "--lost-disk");
+    let discard = "--discard-unreadable";
+    let arguments =
+        std::env::args_os().skip(1).filter(|argument| argument != "--lost-disk" && argument != discard);
+    let arguments = arguments.chain(is_discard_request(cause).then(|| discard.into()));
     let name = std::env::args_os().next().unwrap_or_else(|| "gramme".into());
     binary.map_or_else(Into::into, |binary| Command::new(binary).arg0(name).args(arguments).exec().into())
 }

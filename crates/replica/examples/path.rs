@@ -112,6 +112,7 @@ impl Cluster {
                 scrub_interval_us: u64::MAX >> 1,
                 metadata: Default::default(),
                 is_lost: false,
+                has_had_users: false,
             };
             let (seed, mut effects) = ([at as u8; 32], Vec::new());
             let replica = Replica::start(config, StoredState::default(), seed, cluster.time(), &mut effects)?;

@@ -122,6 +122,7 @@ impl Pair {
                 scrub_interval_us: u64::MAX >> 1,
                 metadata: Default::default(),
                 is_lost: false,
+                has_had_users: false,
             };
             let mut effects = Vec::new();
             let replica =

@@ -15,4 +15,4 @@ mod status;
 
 pub use replica::{Replica, ShardGuard};
 pub use routes::{ClientRoute, ClientRoutes};
-pub use start::StartError;
+pub use start::{StartError, tolerates_loss};

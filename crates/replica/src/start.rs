@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gramme_api::{HintBacklog, MAX_SHARDS, NodeTooOld, leaf_bits, shard_of};
-use gramme_base::{DecodeError, NewerFormatError, planted};
+use gramme_base::{Codec, DecodeError, NewerFormatError, planted};
 use gramme_cluster::{Buckets, ClusterState, LAYOUT, Members, PROPERTIES, PartitionMap, RollbackDetector};
 use gramme_coordinator::RequestMemory;
 use gramme_merkle::{Leaf, Tree};
@@ -98,9 +98,7 @@ impl Replica {
         // An initial member knows that there are no users yet. A node that joins or has lost its disk must
         // receive the users first.
         let is_bootstrap = last == 0 && !is_lost && !config.is_lost && config.layout.is_member(config.node);
-        let users_marker = is_bootstrap.then(Buckets::users_marker);
-        users_marker.iter().cloned().for_each(|first| buckets.apply(first));
-        let users_marker = users_marker.map(|first| PROPERTIES.keyed_row(&first.scope, &first));
+        let user_rows = add_user_records(&mut buckets, is_bootstrap, config.has_had_users);
         let mut cluster = ClusterState::new(map, buckets, rollback_detector, members);
         // If the record is corrupt, assume that votes were lost.
         let data_loss = match DATA_LOSS.find(meta) {
@@ -111,7 +109,7 @@ impl Replica {
         };
         let layout = (!outdated.is_empty()).then(|| LAYOUT.row(cluster.map.layout()));
         let split = outdated.into_iter().map(|partition| BatchOp::Split { partition });
-        let corrections = hint_rows.into_iter().chain(split).chain(layout).chain(users_marker).collect();
+        let corrections = hint_rows.into_iter().chain(split).chain(layout).chain(user_rows).collect();
         let state = RecoveredState { partitions, hints, retired_actors, data_loss };
         let mut shards = create_shards(config, state, now, boot, seed);
         shards[0].cx.stats.hints_lost = hints_lost;
@@ -133,6 +131,23 @@ impl Replica {
         global.step(now, out);
         Ok(Self::new(partitioner, GlobalState { cluster, transfers, plan_manager, consensus }, shards))
     }
+}
+
+/// Returns `true` if the stored metadata record `name` is kept when records may be missing or out of date.
+///
+/// Users and bucket properties have versions, so newer copies on other nodes replace them. The users marker is not kept.
+/// The node therefore authorizes nobody until another node has sent its records, or an operator has accepted the loss.
+#[must_use]
+pub fn tolerates_loss(name: &[u8]) -> bool {
+    PROPERTIES.subject_of(name).is_some_and(|scope| scope != Buckets::users_marker().scope.to_bytes())
+}
+
+/// Adds the user records that a node creates by itself, and returns their rows.
+fn add_user_records(buckets: &mut Buckets, is_bootstrap: bool, has_had_users: bool) -> Vec<BatchOp> {
+    let records =
+        [buckets.require_credentials().filter(|_| has_had_users), is_bootstrap.then(Buckets::users_marker)];
+    records.iter().flatten().for_each(|record| buckets.apply(record.clone()));
+    records.iter().flatten().map(|record| PROPERTIES.keyed_row(&record.scope, record)).collect()
 }
 
 /// Creates the shards, each with the recovered state for its range of the ring.

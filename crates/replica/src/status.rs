@@ -136,6 +136,7 @@ impl GlobalStep<'_> {
                 is_unresponsive: health.is_unresponsive,
                 disk_used_percent: health.disk_used_percent,
                 disk_free_bytes: health.disk_free_bytes,
+                pending_repair: health.pending_repair,
             }),
             large_groups: health.map(|(_, health)| health.large_groups.clone()).unwrap_or_default(),
             large_collections: health.map(|(_, health)| health.large_collections.clone()).unwrap_or_default(),

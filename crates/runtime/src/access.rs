@@ -34,8 +34,8 @@ pub enum Permission<'a> {
 pub enum AuthError {
     #[error(
         "this node has not received the cluster's users yet; try again. If all nodes have lost their \
-         data, run `gramme accept-data-loss --config FILE` on each node's machine to continue without \
-         users"
+         data, run `gramme accept-data-loss --config FILE` on each node's machine to continue with the \
+         remaining users"
     )]
     UsersUnknown,
     #[error(

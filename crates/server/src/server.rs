@@ -24,7 +24,7 @@ use gramme_runtime::driver::{self, ExitReason};
 use gramme_runtime::join_server;
 use gramme_runtime::metrics::Rejection;
 use gramme_runtime::node_info::NodeInfo;
-use gramme_storage::{EngineError, OpenError, Store};
+use gramme_storage::{Fault, OpenError, Store};
 use gramme_transport::{CertificateAuthority, Endpoint, TlsServer};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -174,7 +174,13 @@ impl Server {
 /// which requires a new process.
 #[must_use]
 pub fn is_reopen_request(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(ExitReason::ReopenStore(_)))
+    matches!(error.downcast_ref(), Some(ExitReason::ReopenStore(_) | ExitReason::DiscardUnreadable))
+}
+
+/// Returns `true` if the new process of a [reopen request](is_reopen_request) must discard unreadable blocks.
+#[must_use]
+pub fn is_discard_request(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(ExitReason::DiscardUnreadable))
 }
 
 /// Blocks until the node belongs to a cluster, and responds to health checks in the meantime.
@@ -241,7 +247,13 @@ fn add_recovery_hint(error: anyhow::Error, config: &Config) -> anyhow::Error {
                  from the other nodes";
             exit_error(REJECTED, format!("{error}; {hint}"))
         }
-        Some(OpenError::Corrupt { .. } | OpenError::Engine(EngineError { is_corruption: true, .. })) => {
+        Some(cause @ (OpenError::Io { .. } | OpenError::Engine(_)))
+            if matches!(cause.fault(), Fault::Device | Fault::NoSpace) =>
+        {
+            let remedy = if cause.fault() == Fault::Device { "Check the disk" } else { "Free disk space" };
+            exit_error(REJECTED, format!("{error}; no data was lost. {remedy}, and start the node again"))
+        }
+        Some(cause) if cause.fault() == Fault::Corrupt => {
             let path = config.data_dir.display();
             exit_error(
                 REJECTED,

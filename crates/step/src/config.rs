@@ -47,6 +47,8 @@ pub struct Config {
     /// If so, the node's replicas do not count toward quorums until it has received the layout and all its
     /// data from other members. A node that knows no other member waits for an operator.
     pub is_lost: bool,
+    /// Whether the cluster is known to have had a user, so that it requires credentials even if the store has no users.
+    pub has_had_users: bool,
 }
 
 /// Limits on the data that a replica holds in memory or accepts before it is durable.

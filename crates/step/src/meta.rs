@@ -51,6 +51,11 @@ impl<T: Codec> RecordKind<T> {
         BatchOp::Meta { name: name.into(), value: self.encode(value) }
     }
 
+    /// Returns the encoded subject in a record's name, or `None` if the record is of another kind.
+    pub fn subject_of<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
+        name.strip_prefix(self.name.as_bytes())
+    }
+
     /// Encodes `value`, prefixed with the lowest cluster version that can read it.
     pub fn encode(&self, value: &T) -> Bytes {
         let mut bytes = vec![value.required_version().0];

@@ -7,7 +7,7 @@
 
 use gramme_object::Object;
 
-/// The number of bytes by which a key's values may grow in a write that counts as adding no data.
+/// The number of bytes by which a key's encoding may grow in a write that counts as adding no data.
 ///
 /// A CRDT value contains metadata, which can grow even if an element is removed.
 const MAX_METADATA_GROWTH_BYTES: usize = 256;
@@ -25,11 +25,14 @@ pub enum SpaceUse {
 
 impl SpaceUse {
     /// Returns the effect of replacing a key's stored state `old` with `new`.
-    pub fn of(old: &Object, new: &Object) -> Self {
+    pub(crate) fn of(old: &Object, new: &Object) -> Self {
         let (before, after) = (value_bytes(old), value_bytes(new));
         if !new.has_value() || after < before / 2 {
             Self::Frees
-        } else if old.has_value() && after <= before + MAX_METADATA_GROWTH_BYTES {
+        } else if old.has_value()
+            && (after <= before
+                || after <= before + MAX_METADATA_GROWTH_BYTES && new.data_bytes() <= old.data_bytes())
+        {
             Self::Rewrites
         } else {
             Self::Adds

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use gramme_admission::AdaptiveThrottle;
 use gramme_api::{HostStatus, MAX_SHARDS, Response, Stats, is_within, shard_of};
 use gramme_base::{ClusterVersion, planted};
-use gramme_object::Timestamp;
+use gramme_object::{Object, Timestamp};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{DiskPressure, Priority, ReplicaStatus};
@@ -303,6 +303,11 @@ impl StepContext {
     }
 
     // Storage.
+
+    /// Returns `true` if there is enough free disk space to replace a key's stored state `old` with `new`.
+    pub fn has_disk_space_to_replace(&self, old: &Object, new: &Object) -> bool {
+        self.disk_pressure == DiskPressure::Normal || self.has_disk_space_for(SpaceUse::of(old, new))
+    }
 
     /// Returns `true` if there is enough free disk space for a write with the given effect.
     ///

@@ -434,7 +434,7 @@ mod tests {
             let batch = WriteBatch::new(vec![between, large.clone()]);
             assert_eq!(WriteBatch::decode(&encode(&batch, &buffer), &buffer), Ok(batch));
         }
-        buffer.freeze();
+        buffer.freeze(gramme_log::raw::Position::default());
         let batch = WriteBatch::new(vec![large]);
         assert_eq!(WriteBatch::decode(&encode(&batch, &buffer), &Buffer::default()), Ok(batch));
     }

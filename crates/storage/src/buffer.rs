@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use foldhash::{HashMap, HashSet};
 use gramme_base::{ClusterVersion, Codec};
+use gramme_log::raw::Position;
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
 
@@ -45,7 +46,7 @@ pub(crate) struct Memtable {
     /// The partitions whose metadata record was changed or removed in this memtable, and must be updated by a
     /// checkpoint.
     pub(crate) partitions: HashSet<PartitionId>,
-    bytes: u64,
+    pub(crate) bytes: u64,
     /// The total size of the objects that were written to this memtable, including overwritten ones.
     written_bytes: u64,
 }
@@ -56,6 +57,8 @@ pub(crate) struct Snapshot {
     pub(crate) frozen: Arc<Memtable>,
     /// The sequence number of the last batch in the snapshot.
     pub(crate) sequence: u64,
+    /// The end of that batch in the log.
+    pub(crate) log_end: Position,
     pub(crate) totals: BTreeMap<PartitionId, Leaf>,
     /// The partitions that changed since the previous checkpoint, with `None` for those that were removed.
     pub(crate) partitions: BTreeMap<PartitionId, Option<PartitionState>>,
@@ -166,10 +169,9 @@ impl Buffer {
         rows
     }
 
-    /// Discards the node metadata records replayed from the commit log, because they are unusable once the
-    /// node's other metadata records are lost.
-    pub(crate) fn clear_meta(&mut self) {
-        self.active.meta.clear();
+    /// Discards the replayed node metadata records for whose name `keep` returns `false`.
+    pub(crate) fn retain_meta(&mut self, keep: fn(&[u8]) -> bool) {
+        self.active.meta.retain(|name, _| keep(name));
     }
 
     /// Marks a partition's record to be rewritten by the next checkpoint.
@@ -195,12 +197,12 @@ impl Buffer {
     }
 
     /// Freezes the active memtable for a checkpoint. Only the committer may call this (see `reference.rs`).
-    pub(crate) fn freeze(&mut self) -> Snapshot {
+    pub(crate) fn freeze(&mut self, log_end: Position) -> Snapshot {
         debug_assert!(self.frozen.is_none(), "one checkpoint at a time");
         let frozen = Arc::new(std::mem::take(&mut self.active));
         (self.frozen, self.checkpoint_progress) = (Some(Arc::clone(&frozen)), 0.0);
         let partitions = frozen.partitions.iter().map(|id| (*id, self.partitions.get(id).cloned())).collect();
-        Snapshot { frozen, sequence: self.sequence, totals: self.totals(), partitions }
+        Snapshot { frozen, sequence: self.sequence, log_end, totals: self.totals(), partitions }
     }
 
     /// Drops the frozen memtable after a checkpoint has synced its rows to the storage engine.

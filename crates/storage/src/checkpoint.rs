@@ -5,21 +5,16 @@
 //! manifest, and deletes segments. After a crash between any two steps, the log still contains everything
 //! that the engine lacks. Replaying batches that the engine already contains is harmless.
 //!
-//! The log and the engine's overwritten rows can occupy the very space that a compaction needs to remove
-//! them. When disk space is short, the checkpointer therefore frees it in order of cost: it deletes replaced
-//! tables, checkpoints early and deletes the whole log, and then compacts. It suspends checkpoints only if a
-//! compaction would not fit even without the log, and checks every second whether it can resume.
-//!
-//! A compaction that does not fit cannot be made to fit by overwrites. The store therefore stops accepting more
-//! data while there is still headroom for the overwritten rows that accumulate between two compactions.
+//! The space policy (`space.rs`) decides whether a checkpoint runs. One that runs out of space anyway is repeated later.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::thread::Thread;
 use std::time::{Duration, Instant};
 
-use gramme_engine::{EngineError, EngineOp, disk_bytes};
+use gramme_engine::{EngineError, EngineOp, Fault, disk_bytes};
 use gramme_log::raw::{persist_temp, write_temp};
 use gramme_ring::PartitionId;
 
@@ -28,12 +23,13 @@ use crate::buffer::{Memtable, PartitionState, Snapshot};
 use crate::committer::CommitterCommand;
 use crate::defrag::{self, Defrag, DefragPolicy, ObsoleteEngine};
 use crate::error::CommitError;
-use crate::events::{CommitEvent, Event};
+use crate::events::Event;
 use crate::filter::{Filter, FilterBuilder};
 use crate::manifest::Manifest;
 use crate::object_map::BufferedRow;
 use crate::rows;
-use crate::shared::Shared;
+use crate::shared::{SPACE_CHECK_INTERVAL, Shared};
+use crate::space::{STALL_TABLES, Trigger};
 use crate::stats::add;
 
 /// The maximum number of rows in one engine write. Writes are kept small because sled blocks readers during a
@@ -45,13 +41,8 @@ const THROTTLE_SLEEP_FACTOR: u32 = 2;
 
 /// The delay before retrying a filter rebuild after reading the engine's keys failed.
 const FILTER_BUILD_BACKOFF: Duration = Duration::from_secs(60);
-/// The interval at which the checkpointer checks the free disk space, which other processes also change.
-const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum amount of disk space that an early checkpoint or a compaction must be expected to free.
-const MIN_RECLAIM_BYTES: u64 = 1 << 20;
-/// How often to check whether a storage engine that defragmentation replaced still has readers, so that its
-/// files can be deleted.
-const OBSOLETE_ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a defragmentation checks whether a compaction, or the last reader of the old engine, has finished.
+const DEFRAG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request to the checkpointer thread.
 #[derive(Debug)]
@@ -70,9 +61,28 @@ enum CheckpointError {
     #[error(transparent)]
     Engine(#[from] EngineError),
     #[error("cannot write the manifest: {0}")]
-    Manifest(#[from] std::io::Error),
+    WriteManifest(std::io::Error),
+    #[error("cannot replace the manifest: {0}")]
+    ReplaceManifest(std::io::Error),
     #[error("the committer has stopped")]
     Stopped,
+}
+
+impl CheckpointError {
+    /// Returns `true` if the checkpoint can be repeated when there is space. It writes new files, so that retries no sync.
+    fn is_lack_of_space(&self) -> bool {
+        match self {
+            Self::Engine(error) => error.fault == Fault::NoSpace,
+            Self::WriteManifest(error) => Fault::of(error) == Fault::NoSpace,
+            Self::ReplaceManifest(_) | Self::Stopped => false,
+        }
+    }
+}
+
+/// A checkpoint that ran out of space. Its rows stay frozen until it is repeated.
+struct Postponed {
+    snapshot: Snapshot,
+    at: Instant,
 }
 
 pub(crate) struct Checkpointer {
@@ -84,12 +94,8 @@ pub(crate) struct Checkpointer {
     /// has completed since.
     last_defrag_check: Instant,
     has_checkpoint: bool,
-    last_space_check: Instant,
-    /// The size of the stored objects at the last checkpoint, or 0 if it is unknown. The engine still holds
-    /// the objects that were deleted since.
-    checkpointed_bytes: u64,
-    /// Whether the engine was fully compacted after the last checkpoint.
-    is_shrunk: bool,
+    compactor: Thread,
+    postponed: Option<Postponed>,
     defrag: Option<Defrag>,
     /// The row changes that the current checkpoint collects to write in one bulk operation to the new storage
     /// engine that a defragmentation is filling.
@@ -103,7 +109,7 @@ pub(crate) struct Checkpointer {
 }
 
 impl Checkpointer {
-    pub(crate) fn new(shared: Arc<Shared>, commands: Sender<CommitterCommand>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, commands: Sender<CommitterCommand>, compactor: Thread) -> Self {
         let (last_checkpoint_attempt, last_defrag_check, defrag_policy) =
             (Instant::now(), Instant::now(), DefragPolicy::default());
         Self {
@@ -112,9 +118,8 @@ impl Checkpointer {
             last_checkpoint_attempt,
             last_defrag_check,
             has_checkpoint: false,
-            last_space_check: Instant::now(),
-            checkpointed_bytes: 0,
-            is_shrunk: false,
+            compactor,
+            postponed: None,
             defrag: None,
             run: Vec::new(),
             defrag_policy,
@@ -129,27 +134,33 @@ impl Checkpointer {
         // If the store was opened without scanning the rows, the key filters have not been built yet.
         self.build_filters();
         loop {
-            let is_suspended = self.shared.checkpoints_suspended.load(Ordering::Acquire);
-            let interval =
-                if is_suspended { SPACE_CHECK_INTERVAL } else { self.shared.options.checkpoint_interval };
+            let interval = self.shared.options.checkpoint_interval;
             let is_working = self.defrag.is_some() || self.filter_builder.is_some();
             let wait = match &self.obsolete {
                 _ if is_working && !self.shared.has_failed() => Duration::ZERO,
                 // The replaced engine's last reader will finish soon.
-                Some(_) => OBSOLETE_ENGINE_POLL_INTERVAL,
+                Some(_) => DEFRAG_POLL_INTERVAL,
                 None => {
                     interval.saturating_sub(self.last_checkpoint_attempt.elapsed()).min(SPACE_CHECK_INTERVAL)
                 }
             };
             match requests.recv_timeout(wait) {
                 Ok(CheckpointRequest::Stop) | Err(RecvTimeoutError::Disconnected) => return self.shutdown(),
-                // Several requests may have arrived during the last checkpoint.
-                Ok(CheckpointRequest::IfNeeded) if !self.shared.is_checkpoint_due() => {}
-                Ok(request) => self.handle_request(request),
-                Err(RecvTimeoutError::Timeout) if self.last_checkpoint_attempt.elapsed() >= interval => {
-                    self.handle_request(CheckpointRequest::IfNeeded);
+                Ok(CheckpointRequest::Now(done)) => {
+                    // The checkpoint must include all batches that were submitted before this request.
+                    if self.call_committer(CommitterCommand::Barrier).is_ok() {
+                        self.consider_checkpoint(Trigger::Caller);
+                    }
+                    let _ = done.send(());
                 }
-                Err(RecvTimeoutError::Timeout) => self.check_space(),
+                // Several requests may have arrived during the last checkpoint, so none of them is proof of a need.
+                _ if self.shared.is_checkpoint_due() => self.consider_checkpoint(Trigger::Size),
+                _ if self.last_checkpoint_attempt.elapsed() >= interval => {
+                    self.consider_checkpoint(Trigger::Timer);
+                }
+                Ok(CheckpointRequest::IfNeeded) | Err(RecvTimeoutError::Timeout) => {
+                    self.consider_checkpoint(Trigger::Poll);
+                }
             }
             self.obsolete = self.obsolete.take().and_then(ObsoleteEngine::remove);
             if !self.shared.has_failed() {
@@ -179,38 +190,27 @@ impl Checkpointer {
             Err(error) => {
                 tracing::warn!(%error, "cannot read the engine's keys to build the key filter; writes of new keys are slower \
                      until a retry succeeds");
-                self.record_corruption(&error);
+                self.shared.record_engine_error(&error);
                 (self.filter_builder, self.filter_build_failed_at) = (None, Some(Instant::now()));
             }
-        }
-    }
-
-    /// Marks the store as corrupt if `error` indicates corruption, so that it is repaired the next time it is
-    /// opened.
-    fn record_corruption(&self, error: &EngineError) {
-        if error.is_corruption {
-            self.shared.mark_corrupt(error, true);
-        }
-    }
-
-    fn handle_request(&mut self, request: CheckpointRequest) {
-        self.last_checkpoint_attempt = Instant::now();
-        if !self.shared.has_failed() {
-            self.checkpoint_or_fail(&request);
-        }
-        if let CheckpointRequest::Now(done) = request {
-            let _ = done.send(());
         }
     }
 
     /// Continues the current defragmentation, or starts one if it is due.
     fn advance_defrag(&mut self) {
         let Some(defrag) = &mut self.defrag else { return self.start_defrag() };
+        self.compactor.unpark();
+        if defrag.engine.usage(0).is_ok_and(|usage| usage.pending_tables > STALL_TABLES) {
+            return match self.shared.policy.may_compact(&self.shared.sizes()) {
+                true => std::thread::sleep(DEFRAG_POLL_INTERVAL),
+                false => self.cancel_defrag(&"the copy cannot be compacted"),
+            };
+        }
         let started_at = Instant::now();
         match defrag.copy_batch(self.shared.engine().as_ref()) {
             Ok(None) => {}
             Ok(Some(error)) => {
-                self.record_corruption(&error);
+                self.shared.record_engine_error(&error);
                 return self.cancel_defrag(&error);
             }
             Err(error) => return self.cancel_defrag(&error),
@@ -219,15 +219,14 @@ impl Checkpointer {
         if is_copied {
             self.emit(Event::DefragCopied);
         }
-        if self.shared.directory.is_nearly_full(min_free.saturating_add(self.checkpoint_bytes_needed())) {
+        let pending = 2 * self.shared.buffer().bytes();
+        if self.shared.directory.is_nearly_full(min_free.saturating_add(pending)) {
             return self.cancel_defrag(&"not enough free disk space");
         }
         if !is_copied {
             return self.throttle(started_at.elapsed());
         }
-        if let Err(error) = self.checkpoint(false) {
-            self.fail(&error);
-        }
+        self.checkpoint(false);
     }
 
     fn start_defrag(&mut self) {
@@ -238,7 +237,7 @@ impl Checkpointer {
             return;
         }
         self.last_defrag_check = Instant::now();
-        if self.obsolete.is_some() || !engine.is_persistent() {
+        if self.obsolete.is_some() || self.postponed.is_some() || !engine.is_persistent() {
             return;
         }
         let directory = &self.shared.directory;
@@ -252,7 +251,7 @@ impl Checkpointer {
         if !is_due {
             return;
         }
-        let pending = self.checkpoint_bytes_needed();
+        let pending = 2 * self.shared.buffer().bytes();
         let Some(min_free) = defrag::required_free_bytes(directory, stored, pending, options.min_free_bytes)
         else {
             // Nothing has failed, so do not back off: deletes may free enough space at any time.
@@ -272,167 +271,32 @@ impl Checkpointer {
             "copying all rows to a new engine, {reason}"
         );
         let next = defrag::next_engine_number(number, other);
-        match Defrag::start(directory, next, kind, min_free) {
-            Ok(defrag) => self.defrag = Some(defrag),
+        match Defrag::start(directory, next, kind, min_free, options.cache_bytes) {
+            Ok(defrag) => {
+                *self.shared.defrag_target() = Some(Arc::downgrade(&self.defrag.insert(defrag).engine));
+            }
             Err(error) => return self.cancel_defrag(&error),
         }
         self.emit(Event::DefragStarted);
-    }
-
-    /// Frees disk space between regular checkpoints, if space is short.
-    fn check_space(&mut self) {
-        if self.last_space_check.elapsed() < SPACE_CHECK_INTERVAL || self.shared.has_failed() {
-            return;
-        }
-        self.last_space_check = Instant::now();
-        if self.is_early_checkpoint_due() {
-            self.handle_request(CheckpointRequest::IfNeeded);
-        } else if let Err(error) = self.shrink_if_short() {
-            self.fail(&error);
-        } else {
-            self.record_headroom();
-        }
-    }
-
-    /// Returns the space for the overwritten rows that accumulate between two compactions, in bytes.
-    ///
-    /// The engine compacts after four checkpoints, and [`Self::shrink_if_short`] compacts a small engine sooner.
-    fn headroom_bytes(&self) -> u64 {
-        let merge = self.shared.merge_bytes.load(Ordering::Relaxed);
-        merge.min(self.shared.options.buffer_bytes.saturating_mul(10))
-    }
-
-    /// Records the free space that is needed to keep compacting overwritten rows.
-    fn record_headroom(&self) {
-        let bytes = self.shared.merge_bytes.load(Ordering::Relaxed) + self.headroom_bytes();
-        self.shared
-            .compaction_reserve
-            .store(bytes.saturating_sub(self.deletable_log_bytes()), Ordering::Relaxed);
-    }
-
-    /// Returns `true` if a checkpoint and the following compaction would use up the space that should stay
-    /// free.
-    fn is_short_of_space(&self) -> bool {
-        let needed = self.checkpoint_bytes_needed() + self.shared.merge_bytes.load(Ordering::Relaxed);
-        let spare = self.shared.options.min_free_bytes.max(self.headroom_bytes());
-        self.shared.directory.is_nearly_full(needed.saturating_add(spare))
-    }
-
-    /// Returns `true` if space is short, and a checkpoint would free a useful amount of it by deleting the log
-    /// or by passing deletes to the engine.
-    fn is_early_checkpoint_due(&self) -> bool {
-        let deleted =
-            self.checkpointed_bytes.saturating_sub(self.shared.stored_bytes.load(Ordering::Relaxed));
-        // Every checkpoint adds compaction work, so frequent small ones would overload the disk.
-        let minimum = self.shared.options.write_stop_bytes().max(MIN_RECLAIM_BYTES);
-        self.deletable_log_bytes() + deleted > minimum && self.is_short_of_space()
-    }
-
-    /// Returns `true` if there is enough disk space for a checkpoint and for the compaction that it may start.
-    fn has_space_for_checkpoint(&self) -> bool {
-        self.has_space_to_compact(self.checkpoint_bytes_needed())
-    }
-
-    /// Returns `true` if the next compaction fits after `bytes` more bytes have been written.
-    ///
-    /// An engine whose compaction runs out of space stops permanently. The compaction can use the space of the
-    /// log, which the checkpoint deletes.
-    fn has_space_to_compact(&self, bytes: u64) -> bool {
-        let merge =
-            self.shared.merge_bytes.load(Ordering::Relaxed).saturating_sub(self.deletable_log_bytes());
-        !self.shared.directory.is_nearly_full(bytes + merge)
-    }
-
-    /// Returns `true` if a checkpoint of `bytes` buffered bytes should run although checkpoints are suspended.
-    ///
-    /// Waiting is safe because the log has all data, but a growing buffer or log makes the store reject
-    /// overwrites. The checkpoint runs shortly before that, unless it starts a compaction that does not fit.
-    fn overrides_suspension(&self, bytes: u64) -> bool {
-        let (options, directory) = (&self.shared.options, &self.shared.directory);
-        if directory.is_nearly_full(2 * bytes) {
-            return false;
-        }
-        let is_urgent = bytes > options.buffer_bytes / 8 * 3
-            || directory.is_nearly_full(options.min_free_bytes.saturating_add(2 * bytes))
-                && self.is_early_checkpoint_due();
-        let fits = || !self.shared.engine().may_start_merge(bytes) || self.has_space_to_compact(bytes);
-        // A full buffer stops deletes too, and they free no space until they reach the engine. The size of the
-        // compaction is an upper bound, so trying it is the only way out.
-        bytes >= options.buffer_bytes || is_urgent && fits()
-    }
-
-    /// Returns the size of the log that a checkpoint can delete.
-    fn deletable_log_bytes(&self) -> u64 {
-        if self.shared.engine().is_persistent() {
-            self.shared.replay_bytes.load(Ordering::Relaxed)
-        } else {
-            0
-        }
-    }
-
-    /// Returns the size of the stored objects, or 0 if the caller has not reported it yet.
-    fn known_stored_bytes(&self) -> u64 {
-        Some(self.shared.stored_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes < u64::MAX).unwrap_or(0)
-    }
-
-    /// Checks the engine, deletes its obsolete files, and records the space that its next compaction needs.
-    fn maintain(&self) -> Result<(), EngineError> {
-        let live_bytes = copy_bytes(self.shared.stored_bytes.load(Ordering::Relaxed));
-        self.shared.merge_bytes.store(self.shared.engine().maintain(live_bytes)?, Ordering::Relaxed);
-        Ok(())
-    }
-
-    /// Makes the engine drop overwritten rows, if disk space is short and they take up enough of it to matter.
-    fn shrink_if_short(&mut self) -> Result<(), CheckpointError> {
-        if !self.is_short_of_space() {
-            return Ok(());
-        }
-        // Deleting obsolete files may be enough.
-        self.maintain()?;
-        if self.is_shrunk || !self.is_short_of_space() {
-            return Ok(());
-        }
-        let directory = &self.shared.directory;
-        let Ok(engine_bytes) = disk_bytes(&directory.engine(self.shared.engine_number())) else {
-            return Ok(());
-        };
-        let stored = self.shared.stored_bytes.load(Ordering::Relaxed).max(self.checkpointed_bytes);
-        let copy = copy_bytes(stored);
-        // A small gain is worth a compaction if the alternative is to suspend checkpoints.
-        let min_gain = if self.has_space_for_checkpoint() { stored / 8 } else { 0 };
-        if engine_bytes.saturating_sub(copy) < MIN_RECLAIM_BYTES.max(min_gain)
-            || directory.is_nearly_full(copy)
-        {
-            return Ok(());
-        }
-        tracing::debug!(engine_bytes, stored_bytes = stored, "disk space is low; dropping overwritten rows");
-        self.is_shrunk = true;
-        if let Err(error) = self.shared.engine().shrink() {
-            tracing::warn!(%error, "cannot drop overwritten rows");
-        }
-        Ok(self.maintain()?)
-    }
-
-    /// Returns the disk space that the next checkpoint may need, in bytes.
-    fn checkpoint_bytes_needed(&self) -> u64 {
-        2 * self.shared.buffer().bytes()
     }
 
     /// Cancels the defragmentation of the storage engine. The old engine stays in use.
     fn cancel_defrag(&mut self, error: &dyn std::fmt::Display) {
         tracing::warn!(%error, "defragmentation canceled; no data was lost, and it will be retried later");
         self.defrag_policy.record_failure();
+        *self.shared.defrag_target() = None;
         self.obsolete = self.defrag.take().map(Defrag::cancel);
     }
 
     /// Replaces the old engine with the new engine, to which the manifest already refers.
     fn switch_engine(&mut self, Defrag { number, engine, .. }: Defrag) {
         let (before, old) = self.shared.replace_engine(number, engine);
+        *self.shared.defrag_target() = None;
         let path = self.shared.directory.engine(before);
         // Delete the old engine later, because commits may be waiting for this checkpoint.
         self.obsolete = Some(ObsoleteEngine { engine: old, path });
         let engine_bytes = disk_bytes(&self.shared.directory.engine(number)).unwrap_or(0);
-        self.defrag_policy.record_success(engine_bytes, self.known_stored_bytes());
+        self.defrag_policy.record_success(engine_bytes, self.shared.known_stored_bytes().unwrap_or(0));
         self.shared.counters.engine_bytes.store(engine_bytes, Ordering::Relaxed);
         add(&self.shared.counters.defrags, 1);
         tracing::info!(engine_bytes, "defragmented the engine");
@@ -445,76 +309,75 @@ impl Checkpointer {
         }
     }
 
-    fn checkpoint_or_fail(&mut self, request: &CheckpointRequest) {
-        // The checkpoint must include all batches that were submitted before this request.
-        if matches!(request, CheckpointRequest::Now(_))
-            && self.call_committer(CommitterCommand::Barrier).is_err()
-        {
-            return;
+    /// Runs a checkpoint if it has something to do and the space policy agrees.
+    fn consider_checkpoint(&mut self, trigger: Trigger) {
+        if trigger != Trigger::Poll {
+            self.last_checkpoint_attempt = Instant::now();
         }
-        if let Err(error) = self.checkpoint_if_possible(matches!(request, CheckpointRequest::IfNeeded)) {
-            self.fail(&error);
-        }
-    }
-
-    /// Runs a checkpoint unless it has nothing to do, or is optional and must wait for disk space.
-    fn checkpoint_if_possible(&mut self, is_optional: bool) -> Result<(), CheckpointError> {
-        // An engine whose compactions have stopped must not receive more data, and this is the only check for
-        // that.
-        self.maintain()?;
-        if !self.has_space_for_checkpoint() {
-            self.shrink_if_short()?;
-        }
-        self.record_headroom();
-        let is_suspended = !self.has_space_for_checkpoint();
-        match (self.shared.checkpoints_suspended.swap(is_suspended, Ordering::AcqRel), is_suspended) {
-            (false, true) => {
-                tracing::warn!(
-                    "not enough disk space for compaction; checkpoints are suspended, and writes that \
-                     add data are rejected"
-                );
+        let (sizes, policy) = (self.shared.sizes(), self.shared.policy);
+        // A repaired store must checkpoint to delete its old log.
+        let has_work = self.shared.buffer().is_dirty()
+            || self.shared.losses_recorded_at.load(Ordering::Acquire) < u64::MAX;
+        let is_due = match &self.postponed {
+            Some(postponed) => {
+                postponed.at.elapsed() >= SPACE_CHECK_INTERVAL
+                    && policy.should_checkpoint(&sizes, Trigger::Size)
             }
-            (true, false) => tracing::info!("disk space is available again; checkpoints resumed"),
-            _ => {}
-        }
-        let (is_dirty, bytes) = {
-            let buffer = self.shared.buffer();
-            (buffer.is_dirty(), buffer.bytes())
+            None => policy.should_checkpoint(&sizes, if has_work { trigger } else { Trigger::Poll }),
         };
-        // A store that was opened with corruption must checkpoint to delete its old log.
-        if !is_dirty && self.shared.verified_at.is_none() && !self.is_early_checkpoint_due() {
-            return Ok(());
+        if is_due && !self.shared.has_failed() {
+            self.checkpoint(trigger != Trigger::Caller);
         }
-        if is_suspended && is_optional && !self.overrides_suspension(bytes) {
-            return Ok(());
-        }
-        self.checkpoint(is_optional)?;
-        // Do not delay a shutdown, or another caller that is waiting, with a compaction.
-        if is_optional { self.shrink_if_short() } else { Ok(()) }
     }
 
-    fn fail(&self, error: &CheckpointError) {
-        if let CheckpointError::Engine(error) = error {
-            self.record_corruption(error);
-            self.shared.mark_engine_failed();
-        }
-        tracing::error!(%error, "checkpoint failed; all data is in the log, but the process must restart");
-        self.shared.set_failed();
-        let through = self.shared.buffer().sequence;
-        let failed = CommitEvent::Failed { from: through + 1, through, error: CommitError::Fatal };
-        (self.shared.hooks.on_commit)(failed);
-    }
-
-    fn checkpoint(&mut self, throttled: bool) -> Result<(), CheckpointError> {
+    /// Runs a new checkpoint, or repeats the postponed one.
+    fn checkpoint(&mut self, throttled: bool) {
         self.emit(Event::CheckpointStarted);
-        if self.shared.engine().is_persistent() && self.is_short_of_space() {
+        let is_repeated = self.postponed.is_some();
+        // The size is that of the frozen rows only at the first attempt.
+        let stored =
+            if is_repeated { self.shared.space().checkpointed } else { self.shared.known_stored_bytes() };
+        let Ok(snapshot) =
+            self.postponed.take().map_or_else(|| self.freeze(), |postponed| Ok(postponed.snapshot))
+        else {
+            return;
+        };
+        match self.write(&snapshot, throttled) {
+            Ok(()) => self.finish(&snapshot, stored),
+            Err(error) if error.is_lack_of_space() => {
+                if !is_repeated {
+                    tracing::warn!(%error, "checkpoint postponed until disk space is freed; all data is in the log");
+                }
+                if self.defrag.is_some() {
+                    self.cancel_defrag(&error);
+                }
+                self.run.clear();
+                self.postponed = Some(Postponed { snapshot, at: Instant::now() });
+            }
+            Err(CheckpointError::Engine(error)) => self.shared.fail_engine(&error),
+            Err(error) => {
+                tracing::error!(%error, "checkpoint failed; all data is in the log, but the process must restart");
+                self.shared.fail(CommitError::Fatal);
+            }
+        }
+        self.shared.space().has_checkpoint_failed = self.postponed.is_some();
+        // The compactor measures it again, and handles an error.
+        let _ = self.shared.measure_engine();
+        self.compactor.unpark();
+    }
+
+    fn freeze(&self) -> Result<Snapshot, CheckpointError> {
+        if self.shared.engine().is_persistent() && self.shared.policy.is_short(&self.shared.sizes()) {
             // Rotate before freezing the buffer, so that this checkpoint covers all closed segments.
             self.call_committer(CommitterCommand::Rotate)?;
         }
-        let stored = self.known_stored_bytes();
-        let Snapshot { frozen, sequence, totals, partitions } =
-            self.call_committer(CommitterCommand::Freeze)?;
-        self.flush_to_engine(&frozen, &partitions, sequence, throttled)?;
+        self.call_committer(CommitterCommand::Freeze)
+    }
+
+    /// Writes a snapshot to the engine and the manifest, and deletes the log before it.
+    fn write(&mut self, snapshot: &Snapshot, throttled: bool) -> Result<(), CheckpointError> {
+        let &Snapshot { ref frozen, sequence, log_end, ref totals, ref partitions } = snapshot;
+        self.flush_to_engine(frozen, partitions, sequence, throttled)?;
         let run = std::mem::take(&mut self.run);
         if let Some(defrag) = self.defrag.as_ref().filter(|_| !run.is_empty())
             && let Err(error) = defrag.engine.apply(run)
@@ -526,48 +389,51 @@ impl Checkpointer {
         let copied = self.copied_engine();
         self.emit(Event::EngineSynced);
         if self.shared.engine().is_persistent() {
-            let first_segment =
-                self.call_committer(|reply| CommitterCommand::FirstNeededSegment { sequence, reply })?;
-            let store_id = self.shared.store_id;
-            let engine = self.shared.engine_number();
-            self.write_manifest(Manifest { store_id, sequence, first_segment, engine, totals }, copied)?;
+            let (store_id, engine) = (self.shared.store_id, self.shared.engine_number());
+            self.write_manifest(
+                Manifest { store_id, sequence, replay_from: log_end, engine, totals: totals.clone() },
+                copied,
+            )?;
             self.call_committer(|reply| CommitterCommand::DeleteSegmentsBefore {
-                segment: first_segment,
+                segment: log_end.segment,
                 reply,
             })?;
         }
-        let left = self.shared.replay_bytes.load(Ordering::Relaxed);
-        self.shared.replay_bytes_left.store(left, Ordering::Relaxed);
-        self.shared.buffer().drop_frozen();
-        (self.has_checkpoint, self.is_shrunk, self.checkpointed_bytes) = (true, false, stored);
-        add(&self.shared.counters.checkpoints, 1);
-        self.emit(Event::CheckpointDone);
         Ok(())
     }
 
-    /// Replaces the store's manifest file, which refers to the current storage engine. If the write fails
-    /// during a defragmentation, cancels the defragmentation to free disk space and retries.
+    /// Completes a checkpoint that was written when the objects had the total size `stored`.
+    fn finish(&mut self, snapshot: &Snapshot, stored: Option<u64>) {
+        let left = self.shared.replay_bytes.load(Ordering::Relaxed);
+        self.shared.replay_bytes_left.store(left, Ordering::Relaxed);
+        self.shared.buffer().drop_frozen();
+        let mut space = self.shared.space();
+        let before = std::mem::replace(&mut space.checkpointed, stored)
+            .unwrap_or(space.engine.bytes + stored.unwrap_or(0));
+        // Whatever did not add to the objects has replaced or deleted rows.
+        let garbage = (before + snapshot.frozen.bytes).saturating_sub(stored.unwrap_or(0));
+        space.garbage = space.garbage.min(space.engine.bytes) + garbage;
+        drop(space);
+        self.shared.clear_obsolete_marker(snapshot.sequence);
+        self.has_checkpoint = true;
+        add(&self.shared.counters.checkpoints, 1);
+        self.emit(Event::CheckpointDone);
+    }
+
+    /// Replaces the store's manifest file, and switches to the engine that a defragmentation has `copied`.
     fn write_manifest(
         &mut self,
         mut manifest: Manifest,
         copied: Option<Defrag>,
     ) -> Result<(), CheckpointError> {
-        let (path, current) = (self.shared.directory.manifest(), manifest.engine);
-        manifest.engine = copied.as_ref().map_or(current, |copied| copied.number);
-        let written = write_temp(&path, &manifest.encode());
-        let copied = match (written, copied) {
-            (Ok(()), copied) => copied,
-            (Err(error), None) => return Err(error.into()),
-            (Err(error), copied) => {
-                self.defrag = copied;
-                self.cancel_defrag(&error);
-                self.obsolete = self.obsolete.take().and_then(ObsoleteEngine::remove);
-                manifest.engine = current;
-                write_temp(&path, &manifest.encode())?;
-                None
-            }
-        };
-        persist_temp(&path)?;
+        let path = self.shared.directory.manifest();
+        manifest.engine = copied.as_ref().map_or(manifest.engine, |copied| copied.number);
+        if let Err(error) = write_temp(&path, &manifest.encode()) {
+            self.defrag = self.defrag.take().or(copied);
+            return Err(CheckpointError::WriteManifest(error));
+        }
+        // If this fails, the manifest may refer to either engine, so both must stay.
+        persist_temp(&path).map_err(CheckpointError::ReplaceManifest)?;
         self.emit(Event::ManifestWritten);
         copied.into_iter().for_each(|copied| self.switch_engine(copied));
         Ok(())
@@ -602,8 +468,7 @@ impl Checkpointer {
         // holds the lock, all reads and commits wait.
         let chunked = self.shared.buffer().filters.chunked();
         for (number, (name, pending)) in frozen.objects.iter().enumerate() {
-            bytes +=
-                self.object_ops(name, pending, chunked.as_ref(), chunk_id(sequence, number), &mut ops)?;
+            bytes += self.object_ops(name, pending, chunked.as_ref(), chunk_id(sequence, number), &mut ops);
             if !ingests_runs && (ops.len() >= MAX_WRITE_ROWS || bytes >= MAX_WRITE_BYTES) {
                 self.apply(std::mem::take(&mut ops))?;
                 self.shared.buffer().set_checkpoint_progress(number as f64 / frozen.objects.len() as f64);
@@ -675,23 +540,27 @@ impl Checkpointer {
         chunked: Option<&Filter>,
         id: u64,
         ops: &mut Vec<EngineOp>,
-    ) -> Result<usize, EngineError> {
+    ) -> usize {
         let key = name.engine_key();
         let had_chunks = chunked.is_none_or(|chunked| chunked.may_contain(name.filter_hash()));
-        if had_chunks && let Some(header) = self.shared.engine().get(&key)? {
+        // If the header cannot be read, its chunks stay. That wastes space, but one bad block must not stop all checkpoints.
+        if had_chunks
+            && let Ok(Some(header)) =
+                self.shared.engine().get(&key).inspect_err(|error| self.shared.record_engine_error(error))
+        {
             rows::remove_chunks(&key, &header, ops);
         }
         match pending {
             BufferedRow::Removed => {
                 ops.push(EngineOp::Remove(key));
-                Ok(0)
+                0
             }
             BufferedRow::Data { digest, value } => {
                 if rows::is_chunked(value.len()) {
                     self.shared.buffer().filters.insert_chunked(name.filter_hash());
                 }
                 rows::put_data(&key, *digest, value, id, ops);
-                Ok(value.len())
+                value.len()
             }
         }
     }
@@ -709,11 +578,6 @@ impl Checkpointer {
     fn emit(&self, emit: Event) {
         (self.shared.hooks.on_event)(emit);
     }
-}
-
-/// Returns an upper bound on the disk space that a compacted copy of `stored` bytes of objects needs.
-const fn copy_bytes(stored: u64) -> u64 {
-    stored.saturating_add(stored / 8)
 }
 
 /// Returns the ID shared by all chunks of one large value, derived from the checkpoint's sequence number and

@@ -18,14 +18,14 @@ use std::time::{Duration, Instant};
 
 use gramme_base::ClusterVersion;
 use gramme_log::AppendError;
-use gramme_log::raw::{LogWriter, encode_frame};
+use gramme_log::raw::{Fault, LogWriter, encode_frame};
 
 use crate::batch::WriteBatch;
 use crate::buffer::Snapshot;
 use crate::checkpoint::CheckpointRequest;
 use crate::directory::Identity;
 use crate::error::CommitError;
-use crate::events::CommitEvent;
+use crate::events::{CommitEvent, DiskPressure};
 use crate::reference::PreviousRows;
 use crate::shared::Shared;
 use crate::stats::add;
@@ -39,7 +39,7 @@ const MAX_GROUP_BYTES: usize = 4 << 20;
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of written bytes after which free disk space is checked, unless `DISK_CHECK_INTERVAL` elapses
 /// first.
-const DISK_CHECK_INTERVAL_BYTES: u64 = 1 << 20;
+const DISK_CHECK_INTERVAL_BYTES: u64 = 256 << 10;
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The lag of the checkpoint behind incoming writes above which writes are throttled. See
@@ -72,12 +72,6 @@ pub(crate) enum CommitterCommand {
     /// Starts a new log segment, so that the next checkpoint can delete all earlier batches, then replies.
     /// Handled ahead of queued batches.
     Rotate(Sender<()>),
-    /// Replies with the first log segment that contains a batch after `sequence`. Handled ahead of queued
-    /// batches.
-    FirstNeededSegment {
-        sequence: u64,
-        reply: Sender<u64>,
-    },
     /// Deletes the log segments before `segment`, then replies. Handled ahead of queued batches.
     DeleteSegmentsBefore {
         segment: u64,
@@ -103,10 +97,9 @@ pub(crate) struct Committer {
     stopped: Option<CommitError>,
     /// The encoded frames of the current group, or empty if the group has yet to be encoded.
     frames: Vec<u8>,
-    /// The time at which free disk space was last checked.
+    /// The time at which the space policy last allowed a commit.
     disk_checked_at: Option<Instant>,
     bytes_since_disk_check: u64,
-    is_full: bool,
 }
 
 /// A group of write batches that share one log write and one sync.
@@ -138,7 +131,6 @@ impl Committer {
             frames: Vec::new(),
             disk_checked_at: None,
             bytes_since_disk_check: 0,
-            is_full: false,
         }
     }
 
@@ -190,9 +182,9 @@ impl Committer {
         while !self.shared.has_failed() && !self.has_pending_barrier() {
             let lag = self.shared.buffer().checkpoint_lag(self.shared.options.buffer_bytes / 2);
             let mut delay = throttle_delay(lag, self.frames.len()).saturating_sub(started_at.elapsed());
-            if self.is_disk_full() {
-                delay = STALL_POLL_INTERVAL;
-            } else if self.is_buffer_full() {
+            if self.shared.is_log_full.load(Ordering::Acquire) {
+                delay = STALL_POLL_INTERVAL.saturating_sub(started_at.elapsed());
+            } else if self.is_buffer_full() || !self.has_space() {
                 let _ = self.checkpoints.send(CheckpointRequest::IfNeeded);
                 delay = STALL_POLL_INTERVAL;
             }
@@ -217,12 +209,13 @@ impl Committer {
 
     /// Returns `true` if the object buffer exceeds its size limit.
     ///
-    /// While checkpoints are suspended for lack of disk space, the limit is 25% higher, to allow deletes and
-    /// the writes that a node needs at startup.
+    /// While the caller accepts no writes, only those in flight and the node's own records remain. They must not wait for a
+    /// checkpoint that does not fit, because reads wait for them.
     fn is_buffer_full(&self) -> bool {
-        let limit = self.shared.options.buffer_bytes;
-        let extra = if self.shared.checkpoints_suspended.load(Ordering::Acquire) { limit / 4 } else { 0 };
-        self.shared.buffer().bytes() > limit + extra
+        let (buffered, limit) = (self.shared.buffer().bytes(), self.shared.options.buffer_bytes);
+        buffered > limit
+            && (buffered / 2 > limit
+                || self.shared.policy.pressure(&self.shared.sizes()) != DiskPressure::Full)
     }
 
     /// Collects queued write batches into one group for a single log write, stopping at the size limit or at
@@ -268,12 +261,12 @@ impl Committer {
         }
     }
 
-    /// Handles a checkpoint's request to freeze the buffer, or to rotate, find or delete log segments, ahead of
+    /// Handles a checkpoint's request to freeze the buffer, or to rotate or delete log segments, ahead of
     /// any queued write batches.
     fn handle_urgent(&mut self, command: CommitterCommand) {
         match command {
             CommitterCommand::Freeze(reply) => {
-                let snapshot = self.shared.buffer().freeze();
+                let snapshot = self.shared.buffer().freeze(self.log.end());
                 // Waiting frames may refer to frozen rows, which replay will skip after this checkpoint.
                 self.frames.clear();
                 self.sync();
@@ -283,9 +276,6 @@ impl Committer {
                 self.sync();
                 self.rotate();
                 let _ = reply.send(());
-            }
-            CommitterCommand::FirstNeededSegment { sequence, reply } => {
-                let _ = reply.send(self.log.first_needed_segment(sequence));
             }
             CommitterCommand::DeleteSegmentsBefore { segment, reply } => {
                 if let Err(error) = self.log.delete_segments_before(segment) {
@@ -313,21 +303,23 @@ impl Committer {
             if let Some(error) = self.stopped {
                 return self.report_failure(first, last, error);
             }
-            if self.is_disk_full() {
-                // A barrier or a shutdown is waiting, so fail instead of waiting for disk space.
-                return self.stop(first, last, CommitError::DiskFull);
-            }
             if self.frames.is_empty() {
                 self.encode(&group);
             }
             match self.record_version(version).and_then(|()| self.log.append(&self.frames, last)) {
                 Ok(()) => break,
                 Err(AppendError::DiskFull) => {
-                    (self.is_full, self.disk_checked_at) = (true, Some(Instant::now()));
+                    let is_repeated = self.set_log_full(true);
+                    if is_repeated && self.has_pending_barrier() {
+                        // A barrier or a shutdown is waiting, so fail instead of waiting for disk space.
+                        return self.stop(first, last, CommitError::DiskFull);
+                    }
+                    self.shared.directory.draw_on_reserve(self.frames.len() as u64);
                 }
                 Err(_) => return self.fail(first, last),
             }
         }
+        self.set_log_full(false);
         debug_assert_eq!(first, self.written + 1, "batches are written in order, without a gap");
         self.written = last;
         self.bytes_since_disk_check += self.frames.len() as u64;
@@ -353,11 +345,7 @@ impl Committer {
         let identity = Identity { version, ..self.identity };
         self.shared.directory.write_identity(&identity).map_err(|error| {
             tracing::error!(%error, "cannot record the store's new cluster version");
-            if error.kind() == std::io::ErrorKind::StorageFull {
-                AppendError::DiskFull
-            } else {
-                AppendError::Poisoned
-            }
+            if Fault::of(&error) == Fault::NoSpace { AppendError::DiskFull } else { AppendError::Poisoned }
         })?;
         tracing::info!("the store now needs cluster version {version}; older programs cannot open it");
         self.identity = identity;
@@ -366,11 +354,8 @@ impl Committer {
 
     /// Starts a new log segment. If the disk is full, the current segment stays open.
     fn rotate(&mut self) {
-        if !self.shared.has_failed()
-            && let Err(error) = self.log.rotate()
-            && error.kind() != std::io::ErrorKind::StorageFull
-        {
-            self.fail(self.written, self.written);
+        if !self.shared.has_failed() && self.log.rotate() == Err(AppendError::Poisoned) {
+            self.fail(self.synced + 1, self.written);
         }
     }
 
@@ -398,9 +383,7 @@ impl Committer {
         if self.synced == self.written || self.shared.has_failed() {
             return;
         }
-        // Never retry a failed sync: the kernel may have dropped the data and would then report success.
-        if let Err(error) = self.log.sync() {
-            tracing::error!(%error, "cannot sync the commit log");
+        if self.log.sync().is_err() {
             return self.fail(self.synced + 1, self.written);
         }
         add(&self.shared.counters.syncs, 1);
@@ -409,31 +392,30 @@ impl Committer {
         (self.shared.hooks.on_commit)(CommitEvent::Synced { through: self.synced });
     }
 
-    fn is_disk_full(&mut self) -> bool {
-        if self.bytes_since_disk_check < DISK_CHECK_INTERVAL_BYTES
-            && self
-                .disk_checked_at
-                .is_some_and(|disk_checked_at| disk_checked_at.elapsed() < DISK_CHECK_INTERVAL)
+    /// Returns `true` if the space policy allows the current group, and those that follow until the next check.
+    fn has_space(&mut self) -> bool {
+        let bytes = self.frames.len() as u64;
+        if self.bytes_since_disk_check + bytes >= DISK_CHECK_INTERVAL_BYTES
+            || self.disk_checked_at.is_none_or(|checked_at| checked_at.elapsed() >= DISK_CHECK_INTERVAL)
         {
-            return self.is_full;
+            let may_commit =
+                self.shared.policy.may_commit(&self.shared.sizes(), bytes.max(DISK_CHECK_INTERVAL_BYTES));
+            (self.disk_checked_at, self.bytes_since_disk_check) = (may_commit.then(Instant::now), 0);
         }
-        (self.disk_checked_at, self.bytes_since_disk_check) = (Some(Instant::now()), 0);
-        // Leave the full state only when the reserve file fits too. Otherwise, recreating it would fill the
-        // disk again.
-        let reserve = if self.is_full { 2 * self.shared.directory.reserve_bytes() } else { 0 };
-        let is_full = self.shared.directory.is_nearly_full(self.shared.options.write_stop_bytes() + reserve);
-        match (std::mem::replace(&mut self.is_full, is_full), is_full) {
+        self.disk_checked_at.is_some()
+    }
+
+    /// Records whether the last write to the log failed for lack of space, and returns the previous state.
+    fn set_log_full(&self, is_full: bool) -> bool {
+        let was_full = self.shared.is_log_full.swap(is_full, Ordering::AcqRel);
+        match (was_full, is_full) {
             (false, true) => {
                 tracing::error!("the disk is full; writes are blocked until disk space is freed");
-                self.shared.directory.release_reserve();
             }
-            (true, false) => {
-                tracing::info!("disk space is available again; writes resumed");
-                self.shared.directory.create_reserve();
-            }
+            (true, false) => tracing::info!("disk space is available again; writes resumed"),
             _ => {}
         }
-        is_full
+        was_full
     }
 
     fn stop(&mut self, from: u64, through: u64, error: CommitError) {

@@ -32,6 +32,17 @@ impl CorruptionMarker {
         Self { reason: reason.replace('\n', " "), ..Self::default() }
     }
 
+    /// Records that any record and any row may be missing.
+    pub(crate) fn lose_everything(&mut self) {
+        self.lost_metadata = true;
+        self.partitions.insert(PartitionId { prefix: 0, depth: 0 });
+    }
+
+    /// Returns `true` if a repair has found or caused losses, which the store must not run without reporting.
+    pub(crate) fn has_losses(&self) -> bool {
+        self.lost_metadata || !self.partitions.is_empty()
+    }
+
     pub(crate) fn encode(&self) -> String {
         let copies = if self.needs_rebuild { "copy\n" } else { "" };
         let lost = if self.lost_metadata { "lost\n" } else { "" };
@@ -42,10 +53,9 @@ impl CorruptionMarker {
 
     /// Parses the contents of a corruption marker file.
     ///
-    /// An invalid line could have described any loss, so it sets `lost_metadata`. So does an empty or
-    /// unreadable file.
+    /// An invalid line could have described any loss, so it counts as the loss of everything. So does an empty file.
     pub(crate) fn parse(text: &str) -> Self {
-        let (reason, rest) = text.split_once('\n').unwrap_or((text, "lost"));
+        let (reason, rest) = text.split_once('\n').unwrap_or((text, "?"));
         let mut marker = Self::new(reason);
         for line in rest.lines() {
             let mut words = line.strip_prefix("partition ").into_iter().flat_map(|rest| rest.split(' '));
@@ -55,7 +65,8 @@ impl CorruptionMarker {
                     marker.partitions.insert(PartitionId { prefix, depth });
                 }
                 _ if line == "copy" => marker.needs_rebuild = true,
-                _ => marker.lost_metadata = true,
+                _ if line == "lost" => marker.lost_metadata = true,
+                _ => marker.lose_everything(),
             }
         }
         marker

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use gramme_engine::{Engine, EngineError, EngineKind, EngineOp};
+use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, Fault};
 use gramme_log::raw::{create_private_dir, remove_directory, sync_directory};
 
 use crate::directory::Directory;
@@ -59,17 +59,14 @@ impl Defrag {
         number: u64,
         kind: EngineKind,
         headroom: u64,
+        cache_bytes: u64,
     ) -> Result<Self, EngineError> {
         let path = directory.engine(number);
         // The manifest must never refer to a directory that a power loss could remove.
         let made = remove_directory(&path).and_then(|()| create_private_dir(&path));
-        made.and_then(|()| sync_directory(directory.path())).map_err(|error| EngineError {
-            engine: kind.name(),
-            action: "create a directory",
-            message: error.to_string(),
-            is_corruption: false,
-        })?;
-        let engine = kind.open(&path)?;
+        made.and_then(|()| sync_directory(directory.path()))
+            .map_err(|error| EngineError::io(kind.name(), "create a directory", &error))?;
+        let engine = kind.open(&path, cache_bytes)?;
         Ok(Self { number, engine, next: Some(Vec::new()), min_free_bytes: headroom, path })
     }
 
@@ -105,7 +102,7 @@ impl Defrag {
     pub(crate) fn skip_unreadable(&mut self, from: &dyn Engine) -> Result<[Vec<u8>; 2], EngineError> {
         let first = self.next.take().unwrap_or_default();
         let reads_at = |key: &[u8]| match from.range(key, None, &mut |_, _| false) {
-            Err(error) if !error.is_corruption => Err(error),
+            Err(error) if error.fault != Fault::Corrupt => Err(error),
             result => Ok(result.is_ok()),
         };
         // Keys with the same hash differ only near the end. Find a key prefix that covers the corrupt range.

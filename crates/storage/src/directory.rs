@@ -11,7 +11,10 @@ use std::path::{Path, PathBuf};
 use bytes::{BufMut, Bytes};
 use gramme_base::{ClusterVersion, NewerFormatError};
 use gramme_engine::EngineKind;
-use gramme_log::raw::{disk_space, is_nearly_full, private_options, sync_directory, write_atomically};
+use gramme_log::raw::{
+    create_directories, disk_space, is_nearly_full, private_options, sync_directory, sync_parent,
+    write_atomically,
+};
 use gramme_merkle::MAX_BITS;
 use rustix::fs::{FallocateFlags, fallocate};
 
@@ -22,9 +25,11 @@ use crate::versions::open_envelope;
 const MAGIC: &[u8; 8] = b"GRMSTORE";
 const ENGINE_DIR: &str = "engine";
 const CORRUPTION_MARKER_FILE: &str = "DAMAGED";
-/// The maximum size of the reserve file, which is deleted when the disk is nearly full so that a final
-/// checkpoint can be written.
+const QUARANTINE_PREFIX: &str = "damaged-";
+/// The maximum size of the reserve file, which gives up its space when the disk is full.
 const MAX_RESERVE_BYTES: u64 = 16 << 20;
+/// The least amount that the reserve gives up at a time.
+const RESERVE_STEP_BYTES: u64 = 64 << 10;
 
 /// The properties of a store that are fixed when it is created, and its version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +52,9 @@ pub(crate) struct Directory {
 impl Directory {
     /// Locks the store's directory against use by other processes.
     pub(crate) fn lock(path: &Path) -> Result<Self, OpenError> {
+        if !path.try_exists().map_err(OpenError::io(path))? {
+            return Err(OpenError::Missing(path.to_owned()));
+        }
         Ok(Self { path: path.to_owned(), _lock: gramme_log::raw::lock(path)? })
     }
 
@@ -66,53 +74,63 @@ impl Directory {
 
     /// Deletes all engine directories except that of engine `number`. Other files are left untouched.
     pub(crate) fn remove_other_engines(&self, number: u64) {
-        let number_of = |name: &str| match name.strip_prefix(ENGINE_DIR)? {
-            "" => Some(0),
-            rest => rest.strip_prefix('-')?.parse::<u64>().ok(),
-        };
-        for entry in fs::read_dir(&self.path).into_iter().flatten().flatten() {
-            let is_other =
-                entry.file_name().to_str().and_then(number_of).is_some_and(|other| other != number);
-            if is_other && let Err(error) = fs::remove_dir_all(entry.path()) {
-                tracing::warn!(%error, path = %entry.path().display(), "cannot delete an old engine");
+        for path in list(&self.path).unwrap_or_default() {
+            if engine_number(&path).is_some_and(|other| other != number)
+                && let Err(error) = fs::remove_dir_all(&path)
+            {
+                tracing::warn!(%error, path = %path.display(), "cannot delete an old engine");
             }
         }
     }
 
-    /// Moves a corrupt engine's directory, if it exists, to a quarantine path and returns that path.
-    pub(crate) fn quarantine(&self, engine: &Path) -> io::Result<PathBuf> {
-        let mut target = (1..).map(|number| self.path.join(format!("damaged-engine-{number}")));
-        let target =
-            target.find(|target| !target.exists()).unwrap_or_else(|| self.path.join("damaged-engine"));
-        if engine.is_dir() {
-            fs::rename(engine, &target)?;
-            sync_directory(&self.path)?;
+    /// Keeps the files at or below `paths` in a new quarantine directory, so that they outlast their deletion.
+    ///
+    /// The files stay in place, so a repair that is interrupted after this call can start again.
+    pub(crate) fn quarantine(&self, paths: impl IntoIterator<Item = PathBuf>) -> io::Result<()> {
+        let (quarantine, mut pending) = (self.next_quarantine()?, Vec::from_iter(paths));
+        while let Some(path) = pending.pop() {
+            match fs::symlink_metadata(&path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                found => found?,
+            };
+            if fs::metadata(&path)?.is_dir() {
+                pending.extend(list(&path)?);
+                continue;
+            }
+            let kept = quarantine.join(path.strip_prefix(&self.path).map_err(io::Error::other)?);
+            create_directories(kept.parent().unwrap_or(&quarantine))?;
+            // Not every file system has hard links.
+            fs::hard_link(&path, &kept)
+                .or_else(|_| fs::copy(&path, &kept).and_then(|_| File::open(&kept)?.sync_all()))?;
+            kept.ancestors().take_while(|above| *above != self.path).try_for_each(sync_parent)?;
         }
-        Ok(target)
+        Ok(())
     }
 
-    /// Copies the files of a corrupt log to a quarantine directory.
-    pub(crate) fn quarantine_log(&self, log: &Path) -> io::Result<()> {
-        let mut target = (1..).map(|number| self.path.join(format!("damaged-log-{number}")));
-        let target = target.find(|target| !target.exists()).unwrap_or_else(|| self.path.join("damaged-log"));
-        gramme_log::raw::create_private_dir(&target)?;
-        for file in fs::read_dir(log)? {
-            let file = file?;
-            let copy = target.join(file.file_name());
-            fs::copy(file.path(), &copy)?;
-            File::open(&copy)?.sync_all()?;
+    /// Moves the whole store, except its corruption marker, to a new quarantine directory.
+    pub(crate) fn quarantine_all(&self) -> io::Result<()> {
+        let quarantine = self.next_quarantine()?;
+        create_directories(&quarantine)?;
+        for path in list(&self.path)? {
+            if is_needed_to_open(&path) && !path.ends_with(CORRUPTION_MARKER_FILE) {
+                fs::rename(&path, quarantine.join(file_name(&path)))?;
+            }
         }
-        // The caller is about to discard the original.
-        sync_directory(&target)?;
+        sync_directory(&quarantine)?;
         sync_directory(&self.path)
+    }
+
+    fn next_quarantine(&self) -> io::Result<PathBuf> {
+        let last = list(&self.path)?.iter().filter_map(|path| quarantine_number(path)).max();
+        Ok(self.path.join(format!("{QUARANTINE_PREFIX}{}", u64::from(last.unwrap_or(0)) + 1)))
     }
 
     /// Reads the corruption marker, a file that records suspected corruption and known data losses in the
     /// store. Returns `None` if there is no marker.
-    pub(crate) fn read_corruption_marker(&self) -> Option<CorruptionMarker> {
+    pub(crate) fn read_corruption_marker(&self) -> io::Result<Option<CorruptionMarker>> {
         match fs::read(self.path.join(CORRUPTION_MARKER_FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            text => Some(CorruptionMarker::parse(&String::from_utf8_lossy(&text.unwrap_or_default()))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            text => Ok(Some(CorruptionMarker::parse(&String::from_utf8_lossy(&text?)))),
         }
     }
 
@@ -120,7 +138,7 @@ impl Directory {
     ///
     /// Every open verifies the whole store until [`Self::clear_corruption_marker`] is called.
     pub(crate) fn write_corruption_marker(&self, marker: &CorruptionMarker) -> io::Result<()> {
-        self.release_reserve();
+        self.draw_on_reserve_if_full();
         write_atomically(&self.path.join(CORRUPTION_MARKER_FILE), marker.encode().as_bytes())
     }
 
@@ -164,23 +182,71 @@ impl Directory {
         is_nearly_full(&self.path, minimum)
     }
 
-    /// Returns the size of the reserve file, which is smaller on a small file system.
-    pub(crate) fn reserve_bytes(&self) -> u64 {
+    /// Returns the full size of the reserve file, which is smaller on a small file system.
+    pub(crate) fn full_reserve_bytes(&self) -> u64 {
         self.disk_space().map_or(MAX_RESERVE_BYTES, |(_, size)| MAX_RESERVE_BYTES.min(size / 32))
     }
 
-    /// Preallocates a reserve file that can be deleted to free space when the disk fills up, unless it is
-    /// already allocated. Does nothing if the file system does not support that.
-    pub(crate) fn create_reserve(&self) {
-        let file = private_options().create(true).truncate(false).open(self.path.join("RESERVE"));
-        if let Ok(file) = file {
-            let _ = fallocate(&file, FallocateFlags::empty(), 0, self.reserve_bytes());
+    /// Changes the size of the reserve file from `bytes` to `resize(bytes)`, if the file system allows that.
+    pub(crate) fn resize_reserve(&self, resize: impl FnOnce(u64) -> u64) {
+        let path = self.path.join("RESERVE");
+        let old = fs::metadata(&path).map_or(0, |reserve| reserve.len());
+        let new = resize(old);
+        if new != old
+            && let Ok(file) = private_options().create(true).truncate(false).open(path)
+        {
+            // The store works without a reserve.
+            let _ = if new < old {
+                file.set_len(new)
+            } else {
+                fallocate(&file, FallocateFlags::empty(), 0, new).map_err(Into::into)
+            };
         }
     }
 
-    pub(crate) fn release_reserve(&self) {
-        let _ = fs::remove_file(self.path.join("RESERVE"));
+    /// Gives up a part of the reserve if not even a small file would fit.
+    pub(crate) fn draw_on_reserve_if_full(&self) {
+        if self.is_nearly_full(RESERVE_STEP_BYTES) {
+            self.draw_on_reserve(0);
+        }
     }
+
+    /// Gives up enough of the reserve for a write of `bytes`.
+    pub(crate) fn draw_on_reserve(&self, bytes: u64) {
+        self.resize_reserve(|reserve| reserve.saturating_sub(bytes + RESERVE_STEP_BYTES));
+    }
+}
+
+/// Returns the directories in which repairs of the store in `store` have kept damaged files. The store never reads or
+/// deletes them.
+#[must_use]
+pub fn quarantine_directories(store: &Path) -> Vec<PathBuf> {
+    list(store).unwrap_or_default().into_iter().filter(|path| quarantine_number(path).is_some()).collect()
+}
+
+/// Returns `true` if opening a store may read this entry of its directory.
+pub(crate) fn is_needed_to_open(path: &Path) -> bool {
+    matches!(file_name(path), "IDENTITY" | "MANIFEST" | "log" | CORRUPTION_MARKER_FILE)
+        || engine_number(path).is_some()
+}
+
+pub(crate) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect()
+}
+
+fn file_name(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+}
+
+fn engine_number(path: &Path) -> Option<u64> {
+    match file_name(path).strip_prefix(ENGINE_DIR)? {
+        "" => Some(0),
+        rest => rest.strip_prefix('-')?.parse().ok(),
+    }
+}
+
+fn quarantine_number(path: &Path) -> Option<u32> {
+    file_name(path).strip_prefix(QUARANTINE_PREFIX)?.parse().ok()
 }
 
 pub(crate) fn identity_path(store: &Path) -> PathBuf {

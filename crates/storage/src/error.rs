@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use gramme_base::NewerFormatError;
-use gramme_engine::EngineError;
+use gramme_engine::{EngineError, Fault};
 
 /// Error returned if a store cannot be opened. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -19,9 +19,12 @@ pub enum OpenError {
     /// The directory already contains a store.
     #[error("{0} already holds a store, which will not be overwritten")]
     Exists(PathBuf),
-    /// A part of the store is missing or unreadable.
+    /// A part of the store is missing or invalid.
     #[error("{path}: {reason}; the store may lack acknowledged writes")]
     Corrupt { path: PathBuf, reason: String },
+    /// The store cannot run without a repair, for which `bytes` of disk space must be free.
+    #[error("the store in {path} is corrupt, and its repair needs {} MiB of free disk space; free some space", .bytes.div_ceil(1 << 20))]
+    NoSpaceToRepair { path: PathBuf, bytes: u64 },
     /// A part of the store is intact, but needs a newer version of Gramme.
     #[error(transparent)]
     NewerFormat(#[from] NewerFormatError),
@@ -48,9 +51,21 @@ impl OpenError {
         move |error| Self::Io { path, error }
     }
 
-    /// Returns `true` if part of the store is corrupt, in which case the rest may still be salvaged.
-    pub(crate) const fn is_corruption(&self) -> bool {
-        matches!(self, Self::Corrupt { .. } | Self::Engine(EngineError { is_corruption: true, .. }))
+    /// Returns the apparent cause of the error.
+    #[must_use]
+    pub fn fault(&self) -> Fault {
+        match self {
+            Self::Corrupt { .. } => Fault::Corrupt,
+            Self::NoSpaceToRepair { .. } => Fault::NoSpace,
+            Self::Engine(error) => error.fault,
+            Self::Io { error, .. } if Fault::of(error) != Fault::Corrupt => Fault::of(error),
+            Self::Io { .. }
+            | Self::Locked(_)
+            | Self::Missing(_)
+            | Self::Exists(_)
+            | Self::NewerFormat(_)
+            | Self::Mismatch { .. } => Fault::Other,
+        }
     }
 
     pub(crate) fn corrupt(path: impl Into<PathBuf>, reason: impl Into<String>) -> Self {
@@ -73,7 +88,7 @@ impl From<gramme_log::OpenError> for OpenError {
 
 impl ReadError {
     pub(crate) const fn is_corruption(&self) -> bool {
-        matches!(self, Self::Corrupt(_) | Self::Engine(EngineError { is_corruption: true, .. }))
+        matches!(self, Self::Corrupt(_) | Self::Engine(EngineError { fault: Fault::Corrupt, .. }))
     }
 }
 

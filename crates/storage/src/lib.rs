@@ -5,6 +5,7 @@ mod batch;
 mod buffer;
 mod checkpoint;
 mod committer;
+mod compactor;
 mod corruption_marker;
 mod defrag;
 mod directory;
@@ -23,19 +24,23 @@ mod rows;
 mod salvage;
 mod scan;
 mod shared;
+mod space;
 mod stats;
 mod store;
+mod unreadable;
 mod verify;
 mod versions;
 
 pub use batch::{BatchOp, Namespace, RowKey, WriteBatch};
+pub use directory::quarantine_directories;
 pub use error::{CommitError, OpenError, ReadError};
 pub use events::{CommitEvent, DiskPressure, Event, Hooks};
-pub use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, max_engine_files};
+pub use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, Fault, max_engine_files};
 pub use options::Options;
 pub use scan::{Page, Range};
 pub use stats::Stats;
 pub use store::{OpenedStore, PartitionRow, ReopenReason, Store};
+pub use unreadable::UnreadableFile;
 pub use verify::Corruption;
 
 // Re-exported because their types appear in public signatures.

@@ -1,7 +1,7 @@
 //! The manifest describes the last checkpoint: which batches the engine contains, and the totals of each partition.
 //!
 //! ```text
-//! "GRMMANIF" | u32 version = 3 | store id (16) | u64 sequence | u64 first log segment still needed | u64 engine
+//! "GRMMANIF" | u32 version = 4 | store id (16) | u64 sequence | u64 log segment | u64 log offset | u64 engine
 //! u32 partitions | (u32 prefix | u8 depth | u64 count | u128 sum)* | u32 CRC-32
 //! ```
 
@@ -11,7 +11,7 @@ use std::path::Path;
 
 use bytes::{Buf, BufMut, Bytes};
 use gramme_base::{Codec, NewerFormatError};
-use gramme_log::raw::write_atomically;
+use gramme_log::raw::{Position, write_atomically};
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
 
@@ -20,7 +20,7 @@ use crate::error::OpenError;
 use crate::versions::open_envelope;
 
 const MAGIC: &[u8; 8] = b"GRMMANIF";
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Manifest {
@@ -28,7 +28,8 @@ pub(crate) struct Manifest {
     /// The sequence number of the last write batch that the storage engine contains, with all earlier ones,
     /// at this checkpoint.
     pub(crate) sequence: u64,
-    pub(crate) first_segment: u64,
+    /// The position in the log at which the batches after `sequence` start.
+    pub(crate) replay_from: Position,
     /// The number that identifies the directory of the store's current storage engine instance.
     pub(crate) engine: u64,
     /// The key count and digest sum of each partition at this checkpoint.
@@ -37,12 +38,13 @@ pub(crate) struct Manifest {
 
 impl Manifest {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(56 + 29 * self.totals.len());
+        let mut out = Vec::with_capacity(68 + 29 * self.totals.len());
         out.extend_from_slice(MAGIC);
         out.put_u32_le(VERSION);
         out.extend_from_slice(&self.store_id);
         out.put_u64_le(self.sequence);
-        out.put_u64_le(self.first_segment);
+        out.put_u64_le(self.replay_from.segment);
+        out.put_u64_le(self.replay_from.offset);
         out.put_u64_le(self.engine);
         out.put_u32_le(self.totals.len() as u32);
         for (partition, total) in &self.totals {
@@ -74,7 +76,8 @@ impl Manifest {
         let mut manifest = Self::default();
         rest.try_copy_to_slice(&mut manifest.store_id).ok()?;
         manifest.sequence = rest.try_get_u64_le().ok()?;
-        manifest.first_segment = rest.try_get_u64_le().ok()?;
+        manifest.replay_from =
+            Position { segment: rest.try_get_u64_le().ok()?, offset: rest.try_get_u64_le().ok()? };
         manifest.engine = rest.try_get_u64_le().ok()?;
         for _ in 0..rest.try_get_u32_le().ok()? {
             let partition = PartitionId::decode_from(&mut rest).ok()?;
@@ -105,9 +108,15 @@ mod tests {
     #[test]
     fn manifest_format_matches_golden_file() {
         let totals = [(PartitionId { prefix: 1, depth: 4 }, Leaf { count: 2, sum: 3 })].into();
-        let manifest = Manifest { store_id: [9; 16], sequence: 7, first_segment: 2, engine: 1, totals };
+        let manifest = Manifest {
+            store_id: [9; 16],
+            sequence: 7,
+            replay_from: Position { segment: 2, offset: 44 },
+            engine: 1,
+            totals,
+        };
         let hex: String = manifest.encode().iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(hex, include_str!("../tests/golden/manifest-3.hex").trim());
+        assert_eq!(hex, include_str!("../tests/golden/manifest-4.hex").trim());
         let bytes = Bytes::from(manifest.encode());
         assert_eq!(Manifest::decode(&bytes), Some(manifest));
         assert!((0..bytes.len()).all(|end| Manifest::decode(&bytes.slice(..end)).is_none()));

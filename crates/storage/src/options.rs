@@ -25,9 +25,9 @@ pub struct Options {
     /// Merkle leaves stay keyed by the initial partitions. If no leaf is stored, the depth cannot be derived
     /// from the store.
     pub initial_depth: Option<u8>,
-    /// Whether other nodes have replicas of the data. If not, the files of a corrupt engine or log are kept
-    /// in quarantine.
-    pub is_replicated: bool,
+    /// A function that returns `true` if the node metadata record with this name is still useful when it may be out of
+    /// date. After a loss of metadata, all other records are deleted.
+    pub tolerates_loss: fn(&[u8]) -> bool,
     /// A function that returns `true` if a stored object is intact. It is called only after corruption was
     /// detected.
     pub validate_object: fn(&Bytes) -> bool,
@@ -37,6 +37,8 @@ pub struct Options {
     pub checkpoint_bytes: u64,
     /// The object buffer size above which commits wait for a checkpoint.
     pub buffer_bytes: u64,
+    /// The size of the engine's cache in bytes.
+    pub cache_bytes: u64,
     /// The maximum time between checkpoints, if there are changes to write.
     pub checkpoint_interval: Duration,
     /// The size at which the log starts a new segment.
@@ -45,7 +47,6 @@ pub struct Options {
     ///
     /// Below this amount, the caller should accept no additional data, below three quarters of it only
     /// deletes, and below half of it no writes at all ([`Store::disk_pressure`](crate::Store::disk_pressure)).
-    /// Below an eighth, batches are not committed.
     pub min_free_bytes: u64,
     /// The number of bytes by which the storage engine's files may exceed three times the size of the stored
     /// objects before the engine is defragmented.
@@ -63,10 +64,11 @@ impl Options {
             engine: engine.into(),
             leaf_bits,
             initial_depth: None,
-            is_replicated: false,
+            tolerates_loss: |_| false,
             validate_object: |_| true,
             checkpoint_bytes: 32 << 20,
             buffer_bytes: 128 << 20,
+            cache_bytes: 64 << 20,
             checkpoint_interval: Duration::from_secs(60),
             segment_bytes: 32 << 20,
             min_free_bytes: 64 << 20,
@@ -83,7 +85,10 @@ impl Options {
     #[must_use]
     pub fn fit_to_disk(self, path: &Path) -> Self {
         let size = gramme_log::raw::disk_space(path).map(|(_, size)| size).filter(|size| *size > 0);
-        let Some(size) = size else { return self };
+        size.map_or(self, |size| self.fit_to_size(size))
+    }
+
+    pub(crate) fn fit_to_size(self, size: u64) -> Self {
         Self {
             checkpoint_bytes: self.checkpoint_bytes.min(size / 64),
             buffer_bytes: self.buffer_bytes.min(size / 32),
@@ -92,10 +97,5 @@ impl Options {
             defrag_slack_bytes: self.defrag_slack_bytes.min(size / 16),
             ..self
         }
-    }
-
-    /// Returns the free disk space below which no batches are committed.
-    pub(crate) const fn write_stop_bytes(&self) -> u64 {
-        self.min_free_bytes / 8
     }
 }

@@ -1,8 +1,7 @@
 //! Startup recovery: opens the engine, replays the log, and checks that they are consistent.
 //!
-//! If a corruption marker exists, the whole store is read, corrupt rows are dropped, and the losses are
-//! recorded in the marker. Otherwise corruption is an error, and the caller writes the marker
-//! (`corruption_marker.rs`).
+//! If that finds corruption, or a corruption marker exists, the whole store is read, corrupt rows are dropped, and the
+//! losses are recorded in the marker (`corruption_marker.rs`). An I/O error never starts or extends a repair.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -10,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_base::NewerFormatError;
-use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, scan_prefix};
+use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, Fault, scan_prefix};
 use gramme_log::raw::{self as log, LogWriter};
 use gramme_ring::PartitionId;
 
@@ -23,7 +22,7 @@ use crate::error::OpenError;
 use crate::manifest::Manifest;
 use crate::options::Options;
 use crate::rows;
-use crate::salvage::{open_engine, salvage};
+use crate::salvage::EngineFiles;
 use crate::verify::{Corruption, VerifyReport, sum_leaves, verify};
 
 pub(crate) struct RecoveredStore {
@@ -33,21 +32,80 @@ pub(crate) struct RecoveredStore {
     pub(crate) buffer: Buffer,
     pub(crate) log: LogWriter,
     pub(crate) verification: VerifyReport,
-    /// The node metadata records. Empty if they were lost.
+    /// The node metadata records. After a loss, only those that tolerate it.
     pub(crate) meta: BTreeMap<Bytes, Bytes>,
     pub(crate) lost_metadata: bool,
+    pub(crate) repair: Repair,
+}
+
+/// What opening the store did about corruption.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Repair {
+    NotNeeded,
+    /// All rows were verified, and the marker lists the losses.
+    Done,
+    /// The store runs with its damage, as it did before. The next attempt needs this much free space.
+    Postponed {
+        bytes: u64,
+    },
 }
 
 impl RecoveredStore {
-    pub(crate) fn read(directory: &Directory, options: &Options) -> Result<Self, OpenError> {
-        let identity = directory.read_identity(options.supported_version)?;
-        let mut marker = directory.read_corruption_marker().filter(|_| identity.engine != EngineKind::Memory);
+    /// Reads the store, and repairs it if that is needed and possible.
+    pub(crate) fn open(directory: &Directory, options: &Options) -> Result<Self, OpenError> {
+        let (identity, path) = (directory.read_identity(options.supported_version)?, directory.path());
+        directory.draw_on_reserve_if_full();
+        // Files are deleted on the word of the manifest, and the last run may have ended before that was durable.
+        log::sync_directory(path).map_err(OpenError::io(path))?;
+        let read = |marker| Self::read(directory, options, identity, marker);
+        let read_marker = || directory.read_corruption_marker().map_err(OpenError::io(path));
+        // The memory engine's data is only in the log, so it cannot be salvaged.
+        if identity.engine == EngineKind::Memory {
+            return read(None);
+        }
+        let Some(marker) = read_marker()? else {
+            return read(None).or_else(|error| {
+                if error.fault() != Fault::Corrupt {
+                    return Err(error);
+                }
+                tracing::error!(%error, "the store is corrupt; verifying all rows");
+                let needs_rebuild = matches!(error, OpenError::Engine(_));
+                read(Some(CorruptionMarker { needs_rebuild, ..CorruptionMarker::new(&error.to_string()) }))
+            });
+        };
+        read(Some(marker)).or_else(|error| {
+            let bytes = match (&error, error.fault()) {
+                (OpenError::NoSpaceToRepair { bytes, .. }, _) => *bytes,
+                // The estimate was too low.
+                (_, Fault::NoSpace) => {
+                    directory.disk_space().map_or(0, |(free, _)| free) + options.buffer_bytes
+                }
+                (_, Fault::Device) => 0,
+                (_, Fault::Corrupt | Fault::Other) => return Err(error),
+            };
+            if read_marker()?.is_some_and(|marker| marker.has_losses()) {
+                return Err(error);
+            }
+            tracing::error!(%error, "repair postponed; reads of the damaged rows fail");
+            read(None)
+                .map(|recovered| Self { repair: Repair::Postponed { bytes }, ..recovered })
+                .or(Err(error))
+        })
+    }
+
+    /// Reads the store. With a `marker`, repairs it. Without one, corruption is an error.
+    fn read(
+        directory: &Directory,
+        options: &Options,
+        identity: Identity,
+        mut marker: Option<CorruptionMarker>,
+    ) -> Result<Self, OpenError> {
         let mut manifest = Manifest::read(&directory.manifest())?;
         let engine = open(directory, options, &identity, &mut manifest, &mut marker)?;
         let mut buffer = Buffer::default();
         let corrupt = load_partitions(engine.as_ref(), &manifest, &mut buffer)?;
         buffer.sequence = manifest.sequence;
-        let (log, rewritten) = replay(directory, options, &manifest, &mut buffer, &mut marker)?;
+        let (log, rewritten) = replay(directory, &manifest, &mut buffer, &mut marker)?;
         let mut verification = match engine.verifies_checksums() && marker.is_none() {
             true => sum_leaves(engine.as_ref(), &buffer, options.leaf_bits)?,
             false => verify(engine.as_ref(), &mut buffer, options, marker.is_some())?,
@@ -55,20 +113,13 @@ impl RecoveredStore {
         for partition in corrupt.difference(&rewritten) {
             verification.corrupt_partitions.entry(*partition).or_insert(Corruption::Record);
         }
-        let meta = load_meta(engine.as_ref(), &buffer)?;
-        let (engine, lost_metadata) = ((manifest.engine, engine), meta.is_none());
-        let recovered = Self {
-            identity,
-            engine,
-            buffer,
-            log,
-            verification,
-            meta: meta.unwrap_or_default(),
-            lost_metadata,
-        };
+        let mut meta = BTreeMap::new();
+        let lost_metadata = !load_meta(engine.as_ref(), &buffer, &mut meta)?;
+        let (engine, repair) = ((manifest.engine, engine), Repair::NotNeeded);
+        let recovered = Self { identity, engine, buffer, log, verification, meta, lost_metadata, repair };
         match marker {
             None => recovered.reject_corruption(directory.path()),
-            Some(marker) => recovered.record_corruption(directory, marker),
+            Some(marker) => recovered.record_corruption(directory, options, marker),
         }
     }
 
@@ -91,6 +142,7 @@ impl RecoveredStore {
     fn record_corruption(
         mut self,
         directory: &Directory,
+        options: &Options,
         mut marker: CorruptionMarker,
     ) -> Result<Self, OpenError> {
         let path = directory.path();
@@ -105,23 +157,24 @@ impl RecoveredStore {
         marker.partitions.extend(self.verification.corrupt_partitions.keys());
         marker.lost_metadata |= self.lost_metadata;
         directory.write_corruption_marker(&marker).map_err(OpenError::io(path))?;
-        self.lost_metadata = marker.lost_metadata;
+        (self.lost_metadata, self.repair) = (marker.lost_metadata, Repair::Done);
         if self.lost_metadata {
-            self.clear_meta()?;
+            self.retain_meta(options.tolerates_loss)?;
         }
         self.verification.corrupt_partitions.keys().for_each(|partition| self.buffer.mark_dirty(*partition));
         Ok(self)
     }
 
-    /// Deletes all node metadata records. An incomplete set could describe a state that never existed.
-    fn clear_meta(&mut self) -> Result<(), EngineError> {
-        let engine = self.engine.1.as_ref();
-        let mut rows = Vec::new();
-        scan_prefix(engine, &rows::meta_prefix(), &mut |key, _| rows.push(EngineOp::Remove(key.to_vec())))?;
-        engine.apply(rows)?;
-        self.buffer.clear_meta();
-        self.meta.clear();
-        Ok(())
+    /// Deletes the node metadata records that are corrupt or that `keep` rejects. An incomplete set of them could describe
+    /// a state that never existed.
+    fn retain_meta(&mut self, keep: fn(&[u8]) -> bool) -> Result<(), EngineError> {
+        self.buffer.retain_meta(keep);
+        self.meta.retain(|name, _| keep(name));
+        let (engine, mut rows) = (self.engine.1.as_ref(), Vec::new());
+        scan_prefix(engine, &rows::meta_prefix(), &mut |key, _| {
+            rows.extend((!self.meta.contains_key(&key[1..])).then(|| EngineOp::Remove(key.to_vec())));
+        })?;
+        engine.apply(rows)
     }
 }
 
@@ -140,13 +193,10 @@ fn open(
     if manifest.store_id != identity.id {
         return Err(OpenError::corrupt(directory.manifest(), "the manifest belongs to another store"));
     }
-    if directory.is_nearly_full(options.min_free_bytes) {
-        // Opening the engine may need some space.
-        directory.release_reserve();
-    }
+    let mut files = EngineFiles { directory, manifest, kind, cache_bytes: options.cache_bytes };
     let engine = match marker {
-        Some(marker) => salvage(directory, manifest, kind, options.is_replicated, marker)?,
-        None => open_engine(directory, manifest, kind)?,
+        Some(marker) => files.salvage(marker)?,
+        None => files.open()?,
     };
     // Delete these only after the check above, so that nothing is deleted from a directory that was assembled by hand.
     directory.remove_other_engines(manifest.engine);
@@ -157,35 +207,40 @@ fn open(
 /// partitions whose record the log replaced or removed.
 fn replay(
     directory: &Directory,
-    options: &Options,
     manifest: &Manifest,
     buffer: &mut Buffer,
     marker: &mut Option<CorruptionMarker>,
 ) -> Result<(LogWriter, BTreeSet<PartitionId>), OpenError> {
     let path = directory.log();
     let mut rewritten = BTreeSet::new();
-    let replay = |frame: log::Frame| {
+    let mut apply = |buffer: &mut Buffer, frame: &log::Frame| {
         let batch = WriteBatch::decode(&frame.batch, buffer).map_err(|_| {
-            gramme_log::OpenError::corrupt(directory.log(), "a batch is malformed or refers to a missing row")
+            gramme_log::OpenError::corrupt(&path, "a batch is malformed or refers to a missing row")
         })?;
         rewritten.extend(batch.ops.iter().filter_map(replaced_partition_record));
         buffer.apply(frame.sequence, batch);
         Ok(())
     };
-    let recovered_log =
-        log::recover(&path, manifest.store_id, manifest.first_segment, manifest.sequence, replay);
-    let writer = match (recovered_log.map_err(OpenError::from), marker) {
-        (Err(error), Some(marker)) if error.is_corruption() => {
-            tracing::error!(%error, "the commit log is corrupt; its tail is lost");
-            if !options.is_replicated {
-                directory.quarantine_log(&path).map_err(OpenError::io(&path))?;
+    let Manifest { store_id, replay_from, sequence, .. } = *manifest;
+    let writer =
+        match (log::recover(&path, store_id, replay_from, sequence, |frame| apply(buffer, &frame)), marker) {
+            // A directory that is missing as a whole may be on a disk that is not mounted.
+            (Err(error @ gramme_log::OpenError::Corrupt { .. }), Some(marker)) if path.is_dir() => {
+                tracing::error!(%error, "the commit log is corrupt; replaying its intact batches");
+                // A later batch can record that a partition has the versions of a lost one.
+                marker.lose_everything();
+                let prepared = directory
+                    .quarantine([path.clone()])
+                    .and_then(|()| directory.write_corruption_marker(marker));
+                prepared.map_err(OpenError::io(directory.path()))?;
+                log::salvage(&path, store_id, replay_from, buffer.sequence, |frame| {
+                    // A batch that refers to a lost row is lost too.
+                    let _ = apply(buffer, &frame);
+                    buffer.sequence = frame.sequence;
+                })?
             }
-            marker.lost_metadata = true;
-            directory.write_corruption_marker(marker).map_err(OpenError::io(directory.path()))?;
-            log::resume_after_corruption(&path, manifest.store_id, buffer.sequence)?
-        }
-        (recovered_log, _) => recovered_log?.writer,
-    };
+            (recovered_log, _) => recovered_log?.writer,
+        };
     Ok((writer, rewritten))
 }
 
@@ -244,10 +299,13 @@ fn replaced_partition_record(op: &BatchOp) -> Option<PartitionId> {
     }
 }
 
-/// Loads the node metadata records. Returns `None` if any record is corrupt.
-fn load_meta(engine: &dyn Engine, buffer: &Buffer) -> Result<Option<BTreeMap<Bytes, Bytes>>, EngineError> {
+/// Adds the intact node metadata records to `meta`. Returns `false` if any record is corrupt.
+fn load_meta(
+    engine: &dyn Engine,
+    buffer: &Buffer,
+    meta: &mut BTreeMap<Bytes, Bytes>,
+) -> Result<bool, EngineError> {
     let prefix = rows::meta_prefix();
-    let mut meta = BTreeMap::new();
     let mut is_corrupt = false;
     scan_prefix(engine, &prefix, &mut |name, checksummed| match rows::verify_checksum(name, &checksummed) {
         Ok(value) => drop(meta.insert(Bytes::copy_from_slice(&name[1..]), value)),
@@ -256,5 +314,5 @@ fn load_meta(engine: &dyn Engine, buffer: &Buffer) -> Result<Option<BTreeMap<Byt
     for memtable in buffer.memtables() {
         meta.extend(memtable.meta.iter().map(|(name, value)| (name.clone(), value.clone())));
     }
-    Ok(Some(meta).filter(|_| !is_corrupt))
+    Ok(!is_corrupt)
 }

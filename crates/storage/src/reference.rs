@@ -9,8 +9,8 @@
 //! still in the active memtable, both when the reference is written and when it is replayed, so neither needs
 //! extra memory. The committer freezes the buffer itself, and encodes again any batches that are then waiting.
 //!
-//! A reference includes a checksum of the whole row. If it cannot be resolved, the log is corrupt from that
-//! batch on. The checksum is not a CRC-32, because an encoded object ends with its own CRC-32, which gives
+//! A reference includes a checksum of the whole row. If it cannot be resolved, that batch is
+//! corrupt. The checksum is not a CRC-32, because an encoded object ends with its own CRC-32, which gives
 //! all valid objects the same one.
 
 use std::ops::Range;

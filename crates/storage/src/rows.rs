@@ -101,13 +101,6 @@ pub(crate) fn hint_prefix() -> [u8; 1] {
     [TAG_HINT]
 }
 
-/// Returns the key hash embedded in a data row's storage engine key, or `fallback` if the key sorts after all
-/// data rows.
-pub(crate) fn data_hash(key: &[u8], fallback: u64) -> u64 {
-    let is_data = key.first().is_none_or(|first| *first <= TAG_DATA);
-    if is_data { hash_of(key).unwrap_or(0) } else { fallback }
-}
-
 /// Returns the key hash that is embedded in an object's storage engine key. The object's chunks use the same
 /// hash.
 fn hash_of(key: &[u8]) -> Option<u64> {

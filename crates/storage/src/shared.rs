@@ -2,10 +2,10 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 
-use gramme_engine::{Engine, EngineError};
+use gramme_engine::{Engine, EngineError, Fault, Usage};
 
 use crate::buffer::Buffer;
 use crate::corruption_marker::CorruptionMarker;
@@ -13,11 +13,28 @@ use crate::directory::Directory;
 use crate::error::CommitError;
 use crate::events::{CommitEvent, Hooks};
 use crate::options::Options;
-use crate::stats::Counters;
+use crate::space::{Sizes, SpacePolicy};
+use crate::stats::{Counters, add};
+
+/// The interval at which the store's threads check the free disk space, which other processes also change.
+pub(crate) const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The measurements that the checkpointer and the compactor contribute to [`Sizes`], which documents them.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Space {
+    pub(crate) engine: Usage,
+    pub(crate) unfinished: u64,
+    pub(crate) garbage: u64,
+    /// The size of the stored objects at the last checkpoint, if there was one since the store was opened.
+    pub(crate) checkpointed: Option<u64>,
+    pub(crate) has_checkpoint_failed: bool,
+    pub(crate) is_compaction_paused: bool,
+}
 
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) options: Options,
+    pub(crate) policy: SpacePolicy,
     pub(crate) store_id: [u8; 16],
     /// The store's current storage engine instance and the number of its directory. A defragmentation
     /// replaces both.
@@ -36,18 +53,19 @@ pub(crate) struct Shared {
     /// The time at which the store was fully verified on opening, if an earlier sign of corruption required
     /// that.
     pub(crate) verified_at: Option<Instant>,
-    /// Whether corruption has been detected since the store was opened.
-    is_corrupt: AtomicBool,
+    /// The free disk space that a repair needs, in bytes, if the store is corrupt. The lock also guards the marker file.
+    repair_bytes: Mutex<Option<u64>>,
+    /// The sequence number of the batch whose checkpoint makes the corruption marker obsolete, or `u64::MAX`.
+    pub(crate) losses_recorded_at: AtomicU64,
     has_engine_failed: AtomicBool,
     /// The start time of the checkpointer's current engine call, if one is in progress.
     engine_call_started_at: Mutex<Option<Instant>>,
-    /// Whether checkpoints are suspended for lack of disk space.
-    pub(crate) checkpoints_suspended: AtomicBool,
-    /// The free disk space that is needed to keep compacting overwritten rows, in bytes. It excludes the rows
-    /// in the buffer, which can grow quickly while the checkpointer is busy.
-    pub(crate) compaction_reserve: AtomicU64,
-    /// The disk space that the engine's next compaction may need.
-    pub(crate) merge_bytes: AtomicU64,
+    space: Mutex<Space>,
+    /// Whether the last write to the log failed for lack of space.
+    pub(crate) is_log_full: AtomicBool,
+    /// The engine that a defragmentation is filling, which needs compactions too.
+    defrag_target: Mutex<Option<Weak<dyn Engine>>>,
+    pub(crate) is_stopping: AtomicBool,
     /// The locked store directory. This must be the last field, because the lock must outlive the engine,
     /// which writes when it is dropped.
     pub(crate) directory: Directory,
@@ -63,7 +81,8 @@ impl Shared {
         hooks: Hooks,
     ) -> Self {
         Self {
-            verified_at: directory.read_corruption_marker().map(|_| Instant::now()),
+            verified_at: None,
+            policy: SpacePolicy::new(&options),
             options,
             store_id,
             engine: RwLock::new(engine),
@@ -74,12 +93,15 @@ impl Shared {
             replay_bytes_left: AtomicU64::new(0),
             stored_bytes: AtomicU64::new(u64::MAX),
             failed: AtomicBool::new(false),
-            is_corrupt: AtomicBool::new(false),
+            repair_bytes: Mutex::new(None),
+            losses_recorded_at: AtomicU64::new(u64::MAX),
             has_engine_failed: AtomicBool::new(false),
             engine_call_started_at: Mutex::new(None),
-            checkpoints_suspended: AtomicBool::new(false),
-            compaction_reserve: AtomicU64::new(0),
-            merge_bytes: AtomicU64::new(0),
+            // Any part of the engine may be garbage.
+            space: Mutex::new(Space { garbage: SpacePolicy::UNLIMITED, ..Space::default() }),
+            is_log_full: AtomicBool::new(false),
+            defrag_target: Mutex::new(None),
+            is_stopping: AtomicBool::new(false),
             directory,
         }
     }
@@ -103,6 +125,66 @@ impl Shared {
         std::mem::replace(&mut *self.engine.write().unwrap_or_else(PoisonError::into_inner), (number, engine))
     }
 
+    pub(crate) fn defrag_target(&self) -> MutexGuard<'_, Option<Weak<dyn Engine>>> {
+        self.defrag_target.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn space(&self) -> MutexGuard<'_, Space> {
+        self.space.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the size of the stored objects, if the caller has reported it.
+    pub(crate) fn known_stored_bytes(&self) -> Option<u64> {
+        Some(self.stored_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes < SpacePolicy::UNLIMITED)
+    }
+
+    /// Returns the input of the space policy. Does not wait for the engine.
+    pub(crate) fn sizes(&self) -> Sizes {
+        let Space {
+            engine: usage,
+            unfinished,
+            garbage,
+            checkpointed,
+            has_checkpoint_failed,
+            is_compaction_paused,
+        } = *self.space();
+        let (engine, buffered) = (self.engine(), self.buffer().bytes());
+        let log = self.replay_bytes.load(Ordering::Relaxed);
+        let (checkpoint, log) = match (engine.is_persistent(), engine.verifies_checksums()) {
+            (false, _) => (0, 0),
+            (true, true) => (buffered + buffered / 8, log),
+            // An engine that does not ingest tables rewrites the pages around the rows.
+            (true, false) => (2 * buffered, log),
+        };
+        let stored = self.known_stored_bytes().unwrap_or(u64::MAX);
+        Sizes {
+            // If the free space is unknown, assume that there is enough until a write fails.
+            free: self.directory.disk_space().map_or(u64::MAX, |(free, _)| free).min(SpacePolicy::UNLIMITED),
+            unfinished,
+            buffered,
+            checkpoint,
+            log,
+            deleted: checkpointed.unwrap_or(usage.bytes).saturating_sub(stored),
+            garbage,
+            engine: usage,
+            has_checkpoint_failed,
+            is_compaction_paused,
+        }
+    }
+
+    /// Records the engine's use of disk space.
+    pub(crate) fn measure_engine(&self) -> Result<(), EngineError> {
+        let live_bytes = self.space().checkpointed.map_or(u64::MAX, |stored| stored + stored / 8);
+        let usage = self.engine().usage(live_bytes)?;
+        self.space().engine = usage;
+        Ok(())
+    }
+
+    pub(crate) fn adjust_reserve(&self) {
+        let full = self.directory.full_reserve_bytes();
+        self.directory.resize_reserve(|current| self.policy.reserve(&self.sizes(), current, full));
+    }
+
     /// Returns `true` if the buffer or the log has grown enough for a checkpoint. Overwrites grow the log but
     /// not the buffer. Rows that are logged as references barely grow either, but replay rebuilds each of them.
     pub(crate) fn is_checkpoint_due(&self) -> bool {
@@ -120,29 +202,53 @@ impl Shared {
         self.failed.load(Ordering::Acquire)
     }
 
-    /// Writes a marker file that flags the store as corrupt, so that all of its data is verified the next
-    /// time it is opened.
-    ///
-    /// If the marker cannot be written, the store is not flagged as corrupt, because the next open would find
-    /// nothing. The write is retried when the corruption is encountered again.
-    pub(crate) fn mark_corrupt(&self, error: &dyn fmt::Display, needs_rebuild: bool) {
-        if self.is_corrupt() {
-            return;
-        }
-        tracing::error!(%error, "the store is corrupt");
-        let mut marker = self
-            .directory
-            .read_corruption_marker()
-            .unwrap_or_else(|| CorruptionMarker::new(&error.to_string()));
-        marker.needs_rebuild |= needs_rebuild;
-        match self.directory.write_corruption_marker(&marker) {
-            Ok(()) => self.is_corrupt.store(true, Ordering::Release),
-            Err(error) => tracing::error!(%error, "cannot write the corruption marker"),
+    /// Records what an engine error suggests about the files.
+    pub(crate) fn record_engine_error(&self, error: &EngineError) {
+        match error.fault {
+            Fault::Corrupt => self.mark_corrupt(error, true),
+            Fault::Device => add(&self.counters.disk_errors, 1),
+            Fault::NoSpace | Fault::Other => {}
         }
     }
 
-    pub(crate) fn is_corrupt(&self) -> bool {
-        self.is_corrupt.load(Ordering::Acquire)
+    /// Flags the store as corrupt, and writes the marker file that makes the next open verify and repair it.
+    pub(crate) fn mark_corrupt(&self, error: &dyn fmt::Display, needs_rebuild: bool) {
+        let mut repair_bytes = self.repair_bytes();
+        if repair_bytes.is_some() {
+            return;
+        }
+        tracing::error!(%error, "the store is corrupt");
+        // A read that stops before an unreadable block looks like a truncated file.
+        add(&self.counters.disk_errors, 1);
+        *repair_bytes = Some(crate::salvage::space_for_copy(match self.engine().verifies_checksums() {
+            true => self.space().engine.table_bytes,
+            false => self.counters.engine_bytes.load(Ordering::Relaxed),
+        }));
+        let written = self.directory.read_corruption_marker().and_then(|marker| {
+            let mut marker = marker.unwrap_or_else(|| CorruptionMarker::new(&error.to_string()));
+            marker.needs_rebuild |= needs_rebuild;
+            self.directory.write_corruption_marker(&marker)
+        });
+        if let Err(error) = written {
+            tracing::error!(%error, "cannot write the corruption marker; the repair waits until the damage is found again");
+        }
+    }
+
+    /// Deletes the corruption marker if a checkpoint through batch `sequence` has recorded all known losses.
+    pub(crate) fn clear_obsolete_marker(&self, sequence: u64) {
+        let repair_bytes = self.repair_bytes();
+        if sequence >= self.losses_recorded_at.load(Ordering::Acquire) {
+            self.losses_recorded_at.store(u64::MAX, Ordering::Release);
+            if repair_bytes.is_none()
+                && let Err(error) = self.directory.clear_corruption_marker()
+            {
+                tracing::warn!(%error, "cannot delete the corruption marker; the store will be verified again at the next restart");
+            }
+        }
+    }
+
+    pub(crate) fn repair_bytes(&self) -> MutexGuard<'_, Option<u64>> {
+        self.repair_bytes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs an engine call on the checkpointer's thread and records its start time, so that a hung call can
@@ -166,8 +272,18 @@ impl Shared {
 
     /// Records that the engine has failed, possibly permanently. The log has all data, so reopening the store
     /// recovers.
-    pub(crate) fn mark_engine_failed(&self) {
+    pub(crate) fn fail_engine(&self, error: &EngineError) {
+        tracing::error!(%error, "checkpoint failed; all data is in the log, but the store must be reopened");
+        self.record_engine_error(error);
         self.has_engine_failed.store(true, Ordering::Release);
+        self.fail(CommitError::Fatal);
+    }
+
+    /// Makes the store reject all further batches, and tells the caller.
+    pub(crate) fn fail(&self, error: CommitError) {
+        self.set_failed();
+        let through = self.buffer().sequence;
+        (self.hooks.on_commit)(CommitEvent::Failed { from: through + 1, through, error });
     }
 
     pub(crate) fn has_engine_failed(&self) -> bool {
@@ -188,10 +304,7 @@ pub(crate) struct PanicGuard(pub(crate) Arc<Shared>);
 impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.set_failed();
-            let through = self.0.buffer().sequence;
-            let failed = CommitEvent::Failed { from: through + 1, through, error: CommitError::Panicked };
-            (self.0.hooks.on_commit)(failed);
+            self.0.fail(CommitError::Panicked);
         }
     }
 }

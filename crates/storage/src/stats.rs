@@ -20,6 +20,12 @@ gramme_base::stats! {
             checkpoint_rows,
             /// Defragmentations that completed. Each one copies all rows to a new storage engine instance.
             engine_defrags,
+            /// Compactions of the storage engine that completed.
+            engine_compactions,
+            /// Passes over the engine's tables that dropped overwritten and deleted rows because disk space was short.
+            engine_reclaims,
+            /// Failed reads and compactions that made the node check whether its files are readable.
+            disk_errors,
         }
         gauges {
             /// Size of the object buffer, which holds writes until a checkpoint stores them in the engine.
@@ -48,6 +54,9 @@ pub(crate) struct Counters {
     pub(crate) checkpoint_rows: AtomicU64,
     pub(crate) engine_bytes: AtomicU64,
     pub(crate) defrags: AtomicU64,
+    pub(crate) compactions: AtomicU64,
+    pub(crate) reclaims: AtomicU64,
+    pub(crate) disk_errors: AtomicU64,
 }
 
 pub(crate) fn add(counter: &AtomicU64, amount: u64) {

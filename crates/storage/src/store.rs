@@ -6,12 +6,11 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use gramme_base::{ClusterVersion, NewerFormatError};
-use gramme_engine::EngineKind;
-use gramme_log::raw::{LogWriter, create_private_dir};
+use gramme_log::raw::{LogWriter, Position, create_private_dir};
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
 
@@ -19,17 +18,17 @@ use crate::batch::{RowKey, WriteBatch};
 use crate::buffer::{Buffer, BufferLookup};
 use crate::checkpoint::{CheckpointRequest, Checkpointer};
 use crate::committer::{Committer, CommitterCommand};
-use crate::corruption_marker::CorruptionMarker;
+use crate::compactor::Compactor;
 use crate::directory::{Directory, Identity};
 use crate::error::{OpenError, ReadError};
 use crate::events::{DiskPressure, Hooks};
 use crate::manifest::Manifest;
 use crate::options::Options;
-use crate::recovery::RecoveredStore;
+use crate::recovery::{RecoveredStore, Repair};
 use crate::rows;
 use crate::scan::{self, Page};
 use crate::shared::{PanicGuard, Shared};
-use crate::stats::{Stats, read};
+use crate::stats::{Stats, add, read};
 use crate::verify::Corruption;
 use crate::versions;
 
@@ -119,29 +118,7 @@ impl Store {
             Ok(_) => return Err(OpenError::Exists(path.to_owned())),
             Err(error) => return Err(error),
         }
-        for part in [directory.log(), directory.engine(0)] {
-            create_private_dir(&part).map_err(OpenError::io(&part))?;
-        }
-        // Remove the remains of an interrupted creation. They contain no data, because the identity is written last.
-        for part in [directory.log(), directory.engine(0)] {
-            std::fs::remove_dir_all(&part).map_err(OpenError::io(&part))?;
-            create_private_dir(&part).map_err(OpenError::io(&part))?;
-        }
-        let log = directory.log();
-        LogWriter::create(&log, id, 1, 0).map_err(OpenError::io(&log))?;
-        let kind = options.engine.unwrap_or_default();
-        kind.open(&directory.engine(0))?.sync()?;
-        let manifest =
-            Manifest { store_id: id, sequence: 0, first_segment: 1, engine: 0, totals: BTreeMap::new() };
-        manifest.write(&directory.manifest()).map_err(OpenError::io(directory.manifest()))?;
-        directory.create_reserve();
-        // Sync the parent directory too. Otherwise the whole store could disappear after a power loss.
-        if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-            gramme_log::raw::sync_directory(parent).map_err(OpenError::io(parent))?;
-        }
-        let identity =
-            Identity { version: ClusterVersion::FIRST, id, leaf_bits: options.leaf_bits, engine: kind };
-        directory.write_identity(&identity).map_err(OpenError::io(path))
+        initialize(&directory, id, options)
     }
 
     /// Checks that the store in `path`, if there is one, does not record a version above `supported`.
@@ -164,9 +141,6 @@ impl Store {
     ///
     /// Returns [`OpenError::Locked`], [`OpenError::Missing`] or an I/O error.
     pub fn check_unused(path: &Path) -> Result<(), OpenError> {
-        if !path.is_dir() {
-            return Err(OpenError::Missing(path.to_owned()));
-        }
         Directory::lock(path).map(drop)
     }
 
@@ -177,45 +151,35 @@ impl Store {
     ///
     /// A corrupt store opens with its readable data, and the result reports what is missing. Call
     /// [`Store::clear_corruption_marker`] after recording the losses. Until then, every open reports the same
-    /// corruption.
+    /// corruption. If the repair lacks space or meets a read error, the store opens unrepaired if it can; see
+    /// [`Store::repair_shortfall`].
     ///
     /// # Errors
     ///
     /// Returns [`OpenError`] if the store is in use, does not exist, needs a newer version, or is too corrupt
-    /// to salvage.
+    /// to salvage, or if an I/O operation fails. Nothing is discarded because of an I/O error; see
+    /// [`UnreadableFile`](crate::UnreadableFile).
     pub fn open(path: &Path, options: Options, hooks: Hooks) -> Result<OpenedStore, OpenError> {
-        if !path.is_dir() {
-            return Err(OpenError::Missing(path.to_owned()));
-        }
-        create_private_dir(path).map_err(OpenError::io(path))?;
         let directory = Directory::lock(path)?;
+        create_private_dir(path).map_err(OpenError::io(path))?;
         versions::check_all(path, options.supported_version)?;
-        let recovered = match RecoveredStore::read(&directory, &options) {
-            // The memory engine's data is only in the log, so it cannot be salvaged.
-            Err(error)
-                if error.is_corruption()
-                    && directory.read_corruption_marker().is_none()
-                    && directory.read_identity(options.supported_version)?.engine != EngineKind::Memory =>
-            {
-                tracing::error!(%error, "the store is corrupt; verifying all rows");
-                let needs_rebuild = matches!(error, OpenError::Engine(_));
-                let marker = CorruptionMarker { needs_rebuild, ..CorruptionMarker::new(&error.to_string()) };
-                directory.write_corruption_marker(&marker).map_err(OpenError::io(path))?;
-                RecoveredStore::read(&directory, &options)?
-            }
-            recovered => recovered?,
-        };
-        if !directory.is_nearly_full(options.min_free_bytes) {
-            directory.create_reserve();
-        }
-        let RecoveredStore { identity, engine, buffer, log, verification, meta, lost_metadata } = recovered;
+        let RecoveredStore { identity, engine, buffer, log, verification, meta, lost_metadata, repair } =
+            RecoveredStore::open(&directory, &options)?;
         let mut partitions = partition_rows(&buffer);
         for ((partition, number), leaf) in verification.leaves {
             partitions.entry(partition).or_default().leaves.insert(number, leaf);
         }
         let last_sequence = buffer.sequence;
-        let store =
-            Store::start(Shared::new(directory, options, identity.id, engine, buffer, hooks), identity, log)?;
+        let mut shared = Shared::new(directory, options, identity.id, engine, buffer, hooks);
+        match repair {
+            Repair::NotNeeded => {}
+            Repair::Done => shared.verified_at = Some(Instant::now()),
+            Repair::Postponed { bytes } => {
+                *shared.repair_bytes() = Some(bytes);
+                add(&shared.counters.disk_errors, 1);
+            }
+        }
+        let store = Store::start(shared, identity, log)?;
         Ok(OpenedStore {
             store,
             last_sequence,
@@ -235,21 +199,25 @@ impl Store {
         let (commands, command_queue) = mpsc::channel();
         let (checkpoints, checkpoint_queue) = mpsc::channel();
         let committer = Committer::new(Arc::clone(&shared), identity, log, checkpoints.clone());
-        let checkpointer = Checkpointer::new(Arc::clone(&shared), commands.clone());
+        shared.measure_engine()?;
+        shared.adjust_reserve();
         let spawn = |name: &str, run: Box<dyn FnOnce() + Send>| {
+            let guard = PanicGuard(Arc::clone(&shared));
+            let run = move || {
+                let _guard = guard;
+                run();
+            };
             std::thread::Builder::new().name(name.to_owned()).spawn(run).map_err(OpenError::io(&path))
         };
-        let (commit_guard, checkpoint_guard) =
-            (PanicGuard(Arc::clone(&shared)), PanicGuard(Arc::clone(&shared)));
-        let commit = move || {
-            let _guard = commit_guard;
-            committer.run(&command_queue);
-        };
-        let checkpoint = move || {
-            let _guard = checkpoint_guard;
-            checkpointer.run(&checkpoint_queue);
-        };
-        let threads = vec![spawn("commit", Box::new(commit))?, spawn("checkpoint", Box::new(checkpoint))?];
+        let commit = spawn("commit", Box::new(move || committer.run(&command_queue)))?;
+        let compactor = Compactor::new(Arc::clone(&shared));
+        let compact = spawn("compact", Box::new(move || compactor.run()))?;
+        let checkpointer = Checkpointer::new(Arc::clone(&shared), commands.clone(), compact.thread().clone());
+        let threads = vec![
+            commit,
+            compact,
+            spawn("checkpoint", Box::new(move || checkpointer.run(&checkpoint_queue)))?,
+        ];
         let submissions = Mutex::new(Submissions { next, commands });
         Ok(Self { shared, submissions, checkpoints, threads })
     }
@@ -323,10 +291,10 @@ impl Store {
     /// corruption.
     fn read_with_retry<T>(&self, read: impl Fn() -> Result<T, ReadError>) -> Result<T, ReadError> {
         let result = read().or_else(|error| if error.is_corruption() { read() } else { Err(error) });
-        if let Err(error) = result.as_ref()
-            && error.is_corruption()
-        {
-            self.shared.mark_corrupt(error, matches!(error, ReadError::Engine(_)));
+        match &result {
+            Err(ReadError::Engine(error)) => self.shared.record_engine_error(error),
+            Err(error @ ReadError::Corrupt(_)) => self.shared.mark_corrupt(error, false),
+            Ok(_) | Err(ReadError::NewerFormat) => {}
         }
         result
     }
@@ -350,15 +318,20 @@ impl Store {
     /// Returns the reason that the store must be reopened, or `None` if it need not be.
     #[must_use]
     pub fn reopen_reason(&self) -> Option<ReopenReason> {
-        // Salvaging may need disk space for a copy of all rows.
-        let needed = self.shared.counters.engine_bytes.load(Ordering::Relaxed);
         if self.shared.engine_call_elapsed() > ENGINE_CALL_TIMEOUT || self.shared.has_engine_failed() {
             Some(ReopenReason::EngineFailed)
-        } else if self.shared.is_corrupt() && !self.shared.directory.is_nearly_full(needed) {
+        } else if self.repair_shortfall() == Some(0) {
             Some(ReopenReason::Corrupt)
         } else {
             None
         }
+    }
+
+    /// Returns the disk space that must be freed before the store can be repaired, in bytes, or `None` if it is not corrupt.
+    #[must_use]
+    pub fn repair_shortfall(&self) -> Option<u64> {
+        let needed = (*self.shared.repair_bytes())?;
+        Some(needed.saturating_sub(self.shared.sizes().free))
     }
 
     /// Deletes the marker file that records the store's corruption, after a checkpoint has made all submitted
@@ -370,19 +343,13 @@ impl Store {
         if self.shared.verified_at.is_none() {
             return;
         }
-        self.checkpoint();
         let submitted = self.submissions.lock().unwrap_or_else(PoisonError::into_inner).next - 1;
-        let is_recorded = self.shared.buffer().sequence >= submitted && !self.shared.has_failed();
-        if is_recorded
-            && !self.shared.is_corrupt()
-            && let Err(error) = self.shared.directory.clear_corruption_marker()
-        {
-            tracing::warn!(%error, "cannot delete the corruption marker; the store will be verified again at the next restart");
-        }
+        self.shared.losses_recorded_at.store(submitted, Ordering::Release);
+        self.checkpoint();
     }
 
-    /// Runs a checkpoint now, flushing the buffered writes to the storage engine. Returns when it is complete
-    /// or the store has failed.
+    /// Runs a checkpoint now, flushing the buffered writes to the storage engine. Returns when it is complete,
+    /// has been postponed for lack of space, or has failed.
     pub fn checkpoint(&self) {
         let (done, wait) = mpsc::channel();
         if self.checkpoints.send(CheckpointRequest::Now(done)).is_ok() {
@@ -390,13 +357,14 @@ impl Store {
         }
     }
 
-    /// Commits all submitted batches, writes a checkpoint, and closes the store.
+    /// Commits all submitted batches, writes a checkpoint if it fits, and closes the store.
     pub fn close(mut self) {
         self.checkpoint();
         self.stop();
     }
 
     fn stop(&mut self) {
+        self.shared.is_stopping.store(true, Ordering::Release);
         // Stop the checkpointer first, because it sends requests to the committer.
         let _ = self.checkpoints.send(CheckpointRequest::Stop);
         if let Some(checkpointer) = self.threads.pop() {
@@ -409,6 +377,7 @@ impl Store {
             .commands
             .send(CommitterCommand::Stop);
         for thread in self.threads.drain(..) {
+            thread.thread().unpark();
             let _ = thread.join();
         }
     }
@@ -416,24 +385,10 @@ impl Store {
     /// Returns the current disk pressure, allowing for the disk space that a checkpoint of the buffer needs.
     #[must_use]
     pub fn disk_pressure(&self) -> DiskPressure {
-        let buffered = self.shared.buffer().bytes();
-        let needed = 2 * buffered;
-        let minimum = self.shared.options.min_free_bytes;
-        let is_short_of = |bytes: u64| self.shared.directory.is_nearly_full(bytes.saturating_add(needed));
-        // While checkpoints are suspended, new writes can only accumulate in the buffer.
-        let is_suspended = self.shared.checkpoints_suspended.load(Ordering::Acquire);
-        let limit = self.shared.options.buffer_bytes;
-        if is_short_of(minimum / 2) || is_suspended && buffered > limit {
-            DiskPressure::Full
-        } else if is_short_of(minimum / 4 * 3) || is_suspended && buffered > limit / 2 {
-            DiskPressure::Critical
-        } else if is_suspended
-            || is_short_of(minimum.max(self.shared.compaction_reserve.load(Ordering::Relaxed)))
-        {
-            DiskPressure::Low
-        } else {
-            DiskPressure::Normal
+        if self.shared.is_log_full.load(Ordering::Acquire) {
+            return DiskPressure::Full;
         }
+        self.shared.policy.pressure(&self.shared.sizes())
     }
 
     /// Sets the total size of the stored objects, as measured by the caller.
@@ -470,6 +425,9 @@ impl Store {
             disk_size_bytes: disk_space.1,
             engine_bytes: read(&counters.engine_bytes),
             engine_defrags: read(&counters.defrags),
+            engine_compactions: read(&counters.compactions),
+            engine_reclaims: read(&counters.reclaims),
+            disk_errors: read(&counters.disk_errors),
         }
     }
 }
@@ -478,6 +436,39 @@ impl Drop for Store {
     fn drop(&mut self) {
         self.stop();
     }
+}
+
+/// Writes the files of an empty store.
+pub(crate) fn initialize(directory: &Directory, id: [u8; 16], options: &Options) -> Result<(), OpenError> {
+    let path = directory.path();
+    for part in [directory.log(), directory.engine(0)] {
+        create_private_dir(&part).map_err(OpenError::io(&part))?;
+    }
+    // Remove the remains of an interrupted creation. They contain no data, because the identity is written last.
+    for part in [directory.log(), directory.engine(0)] {
+        std::fs::remove_dir_all(&part).map_err(OpenError::io(&part))?;
+        create_private_dir(&part).map_err(OpenError::io(&part))?;
+    }
+    let log = directory.log();
+    LogWriter::create(&log, id, 1, 0).map_err(OpenError::io(&log))?;
+    let kind = options.engine.unwrap_or_default();
+    kind.open(&directory.engine(0), options.cache_bytes)?.sync()?;
+    let manifest = Manifest {
+        store_id: id,
+        sequence: 0,
+        replay_from: Position { segment: 1, offset: 0 },
+        engine: 0,
+        totals: BTreeMap::new(),
+    };
+    manifest.write(&directory.manifest()).map_err(OpenError::io(directory.manifest()))?;
+
+    // Sync the parent directory too. Otherwise the whole store could disappear after a power loss.
+    if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+        gramme_log::raw::sync_directory(parent).map_err(OpenError::io(parent))?;
+    }
+    let identity =
+        Identity { version: ClusterVersion::FIRST, id, leaf_bits: options.leaf_bits, engine: kind };
+    directory.write_identity(&identity).map_err(OpenError::io(path))
 }
 
 fn partition_rows(buffer: &Buffer) -> BTreeMap<PartitionId, PartitionRow> {
@@ -496,7 +487,7 @@ mod tests {
     use crate::batch::{BatchOp, WriteBatch};
     use crate::events::CommitEvent;
     use crate::rows;
-    use gramme_engine::EngineOp;
+    use gramme_engine::{EngineKind, EngineOp};
 
     const PARTITION: PartitionId = PartitionId { prefix: 1, depth: 2 };
 
@@ -529,7 +520,7 @@ mod tests {
         let path = directory.path().join("data");
         Store::create(&path, [1; 16], &options()).expect("a store");
         commit(&path, BatchOp::Meta { name: "vote".into(), value: "mine".into() }, true);
-        let engine = EngineKind::Sled.open(&path.join("engine")).expect("an engine");
+        let engine = EngineKind::Sled.open(&path.join("engine"), 1 << 20).expect("an engine");
         engine.apply(vec![EngineOp::Put(rows::meta_key(b"vote"), vec![1; 40])]).expect("a change");
         engine.sync().expect("a change");
         drop(engine);
@@ -542,7 +533,7 @@ mod tests {
     }
 
     fn corrupt_record(path: &Path) {
-        let engine = EngineKind::Sled.open(&path.join("engine")).expect("an engine");
+        let engine = EngineKind::Sled.open(&path.join("engine"), 1 << 20).expect("an engine");
         engine.apply(vec![EngineOp::Put(rows::partition_key(PARTITION), vec![1; 40])]).expect("a change");
         engine.sync().expect("a change");
     }
@@ -581,14 +572,14 @@ mod tests {
         Store::create(&path, [1; 16], &options()).expect("a store");
         let name = RowKey { namespace: crate::Namespace::Hint(1), hash: 2, key: "k".into() };
         let row = rows::append_checksum(&name.engine_key(), &[9; 17]);
-        let engine = EngineKind::Sled.open(&path.join("engine")).expect("an engine");
+        let engine = EngineKind::Sled.open(&path.join("engine"), 1 << 20).expect("an engine");
         engine.apply(vec![EngineOp::Put(name.engine_key(), row)]).expect("a change");
         engine.sync().expect("a change");
         drop(engine);
         for _ in 0..2 {
             let store = Store::open(&path, options(), Hooks::on_commit(|_| {})).expect("a store").store;
             assert!(matches!(store.get(&name), Err(ReadError::NewerFormat)));
-            assert!(!store.shared.is_corrupt());
+            assert_eq!(store.repair_shortfall(), None);
             store.report_corruption("verify all rows at the next open");
         }
     }

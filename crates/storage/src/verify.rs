@@ -255,7 +255,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     ///
-    /// Returns engine errors that do not indicate corruption, such as too many open files.
+    /// Returns every engine error, because none of them proves that the row is invalid.
     fn read_row(
         &self,
         found: &mut ScanTotals,
@@ -280,7 +280,7 @@ impl Reader<'_> {
         });
         match checked {
             Ok(digest) => found.count(self.indexer, self.known_partitions, &name, digest),
-            Err(ReadError::Engine(error)) if !error.is_corruption => return Err(error),
+            Err(ReadError::Engine(error)) => return Err(error),
             Err(error) => found.unreadable.push((name, error.to_string())),
         }
         Ok(())

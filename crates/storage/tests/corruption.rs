@@ -4,7 +4,7 @@ mod common;
 
 use std::fs;
 
-use common::{TestStore, copy_dir, name, object};
+use common::{TestStore, copy_dir, flip, name, object, tables};
 use gramme_storage::{BatchOp, Corruption, EngineKind, WriteBatch};
 
 /// Runs `test` for each persistent engine.
@@ -44,7 +44,6 @@ fn missing_engine_files_are_detected() {
 fn false_corruption_report_loses_no_data() {
     each_on_disk(|engine| {
         let mut fixture = TestStore::new(engine);
-        fixture.options.is_replicated = true;
         (0..50).for_each(|key| fixture.put(&format!("key-{key}"), 100, true));
         // On a full disk, engines fail until they are reopened.
         fixture.store().report_corruption("possibly a full disk");
@@ -69,11 +68,10 @@ fn false_corruption_report_loses_no_data() {
     });
 }
 
-/// The corruption marker is kept if a full disk rejects the batch that records the losses.
+/// The corruption marker is kept if a full disk prevents the checkpoint that records the losses.
 #[test]
 fn corruption_is_reported_until_recorded() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
-    fixture.options.is_replicated = true;
     fixture.put("key", 10, true);
     fixture.close();
     fs::remove_dir_all(fixture.path().join("engine")).expect("the engine's files");
@@ -129,12 +127,10 @@ fn missing_object_is_detected() {
     });
 }
 
-/// If the data is replicated, a store with a corrupt log opens with the batches that precede the corruption.
 #[test]
-fn corrupt_log_is_truncated_if_data_is_replicated() {
+fn corrupt_log_loses_only_the_damaged_batch() {
     each_on_disk(|engine| {
         let mut fixture = TestStore::new(engine);
-        fixture.options.is_replicated = true;
         (0..5).for_each(|key| fixture.put(&format!("key-{key}"), 100, true));
         fixture.crash();
         let log = fixture.newest_segment();
@@ -145,17 +141,20 @@ fn corrupt_log_is_truncated_if_data_is_replicated() {
         fs::write(&log, flipped).expect("a corrupt log");
         let opened = fixture.reopen_unchecked();
         assert!(opened.lost_metadata);
-        assert_eq!(opened.last_sequence, 2);
+        assert_eq!(opened.last_sequence, 5);
         fixture.adopt(opened);
         fixture.store().clear_corruption_marker();
         fixture.commit(vec![BatchOp::Meta { name: "later".into(), value: "row".into() }], true);
         let opened = fixture.reopen_unchecked();
-        assert_eq!((opened.lost_metadata, opened.last_sequence, opened.meta.len()), (false, 3, 1));
+        assert_eq!((opened.lost_metadata, opened.last_sequence, opened.meta.len()), (false, 6, 1));
         let stored = |text: &str| {
             let (hash, key) = object(text);
             opened.store.get(&name(hash, &key)).expect("readable").is_some()
         };
-        assert_eq!(["key-0", "key-1", "key-2"].map(stored), [true, true, false]);
+        assert_eq!(
+            ["key-0", "key-1", "key-2", "key-3", "key-4"].map(stored),
+            [true, true, false, true, true]
+        );
     });
 }
 
@@ -166,7 +165,6 @@ fn corrupt_log_is_truncated_if_data_is_replicated() {
 #[test]
 fn corrupt_block_seen_only_by_merge_is_found_on_restart() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
-    fixture.options.is_replicated = true;
     for round in 0..3 {
         (0..20).for_each(|key| fixture.put(&format!("large-{key}"), 100_000 + round, true));
         fixture.close_and_open();
@@ -207,7 +205,6 @@ fn corrupt_block_seen_only_by_merge_is_found_on_restart() {
 fn references_after_corrupt_batch_are_dropped() {
     each_on_disk(|engine| {
         let mut fixture = TestStore::new(engine);
-        fixture.options.is_replicated = true;
         (0..5).for_each(|_| fixture.patch("hash", 20_000));
         fixture.crash();
         let log = fixture.newest_segment();
@@ -217,9 +214,100 @@ fn references_after_corrupt_batch_are_dropped() {
         flipped[third + 100] ^= 1;
         fs::write(&log, flipped).expect("a corrupt log");
         let opened = fixture.reopen_unchecked();
-        assert_eq!((opened.lost_metadata, opened.last_sequence), (true, 2));
+        assert_eq!((opened.lost_metadata, opened.last_sequence), (true, 5));
         let (hash, key) = object("hash");
         let stored = opened.store.get(&name(hash, &key)).expect("readable");
         assert!(stored == Some(common::patched_value(hash, 20_000, 2)));
     });
+}
+
+fn position_of(text: &str) -> impl FnOnce(&[u8]) -> usize {
+    move |bytes| memchr::memmem::find(bytes, text.as_bytes()).expect("the text")
+}
+
+#[test]
+fn damage_to_checkpointed_part_of_log_loses_nothing() {
+    for later_writes in [0, 3] {
+        // The segment's magic number and store ID, and the first frame's length and contents.
+        for at in [0, 20, 48, 120] {
+            let mut fixture = TestStore::new(EngineKind::Fjall);
+            fixture.put("old", 100, true);
+            fixture.commit(vec![BatchOp::Meta { name: "user".into(), value: "app".into() }], true);
+            fixture.close_and_open();
+            (0..later_writes).for_each(|key| fixture.put(&format!("key-{key}"), 100, true));
+            fixture.crash();
+            flip(&fixture.newest_segment(), |_| at);
+            let opened = fixture.reopen_unchecked();
+            assert_eq!(
+                (opened.lost_metadata, opened.meta.len(), opened.corrupt_partitions.len()),
+                (false, 1, 0)
+            );
+            fixture.adopt(opened);
+            fixture.check();
+        }
+    }
+}
+
+#[test]
+fn records_that_tolerate_loss_survive_a_corrupt_log() {
+    let mut fixture = TestStore::new(EngineKind::Fjall);
+    fixture.options.tolerates_loss = |name| name.starts_with(b"user");
+    for name in ["user/old", "vote", "checkpoint", "user/damaged", "user/new", "boot"] {
+        fixture.commit(vec![BatchOp::Meta { name: name.into(), value: "value".into() }], true);
+        if name == "checkpoint" {
+            fixture.store().checkpoint();
+        }
+    }
+    fixture.crash();
+    flip(&fixture.newest_segment(), position_of("user/damaged"));
+    for is_lost in [true, false] {
+        let opened = fixture.reopen_unchecked();
+        assert_eq!(opened.meta.keys().collect::<Vec<_>>(), ["user/new", "user/old"]);
+        assert_eq!(opened.lost_metadata, is_lost);
+        opened.store.clear_corruption_marker();
+    }
+}
+
+/// The index, the filter, the metadata and the trailer of a table hold no rows.
+#[test]
+fn damage_to_the_end_of_a_table_loses_nothing() {
+    for distance in [10, 20, 37, 60, 120, 600, 1_200, 1_500] {
+        let mut fixture = TestStore::new(EngineKind::Fjall);
+        (0..500).for_each(|key| fixture.put(&format!("key-{key}"), 100, false));
+        fixture.store().report_corruption("a scrub would find the damage");
+        fixture.close();
+        flip(&tables(&fixture.path())[0], |table| table.len() - distance);
+        let opened = fixture.reopen_unchecked();
+        assert!(!opened.lost_metadata && opened.corrupt_partitions.is_empty(), "{distance}");
+        fixture.adopt(opened);
+        fixture.check();
+    }
+}
+
+#[test]
+fn repair_replaces_only_the_corrupt_table_and_keeps_the_original() {
+    let mut fixture = TestStore::new(EngineKind::Fjall);
+    (0..1_000).for_each(|key| fixture.put(&format!("old-{key}"), 400, false));
+    fixture.store().checkpoint();
+    (0..100).for_each(|key| fixture.put(&format!("new-{key}"), 400, false));
+    fixture.store().report_corruption("a scrub would find the damage");
+    fixture.close();
+    let [small, large] = tables(&fixture.path()).try_into().expect("two tables");
+    flip(&small, position_of("new-50"));
+    let damaged = fs::read(&small).expect("a table");
+    let opened = fixture.reopen_unchecked();
+    let is_lost = |(key, (hash, _)): &(&bytes::Bytes, &(u64, _))| {
+        opened.store.get(&name(*hash, key)).expect("readable").is_none()
+    };
+    let lost: Vec<_> = fixture.expected().iter().filter(is_lost).map(|(key, _)| key).collect();
+    // A block holds ten rows.
+    assert!((1..=10).contains(&lost.len()) && lost.iter().all(|key| key.starts_with(b"new")), "{lost:?}");
+    assert!(!opened.lost_metadata && (1..8).contains(&opened.corrupt_partitions.len()));
+    let kept = common::files_below(&fixture.path().join("damaged-1"));
+    assert!(
+        large.exists()
+            && !small.exists()
+            && kept.len() == 1
+            && fs::read(&kept[0]).expect("a table") == damaged
+    );
 }

@@ -182,7 +182,6 @@ fn check_corruption_detection(engine: EngineKind) {
         std::panic::set_hook(Box::new(|_| {}));
     }
     let mut fixture = populated_store(engine);
-    fixture.options.is_replicated = true;
     let expected = fixture.expected().clone();
     let parent = tempfile::tempdir().expect("a temporary directory");
     let killed = parent.path().join("killed");
@@ -229,11 +228,7 @@ fn missing_file_never_deletes_unreplicated_rows() {
         let _ = fs::remove_dir_all(&victim);
         copy_dir(&original, &victim);
         fs::remove_file(victim.join(name)).expect("a file");
-        drop(Store::open(
-            &victim,
-            Options { is_replicated: false, ..fixture.options },
-            CommitWatcher::default().hooks(|_| ()),
-        ));
+        drop(Store::open(&victim, fixture.options, CommitWatcher::default().hooks(|_| ())));
         assert!(rows(&victim) + removed_bytes >= before, "without {}, rows were deleted", name.display());
     }
 }
@@ -241,7 +236,6 @@ fn missing_file_never_deletes_unreplicated_rows() {
 #[test]
 fn corruption_in_running_store_is_repaired_on_reopen() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
-    fixture.options.is_replicated = true;
     (0..2_000).for_each(|key| fixture.put(&format!("key-{key}"), 400, false));
     // An open store would cache these few blocks and never read the corrupt bytes. Opening the store does not
     // read them.

@@ -14,10 +14,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use bytes::Bytes;
-use common::{CommitWatcher, digest, leaf_at, name, object, options, patched_value, value};
-use gramme_merkle::Leaf;
-use gramme_ring::PartitionId;
-use gramme_storage::{BatchOp, EngineKind, Store, WriteBatch};
+use common::{CommitWatcher, change, leaves_of, name, object, options, patched_value, value};
+use gramme_storage::{EngineKind, Store, WriteBatch};
 
 const DIRECTORY: &str = "GRAMME_TEST_WRITER_DIRECTORY";
 const KEYS: u64 = 50;
@@ -57,9 +55,7 @@ fn writer() {
     let opened = Store::open(directory, options, hooks).expect("the store that was left");
     assert!(opened.corrupt_partitions.is_empty(), "{:?}", opened.corrupt_partitions);
     opened.store.set_stored_bytes(0);
-    let rows = opened.partitions.iter();
-    let mut leaves: BTreeMap<_, _> =
-        rows.flat_map(|(id, row)| row.leaves.iter().map(|(number, leaf)| ((*id, *number), *leaf))).collect();
+    let mut leaves = leaves_of(&opened);
     let mut versions: BTreeMap<u64, Bytes> = BTreeMap::new();
     for number in 0..KEYS {
         let (hash, key) = object(&format!("key-{number}"));
@@ -72,7 +68,7 @@ fn writer() {
         let (hash, key) = object(&format!("key-{number}"));
         let new = value_of(number, hash, generation);
         let old = versions.insert(number, new.clone());
-        let ops = change(&mut leaves, hash, key, old.as_ref(), new);
+        let ops = change(&mut leaves, hash, &key, old.as_ref(), Some(new));
         let sync = generation % 3 != 0;
         let sequence = opened.store.submit(WriteBatch::new(ops), sync);
         watcher.wait(sequence, sync).expect("a commit");
@@ -82,28 +78,6 @@ fn writer() {
 
 fn generation(value: &Bytes) -> u64 {
     u64::from_le_bytes(*value.first_chunk().expect("a generation"))
-}
-
-fn change(
-    leaves: &mut BTreeMap<(PartitionId, u32), Leaf>,
-    hash: u64,
-    key: Bytes,
-    old: Option<&Bytes>,
-    new: Bytes,
-) -> Vec<BatchOp> {
-    let (partition, number) = leaf_at(hash);
-    let leaf = leaves.entry((partition, number)).or_default();
-    leaf.replace(old.map(|old| digest(&key, old)), Some(digest(&key, &new)));
-    let leaf = *leaf;
-    let mut total = Leaf::default();
-    let below = leaves.iter().filter(|((id, _), _)| *id == partition);
-    below.for_each(|(_, leaf)| total.add(*leaf));
-    let digest = digest(&key, &new);
-    vec![
-        BatchOp::PutObject { name: name(hash, &key), digest, value: new },
-        BatchOp::Leaf { partition, number, leaf },
-        BatchOp::PartitionDelta { partition, total, delta: Bytes::new() },
-    ]
 }
 
 /// Runs the writer until `count` output lines have started with `trigger`, kills it, and collects the

@@ -61,7 +61,7 @@ fn newer_file_is_refused() {
     let (identity, manifest) = (fixture.path().join("IDENTITY"), fixture.path().join("MANIFEST"));
     // The offsets are those of each file's version and of its engine code.
     let segment = fixture.newest_segment();
-    for (path, offset) in [(&identity, 8), (&identity, 29), (&manifest, 8), (&manifest, 51), (&segment, 7)] {
+    for (path, offset) in [(&identity, 8), (&identity, 29), (&manifest, 8), (&manifest, 59), (&segment, 7)] {
         let original = fs::read(path).expect("a file");
         let mut bytes = original.clone();
         bytes[offset] += 9;

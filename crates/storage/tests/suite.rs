@@ -302,34 +302,65 @@ fn torn_tail_is_truncated_and_mid_log_corruption_is_detected() {
             assert!(matches!(fixture.try_open(), Err(OpenError::Corrupt { .. })));
         } else {
             assert!(fixture.reopen_unchecked().lost_metadata);
-            assert!(
-                fixture.path().join("damaged-log-1").exists(),
-                "the corrupt log of an unreplicated store is quarantined"
-            );
+            assert!(fixture.path().join("damaged-1/log").exists(), "the corrupt log is quarantined");
         }
     });
 }
 
 #[test]
-fn full_disk_blocks_writes_but_not_reads() {
-    let mut fixture = TestStore::new(EngineKind::Sled);
-    fixture.put("before", 10, true);
-    let has_reserve = |fixture: &TestStore| fixture.path().join("RESERVE").exists();
-    assert!(has_reserve(&fixture));
-    fixture.options.min_free_bytes = u64::MAX;
-    fixture.reopen();
-    assert!(!has_reserve(&fixture), "the reserve is released on a full disk");
-    let (hash, key) = object("during");
-    let ops = vec![fixture.row(hash, &key, value(hash, 10, 1))];
-    fixture.store().submit(WriteBatch::new(ops), true);
-    assert_eq!((fixture.store().stats().disk_full, fixture.store().disk_pressure()), (1, DiskPressure::Full));
-    fixture.check();
-    // Shutdown does not wait for disk space. The unacknowledged write is discarded.
-    fixture.options.min_free_bytes = 1;
-    fixture.reopen();
-    assert!(has_reserve(&fixture));
-    fixture.put("after", 10, true);
-    fixture.check();
+fn full_disk_stops_checkpoints_but_not_reads_or_accepted_writes() {
+    for_each_engine(|engine| {
+        let mut fixture = TestStore::new(engine);
+        fixture.put("before", 10, true);
+        let reserve =
+            |fixture: &TestStore| fixture.path().join("RESERVE").metadata().expect("a reserve").len();
+        let full_reserve = reserve(&fixture);
+        fixture.options.min_free_bytes = u64::MAX;
+        fixture.reopen();
+        assert_eq!(reserve(&fixture), full_reserve / 4, "most of the reserve is released on a full disk");
+        fixture.put("in flight", 10, true);
+        fixture.store().checkpoint();
+        let stats = fixture.store().stats();
+        assert_eq!(
+            (stats.checkpoints, stats.disk_full, fixture.store().disk_pressure()),
+            (0, 1, DiskPressure::Full)
+        );
+        fixture.check();
+        fixture.options.min_free_bytes = 1;
+        fixture.close_and_open();
+        assert_eq!(reserve(&fixture), full_reserve);
+        fixture.check();
+    });
+}
+
+/// Reclaiming space never exposes an overwritten or deleted row, and leaves no garbage behind.
+#[test]
+fn space_is_reclaimed_while_the_store_is_in_use() {
+    let mut fixture = TestStore::new(EngineKind::Fjall);
+    fixture.options = common::short_of_space(fixture.options, &fixture.path());
+    let mut rng = ChaCha8Rng::seed_from_u64(2);
+    for round in 0..30 {
+        if round % 10 == 0 {
+            fixture.reopen();
+        }
+        (0..20).for_each(|_| {
+            fixture.put(&format!("key-{}", rng.random_range(0..60)), 50 << rng.random_range(4..12), false);
+        });
+        (0..5).for_each(|_| fixture.remove(&format!("key-{}", rng.random_range(0..60))));
+        fixture.store().checkpoint();
+        fixture.check();
+        assert_eq!(
+            pages(fixture.store(), Range::new(Namespace::Data, 0, u64::MAX), 100).len(),
+            fixture.expected().len()
+        );
+    }
+    (0..60).for_each(|key| fixture.remove(&format!("key-{key}")));
+    fixture.store().checkpoint();
+    while gramme_engine::disk_bytes(&fixture.path().join("engine")).expect("an engine") > 400_000 {
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+    fixture.close_and_open();
+    assert_eq!(pages(fixture.store(), Range::new(Namespace::Data, 0, u64::MAX), 100), []);
 }
 
 #[test]

@@ -136,6 +136,15 @@ messages! {
         pub wall_clock_ms: u64,
     }
 
+    /// A request to read all of the node's files. Only another node may send it, before it discards unreadable data.
+    pub struct CheckDisk {}
+
+    /// The reply to [`CheckDisk`].
+    pub struct CheckDiskReply {
+        /// Whether all files are readable, no repair is pending, and all of the node's replicas are quorum-eligible.
+        pub is_intact: bool,
+    }
+
     /// The reply to a request that the node does not support because it runs an earlier version. Nothing was
     /// changed.
     pub struct Unsupported {
@@ -159,5 +168,7 @@ message_enum! {
         GetTime(GetTime) = 10,
         TimeReply(TimeReply) = 11,
         Watch(Watch) = 12,
+        CheckDisk(CheckDisk) = 13,
+        CheckDiskReply(CheckDiskReply) = 14,
     }
 }

@@ -16,7 +16,7 @@ use gramme_vclock::{Context, Dot};
 
 pub use change::{
     CollectionSize, Drain, DrainReply, GetLayout, GetProgress, GroupSize, Health, LayoutDeltas, NewLayout,
-    PaxosMessage, Progress,
+    PaxosMessage, PendingRepair, Progress,
 };
 pub use exchange::{
     CompareRange, CompareRangeReply, Leaves, LeavesReply, PartitionLeaves, PartitionSeenSet, RetireActors,

@@ -17,8 +17,9 @@ use gramme_ring::{
 };
 use gramme_vclock::{Actor, Context, Dot, SeenSet};
 use gramme_wire::client::{
-    Get, GetReply, GetResult, GetRing, GetTime, Put as ClientPut, PutReply, PutResult, RangeQuery,
-    RangeQueryReply, RangeResult, RingReply, TimeReply, Unsupported as ClientUnsupported, Watch,
+    CheckDisk, CheckDiskReply, Get, GetReply, GetResult, GetRing, GetTime, Put as ClientPut, PutReply,
+    PutResult, RangeQuery, RangeQueryReply, RangeResult, RingReply, TimeReply,
+    Unsupported as ClientUnsupported, Watch,
 };
 use gramme_wire::join::{Join, JoinError, JoinReply};
 use gramme_wire::peer::{
@@ -412,6 +413,7 @@ fn peer_messages() -> Vec<PeerMessage> {
                 disk_used_percent: 70,
                 large_collections: vec![gramme_wire::peer::CollectionSize { key: key(), bytes: 3, limit: 4 }],
                 disk_free_bytes: 5,
+                pending_repair: Some(gramme_wire::peer::PendingRepair::NeedsSpace(6)),
             },
         }),
         PeerMessage::Drain(Drain { header: header() }),
@@ -568,6 +570,8 @@ fn client_messages() -> Vec<ClientMessage> {
         }),
         ClientMessage::GetTime(GetTime {}),
         ClientMessage::TimeReply(TimeReply { wall_clock_ms: 1_700_000_000_000 }),
+        ClientMessage::CheckDisk(CheckDisk {}),
+        ClientMessage::CheckDiskReply(CheckDiskReply { is_intact: true }),
     ];
     messages.extend(put_errors().into_iter().map(|error| put_reply(Err(error))));
     messages

@@ -8,7 +8,7 @@ use gramme_gossip::MemberState;
 use gramme_merkle::Leaf;
 use gramme_quorum::Quorum;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_wire::peer::DiskPressure;
+use gramme_wire::peer::{DiskPressure, PendingRepair};
 
 /// The status of the cluster as seen by one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,6 +83,7 @@ impl ClusterStatus {
                 && !node.needs_anti_entropy
                 && !node.sees_split_brain
                 && !node.host.is_unresponsive
+                && node.host.pending_repair.is_none()
         };
         self.single_owner_partitions == 0
             && self.transferring == 0
@@ -231,6 +232,8 @@ pub struct HostStatus {
     pub disk_used_percent: u8,
     /// The free space on the disk, in bytes.
     pub disk_free_bytes: u64,
+    /// What the repair of the store is waiting for, if it needs one.
+    pub pending_repair: Option<PendingRepair>,
 }
 
 /// Encodes the summary of a node's undelivered hints in the following format:.

@@ -24,9 +24,9 @@ pub(crate) fn run(args: &AcceptDataLossArgs) -> anyhow::Result<()> {
 }
 
 /// The note that is printed if the node has also lost its list of users.
-const MISSING_USERS_NOTE: &str = "this node has lost its list of users. If no other member has the list, accepting the loss leaves the \
-     cluster without users once all members respond. It then serves only local clients until you run \
-     `gramme user add`\n";
+const MISSING_USERS_NOTE: &str = "this node may have lost users and bucket properties. If no other member has them all, accepting the \
+     loss continues with the remaining ones once all members respond, which can undo recent changes. Check them with \
+     `gramme user list` and `gramme props`. Clients that needed credentials still need them\n";
 
 fn render(status: &RecoveryStatus, is_dry_run: bool) -> String {
     let partitions = match status.partitions {

@@ -13,7 +13,7 @@ use gramme_object::{
 use gramme_quorum::{GetFsm, PutError};
 use gramme_ring::PartitionId;
 use gramme_shard::ShardContext;
-use gramme_step::{SpaceUse, StepContext};
+use gramme_step::StepContext;
 use gramme_wire::peer::DiskPressure;
 
 use super::{Draft, PutParams, ScriptOutcome};
@@ -143,7 +143,6 @@ pub(super) fn apply_mutation(
         stamp: cx.next_timestamp(time.now),
         random: cx.random(),
     };
-    let is_low_on_space = !cx.has_disk_space_for(SpaceUse::Adds);
     let Draft { mutation, freshness, .. } = draft;
     let applied = if let Some(scripts) = scripts {
         match stored.can_commit(&scripts.outcome, new_version.dot.actor, scripts.had_versions)
@@ -167,9 +166,7 @@ pub(super) fn apply_mutation(
         result.map(|result| Applied::Changed(result, Vec::new()))
     };
     let applied = match applied {
-        Ok(Applied::Changed(result, _))
-            if is_low_on_space && !local.cx.has_disk_space_for(SpaceUse::of(&stored, &result.state)) =>
-        {
+        Ok(Applied::Changed(result, _)) if !local.cx.has_disk_space_to_replace(&stored, &result.state) => {
             Err(PutError::DiskFull)
         }
         // Another owner may have a correct clock.

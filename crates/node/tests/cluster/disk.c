@@ -4,12 +4,15 @@
  *   sync    fsync and fdatasync fail with EIO
  *   write   writes to files fail with EIO
  *   full    writes to files fail with ENOSPC, including log output on standard error
+ *   read INODE FROM TO TEXT
+ *           bytes FROM to TO cannot be read (EIO) in the files whose path contains TEXT, and which have that inode unless it is 0
  *
  * Only regular files are affected, not sockets or pipes. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
@@ -19,7 +22,7 @@
 
 static const char *mode(void)
 {
-	static __thread char text[16];
+	static __thread char text[256];
 	static int (*real_open)(const char *, int, ...);
 	static ssize_t (*real_read)(int, void *, size_t);
 	const char *path = getenv("GRAMME_SHIM");
@@ -115,3 +118,38 @@ WRITER(int, fallocate64, (int fd, int how, off64_t at, off64_t length), (fd, how
 
 SYNCER(fsync)
 SYNCER(fdatasync)
+
+/* Returns how many of the bytes at an offset can be read, or -1 if the first one cannot. */
+static ssize_t readable(int fd, size_t length, off64_t at)
+{
+	char text[200], link[32], path[4096] = "";
+	unsigned long inode;
+	long from, to;
+	struct stat status;
+
+	if (!is_file(fd) || sscanf(mode(), "read %lu %ld %ld %199s", &inode, &from, &to, text) != 4)
+		return length;
+	snprintf(link, sizeof(link), "/proc/self/fd/%d", fd);
+	if (readlink(link, path, sizeof(path) - 1) < 0 || !strstr(path, text) || fstat(fd, &status) != 0)
+		return length;
+	if ((inode && inode != status.st_ino) || at >= to || at + (off64_t)length <= from)
+		return length;
+	errno = EIO;
+	return at < from ? from - at : -1;
+}
+
+#define READER(name, parameters, offset, arguments)                   \
+	ssize_t name parameters                                       \
+	{                                                             \
+		static ssize_t(*real) parameters;                     \
+		ssize_t count = readable(fd, length, offset);         \
+                                                                      \
+		if (count < 0)                                        \
+			return -1;                                    \
+		if (!real)                                            \
+			real = dlsym(RTLD_NEXT, #name);               \
+		return real arguments;                                \
+	}
+
+READER(read, (int fd, void *bytes, size_t length), lseek64(fd, 0, SEEK_CUR), (fd, bytes, count))
+READER(pread64, (int fd, void *bytes, size_t length, off64_t at), at, (fd, bytes, count, at))

@@ -71,7 +71,7 @@ fn memory_survives_a_full_disk() -> anyhow::Result<()> {
     node_survives_disk_fault("memory", "full")
 }
 
-struct Shim {
+pub(crate) struct Shim {
     library: PathBuf,
     /// The control file. While it exists, the shim injects the fault named in it.
     switch: PathBuf,
@@ -79,7 +79,7 @@ struct Shim {
 }
 
 impl Shim {
-    fn build() -> anyhow::Result<Self> {
+    pub(crate) fn build() -> anyhow::Result<Self> {
         let temporary = tempfile::tempdir()?;
         let (library, switch) = (temporary.path().join("disk.so"), temporary.path().join("switch"));
         let source = root().join("crates/node/tests/cluster/disk.c");
@@ -89,11 +89,22 @@ impl Shim {
         Ok(Self { library, switch, _temporary: temporary })
     }
 
-    fn break_disk(&self, fault: &str) -> anyhow::Result<()> {
+    /// Starts a stopped node with the shim and further arguments.
+    pub(crate) fn restart(&self, cluster: &mut TestCluster, at: usize, args: &[&str]) -> anyhow::Result<()> {
+        let (library, switch) = (text(&self.library), text(&self.switch));
+        cluster.restart_with_environment(
+            at,
+            gramme(),
+            args,
+            &[("LD_PRELOAD", &library), ("GRAMME_SHIM", &switch)],
+        )
+    }
+
+    pub(crate) fn break_disk(&self, fault: &str) -> anyhow::Result<()> {
         Ok(std::fs::write(&self.switch, fault)?)
     }
 
-    fn repair_disk(&self) {
+    pub(crate) fn repair_disk(&self) {
         // The file may not exist.
         let _ = std::fs::remove_file(&self.switch);
     }
@@ -102,11 +113,9 @@ impl Shim {
 fn node_survives_disk_fault(engine: &str, fault: &str) -> anyhow::Result<()> {
     let shim = Shim::build()?;
     let mut cluster = TestCluster::builder(3).engine(engine).start()?;
-    let (library, switch) = (text(&shim.library), text(&shim.switch));
-    let environment = [("LD_PRELOAD", library.as_str()), ("GRAMME_SHIM", switch.as_str())];
     cluster.kill(1)?;
     [0, 2].into_iter().try_for_each(|at| cluster.wait_until_peer_down(at))?;
-    cluster.restart_with_environment(1, gramme(), &[], &environment)?;
+    shim.restart(&mut cluster, 1, &[])?;
     cluster.wait_until_ready()?;
     write(&cluster, 0, "before", "w=3")?;
     shim.break_disk(fault)?;
@@ -130,12 +139,12 @@ fn node_survives_disk_fault(engine: &str, fault: &str) -> anyhow::Result<()> {
     ensure!(is_logged, "the log does not report the fault: {log}");
     ensure!(!log.contains("panicked"), "the node panicked: {log}");
     // On a failing disk, the node either does not start or rejects writes. In both cases it logs the reason.
-    cluster.restart_with_environment(1, gramme(), &[], &environment)?;
+    shim.restart(&mut cluster, 1, &[])?;
     check_start_on_failing_disk(&cluster, fault)?;
     shim.repair_disk();
     cluster.kill(1)?;
     [0, 2].into_iter().try_for_each(|at| cluster.wait_until_peer_down(at))?;
-    cluster.restart_with_environment(1, gramme(), &[], &environment)?;
+    shim.restart(&mut cluster, 1, &[])?;
     cluster.wait_until_ready()?;
     for (phase, through) in [("before", 1), ("during", 1), ("before", 0), ("during", 2)] {
         read(&cluster, through, phase)?;

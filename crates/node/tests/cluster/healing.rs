@@ -114,7 +114,7 @@ fn corrupt_files_are_repaired() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn files_below(directory: &Path, files: &mut Vec<PathBuf>) -> anyhow::Result<()> {
+pub(crate) fn files_below(directory: &Path, files: &mut Vec<PathBuf>) -> anyhow::Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let path = entry?.path();
         if path.is_dir() { files_below(&path, files)? } else { files.push(path) }

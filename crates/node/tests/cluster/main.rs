@@ -11,6 +11,7 @@ mod causality;
 mod cloned_node;
 mod command_line;
 mod containers;
+mod damage;
 mod disaster_recovery;
 mod disks;
 mod errors;

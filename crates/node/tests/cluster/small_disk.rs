@@ -1,23 +1,23 @@
 //! Tests a node on a small file system: it must free its own log and old versions before it rejects writes, and
 //! accept writes that add no data when space is low.
 //!
-//! The node runs in its own mount namespace, with its data directory on a tmpfs.
+//! The node's data directory is a tmpfs in the mount namespace of another process.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
-use gramme_testkit::programs::gramme;
 use gramme_testkit::redis::RawClient;
 use gramme_testkit::{TestCluster, supervise, wait_for};
 use rustix::process::Signal;
 use xtask::run::{ChildGuard, output, succeeds, text};
 
-/// A shell script that copies the store of the node in `$0` to a tmpfs of `$2` MiB, and runs the program `$1`.
-const START_SCRIPT: &str = "mkdir \"$0/small\" && mount -t tmpfs -o \"size=$2m,mode=700\" none \"$0/small\" && \
-    rm -f \"$0/data/RESERVE\" && cp -a \"$0/data/.\" \"$0/small\" && \
-    exec \"$1\" node --config \"$0/gramme.toml\" --set data_dir=small";
+use crate::damage::{flip, largest_table, wait_for_check};
+
+/// A shell script that copies the store of the node in `$0` to a tmpfs of `$1` MiB, and keeps that mounted.
+const MOUNT_SCRIPT: &str = "cd \"$0\" && mkdir small && mount -t tmpfs -o \"size=$1m,mode=700\" none small && \
+    rm -f data/RESERVE && cp -a data/. small && touch mounted && exec cat";
 const UNSHARE_ARGS: [&str; 2] = ["--map-root-user", "--mount"];
 const VALUE_BYTES: usize = 100_000;
 /// An amount of free space at which a node on a file system of 256 MiB rejects only writes that add data.
@@ -26,7 +26,7 @@ const LOW_FREE_BYTES: u64 = 30 << 20;
 #[test]
 fn overwrites_are_accepted_on_a_full_disk() -> anyhow::Result<()> {
     supervise!();
-    let Some(node) = Node::start("fjall", 64)? else { return Ok(()) };
+    let Some(node) = Node::start(1, "fjall", 64)? else { return Ok(()) };
     overwrites_are_never_rejected(&node)?;
     overwrites_continue_after_filling(&node)
 }
@@ -34,7 +34,7 @@ fn overwrites_are_accepted_on_a_full_disk() -> anyhow::Result<()> {
 #[test]
 fn fjall_frees_its_log_and_then_rejects_only_new_data() -> anyhow::Result<()> {
     supervise!();
-    let Some(node) = Node::start("fjall", 256)? else { return Ok(()) };
+    let Some(node) = Node::start(1, "fjall", 256)? else { return Ok(()) };
     log_is_deleted_to_free_space(&node)?;
     writes_that_add_no_data_are_accepted(&node)
 }
@@ -42,9 +42,80 @@ fn fjall_frees_its_log_and_then_rejects_only_new_data() -> anyhow::Result<()> {
 #[test]
 fn sled_frees_its_log_and_then_rejects_only_new_data() -> anyhow::Result<()> {
     supervise!();
-    let Some(node) = Node::start("sled", 256)? else { return Ok(()) };
+    let Some(node) = Node::start(1, "sled", 256)? else { return Ok(()) };
     log_is_deleted_to_free_space(&node)?;
     writes_that_add_no_data_are_accepted(&node)
+}
+
+#[test]
+fn deletes_free_space_after_restarts_although_no_compaction_fits() -> anyhow::Result<()> {
+    supervise!();
+    const KEYS: u64 = 250;
+    let Some(mut node) = Node::start(1, "fjall", 128)? else { return Ok(()) };
+    (0..KEYS).try_for_each(|key| node.put(key))?;
+    node.cluster.stop(0, Signal::TERM)?;
+    node.fill("filler", 14 << 20)?;
+    node.resume()?;
+    let http = node.cluster.http(0);
+    for key in 0..KEYS {
+        http.get(&path(key))?.assert_status(200)?;
+        http.send("DELETE", &path(key), &[], b"")?.assert_status(204)?;
+        if key < 6 {
+            node.restart()?;
+        }
+    }
+    wait_for("the node accepts new values", || node.put(KEYS).is_ok())?;
+    node.check_has_not_restarted_itself()
+}
+
+#[test]
+fn node_restarts_and_serves_reads_without_any_free_space() -> anyhow::Result<()> {
+    supervise!();
+    let Some(mut node) = Node::start(1, "fjall", 256)? else { return Ok(()) };
+    (0..30).try_for_each(|key| node.put(key))?;
+    let mut fillers = Vec::new();
+    for round in 0..3 {
+        node.cluster.kill(0)?;
+        if node.free_bytes()? > 0 {
+            fillers.push(node.fill(&format!("filler-{round}"), 0)?);
+        }
+        node.resume()?;
+        node.cluster.http(0).get(&path(round))?.assert_status(200)?;
+        node.cluster.http(0).get("/types/lww/buckets/small/keys?keys=true")?.assert_status(200)?;
+    }
+    fillers.iter().try_for_each(fs::remove_file)?;
+    wait_for("the node accepts new values", || node.put(30).is_ok())?;
+    node.check_has_not_restarted_itself()
+}
+
+#[test]
+fn repair_that_does_not_fit_is_reported_and_waits_for_space() -> anyhow::Result<()> {
+    supervise!();
+    let Some(mut node) = Node::start(3, "fjall", 1_024)? else { return Ok(()) };
+    (0..150).try_for_each(|key| node.put(key))?;
+    node.cluster.stop(0, Signal::TERM)?;
+    flip(&largest_table(&node.disk)?, 3_000_000)?;
+    fs::remove_file(node.disk.join("RESERVE"))?;
+    // With more space, the node could checkpoint, and then delete enough of its log.
+    let filler = node.fill("first", 1 << 19)?;
+    node.resume()?;
+    for _ in 0..2 {
+        wait_for_check(&node.cluster, 1, "MiB of disk space")?;
+        node.restart()?;
+    }
+    fs::remove_file(filler)?;
+    let (http, quarantine) = (node.cluster.http(0), node.disk.join("damaged-1"));
+    wait_for("the node repairs its store", || {
+        http.stat("partitions_corrupt_total").is_ok_and(|count| count > 0)
+    })?;
+    node.cluster.run(&["status", "--wait"])?;
+    ensure!(http.stat("keys")? == 150 && quarantine.exists());
+    node.fill("second", LOW_FREE_BYTES)?;
+    wait_for("the node deletes the damaged table to free space", || !quarantine.exists())
+}
+
+fn path(key: u64) -> String {
+    format!("/types/lww/buckets/small/keys/{key}")
 }
 
 /// Repeatedly overwrites values that fill a quarter of the disk.
@@ -62,7 +133,7 @@ fn overwrites_continue_after_filling(node: &Node) -> anyhow::Result<()> {
 fn log_is_deleted_to_free_space(node: &Node) -> anyhow::Result<()> {
     // Overwrites of one key grow only the log, and these are too few to cause a checkpoint.
     (0..140).try_for_each(|_| node.put(0))?;
-    node.fill("first")?;
+    node.fill("first", LOW_FREE_BYTES)?;
     wait_for("the node deletes its log and accepts new values", || {
         node.free_bytes().is_ok_and(|free| free > LOW_FREE_BYTES + (4 << 20)) && node.put(1).is_ok()
     })
@@ -73,10 +144,11 @@ fn writes_that_add_no_data_are_accepted(node: &Node) -> anyhow::Result<()> {
     node.assert_replies(&[
         ("SET a old", "+OK"),
         ("SET b old", "+OK"),
+        ("SET n 9", "+OK"),
         ("HSET h a 1 b 2 c 3", ":3"),
         ("SADD s a b", ":2"),
     ])?;
-    let filler = node.fill("second")?;
+    let filler = node.fill("second", LOW_FREE_BYTES)?;
     let mut probes = 0..;
     let mut is_probe_answered = |reply: &str| {
         let command = format!("SET probe-{} v", probes.next().unwrap_or(0_u32));
@@ -90,6 +162,11 @@ fn writes_that_add_no_data_are_accepted(node: &Node) -> anyhow::Result<()> {
         ("PERSIST a", ":1"),
         ("SET a new", "+OK"),
         ("GETDEL b", "$3"),
+        ("INCR n", ":10"),
+        ("HSET h c 4", ":0"),
+        ("HSET h new 1", "-OOM"),
+        ("SADD s new", "-OOM"),
+        (&format!("APPEND a {}", &large[..100]), "-OOM"),
     ] {
         node.assert_replies(&[(command, reply)])?;
     }
@@ -104,37 +181,56 @@ fn writes_that_add_no_data_are_accepted(node: &Node) -> anyhow::Result<()> {
     wait_for("the node accepts new keys again", || is_probe_answered("+OK"))
 }
 
-/// A cluster of one node whose store is on a tmpfs.
+/// The first node of a cluster, whose store is on a tmpfs.
 struct Node {
-    _process: ChildGuard,
     cluster: TestCluster,
-    /// The path of the tmpfs from outside the node's mount namespace.
+    _process: ChildGuard,
+    /// The path of the tmpfs from outside its mount namespace.
     disk: PathBuf,
 }
 
 impl Node {
     /// Starts the node. Returns `None` if this machine does not allow mounting a tmpfs.
-    fn start(engine: &str, mebibytes: u32) -> anyhow::Result<Option<Self>> {
+    fn start(nodes: usize, engine: &str, mebibytes: u32) -> anyhow::Result<Option<Self>> {
         if !succeeds("unshare", &[&UNSHARE_ARGS[..], &["mount", "-t", "tmpfs", "none", "/tmp"]].concat()) {
             println!("skipping the small disk test because this machine does not allow mounting a tmpfs");
             return Ok(None);
         }
-        let mut cluster = TestCluster::builder(1).engine(engine).start()?;
+        let mut cluster = TestCluster::builder(nodes).engine(engine).start()?;
         cluster.stop(0, Signal::TERM)?;
         let directory = cluster.node_dir(0);
-        let log = directory.join("small-disk.log");
         let process = ChildGuard(
             Command::new("unshare")
                 .args(UNSHARE_ARGS)
-                .args(["sh", "-c", START_SCRIPT])
-                .args([&directory, gramme()])
+                .args(["sh", "-c", MOUNT_SCRIPT])
+                .arg(&directory)
                 .arg(mebibytes.to_string())
-                .stderr(File::create(&log)?)
+                .stdin(Stdio::piped())
                 .spawn()?,
         );
         let disk = format!("/proc/{}/root{}/small", process.0.id(), directory.display()).into();
-        cluster.http(0).wait_until_ready()?;
-        Ok(Some(Self { _process: process, cluster, disk }))
+        wait_for("the disk is mounted", || directory.join("mounted").exists())?;
+        let mut node = Self { cluster, _process: process, disk };
+        node.resume()?;
+        Ok(Some(node))
+    }
+
+    fn resume(&mut self) -> anyhow::Result<()> {
+        self.cluster.restart_with(0, &["--set", &format!("data_dir={}", self.disk.display())])?;
+        self.cluster.http(0).wait_until_ready()
+    }
+
+    fn restart(&mut self) -> anyhow::Result<()> {
+        self.cluster.stop(0, Signal::TERM)?;
+        self.resume()
+    }
+
+    fn check_has_not_restarted_itself(&self) -> anyhow::Result<()> {
+        ensure!(
+            !fs::read_to_string(self.cluster.log(0))?.contains("reopening the store"),
+            "the node restarted itself"
+        );
+        Ok(())
     }
 
     fn free_bytes(&self) -> anyhow::Result<u64> {
@@ -143,10 +239,15 @@ impl Node {
         Ok(count.parse::<u64>()? * size.parse::<u64>()?)
     }
 
-    /// Creates a file that leaves [`LOW_FREE_BYTES`] free, and returns its path.
-    fn fill(&self, name: &str) -> anyhow::Result<PathBuf> {
-        let (path, bytes) = (self.disk.join(name), self.free_bytes()?.saturating_sub(LOW_FREE_BYTES));
-        output("fallocate", &["--length", &bytes.to_string(), text(&path)?])?;
+    /// Creates a file that leaves `free_bytes` free, and returns its path.
+    fn fill(&self, name: &str, free_bytes: u64) -> anyhow::Result<PathBuf> {
+        let path = self.disk.join(name);
+        let allocate = || {
+            let bytes = self.free_bytes()?.saturating_sub(free_bytes);
+            output("fallocate", &["--length", &bytes.to_string(), text(&path)?])
+        };
+        // The node may take some of the space in the meantime.
+        wait_for("the disk is filled", || allocate().is_ok())?;
         Ok(path)
     }
 
@@ -160,7 +261,7 @@ impl Node {
             state.to_be_bytes()[0]
         };
         let value: Vec<u8> = std::iter::repeat_with(next).take(VALUE_BYTES).collect();
-        let path = format!("/types/lww/buckets/small/keys/{key}");
+        let path = path(key);
         let mut is_full = false;
         wait_for("the node stores a value", || {
             self.cluster.http(0).put(&path, &[], &value).is_ok_and(|response| {

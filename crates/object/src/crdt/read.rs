@@ -42,6 +42,19 @@ impl Object {
         contents.filter(|content| content.is_crdt()).map(|content| content.as_body().len()).max().unwrap_or(0)
     }
 
+    /// Returns the size of the data that clients have stored in the key, without CRDT metadata. Takes O(n) time.
+    ///
+    /// Each value, field name and member counts as at least 64 bytes, so that the size of a number is constant.
+    #[must_use]
+    pub fn data_bytes(&self) -> usize {
+        let round_up = |bytes: usize| bytes.max(64);
+        let contents = self.siblings().iter().filter_map(|(_, sibling)| sibling.content.as_ref());
+        match contents.clone().any(Content::is_crdt) {
+            true => self.merged_crdt().map_or(0, |state| state.data_lengths().map(round_up).sum()),
+            false => contents.map(|content| round_up(content.as_bytes().len())).sum(),
+        }
+    }
+
     /// Returns a CRDT key as a reader sees it, merged into one value, or `None` if that value expires between
     /// `earliest` and `latest`.
     ///

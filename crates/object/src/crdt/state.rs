@@ -419,6 +419,14 @@ impl CrdtState {
         has_only_earlier_writes.then_some(deadline)
     }
 
+    /// Returns the length of the key's string, or of the name and the value of each entry.
+    pub(crate) fn data_lengths(&self) -> impl Iterator<Item = usize> {
+        let entries = self.decoded_entries().filter(|(_, elements)| !elements.is_empty());
+        let entries =
+            entries.flat_map(|(name, elements)| [name.len(), element::field_value(&elements).len()]);
+        entries.chain(self.string().map(|string| string.as_bytes().len()))
+    }
+
     /// Returns the key's value if it is a string or a counter.
     pub(crate) fn string(&self) -> Option<Content> {
         self.kind().filter(|kind| *kind == Kind::String)?;

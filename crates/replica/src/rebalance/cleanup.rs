@@ -177,7 +177,7 @@ pub(crate) fn progress(local: &ShardContext<'_>, anti_entropy: &AntiEntropy) -> 
     };
     complete.retain(|partition| !ineligible(partition));
     let ineligible = store.totals().map(|(id, _)| id).filter(ineligible).collect();
-    let HostStatus { is_unresponsive, disk_used_percent, disk_free_bytes } = local.cx.host;
+    let HostStatus { is_unresponsive, disk_used_percent, disk_free_bytes, pending_repair } = local.cx.host;
     let needs_anti_entropy = anti_entropy.has_unsynced_peer(local.cx, cluster);
     let health = Health {
         large_groups: Vec::new(),
@@ -187,6 +187,7 @@ pub(crate) fn progress(local: &ShardContext<'_>, anti_entropy: &AntiEntropy) -> 
         sees_split_brain: cluster.peers.sees_split_brain(),
         is_unresponsive,
         disk_used_percent,
+        pending_repair,
     };
     Progress {
         layout: fenced,

@@ -165,6 +165,7 @@ pub(crate) fn config(nodes: u64, limits: Limits) -> Config {
         scrub_interval_us: 60_000_000,
         metadata: Default::default(),
         is_lost: false,
+        has_had_users: false,
     }
 }
 

@@ -157,6 +157,7 @@ fn overwrite_statuses(pressure: DiskPressure, bytes: usize) -> [ReplicaStatus; 3
 fn replica_that_is_low_on_space_admits_writes_by_their_effect() {
     for (pressure, bytes, expected) in [
         (DiskPressure::Low, 1_000, ReplicaStatus::DoneSynced),
+        (DiskPressure::Low, 1_001, ReplicaStatus::DiskFull),
         (DiskPressure::Low, 2_000, ReplicaStatus::DiskFull),
         (DiskPressure::Critical, 100, ReplicaStatus::DoneSynced),
         (DiskPressure::Critical, 1_000, ReplicaStatus::DiskFull),

@@ -262,6 +262,14 @@ impl Disk {
         self.store.reopen_reason()
     }
 
+    pub(crate) fn repair_shortfall(&self) -> Option<u64> {
+        self.store.repair_shortfall()
+    }
+
+    pub(crate) fn checkpoint(&self) {
+        self.store.checkpoint();
+    }
+
     pub(crate) fn disk_pressure(&self) -> DiskPressure {
         match self.store.disk_pressure() {
             gramme_storage::DiskPressure::Normal => DiskPressure::Normal,

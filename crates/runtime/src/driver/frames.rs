@@ -179,6 +179,9 @@ impl Worker {
                 let time = client::TimeReply { wall_clock_ms: (self.wall_clock)() / 1_000 };
                 self.reply(connection, id, &ClientMessage::TimeReply(time));
             }
+            Some(NativeRequest::CheckDisk) => {
+                super::disk_monitor::check_for_peer(&self.shared, connection, id);
+            }
             Some(NativeRequest::TooLarge(response)) => {
                 self.shared.rejections.record(Rejection::TooLarge, &connection.remote_address());
                 self.respond_native(connection, id, response);
@@ -224,7 +227,7 @@ fn is_expired(frame: &Frame, waited: Duration) -> bool {
     frame.kind == Kind::Request && frame.ttl > 0 && waited > ttl
 }
 
-fn try_reply(connection: &Connection, id: u64, message: &ClientMessage) -> Result<(), SendError> {
+pub(super) fn try_reply(connection: &Connection, id: u64, message: &ClientMessage) -> Result<(), SendError> {
     let frame_header = FrameHeader { kind: Kind::Reply, method: message.method(), id, ttl: 0 };
     connection.send_with(gramme_transport::Priority::Foreground, frame_header, |out| message.encode(out))
 }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use gramme_api::{ClientRequest, Response, StrictKeys};
+use gramme_config::config::Config;
 use gramme_connections::registry::{Activity, Connections};
 use gramme_connections::reservation::ClientMemory;
 use gramme_connections::{ClientId, PauseSignal, turns};
@@ -16,6 +17,7 @@ use gramme_wire::client::RingReply;
 use tokio::time::Instant;
 
 use super::disk::Commits;
+use super::disk_monitor::DiskMonitor;
 use super::listing_pool::ListingPool;
 use super::peers::PeerSnapshot;
 use super::request_queue::{self, RequestQueue};
@@ -36,6 +38,8 @@ pub struct Shared {
     pub clock: ClusterClock,
     pub max_value_bytes: usize,
     pub budget: MemoryBudget,
+    pub(super) config: Config,
+    pub(super) disk_monitor: DiskMonitor,
     /// Whether the node is running in rescue mode, in which it keeps running although it was force-removed
     /// from its cluster.
     pub is_rescue_mode: bool,
@@ -84,12 +88,11 @@ pub struct StatsSnapshot {
 impl Shared {
     pub(super) fn new(
         ring: RingReply,
-        max_value_bytes: usize,
+        config: &Config,
         budget: MemoryBudget,
         max_connections: usize,
-        is_rescue_mode: bool,
-        slow_log_threshold: Duration,
     ) -> Self {
+        let Config { max_value_bytes, is_rescue_mode, slow_log_threshold_ms, .. } = *config;
         let layout = Arc::new(ring.layout.clone());
         let snapshot = PeerSnapshot { layout, nodes: BTreeMap::new(), addresses: ring.addresses.clone() };
         let (counts, rejections) = (Arc::new(ConnectionCounts::default()), Arc::new(Rejections::default()));
@@ -107,6 +110,8 @@ impl Shared {
             clock: ClusterClock::default(),
             max_value_bytes,
             budget,
+            config: config.clone(),
+            disk_monitor: DiskMonitor::new(),
             is_rescue_mode,
             stopping: AtomicBool::new(false),
             pause_signal: Arc::new(PauseSignal::new(tokio::time::Instant::now())),
@@ -125,7 +130,7 @@ impl Shared {
             client_routes: Mutex::default(),
             identity_conflict: Mutex::default(),
             history: History::default(),
-            slow_log: SlowLog::new(slow_log_threshold),
+            slow_log: SlowLog::new(Duration::from_millis(slow_log_threshold_ms as u64)),
             script_runner: OnceLock::new(),
             users: Mutex::default(),
             strict_keys: Mutex::default(),
@@ -201,6 +206,9 @@ impl Shared {
     }
 
     pub(super) fn set_users(&self, users: Authorizer) {
+        if users.requires_auth() {
+            gramme_config::auth_marker::record(&self.config.ring_file);
+        }
         *self.users.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(users));
     }
 

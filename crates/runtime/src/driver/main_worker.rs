@@ -14,10 +14,11 @@ use gramme_step::{Effect, Input};
 use gramme_storage::ReopenReason;
 use gramme_transport::{Connection, ConnectionEvent, Endpoint, Protocol, Role};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{DiskPressure, DuplicateIdentity};
+use gramme_wire::peer::{DiskPressure, DuplicateIdentity, PendingRepair};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
+use super::disk_monitor::DiskState;
 use super::peers::{DUPLICATE_IDENTITY_REASON, IdentityConflict, PeerEvent, PeerSnapshot, Peers};
 use super::readers::ReaderPool;
 use super::reconnect::{ConnectionManager, Target};
@@ -57,7 +58,7 @@ pub(super) struct MainWorker {
     pub(super) fatal: Option<&'static str>,
     /// The reason that the storage engine must now be reopened for repair, set once reopening is no longer
     /// postponed for availability.
-    pub(super) reopen_reason: Option<ReopenReason>,
+    pub(super) reopen_reason: Option<ExitReason>,
     pub(super) reopen_needed_since: Option<Instant>,
     /// The message to log if this node was removed from the cluster.
     pub(super) removed: Option<&'static str>,
@@ -166,6 +167,24 @@ impl MainWorker {
         REOPEN_STAGGER * (position % REOPEN_SLOTS) as u32
     }
 
+    /// Returns the reason to reopen the store now, if there is one.
+    fn due_reopening(&mut self, are_others_up: bool) -> Option<ExitReason> {
+        if *self.worker.shared.disk_monitor.state() == DiskState::MayDiscard {
+            return Some(ExitReason::DiscardUnreadable);
+        }
+        if self.worker.disk.reopen_reason() == Some(ReopenReason::EngineFailed) {
+            return Some(ExitReason::ReopenStore(ReopenReason::EngineFailed));
+        }
+        let is_repairable = self.host_status.pending_repair == Some(PendingRepair::NeedsRestart);
+        self.reopen_needed_since =
+            is_repairable.then(|| self.reopen_needed_since.unwrap_or_else(Instant::now));
+        // Avoid taking two nodes down at the same time. While reopening is deferred, other replicas serve the
+        // corrupt data's keys.
+        let delay = if are_others_up { self.reopen_delay() } else { MAX_REOPEN_DEFERRAL };
+        (self.reopen_needed_since?.elapsed() >= delay)
+            .then_some(ExitReason::ReopenStore(ReopenReason::Corrupt))
+    }
+
     /// Passes changes of the disk pressure and the host status to the state machine.
     fn report_host_changes(&mut self) {
         let disk_pressure = self.worker.disk.disk_pressure();
@@ -184,11 +203,14 @@ impl MainWorker {
             }
             self.worker.push_global_input(Input::DiskPressure(disk_pressure));
         }
+        // The store counts an error before it reports corruption, so the count must be read second.
+        let (shortfall, stats) = (self.worker.disk.repair_shortfall(), self.worker.disk.stats());
         let host_status = HostStatus {
             is_unresponsive: self.worker.shared.is_unresponsive(),
             disk_used_percent: self.worker.disk.used_percent(),
             // Rounded down to whole MiB, because each change is an input of the state machine.
-            disk_free_bytes: self.worker.disk.stats().disk_free_bytes >> 20 << 20,
+            disk_free_bytes: stats.disk_free_bytes >> 20 << 20,
+            pending_repair: self.worker.shared.disk_monitor.update(shortfall, stats.disk_errors),
         };
         if std::mem::replace(&mut self.host_status, host_status) != host_status {
             self.worker.push_global_input(Input::HostStatus(host_status));
@@ -234,19 +256,8 @@ impl MainWorker {
                 false => tracing::info!("this node's clock agrees with the other nodes' clocks again"),
             }
         }
-        // Avoid taking two nodes down at the same time. While reopening is deferred, other replicas serve the
-        // corrupt data's keys.
-        let (is_ready, reopen_reason) = (self.worker.replica.is_ready(), self.worker.disk.reopen_reason());
-        let are_others_up = stats.members_down + stats.members_suspect == 0 && is_ready;
-        let has_waited = self.reopen_needed_since.is_some_and(|since| since.elapsed() > MAX_REOPEN_DEFERRAL);
-        let is_delay_elapsed =
-            self.reopen_needed_since.is_some_and(|since| since.elapsed() >= self.reopen_delay());
-        let may_reopen = |reopen_reason: &ReopenReason| {
-            *reopen_reason == ReopenReason::EngineFailed || are_others_up && is_delay_elapsed || has_waited
-        };
-        self.reopen_needed_since =
-            reopen_reason.as_ref().map(|_| self.reopen_needed_since.unwrap_or_else(Instant::now));
-        self.reopen_reason = reopen_reason.filter(may_reopen);
+        let is_ready = self.worker.replica.is_ready();
+        self.reopen_reason = self.due_reopening(stats.members_down + stats.members_suspect == 0 && is_ready);
         self.worker.disk.set_live_bytes(&stats);
         self.worker.shared.set_client_routes(self.worker.replica.client_routes());
         let is_eligible = stats.partitions_recovering + stats.partitions_unverified == 0;
@@ -263,6 +274,9 @@ pub enum ExitReason {
     /// to repair it.
     #[error("reopening the store: {0}")]
     ReopenStore(ReopenReason),
+    /// The store must be reopened without its unreadable blocks.
+    #[error("reopening the store: part of it stays unreadable, and the other owners have read their copies")]
+    DiscardUnreadable,
     /// The node learned of a cluster version that it does not support. Its store was closed cleanly.
     #[error("the node has stopped")]
     TooOld(#[source] NodeTooOld),
@@ -306,7 +320,11 @@ pub(super) async fn run(
     let (disk, reads) = (worker.disk, worker.reads);
     // Corruption also causes commits to fail.
     let reopen_reason =
-        reopen_reason.or_else(|| fatal.and_then(|_| disk.reopen_reason())).map(ExitReason::ReopenStore);
+        reopen_reason.or_else(|| fatal.and_then(|_| disk.reopen_reason()).map(ExitReason::ReopenStore));
+    if fatal.is_none() && matches!(reopen_reason, Some(ExitReason::DiscardUnreadable)) {
+        // After a checkpoint, unreadable frames in the log are no loss.
+        disk.checkpoint();
+    }
     match reopen_reason.or(fatal.map(|cause| ExitReason::Failed(cause.to_owned()))) {
         // Do not flush anything after a fatal error, because the next run recovers from the data on disk.
         // `forget` also prevents an engine from flushing on drop, which would panic if the disk fails.

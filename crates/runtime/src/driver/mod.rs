@@ -6,6 +6,7 @@
 //! One wakeup therefore serves many requests.
 
 mod disk;
+mod disk_monitor;
 mod frames;
 mod handle;
 mod listing_pool;

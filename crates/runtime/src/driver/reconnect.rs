@@ -182,7 +182,7 @@ impl Reconnector {
 }
 
 /// Parses an IP address or resolves a host name.
-async fn resolve(text: &str) -> std::io::Result<Vec<SocketAddr>> {
+pub(super) async fn resolve(text: &str) -> std::io::Result<Vec<SocketAddr>> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);
     }

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
@@ -22,7 +21,7 @@ use gramme_object::{DecodeError, Object, limits};
 use gramme_replica::{Replica, StartError};
 use gramme_ring::{NodeId, Partitioner};
 use gramme_step::{Limits, Now};
-use gramme_storage::{Options, Store};
+use gramme_storage::Options;
 use gramme_transport::{ConnectionEvent, Credentials, Endpoint, JoinRequest, Role, RuntimePool};
 use gramme_wire::client::RingReply;
 use gramme_wire::peer::DiskPressure;
@@ -33,6 +32,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::disk::{self, Disk};
+use super::disk_monitor;
 use super::handle::{Handle, RequestQueues, Shared};
 use super::main_worker::{ExitReason, MainWorker, run};
 use super::peers::Peers;
@@ -108,15 +108,13 @@ pub fn start(config: &Config) -> anyhow::Result<Driver> {
         .name("worker-0".to_owned())
         .spawn(move || run_main_thread(main_worker, resources, quic, &bound, exited_tx, serving_rx))?;
     match is_bound.recv_timeout(BIND_TIMEOUT) {
-        Ok(Ok((endpoint, runtimes))) => Ok(Driver {
-            handle: Handle::new(request_queues, shared),
-            endpoint,
-            runtimes: Arc::new(runtimes),
-            stop,
-            serving,
-            exited: exit,
-            thread,
-        }),
+        Ok(Ok((endpoint, runtimes))) => {
+            let (handle, runtimes) = (Handle::new(request_queues, Arc::clone(&shared)), Arc::new(runtimes));
+            std::thread::Builder::new()
+                .name("disk-monitor".to_owned())
+                .spawn(move || disk_monitor::run(&shared))?;
+            Ok(Driver { handle, endpoint, runtimes, stop, serving, exited: exit, thread })
+        }
         Ok(Err(error)) => bail!("{error}"),
         Err(_) => bail!("the node's thread did not start"),
     }
@@ -162,15 +160,7 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
     let budget = MemoryBudget::from_config(config)?;
     let connections =
         max_connections(config.max_connections, budget.connections, gramme_storage::max_engine_files());
-    let shared = Arc::new(Shared::new(
-        ring.clone(),
-        config.max_value_bytes,
-        budget,
-        connections,
-        config.is_rescue_mode,
-        std::time::Duration::from_millis(config.slow_log_threshold_ms as u64),
-    ));
-    let has_replicas = ring.layout.replication_factor() > 1;
+    let shared = Arc::new(Shared::new(ring.clone(), config, budget, connections));
     let initial_depth = Some(ring.layout.depth() - ring.layout.splits());
     // A row in the format of a later version is not corrupt.
     let is_intact: fn(&Bytes) -> bool =
@@ -178,17 +168,18 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
     let options = storage_options(config);
     let (buffer_bytes, checkpoint_bytes) = (budget.buffer, budget.buffer / 4);
     let options = Options {
-        is_replicated: has_replicas,
+        tolerates_loss: gramme_replica::tolerates_loss,
         initial_depth,
         validate_object: is_intact,
         buffer_bytes,
         checkpoint_bytes,
+        cache_bytes: budget.engine_cache,
         ..options
     };
     if !config.is_rescue_mode {
         gramme_config::removal::check(&config.ring_file)?;
     }
-    let opened = open(&config.data_dir, options.fit_to_disk(&config.data_dir), &shared)?;
+    let opened = open(options.fit_to_disk(&config.data_dir), &shared)?;
     let replica_config = gramme_step::Config {
         node,
         supported_version: gramme_config::supported_version(),
@@ -202,7 +193,8 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
         background: config.background,
         metadata: NodeInfo::from_config(config).to_metadata(),
         scrub_interval_us: config.scrub_interval_hours as u64 * 3_600_000_000,
-        is_lost: config.data_dir.join(LOST_DISK_MARKER).exists(),
+        is_lost: config.data_dir.join(LOST_DISK_MARKER).try_exists()?,
+        has_had_users: gramme_config::auth_marker::exists(&config.ring_file)?,
     };
     let rng = StdRng::from_seed(env.seed);
     let started =
@@ -481,13 +473,10 @@ pub(super) async fn drive(
 }
 
 /// Opens the store, and logs any corrupt partitions.
-fn open(
-    directory: &Path,
-    options: Options,
-    shared: &Arc<Shared>,
-) -> anyhow::Result<gramme_storage::OpenedStore> {
+fn open(options: Options, shared: &Arc<Shared>) -> anyhow::Result<gramme_storage::OpenedStore> {
     let started_at = Instant::now();
-    let opened = Store::open(directory, options, disk::hooks(Arc::clone(&shared.commits)))?;
+    let opened =
+        disk_monitor::open_store(&shared.config, options, || disk::hooks(Arc::clone(&shared.commits)))?;
     // Log one line regardless of the number of partitions.
     if let Some((partition, corruption)) = opened.corrupt_partitions.first_key_value() {
         let count = opened.corrupt_partitions.len();

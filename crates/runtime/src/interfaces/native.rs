@@ -17,6 +17,8 @@ pub(crate) enum NativeRequest {
     Ring,
     /// A request for the node's wall clock.
     Time,
+    /// Another node's request to read all of this node's files.
+    CheckDisk,
     /// A put whose value exceeds the size limit, with the response to send.
     TooLarge(Response),
 }
@@ -26,6 +28,7 @@ pub(crate) fn parse_request(message: ClientMessage, max_value: usize) -> Option<
     Some(match message {
         ClientMessage::GetRing(_) => NativeRequest::Ring,
         ClientMessage::GetTime(_) => NativeRequest::Time,
+        ClientMessage::CheckDisk(_) => NativeRequest::CheckDisk,
         ClientMessage::Get(client::Get { key, options }) => {
             let options = GetOptions { timeout_ms: clamp_timeout(options.timeout_ms), ..options };
             NativeRequest::Request(ClientRequest::Get(ClientGet::new(key, options)))
@@ -71,6 +74,7 @@ pub(crate) fn parse_request(message: ClientMessage, max_value: usize) -> Option<
         | ClientMessage::RangeQueryReply(_)
         | ClientMessage::PutReply(_)
         | ClientMessage::TimeReply(_)
+        | ClientMessage::CheckDiskReply(_)
         | ClientMessage::Unsupported(_) => return None,
     })
 }

@@ -13,8 +13,8 @@ use gramme_api::{HashedKey, Namespace, digest_of};
 use gramme_base::{debug_panic, planted};
 use gramme_object::{IncomingObject, Object, Sibling, WholeObject, limits};
 use gramme_step::{
-    BatchOp, BatchSeq, CachedObject, CommitWaiter, DurabilityLevel, KeyOp, NewDots, RowSummary, SpaceUse,
-    StagedUpdate, StepContext, Superseded, WriteOptions, WriteWaiter, done_status,
+    BatchOp, BatchSeq, CachedObject, CommitWaiter, DurabilityLevel, KeyOp, NewDots, RowSummary, StagedUpdate,
+    StepContext, Superseded, WriteOptions, WriteWaiter, done_status,
 };
 use gramme_vclock::Dot;
 use gramme_wire::peer::{Priority, ReplicaStatus};
@@ -187,7 +187,7 @@ impl ShardStore {
             cx.stats.repairs_too_large += 1;
             return cx.notify(writer, ReplicaStatus::TooLarge);
         }
-        if !is_same && !cx.has_disk_space_for(SpaceUse::of(&old.object, new)) {
+        if !is_same && !cx.has_disk_space_to_replace(&old.object, new) {
             return cx.notify(writer, ReplicaStatus::DiskFull);
         }
         let Some(mut new_dots) = self.mark_seen(hashed_key, &object, &writer) else {

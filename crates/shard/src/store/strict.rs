@@ -13,7 +13,7 @@ use gramme_base::{debug_panic, planted};
 use gramme_object::{Ballot, IncomingObject, Object, Rank, WholeObject};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{
-    Completion, DurabilityLevel, KeyOp, ReplyTo, RequestId, SpaceUse, StagedUpdate, StepContext, Superseded,
+    Completion, DurabilityLevel, KeyOp, ReplyTo, RequestId, StagedUpdate, StepContext, Superseded,
     WriteOptions, WriteWaiter,
 };
 use gramme_wire::peer::{PartitionBallots, Priority, ReplicaStatus, StrictReply, StrictRequest};
@@ -151,7 +151,7 @@ impl ShardStore {
         if priority == Priority::Foreground && cx.commits.is_over_hard_limit(&cx.limits) {
             return Err(ReplicaStatus::Overloaded);
         }
-        if !cx.has_disk_space_for(SpaceUse::of(&old.object, &object)) {
+        if !cx.has_disk_space_to_replace(&old.object, &object) {
             return Err(ReplicaStatus::DiskFull);
         }
         if !planted!(StrictVersionKeepsPromise) {

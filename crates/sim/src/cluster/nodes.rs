@@ -51,6 +51,7 @@ impl Cluster {
             scrub_interval_us: SCRUB_INTERVAL_US,
             metadata: Default::default(),
             is_lost: self.nodes[node].is_new_disk,
+            has_had_users: false,
         };
         let now = self.time(node);
         if self.nodes[node].disk.check_version(config.supported_version).is_err() {

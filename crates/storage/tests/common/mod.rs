@@ -67,6 +67,42 @@ pub fn digest(key: &[u8], value: &[u8]) -> Digest {
     Digest::new(key, value)
 }
 
+pub type Leaves = BTreeMap<(PartitionId, u32), Leaf>;
+
+pub fn leaves_of(opened: &OpenedStore) -> Leaves {
+    let rows = opened.partitions.iter();
+    rows.flat_map(|(id, row)| row.leaves.iter().map(|(number, leaf)| ((*id, *number), *leaf))).collect()
+}
+
+fn total(leaves: &Leaves, partition: PartitionId) -> Leaf {
+    let mut total = Leaf::default();
+    leaves.iter().filter(|((id, _), _)| *id == partition).for_each(|(_, leaf)| total.add(*leaf));
+    total
+}
+
+/// Returns the operations that replace or remove a key's value, and updates `leaves`.
+pub fn change(
+    leaves: &mut Leaves,
+    hash: u64,
+    key: &Bytes,
+    old: Option<&Bytes>,
+    new: Option<Bytes>,
+) -> Vec<BatchOp> {
+    let ((partition, number), name) = (leaf_at(hash), name(hash, key));
+    let leaf = leaves.entry((partition, number)).or_default();
+    leaf.replace(old.map(|old| digest(key, old)), new.as_ref().map(|new| digest(key, new)));
+    let leaf = BatchOp::Leaf { partition, number, leaf: *leaf };
+    let row = match new {
+        Some(value) => BatchOp::PutObject { name, digest: digest(key, &value), value },
+        None => BatchOp::DeleteObject { name },
+    };
+    vec![
+        row,
+        leaf,
+        BatchOp::PartitionDelta { partition, total: total(leaves, partition), delta: "delta".into() },
+    ]
+}
+
 #[derive(Default)]
 struct Progress {
     written: u64,
@@ -99,6 +135,14 @@ impl CommitWatcher {
         Hooks { on_commit: Box::new(on_commit), on_event: Box::new(on_event) }
     }
 
+    pub fn synced(&self) -> u64 {
+        self.progress.0.lock().expect("no panic").synced
+    }
+
+    pub fn has_failed(&self) -> bool {
+        self.progress.0.lock().expect("no panic").failed.is_some()
+    }
+
     pub fn wait(&self, sequence: u64, sync: bool) -> Result<(), CommitError> {
         let mut progress = self.progress.0.lock().expect("no panic");
         loop {
@@ -120,7 +164,7 @@ pub struct TestStore {
     pub options: Options,
     store: Option<Store>,
     watcher: CommitWatcher,
-    leaves: BTreeMap<(PartitionId, u32), Leaf>,
+    leaves: Leaves,
     expected: BTreeMap<Bytes, (u64, Bytes)>,
     generation: u64,
 }
@@ -196,10 +240,8 @@ impl TestStore {
     pub fn reopen(&mut self) {
         let opened = self.reopen_unchecked();
         assert!(opened.corrupt_partitions.is_empty(), "{:?}", opened.corrupt_partitions);
-        let rows = opened.partitions.iter();
-        let found =
-            rows.flat_map(|(id, row)| row.leaves.iter().map(|(number, leaf)| ((*id, *number), *leaf)));
-        let found: BTreeMap<_, _> = found.filter(|(_, leaf)| leaf.count > 0).collect();
+        let mut found = leaves_of(&opened);
+        found.retain(|_, leaf| leaf.count > 0);
         let mut expected = self.leaves.clone();
         expected.retain(|_, leaf| leaf.count > 0);
         assert_eq!(found, expected);
@@ -237,13 +279,7 @@ impl TestStore {
     }
 
     pub fn total(&self, partition: PartitionId) -> Leaf {
-        let mut total = Leaf::default();
-        for ((id, _), leaf) in &self.leaves {
-            if *id == partition {
-                total.add(*leaf);
-            }
-        }
-        total
+        total(&self.leaves, partition)
     }
 
     pub fn put(&mut self, name: &str, size: usize, sync: bool) {
@@ -260,39 +296,15 @@ impl TestStore {
         let (hash, key) = object(name);
         let value = make(hash, self.generation);
         let old = self.expected.insert(key.clone(), (hash, value.clone()));
-        let rows = self.change(hash, &key, old, Some(value));
+        let rows = change(&mut self.leaves, hash, &key, old.as_ref().map(|(_, old)| old), Some(value));
         self.commit(rows, sync);
     }
 
     pub fn remove(&mut self, name: &str) {
         let (hash, key) = object(name);
         let old = self.expected.remove(&key);
-        let rows = self.change(hash, &key, old, None);
+        let rows = change(&mut self.leaves, hash, &key, old.as_ref().map(|(_, old)| old), None);
         self.commit(rows, true);
-    }
-
-    fn change(
-        &mut self,
-        hash: u64,
-        key: &Bytes,
-        old: Option<(u64, Bytes)>,
-        new: Option<Bytes>,
-    ) -> Vec<BatchOp> {
-        let (partition, number) = leaf_at(hash);
-        let leaf = self.leaves.entry((partition, number)).or_default();
-        let digest_of = |value: &Bytes| digest(key, value);
-        leaf.replace(old.as_ref().map(|(_, old)| digest_of(old)), new.as_ref().map(digest_of));
-        let leaf = *leaf;
-        let data = match new {
-            Some(value) => self.row(hash, key, value),
-            None => BatchOp::DeleteObject { name: name(hash, key) },
-        };
-        let delta = Bytes::copy_from_slice(&self.generation.to_le_bytes());
-        vec![
-            data,
-            BatchOp::Leaf { partition, number, leaf },
-            BatchOp::PartitionDelta { partition, total: self.total(partition), delta },
-        ]
     }
 
     pub fn check(&self) {
@@ -338,4 +350,24 @@ pub fn files_below(directory: &Path) -> Vec<PathBuf> {
     }
     files.sort();
     files
+}
+
+/// Returns the tables of a store's original fjall engine, from the smallest to the largest.
+pub fn tables(store: &Path) -> Vec<PathBuf> {
+    let mut tables = files_below(&store.join("engine/keyspaces/1/tables"));
+    tables.sort_by_cached_key(|table| table.metadata().map_or(0, |table| table.len()));
+    tables
+}
+
+/// Flips a bit in a file, at the offset that `at` finds in its contents.
+pub fn flip(path: &Path, at: impl FnOnce(&[u8]) -> usize) {
+    let mut bytes = std::fs::read(path).expect("a file");
+    let at = at(&bytes);
+    bytes[at] ^= 0x40;
+    std::fs::write(path, bytes).expect("a corrupt file");
+}
+
+/// Returns options under which a store in `path` is short of space, although everything that it writes fits.
+pub fn short_of_space(options: Options, path: &Path) -> Options {
+    Options { min_free_bytes: 2 * gramme_log::raw::disk_space(path).expect("a file system").0, ..options }
 }

@@ -8,6 +8,21 @@ use gramme_ring::{
 use super::header::{ReplyHeader, RequestHeader};
 use crate::message::messages;
 
+/// What the repair of a node's store is waiting for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PendingRepair {
+    /// The disk has returned an error, and the node is reading all of its files.
+    Checking,
+    /// A block is unreadable. The node waits for the disk, or for the other owners to read their copies.
+    Unreadable,
+    /// The repair needs this many more bytes of free disk space.
+    NeedsSpace(u64),
+    /// The store is corrupt. The node restarts to repair it when all other members are up.
+    NeedsRestart,
+}
+
+gramme_base::enums! { PendingRepair { Checking = 1, Unreadable = 2, NeedsSpace(bytes) = 3, NeedsRestart = 4 } }
+
 messages! {
     /// A request for the recipient's layout, if that layout is newer than the sender's.
     pub struct GetLayout {
@@ -76,6 +91,8 @@ messages! {
         pub large_collections: Vec<CollectionSize>,
         /// The free space on the sender's disk, in bytes.
         pub disk_free_bytes: u64,
+        /// What the repair of the sender's store is waiting for, if it needs one.
+        pub pending_repair: Option<PendingRepair>,
     }
 
     /// The size of a hash, set or sorted set.
