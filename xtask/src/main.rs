@@ -39,6 +39,8 @@ enum Command {
     /// Run end-to-end tests against real node processes, with fault injection
     Cluster(cluster::Args),
     Sim(sim::Args),
+    /// Fail each file operation of a storage workload in turn, and check that no acknowledged write is lost
+    Sweep(test::SweepArgs),
     /// Check that stored rows and disk usage level off under a steady load of deleted and expiring keys
     Soak(Forwarded),
     /// Benchmark a three-node cluster and print the tables for docs/benchmarks.md
@@ -79,6 +81,7 @@ fn main() -> anyhow::Result<()> {
         Command::Layers => layers::run(),
         Command::Cluster(args) => cluster::run(&args),
         Command::Sim(args) => sim::run(&args),
+        Command::Sweep(args) => test::sweep(&args),
         Command::Soak(args) => measure("soak", &args.args),
         Command::Bench(args) => measure("bench", &args.args),
         Command::Fuzz(args) => fuzz::run(&args),

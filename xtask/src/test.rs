@@ -33,10 +33,11 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let has_nextest = succeeds("cargo", &["nextest", "--version"]);
     let runner: &[_] = if has_nextest { &["nextest", "run"] } else { &["test", "--all-targets"] };
     let run = |scope: &[&str]| cargo(&[runner, scope, &["--locked"], &named, &skipped].concat());
-    run(&scope)?;
+    // These run first, so that the output does not end with an empty summary if `names` selects none of them.
     if package.is_none() {
         run(&["--package", "xtask", "--no-tests=pass"][..if has_nextest { 3 } else { 2 }])?;
     }
+    run(&scope)?;
     // The runners above skip doctests. Run them separately, unless tests were selected by name.
     let has_library = package.is_none_or(|name| root().join(format!("crates/{name}/src/lib.rs")).is_file());
     if named.is_empty() && has_library {
@@ -44,4 +45,17 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     } else {
         Ok(())
     }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct SweepArgs {
+    #[arg(long, default_value = "fjall", value_parser = ["fjall", "sled"])]
+    engine: String,
+}
+
+/// Runs the storage crate's fault sweep at every fault point, instead of a sample.
+pub(crate) fn sweep(args: &SweepArgs) -> anyhow::Result<()> {
+    let engine = format!("env.GRAMME_FULL_SWEEP='{}'", args.engine);
+    let test = ["--locked", "--config", &engine, "--test", "sweep", "--", "--nocapture", "store_survives"];
+    cargo(&[&["test"], &ALL_BUT_XTASK[..], &test].concat())
 }
