@@ -360,18 +360,21 @@ fn node_problems(node: &MemberStatus) -> Vec<HealthCheck> {
         )
     });
     let repair = node.pending_repair.map(|repair| {
-        HealthCheck::new(CheckCode::RepairPending, format!("{name} {}", describe_repair(repair)))
+        HealthCheck::new(
+            CheckCode::RepairPending,
+            format!("{name} {}", describe_repair(repair, node.repair_shortfall_bytes)),
+        )
     });
     repair.into_iter().chain(full).chain(skew).chain(unresponsive).collect()
 }
 
-fn describe_repair(repair: PendingRepair) -> String {
+fn describe_repair(repair: PendingRepair, shortfall_bytes: u64) -> String {
     match repair {
         PendingRepair::Checking => "had a disk error or found corruption, and is checking its files.".to_owned(),
         PendingRepair::Unreadable => "cannot read part of its store. It waits until the disk works again, or until all other \
              members have read their copies. If neither will happen, start it once with `--discard-unreadable`.".to_owned(),
-        PendingRepair::NeedsSpace { bytes } => {
-            format!("has corrupt or unreadable files. Free {} MiB of disk space so that it can repair them.", bytes.div_ceil(1 << 20))
+        PendingRepair::NeedsSpace => {
+            format!("has corrupt or unreadable files. Free {} MiB of disk space so that it can repair them.", shortfall_bytes.div_ceil(1 << 20))
         }
         PendingRepair::NeedsRestart => "has corrupt files. It restarts to repair them when all other members are up.".to_owned(),
     }

@@ -156,6 +156,9 @@ pub struct MemberStatus {
     /// What the repair of the member's store is waiting for, or `None` if it needs no repair.
     #[serde(default)]
     pub pending_repair: Option<PendingRepair>,
+    /// The disk space that must be freed before the repair can start.
+    #[serde(default)]
+    pub repair_shortfall_bytes: u64,
     /// Whether the member cannot vote on layout changes because it lost its Paxos state.
     pub non_voting: bool,
     /// The member's clock skew in milliseconds, or `None` if it is within the limit.
@@ -221,14 +224,14 @@ pub enum DiskPressure {
 
 /// What the repair of a node's store is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", tag = "state")]
+#[serde(rename_all = "kebab-case")]
 pub enum PendingRepair {
     /// The disk has returned an error, and the node is reading all of its files.
     Checking,
     /// A block is unreadable. The node waits for the disk, or for the other owners to read their copies.
     Unreadable,
     /// The repair needs more free disk space.
-    NeedsSpace { bytes: u64 },
+    NeedsSpace,
     /// The node restarts to repair its store when all other members are up.
     NeedsRestart,
 }

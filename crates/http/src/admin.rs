@@ -252,6 +252,10 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus) -> MemberStatus {
         split_brain: node.sees_split_brain,
         unresponsive: node.host.is_unresponsive,
         pending_repair: node.host.pending_repair.map(pending_repair),
+        repair_shortfall_bytes: match node.host.pending_repair {
+            Some(peer::PendingRepair::NeedsSpace(bytes)) => bytes,
+            _ => 0,
+        },
         non_voting: node.lost_acceptor_state,
         clock_skew_ms: node.clock_skew_us.map(millis),
         certificate_expires_in_s: seconds_until(cert_expires_at),
@@ -283,7 +287,7 @@ const fn pending_repair(repair: peer::PendingRepair) -> PendingRepair {
     match repair {
         peer::PendingRepair::Checking => PendingRepair::Checking,
         peer::PendingRepair::Unreadable => PendingRepair::Unreadable,
-        peer::PendingRepair::NeedsSpace(bytes) => PendingRepair::NeedsSpace { bytes },
+        peer::PendingRepair::NeedsSpace(_) => PendingRepair::NeedsSpace,
         peer::PendingRepair::NeedsRestart => PendingRepair::NeedsRestart,
     }
 }

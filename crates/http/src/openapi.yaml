@@ -642,9 +642,8 @@ components:
         partitions: { type: [integer, "null"] }
         disk_pressure: { enum: [normal, low, full, null] }
         disk_free_bytes: { type: [integer, "null"] }
-        pending_repair:
-          type: [object, "null"]
-          properties: { state: { enum: [checking, unreadable, needs-space, needs-restart] }, bytes: { type: integer } }
+        pending_repair: { enum: [checking, unreadable, needs-space, needs-restart, null] }
+        repair_shortfall_bytes: { type: integer }
         zone: { type: string }
     Ring:
       type: object

@@ -17,7 +17,9 @@ use gramme_config::certificates;
 use gramme_config::config::Config;
 use gramme_config::ring_file::RingFile;
 use gramme_ring::NodeId;
-use gramme_storage::{Fault, Hooks, OpenedStore, Options, Store, UnreadableFile, quarantine_directories};
+use gramme_storage::{
+    Fault, Hooks, OpenError, OpenedStore, Options, Store, UnreadableFile, quarantine_directories,
+};
 use gramme_transport::{
     Connection, ConnectionEvent, Credentials, Endpoint, FrameHeader, Kind, Priority, Protocol, Role,
 };
@@ -95,24 +97,31 @@ impl DiskMonitor {
 }
 
 /// Opens the store. While a file that this needs is unreadable, waits for the disk or for the other owners.
+/// While a repair that it needs does not fit, waits for space.
 pub(super) fn open_store(
     config: &Config,
     options: Options,
     hooks: impl Fn() -> Hooks,
 ) -> anyhow::Result<OpenedStore> {
-    let mut may_discard = config.discards_unreadable;
+    let (mut may_discard, mut owners) = (config.discards_unreadable, OtherOwners { ask_at: Instant::now() });
     loop {
-        if may_discard
+        if std::mem::take(&mut may_discard)
             && let Err(error) = UnreadableFile::discard_all(&config.data_dir, rand::random(), &options)
         {
             tracing::error!(%error, "cannot discard the unreadable blocks");
         }
         let error = match Store::open(&config.data_dir, options, hooks()) {
             Err(error) if error.fault() == Fault::Device => error,
+            Err(error @ OpenError::NoSpaceToRepair { .. }) => {
+                tracing::error!("{error}");
+                if !delete_quarantine(config, || owners.have_read_their_copies(config)) {
+                    thread::sleep(MIN_BACKOFF);
+                }
+                continue;
+            }
             opened => return Ok(opened?),
         };
         let Some(mut unreadable) = Unreadable::find(config) else { return Err(error.into()) };
-        may_discard = false;
         while !may_discard && unreadable.persists() {
             may_discard = unreadable.owners.have_read_their_copies(config);
         }
@@ -154,18 +163,24 @@ pub(super) fn run(shared: &Shared) {
 fn delete_quarantine_if_needed(shared: &Shared, owners: &mut OtherOwners) {
     let is_repair_waiting =
         matches!(*shared.disk_monitor.pending_repair(), Some(PendingRepair::NeedsSpace(_)));
-    if !is_repair_waiting && shared.stats().storage.disk_full == 0
-        || shared.peer_snapshot().layout.replication_factor() == 1
-    {
-        return;
+    let has_replicas = shared.peer_snapshot().layout.replication_factor() > 1;
+    if has_replicas && (is_repair_waiting || shared.stats().storage.disk_full > 0) {
+        delete_quarantine(&shared.config, || {
+            shared.is_ready() || owners.have_read_their_copies(&shared.config)
+        });
     }
-    let directories = quarantine_directories(&shared.config.data_dir);
-    if directories.is_empty() || !(shared.is_ready() || owners.have_read_their_copies(&shared.config)) {
-        return;
+}
+
+/// Deletes the files that repairs have kept, if there are any and `is_safe` agrees. Returns `true` if it did.
+fn delete_quarantine(config: &Config, is_safe: impl FnOnce() -> bool) -> bool {
+    let directories = quarantine_directories(&config.data_dir);
+    let is_deleted = !directories.is_empty()
+        && is_safe()
+        && directories.iter().try_for_each(std::fs::remove_dir_all).is_ok();
+    if is_deleted {
+        tracing::warn!(?directories, "deleted damaged files, because their disk space is needed");
     }
-    for path in directories.iter().filter(|path| std::fs::remove_dir_all(path).is_ok()) {
-        tracing::warn!(path = %path.display(), "deleted damaged files, because their disk space is needed");
-    }
+    is_deleted
 }
 
 /// Files that the disk cannot read.
