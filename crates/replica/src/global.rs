@@ -223,7 +223,7 @@ impl GlobalStep<'_> {
             }
             Input::PeerDown(peer) => self.on_peer_down(peer),
             Input::DiskPressure(room) => self.for_each_shard(|_, shard| shard.cx.disk_pressure = room),
-            Input::HostStatus(machine) => self.shard.cx.host = machine,
+            Input::HostStatus(machine) => self.for_each_shard(|_, shard| shard.cx.host = machine),
             Input::Undelivered { .. }
             | Input::Loaded { .. }
             | Input::Scanned { .. }

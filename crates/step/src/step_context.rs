@@ -61,6 +61,8 @@ pub struct StepContext {
     /// The current level of free disk space.
     pub disk_pressure: DiskPressure,
     pub host: HostStatus,
+    /// The size of the rows that recovering partitions have stored despite disk pressure.
+    recovery_bytes: u64,
     /// The latest hybrid logical clock timestamp that this shard issued or observed.
     pub(crate) timestamp: Timestamp,
     /// Submission time of the oldest foreground batch not yet durable, sampled at the start of the step.
@@ -133,6 +135,7 @@ impl StepContext {
             timers: Timers::default(),
             commits: CommitTracker::default(),
             disk_pressure: DiskPressure::Normal,
+            recovery_bytes: 0,
             host: HostStatus::default(),
             timestamp: Timestamp::default(),
             oldest_unsynced_at: None,
@@ -307,6 +310,17 @@ impl StepContext {
     /// Returns `true` if there is enough free disk space to replace a key's stored state `old` with `new`.
     pub fn has_disk_space_to_replace(&self, old: &Object, new: &Object) -> bool {
         self.disk_pressure == DiskPressure::Normal || self.has_disk_space_for(SpaceUse::of(old, new))
+    }
+
+    /// Returns `true` if a recovering partition may store a row of `bytes` bytes although disk space is low.
+    ///
+    /// Otherwise one corrupt block would keep such a node from ever becoming quorum-eligible. Recovery may use an eighth of
+    /// the free space, which leaves enough for deletes.
+    pub fn take_recovery_space(&mut self, bytes: usize) -> bool {
+        let limit = (self.host.disk_free_bytes / 8) >> self.shard_range.depth;
+        let fits = self.disk_pressure != DiskPressure::Full && self.recovery_bytes < limit;
+        self.recovery_bytes += if fits { bytes as u64 } else { 0 };
+        fits
     }
 
     /// Returns `true` if there is enough free disk space for a write with the given effect.

@@ -103,15 +103,16 @@ fn repair_that_does_not_fit_is_reported_and_waits_for_space() -> anyhow::Result<
         wait_for_check(&node.cluster, 1, "MiB of disk space")?;
         node.restart()?;
     }
-    fs::remove_file(filler)?;
-    let (http, quarantine) = (node.cluster.http(0), node.disk.join("damaged-1"));
+    // This is enough for the repair, but not for new data.
+    let filler = fs::File::options().write(true).open(filler)?;
+    filler.set_len(filler.metadata()?.len() - (45 << 20))?;
+    let http = node.cluster.http(0);
     wait_for("the node repairs its store", || {
         http.stat("partitions_corrupt_total").is_ok_and(|count| count > 0)
     })?;
-    node.cluster.run(&["status", "--wait"])?;
-    ensure!(http.stat("keys")? == 150 && quarantine.exists());
-    node.fill("second", LOW_FREE_BYTES)?;
-    wait_for("the node deletes the damaged table to free space", || !quarantine.exists())
+    http.wait_until_ready()?;
+    ensure!(http.stat("keys")? == 150 && http.stat("disk_full")? == 1);
+    wait_for("the node deletes the damaged table to free space", || !node.disk.join("damaged-1").exists())
 }
 
 fn path(key: u64) -> String {

@@ -157,6 +157,17 @@ impl ShardStore {
         Some(Accepted { object, received: received.filter(|_| superseded.is_empty()), superseded, has_ended })
     }
 
+    /// Returns `true` if the key's partition is recovering, and may store `bytes` bytes although disk space is low.
+    pub(super) fn take_recovery_space(
+        &self,
+        cx: &mut StepContext,
+        hashed_key: &HashedKey,
+        bytes: usize,
+    ) -> bool {
+        self.owned(hashed_key.partition).is_some_and(super::Partition::is_recovering)
+            && cx.take_recovery_space(bytes)
+    }
+
     /// Merges an accepted object into the key's state `old`, stages any change, and notifies the writer.
     fn stage_merge(
         &mut self,
@@ -187,7 +198,10 @@ impl ShardStore {
             cx.stats.repairs_too_large += 1;
             return cx.notify(writer, ReplicaStatus::TooLarge);
         }
-        if !is_same && !cx.has_disk_space_to_replace(&old.object, new) {
+        if !is_same
+            && !cx.has_disk_space_to_replace(&old.object, new)
+            && !self.take_recovery_space(cx, hashed_key, stored.len())
+        {
             return cx.notify(writer, ReplicaStatus::DiskFull);
         }
         let Some(mut new_dots) = self.mark_seen(hashed_key, &object, &writer) else {

@@ -151,7 +151,9 @@ impl ShardStore {
         if priority == Priority::Foreground && cx.commits.is_over_hard_limit(&cx.limits) {
             return Err(ReplicaStatus::Overloaded);
         }
-        if !cx.has_disk_space_to_replace(&old.object, &object) {
+        if !cx.has_disk_space_to_replace(&old.object, &object)
+            && !self.take_recovery_space(cx, hashed_key, object.encode().len())
+        {
             return Err(ReplicaStatus::DiskFull);
         }
         if !planted!(StrictVersionKeepsPromise) {
