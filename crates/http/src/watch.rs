@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
 use std::io::{self, IoSlice};
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -78,13 +78,17 @@ pub(crate) async fn get(
     is_local_admin: bool,
     wait_ms: u32,
 ) -> Result<Response, HttpError> {
-    let mut waiting = pin!(read(handle, resource, parts, wait_ms));
+    let mut waiting = Box::pin(read(handle, resource, parts, wait_ms));
     let response = loop {
         tokio::select! {
             response = &mut waiting => break response,
             () = context.interrupts.stopped() => return Err(HttpError::shutting_down(false)),
             // The client may have closed only its sending side.
-            () = context.interrupts.disconnected() => break read(handle, resource, parts, 0).await,
+            () = context.interrupts.disconnected() => {
+                // The first read may be queued for memory, which it would receive and never release.
+                drop(waiting);
+                break read(handle, resource, parts, 0).await;
+            }
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
         auth::check(context, parts, resource, is_local_admin).await?;
