@@ -538,6 +538,8 @@ async fn send_large(connection: Connection, mut frames: mpsc::UnboundedReceiver<
             if connection.inner.client_limits.is_some() {
                 return connection.abort(CLOSED, SLOW_READER_REASON);
             }
+        }
+        if sent.is_err() {
             tracing::warn!(role = ?connection.inner.role, bytes = bytes.len(), "timed out while sending a large message");
         }
     }
@@ -569,6 +571,10 @@ async fn receive_large(connection: Connection, events: mpsc::Sender<ConnectionEv
                 }
                 Ok(Err(LargeError::Violation(reason))) => connection.abort(PROTOCOL_VIOLATION, &reason),
                 Ok(Err(LargeError::Broken)) => {}
+                Ok(Err(LargeError::NoMemory { id })) => {
+                    // If the client is not reading, its request times out.
+                    let _ = connection.send(Frame::control(Kind::Cancel, id));
+                }
                 // Dropping the stream signals the peer to stop sending.
                 Err(_) => {
                     tracing::warn!(role = ?connection.inner.role, "timed out while receiving a large message");
@@ -584,6 +590,8 @@ enum LargeError {
     Violation(String),
     /// The stream or the connection was closed while a large frame was being received.
     Broken,
+    /// There is no memory for the rest of a client's request.
+    NoMemory { id: u64 },
 }
 
 async fn read_large(
@@ -601,8 +609,14 @@ async fn read_large(
         if frames.len() > 1 || (frames.len() == 1 && !decoder.is_empty()) {
             return Err(violation("more than one frame on a large-frame stream"));
         }
-        if let Some(client_limits) = &connection.inner.client_limits {
-            let more = client_limits.recv_memory.try_acquire(chunk.bytes.len()).ok_or(LargeError::Broken)?;
+        if let Some(client_limits) = &connection.inner.client_limits
+            && let Some(id) = frames.first().map(|frame| frame.id).or_else(|| decoder.partial_id())
+        {
+            // Waiting would keep the data in QUIC's buffers, and partial frames could block each other.
+            let more = client_limits
+                .recv_memory
+                .try_acquire(chunk.bytes.len())
+                .ok_or(LargeError::NoMemory { id })?;
             match &mut permit {
                 Some(permit) => permit.merge(more),
                 permit => *permit = Some(more),

@@ -13,6 +13,7 @@ use bytes::{Buf, BufMut, Bytes};
 pub const MAX_FRAME_BYTES: usize = 64 << 20;
 
 const HEADER_BYTES: usize = 1 + 1 + 2 + 8 + 4;
+const ID_OFFSET: usize = 4 + 1 + 1 + 2;
 
 /// The type of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +22,8 @@ pub enum Kind {
     Request,
     /// The reply to a request.
     Reply,
-    /// A cancellation of an earlier request.
+    /// A cancellation of an earlier request. From a server, it reports that the request was discarded for lack of
+    /// memory, and has not been executed.
     Cancel,
     /// A liveness probe.
     Ping,
@@ -159,6 +161,11 @@ impl Decoder {
         let used = self.buffer.len() - rest.len();
         self.buffer.drain(..used);
         Ok(())
+    }
+
+    /// Returns the ID of the partial frame, if that part of its header has arrived.
+    pub(crate) fn partial_id(&self) -> Option<u64> {
+        self.buffer.get(ID_OFFSET..)?.first_chunk().copied().map(u64::from_le_bytes)
     }
 
     /// Returns `true` if no partial frame is buffered.

@@ -18,7 +18,7 @@ const MAX_CONCURRENT_CALLS: usize = 4_096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// No part of the request was sent.
+    /// The request was not sent, or the server discarded it for lack of memory. It has not been executed.
     #[error("the request was not sent: {0}")]
     NotSent(#[from] SendError),
     /// The request was sent, but no reply arrived before the timeout expired or the connection closed.
@@ -28,6 +28,8 @@ pub enum CallError {
 
 /// A server's reply, as its message type number and its body.
 pub type ServerMessage = (u16, Bytes);
+
+type CallResult = Result<ServerMessage, CallError>;
 
 /// An RPC client that sends requests on one connection and matches replies to them.
 #[derive(Clone, Debug)]
@@ -41,7 +43,7 @@ pub struct RpcClient {
 struct PendingCalls {
     next: u64,
     closed: bool,
-    calls: BTreeMap<u64, oneshot::Sender<ServerMessage>>,
+    calls: BTreeMap<u64, oneshot::Sender<CallResult>>,
 }
 
 impl RpcClient {
@@ -97,7 +99,7 @@ impl RpcClient {
         guard.wait(reply_rx, timeout).await
     }
 
-    fn register(&self, reply_tx: oneshot::Sender<ServerMessage>) -> Result<u64, SendError> {
+    fn register(&self, reply_tx: oneshot::Sender<CallResult>) -> Result<u64, SendError> {
         let mut pending = self.pending();
         if pending.closed {
             return Err(SendError::Closed);
@@ -109,16 +111,19 @@ impl RpcClient {
         Ok(id)
     }
 
-    /// Completes pending RPC calls with the reply frames received on the connection. Frames that are not
-    /// replies to pending calls are dropped.
+    /// Completes pending RPC calls with the replies and cancellations received on the connection. Other frames
+    /// are dropped.
     pub fn handle_frames(&self, frames: Vec<Frame>) {
         let mut pending = self.pending();
         for frame in frames {
-            if frame.kind == Kind::Reply
-                && let Some(reply_tx) = pending.calls.remove(&frame.id)
-            {
+            let result = match frame.kind {
+                Kind::Reply => Ok((frame.method, frame.body)),
+                Kind::Cancel => Err(CallError::NotSent(SendError::Busy)),
+                Kind::Request | Kind::Ping | Kind::Pong => continue,
+            };
+            if let Some(reply_tx) = pending.calls.remove(&frame.id) {
                 // The call may just have been dropped.
-                let _ = reply_tx.send((frame.method, frame.body));
+                let _ = reply_tx.send(result);
             }
         }
         self.connection.set_awaiting_reply(!pending.calls.is_empty());
@@ -146,13 +151,13 @@ struct CallGuard<'a> {
 impl CallGuard<'_> {
     async fn wait(
         mut self,
-        reply_rx: oneshot::Receiver<ServerMessage>,
+        reply_rx: oneshot::Receiver<CallResult>,
         timeout: Duration,
     ) -> Result<ServerMessage, CallError> {
         let response = tokio::time::timeout(timeout, reply_rx).await;
         let response = response.ok().and_then(Result::ok);
         self.done = response.is_some();
-        response.ok_or(CallError::Unknown)
+        response.unwrap_or(Err(CallError::Unknown))
     }
 }
 

@@ -276,3 +276,16 @@ async fn full_send_buffer_still_accepts_small_replies() {
     assert_eq!(connection.send(reply(sent, 50_000)), Err(SendError::Busy));
     assert!((0..1_000).all(|more| connection.send(reply(sent + more, 100)) == Ok(())));
 }
+
+#[tokio::test]
+async fn request_without_receive_memory_fails_as_busy() {
+    let ca = create_ca();
+    let (node, mut client) = (node(&ca), client(&ca));
+    node.endpoint.set_client_memory(256 << 10);
+    let connection = client.endpoint.connect(node.address(), Protocol::Client, None).await;
+    let rpc = RpcClient::new(connection.expect("a connection"));
+    let call = rpc.call(1, vec![7; 1 << 20].into(), Duration::from_secs(10));
+    let (result, ()) = tokio::join!(call, async { rpc.handle_frames(client.frames().await.1) });
+    assert_eq!(result, Err(CallError::NotSent(SendError::Busy)));
+    assert!(!rpc.connection().is_closed());
+}
