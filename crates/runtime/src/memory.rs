@@ -76,6 +76,8 @@ pub struct MemoryBudget {
     pub(crate) connections: u64,
     /// The limit in each direction for the messages of native clients.
     pub(crate) native_clients: u64,
+    /// The limit for the messages that are queued for all other nodes.
+    pub(crate) peers: u64,
     /// The limit for waiting watches.
     pub(crate) watches: u64,
     /// The limit for requests from other nodes that wait for a newer layout.
@@ -123,12 +125,14 @@ impl MemoryBudget {
             cached: scale(1, 16) * MIB,
             engine_cache: scale(4, 64) * MIB,
             // This keeps growing, so that a large machine can have a higher `max_connections`.
-            connections: scale(24, 1_024) * MIB + available.saturating_sub(FULL_MEMORY_BYTES) / 4,
-            native_clients: scale(8, 256) * MIB,
+            connections: scale(16, 1_024) * MIB + available.saturating_sub(FULL_MEMORY_BYTES) / 4,
+            native_clients: scale(4, 256) * MIB,
+            // This also keeps growing, so that a large machine has full-size queues for more peers.
+            peers: scale(16, 384) * MIB + available.saturating_sub(FULL_MEMORY_BYTES) / 4,
             watches: scale(2, 64) * MIB,
             deferred: scale(2, 64) * MIB,
             pubsub: scale(8, 128) * MIB,
-            script_values: scale(4, 128) * MIB,
+            script_values: scale(2, 128) * MIB,
             script_sources: scale(1, 16) * MIB,
             script_heap: scale(8, 32) * MIB,
             fast_script_threads: scale(1, 4),
@@ -188,6 +192,7 @@ mod tests {
                 engine_cache,
                 connections,
                 native_clients,
+                peers,
                 watches,
                 deferred,
                 pubsub,
@@ -207,6 +212,8 @@ mod tests {
                 2 * (staged + cached),
                 // Both directions, and the frames that wait to be handled.
                 2 * native_clients + native_clients / 2,
+                // The send queues, and the frames that wait to be handled.
+                peers + peers / 4,
                 // The limit for waiting messages has a minimum.
                 pubsub / 2 + (pubsub / 2).max(12 * MIB),
                 script_values + script_sources,

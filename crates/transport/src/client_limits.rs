@@ -41,6 +41,11 @@ impl ByteSemaphore {
         Arc::clone(&self.semaphore).acquire_many_owned(self.permits(bytes)).await.ok()
     }
 
+    /// Returns `true` if no permit is held.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.semaphore.available_permits() == self.capacity_kib
+    }
+
     fn permits(&self, bytes: usize) -> u32 {
         // Frames are far below 4 TiB, so this fits.
         bytes.div_ceil(1024).min(self.capacity_kib) as u32

@@ -19,6 +19,7 @@ use crate::client_limits::{BytePermit, ByteSemaphore, ClientPools};
 use crate::error::{ConnectError, SendError};
 use crate::frame::{Decoder, Frame, FrameHeader, Kind, MAX_FRAME_BYTES};
 use crate::identity::Role;
+use crate::peer_pools::PeerPools;
 use crate::send_buffer::SendBuffer;
 use crate::settings::{
     HANDSHAKE_TIMEOUT, IDLE_TICKS, LARGE_FRAME_THRESHOLD_BYTES, LARGE_FRAME_TIMEOUT, LIVENESS_CHECK_INTERVAL,
@@ -45,7 +46,7 @@ pub(crate) const CLOSED: VarInt = VarInt::from_u32(0);
 const SLOW_READER_REASON: &str = "the client is not reading its replies";
 
 /// A large frame queued for sending, with its permits from the connection's memory pool and the pool shared
-/// by all clients.
+/// with other connections.
 type QueuedLargeFrame = (Frame, (BytePermit, Option<BytePermit>));
 
 /// The send priority of a frame.
@@ -90,7 +91,7 @@ pub enum ConnectionEvent {
 /// A permit for space in a connection's receive buffer. Dropping it releases the space.
 #[derive(Debug)]
 pub struct RecvPermit {
-    _permit: BytePermit,
+    _permits: (BytePermit, Option<BytePermit>),
 }
 
 /// A connection to another node or client. Cheap to clone.
@@ -115,6 +116,8 @@ struct Inner {
     large_send_memory: ByteSemaphore,
     /// The limits shared by all client connections. `None` unless this is an inbound client connection.
     client_limits: Option<ClientPools>,
+    /// The pools shared by all node connections. `None` for other connections, or if the endpoint has no such limit.
+    peer_pools: Option<PeerPools>,
     /// The memory pools for received frames that have not been handled yet: one for the foreground stream,
     /// and one for all other streams. Inbound client connections all share one pool instead.
     recv_memory: [ByteSemaphore; 2],
@@ -228,14 +231,18 @@ impl Connection {
             return Err(SendError::TooLarge);
         }
         let size = frame.size();
+        let is_first = self.inner.large_send_memory.is_unused();
         let own = self.inner.large_send_memory.try_acquire(size).ok_or(SendError::Busy)?;
-        let shared = self
-            .inner
-            .client_limits
-            .as_ref()
-            .map(|client_limits| client_limits.send_memory.try_acquire(size).ok_or(SendError::Busy));
-        let permits = (own, shared.transpose()?);
-        self.inner.large.send((frame, permits)).map_err(|_| SendError::Closed)
+        let shared = match (&self.inner.client_limits, &self.inner.peer_pools) {
+            (Some(pools), _) => Some(pools.send_memory.try_acquire(size).ok_or(SendError::Busy)?),
+            (None, Some(pools)) => match pools.send_memory.try_acquire(size.min(pools.large_bytes)) {
+                // An empty queue accepts the frame even if slow peers have filled the pool.
+                None if !is_first => return Err(SendError::Busy),
+                permit => permit,
+            },
+            (None, None) => None,
+        };
+        self.inner.large.send((frame, (own, shared))).map_err(|_| SendError::Closed)
     }
 
     /// Returns how long the peer has left sent data unacknowledged.
@@ -331,6 +338,7 @@ pub(crate) async fn establish(
     peer: (Protocol, Role),
     max_frame: usize,
     client_limits: Option<&ClientPools>,
+    peer_pools: Option<&PeerPools>,
     sink: EventSink,
 ) -> Result<Connection, ConnectError> {
     let opened = tokio::time::timeout(HANDSHAKE_TIMEOUT, open_streams(&quic, side)).await;
@@ -344,21 +352,24 @@ pub(crate) async fn establish(
         Err(_) => return Err(ConnectError::TimedOut),
     };
     let (large, large_frames) = mpsc::unbounded_channel();
+    let send_buffer = |shared| match peer_pools {
+        Some(pools) => SendBuffer::for_peer(pools),
+        None => SendBuffer::new(SEND_BUFFER_BYTES, SEND_BUFFER_FRAMES, shared),
+    };
     let inner = Inner {
         id: ConnectionId(NEXT_ID.fetch_add(1, Ordering::Relaxed)),
         quic,
         protocol: peer.0,
         role_id: peer.1.id(),
         role: peer.1,
-        foreground: SendBuffer::new(
-            SEND_BUFFER_BYTES,
-            SEND_BUFFER_FRAMES,
-            client_limits.map(|client_limits| client_limits.send_memory.clone()),
-        ),
-        background: SendBuffer::new(SEND_BUFFER_BYTES, SEND_BUFFER_FRAMES, None),
+        foreground: send_buffer(client_limits.map(|client_limits| client_limits.send_memory.clone())),
+        background: send_buffer(None),
         large,
-        large_send_memory: ByteSemaphore::new(MAX_QUEUED_LARGE_BYTES),
+        large_send_memory: ByteSemaphore::new(
+            peer_pools.map_or(MAX_QUEUED_LARGE_BYTES, |pools| pools.large_bytes),
+        ),
         client_limits: client_limits.cloned(),
+        peer_pools: peer_pools.cloned(),
         recv_memory: std::array::from_fn(|_| match client_limits {
             Some(client_limits) => client_limits.unhandled_memory.clone(),
             None => ByteSemaphore::new(RECV_BUFFER_BYTES),
@@ -491,8 +502,12 @@ async fn deliver(
     events: &mpsc::Sender<ConnectionEvent>,
 ) -> Result<(), ReceiverClosed> {
     let bytes = frames.iter().map(Frame::size).sum::<usize>();
-    let permit = semaphore.acquire(bytes).await.ok_or(ReceiverClosed)?;
-    let permit = RecvPermit { _permit: permit };
+    let own = semaphore.acquire(bytes).await.ok_or(ReceiverClosed)?;
+    let shared = match &connection.inner.peer_pools {
+        Some(pools) => pools.unhandled_memory.acquire(bytes).await,
+        None => None,
+    };
+    let permit = RecvPermit { _permits: (own, shared) };
     let event =
         ConnectionEvent::Frames { connection: connection.clone(), frames, received: Instant::now(), permit };
     events.send(event).await.map_err(|_| ReceiverClosed)

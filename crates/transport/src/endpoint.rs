@@ -20,6 +20,7 @@ use crate::fault_socket::FaultSocket;
 use crate::frame::MAX_FRAME_BYTES;
 use crate::identity::{CredentialError, Credentials, Role, SERVER_NAME, negotiated_protocol, peer_identity};
 use crate::join::{self, JoinRequest};
+use crate::peer_pools::PeerPools;
 use crate::pki::unix_time;
 use crate::runtime_pool::RuntimePool;
 use crate::settings::{
@@ -48,6 +49,7 @@ pub struct Endpoint {
     joins_per_ip: Arc<PerIpLimiter>,
     client_limits: ClientLimits,
     client_pools: Arc<Mutex<ClientPools>>,
+    peer_pools: Arc<OnceLock<PeerPools>>,
 }
 
 impl Endpoint {
@@ -126,6 +128,7 @@ impl Endpoint {
             joins_per_ip,
             client_limits,
             client_pools: Arc::new(Mutex::new(ClientPools::new(CLIENT_MEMORY_BYTES))),
+            peer_pools: Arc::default(),
         };
         if bound.listens {
             tokio::spawn(accept_loop(bound.clone()));
@@ -188,6 +191,14 @@ impl Endpoint {
     /// windows of client connections.
     pub fn set_client_memory(&self, bytes: usize) {
         *self.client_pools.lock().unwrap_or_else(PoisonError::into_inner) = ClientPools::new(bytes);
+    }
+
+    /// Limits the memory for the frames that are queued for all other nodes. By default, only each connection has a
+    /// limit. Only the first call has an effect, and existing connections are not affected.
+    ///
+    /// Received frames that wait to be handled may use a quarter as much in addition.
+    pub fn set_peer_memory(&self, bytes: usize) {
+        let _ = self.peer_pools.set(PeerPools::new(bytes));
     }
 
     /// Returns the number of client connections that were rejected because of the connection limit since the
@@ -272,7 +283,8 @@ impl Endpoint {
             return Err(ConnectError::WrongPeer { expected, found: peer.role.uri(&peer.cluster) });
         }
         let peer = (protocol, peer.role);
-        let connection = establish(quic, Side::Dialer, peer, MAX_FRAME_BYTES, None, sink).await;
+        let pools = self.peer_pools.get().filter(|_| protocol == Protocol::Node);
+        let connection = establish(quic, Side::Dialer, peer, MAX_FRAME_BYTES, None, pools, sink).await;
         drop(permit);
         connection
     }
@@ -396,7 +408,8 @@ async fn accept_connection(
     let valid_for = Duration::from_secs(peer.not_after).saturating_sub(unix_time());
     let peer = (peer.protocol, peer.role);
     if peer.0 != Protocol::Client {
-        return establish(quic, Side::Acceptor, peer, MAX_FRAME_BYTES, None, sink).await.map(drop);
+        let pools = endpoint.peer_pools.get();
+        return establish(quic, Side::Acceptor, peer, MAX_FRAME_BYTES, None, pools, sink).await.map(drop);
     }
     let Some(permit) = endpoint.client_limits.try_acquire_connection() else {
         quic.close(CLOSED, b"too many clients are connected to this node");
@@ -407,7 +420,7 @@ async fn accept_connection(
     quic.set_send_window(pools.window_bytes.into());
     quic.set_receive_window(pools.window_bytes.into());
     let max_frame = endpoint.max_client_frame;
-    let connection = establish(quic, Side::Acceptor, peer, max_frame, Some(&pools), sink).await?;
+    let connection = establish(quic, Side::Acceptor, peer, max_frame, Some(&pools), None, sink).await?;
     connection.hold_permit(permit, valid_for);
     Ok(())
 }

@@ -14,6 +14,7 @@ mod frame;
 pub mod fuzz;
 mod identity;
 mod join;
+mod peer_pools;
 mod pki;
 mod pool;
 mod rpc;

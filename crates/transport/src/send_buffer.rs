@@ -9,13 +9,14 @@ use tokio::sync::Notify;
 use crate::client_limits::{BytePermit, ByteSemaphore};
 use crate::error::SendError;
 use crate::frame::{Frame, FrameHeader, Kind};
-use crate::settings::LARGE_FRAME_THRESHOLD_BYTES;
+use crate::peer_pools::PeerPools;
+use crate::settings::{LARGE_FRAME_THRESHOLD_BYTES, SEND_BUFFER_FRAMES};
 
 #[derive(Debug, Default)]
 struct Buffer {
     bytes: Vec<u8>,
     frames: usize,
-    /// The reservation for a send buffer's queued frames in the memory pool shared by all clients.
+    /// The reservation for a send buffer's queued frames in the shared memory pool.
     permit: Option<BytePermit>,
     closed: bool,
 }
@@ -29,6 +30,8 @@ pub(crate) struct SendBuffer {
     max_frames: usize,
     /// The memory pool shared with other send buffers, if any.
     shared: Option<ByteSemaphore>,
+    /// The number of buffered bytes from which further frames need memory from `shared`.
+    unshared_bytes: usize,
 }
 
 /// The size in bytes up to which a reply counts as small and is still queued until the send buffer reaches
@@ -41,7 +44,20 @@ const MAX_IDLE_CAPACITY_BYTES: usize = 1 << 20;
 
 impl SendBuffer {
     pub(crate) fn new(max_bytes: usize, max_frames: usize, shared: Option<ByteSemaphore>) -> Self {
-        Self { buffer: Mutex::default(), filled: Notify::new(), max_bytes, max_frames, shared }
+        Self {
+            buffer: Mutex::default(),
+            filled: Notify::new(),
+            max_bytes,
+            max_frames,
+            shared,
+            unshared_bytes: 0,
+        }
+    }
+
+    /// Creates a buffer for a connection to another node, which accepts some frames even if the pool is full.
+    pub(crate) fn for_peer(pools: &PeerPools) -> Self {
+        let buffer = Self::new(pools.buffer_bytes, SEND_BUFFER_FRAMES, Some(pools.send_memory.clone()));
+        Self { unshared_bytes: LARGE_FRAME_THRESHOLD_BYTES, ..buffer }
     }
 
     fn buffer(&self) -> MutexGuard<'_, Buffer> {
@@ -92,7 +108,7 @@ impl SendBuffer {
         let acquired = self
             .shared
             .as_ref()
-            .filter(|_| length > MAX_SMALL_REPLY_BYTES)
+            .filter(|_| length > MAX_SMALL_REPLY_BYTES && start >= self.unshared_bytes)
             .map(|semaphore| semaphore.try_acquire(length));
         if is_full && frames > 0 || matches!(acquired, Some(None)) {
             buffer.bytes.truncate(start);

@@ -289,3 +289,38 @@ async fn request_without_receive_memory_fails_as_busy() {
     assert_eq!(result, Err(CallError::NotSent(SendError::Busy)));
     assert!(!rpc.connection().is_closed());
 }
+
+#[tokio::test]
+async fn peers_share_send_memory_without_blocking_each_other() {
+    let ca = create_ca();
+    let (sender, peers) = (node(&ca), [node(&ca), node(&ca), node(&ca)]);
+    sender.endpoint.set_peer_memory(1 << 20);
+    let mut connections = Vec::new();
+    for peer in &peers {
+        let connection = sender.endpoint.connect(peer.address(), Protocol::Node, peer.node).await;
+        connections.push(connection.expect("a connection"));
+    }
+    // No queue drains, because this task does not yield.
+    let fill = |size| -> Vec<usize> {
+        let count = |to: &Connection| (0..100).take_while(|id| to.send(request(*id, size)).is_ok()).count();
+        connections.iter().map(count).collect()
+    };
+    assert_eq!(fill(127 << 10), [4, 4, 1]);
+    assert_eq!(fill(60 << 10), [1, 1, 1]);
+}
+
+#[tokio::test]
+async fn unhandled_frames_of_peers_wait_for_memory() {
+    let ca = create_ca();
+    let (a, mut b) = (node(&ca), node(&ca));
+    b.endpoint.set_peer_memory(1 << 20);
+    let connection = a.endpoint.connect(b.address(), Protocol::Node, b.node).await.expect("a connection");
+    b.wait_established().await;
+    for id in 0..2 {
+        connection.send(request(id, 200 << 10)).expect("room");
+    }
+    let first = b.next().await;
+    assert!(tokio::time::timeout(Duration::from_millis(200), b.frames()).await.is_err());
+    drop(first);
+    assert_eq!(b.frames().await.1.len(), 1);
+}

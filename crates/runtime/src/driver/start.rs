@@ -436,6 +436,7 @@ fn run_main_thread(
         let endpoint = endpoint.map_err(|error| ExitReason::Failed(error.to_string()))?;
         // The endpoint accepts no connection until this task yields.
         endpoint.set_client_memory(main_worker.worker.shared.budget.native_clients as usize);
+        endpoint.set_peer_memory(main_worker.worker.shared.budget.peers as usize);
         endpoint.block(NetworkPartition::current().unreachable_from(quic));
         let exit = run_event_loop(0, drive(main_worker, resources, endpoint, event_rx)).await;
         exit.unwrap_or_else(|| Err(ExitReason::Failed(WORKER_PANICKED.to_owned())))

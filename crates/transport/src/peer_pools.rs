@@ -1,0 +1,32 @@
+//! The memory that the queues of all connections to other nodes share.
+//!
+//! A peer that stops reading can fill at most three quarters of the send pool. Several such peers can fill all of it,
+//! so an empty queue accepts a frame even then. The receive pool needs no such rule, because it holds only complete
+//! frames, which the local node handles without waiting for their sender.
+
+use crate::client_limits::ByteSemaphore;
+use crate::settings::{MAX_QUEUED_LARGE_BYTES, SEND_BUFFER_BYTES};
+
+/// The memory pools shared by all node connections of an endpoint, and each connection's share.
+#[derive(Clone, Debug)]
+pub(crate) struct PeerPools {
+    /// The memory pool for frames that are queued for sending.
+    pub(crate) send_memory: ByteSemaphore,
+    /// The memory pool for received frames that have not been handled yet.
+    pub(crate) unhandled_memory: ByteSemaphore,
+    /// The capacity of each of a connection's two send buffers. As much again can be in the process of being written.
+    pub(crate) buffer_bytes: usize,
+    /// The limit for the large frames that are queued on one connection.
+    pub(crate) large_bytes: usize,
+}
+
+impl PeerPools {
+    pub(crate) fn new(bytes: usize) -> Self {
+        Self {
+            send_memory: ByteSemaphore::new(bytes),
+            unhandled_memory: ByteSemaphore::new(bytes / 4),
+            buffer_bytes: SEND_BUFFER_BYTES.min(bytes / 16),
+            large_bytes: MAX_QUEUED_LARGE_BYTES.min(bytes / 2),
+        }
+    }
+}
