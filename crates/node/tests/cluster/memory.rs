@@ -1,7 +1,6 @@
 //! Tests that a node's resident memory stays below `max_memory_mib`.
 
 use std::io::Write;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use gramme_testkit::processes::peak_rss_bytes;
@@ -49,12 +48,12 @@ fn mixed_load_stays_below_the_memory_limit() -> anyhow::Result<()> {
         [run_native_clients, write_with_scripts, flood_subscribers];
     concurrently(loads, |load| load(&cluster))?;
 
+let timeouts = || http.stat("client_rejections_total/memory");
+let before = timeouts()?;
     // The watches are closed while their responses wait for memory.
     drop((watches, stalled));
-    let closed_at = Instant::now();
     client.expect(&format!("{set_large}\nGET large"), "+OK|$1000000|")?;
-    // A wait for memory times out after 30 seconds.
-    ensure!(closed_at.elapsed() < Duration::from_secs(20), "closed connections kept their memory");
+    ensure!(timeouts()? == before, "closed connections kept their memory");
     http.get("/types/redis/buckets/0/keys/script0")?.assert_status(200)?;
     check_peak(&cluster)
 }
