@@ -370,13 +370,14 @@ fn node_problems(node: &MemberStatus) -> Vec<HealthCheck> {
 
 fn describe_repair(repair: PendingRepair, shortfall_bytes: u64) -> String {
     match repair {
-        PendingRepair::Checking => "had a disk error or found corruption, and is checking its files.".to_owned(),
+        PendingRepair::Checking => "had a disk error, and is checking its files.".to_owned(),
         PendingRepair::Unreadable => "cannot read part of its store. It waits until the disk works again, or until all other \
              members have read their copies. If neither will happen, start it once with `--discard-unreadable`.".to_owned(),
         PendingRepair::NeedsSpace => {
             format!("has corrupt or unreadable files. Free {} MiB of disk space so that it can repair them.", shortfall_bytes.div_ceil(1 << 20))
         }
-        PendingRepair::NeedsRestart => "has corrupt files. It restarts to repair them when all other members are up.".to_owned(),
+        PendingRepair::Failed => "could not repair its corrupt files, and tries again every ten minutes. Check its log and its disk.".to_owned(),
+        PendingRepair::NeedsRestart => "has corrupt files. It restarts to repair them when all other members are up and every key has a quorum.".to_owned(),
     }
 }
 

@@ -234,6 +234,8 @@ pub enum PendingRepair {
     NeedsSpace,
     /// The node restarts to repair its store when all other members are up.
     NeedsRestart,
+    /// An attempt has failed because of a disk error. The node tries again later.
+    Failed,
 }
 
 /// The current and the configured rate limit for background work.

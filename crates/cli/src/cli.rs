@@ -498,6 +498,9 @@ pub struct NodeArgs {
     /// start only
     #[arg(long)]
     pub discard_unreadable: bool,
+    /// A file for which the other owners have agreed to `--discard-unreadable`. A node passes this to itself
+    #[arg(long, hide = true)]
+    pub discard_unreadable_file: Vec<PathBuf>,
     /// Start a force-removed node so that you can back up its data with `gramme backup --partial`
     #[arg(long)]
     pub rescue: bool,

@@ -55,8 +55,8 @@ pub struct Config {
     /// Whether a force-removed node is running in rescue mode, only so that its data can be backed up. Set
     /// only by `--rescue`.
     pub is_rescue_mode: bool,
-    /// Whether the node gives up the unreadable blocks of its store at this start. Set only on the command line.
-    pub discards_unreadable: bool,
+    /// The files or directories whose unreadable blocks the node gives up at this start. Set only on the command line.
+    pub discard_unreadable: Vec<PathBuf>,
     /// Whether the HTTP listener uses TLS.
     pub http_tls: bool,
     /// The certificate chain for HTTP and Redis clients, starting with the server certificate.
@@ -352,7 +352,7 @@ impl ConfigReader {
             scrub_interval_hours: scrub_interval_hours?,
             insecure_http: insecure_http?,
             is_rescue_mode: false,
-            discards_unreadable: false,
+            discard_unreadable: Vec::new(),
             http_tls: http_tls?,
             tls_cert_file: tls_cert_file?,
             tls_key_file: tls_key_file?,

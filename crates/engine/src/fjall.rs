@@ -13,24 +13,24 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::{fmt, io};
 
 use bytes::Bytes;
+use fjall::compaction::Leveled;
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, LsmError, SeqNo};
 use gramme_log::raw::{create_private_dir, sync_directory};
 use lsm_tree::Table;
 
-use super::fjall_files::{self, TableList};
-use super::fjall_pacing::{Pacer, Writers};
-use super::fjall_rewrite::drop_garbage;
-use super::{Engine, EngineError, EngineOp, Fault, Supervisor, Usage};
+use super::fjall_files::{self, Replacements, TableList};
+use super::fjall_pacing::{Pacer, Turn, Writers};
+use super::fjall_rewrite::{drop_garbage, merge_runs};
+use super::{Engine, EngineError, EngineOp, EngineSizes, Fault, Supervisor, Usage};
 
 /// The number of level-0 tables at which writes fail. fjall cannot open a level that has 256 runs.
 const MAX_PENDING_TABLES: usize = 250;
-/// The estimated maximum size in bytes of one compaction below the first two levels of the fjall LSM tree:
-/// fifteen tables from each level.
-const MAX_DEEP_COMPACTION_BYTES: u64 = 2 << 30;
+/// The estimated maximum number of tables in one compaction below the first two levels.
+const MAX_DEEP_COMPACTION_TABLES: u64 = 32;
 
 pub(crate) struct FjallEngine {
     directory: PathBuf,
-    cache_bytes: u64,
+    sizes: EngineSizes,
     /// The open tree. It is reopened after tables were rewritten, and is `None` if that failed.
     tree: RwLock<Option<Tree>>,
     writers: Writers,
@@ -50,10 +50,10 @@ impl fmt::Debug for FjallEngine {
 }
 
 impl FjallEngine {
-    pub(crate) fn open(directory: &Path, cache_bytes: u64) -> Result<Self, EngineError> {
+    pub(crate) fn open(directory: &Path, sizes: EngineSizes) -> Result<Self, EngineError> {
         let engine = Self {
             directory: directory.to_owned(),
-            cache_bytes,
+            sizes,
             tree: RwLock::default(),
             writers: Writers::default(),
             first_leftover: Mutex::default(),
@@ -74,7 +74,7 @@ impl FjallEngine {
         *tree = None;
         let filter = Arc::new(self.writers.clone());
         let db = Database::builder(&self.directory)
-            .cache_size(self.cache_bytes)
+            .cache_size(self.sizes.cache_bytes)
             .worker_threads_unchecked(0)
             .max_cached_files(Some(super::max_engine_files() as usize))
             .with_compaction_filter_factories(Arc::new(move |_| Some(filter.clone())))
@@ -100,23 +100,49 @@ impl FjallEngine {
     ) -> Result<T, EngineError> {
         let first_id = self.with_rows(action, |rows| Ok(fjall_files::table_ids(rows).get()))?;
         call().map_err(|error| {
-            let mut first = self.first_leftover.lock().unwrap_or_else(PoisonError::into_inner);
-            *first = Some(first.map_or(first_id, |first| first.min(first_id)));
+            self.add_leftovers(first_id);
             if self.writers.check().is_ok() { error } else { EngineError { fault: Fault::Other, ..error } }
         })
     }
 
-    /// Stops all writes unless the table list on disk is the one in memory. Call this after a failure, before the turn ends.
+    fn add_leftovers(&self, first_id: u64) {
+        let mut first = self.first_leftover.lock().unwrap_or_else(PoisonError::into_inner);
+        *first = Some(first.map_or(first_id, |first| first.min(first_id)));
+    }
+
+    /// Ends the turn of an operation that may have changed the table list, and returns its result.
     ///
     /// If fjall fails after it has replaced the list, it keeps the old one in memory. Its next write would then truncate
-    /// the file of the list that is in effect.
-    fn check_table_list(&self) {
+    /// the file of the list that is in effect. After a failure, all writes therefore stop unless the two lists are equal.
+    fn end_turn<T>(&self, _turn: Turn, result: Result<T, EngineError>) -> Result<T, EngineError> {
         let is_same = self.with_rows("read", |rows| {
-            Ok(TableList::read(rows.path())?.number == rows.tree.current_version().id())
+            let list = TableList::read(rows.path())?;
+            list.save_copy();
+            Ok(list.number == rows.tree.current_version().id())
         });
-        if !is_same.unwrap_or(false) {
+        if result.is_err() && !is_same.unwrap_or(false) {
             self.writers.poison();
         }
+        result
+    }
+
+    /// Puts rewritten tables into effect.
+    fn replace_tables(&self, turn: Turn, replacements: &Replacements) -> Result<(), EngineError> {
+        if replacements.is_empty() {
+            return Ok(());
+        }
+        let list = self.with_rows("replace tables", |rows| Ok(TableList::read(rows.path())?))?;
+        // Freeing a large file is slow. While it is open, that waits until reads have resumed.
+        let _files: Vec<_> = replacements.keys().map(|id| File::open(list.path_of(*id))).collect();
+        let replace = || {
+            list.replace(replacements)?;
+            self.reopen()
+        };
+        self.end_turn(turn, catch_panic("replace tables", replace))
+    }
+
+    fn take_turn(&self) -> Result<Turn, EngineError> {
+        catch_panic("write", || self.writers.take_turn())
     }
 }
 
@@ -137,8 +163,7 @@ impl Engine for FjallEngine {
         // The sort is stable, so the last operation on a key wins.
         ops.sort_by(|a, b| a.key().cmp(b.key()));
         self.write("write", || {
-            let _turn = catch_panic("write", || self.writers.take_turn())?;
-            self.with_rows("write", |rows| ingest(rows, &ops)).inspect_err(|_| self.check_table_list())
+            self.end_turn(self.take_turn()?, self.with_rows("write", |rows| ingest(rows, &ops)))
         })
     }
 
@@ -168,19 +193,18 @@ impl Engine for FjallEngine {
         Ok(())
     }
 
-    fn usage(&self, live_bytes: u64) -> Result<Usage, EngineError> {
+    fn usage(&self) -> Result<Usage, EngineError> {
         self.with_rows("recover from an error", |rows| {
             self.writers.check()?;
             let version = rows.tree.current_version();
             let mut levels =
                 version.iter_levels().skip(1).filter_map(|level| Some(level.size()).filter(|size| *size > 0));
-            // A compaction rewrites either all rows of the first two levels, or some rows of deeper levels. The former
-            // include the newest rows, so it keeps only current ones.
+            // A compaction rewrites either all rows of the first two levels, or some rows of deeper levels.
             let (first, deeper) = (version.l0().size() + levels.next().unwrap_or(0), levels.sum::<u64>());
             Ok(Usage {
                 bytes: first + deeper,
                 table_bytes: version.iter_tables().map(|table| table.metadata.file_size).max().unwrap_or(0),
-                compaction_bytes: first.min(live_bytes).max(deeper.min(MAX_DEEP_COMPACTION_BYTES)),
+                compaction_bytes: first.max(deeper.min(MAX_DEEP_COMPACTION_TABLES * self.sizes.table_bytes)),
                 pending_tables: version.l0().table_count() as u64,
             })
         })
@@ -200,6 +224,7 @@ impl Engine for FjallEngine {
             }
             Ok(())
         })
+        .inspect_err(|_| self.add_leftovers(first_id))
     }
 
     fn compact(&self, supervisor: &Supervisor) -> Result<bool, EngineError> {
@@ -208,13 +233,26 @@ impl Engine for FjallEngine {
                 self.writers.start_compaction(Pacer::new(rows, Some(supervisor)))?;
                 let before = rows.tree.current_version().id();
                 // Readers keep their tables alive and use no snapshots, so no old version of a row is needed.
-                rows.tree.compact(rows.config.compaction_strategy.clone(), SeqNo::MAX)?;
+                rows.tree.compact(
+                    Arc::new(Leveled::default().with_table_target_size(self.sizes.table_bytes)),
+                    SeqNo::MAX,
+                )?;
                 Ok(rows.tree.current_version().id() != before)
             });
-            if let (Some(_turn), Err(_)) = (self.writers.end_compaction(), &compacted) {
-                self.check_table_list();
+            match self.writers.end_compaction() {
+                Some(turn) if !matches!(compacted, Ok(false)) => self.end_turn(turn, compacted),
+                _ => compacted,
             }
-            compacted
+        })
+    }
+
+    fn merge_pending(&self, supervisor: &Supervisor) -> Result<(), EngineError> {
+        self.write("merge tables", || {
+            // A concurrent write could regroup the runs.
+            let turn = self.take_turn()?;
+            let replacements =
+                self.with_rows("merge tables", |rows| merge_runs(rows, self.sizes.table_bytes, supervisor))?;
+            self.replace_tables(turn, &replacements)
         })
     }
 
@@ -224,23 +262,10 @@ impl Engine for FjallEngine {
         min_gain: f64,
         supervisor: &Supervisor,
     ) -> Result<(), EngineError> {
-        const ACTION: &str = "reclaim space";
-        self.write(ACTION, || {
-            let tree = self.with_rows(ACTION, |rows| Ok(rows.path().to_owned()))?;
+        self.write("reclaim space", || {
             let replacements =
-                self.with_rows(ACTION, |rows| drop_garbage(rows, queue, min_gain, supervisor))?;
-            if replacements.is_empty() {
-                return Ok(());
-            }
-            // Freeing a large file is slow. While it is open, that waits until reads have resumed.
-            let _files: Vec<_> =
-                replacements.keys().map(|id| File::open(fjall_files::table_path(&tree, *id))).collect();
-            let _turn = catch_panic(ACTION, || self.writers.take_turn())?;
-            let replace = || {
-                TableList::read(&tree)?.replace(&replacements)?;
-                self.reopen()
-            };
-            catch_panic(ACTION, replace).inspect_err(|_| self.check_table_list())
+                self.with_rows("reclaim space", |rows| drop_garbage(rows, queue, min_gain, supervisor))?;
+            self.replace_tables(self.take_turn()?, &replacements)
         })
     }
 
@@ -282,12 +307,26 @@ fn visit_rows(
     Ok(())
 }
 
+/// Classifies an I/O error of fjall.
+///
+/// A read that reaches an unreadable block returns the bytes before it. fjall reports that as the end of the file, and only
+/// the numbers in its message show that the file is long enough.
+pub(super) fn io_fault(error: &io::Error) -> Fault {
+    let message = error.to_string();
+    let numbers =
+        message.strip_prefix("read_exact(").unwrap_or_default().split(|c: char| !c.is_ascii_digit());
+    match numbers.filter_map(|digits| digits.parse().ok()).collect::<Vec<u128>>()[..] {
+        [_, offset, wanted, length] if offset + wanted <= length => Fault::Device,
+        _ => Fault::of(error),
+    }
+}
+
 pub(super) fn catch_panic<T>(
     action: &'static str,
     call: impl FnOnce() -> fjall::Result<T>,
 ) -> Result<T, EngineError> {
     let fault = |error: &fjall::Error| match error {
-        fjall::Error::Io(error) | fjall::Error::Storage(LsmError::Io(error)) => Fault::of(error),
+        fjall::Error::Io(error) | fjall::Error::Storage(LsmError::Io(error)) => io_fault(error),
         // Another process holds the lock, an earlier write has failed, or another version wrote the files.
         fjall::Error::Locked
         | fjall::Error::Poisoned

@@ -22,6 +22,9 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::EngineError;
 
+/// The tree in which fjall stores the name and the options of the other tree.
+pub(super) const NAMES_TREE: &str = "keyspaces/0";
+pub(super) const ROWS_TREE: &str = "keyspaces/1";
 /// The content of the `version` file, which marks the format of a fjall storage engine database.
 const VERSION: &[u8] = b"FJL\x03";
 
@@ -29,8 +32,9 @@ const VERSION: &[u8] = b"FJL\x03";
 /// missing files that hold no data.
 pub(super) fn check(database: &Path) -> Result<(), EngineError> {
     let check = || {
-        let Trees { names, rows } = Trees::read(database)?;
-        for list in [names, rows] {
+        let rows = TableList::read(&database.join(ROWS_TREE))?;
+        rows.save_copy();
+        for list in [TableList::read(&database.join(NAMES_TREE))?, rows] {
             list.tables().try_for_each(|table| check_trailer(&list.path_of(table.id)))?;
             // fjall deletes the tables of earlier lists, and the last run may have ended before this one was durable.
             sync_directory(&list.tree)?;
@@ -38,23 +42,6 @@ pub(super) fn check(database: &Path) -> Result<(), EngineError> {
         recreate_missing_files(database)
     };
     check().map_err(|error| EngineError::io("fjall", "open", &error))
-}
-
-/// The table lists of a database.
-pub(super) struct Trees {
-    /// The tree in which fjall stores the name and the options of the other tree.
-    pub(super) names: TableList,
-    pub(super) rows: TableList,
-}
-
-impl Trees {
-    pub(super) fn read(database: &Path) -> io::Result<Self> {
-        let trees = database.join("keyspaces");
-        let is_rows = |tree: &PathBuf| file_number(tree).is_some_and(|number| number > 0);
-        let rows =
-            entries(&trees)?.into_iter().find(is_rows).ok_or_else(|| corrupt(&trees, "a tree is missing"))?;
-        Ok(Self { names: TableList::read(&trees.join("0"))?, rows: TableList::read(&rows)? })
-    }
 }
 
 /// An entry of a [`TableList`].
@@ -80,6 +67,8 @@ pub(super) type Replacements = BTreeMap<u64, Option<ListedTable>>;
 pub(super) struct TableList {
     pub(super) tree: PathBuf,
     pub(super) number: u64,
+    /// The contents of `current`, followed by the archive.
+    encoded: Vec<u8>,
     sections: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The sorted runs of each level.
     levels: Vec<Vec<Vec<ListedTable>>>,
@@ -87,13 +76,37 @@ pub(super) struct TableList {
 
 impl TableList {
     const SECTION: &[u8] = b"tables";
+    const CURRENT_BYTES: usize = 25;
+    const COPY_FILE: &str = "list-copy";
 
     pub(super) fn read(tree: &Path) -> io::Result<Self> {
-        let current = fs::read(tree.join("current"))?;
-        let mut current = current.get(..24).ok_or_else(|| corrupt(tree, "`current` is too short"))?;
+        let mut encoded = fs::read(tree.join("current"))?;
+        let number =
+            encoded.as_slice().try_get_u64_le().map_err(|_| corrupt(tree, "`current` is too short"))?;
+        encoded.extend(fs::read(tree.join(format!("v{number}")))?);
+        Self::decode(tree, encoded)
+    }
+
+    /// Keeps a second copy of the list, without which all rows would depend on these few bytes.
+    pub(super) fn save_copy(&self) {
+        // The copy is verified before it is used, and every open writes it again.
+        let _ = fs::write(self.tree.join(Self::COPY_FILE), &self.encoded);
+    }
+
+    /// Reads the second copy of the list. Fails if the list has changed since.
+    pub(super) fn read_copy(tree: &Path) -> io::Result<Self> {
+        let copy = Self::decode(tree, fs::read(tree.join(Self::COPY_FILE))?)?;
+        let number = |file: &PathBuf| file.file_name()?.to_str()?.strip_prefix('v')?.parse::<u64>().ok();
+        let is_stale = entries(tree)?.iter().filter_map(number).any(|number| number > copy.number);
+        if is_stale { Err(corrupt(tree, "the copy of the table list is out of date")) } else { Ok(copy) }
+    }
+
+    fn decode(tree: &Path, encoded: Vec<u8>) -> io::Result<Self> {
+        let (mut current, archive) = encoded
+            .split_at_checked(Self::CURRENT_BYTES)
+            .ok_or_else(|| corrupt(tree, "the table list is too short"))?;
         let (number, checksum) = (current.get_u64_le(), current.get_u128_le());
-        let archive = fs::read(tree.join(format!("v{number}")))?;
-        if xxh3_128(&archive) != checksum {
+        if xxh3_128(archive) != checksum {
             return Err(corrupt(tree, "the table list is corrupt"));
         }
         let reader = sfa::Reader::from_reader(&mut Cursor::new(&archive)).map_err(io::Error::other)?;
@@ -103,7 +116,14 @@ impl TableList {
         let mut sections: BTreeMap<_, _> = reader.toc().iter().map(section).collect();
         let levels =
             decode_levels(&sections.remove(Self::SECTION).unwrap_or_default()).map_err(io::Error::other)?;
-        Ok(Self { tree: tree.to_owned(), number, sections, levels })
+        Ok(Self { tree: tree.to_owned(), number, encoded, sections, levels })
+    }
+
+    /// Makes this list the one in effect, under its own number.
+    pub(super) fn write(&self) -> io::Result<()> {
+        let (current, archive) = self.encoded.split_at(Self::CURRENT_BYTES);
+        write_atomically(&self.tree.join(format!("v{}", self.number)), archive)?;
+        write_atomically(&self.tree.join("current"), current)
     }
 
     pub(super) fn tables(&self) -> impl Iterator<Item = ListedTable> {
@@ -114,7 +134,7 @@ impl TableList {
         table_path(&self.tree, id)
     }
 
-    /// Replaces tables atomically. Each new table must have a subset of the old one's keys, which keeps the runs sorted.
+    /// Replaces tables atomically. A new table must not overlap the tables that remain in its run.
     pub(super) fn replace(mut self, replacements: &Replacements) -> io::Result<()> {
         let replace = |table: &ListedTable| replacements.get(&table.id).copied().unwrap_or(Some(*table));
         let mut tables = vec![self.levels.len() as u8];
@@ -140,9 +160,8 @@ impl TableList {
         }
         let (number, archive) =
             (self.number + 1, archive.into_inner().map_err(io::Error::other)?.into_inner());
-        write_atomically(&self.tree.join(format!("v{number}")), &archive)?;
-        let current = [&number.to_le_bytes()[..], &xxh3_128(&archive).to_le_bytes(), &[0]].concat();
-        write_atomically(&self.tree.join("current"), &current)
+        let encoded = [&number.to_le_bytes()[..], &xxh3_128(&archive).to_le_bytes(), &[0], &archive].concat();
+        Self::decode(&self.tree, encoded)?.write()
     }
 }
 

@@ -3,28 +3,34 @@
 //! A compaction needs space for all of its input tables, and fails at the first corrupt block. Both are obstacles exactly
 //! when space must be freed or a table repaired. A table can instead be copied alone, without its garbage
 //! ([`drop_garbage`]) or without its corrupt blocks ([`TableRepair`]). The copy takes the place of the original in the
-//! table list, so the order of old and new rows is unchanged.
+//! table list, so the order of old and new rows is unchanged. Adjacent runs are merged in the same way ([`merge_runs`]).
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
-use std::ops::Bound;
+use std::ops::{Bound, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use fjall::{AbstractTree, CompressionType, Keyspace, LsmError, SeqNo, Slice};
+use gramme_log::raw::{remove_directory, sync_parent};
+use lsm_tree::merge::Merger;
 use lsm_tree::table::filter::standard_bloom::Builder as BloomFilter;
 use lsm_tree::table::{Scanner, Writer};
 use lsm_tree::{Cache, Checksum, InternalValue, Table};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::fjall::catch_panic;
-use super::fjall_files::{self, ListedTable, Replacements, TableList, Trees, table_ids, table_path};
+use super::fjall::{FjallEngine, catch_panic, io_fault};
+use super::fjall_files::{
+    self, ListedTable, NAMES_TREE, ROWS_TREE, Replacements, TableList, table_ids, table_path,
+};
 use super::fjall_pacing::Pacer;
-use super::{EngineError, Fault, Supervisor};
+use super::{EngineError, EngineSizes, Fault, Supervisor};
 
 /// The maximum number of tables that one step of [`drop_garbage`] reads. Compactions wait for the step, and reads wait
 /// while the tree is reopened after it.
 const TABLES_PER_STEP: usize = 8;
+/// The number of tables that [`merge_runs`] combines.
+const TABLES_PER_MERGE: RangeInclusive<usize> = 4..=16;
 /// The type of an index block in its header.
 const INDEX_BLOCK: u8 = 1;
 
@@ -57,7 +63,14 @@ pub(super) fn drop_garbage(
             queue.push(table.id());
             break;
         }
-        let NeededRows { is_needed, fraction } = needed_rows(table, &newer, &older)?;
+        let NeededRows { is_needed, fraction } = match needed_rows(table, &newer, &older) {
+            // A damaged table fails in a step of its own, which keeps the other copies.
+            Err(_) if !replacements.is_empty() => {
+                queue.push(table.id());
+                break;
+            }
+            needed => needed?,
+        };
         let bytes = (table.metadata.file_size as f64 * fraction) as u64;
         if fraction >= 1.0 - min_gain || bytes > room {
             continue;
@@ -74,6 +87,35 @@ pub(super) fn drop_garbage(
         replacements.insert(table.id(), finish(copy)?);
     }
     Ok(replacements)
+}
+
+/// Merges the longest sequence of level-0 runs that fits in one table of `max_bytes`.
+pub(super) fn merge_runs(
+    rows: &Keyspace,
+    max_bytes: u64,
+    supervisor: &Supervisor,
+) -> fjall::Result<Replacements> {
+    let (version, max_bytes) = (rows.tree.current_version(), max_bytes.min(supervisor(0).bytes));
+    let runs: Vec<Vec<Table>> = version.l0().iter().map(|run| run.to_vec()).collect();
+    let fits = |tables: &Vec<Table>| {
+        TABLES_PER_MERGE.contains(&tables.len())
+            && tables.iter().map(|table| table.metadata.file_size).sum::<u64>() <= max_bytes
+    };
+    let mut sequences =
+        (1..=*TABLES_PER_MERGE.end()).rev().flat_map(|length| runs.windows(length)).map(<[_]>::concat);
+    let Some(tables) = sequences.find(fits) else { return Ok(Replacements::new()) };
+    let (mut pacer, mut previous) = (Pacer::new(rows, Some(supervisor)), None);
+    let mut merged = new_table(rows.path(), table_ids(rows).next(), CompressionType::None)?;
+    // Of the rows with the same key, the newest comes first.
+    for row in Merger::new(tables.iter().map(Table::scan).collect::<Result<_, _>>()?) {
+        let row = row?;
+        if previous.replace(row.key.user_key.clone()).as_ref() != Some(&row.key.user_key) {
+            pacer.advance(row_bytes(&row))?;
+            merged.write(row)?;
+        }
+    }
+    let mut merged = finish(merged)?;
+    Ok(tables.iter().map(|table| (table.id(), merged.take())).collect())
 }
 
 struct NeededRows {
@@ -145,20 +187,29 @@ pub struct TableRepair {
 }
 
 impl TableRepair {
-    /// Reads every table, and finds those that are missing or do not match their checksum.
+    /// Reads every table, and finds those that are missing or do not match their checksum. Restores the files that
+    /// hold no rows, if they are corrupt.
     ///
     /// # Errors
     ///
     /// Returns [`EngineError`] if a read fails. [`Fault::Corrupt`] proves damage that this type cannot repair.
     pub fn find(database: &Path) -> Result<Self, EngineError> {
-        let find = || {
-            let Trees { names, rows } = Trees::read(database)?;
-            if !corrupt_tables(&names)?.is_empty() {
-                return Err(fjall_files::corrupt(&names.tree, "a table is corrupt"));
+        let is_corruption = |error: &io::Error| Fault::of(error) == Fault::Corrupt;
+        let failed = |error: io::Error| EngineError::io("fjall", "verify its tables", &error);
+        let list = match TableList::read(&database.join(ROWS_TREE)) {
+            Err(error) if is_corruption(&error) => {
+                TableList::read_copy(&database.join(ROWS_TREE)).and_then(|copy| copy.write().map(|()| copy))
             }
-            Ok(Self { corrupt: corrupt_tables(&rows)?, list: rows, replacements: Replacements::new() })
+            list => list,
         };
-        find().map_err(|error| EngineError::io("fjall", "verify its tables", &error))
+        let list = list.map_err(failed)?;
+        match TableList::read(&database.join(NAMES_TREE)).and_then(|names| corrupt_tables(&names)) {
+            Ok(corrupt) if corrupt.is_empty() => {}
+            Err(error) if !is_corruption(&error) => return Err(failed(error)),
+            // A failure to write new files says nothing about the old ones.
+            _ => recreate_names(database).map_err(|error| failed(io::Error::other(error)))?,
+        }
+        Ok(Self { corrupt: corrupt_tables(&list).map_err(failed)?, list, replacements: Replacements::new() })
     }
 
     /// Returns the files of the corrupt tables. Their copies need at most as much space.
@@ -200,6 +251,38 @@ impl TableRepair {
     }
 }
 
+/// Replaces the tree that names the other one. It is the same in every database.
+fn recreate_names(database: &Path) -> io::Result<()> {
+    let (empty, names) = (database.join("empty"), database.join(NAMES_TREE));
+    remove_directory(&empty)?;
+    drop(
+        FjallEngine::open(&empty, EngineSizes { cache_bytes: 0, table_bytes: 0 })
+            .map_err(io::Error::other)?,
+    );
+    remove_directory(&names)?;
+    fs::rename(empty.join(NAMES_TREE), &names)?;
+    sync_parent(&names)?;
+    remove_directory(&empty)
+}
+
+/// Reads the tables of a fjall database from the device, and verifies their checksums. The database may be open.
+///
+/// # Errors
+///
+/// Returns [`EngineError`] if a table is unreadable or corrupt.
+pub fn verify_tables(database: &Path) -> Result<(), EngineError> {
+    // A concurrent compaction deletes the list and the tables that it replaces.
+    let read_list =
+        || TableList::read(&database.join(ROWS_TREE)).or_else(|_| TableList::read(&database.join(ROWS_TREE)));
+    catch_panic("verify its tables", || {
+        let (corrupt, list) = (corrupt_tables(&read_list()?)?, read_list()?);
+        match list.tables().find(|table| corrupt.iter().any(|corrupt| corrupt.checksum == table.checksum)) {
+            Some(table) => Err(fjall_files::corrupt(&list.path_of(table.id), "the table is corrupt").into()),
+            None => Ok(()),
+        }
+    })
+}
+
 fn corrupt_tables(list: &TableList) -> io::Result<Vec<ListedTable>> {
     let mut corrupt = Vec::new();
     for table in list.tables() {
@@ -214,6 +297,9 @@ fn corrupt_tables(list: &TableList) -> io::Result<Vec<ListedTable>> {
 
 fn file_checksum(path: &Path) -> io::Result<u128> {
     let (mut file, mut hasher) = (BufReader::with_capacity(1 << 20, File::open(path)?), Xxh3::new());
+    // The page cache may still have bytes that the device has lost.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::fs::fadvise(file.get_ref(), 0, None, rustix::fs::Advice::DontNeed);
     while !file.fill_buf()?.is_empty() {
         hasher.update(file.buffer());
         file.consume(file.buffer().len());
@@ -293,7 +379,7 @@ fn open_table(path: &Path, listed: ListedTable) -> lsm_tree::Result<Table> {
 /// Converts an error that invalid bytes have caused to `None`.
 fn unless_corrupt<T>(result: lsm_tree::Result<T>) -> lsm_tree::Result<Option<T>> {
     match result {
-        Err(LsmError::Io(error)) if Fault::of(&error) != Fault::Corrupt => Err(error.into()),
+        Err(LsmError::Io(error)) if io_fault(&error) != Fault::Corrupt => Err(error.into()),
         result => Ok(result.ok()),
     }
 }

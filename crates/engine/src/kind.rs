@@ -9,7 +9,7 @@ use super::fjall::FjallEngine;
 use super::memory::MemoryEngine;
 #[cfg(feature = "sled")]
 use super::sled::SledEngine;
-use super::{Engine, EngineError};
+use super::{Engine, EngineError, EngineSizes};
 
 /// The kind of storage engine that a store uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -83,17 +83,17 @@ impl EngineKind {
         not(any(feature = "fjall", feature = "sled")),
         expect(unused_variables, reason = "no engine has files")
     )]
-    /// Opens the engine in `directory`, or creates an empty one there. Its cache holds up to `cache_bytes`.
+    /// Opens the engine in `directory`, or creates an empty one there.
     ///
     /// # Errors
     ///
     /// Returns [`EngineError`] if the files are corrupt or cannot be accessed.
-    pub fn open(self, directory: &Path, cache_bytes: u64) -> Result<Arc<dyn Engine>, EngineError> {
+    pub fn open(self, directory: &Path, sizes: EngineSizes) -> Result<Arc<dyn Engine>, EngineError> {
         Ok(match self {
             #[cfg(feature = "sled")]
-            Self::Sled => Arc::new(SledEngine::open(directory, cache_bytes)?),
+            Self::Sled => Arc::new(SledEngine::open(directory, sizes.cache_bytes)?),
             #[cfg(feature = "fjall")]
-            Self::Fjall => Arc::new(FjallEngine::open(directory, cache_bytes)?),
+            Self::Fjall => Arc::new(FjallEngine::open(directory, sizes)?),
             Self::Memory => Arc::new(MemoryEngine::default()),
         })
     }

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 #[cfg(feature = "fjall")]
-pub use fjall_rewrite::{LostKeys, TableRepair};
+pub use fjall_rewrite::{LostKeys, TableRepair, verify_tables};
 pub use gramme_log::raw::Fault;
 pub use kind::EngineKind;
 
@@ -72,7 +72,7 @@ pub struct EngineError {
     /// The name of the storage engine operation that failed.
     pub action: &'static str,
     pub message: String,
-    /// The apparent cause. A short read or a panic also looks like corruption, so a repair needs its own evidence.
+    /// The apparent cause. A panic also looks like corruption, so a repair needs its own evidence.
     /// After [`Fault::NoSpace`], the engine is unchanged and still usable.
     pub fault: Fault,
 }
@@ -88,6 +88,14 @@ impl EngineError {
     pub fn io(engine: &'static str, action: &'static str, error: &std::io::Error) -> Self {
         Self { engine, action, message: error.to_string(), fault: Fault::of(error) }
     }
+}
+
+/// The sizes with which an engine is opened, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct EngineSizes {
+    pub cache_bytes: u64,
+    /// The size at which a compaction of an LSM tree starts another table.
+    pub table_bytes: u64,
 }
 
 /// The disk space that an LSM tree uses and needs. All zero for other engines.
@@ -179,18 +187,18 @@ pub trait Engine: Send + Sync + fmt::Debug {
     /// Returns [`EngineError`] if the sync fails. None of the changes may then be considered durable.
     fn sync(&self) -> Result<(), EngineError>;
 
-    /// Returns the engine's use of disk space. `live_bytes` is an upper bound on the size of its current rows.
+    /// Returns the engine's use of disk space.
     ///
     /// # Errors
     ///
     /// Returns [`EngineError`] if the engine has failed and must be reopened.
-    fn usage(&self, _live_bytes: u64) -> Result<Usage, EngineError> {
+    fn usage(&self) -> Result<Usage, EngineError> {
         Ok(Usage::default())
     }
 
     /// Deletes the files that failed operations have left.
     ///
-    /// This method, [`Self::compact`] and [`Self::reclaim`] must be called from one thread.
+    /// This method, [`Self::compact`], [`Self::merge_pending`] and [`Self::reclaim`] must be called from one thread.
     ///
     /// # Errors
     ///
@@ -206,6 +214,15 @@ pub trait Engine: Send + Sync + fmt::Debug {
     /// Returns [`EngineError`] if the compaction fails. No rows are lost.
     fn compact(&self, _supervisor: &Supervisor) -> Result<bool, EngineError> {
         Ok(false)
+    }
+
+    /// Merges a few small tables of level 0 into one, if they fit. This limits their number while no compaction can run.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`EngineError`] if the merge fails. No rows are lost.
+    fn merge_pending(&self, _supervisor: &Supervisor) -> Result<(), EngineError> {
+        Ok(())
     }
 
     /// Rewrites a few tables without their overwritten and deleted rows. Unlike a compaction, this needs space only for

@@ -155,7 +155,7 @@ fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse {
             certificate_expires_in_s: seconds_until(cert_expires_at),
         }
     });
-    let mut nodes: Vec<_> = status.nodes.iter().map(|node| render_node(node, status)).collect();
+    let mut nodes: Vec<_> = status.nodes.iter().map(|node| render_node(node, status, handle)).collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let mut response = StatusResponse {
         healthy: false,
@@ -220,13 +220,14 @@ fn cluster_id(placement_key: &[u8; 32]) -> String {
     id[..8].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn render_node(node: &NodeStatus, status: &ClusterStatus) -> MemberStatus {
+fn render_node(node: &NodeStatus, status: &ClusterStatus, handle: &Handle) -> MemberStatus {
     let millis = |micros: u64| micros / 1_000;
     // For an unreachable node, report its last known metrics together with their age.
     let last_seen_ago_ms = (node.state != MemberState::Alive)
         .then(|| millis(node.heartbeat_age_us.unwrap_or(node.state_age_us)));
     let NodeInfo { name, http, version, cert_expires_at, tls_cert_expires_at, redis } =
         node_info(node.id, status);
+    let cannot_start = node.state != MemberState::Alive && handle.shared.is_waiting_for_disk_checks(node.id);
     MemberStatus {
         id: node.id.to_string(),
         name,
@@ -251,7 +252,11 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus) -> MemberStatus {
         needs_anti_entropy: node.needs_anti_entropy,
         split_brain: node.sees_split_brain,
         unresponsive: node.host.is_unresponsive,
-        pending_repair: node.host.pending_repair.map(pending_repair),
+        pending_repair: node
+            .host
+            .pending_repair
+            .map(pending_repair)
+            .or(cannot_start.then_some(PendingRepair::Unreadable)),
         repair_shortfall_bytes: match node.host.pending_repair {
             Some(peer::PendingRepair::NeedsSpace(bytes)) => bytes,
             _ => 0,
@@ -288,6 +293,7 @@ const fn pending_repair(repair: peer::PendingRepair) -> PendingRepair {
         peer::PendingRepair::Checking => PendingRepair::Checking,
         peer::PendingRepair::Unreadable => PendingRepair::Unreadable,
         peer::PendingRepair::NeedsSpace(_) => PendingRepair::NeedsSpace,
+        peer::PendingRepair::Failed => PendingRepair::Failed,
         peer::PendingRepair::NeedsRestart => PendingRepair::NeedsRestart,
     }
 }

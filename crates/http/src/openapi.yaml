@@ -642,7 +642,7 @@ components:
         partitions: { type: [integer, "null"] }
         disk_pressure: { enum: [normal, low, full, null] }
         disk_free_bytes: { type: [integer, "null"] }
-        pending_repair: { enum: [checking, unreadable, needs-space, needs-restart, null] }
+        pending_repair: { enum: [checking, unreadable, needs-space, needs-restart, failed, null] }
         repair_shortfall_bytes: { type: integer }
         zone: { type: string }
     Ring:

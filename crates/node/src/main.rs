@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
@@ -8,7 +9,7 @@ use gramme_cli::{NodeArgs, logging};
 use gramme_config::config::Config;
 use gramme_config::environment::unknown_variables;
 use gramme_config::exit::{USAGE, exit_error};
-use gramme_server::server::{Control, Server, StartOptions, is_discard_request, is_reopen_request};
+use gramme_server::server::{Control, Server, StartOptions, files_to_discard, is_reopen_request};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -78,7 +79,11 @@ fn load_config(args: &NodeArgs) -> anyhow::Result<Config> {
         ));
     }
     config.is_rescue_mode = args.rescue;
-    config.discards_unreadable = args.discard_unreadable;
+    config.discard_unreadable = if args.discard_unreadable {
+        vec![config.data_dir.clone()]
+    } else {
+        args.discard_unreadable_file.clone()
+    };
     Ok(config)
 }
 
@@ -111,10 +116,14 @@ fn restart_process(cause: &anyhow::Error) -> anyhow::Error {
     // An upgrade may have replaced or deleted the binary. Linux keeps the running one at `/proc/self/exe`.
     let binary = std::env::current_exe();
     let binary = binary.map(|path| if path.exists() { path } else { "/proc/self/exe".into() });
-    let discard = "--discard-unreadable";
+    let is_for_one_start = |argument: &OsString| {
+        argument == "--lost-disk" || argument.to_string_lossy().starts_with("--discard-unreadable")
+    };
+    let discarded = files_to_discard(cause)
+        .iter()
+        .map(|file| OsString::from_iter(["--discard-unreadable-file=".as_ref(), file.as_os_str()]));
     let arguments =
-        std::env::args_os().skip(1).filter(|argument| argument != "--lost-disk" && argument != discard);
-    let arguments = arguments.chain(is_discard_request(cause).then(|| discard.into()));
+        std::env::args_os().skip(1).filter(|argument| !is_for_one_start(argument)).chain(discarded);
     let name = std::env::args_os().next().unwrap_or_else(|| "gramme".into());
     binary.map_or_else(Into::into, |binary| Command::new(binary).arg0(name).args(arguments).exec().into())
 }

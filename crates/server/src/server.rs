@@ -1,7 +1,7 @@
 //! Starts one node, connects its interfaces, and stops it.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -174,13 +174,16 @@ impl Server {
 /// which requires a new process.
 #[must_use]
 pub fn is_reopen_request(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(ExitReason::ReopenStore(_) | ExitReason::DiscardUnreadable))
+    matches!(error.downcast_ref(), Some(ExitReason::ReopenStore(_) | ExitReason::DiscardUnreadable(_)))
 }
 
-/// Returns `true` if the new process of a [reopen request](is_reopen_request) must discard unreadable blocks.
+/// Returns the files whose unreadable blocks the new process of a [reopen request](is_reopen_request) may discard.
 #[must_use]
-pub fn is_discard_request(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(ExitReason::DiscardUnreadable))
+pub fn files_to_discard(error: &anyhow::Error) -> &[PathBuf] {
+    match error.downcast_ref() {
+        Some(ExitReason::DiscardUnreadable(files)) => files,
+        _ => &[],
+    }
 }
 
 /// Blocks until the node belongs to a cluster, and responds to health checks in the meantime.

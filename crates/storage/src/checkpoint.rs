@@ -22,6 +22,7 @@ use crate::batch::RowKey;
 use crate::buffer::{Memtable, PartitionState, Snapshot};
 use crate::committer::CommitterCommand;
 use crate::defrag::{self, Defrag, DefragPolicy, ObsoleteEngine};
+use crate::directory::with_copy;
 use crate::error::CommitError;
 use crate::events::Event;
 use crate::filter::{Filter, FilterBuilder};
@@ -200,7 +201,7 @@ impl Checkpointer {
     fn advance_defrag(&mut self) {
         let Some(defrag) = &mut self.defrag else { return self.start_defrag() };
         self.compactor.unpark();
-        if defrag.engine.usage(0).is_ok_and(|usage| usage.pending_tables > STALL_TABLES) {
+        if defrag.engine.usage().is_ok_and(|usage| usage.pending_tables > STALL_TABLES) {
             return match self.shared.policy.may_compact(&self.shared.sizes()) {
                 true => std::thread::sleep(DEFRAG_POLL_INTERVAL),
                 false => self.cancel_defrag(&"the copy cannot be compacted"),
@@ -271,7 +272,7 @@ impl Checkpointer {
             "copying all rows to a new engine, {reason}"
         );
         let next = defrag::next_engine_number(number, other);
-        match Defrag::start(directory, next, kind, min_free, options.cache_bytes) {
+        match Defrag::start(directory, next, kind, min_free, options.engine_sizes()) {
             Ok(defrag) => {
                 *self.shared.defrag_target() = Some(Arc::downgrade(&self.defrag.insert(defrag).engine));
             }
@@ -426,14 +427,14 @@ impl Checkpointer {
         mut manifest: Manifest,
         copied: Option<Defrag>,
     ) -> Result<(), CheckpointError> {
-        let path = self.shared.directory.manifest();
+        let paths = with_copy(self.shared.directory.manifest());
         manifest.engine = copied.as_ref().map_or(manifest.engine, |copied| copied.number);
-        if let Err(error) = write_temp(&path, &manifest.encode()) {
+        if let Err(error) = paths.iter().try_for_each(|path| write_temp(path, &manifest.encode())) {
             self.defrag = self.defrag.take().or(copied);
             return Err(CheckpointError::WriteManifest(error));
         }
         // If this fails, the manifest may refer to either engine, so both must stay.
-        persist_temp(&path).map_err(CheckpointError::ReplaceManifest)?;
+        paths.iter().try_for_each(|path| persist_temp(path)).map_err(CheckpointError::ReplaceManifest)?;
         self.emit(Event::ManifestWritten);
         copied.into_iter().for_each(|copied| self.switch_engine(copied));
         Ok(())

@@ -9,16 +9,25 @@ use std::time::{Duration, Instant};
 use gramme_engine::{Allowance, EngineError, Fault, Supervisor};
 
 use crate::shared::{SPACE_CHECK_INTERVAL, Shared};
+use crate::space::{Sizes, SpacePolicy};
 use crate::stats::add;
 
-/// The ratio of the pause after a failed compaction to the time that it took.
+/// The ratio of the pause after a failed job to the time that it took.
 const BACKOFF_FACTOR: u32 = 10;
+/// The pause after a compaction has run out of space, unless the sizes show that it has a better chance.
+const NO_SPACE_BACKOFF: Duration = Duration::from_secs(600);
 
 pub(crate) struct Compactor {
     shared: Arc<Shared>,
     supervisor: Supervisor,
     /// The time before which no compaction starts.
     retry_at: Instant,
+    /// The sizes after the last compaction, if it ran out of space.
+    too_large: Option<Sizes>,
+    /// The times before which no pending tables are merged, and no pass starts.
+    merge_at: Instant,
+    pass_at: Instant,
+    pass_started_at: Instant,
     /// The cause of the last failure, if no compaction has succeeded since. Only changes are logged.
     last_fault: Option<Fault>,
     /// The tables that the current pass has yet to visit, and the fraction by which each must shrink.
@@ -43,6 +52,10 @@ impl Compactor {
             shared,
             supervisor,
             retry_at,
+            too_large: None,
+            merge_at: retry_at,
+            pass_at: retry_at,
+            pass_started_at: retry_at,
             last_fault: None,
             queue: Vec::new(),
             min_gain: 0.0,
@@ -56,6 +69,7 @@ impl Compactor {
         while !self.shared.is_stopping.load(Ordering::Acquire) && !self.shared.has_failed() {
             self.shared.adjust_reserve();
             let has_compacted = self.compact();
+            self.merge_pending();
             if !self.reclaim() && !has_compacted {
                 std::thread::park_timeout(SPACE_CHECK_INTERVAL);
             }
@@ -65,6 +79,9 @@ impl Compactor {
     /// Runs one compaction on each engine, if one is due and allowed. Returns `true` if more may be due.
     fn compact(&mut self) -> bool {
         let started_at = Instant::now();
+        if self.too_large.take_if(|then| SpacePolicy::may_fit_now(then, &self.shared.sizes())).is_some() {
+            self.retry_at = started_at;
+        }
         self.shared.space().is_compaction_paused = started_at < self.retry_at;
         let (before, engine) = (self.shared.sizes(), self.shared.engine());
         let target = self.shared.defrag_target().as_ref().and_then(std::sync::Weak::upgrade);
@@ -78,8 +95,13 @@ impl Compactor {
             Ok(has_compacted)
         };
         let Some(has_compacted) = self.finish(compact()) else {
-            self.retry_at =
-                Instant::now() + Duration::from_secs(1).max(started_at.elapsed() * BACKOFF_FACTOR);
+            // A quota, or a shortage that is already over, does not show in the sizes.
+            let sizes = self.shared.sizes();
+            self.too_large = (self.last_fault == Some(Fault::NoSpace) && self.shared.policy.is_short(&sizes))
+                .then_some(sizes);
+            self.retry_at = self
+                .too_large
+                .map_or_else(|| after_backoff(started_at), |_| Instant::now() + NO_SPACE_BACKOFF);
             self.shared.space().is_compaction_paused = true;
             return false;
         };
@@ -90,20 +112,34 @@ impl Compactor {
         has_compacted
     }
 
+    fn merge_pending(&mut self) {
+        let started_at = Instant::now();
+        if started_at >= self.merge_at
+            && self.shared.policy.should_merge_pending(&self.shared.sizes())
+            && self.finish(self.shared.engine().merge_pending(&self.supervisor)).is_none()
+        {
+            self.merge_at = after_backoff(started_at);
+        }
+    }
+
     /// Runs one step of a pass over the tables, if a pass is due or in progress. Returns `true` if it did.
     fn reclaim(&mut self) -> bool {
         let (mut sizes, policy) = (self.shared.sizes(), self.shared.policy);
         if self.queue.is_empty() {
             let allowance = policy.allowance(&sizes).bytes;
             sizes.garbage += allowance.min(sizes.engine.table_bytes).saturating_sub(self.last_allowance);
-            let Some(min_gain) = policy.reclaim(&sizes) else { return false };
+            let Some(min_gain) = policy.reclaim(&sizes).filter(|_| Instant::now() >= self.pass_at) else {
+                return false;
+            };
+            self.pass_started_at = Instant::now();
             tracing::debug!(?sizes, "disk space is short; reclaiming overwritten and deleted rows");
             (self.min_gain, self.last_allowance, self.shared.space().garbage) = (min_gain, allowance, 0);
         }
         let reclaimed = self.shared.engine().reclaim(&mut self.queue, self.min_gain, &self.supervisor);
-        if reclaimed.as_ref().is_err_and(|error| error.fault == Fault::NoSpace) {
-            // The garbage is still there, so try again when there is space.
-            self.last_allowance = 0;
+        if reclaimed.is_err() {
+            // The step's garbage is still there.
+            (self.shared.space().garbage, self.pass_at) =
+                (SpacePolicy::UNLIMITED, after_backoff(self.pass_started_at));
         }
         add(&self.shared.counters.reclaims, self.queue.is_empty().into());
         self.finish(reclaimed).is_some()
@@ -126,4 +162,9 @@ impl Compactor {
         self.shared.space().unfinished = 0;
         result.ok()
     }
+}
+
+/// Returns the time at which to retry a job that started at `started_at` and has just failed.
+fn after_backoff(started_at: Instant) -> Instant {
+    Instant::now() + SPACE_CHECK_INTERVAL.max(started_at.elapsed() * BACKOFF_FACTOR)
 }

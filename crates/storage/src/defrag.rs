@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, Fault};
+use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, EngineSizes, Fault};
 use gramme_log::raw::{create_private_dir, remove_directory, sync_directory};
 
 use crate::directory::Directory;
@@ -59,14 +59,14 @@ impl Defrag {
         number: u64,
         kind: EngineKind,
         headroom: u64,
-        cache_bytes: u64,
+        sizes: EngineSizes,
     ) -> Result<Self, EngineError> {
         let path = directory.engine(number);
         // The manifest must never refer to a directory that a power loss could remove.
         let made = remove_directory(&path).and_then(|()| create_private_dir(&path));
         made.and_then(|()| sync_directory(directory.path()))
             .map_err(|error| EngineError::io(kind.name(), "create a directory", &error))?;
-        let engine = kind.open(&path, cache_bytes)?;
+        let engine = kind.open(&path, sizes)?;
         Ok(Self { number, engine, next: Some(Vec::new()), min_free_bytes: headroom, path })
     }
 

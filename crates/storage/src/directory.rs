@@ -101,23 +101,34 @@ impl Directory {
             create_directories(kept.parent().unwrap_or(&quarantine))?;
             // Not every file system has hard links.
             fs::hard_link(&path, &kept)
-                .or_else(|_| fs::copy(&path, &kept).and_then(|_| File::open(&kept)?.sync_all()))?;
+                .or_else(|_| crate::unreadable::copy_readable_blocks(&path, &kept).map(drop))?;
             kept.ancestors().take_while(|above| *above != self.path).try_for_each(sync_parent)?;
         }
         Ok(())
     }
 
-    /// Moves the whole store, except its corruption marker, to a new quarantine directory.
-    pub(crate) fn quarantine_all(&self) -> io::Result<()> {
-        let quarantine = self.next_quarantine()?;
-        create_directories(&quarantine)?;
-        for path in list(&self.path)? {
-            if is_needed_to_open(&path) && !path.ends_with(CORRUPTION_MARKER_FILE) {
-                fs::rename(&path, quarantine.join(file_name(&path)))?;
+    /// Restores the identity file or the manifest from its copy if it is corrupt, and otherwise updates the copy.
+    ///
+    /// A copy is older than its file only if a crash came between the two writes, and nothing has relied on the new contents.
+    pub(crate) fn reconcile_copies(&self) -> io::Result<()> {
+        let is_valid = |bytes: &[u8]| open_envelope(&Bytes::copy_from_slice(bytes), b"").is_some();
+        for [path, copy_path] in [identity_path(&self.path), self.manifest()].map(with_copy) {
+            let file = match fs::read(&path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+                file => file?,
+            };
+            match fs::read(&copy_path) {
+                Ok(copy) if copy == file => {}
+                _ if is_valid(&file) => write_atomically(&copy_path, &file)?,
+                Ok(copy) if is_valid(&copy) => {
+                    tracing::error!(path = %path.display(), "restoring a corrupt file from its copy");
+                    write_atomically(&path, &copy)?;
+                }
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
             }
         }
-        sync_directory(&quarantine)?;
-        sync_directory(&self.path)
+        Ok(())
     }
 
     fn next_quarantine(&self) -> io::Result<PathBuf> {
@@ -160,7 +171,7 @@ impl Directory {
         bytes.put_u8(identity.leaf_bits);
         bytes.put_u8(identity.engine.code());
         bytes.put_u32_le(crc32fast::hash(&bytes));
-        write_atomically(&identity_path(&self.path), &bytes)
+        write_twice(identity_path(&self.path), &bytes)
     }
 
     pub(crate) fn read_identity(&self, supported: ClusterVersion) -> Result<Identity, OpenError> {
@@ -247,6 +258,16 @@ fn engine_number(path: &Path) -> Option<u64> {
 
 fn quarantine_number(path: &Path) -> Option<u32> {
     file_name(path).strip_prefix(QUARANTINE_PREFIX)?.parse().ok()
+}
+
+/// Returns the path of a file without which the store cannot open, and the path of its copy.
+pub(crate) fn with_copy(path: PathBuf) -> [PathBuf; 2] {
+    let copy = path.with_extension("copy");
+    [path, copy]
+}
+
+pub(crate) fn write_twice(path: PathBuf, bytes: &[u8]) -> io::Result<()> {
+    with_copy(path).iter().try_for_each(|path| write_atomically(path, bytes))
 }
 
 pub(crate) fn identity_path(store: &Path) -> PathBuf {

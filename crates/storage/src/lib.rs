@@ -39,7 +39,7 @@ pub use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, Fault, max_en
 pub use options::Options;
 pub use scan::{Page, Range};
 pub use stats::Stats;
-pub use store::{OpenedStore, PartitionRow, ReopenReason, Store};
+pub use store::{OpenedStore, PartitionRow, ReopenReason, RepairNeed, Store};
 pub use unreadable::UnreadableFile;
 pub use verify::Corruption;
 

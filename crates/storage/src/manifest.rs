@@ -11,7 +11,7 @@ use std::path::Path;
 
 use bytes::{Buf, BufMut, Bytes};
 use gramme_base::{Codec, NewerFormatError};
-use gramme_log::raw::{Position, write_atomically};
+use gramme_log::raw::Position;
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
 
@@ -57,7 +57,7 @@ impl Manifest {
     }
 
     pub(crate) fn write(&self, path: &Path) -> std::io::Result<()> {
-        write_atomically(path, &self.encode())
+        crate::directory::write_twice(path.to_owned(), &self.encode())
     }
 
     pub(crate) fn read(path: &Path) -> Result<Self, OpenError> {

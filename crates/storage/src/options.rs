@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gramme_base::ClusterVersion;
-use gramme_engine::EngineKind;
+use gramme_engine::{EngineKind, EngineSizes};
 
 /// Configuration options for a store. All options except `leaf_bits` can change when the store is reopened.
 #[derive(Clone, Copy, Debug)]
@@ -39,6 +39,8 @@ pub struct Options {
     pub buffer_bytes: u64,
     /// The size of the engine's cache in bytes.
     pub cache_bytes: u64,
+    /// The size of fjall's tables, which is the free space that reclaiming garbage and repairing a table need.
+    pub table_bytes: u64,
     /// The maximum time between checkpoints, if there are changes to write.
     pub checkpoint_interval: Duration,
     /// The size at which the log starts a new segment.
@@ -69,6 +71,7 @@ impl Options {
             checkpoint_bytes: 32 << 20,
             buffer_bytes: 128 << 20,
             cache_bytes: 64 << 20,
+            table_bytes: 64 << 20,
             checkpoint_interval: Duration::from_secs(60),
             segment_bytes: 32 << 20,
             min_free_bytes: 64 << 20,
@@ -88,10 +91,15 @@ impl Options {
         size.map_or(self, |size| self.fit_to_size(size))
     }
 
+    pub(crate) const fn engine_sizes(&self) -> EngineSizes {
+        EngineSizes { cache_bytes: self.cache_bytes, table_bytes: self.table_bytes }
+    }
+
     pub(crate) fn fit_to_size(self, size: u64) -> Self {
         Self {
             checkpoint_bytes: self.checkpoint_bytes.min(size / 64),
             buffer_bytes: self.buffer_bytes.min(size / 32),
+            table_bytes: self.table_bytes.min(size / 32),
             segment_bytes: self.segment_bytes.min(size / 64),
             min_free_bytes: self.min_free_bytes.min(size / 8),
             defrag_slack_bytes: self.defrag_slack_bytes.min(size / 16),

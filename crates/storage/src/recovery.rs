@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use gramme_base::NewerFormatError;
@@ -23,7 +24,11 @@ use crate::manifest::Manifest;
 use crate::options::Options;
 use crate::rows;
 use crate::salvage::EngineFiles;
+use crate::shared::RepairCondition;
 use crate::verify::{Corruption, VerifyReport, sum_leaves, verify};
+
+/// The time after which a repair that has failed is tried again. Each attempt restarts the node.
+const REPAIR_BACKOFF: Duration = Duration::from_secs(600);
 
 pub(crate) struct RecoveredStore {
     pub(crate) identity: Identity,
@@ -44,17 +49,17 @@ pub(crate) enum Repair {
     NotNeeded,
     /// All rows were verified, and the marker lists the losses.
     Done,
-    /// The store runs with its damage, as it did before. The next attempt needs this much free space.
-    Postponed {
-        bytes: u64,
-    },
+    /// The store runs with its damage, as it did before.
+    Postponed(RepairCondition),
 }
 
 impl RecoveredStore {
     /// Reads the store, and repairs it if that is needed and possible.
     pub(crate) fn open(directory: &Directory, options: &Options) -> Result<Self, OpenError> {
-        let (identity, path) = (directory.read_identity(options.supported_version)?, directory.path());
+        let path = directory.path();
         directory.draw_on_reserve_if_full();
+        directory.reconcile_copies().map_err(OpenError::io(path))?;
+        let identity = directory.read_identity(options.supported_version)?;
         // Files are deleted on the word of the manifest, and the last run may have ended before that was durable.
         log::sync_directory(path).map_err(OpenError::io(path))?;
         let read = |marker| Self::read(directory, options, identity, marker);
@@ -74,13 +79,11 @@ impl RecoveredStore {
             });
         };
         read(Some(marker)).or_else(|error| {
-            let bytes = match (&error, error.fault()) {
-                (OpenError::NoSpaceToRepair { bytes, .. }, _) => *bytes,
-                // The estimate was too low.
-                (_, Fault::NoSpace) => {
-                    directory.disk_space().map_or(0, |(free, _)| free) + options.buffer_bytes
+            let condition = match (&error, error.fault()) {
+                (OpenError::NoSpaceToRepair { bytes, .. }, _) => RepairCondition::FreeBytes(*bytes),
+                (_, Fault::NoSpace | Fault::Device) => {
+                    RepairCondition::NotBefore(Instant::now() + REPAIR_BACKOFF)
                 }
-                (_, Fault::Device) => 0,
                 (_, Fault::Corrupt | Fault::Other) => return Err(error),
             };
             if read_marker()?.is_some_and(|marker| marker.has_losses()) {
@@ -88,7 +91,7 @@ impl RecoveredStore {
             }
             tracing::error!(%error, "repair postponed; reads of the damaged rows fail");
             read(None)
-                .map(|recovered| Self { repair: Repair::Postponed { bytes }, ..recovered })
+                .map(|recovered| Self { repair: Repair::Postponed(condition), ..recovered })
                 .or(Err(error))
         })
     }
@@ -193,7 +196,7 @@ fn open(
     if manifest.store_id != identity.id {
         return Err(OpenError::corrupt(directory.manifest(), "the manifest belongs to another store"));
     }
-    let mut files = EngineFiles { directory, manifest, kind, cache_bytes: options.cache_bytes };
+    let mut files = EngineFiles { directory, manifest, kind, sizes: options.engine_sizes() };
     let engine = match marker {
         Some(marker) => files.salvage(marker)?,
         None => files.open()?,

@@ -11,7 +11,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, Fault, disk_bytes};
+use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, EngineSizes, Fault, disk_bytes};
 use gramme_ring::PartitionId;
 
 use crate::corruption_marker::CorruptionMarker;
@@ -26,7 +26,7 @@ pub(crate) struct EngineFiles<'a> {
     pub(crate) directory: &'a Directory,
     pub(crate) manifest: &'a mut Manifest,
     pub(crate) kind: EngineKind,
-    pub(crate) cache_bytes: u64,
+    pub(crate) sizes: EngineSizes,
 }
 
 impl EngineFiles<'_> {
@@ -107,7 +107,7 @@ impl EngineFiles<'_> {
         old: Option<&dyn Engine>,
         marker: &mut CorruptionMarker,
     ) -> Result<Arc<dyn Engine>, EngineError> {
-        let mut defrag = Defrag::start(self.directory, number, self.kind, 0, self.cache_bytes)?;
+        let mut defrag = Defrag::start(self.directory, number, self.kind, 0, self.sizes)?;
         while let Some(old) = old.filter(|_| !defrag.is_copied()) {
             if unless_corrupt(defrag.copy_batch(old)?.map_or(Ok(()), Err))?.is_none() {
                 let [first, last] = defrag.skip_unreadable(old)?;
@@ -163,7 +163,7 @@ impl EngineFiles<'_> {
             return Err(EngineError::corruption(name, "open", "the engine directory is missing"));
         }
         self.kind.check_files(&path)?;
-        self.kind.open(&path, self.cache_bytes)
+        self.kind.open(&path, self.sizes)
     }
 
     fn path(&self) -> PathBuf {

@@ -19,6 +19,13 @@ use crate::stats::{Counters, add};
 /// The interval at which the store's threads check the free disk space, which other processes also change.
 pub(crate) const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The condition under which a corrupt store can be repaired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RepairCondition {
+    FreeBytes(u64),
+    NotBefore(Instant),
+}
+
 /// The measurements that the checkpointer and the compactor contribute to [`Sizes`], which documents them.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Space {
@@ -53,8 +60,8 @@ pub(crate) struct Shared {
     /// The time at which the store was fully verified on opening, if an earlier sign of corruption required
     /// that.
     pub(crate) verified_at: Option<Instant>,
-    /// The free disk space that a repair needs, in bytes, if the store is corrupt. The lock also guards the marker file.
-    repair_bytes: Mutex<Option<u64>>,
+    /// What a repair needs, if the store is corrupt. The lock also guards the marker file.
+    repair: Mutex<Option<RepairCondition>>,
     /// The sequence number of the batch whose checkpoint makes the corruption marker obsolete, or `u64::MAX`.
     pub(crate) losses_recorded_at: AtomicU64,
     has_engine_failed: AtomicBool,
@@ -93,7 +100,7 @@ impl Shared {
             replay_bytes_left: AtomicU64::new(0),
             stored_bytes: AtomicU64::new(u64::MAX),
             failed: AtomicBool::new(false),
-            repair_bytes: Mutex::new(None),
+            repair: Mutex::new(None),
             losses_recorded_at: AtomicU64::new(u64::MAX),
             has_engine_failed: AtomicBool::new(false),
             engine_call_started_at: Mutex::new(None),
@@ -174,8 +181,7 @@ impl Shared {
 
     /// Records the engine's use of disk space.
     pub(crate) fn measure_engine(&self) -> Result<(), EngineError> {
-        let live_bytes = self.space().checkpointed.map_or(u64::MAX, |stored| stored + stored / 8);
-        let usage = self.engine().usage(live_bytes)?;
+        let usage = self.engine().usage()?;
         self.space().engine = usage;
         Ok(())
     }
@@ -213,17 +219,17 @@ impl Shared {
 
     /// Flags the store as corrupt, and writes the marker file that makes the next open verify and repair it.
     pub(crate) fn mark_corrupt(&self, error: &dyn fmt::Display, needs_rebuild: bool) {
-        let mut repair_bytes = self.repair_bytes();
-        if repair_bytes.is_some() {
+        let mut repair = self.repair();
+        if repair.is_some() {
             return;
         }
         tracing::error!(%error, "the store is corrupt");
-        // A read that stops before an unreadable block looks like a truncated file.
-        add(&self.counters.disk_errors, 1);
-        *repair_bytes = Some(crate::salvage::space_for_copy(match self.engine().verifies_checksums() {
-            true => self.space().engine.table_bytes,
-            false => self.counters.engine_bytes.load(Ordering::Relaxed),
-        }));
+        *repair = Some(RepairCondition::FreeBytes(crate::salvage::space_for_copy(
+            match self.engine().verifies_checksums() {
+                true => self.space().engine.table_bytes,
+                false => self.counters.engine_bytes.load(Ordering::Relaxed),
+            },
+        )));
         let written = self.directory.read_corruption_marker().and_then(|marker| {
             let mut marker = marker.unwrap_or_else(|| CorruptionMarker::new(&error.to_string()));
             marker.needs_rebuild |= needs_rebuild;
@@ -236,10 +242,10 @@ impl Shared {
 
     /// Deletes the corruption marker if a checkpoint through batch `sequence` has recorded all known losses.
     pub(crate) fn clear_obsolete_marker(&self, sequence: u64) {
-        let repair_bytes = self.repair_bytes();
+        let repair = self.repair();
         if sequence >= self.losses_recorded_at.load(Ordering::Acquire) {
             self.losses_recorded_at.store(u64::MAX, Ordering::Release);
-            if repair_bytes.is_none()
+            if repair.is_none()
                 && let Err(error) = self.directory.clear_corruption_marker()
             {
                 tracing::warn!(%error, "cannot delete the corruption marker; the store will be verified again at the next restart");
@@ -247,8 +253,8 @@ impl Shared {
         }
     }
 
-    pub(crate) fn repair_bytes(&self) -> MutexGuard<'_, Option<u64>> {
-        self.repair_bytes.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn repair(&self) -> MutexGuard<'_, Option<RepairCondition>> {
+        self.repair.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs an engine call on the checkpointer's thread and records its start time, so that a hung call can

@@ -4,7 +4,7 @@
 //! before its garbage is gone. The policy keeps both possible, by three rules:
 //!
 //! - No step starts unless it fits, and no step depends on a larger one. If a compaction does not fit, checkpoints
-//!   continue, and garbage is reclaimed one table at a time.
+//!   continue, small tables are merged, and garbage is reclaimed one table at a time.
 //! - Neither commits nor background work take the space that a checkpoint needs.
 //! - New data is rejected while compactions still fit, and overwrites while the copy of a table still fits. The rest of
 //!   the space is left for deletes.
@@ -138,7 +138,8 @@ impl SpacePolicy {
     /// deletes to the engine.
     fn is_early_checkpoint_due(&self, sizes: &Sizes) -> bool {
         let gain = sizes.log.max(sizes.checkpoint) + sizes.deleted;
-        self.is_short(sizes) && gain > MIN_GAIN_BYTES.max(self.min_free / 8)
+        let min_gain = if self.pressure(sizes) == DiskPressure::Full { 0 } else { self.min_free / 8 };
+        self.is_short(sizes) && gain > MIN_GAIN_BYTES.max(min_gain)
     }
 
     fn checkpoint_fits(&self, sizes: &Sizes) -> bool {
@@ -154,6 +155,17 @@ impl SpacePolicy {
         let fits = self.allowance(sizes).bytes + sizes.unfinished >= sizes.engine.compaction_bytes;
         // The estimate can be far too high, and a compaction that exceeds its allowance is only wasted work.
         !sizes.is_compaction_paused && (fits || sizes.engine.pending_tables > STALL_TABLES)
+    }
+
+    /// Returns `true` if a compaction that ran out of space with the sizes `then` is worth another attempt.
+    pub(crate) const fn may_fit_now(then: &Sizes, now: &Sizes) -> bool {
+        now.free + now.log > (then.free + then.log) / 4 * 5
+            || now.engine.compaction_bytes < then.engine.compaction_bytes / 4 * 3
+    }
+
+    /// Returns `true` if the tables of level 0 should be merged with each other, because no compaction removes them.
+    pub(crate) fn should_merge_pending(&self, sizes: &Sizes) -> bool {
+        sizes.engine.pending_tables > URGENT_TABLES && !self.may_compact(sizes)
     }
 
     /// Returns the limits for compactions and for copies of tables.

@@ -19,7 +19,7 @@ use crate::buffer::{Buffer, BufferLookup};
 use crate::checkpoint::{CheckpointRequest, Checkpointer};
 use crate::committer::{Committer, CommitterCommand};
 use crate::compactor::Compactor;
-use crate::directory::{Directory, Identity};
+use crate::directory::{Directory, Identity, identity_path, manifest_path};
 use crate::error::{OpenError, ReadError};
 use crate::events::{DiskPressure, Hooks};
 use crate::manifest::Manifest;
@@ -27,8 +27,9 @@ use crate::options::Options;
 use crate::recovery::{RecoveredStore, Repair};
 use crate::rows;
 use crate::scan::{self, Page};
-use crate::shared::{PanicGuard, Shared};
+use crate::shared::{PanicGuard, RepairCondition, Shared};
 use crate::stats::{Stats, add, read};
+use crate::unreadable::UnreadableFile;
 use crate::verify::Corruption;
 use crate::versions;
 
@@ -47,6 +48,17 @@ pub enum ReopenReason {
     Corrupt,
     #[error("the storage engine has failed or has been unresponsive for five minutes")]
     EngineFailed,
+}
+
+/// What the repair of a corrupt store is waiting for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RepairNeed {
+    /// This many more bytes of disk space must be free.
+    Space(u64),
+    /// The last attempt has failed because of a disk error, and the next one is not due yet.
+    Backoff,
+    /// The store can be reopened, which repairs it.
+    Reopen,
 }
 
 /// The result of opening a store: the handle, and the recovered state that the caller keeps in memory.
@@ -118,7 +130,34 @@ impl Store {
             Ok(_) => return Err(OpenError::Exists(path.to_owned())),
             Err(error) => return Err(error),
         }
-        initialize(&directory, id, options)
+        for part in [directory.log(), directory.engine(0)] {
+            create_private_dir(&part).map_err(OpenError::io(&part))?;
+        }
+        // Remove the remains of an interrupted creation. They contain no data, because the identity is written last.
+        for part in [directory.log(), directory.engine(0)] {
+            std::fs::remove_dir_all(&part).map_err(OpenError::io(&part))?;
+            create_private_dir(&part).map_err(OpenError::io(&part))?;
+        }
+        let log = directory.log();
+        LogWriter::create(&log, id, 1, 0).map_err(OpenError::io(&log))?;
+        let kind = options.engine.unwrap_or_default();
+        kind.open(&directory.engine(0), options.engine_sizes())?.sync()?;
+        let manifest = Manifest {
+            store_id: id,
+            sequence: 0,
+            replay_from: Position { segment: 1, offset: 0 },
+            engine: 0,
+            totals: BTreeMap::new(),
+        };
+        manifest.write(&directory.manifest()).map_err(OpenError::io(directory.manifest()))?;
+
+        // Sync the parent directory too. Otherwise the whole store could disappear after a power loss.
+        if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+            gramme_log::raw::sync_directory(parent).map_err(OpenError::io(parent))?;
+        }
+        let identity =
+            Identity { version: ClusterVersion::FIRST, id, leaf_bits: options.leaf_bits, engine: kind };
+        directory.write_identity(&identity).map_err(OpenError::io(path))
     }
 
     /// Checks that the store in `path`, if there is one, does not record a version above `supported`.
@@ -144,6 +183,26 @@ impl Store {
         Directory::lock(path).map(drop)
     }
 
+    /// Reads all rows in the engine of the store in `path`, which may be open. With fjall, also verifies their checksums.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`OpenError`] if a file is unreadable or corrupt.
+    pub fn check_files(path: &Path, supported: ClusterVersion) -> Result<(), OpenError> {
+        let first = Identity::read(&identity_path(path), supported)?.engine;
+        let number = Manifest::read(&manifest_path(path))?.engine;
+        match crate::defrag::engine_kind(number, first) {
+            #[cfg(feature = "fjall")]
+            Some(gramme_engine::EngineKind::Fjall) => {
+                Ok(gramme_engine::verify_tables(&crate::directory::engine_path(path, number))?)
+            }
+            _ => UnreadableFile::find_all(path)
+                .map_err(OpenError::io(path))?
+                .pop()
+                .map_or(Ok(()), |file| Err(file.into())),
+        }
+    }
+
     /// Opens the store in `path` and replays its log.
     ///
     /// This also reads all rows if the engine does not verify its own checksums, or if corruption was
@@ -152,13 +211,13 @@ impl Store {
     /// A corrupt store opens with its readable data, and the result reports what is missing. Call
     /// [`Store::clear_corruption_marker`] after recording the losses. Until then, every open reports the same
     /// corruption. If the repair lacks space or meets a read error, the store opens unrepaired if it can; see
-    /// [`Store::repair_shortfall`].
+    /// [`Store::repair_need`].
     ///
     /// # Errors
     ///
     /// Returns [`OpenError`] if the store is in use, does not exist, needs a newer version, or is too corrupt
     /// to salvage, or if an I/O operation fails. Nothing is discarded because of an I/O error; see
-    /// [`UnreadableFile`](crate::UnreadableFile).
+    /// [`UnreadableFile`].
     pub fn open(path: &Path, options: Options, hooks: Hooks) -> Result<OpenedStore, OpenError> {
         let directory = Directory::lock(path)?;
         create_private_dir(path).map_err(OpenError::io(path))?;
@@ -174,8 +233,9 @@ impl Store {
         match repair {
             Repair::NotNeeded => {}
             Repair::Done => shared.verified_at = Some(Instant::now()),
-            Repair::Postponed { bytes } => {
-                *shared.repair_bytes() = Some(bytes);
+            Repair::Postponed(condition) => {
+                *shared.repair() = Some(condition);
+                // The cause may be an unreadable block.
                 add(&shared.counters.disk_errors, 1);
             }
         }
@@ -320,18 +380,24 @@ impl Store {
     pub fn reopen_reason(&self) -> Option<ReopenReason> {
         if self.shared.engine_call_elapsed() > ENGINE_CALL_TIMEOUT || self.shared.has_engine_failed() {
             Some(ReopenReason::EngineFailed)
-        } else if self.repair_shortfall() == Some(0) {
+        } else if self.repair_need() == Some(RepairNeed::Reopen) {
             Some(ReopenReason::Corrupt)
         } else {
             None
         }
     }
 
-    /// Returns the disk space that must be freed before the store can be repaired, in bytes, or `None` if it is not corrupt.
+    /// Returns what the repair of the store is waiting for, or `None` if the store is not known to be corrupt.
     #[must_use]
-    pub fn repair_shortfall(&self) -> Option<u64> {
-        let needed = (*self.shared.repair_bytes())?;
-        Some(needed.saturating_sub(self.shared.sizes().free))
+    pub fn repair_need(&self) -> Option<RepairNeed> {
+        let (condition, free) = ((*self.shared.repair())?, || self.shared.sizes().free);
+        Some(match condition {
+            RepairCondition::FreeBytes(bytes) if bytes > free() => {
+                RepairNeed::Space(bytes.saturating_sub(free()))
+            }
+            RepairCondition::NotBefore(time) if time > Instant::now() => RepairNeed::Backoff,
+            RepairCondition::FreeBytes(_) | RepairCondition::NotBefore(_) => RepairNeed::Reopen,
+        })
     }
 
     /// Deletes the marker file that records the store's corruption, after a checkpoint has made all submitted
@@ -438,39 +504,6 @@ impl Drop for Store {
     }
 }
 
-/// Writes the files of an empty store.
-pub(crate) fn initialize(directory: &Directory, id: [u8; 16], options: &Options) -> Result<(), OpenError> {
-    let path = directory.path();
-    for part in [directory.log(), directory.engine(0)] {
-        create_private_dir(&part).map_err(OpenError::io(&part))?;
-    }
-    // Remove the remains of an interrupted creation. They contain no data, because the identity is written last.
-    for part in [directory.log(), directory.engine(0)] {
-        std::fs::remove_dir_all(&part).map_err(OpenError::io(&part))?;
-        create_private_dir(&part).map_err(OpenError::io(&part))?;
-    }
-    let log = directory.log();
-    LogWriter::create(&log, id, 1, 0).map_err(OpenError::io(&log))?;
-    let kind = options.engine.unwrap_or_default();
-    kind.open(&directory.engine(0), options.cache_bytes)?.sync()?;
-    let manifest = Manifest {
-        store_id: id,
-        sequence: 0,
-        replay_from: Position { segment: 1, offset: 0 },
-        engine: 0,
-        totals: BTreeMap::new(),
-    };
-    manifest.write(&directory.manifest()).map_err(OpenError::io(directory.manifest()))?;
-
-    // Sync the parent directory too. Otherwise the whole store could disappear after a power loss.
-    if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        gramme_log::raw::sync_directory(parent).map_err(OpenError::io(parent))?;
-    }
-    let identity =
-        Identity { version: ClusterVersion::FIRST, id, leaf_bits: options.leaf_bits, engine: kind };
-    directory.write_identity(&identity).map_err(OpenError::io(path))
-}
-
 fn partition_rows(buffer: &Buffer) -> BTreeMap<PartitionId, PartitionRow> {
     let rows = buffer.partitions.iter().map(|(partition, state)| {
         let (total, record, deltas) = (state.total, state.record.clone(), state.deltas.clone());
@@ -520,7 +553,8 @@ mod tests {
         let path = directory.path().join("data");
         Store::create(&path, [1; 16], &options()).expect("a store");
         commit(&path, BatchOp::Meta { name: "vote".into(), value: "mine".into() }, true);
-        let engine = EngineKind::Sled.open(&path.join("engine"), 1 << 20).expect("an engine");
+        let engine =
+            EngineKind::Sled.open(&path.join("engine"), options().engine_sizes()).expect("an engine");
         engine.apply(vec![EngineOp::Put(rows::meta_key(b"vote"), vec![1; 40])]).expect("a change");
         engine.sync().expect("a change");
         drop(engine);
@@ -533,7 +567,8 @@ mod tests {
     }
 
     fn corrupt_record(path: &Path) {
-        let engine = EngineKind::Sled.open(&path.join("engine"), 1 << 20).expect("an engine");
+        let engine =
+            EngineKind::Sled.open(&path.join("engine"), options().engine_sizes()).expect("an engine");
         engine.apply(vec![EngineOp::Put(rows::partition_key(PARTITION), vec![1; 40])]).expect("a change");
         engine.sync().expect("a change");
     }
@@ -572,14 +607,15 @@ mod tests {
         Store::create(&path, [1; 16], &options()).expect("a store");
         let name = RowKey { namespace: crate::Namespace::Hint(1), hash: 2, key: "k".into() };
         let row = rows::append_checksum(&name.engine_key(), &[9; 17]);
-        let engine = EngineKind::Sled.open(&path.join("engine"), 1 << 20).expect("an engine");
+        let engine =
+            EngineKind::Sled.open(&path.join("engine"), options().engine_sizes()).expect("an engine");
         engine.apply(vec![EngineOp::Put(name.engine_key(), row)]).expect("a change");
         engine.sync().expect("a change");
         drop(engine);
         for _ in 0..2 {
             let store = Store::open(&path, options(), Hooks::on_commit(|_| {})).expect("a store").store;
             assert!(matches!(store.get(&name), Err(ReadError::NewerFormat)));
-            assert_eq!(store.repair_shortfall(), None);
+            assert_eq!(store.repair_need(), None);
             store.report_corruption("verify all rows at the next open");
         }
     }

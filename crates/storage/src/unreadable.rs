@@ -13,11 +13,10 @@ use gramme_engine::Fault;
 use gramme_log::raw::{Position, private_options, segment_number, sync_parent};
 
 use crate::corruption_marker::CorruptionMarker;
-use crate::directory::{Directory, identity_path, is_needed_to_open, list};
+use crate::directory::{Directory, is_needed_to_open, list};
 use crate::error::OpenError;
 use crate::manifest::Manifest;
 use crate::options::Options;
-use crate::store::initialize;
 
 const READ_BYTES: usize = 1 << 20;
 /// The unit in which unreadable bytes are given up.
@@ -27,7 +26,7 @@ const BLOCK_BYTES: usize = 4 << 10;
 #[derive(Debug, thiserror::Error)]
 #[error("cannot read {path} at byte {offset}: {error}")]
 pub struct UnreadableFile {
-    path: PathBuf,
+    pub path: PathBuf,
     offset: u64,
     error: io::Error,
 }
@@ -69,31 +68,32 @@ impl UnreadableFile {
 
     /// Gives up the unreadable blocks of the closed store in `store`. The original files are kept in quarantine.
     ///
-    /// If the identity file, the manifest or a directory is unreadable, this creates an empty store with the ID `new_id`.
+    /// Does nothing if `is_approved` rejects one of the unreadable files, because the disk then has a new problem.
     ///
     /// # Errors
     ///
-    /// Returns [`OpenError`] if the store is in use or needs a newer version, or if a write fails. The call can be repeated.
-    pub fn discard_all(store: &Path, new_id: [u8; 16], options: &Options) -> Result<(), OpenError> {
+    /// Returns [`OpenError`] if the store is in use or needs a newer version, if a directory is unreadable, or if a write
+    /// fails. The call can be repeated.
+    pub fn discard_all(
+        store: &Path,
+        options: &Options,
+        is_approved: impl Fn(&Path) -> bool,
+    ) -> Result<(), OpenError> {
         let directory = Directory::lock(store)?;
         crate::versions::check_all(store, options.supported_version)?;
         let files = Self::find_all(store).map_err(OpenError::io(store))?;
-        let Some(first) = files.first() else { return Ok(()) };
+        let Some(first) = files.first().filter(|_| files.iter().all(|file| is_approved(&file.path))) else {
+            return Ok(());
+        };
         tracing::error!(files = files.len(), "{first}; discarding the unreadable blocks");
         let marker = directory.read_corruption_marker().unwrap_or_else(|_| Some(CorruptionMarker::parse("")));
         let mut marker = marker.unwrap_or_else(|| CorruptionMarker::new(&first.to_string()));
-        let is_vital = |file: &Self| {
-            !file.path.is_file() || [identity_path(store), directory.manifest()].contains(&file.path)
-        };
-        if files.iter().any(is_vital) {
-            marker.lost_metadata = true;
-            directory.write_corruption_marker(&marker).map_err(OpenError::io(store))?;
-            directory.quarantine_all().map_err(OpenError::io(store))?;
-            return initialize(&directory, new_id, options);
-        }
-        let (replay_from, copy) = (Manifest::read(&directory.manifest())?.replay_from, store.join("copy"));
+        let replay_from =
+            Manifest::read(&directory.manifest()).map(|manifest| manifest.replay_from).unwrap_or_default();
         directory.quarantine(files.iter().map(|file| file.path.clone())).map_err(OpenError::io(store))?;
         for Self { path, .. } in &files {
+            // The engines and the log ignore a file with this name.
+            let copy = path.with_file_name("._copy");
             let mut replace = || {
                 let offset = copy_readable_blocks(path, &copy)?;
                 // Zeros in the log can pass for a torn tail.
@@ -106,6 +106,12 @@ impl UnreadableFile {
             replace().inspect_err(|_| drop(fs::remove_file(&copy))).map_err(OpenError::io(path))?;
         }
         Ok(())
+    }
+}
+
+impl From<UnreadableFile> for OpenError {
+    fn from(UnreadableFile { path, error, .. }: UnreadableFile) -> Self {
+        Self::Io { path, error }
     }
 }
 
@@ -122,7 +128,7 @@ fn read(path: &Path, offset: &mut u64) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Copies a file with zeros in place of its unreadable blocks. Returns the end of the last such block, or 0.
-fn copy_readable_blocks(from: &Path, to: &Path) -> io::Result<u64> {
+pub(crate) fn copy_readable_blocks(from: &Path, to: &Path) -> io::Result<u64> {
     let (length, copy) = (fs::metadata(from)?.len(), private_options().create(true).truncate(true).open(to)?);
     let (mut block, mut damage_end) = ([0; BLOCK_BYTES], 0);
     for offset in (0..length).step_by(BLOCK_BYTES) {

@@ -5,7 +5,7 @@ mod common;
 use std::fs;
 
 use common::{TestStore, copy_dir, flip, name, object, tables};
-use gramme_storage::{BatchOp, Corruption, EngineKind, WriteBatch};
+use gramme_storage::{BatchOp, Corruption, EngineKind, Fault, Namespace, Range, Store, WriteBatch};
 
 /// Runs `test` for each persistent engine.
 fn each_on_disk(test: impl Fn(EngineKind)) {
@@ -310,4 +310,58 @@ fn repair_replaces_only_the_corrupt_table_and_keeps_the_original() {
             && kept.len() == 1
             && fs::read(&kept[0]).expect("a table") == damaged
     );
+}
+
+/// Apart from the rows and the log, everything that a store needs exists twice or can be recreated.
+#[test]
+fn damage_to_a_file_without_rows_loses_nothing() {
+    let mut fixture = TestStore::new(EngineKind::Fjall);
+    fixture.put("key", 100, true);
+    fixture.close();
+    let original = fixture.path().with_file_name("original");
+    fs::remove_file(fixture.path().join("RESERVE")).expect("a reserve");
+    copy_dir(&fixture.path(), &original);
+    let mut files = common::files_below(&fixture.path());
+    files.retain(|file| {
+        !tables(&fixture.path()).contains(file) && file.metadata().is_ok_and(|file| file.len() > 0)
+    });
+    for file in files {
+        fs::remove_dir_all(fixture.path()).expect("a store");
+        copy_dir(&original, &fixture.path());
+        flip(&file, |bytes| bytes.len() / 2);
+        let opened = fixture.reopen_unchecked();
+        assert!(!opened.lost_metadata && opened.corrupt_partitions.is_empty(), "{}", file.display());
+        fixture.adopt(opened);
+        fixture.check();
+        fixture.crash();
+    }
+}
+
+/// No compaction succeeds until the table is repaired, but that does not limit the number of checkpoints.
+#[test]
+fn store_with_a_corrupt_table_keeps_checkpointing() {
+    let mut fixture = TestStore::new(EngineKind::Fjall);
+    fixture.put("large", 500_000, true);
+    fixture.store().checkpoint();
+    while fixture.store().stats().engine_compactions == 0 {
+        std::thread::yield_now();
+    }
+    let check_files =
+        |fixture: &TestStore| Store::check_files(&fixture.path(), fixture.options.supported_version);
+    check_files(&fixture).expect("an intact store");
+    flip(&tables(&fixture.path())[0], |table| table.len() / 2);
+    assert!(check_files(&fixture).is_err_and(|error| error.fault() == Fault::Corrupt));
+    fixture.remove("large");
+    for round in 0.. {
+        fixture.put(&format!("key-{}", round % 50), 100, false);
+        fixture.remove(&format!("key-{}", round * 7 % 50));
+        fixture.store().checkpoint();
+        if fixture.store().stats().checkpoints > 260 {
+            break;
+        }
+        assert!(round < 5_000, "{:?}", fixture.store().stats());
+    }
+    fixture.check();
+    let page = fixture.store().scan(&Range::new(Namespace::Data, 0, u64::MAX), 100).expect("intact rows");
+    assert_eq!(page.rows.len(), fixture.expected().len());
 }

@@ -86,6 +86,7 @@ fn changed_version_with_invalid_checksum_is_corruption() {
         let fixture = crashed_store();
         let mut bytes = fs::read(fixture.path().join(name)).expect("a file");
         bytes[8] += 1;
+        fs::write(fixture.path().join(name).with_extension("copy"), &bytes).expect("a file");
         fs::write(fixture.path().join(name), bytes).expect("a file");
         assert!(matches!(fixture.try_open(), Err(OpenError::Corrupt { .. })), "{name}");
     }

@@ -64,6 +64,11 @@ impl<'a> Run<'a> {
         // Recovery may start over after a failed sync, because it writes the bytes again.
         println!("open");
         check_no_loss(&opened).expect("no loss");
+        assert_eq!(
+            opened.store.reopen_reason(),
+            None,
+            "a repair that has failed must not restart the store at once"
+        );
         opened.store.clear_corruption_marker();
         Some(Self { leaves: leaves_of(&opened), store: opened.store, watcher, writes })
     }

@@ -63,21 +63,29 @@ fn unreadable_block_heals_only_when_the_other_owners_can_read() -> anyhow::Resul
 #[test]
 fn unreadable_log_block_heals_although_the_store_cannot_open() -> anyhow::Result<()> {
     supervise!();
-    unreadable_file_heals("log/0000000000000001.log", 400_000)
+    let (shims, mut cluster) = ([Shim::build()?, Shim::build()?], filled_cluster(3)?);
+    cluster.stop(1, Signal::TERM)?;
+    shims[1].restart(&mut cluster, 1, &[])?;
+    cluster.wait_until_ready()?;
+    cluster.kill(0)?;
+    break_block(&shims[0], &cluster.node_dir(0).join("data/log/0000000000000001.log"), 400_000)?;
+    break_block(&shims[1], &largest_table(&cluster.node_dir(1).join("data"))?, 100_000)?;
+    shims[0].restart(&mut cluster, 0, &[])?;
+    wait_for_check(&cluster, 2, "n1 cannot read part of its store")?;
+    shims[1].repair_disk();
+    wait_until_healed(&cluster)
 }
 
 #[test]
-fn unreadable_manifest_heals() -> anyhow::Result<()> {
+fn unreadable_manifest_is_restored_from_its_copy() -> anyhow::Result<()> {
     supervise!();
-    unreadable_file_heals("MANIFEST", 0)
-}
-
-fn unreadable_file_heals(file: &str, offset: u64) -> anyhow::Result<()> {
-    let (shim, mut cluster) = (Shim::build()?, filled_cluster(3)?);
-    cluster.kill(0)?;
-    break_block(&shim, &cluster.node_dir(0).join("data").join(file), offset)?;
-    shim.restart(&mut cluster, 0, &[])?;
-    wait_until_healed(&cluster)
+    let (shim, mut cluster) = (Shim::build()?, filled_cluster(1)?);
+    cluster.stop(0, Signal::TERM)?;
+    break_block(&shim, &cluster.node_dir(0).join("data/MANIFEST"), 0)?;
+    shim.restart(&mut cluster, 0, &["--discard-unreadable"])?;
+    cluster.wait_until_ready()?;
+    ensure!(stored_keys(&cluster, 0)? == KEYS);
+    Ok(())
 }
 
 #[test]
@@ -86,10 +94,12 @@ fn single_node_discards_an_unreadable_block_only_on_command() -> anyhow::Result<
     let (shim, mut cluster) = (Shim::build()?, filled_cluster(1)?);
     cluster.stop(0, Signal::TERM)?;
     break_block(&shim, &largest_table(&cluster.node_dir(0).join("data"))?, 100_000)?;
-    for _ in 0..2 {
-        shim.restart(&mut cluster, 0, &[])?;
+    // The consent of other nodes applies only to the files that were unreadable then.
+    for args in [&[][..], &["--discard-unreadable-file=other"]] {
+        shim.restart(&mut cluster, 0, args)?;
         wait_for_check(&cluster, 0, "--discard-unreadable")?;
         ensure!(stored_keys(&cluster, 0)? > KEYS - 10 && !quarantine(&cluster, 0).exists());
+        ensure!(!cluster.node_dir(0).join("data/DAMAGED").exists(), "a short read was taken for corruption");
         cluster.stop(0, Signal::TERM)?;
     }
     shim.restart(&mut cluster, 0, &["--discard-unreadable"])?;

@@ -48,8 +48,8 @@ fn mixed_load_stays_below_the_memory_limit() -> anyhow::Result<()> {
         [run_native_clients, write_with_scripts, flood_subscribers];
     concurrently(loads, |load| load(&cluster))?;
 
-let timeouts = || http.stat("client_rejections_total/memory");
-let before = timeouts()?;
+    let timeouts = || http.stat("client_rejections_total/memory");
+    let before = timeouts()?;
     // The watches are closed while their responses wait for memory.
     drop((watches, stalled));
     client.expect(&format!("{set_large}\nGET large"), "+OK|$1000000|")?;

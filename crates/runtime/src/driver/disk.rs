@@ -14,7 +14,9 @@ use gramme_api::{HashedKey, MAX_SHARDS};
 use gramme_base::ClusterVersion;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{BatchOp, StoredPartition, StoredState};
-use gramme_storage::{CommitEvent, Hooks, OpenedStore, ReopenReason, RowKey, Stats, Store, WriteBatch};
+use gramme_storage::{
+    CommitEvent, Hooks, OpenedStore, ReopenReason, RepairNeed, RowKey, Stats, Store, WriteBatch,
+};
 use gramme_wire::peer::DiskPressure;
 use tokio::sync::Notify;
 
@@ -252,6 +254,10 @@ impl Disk {
             .report_corruption(&format!("the rows of partition {partition} do not match its Merkle tree"));
     }
 
+    pub(crate) fn report_corrupt_file(&self, reason: &str) {
+        self.store.report_corruption(reason);
+    }
+
     /// Clears the store's corruption marker after the replica has recorded the corruption found at startup.
     pub(crate) fn ack_startup_corruption(&self) {
         self.store.clear_corruption_marker();
@@ -262,8 +268,8 @@ impl Disk {
         self.store.reopen_reason()
     }
 
-    pub(crate) fn repair_shortfall(&self) -> Option<u64> {
-        self.store.repair_shortfall()
+    pub(crate) fn repair_need(&self) -> Option<RepairNeed> {
+        self.store.repair_need()
     }
 
     pub(crate) fn checkpoint(&self) {

@@ -4,8 +4,9 @@
 //! failing, the node asks every other node that owns partitions to read all of its files, and discards the unreadable
 //! blocks only if all of them succeed. It asks as a client would, so that this also works while its store cannot be opened.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
@@ -18,7 +19,7 @@ use gramme_config::config::Config;
 use gramme_config::ring_file::RingFile;
 use gramme_ring::NodeId;
 use gramme_storage::{
-    Fault, Hooks, OpenError, OpenedStore, Options, Store, UnreadableFile, quarantine_directories,
+    Fault, Hooks, OpenError, OpenedStore, Options, RepairNeed, Store, UnreadableFile, quarantine_directories,
 };
 use gramme_transport::{
     Connection, ConnectionEvent, Credentials, Endpoint, FrameHeader, Kind, Priority, Protocol, Role,
@@ -28,6 +29,7 @@ use gramme_wire::client::{CheckDisk, CheckDiskReply};
 use gramme_wire::peer::PendingRepair;
 use tokio::sync::mpsc;
 
+use super::disk::Disk;
 use super::frames::try_reply;
 use super::handle::Shared;
 use super::reconnect::resolve;
@@ -41,7 +43,7 @@ const MIN_BACKOFF: Duration = Duration::from_secs(10);
 const BACKOFF_FACTOR: u32 = 10;
 
 /// What the monitor thread knows about the readability of the store's files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub(super) enum DiskState {
     /// All files were readable after the store had counted this many errors.
     Readable { errors: u64 },
@@ -49,8 +51,8 @@ pub(super) enum DiskState {
     Suspect,
     /// A block is unreadable. Its repair needs `shortfall` more bytes of free space.
     Unreadable { shortfall: u64 },
-    /// The other owners have read their copies, so the node may restart and discard its unreadable blocks.
-    MayDiscard,
+    /// The other owners have read their copies, so the node may restart and discard the unreadable blocks of these files.
+    MayDiscard(Vec<PathBuf>),
 }
 
 /// The state that the monitor thread shares with the workers.
@@ -60,6 +62,10 @@ pub(super) struct DiskMonitor {
     pending_repair: Mutex<Option<PendingRepair>>,
     /// Held while all files are read for another node, so that one such check runs at a time.
     checking: Mutex<()>,
+    /// The corruption that such a check has found, until the store has been told.
+    corruption: Mutex<Option<String>>,
+    /// The time by which each node will ask for another check if it is still waiting.
+    askers: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 impl DiskMonitor {
@@ -69,22 +75,38 @@ impl DiskMonitor {
             // Until its first report, the node must not vouch for its data.
             pending_repair: Mutex::new(Some(PendingRepair::Checking)),
             checking: Mutex::default(),
+            corruption: Mutex::default(),
+            askers: Mutex::default(),
         }
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, DiskState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
-    /// Returns what a repair is waiting for, given the store's [`Store::repair_shortfall`] and its number of errors.
-    pub(super) fn update(&self, shortfall: Option<u64>, disk_errors: u64) -> Option<PendingRepair> {
+    pub(super) fn has_asked_recently(&self, node: NodeId) -> bool {
+        lock(&self.askers).get(&node).is_some_and(|until| Instant::now() < *until)
+    }
+
+    /// Exchanges findings with the store, and returns what its repair is waiting for.
+    pub(super) fn update(&self, disk: &Disk) -> Option<PendingRepair> {
+        if let Some(reason) = lock(&self.corruption).take() {
+            disk.report_corrupt_file(&reason);
+        }
         // Whole MiB, because each change is an input of the state machine.
         let needs_space = |bytes: u64| PendingRepair::NeedsSpace(bytes.next_multiple_of(1 << 20));
         let repair = match *self.state() {
-            DiskState::Readable { errors } if errors >= disk_errors => shortfall
-                .map(|bytes| if bytes == 0 { PendingRepair::NeedsRestart } else { needs_space(bytes) }),
+            DiskState::Readable { errors } if errors >= disk.stats().disk_errors => {
+                disk.repair_need().map(|need| match need {
+                    RepairNeed::Space(bytes) => needs_space(bytes),
+                    RepairNeed::Backoff => PendingRepair::Failed,
+                    RepairNeed::Reopen => PendingRepair::NeedsRestart,
+                })
+            }
             DiskState::Readable { .. } | DiskState::Suspect => Some(PendingRepair::Checking),
-            DiskState::Unreadable { shortfall: 0 } | DiskState::MayDiscard => Some(PendingRepair::Unreadable),
+            DiskState::Unreadable { shortfall: 0 } | DiskState::MayDiscard(_) => {
+                Some(PendingRepair::Unreadable)
+            }
             DiskState::Unreadable { shortfall } => Some(needs_space(shortfall)),
         };
         *self.pending_repair() = repair;
@@ -92,8 +114,12 @@ impl DiskMonitor {
     }
 
     fn pending_repair(&self) -> MutexGuard<'_, Option<PendingRepair>> {
-        self.pending_repair.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pending_repair)
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Opens the store. While a file that this needs is unreadable, waits for the disk or for the other owners.
@@ -103,13 +129,16 @@ pub(super) fn open_store(
     options: Options,
     hooks: impl Fn() -> Hooks,
 ) -> anyhow::Result<OpenedStore> {
-    let (mut may_discard, mut owners) = (config.discards_unreadable, OtherOwners { ask_at: Instant::now() });
+    let (mut approved, mut owners) =
+        (config.discard_unreadable.clone(), OtherOwners { ask_at: Instant::now() });
     loop {
-        if std::mem::take(&mut may_discard)
-            && let Err(error) = UnreadableFile::discard_all(&config.data_dir, rand::random(), &options)
+        let is_approved = |file: &Path| approved.iter().any(|approved| file.starts_with(approved));
+        if !approved.is_empty()
+            && let Err(error) = UnreadableFile::discard_all(&config.data_dir, &options, is_approved)
         {
-            tracing::error!(%error, "cannot discard the unreadable blocks");
+            tracing::error!(%error, "cannot discard the unreadable blocks; if this recurs, replace the disk");
         }
+        approved.clear();
         let error = match Store::open(&config.data_dir, options, hooks()) {
             Err(error) if error.fault() == Fault::Device => error,
             Err(error @ OpenError::NoSpaceToRepair { .. }) => {
@@ -122,9 +151,8 @@ pub(super) fn open_store(
             opened => return Ok(opened?),
         };
         let Some(mut unreadable) = Unreadable::find(config) else { return Err(error.into()) };
-        while !may_discard && unreadable.persists() {
-            may_discard = unreadable.owners.have_read_their_copies(config);
-        }
+        while unreadable.persists() && !unreadable.owners.have_read_their_copies(config) {}
+        approved = unreadable.into_paths();
     }
 }
 
@@ -151,7 +179,7 @@ pub(super) fn run(shared: &Shared) {
             *monitor.state() = DiskState::Unreadable { shortfall };
             delete_quarantine_if_needed(shared, &mut owners);
             if shortfall == 0 && unreadable.owners.have_read_their_copies(config) {
-                *monitor.state() = DiskState::MayDiscard;
+                *monitor.state() = DiskState::MayDiscard(unreadable.into_paths());
                 return;
             }
         }
@@ -200,6 +228,10 @@ impl Unreadable {
              their own copies. To give up the unreadable blocks instead, start the node once with --discard-unreadable"
         );
         Some(Self { files, owners: OtherOwners { ask_at: Instant::now() + GRACE_PERIOD } })
+    }
+
+    fn into_paths(self) -> Vec<PathBuf> {
+        self.files.into_iter().map(|file| file.path).collect()
     }
 
     /// Pauses, and then returns `true` if a file is still unreadable.
@@ -306,7 +338,7 @@ impl Owner {
     }
 }
 
-/// Reads all of this node's files for another node, and replies when that is done.
+/// Verifies all of this node's files for another node, and replies when that is done.
 pub(super) fn check_for_peer(shared: &Arc<Shared>, connection: &Connection, id: u64) {
     let (shared, asker) = (Arc::clone(shared), connection.clone());
     let check = move || {
@@ -318,14 +350,21 @@ pub(super) fn check_for_peer(shared: &Arc<Shared>, connection: &Connection, id: 
                 && monitor.pending_repair().is_none()
         };
         let is_readable = || {
-            let is_readable =
-                UnreadableFile::find_all(&shared.config.data_dir).is_ok_and(|files| files.is_empty());
-            if !is_readable && let state @ DiskState::Readable { .. } = &mut *monitor.state() {
+            let Err(error) = Store::check_files(&shared.config.data_dir, gramme_config::supported_version())
+            else {
+                return true;
+            };
+            if error.fault() == Fault::Corrupt {
+                *lock(&monitor.corruption) = Some(error.to_string());
+            } else if let state @ DiskState::Readable { .. } = &mut *monitor.state() {
                 *state = DiskState::Suspect;
             }
-            is_readable
+            false
         };
+        let started_at = Instant::now();
         let is_intact = !asker.is_closed() && is_sound() && is_readable() && is_sound();
+        lock(&monitor.askers)
+            .insert(asker.role_id(), Instant::now() + 3 * MIN_BACKOFF.max(2 * started_at.elapsed()));
         if try_reply(&asker, id, &ClientMessage::CheckDiskReply(CheckDiskReply { is_intact })).is_err() {
             asker.close("cannot reply");
         }

@@ -169,8 +169,8 @@ impl MainWorker {
 
     /// Returns the reason to reopen the store now, if there is one.
     fn due_reopening(&mut self, are_others_up: bool) -> Option<ExitReason> {
-        if *self.worker.shared.disk_monitor.state() == DiskState::MayDiscard {
-            return Some(ExitReason::DiscardUnreadable);
+        if let DiskState::MayDiscard(files) = &*self.worker.shared.disk_monitor.state() {
+            return Some(ExitReason::DiscardUnreadable(files.clone()));
         }
         if self.worker.disk.reopen_reason() == Some(ReopenReason::EngineFailed) {
             return Some(ExitReason::ReopenStore(ReopenReason::EngineFailed));
@@ -203,14 +203,13 @@ impl MainWorker {
             }
             self.worker.push_global_input(Input::DiskPressure(disk_pressure));
         }
-        // The store counts an error before it reports corruption, so the count must be read second.
-        let (shortfall, stats) = (self.worker.disk.repair_shortfall(), self.worker.disk.stats());
+        let stats = self.worker.disk.stats();
         let host_status = HostStatus {
             is_unresponsive: self.worker.shared.is_unresponsive(),
             disk_used_percent: self.worker.disk.used_percent(),
             // Rounded down to whole MiB, because each change is an input of the state machine.
             disk_free_bytes: stats.disk_free_bytes >> 20 << 20,
-            pending_repair: self.worker.shared.disk_monitor.update(shortfall, stats.disk_errors),
+            pending_repair: self.worker.shared.disk_monitor.update(&self.worker.disk),
         };
         if std::mem::replace(&mut self.host_status, host_status) != host_status {
             self.worker.push_global_input(Input::HostStatus(host_status));
@@ -276,7 +275,7 @@ pub enum ExitReason {
     ReopenStore(ReopenReason),
     /// The store must be reopened without its unreadable blocks.
     #[error("reopening the store: part of it stays unreadable, and the other owners have read their copies")]
-    DiscardUnreadable,
+    DiscardUnreadable(Vec<PathBuf>),
     /// The node learned of a cluster version that it does not support. Its store was closed cleanly.
     #[error("the node has stopped")]
     TooOld(#[source] NodeTooOld),
@@ -321,7 +320,7 @@ pub(super) async fn run(
     // Corruption also causes commits to fail.
     let reopen_reason =
         reopen_reason.or_else(|| fatal.and_then(|_| disk.reopen_reason()).map(ExitReason::ReopenStore));
-    if fatal.is_none() && matches!(reopen_reason, Some(ExitReason::DiscardUnreadable)) {
+    if fatal.is_none() && matches!(reopen_reason, Some(ExitReason::DiscardUnreadable(_))) {
         // After a checkpoint, unreadable frames in the log are no loss.
         disk.checkpoint();
     }

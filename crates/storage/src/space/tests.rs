@@ -6,7 +6,6 @@ use rand::{RngExt, SeedableRng};
 use super::*;
 
 const MIB: u64 = 1 << 20;
-const TABLE_BYTES: u64 = 64 * MIB;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Write {
@@ -29,7 +28,10 @@ struct Disk {
     /// The data as of the last checkpoint.
     live: u64,
     engine: u64,
+    /// The number of tables in level 0.
     tables: u64,
+    /// The size of those tables.
+    pending: u64,
     is_compaction_paused: bool,
     /// The size of a value divided by the size of its tombstone.
     value_to_tombstone: u64,
@@ -48,6 +50,7 @@ impl Disk {
             live: 0,
             engine: 0,
             tables: 0,
+            pending: 0,
             is_compaction_paused: false,
             value_to_tombstone: 2 << rng.random_range(0..8),
         }
@@ -61,11 +64,15 @@ impl Disk {
         self.size.checked_sub(self.foreign + self.log + self.engine).expect("the disk is not overfull")
     }
 
+    fn upper_levels(&self) -> u64 {
+        self.pending + 4 * self.options.table_bytes
+    }
+
     fn sizes(&self) -> Sizes {
         let engine = Usage {
             bytes: self.engine,
-            table_bytes: self.engine.min(TABLE_BYTES),
-            compaction_bytes: self.live.min(2_048 * MIB),
+            table_bytes: self.engine.min(self.options.table_bytes),
+            compaction_bytes: self.engine.min(self.upper_levels().max(32 * self.options.table_bytes)),
             pending_tables: self.tables,
         };
         Sizes {
@@ -114,6 +121,7 @@ impl Disk {
         let trigger = if self.buffered > self.options.checkpoint_bytes { Trigger::Size } else { trigger };
         if self.policy().should_checkpoint(&self.sizes(), trigger) {
             assert!(self.buffered <= self.free() && self.tables < 250, "a checkpoint failed: {self:?}");
+            self.pending += self.buffered;
             self.engine += std::mem::take(&mut self.buffered);
             (self.log, self.live, self.tables) = (0, self.stored, self.tables + 1);
         }
@@ -128,25 +136,30 @@ impl Disk {
         let allowance = self.policy().allowance(&sizes).bytes;
         assert!(allowance == 0 || allowance + self.buffered <= self.free(), "{self:?}");
         // A compaction of a large engine rewrites its upper levels, and does not reach the garbage below them.
-        let is_large = self.engine > 8 * TABLE_BYTES;
-        if self.live.min(8 * TABLE_BYTES) > allowance {
+        let is_large = self.engine > 8 * self.options.table_bytes;
+        if self.upper_levels().min(self.live) > allowance {
             assert!(
                 self.tables > STALL_TABLES,
                 "a compaction that does not fit was started needlessly: {self:?}"
             );
             self.is_compaction_paused = true;
         } else {
-            (self.tables, self.engine) = (0, if is_large { self.engine } else { self.live });
+            (self.tables, self.pending, self.engine) = (0, 0, if is_large { self.engine } else { self.live });
         }
     }
 
     fn reclaim(&mut self) {
         let sizes = self.sizes();
+        if self.policy().should_merge_pending(&sizes) {
+            // A table of at least a quarter of the limit may find no others to be merged with.
+            let limit = self.policy().allowance(&sizes).bytes.min(self.options.table_bytes);
+            self.tables = self.tables.min(URGENT_TABLES.max(4 * self.pending / limit.max(1)));
+        }
         let Some(min_gain) = self.policy().reclaim(&sizes) else { return };
         let needed = self.live as f64 / self.engine as f64;
         let copy = (sizes.engine.table_bytes as f64 * needed) as u64;
         if needed < 1.0 - min_gain && copy <= self.policy().allowance(&sizes).bytes {
-            self.engine = self.live;
+            (self.engine, self.pending) = (self.live, (self.pending as f64 * needed) as u64);
         }
     }
 
@@ -154,8 +167,8 @@ impl Disk {
     fn settle(&mut self) {
         for _ in 0..3 {
             self.checkpoint(Trigger::Timer);
-            self.reclaim();
             self.compact();
+            self.reclaim();
         }
     }
 

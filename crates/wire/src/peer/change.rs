@@ -19,9 +19,13 @@ pub enum PendingRepair {
     NeedsSpace(u64),
     /// The store is corrupt. The node restarts to repair it when all other members are up.
     NeedsRestart,
+    /// An attempt has failed because of a disk error. The node tries again later.
+    Failed,
 }
 
-gramme_base::enums! { PendingRepair { Checking = 1, Unreadable = 2, NeedsSpace(bytes) = 3, NeedsRestart = 4 } }
+gramme_base::enums! {
+    PendingRepair { Checking = 1, Unreadable = 2, NeedsSpace(bytes) = 3, NeedsRestart = 4, Failed = 5 }
+}
 
 messages! {
     /// A request for the recipient's layout, if that layout is newer than the sender's.
