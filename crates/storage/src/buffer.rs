@@ -37,6 +37,14 @@ pub(crate) struct PartitionState {
     pub(crate) deltas: Vec<Bytes>,
 }
 
+impl PartitionState {
+    /// Returns the approximate size of the partition's row in the engine.
+    fn row_bytes(&self) -> u64 {
+        LEAF_OVERHEAD_BYTES
+            + (self.record.len() + self.deltas.iter().map(|delta| 4 + delta.len()).sum::<usize>()) as u64
+    }
+}
+
 /// An in-memory table of rows changed since a checkpoint, with their approximate size.
 #[derive(Debug, Default)]
 pub(crate) struct Memtable {
@@ -46,7 +54,9 @@ pub(crate) struct Memtable {
     /// The partitions whose metadata record was changed or removed in this memtable, and must be updated by a
     /// checkpoint.
     pub(crate) partitions: HashSet<PartitionId>,
-    pub(crate) bytes: u64,
+    /// The size of those partitions' rows, each of which a checkpoint writes in full.
+    partition_bytes: u64,
+    bytes: u64,
     /// The total size of the objects that were written to this memtable, including overwritten ones.
     written_bytes: u64,
 }
@@ -113,14 +123,20 @@ impl Buffer {
                 }
             }
             BatchOp::Partition { partition, total, record } => {
+                // A new record replaces the old one and its deltas.
+                let old =
+                    self.partitions.get(&partition).filter(|_| self.active.partitions.remove(&partition));
+                self.active.partition_bytes =
+                    self.active.partition_bytes.saturating_sub(old.map_or(0, PartitionState::row_bytes));
                 self.partitions.insert(partition, PartitionState { total, record, deltas: Vec::new() });
-                self.active.partitions.insert(partition);
+                self.change_partition(partition, 0);
             }
             BatchOp::PartitionDelta { partition, total, delta } => {
                 let state = self.partitions.entry(partition).or_default();
                 state.total = total;
+                let added = delta.len();
                 state.deltas.push(delta);
-                self.active.partitions.insert(partition);
+                self.change_partition(partition, added);
             }
             BatchOp::Split { partition } => {
                 self.partitions.remove(&partition);
@@ -131,6 +147,14 @@ impl Buffer {
                 self.apply_op(BatchOp::Meta { name: Bytes::from_static(b"test-next"), value });
             }
         }
+    }
+
+    /// Records that a partition's row has changed, by a delta of `added` bytes if it was already changed.
+    fn change_partition(&mut self, partition: PartitionId, added: usize) {
+        self.active.partition_bytes += match self.active.partitions.insert(partition) {
+            true => self.partitions.get(&partition).map_or(0, PartitionState::row_bytes),
+            false => 4 + added as u64,
+        };
     }
 
     /// Looks up an object's row without querying the engine.
@@ -255,6 +279,11 @@ const ROW_OVERHEAD_BYTES: u64 = 128;
 const LEAF_OVERHEAD_BYTES: u64 = 64;
 
 impl Memtable {
+    /// Returns the approximate size of the rows that a checkpoint writes.
+    pub(crate) const fn checkpoint_bytes(&self) -> u64 {
+        self.bytes + self.partition_bytes
+    }
+
     /// Inserts a row and returns the row that it replaced.
     fn insert(&mut self, name: RowKey, row: BufferedRow) -> Option<BufferedRow> {
         let cost = |row: &BufferedRow| match row {

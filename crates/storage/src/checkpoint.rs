@@ -412,7 +412,7 @@ impl Checkpointer {
         let before = std::mem::replace(&mut space.checkpointed, stored)
             .unwrap_or(space.engine.bytes + stored.unwrap_or(0));
         // Whatever did not add to the objects has replaced or deleted rows.
-        let garbage = (before + snapshot.frozen.bytes).saturating_sub(stored.unwrap_or(0));
+        let garbage = (before + snapshot.frozen.checkpoint_bytes()).saturating_sub(stored.unwrap_or(0));
         space.garbage = space.garbage.min(space.engine.bytes) + garbage;
         drop(space);
         self.shared.clear_obsolete_marker(snapshot.sequence);

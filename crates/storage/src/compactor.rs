@@ -128,18 +128,18 @@ impl Compactor {
         if self.queue.is_empty() {
             let allowance = policy.allowance(&sizes).bytes;
             sizes.garbage += allowance.min(sizes.engine.table_bytes).saturating_sub(self.last_allowance);
-            let Some(min_gain) = policy.reclaim(&sizes).filter(|_| Instant::now() >= self.pass_at) else {
-                return false;
-            };
+            let min_gain = policy.reclaim(&sizes).filter(|_| Instant::now() >= self.pass_at);
+            self.shared.space().is_reclaiming = min_gain.is_some();
+            let Some(min_gain) = min_gain else { return false };
             self.pass_started_at = Instant::now();
             tracing::debug!(?sizes, "disk space is short; reclaiming overwritten and deleted rows");
             (self.min_gain, self.last_allowance, self.shared.space().garbage) = (min_gain, allowance, 0);
         }
         let reclaimed = self.shared.engine().reclaim(&mut self.queue, self.min_gain, &self.supervisor);
-        if reclaimed.is_err() {
+        if let Err(error) = &reclaimed {
+            let since = if error.fault == Fault::NoSpace { Instant::now() } else { self.pass_started_at };
             // The step's garbage is still there.
-            (self.shared.space().garbage, self.pass_at) =
-                (SpacePolicy::UNLIMITED, after_backoff(self.pass_started_at));
+            (self.shared.space().garbage, self.pass_at) = (SpacePolicy::UNLIMITED, after_backoff(since));
         }
         add(&self.shared.counters.reclaims, self.queue.is_empty().into());
         self.finish(reclaimed).is_some()

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use gramme_engine::{Engine, EngineError, Fault, Usage};
 
-use crate::buffer::Buffer;
+use crate::buffer::{Buffer, Memtable};
 use crate::corruption_marker::CorruptionMarker;
 use crate::directory::Directory;
 use crate::error::CommitError;
@@ -36,6 +36,7 @@ pub(crate) struct Space {
     pub(crate) checkpointed: Option<u64>,
     pub(crate) has_checkpoint_failed: bool,
     pub(crate) is_compaction_paused: bool,
+    pub(crate) is_reclaiming: bool,
 }
 
 #[derive(Debug)]
@@ -154,14 +155,18 @@ impl Shared {
             checkpointed,
             has_checkpoint_failed,
             is_compaction_paused,
+            is_reclaiming,
         } = *self.space();
-        let (engine, buffered) = (self.engine(), self.buffer().bytes());
+        let (engine, buffer) = (self.engine(), self.buffer());
+        let (buffered, rows) =
+            (buffer.bytes(), buffer.memtables().map(Memtable::checkpoint_bytes).sum::<u64>());
+        drop(buffer);
         let log = self.replay_bytes.load(Ordering::Relaxed);
         let (checkpoint, log) = match (engine.is_persistent(), engine.verifies_checksums()) {
             (false, _) => (0, 0),
-            (true, true) => (buffered + buffered / 8, log),
+            (true, true) => (rows + rows / 8, log),
             // An engine that does not ingest tables rewrites the pages around the rows.
-            (true, false) => (2 * buffered, log),
+            (true, false) => (2 * rows, log),
         };
         let stored = self.known_stored_bytes().unwrap_or(u64::MAX);
         Sizes {
@@ -176,6 +181,7 @@ impl Shared {
             engine: usage,
             has_checkpoint_failed,
             is_compaction_paused,
+            is_reclaiming,
         }
     }
 

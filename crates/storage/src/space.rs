@@ -5,7 +5,7 @@
 //!
 //! - No step starts unless it fits, and no step depends on a larger one. If a compaction does not fit, checkpoints
 //!   continue, small tables are merged, and garbage is reclaimed one table at a time.
-//! - Neither commits nor background work take the space that a checkpoint needs.
+//! - A step that uses space waits for one that frees it, if that one would no longer fit afterward.
 //! - New data is rejected while compactions still fit, and overwrites while the copy of a table still fits. The rest of
 //!   the space is left for deletes.
 
@@ -45,6 +45,8 @@ pub(crate) struct Sizes {
     pub(crate) has_checkpoint_failed: bool,
     /// Whether compactions are paused after a failure.
     pub(crate) is_compaction_paused: bool,
+    /// Whether a pass over the tables is in progress.
+    pub(crate) is_reclaiming: bool,
 }
 
 /// The occasion on which a checkpoint is considered.
@@ -82,7 +84,9 @@ impl SpacePolicy {
         let (spare, tables) = (spare(sizes), sizes.engine.pending_tables);
         let is_stuck = sizes.has_checkpoint_failed || tables >= MAX_TABLES;
         let lacks = |reserved: u64, for_engine: u64| spare < reserved || spare + sizes.log < for_engine;
-        if lacks(self.min_free / 2, 0) || is_stuck && sizes.buffered > self.max_buffered / 2 {
+        // Deletes can use up space faster than a pass frees it.
+        let for_pass = if sizes.is_reclaiming { self.min_free / 4 + sizes.engine.table_bytes } else { 0 };
+        if lacks(self.min_free / 2, for_pass) || is_stuck && sizes.buffered > self.max_buffered / 2 {
             DiskPressure::Full
         } else if lacks(self.min_free / 4 * 3, self.min_free / 4 * 3 + sizes.engine.table_bytes)
             || is_stuck
@@ -108,16 +112,26 @@ impl SpacePolicy {
         spare(sizes) < self.working_space(sizes) + self.min_free / 4
     }
 
-    /// Returns `true` unless a commit of `bytes` must wait for a checkpoint that would not fit after it.
+    /// Returns `true` unless a commit of `bytes` must wait for a checkpoint or a pass that would not fit after it.
     pub(crate) fn may_commit(&self, sizes: &Sizes, bytes: u64) -> bool {
         // The bytes go to the log, and up to twice to the checkpoint.
-        sizes.free >= sizes.checkpoint + self.margin() + 3 * bytes
-            || sizes.has_checkpoint_failed
-            || !(self.checkpoint_fits(sizes) && self.is_early_checkpoint_due(sizes))
+        let prevents_checkpoint = sizes.free < sizes.checkpoint + self.margin() + 3 * bytes
+            && !sizes.has_checkpoint_failed
+            && self.checkpoint_fits(sizes)
+            && self.is_early_checkpoint_due(sizes);
+        !prevents_checkpoint && !self.prevents_pass(sizes, bytes)
+    }
+
+    /// Returns `true` if the current pass can copy any table now, but could not after `bytes` more were used.
+    fn prevents_pass(&self, sizes: &Sizes, bytes: u64) -> bool {
+        let left = (self.allowance(sizes).bytes + sizes.unfinished).checked_sub(sizes.engine.table_bytes);
+        sizes.is_reclaiming && left.is_some_and(|left| left < bytes)
     }
 
     pub(crate) fn should_checkpoint(&self, sizes: &Sizes, trigger: Trigger) -> bool {
-        if !self.checkpoint_fits(sizes) {
+        if !self.checkpoint_fits(sizes)
+            || self.prevents_pass(sizes, sizes.checkpoint.saturating_sub(sizes.log))
+        {
             return false;
         }
         let tables = sizes.engine.pending_tables;
@@ -137,7 +151,7 @@ impl SpacePolicy {
     /// Returns `true` if space is short, and a checkpoint would free a useful amount by deleting the log or by passing
     /// deletes to the engine.
     fn is_early_checkpoint_due(&self, sizes: &Sizes) -> bool {
-        let gain = sizes.log.max(sizes.checkpoint) + sizes.deleted;
+        let gain = sizes.log.max(sizes.buffered.min(sizes.checkpoint)) + sizes.deleted;
         let min_gain = if self.pressure(sizes) == DiskPressure::Full { 0 } else { self.min_free / 8 };
         self.is_short(sizes) && gain > MIN_GAIN_BYTES.max(min_gain)
     }
@@ -146,13 +160,14 @@ impl SpacePolicy {
         sizes.free >= sizes.checkpoint + self.margin() && sizes.engine.pending_tables < MAX_TABLES
     }
 
-    /// Returns the space for what [`Sizes`] omits, such as partition records, table indexes and the manifest.
+    /// Returns the space for what [`Sizes`] omits, such as table indexes and the manifest.
     const fn margin(&self) -> u64 {
         self.min_free / 32
     }
 
     pub(crate) fn may_compact(&self, sizes: &Sizes) -> bool {
-        let fits = self.allowance(sizes).bytes + sizes.unfinished >= sizes.engine.compaction_bytes;
+        let fits = self.allowance(sizes).bytes + sizes.unfinished
+            >= sizes.engine.compaction_bytes + sizes.checkpoint;
         // The estimate can be far too high, and a compaction that exceeds its allowance is only wasted work.
         !sizes.is_compaction_paused && (fits || sizes.engine.pending_tables > STALL_TABLES)
     }
@@ -168,10 +183,11 @@ impl SpacePolicy {
         sizes.engine.pending_tables > URGENT_TABLES && !self.may_compact(sizes)
     }
 
-    /// Returns the limits for compactions and for copies of tables.
+    /// Returns the limits for compactions and for copies of tables. They leave space only for the log, because they give
+    /// back what they use.
     pub(crate) fn allowance(&self, sizes: &Sizes) -> Allowance {
         Allowance {
-            bytes: sizes.free.saturating_sub(sizes.checkpoint + 4 * self.margin()),
+            bytes: sizes.free.saturating_sub(4 * self.margin()),
             is_urgent: sizes.engine.pending_tables > URGENT_TABLES || self.is_short(sizes),
         }
     }

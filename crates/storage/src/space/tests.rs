@@ -33,6 +33,8 @@ struct Disk {
     /// The size of those tables.
     pending: u64,
     is_compaction_paused: bool,
+    /// Whether a checkpoint has added rows that no pass has visited.
+    is_pass_running: bool,
     /// The size of a value divided by the size of its tombstone.
     value_to_tombstone: u64,
 }
@@ -52,6 +54,7 @@ impl Disk {
             tables: 0,
             pending: 0,
             is_compaction_paused: false,
+            is_pass_running: false,
             value_to_tombstone: 2 << rng.random_range(0..8),
         }
     }
@@ -75,7 +78,7 @@ impl Disk {
             compaction_bytes: self.engine.min(self.upper_levels().max(32 * self.options.table_bytes)),
             pending_tables: self.tables,
         };
-        Sizes {
+        let sizes = Sizes {
             free: self.free(),
             buffered: self.buffered,
             checkpoint: self.buffered,
@@ -85,7 +88,8 @@ impl Disk {
             engine,
             is_compaction_paused: self.is_compaction_paused,
             ..Sizes::default()
-        }
+        };
+        Sizes { is_reclaiming: self.is_pass_running && self.policy().reclaim(&sizes).is_some(), ..sizes }
     }
 
     fn pressure(&self) -> DiskPressure {
@@ -122,6 +126,7 @@ impl Disk {
         if self.policy().should_checkpoint(&self.sizes(), trigger) {
             assert!(self.buffered <= self.free() && self.tables < 250, "a checkpoint failed: {self:?}");
             self.pending += self.buffered;
+            self.is_pass_running = true;
             self.engine += std::mem::take(&mut self.buffered);
             (self.log, self.live, self.tables) = (0, self.stored, self.tables + 1);
         }
@@ -134,7 +139,6 @@ impl Disk {
             return;
         }
         let allowance = self.policy().allowance(&sizes).bytes;
-        assert!(allowance == 0 || allowance + self.buffered <= self.free(), "{self:?}");
         // A compaction of a large engine rewrites its upper levels, and does not reach the garbage below them.
         let is_large = self.engine > 8 * self.options.table_bytes;
         if self.upper_levels().min(self.live) > allowance {
@@ -149,6 +153,7 @@ impl Disk {
     }
 
     fn reclaim(&mut self) {
+        self.is_pass_running = false;
         let sizes = self.sizes();
         if self.policy().should_merge_pending(&sizes) {
             // A table of at least a quarter of the limit may find no others to be merged with.
@@ -236,6 +241,21 @@ fn deletes_end_the_pressure_if_another_process_leaves_the_reserved_space_and_one
 }
 
 #[test]
+fn deletes_that_outrun_a_pass_leave_the_space_that_it_needs() {
+    for_each_disk(|disk, _| {
+        disk.settle();
+        disk.foreign = disk
+            .free()
+            .saturating_sub(2 * disk.options.min_free_bytes + disk.buffered + disk.options.table_bytes);
+        while disk.stored > 0 && disk.write(Write::Delete) {
+            disk.is_compaction_paused = true;
+            disk.checkpoint(Trigger::Poll);
+        }
+        disk.assert_deletes_end_pressure();
+    });
+}
+
+#[test]
 fn freeing_space_ends_every_state() {
     for_each_disk(|disk, rng| {
         for _ in 0..3 {
@@ -252,6 +272,8 @@ fn freeing_space_ends_every_state() {
 #[test]
 fn commit_waits_only_for_a_checkpoint_that_it_would_prevent() {
     let policy = SpacePolicy::new(&Options::new(None, 0));
-    let may_commit = |free| policy.may_commit(&Sizes { free, checkpoint: 10 * MIB, ..Sizes::default() }, MIB);
+    let may_commit = |free| {
+        policy.may_commit(&Sizes { free, buffered: 10 * MIB, checkpoint: 10 * MIB, ..Sizes::default() }, MIB)
+    };
     assert_eq!([100 * MIB, 13 * MIB, 5 * MIB].map(may_commit), [true, false, true]);
 }
