@@ -88,6 +88,13 @@ fn single_node_with_lost_disk_waits_for_its_operator() -> anyhow::Result<()> {
     wait_for("the node responds", || node.get("/livez").is_ok_and(|response| response.status == 200))?;
     node.get(&path(1))?.assert_error(503, "not-ready")?;
     cluster.admin(0, &["accept-data-loss"])?;
+    // The users were lost with the disk, but the node still requires credentials.
+    wait_for("the old secret is rejected", || {
+        node.get(&path(1)).is_ok_and(|response| response.status == 401)
+    })?;
+    let secret = cluster.admin(0, &["user", "add", "new", "--role", "admin"])?;
+    cluster.set_secret(&secret);
+    let node = cluster.http(0);
     wait_for("the node accepts writes again", || {
         node.put(&path(1), &[], b"v").is_ok_and(|response| response.status == 204)
     })
