@@ -154,10 +154,9 @@ pub struct MemberStatus {
     /// Whether the member is running but does not respond to clients.
     pub unresponsive: bool,
     /// What the repair of the member's store is waiting for, or `None` if it needs no repair.
-    #[serde(default)]
+    #[serde(deserialize_with = "Option::deserialize")]
     pub pending_repair: Option<PendingRepair>,
     /// The disk space that must be freed before the repair can start.
-    #[serde(default)]
     pub repair_shortfall_bytes: u64,
     /// Whether the member cannot vote on layout changes because it lost its Paxos state.
     pub non_voting: bool,

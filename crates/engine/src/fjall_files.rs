@@ -90,7 +90,8 @@ impl TableList {
     /// Keeps a second copy of the list, without which all rows would depend on these few bytes.
     pub(super) fn save_copy(&self) {
         // The copy is verified before it is used, and every open writes it again.
-        let _ = fs::write(self.tree.join(Self::COPY_FILE), &self.encoded);
+        let path = self.tree.join(Self::COPY_FILE);
+        let _ = fs::write(&path, &self.encoded).and_then(|()| File::open(&path)?.sync_all());
     }
 
     /// Reads the second copy of the list. Fails if the list has changed since.
