@@ -545,8 +545,12 @@ async fn send_large(connection: Connection, mut frames: mpsc::UnboundedReceiver<
         drop(frame);
         // If a node does not accept the frame in time, only the stream is reset. The connection stays open,
         // and the requester has its own timeout. A client is disconnected instead.
-        let sent = tokio::time::timeout(LARGE_FRAME_TIMEOUT, send_one(&connection, &bytes)).await;
+        let mut stream = None;
+        let sent =
+            tokio::time::timeout(LARGE_FRAME_TIMEOUT, send_one(&connection, &mut stream, &bytes)).await;
         if !matches!(sent, Ok(Ok(()))) {
+            // A dropped stream ends normally, and the peer would take the partial frame for a protocol violation.
+            let _ = stream.map(|mut stream| stream.reset(CLOSED));
             if connection.is_closed() {
                 return;
             }
@@ -560,10 +564,9 @@ async fn send_large(connection: Connection, mut frames: mpsc::UnboundedReceiver<
     }
 }
 
-async fn send_one(connection: &Connection, bytes: &[u8]) -> Result<(), ()> {
-    let mut stream = connection.inner.quic.open_uni().await.map_err(drop)?;
-    let sent = stream.write_all(bytes);
-    sent.await.map_err(drop)?;
+async fn send_one(connection: &Connection, stream: &mut Option<SendStream>, bytes: &[u8]) -> Result<(), ()> {
+    let stream = stream.insert(connection.inner.quic.open_uni().await.map_err(drop)?);
+    stream.write_all(bytes).await.map_err(drop)?;
     stream.finish().map_err(drop)
 }
 

@@ -1,4 +1,4 @@
-//! Tests of how quickly a silently failed peer is detected, on a simulated network with a paused clock.
+//! Tests with peers that fail silently or stop reading, on a simulated network with a paused clock.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -67,4 +67,27 @@ async fn peer_lost_during_call_is_detected_within_two_seconds() {
             after = detection => assert!(after < Duration::from_secs(2), "{size} bytes, {delay_ms} ms: {after:?}"),
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_survives_a_large_frame_that_times_out() {
+    let (ca, net) =
+        (CertificateAuthority::create("test").expect("a CA"), SimNetwork::new(1, Conditions::default()));
+    let [(receiver, mut received), (sender, _events)] =
+        [1, 2].map(|port| side(&net, port, &ca, &ca.issue_node(&[]).expect("a node")));
+    receiver.set_peer_memory(1 << 20);
+    let connection = sender.connect(address(1), Protocol::Node, None).await.expect("a connection");
+    let send = |id, size| {
+        let frame = Frame { body: vec![0; size].into(), ..Frame::control(Kind::Request, id) };
+        connection.send(frame).expect("an open connection");
+    };
+    // These frames wait for memory, so the receiver does not start to read the next one.
+    (0..5).for_each(|id| send(id, 200 << 10));
+    send(5, 3 << 20);
+    sleep(Duration::from_secs(40)).await;
+    for _ in 0..5 {
+        wait_for(&mut received, |event| matches!(event, ConnectionEvent::Frames { .. })).await;
+    }
+    sleep(Duration::from_secs(1)).await;
+    assert!(received.is_empty() && !connection.is_closed());
 }
