@@ -222,7 +222,7 @@ impl GlobalStep<'_> {
                 self.for_each_shard(|cluster, shard| shard.on_peer_suspect(cluster, peer));
             }
             Input::PeerDown(peer) => self.on_peer_down(peer),
-            Input::DiskPressure(room) => self.for_each_shard(|_, shard| shard.cx.disk_pressure = room),
+            Input::DiskPressure(room) => self.for_each_shard(|_, shard| shard.cx.set_disk_pressure(room)),
             Input::HostStatus(machine) => self.for_each_shard(|_, shard| shard.cx.host = machine),
             Input::Undelivered { .. }
             | Input::Loaded { .. }

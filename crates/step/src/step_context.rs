@@ -61,7 +61,7 @@ pub struct StepContext {
     /// The current level of free disk space.
     pub disk_pressure: DiskPressure,
     pub host: HostStatus,
-    /// The size of the rows that recovering partitions have stored despite disk pressure.
+    /// The size of the rows that recovering partitions have stored since the disk pressure was last normal.
     recovery_bytes: u64,
     /// The latest hybrid logical clock timestamp that this shard issued or observed.
     pub(crate) timestamp: Timestamp,
@@ -310,6 +310,14 @@ impl StepContext {
     /// Returns `true` if there is enough free disk space to replace a key's stored state `old` with `new`.
     pub fn has_disk_space_to_replace(&self, old: &Object, new: &Object) -> bool {
         self.disk_pressure == DiskPressure::Normal || self.has_disk_space_for(SpaceUse::of(old, new))
+    }
+
+    /// Records a change of the level of free disk space.
+    pub fn set_disk_pressure(&mut self, pressure: DiskPressure) {
+        self.disk_pressure = pressure;
+        if pressure == DiskPressure::Normal {
+            self.recovery_bytes = 0;
+        }
     }
 
     /// Returns `true` if a recovering partition may store a row of `bytes` bytes although disk space is low.

@@ -1,7 +1,7 @@
 //! Tests for backpressure: stalled disks, full disks and memory limits.
 
 use bytes::Bytes;
-use gramme_api::{ClientPut, Response};
+use gramme_api::{ClientPut, HostStatus, Response};
 use gramme_object::{Content, Key, Object, Sibling, Timestamp};
 use gramme_quorum::{PutError, ReplicaPosition};
 use gramme_step::{BatchSeq, Input, Limits, RequestId, StoredState};
@@ -165,6 +165,21 @@ fn replica_that_is_low_on_space_admits_writes_by_their_effect() {
     ] {
         assert_eq!(overwrite_statuses(pressure, bytes), [expected; 3], "{pressure:?}, {bytes} bytes");
     }
+}
+
+#[test]
+fn recovery_may_use_its_share_of_each_shortage_of_space() {
+    let mut harness = with_lost_disk(3);
+    harness.step(Input::HostStatus(HostStatus { disk_free_bytes: 64, ..HostStatus::default() }));
+    let mut is_stored = |actor, pressures: &[DiskPressure]| {
+        pressures.iter().for_each(|pressure| harness.step(Input::DiskPressure(*pressure)));
+        let dot = Dot::new(Actor(actor), 1);
+        harness.repair(crate::peers::value(dot).encode().into());
+        harness.live().contains(&dot)
+    };
+    assert!(is_stored(2, &[DiskPressure::Low]));
+    assert!(!is_stored(3, &[DiskPressure::Critical]));
+    assert!(is_stored(4, &[DiskPressure::Normal, DiskPressure::Low]));
 }
 
 #[test]

@@ -36,7 +36,7 @@ impl Harness {
         self.objects.contains_key(&key())
     }
 
-    fn live(&self) -> Vec<Dot> {
+    pub(crate) fn live(&self) -> Vec<Dot> {
         let stored = self.objects.get(&key()).cloned().unwrap_or_default();
         if stored.is_empty() {
             return Vec::new();
