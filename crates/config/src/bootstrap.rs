@@ -11,7 +11,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use gramme_api::{LEAF_BITS, SigningKeys};
 use gramme_ring::{Layout, Member, NodeId, PlanRequest, plan};
-use gramme_storage::{EngineKind, Fault, Options, Store};
+use gramme_storage::{EngineKind, Options, Store};
 use gramme_transport::{CertificateAuthority, IssuedCertificate};
 use gramme_wire::client::RingReply;
 
@@ -152,22 +152,17 @@ pub fn ensure_uninitialized(config: &Config) -> anyhow::Result<()> {
         ));
     }
     let directory = &config.data_dir;
-    if has_store(directory) || has_unknown_files(directory)? {
+    if Store::exists(directory) || has_unknown_files(directory)? {
         let path = directory.display();
         return reject(format!("{path} is not empty; move its files elsewhere, or set a different data_dir"));
     }
     Ok(())
 }
 
-/// Returns `true` if `directory` contains a node's data store, as shown by its `IDENTITY` file. A failing disk may hold one.
-pub fn has_store(directory: &Path) -> bool {
-    directory.join("IDENTITY").try_exists().unwrap_or_else(|error| Fault::of(&error) == Fault::Device)
-}
-
 /// Returns `true` if `directory` has no store but contains files other than the lock, the lost-disk marker
 /// and `lost+found`.
 pub fn has_unknown_files(directory: &Path) -> anyhow::Result<bool> {
-    if has_store(directory) {
+    if Store::exists(directory) {
         return Ok(false);
     }
     let entries = match std::fs::read_dir(directory) {
@@ -232,7 +227,7 @@ mod tests {
                     std::thread::yield_now();
                 }
                 wait_for_node_files(config);
-                Ok(has_store(&config.data_dir))
+                Ok(Store::exists(&config.data_dir))
             })
         };
         assert!(create_node_dir(directory.path(), &spec, EngineKind::default(), race).unwrap());

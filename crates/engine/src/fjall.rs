@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::{fmt, io};
 
@@ -20,7 +21,7 @@ use lsm_tree::Table;
 
 use super::fjall_files::{self, Replacements, TableList};
 use super::fjall_pacing::{Pacer, Turn, Writers};
-use super::fjall_rewrite::{drop_garbage, merge_runs};
+use super::fjall_rewrite::{are_adjacent_runs, drop_garbage, merge_runs};
 use super::{Engine, EngineError, EngineOp, EngineSizes, Fault, Supervisor, Usage};
 
 /// The number of level-0 tables at which writes fail. fjall cannot open a level that has 256 runs.
@@ -36,6 +37,10 @@ pub(crate) struct FjallEngine {
     writers: Writers,
     /// The lowest ID of a table file that a failed operation may have left.
     first_leftover: Mutex<Option<u64>>,
+    /// The IDs of the tables that a merge has failed to read.
+    damaged_tables: Mutex<BTreeSet<u64>>,
+    /// The number of the table list that was last copied, or `u64::MAX`.
+    copied_list: AtomicU64,
 }
 
 struct Tree {
@@ -57,6 +62,8 @@ impl FjallEngine {
             tree: RwLock::default(),
             writers: Writers::default(),
             first_leftover: Mutex::default(),
+            damaged_tables: Mutex::default(),
+            copied_list: AtomicU64::new(u64::MAX),
         };
         catch_panic("open", || {
             create_private_dir(directory)?;
@@ -65,6 +72,7 @@ impl FjallEngine {
             // fjall does not sync this directory, so a power loss could remove the trees.
             Ok(sync_directory(&directory.join("keyspaces"))?)
         })?;
+        engine.try_copy_list();
         Ok(engine)
     }
 
@@ -114,16 +122,37 @@ impl FjallEngine {
     ///
     /// If fjall fails after it has replaced the list, it keeps the old one in memory. Its next write would then truncate
     /// the file of the list that is in effect. After a failure, all writes therefore stop unless the two lists are equal.
-    fn end_turn<T>(&self, _turn: Turn, result: Result<T, EngineError>) -> Result<T, EngineError> {
-        let is_same = self.with_rows("read", |rows| {
-            let list = TableList::read(rows.path())?;
-            list.save_copy();
-            Ok(list.number == rows.tree.current_version().id())
-        });
-        if result.is_err() && !is_same.unwrap_or(false) {
+    fn end_turn<T>(&self, turn: Turn, result: Result<T, EngineError>) -> Result<T, EngineError> {
+        let is_same =
+            |rows: &Keyspace| Ok(TableList::read(rows.path())?.number == rows.tree.current_version().id());
+        if result.is_err() && !self.with_rows("read", is_same).unwrap_or(false) {
             self.writers.poison();
         }
+        drop(turn);
+        self.try_copy_list();
         result
+    }
+
+    /// Updates the second copy of the table list, if it is out of date.
+    fn copy_list(&self) -> Result<(), EngineError> {
+        const ACTION: &str = "copy its table list";
+        if self.with_rows(ACTION, |rows| Ok(rows.tree.current_version().id()))?
+            == self.copied_list.load(Ordering::Acquire)
+        {
+            return Ok(());
+        }
+        let _turn = self.take_turn()?;
+        self.with_rows(ACTION, |rows| {
+            let list = TableList::read(rows.path())?;
+            list.save_copy()?;
+            self.copied_list.store(list.number, Ordering::Release);
+            Ok(())
+        })
+    }
+
+    /// Calls [`Self::copy_list`] and ignores a failure. [`Engine::clean_up`] retries, and [`Engine::sync`] reports it.
+    fn try_copy_list(&self) {
+        let _ = self.copy_list();
     }
 
     /// Puts rewritten tables into effect.
@@ -188,9 +217,9 @@ impl Engine for FjallEngine {
         })
     }
 
-    /// Does nothing, because ingested tables are already durable.
+    /// Ingested tables are already durable, but the log must outlast a copy of the table list that lacks them.
     fn sync(&self) -> Result<(), EngineError> {
-        Ok(())
+        self.copy_list()
     }
 
     fn usage(&self) -> Result<Usage, EngineError> {
@@ -210,7 +239,8 @@ impl Engine for FjallEngine {
         })
     }
 
-    fn remove_leftovers(&self) -> Result<(), EngineError> {
+    fn clean_up(&self) -> Result<(), EngineError> {
+        self.try_copy_list();
         let first_leftover = self.first_leftover.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(first_id) = first_leftover else { return Ok(()) };
         self.with_rows("delete a table", |rows| {
@@ -246,13 +276,17 @@ impl Engine for FjallEngine {
         })
     }
 
-    fn merge_pending(&self, supervisor: &Supervisor) -> Result<(), EngineError> {
-        self.write("merge tables", || {
-            // A concurrent write could regroup the runs.
+    fn merge_pending(&self, max_bytes: u64, supervisor: &Supervisor) -> Result<(), EngineError> {
+        const ACTION: &str = "merge tables";
+        self.write(ACTION, || {
+            let merged =
+                self.with_rows(ACTION, |rows| merge_runs(rows, max_bytes, &self.damaged_tables, supervisor))?;
             let turn = self.take_turn()?;
-            let replacements =
-                self.with_rows("merge tables", |rows| merge_runs(rows, self.sizes.table_bytes, supervisor))?;
-            self.replace_tables(turn, &replacements)
+            self.with_rows(ACTION, |rows| match are_adjacent_runs(rows, &merged) {
+                true => Ok(()),
+                false => Err(io::Error::other("a write has regrouped the tables").into()),
+            })?;
+            self.replace_tables(turn, &merged)
         })
     }
 
@@ -335,4 +369,52 @@ pub(super) fn catch_panic<T>(
         _ => Fault::Corrupt,
     };
     super::catch_panic("fjall", action, fault, call)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::TableRepair;
+    use crate::fjall_files::ROWS_TREE;
+
+    const SIZES: EngineSizes = EngineSizes { cache_bytes: 0, table_bytes: 1 << 20 };
+
+    fn put(engine: &FjallEngine, key: &str) {
+        engine.apply(vec![EngineOp::Put(key.into(), key.into())]).expect("a write");
+    }
+
+    #[test]
+    fn failed_copy_of_table_list_is_reported_and_retried() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let database = directory.path().join("engine");
+        let (engine, tree) =
+            (FjallEngine::open(&database, SIZES).expect("an engine"), database.join(ROWS_TREE));
+        put(&engine, "first");
+        fs::remove_file(tree.join("list-copy")).expect("a copy");
+        fs::create_dir(tree.join("list-copy")).expect("an obstacle");
+        put(&engine, "second");
+        assert!(engine.sync().is_err());
+        fs::remove_dir(tree.join("list-copy")).expect("an obstacle");
+        engine.clean_up().expect("no leftovers");
+        drop(engine);
+        fs::write(tree.join("current"), "corrupt").expect("a file");
+        assert_eq!(TableRepair::find(&database).expect("a copy").files().count(), 0);
+        assert!(
+            FjallEngine::open(&database, SIZES)
+                .and_then(|engine| engine.get(b"second"))
+                .expect("a read")
+                .is_some()
+        );
+    }
+
+    #[test]
+    fn repair_deletes_the_copy_that_an_earlier_attempt_has_left() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let database = directory.path().join("engine");
+        put(&FjallEngine::open(&database, SIZES).expect("an engine"), "key");
+        let leftover = fjall_files::table_path(&database.join(ROWS_TREE), 99);
+        fs::write(&leftover, "unfinished").expect("a file");
+        TableRepair::find(&database).expect("an intact list");
+        assert!(!leftover.exists());
+    }
 }

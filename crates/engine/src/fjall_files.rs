@@ -8,7 +8,7 @@
 //! A database that has ever held a checkpoint is therefore opened only if its trees are intact. Files that
 //! hold no data are recreated if they are missing or corrupt.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Cursor, Write};
 use std::os::unix::fs::FileExt;
@@ -32,9 +32,8 @@ const VERSION: &[u8] = b"FJL\x03";
 /// missing files that hold no data.
 pub(super) fn check(database: &Path) -> Result<(), EngineError> {
     let check = || {
-        let rows = TableList::read(&database.join(ROWS_TREE))?;
-        rows.save_copy();
-        for list in [TableList::read(&database.join(NAMES_TREE))?, rows] {
+        for tree in [ROWS_TREE, NAMES_TREE] {
+            let list = TableList::read(&database.join(tree))?;
             list.tables().try_for_each(|table| check_trailer(&list.path_of(table.id)))?;
             // fjall deletes the tables of earlier lists, and the last run may have ended before this one was durable.
             sync_directory(&list.tree)?;
@@ -88,18 +87,34 @@ impl TableList {
     }
 
     /// Keeps a second copy of the list, without which all rows would depend on these few bytes.
-    pub(super) fn save_copy(&self) {
-        // The copy is verified before it is used, and every open writes it again.
-        let path = self.tree.join(Self::COPY_FILE);
-        let _ = fs::write(&path, &self.encoded).and_then(|()| File::open(&path)?.sync_all());
+    pub(super) fn save_copy(&self) -> io::Result<()> {
+        write_atomically(&self.tree.join(Self::COPY_FILE), &self.encoded)
     }
 
-    /// Reads the second copy of the list. Fails if the list has changed since.
+    /// Reads the second copy of the list. Fails if one of its tables no longer exists.
+    ///
+    /// Otherwise even an outdated copy loses nothing, because the engine's sync updates the copy.
     pub(super) fn read_copy(tree: &Path) -> io::Result<Self> {
         let copy = Self::decode(tree, fs::read(tree.join(Self::COPY_FILE))?)?;
-        let number = |file: &PathBuf| file.file_name()?.to_str()?.strip_prefix('v')?.parse::<u64>().ok();
-        let is_stale = entries(tree)?.iter().filter_map(number).any(|number| number > copy.number);
-        if is_stale { Err(corrupt(tree, "the copy of the table list is out of date")) } else { Ok(copy) }
+        copy.tables().try_for_each(|table| fs::metadata(copy.path_of(table.id)).map(drop))?;
+        Ok(copy)
+    }
+
+    /// Deletes the tables that are not in this list, which an interrupted operation has left. The tree must be closed.
+    pub(super) fn remove_unlisted_tables(&self) -> io::Result<()> {
+        // The last run may have ended before this list was durable.
+        sync_directory(&self.tree)?;
+        let (directory, listed) =
+            (self.tree.join("tables"), BTreeSet::from_iter(self.tables().map(|table| table.id)));
+        fs::create_dir_all(&directory)?;
+        for entry in fs::read_dir(directory)? {
+            let entry = entry?;
+            let id = entry.file_name().to_str().and_then(|name| name.parse().ok());
+            if id.is_some_and(|id| !listed.contains(&id)) {
+                fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
     }
 
     fn decode(tree: &Path, encoded: Vec<u8>) -> io::Result<Self> {
@@ -209,10 +224,6 @@ pub(super) fn table_ids(rows: &Keyspace) -> &SequenceNumberCounter {
     }
 }
 
-pub(super) fn file_number(path: &Path) -> Option<u64> {
-    path.file_name()?.to_str()?.parse().ok()
-}
-
 pub(super) fn corrupt(path: &Path, reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{}: {reason}", path.display()))
 }
@@ -240,8 +251,4 @@ pub(super) fn repair_version_file(database: &Path) -> io::Result<()> {
         write_atomically(&path, VERSION)?;
     }
     Ok(())
-}
-
-pub(super) fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect()
 }

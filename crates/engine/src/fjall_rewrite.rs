@@ -5,11 +5,12 @@
 //! ([`drop_garbage`]) or without its corrupt blocks ([`TableRepair`]). The copy takes the place of the original in the
 //! table list, so the order of old and new rows is unchanged. Adjacent runs are merged in the same way ([`merge_runs`]).
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
 use std::ops::{Bound, RangeInclusive};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use fjall::{AbstractTree, CompressionType, Keyspace, LsmError, SeqNo, Slice};
 use gramme_log::raw::{remove_directory, sync_parent};
@@ -90,24 +91,35 @@ pub(super) fn drop_garbage(
 }
 
 /// Merges the longest sequence of level-0 runs that fits in one table of `max_bytes`.
+///
+/// Avoids the tables in `damaged`, and adds a table to them if it cannot be read.
 pub(super) fn merge_runs(
     rows: &Keyspace,
     max_bytes: u64,
+    damaged: &Mutex<BTreeSet<u64>>,
     supervisor: &Supervisor,
 ) -> fjall::Result<Replacements> {
-    let (version, max_bytes) = (rows.tree.current_version(), max_bytes.min(supervisor(0).bytes));
-    let runs: Vec<Vec<Table>> = version.l0().iter().map(|run| run.to_vec()).collect();
+    let damaged = || damaged.lock().unwrap_or_else(PoisonError::into_inner);
+    let runs: Vec<Vec<Table>> = rows.tree.current_version().l0().iter().map(|run| run.to_vec()).collect();
     let fits = |tables: &Vec<Table>| {
-        TABLES_PER_MERGE.contains(&tables.len())
-            && tables.iter().map(|table| table.metadata.file_size).sum::<u64>() <= max_bytes
+        let bytes: u64 = tables.iter().map(|table| table.metadata.file_size).sum();
+        // Each merge at least doubles the size of a row's table, so a row is rewritten O(log n) times.
+        let is_suitable =
+            |table: &Table| 2 * table.metadata.file_size <= bytes && !damaged().contains(&table.id());
+        TABLES_PER_MERGE.contains(&tables.len()) && bytes <= max_bytes && tables.iter().all(is_suitable)
     };
     let mut sequences =
         (1..=*TABLES_PER_MERGE.end()).rev().flat_map(|length| runs.windows(length)).map(<[_]>::concat);
     let Some(tables) = sequences.find(fits) else { return Ok(Replacements::new()) };
     let (mut pacer, mut previous) = (Pacer::new(rows, Some(supervisor)), None);
     let mut merged = new_table(rows.path(), table_ids(rows).next(), CompressionType::None)?;
+    let scan = |table: &Table| {
+        let id = table.id();
+        let record = move |_: &LsmError| _ = damaged().insert(id);
+        table.scan().inspect_err(record).map(|rows| rows.map(move |row| row.inspect_err(record)))
+    };
     // Of the rows with the same key, the newest comes first.
-    for row in Merger::new(tables.iter().map(Table::scan).collect::<Result<_, _>>()?) {
+    for row in Merger::new(tables.iter().map(scan).collect::<Result<_, _>>()?) {
         let row = row?;
         if previous.replace(row.key.user_key.clone()).as_ref() != Some(&row.key.user_key) {
             pacer.advance(row_bytes(&row))?;
@@ -116,6 +128,14 @@ pub(super) fn merge_runs(
     }
     let mut merged = finish(merged)?;
     Ok(tables.iter().map(|table| (table.id(), merged.take())).collect())
+}
+
+/// Returns `true` if the tables that [`merge_runs`] has read still form adjacent runs. A write may regroup the runs.
+pub(super) fn are_adjacent_runs(rows: &Keyspace, merged: &Replacements) -> bool {
+    let (version, is_merged) =
+        (rows.tree.current_version(), |table: &Table| merged.contains_key(&table.id()));
+    let runs = version.l0().iter().skip_while(|run| !run.iter().any(is_merged));
+    runs.take_while(|run| run.iter().all(is_merged)).map(|run| run.len()).sum::<usize>() == merged.len()
 }
 
 struct NeededRows {
@@ -188,7 +208,7 @@ pub struct TableRepair {
 
 impl TableRepair {
     /// Reads every table, and finds those that are missing or do not match their checksum. Restores the files that
-    /// hold no rows, if they are corrupt.
+    /// hold no rows if they are corrupt, and deletes those that an interrupted operation has left.
     ///
     /// # Errors
     ///
@@ -203,6 +223,8 @@ impl TableRepair {
             list => list,
         };
         let list = list.map_err(failed)?;
+        // They may hold the space that the repair needs.
+        list.remove_unlisted_tables().map_err(failed)?;
         match TableList::read(&database.join(NAMES_TREE)).and_then(|names| corrupt_tables(&names)) {
             Ok(corrupt) if corrupt.is_empty() => {}
             Err(error) if !is_corruption(&error) => return Err(failed(error)),
@@ -224,13 +246,7 @@ impl TableRepair {
     /// Returns [`EngineError`] if a read or a write fails.
     pub fn copy_intact_rows(&mut self) -> Result<Vec<LostKeys>, EngineError> {
         catch_panic("repair a table", || {
-            // An earlier attempt may have left copies.
             let first_id = self.list.tables().map(|table| table.id + 1).max().unwrap_or(0);
-            let tables = self.list.tree.join("tables");
-            fs::create_dir_all(&tables)?;
-            let is_leftover =
-                |file: &&PathBuf| fjall_files::file_number(file).is_some_and(|id| id >= first_id);
-            fjall_files::entries(&tables)?.iter().filter(is_leftover).try_for_each(fs::remove_file)?;
             let mut lost = Vec::new();
             for (id, table) in (first_id..).zip(&self.corrupt) {
                 self.replacements.insert(table.id, salvage(&self.list, *table, id, &mut lost)?);

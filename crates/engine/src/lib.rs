@@ -196,14 +196,14 @@ pub trait Engine: Send + Sync + fmt::Debug {
         Ok(Usage::default())
     }
 
-    /// Deletes the files that failed operations have left.
+    /// Deletes the files that failed operations have left, and retries the redundant copies that they did not write.
     ///
     /// This method, [`Self::compact`], [`Self::merge_pending`] and [`Self::reclaim`] must be called from one thread.
     ///
     /// # Errors
     ///
     /// Returns [`EngineError`] if a file cannot be deleted.
-    fn remove_leftovers(&self) -> Result<(), EngineError> {
+    fn clean_up(&self) -> Result<(), EngineError> {
         Ok(())
     }
 
@@ -216,12 +216,12 @@ pub trait Engine: Send + Sync + fmt::Debug {
         Ok(false)
     }
 
-    /// Merges a few small tables of level 0 into one, if they fit. This limits their number while no compaction can run.
+    /// Merges a few tables of level 0 into one of at most `max_bytes`. This limits their number while no compaction can run.
     ///
     /// # Errors
     ///
     /// Returns [`EngineError`] if the merge fails. No rows are lost.
-    fn merge_pending(&self, _supervisor: &Supervisor) -> Result<(), EngineError> {
+    fn merge_pending(&self, _max_bytes: u64, _supervisor: &Supervisor) -> Result<(), EngineError> {
         Ok(())
     }
 

@@ -8,9 +8,7 @@ use std::time::{Duration, Instant};
 
 use gramme_admin::local_admin::{LocalAdminAuth, local_admin_key};
 use gramme_api::ClientRequest;
-use gramme_config::bootstrap::{
-    LOST_DISK_MARKER, has_store, has_unknown_files, storage_options, wait_for_node_files,
-};
+use gramme_config::bootstrap::{LOST_DISK_MARKER, has_unknown_files, storage_options, wait_for_node_files};
 use gramme_config::certificates::{self, CertRenewer};
 use gramme_config::config::Config;
 use gramme_config::exit::{REJECTED, USAGE, exit_error};
@@ -69,7 +67,7 @@ impl Server {
         }
         if !config.ring_file.exists() {
             let ring = config.ring_file.display();
-            let message = match has_store(&config.data_dir) {
+            let message = match Store::exists(&config.data_dir) {
                 true => format!("this node has data, but {ring} is missing; restore that file from a copy"),
                 false => format!(
                     "this node belongs to no cluster ({ring} does not exist); create a cluster with \
@@ -84,7 +82,7 @@ impl Server {
         Store::check_version(&config.data_dir, gramme_config::supported_version())?;
         // In a container, no operator can pass `--lost-disk`, and a crash during the join may have left no
         // store.
-        if options.lost_disk || config.join_token_file.is_some() && !has_store(&config.data_dir) {
+        if options.lost_disk || config.join_token_file.is_some() && !Store::exists(&config.data_dir) {
             create_empty_store(&config)?;
         }
         raise_fd_limit();
@@ -223,7 +221,7 @@ fn create_empty_store(config: &Config) -> anyhow::Result<()> {
         );
         return Err(exit_error(USAGE, message));
     }
-    if !has_store(&config.data_dir) {
+    if !Store::exists(&config.data_dir) {
         // Write the marker first: without it, the store looks like that of a new node, which can serve
         // immediately.
         create_private_dir(&config.data_dir)?;

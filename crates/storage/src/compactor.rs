@@ -27,14 +27,23 @@ pub(crate) struct Compactor {
     /// The times before which no pending tables are merged, and no pass starts.
     merge_at: Instant,
     pass_at: Instant,
-    pass_started_at: Instant,
     /// The cause of the last failure, if no compaction has succeeded since. Only changes are logged.
     last_fault: Option<Fault>,
-    /// The tables that the current pass has yet to visit, and the fraction by which each must shrink.
-    queue: Vec<u64>,
-    min_gain: f64,
+    pass: Option<Pass>,
+    /// Whether any table may hold garbage that the sizes omit, as after a restart or a failed pass.
+    has_unknown_garbage: bool,
     /// The allowance at the start of the last pass, in bytes. That pass has skipped the tables that needed more.
     last_allowance: u64,
+}
+
+/// A pass over the tables, which reclaims their garbage.
+struct Pass {
+    /// The tables that have yet to be visited, and the fraction by which each must shrink.
+    queue: Vec<u64>,
+    min_gain: f64,
+    /// The start of the pass, or the end of its last step that has freed space.
+    progressed_at: Instant,
+    has_failed: bool,
 }
 
 impl Compactor {
@@ -55,10 +64,9 @@ impl Compactor {
             too_large: None,
             merge_at: retry_at,
             pass_at: retry_at,
-            pass_started_at: retry_at,
             last_fault: None,
-            queue: Vec::new(),
-            min_gain: 0.0,
+            pass: None,
+            has_unknown_garbage: true,
             last_allowance: u64::MAX,
         }
     }
@@ -88,7 +96,7 @@ impl Compactor {
         let compact = || {
             let mut has_compacted = false;
             for engine in [Some(&engine), target.as_ref()].into_iter().flatten() {
-                engine.remove_leftovers()?;
+                engine.clean_up()?;
                 has_compacted |=
                     self.shared.policy.may_compact(&before) && engine.compact(&self.supervisor)?;
             }
@@ -115,8 +123,8 @@ impl Compactor {
     fn merge_pending(&mut self) {
         let started_at = Instant::now();
         if started_at >= self.merge_at
-            && self.shared.policy.should_merge_pending(&self.shared.sizes())
-            && self.finish(self.shared.engine().merge_pending(&self.supervisor)).is_none()
+            && let Some(max_bytes) = self.shared.policy.merge_limit(&self.shared.sizes())
+            && self.finish(self.shared.engine().merge_pending(max_bytes, &self.supervisor)).is_none()
         {
             self.merge_at = after_backoff(started_at);
         }
@@ -124,25 +132,44 @@ impl Compactor {
 
     /// Runs one step of a pass over the tables, if a pass is due or in progress. Returns `true` if it did.
     fn reclaim(&mut self) -> bool {
-        let (mut sizes, policy) = (self.shared.sizes(), self.shared.policy);
-        if self.queue.is_empty() {
-            let allowance = policy.allowance(&sizes).bytes;
-            sizes.garbage += allowance.min(sizes.engine.table_bytes).saturating_sub(self.last_allowance);
-            let min_gain = policy.reclaim(&sizes).filter(|_| Instant::now() >= self.pass_at);
-            self.shared.space().is_reclaiming = min_gain.is_some();
-            let Some(min_gain) = min_gain else { return false };
-            self.pass_started_at = Instant::now();
-            tracing::debug!(?sizes, "disk space is short; reclaiming overwritten and deleted rows");
-            (self.min_gain, self.last_allowance, self.shared.space().garbage) = (min_gain, allowance, 0);
+        let before = self.shared.sizes();
+        let Some(mut pass) = self.pass.take().or_else(|| self.start_pass(before)) else {
+            self.shared.space().is_reclaiming = false;
+            return false;
+        };
+        // Deletes wait only for garbage that is known to exist, because a search for more may read all tables in vain.
+        self.shared.space().is_reclaiming |= self.shared.policy.reclaim(&before).is_some();
+        let reclaimed = self.shared.engine().reclaim(&mut pass.queue, pass.min_gain, &self.supervisor);
+        let has_succeeded = self.finish(reclaimed).is_some();
+        pass.has_failed |= !has_succeeded;
+        if self.shared.space().engine.bytes < before.engine.bytes {
+            pass.progressed_at = Instant::now();
         }
-        let reclaimed = self.shared.engine().reclaim(&mut self.queue, self.min_gain, &self.supervisor);
-        if let Err(error) = &reclaimed {
-            let since = if error.fault == Fault::NoSpace { Instant::now() } else { self.pass_started_at };
-            // The step's garbage is still there.
-            (self.shared.space().garbage, self.pass_at) = (SpacePolicy::UNLIMITED, after_backoff(since));
+        if pass.queue.is_empty() {
+            add(&self.shared.counters.reclaims, 1);
+            self.has_unknown_garbage = pass.has_failed;
+            self.pass_at = if pass.has_failed { after_backoff(pass.progressed_at) } else { self.pass_at };
+        } else {
+            self.pass = Some(pass);
         }
-        add(&self.shared.counters.reclaims, self.queue.is_empty().into());
-        self.finish(reclaimed).is_some()
+        has_succeeded
+    }
+
+    fn start_pass(&mut self, sizes: Sizes) -> Option<Pass> {
+        let (policy, now) = (self.shared.policy, Instant::now());
+        let allowance = policy.allowance(&sizes).bytes;
+        let suspected = match self.has_unknown_garbage {
+            true => SpacePolicy::UNLIMITED,
+            false => allowance.min(sizes.engine.table_bytes).saturating_sub(self.last_allowance),
+        };
+        let min_gain = policy
+            .reclaim(&Sizes { garbage: sizes.garbage + suspected, ..sizes })
+            .filter(|_| now >= self.pass_at)?;
+        tracing::debug!(?sizes, "disk space is short; reclaiming overwritten and deleted rows");
+        self.last_allowance = allowance;
+        let mut space = self.shared.space();
+        (space.garbage, space.is_reclaiming) = (0, policy.reclaim(&sizes).is_some());
+        Some(Pass { queue: Vec::new(), min_gain, progressed_at: now, has_failed: false })
     }
 
     /// Records the outcome of a job, and the engine's new size.
@@ -154,7 +181,7 @@ impl Compactor {
                 tracing::warn!(%error, "compaction postponed; no data was lost, and it will be retried");
             }
             // Otherwise the next open deletes them.
-            let _ = self.shared.engine().remove_leftovers();
+            let _ = self.shared.engine().clean_up();
         }
         if let Err(error) = self.shared.measure_engine() {
             self.shared.fail_engine(&error);
@@ -167,4 +194,97 @@ impl Compactor {
 /// Returns the time at which to retry a job that started at `started_at` and has just failed.
 fn after_backoff(started_at: Instant) -> Instant {
     Instant::now() + SPACE_CHECK_INTERVAL.max(started_at.elapsed() * BACKOFF_FACTOR)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use gramme_engine::{Engine, EngineOp, Usage};
+
+    use super::*;
+    use crate::buffer::Buffer;
+    use crate::directory::Directory;
+    use crate::events::{DiskPressure, Hooks};
+    use crate::options::Options;
+
+    type Visit<'a> = &'a mut dyn FnMut(&[u8], Bytes) -> bool;
+
+    /// An engine with two tables that are larger than the disk. A step of a pass fails with the fault, if there is one.
+    #[derive(Debug)]
+    struct LargeTables(Option<Fault>);
+
+    impl Engine for LargeTables {
+        fn name(&self) -> &'static str {
+            "large"
+        }
+
+        fn get(&self, _: &[u8]) -> Result<Option<Bytes>, EngineError> {
+            Ok(None)
+        }
+
+        fn apply(&self, _: Vec<EngineOp>) -> Result<(), EngineError> {
+            Ok(())
+        }
+
+        fn range(&self, _: &[u8], _: Option<&[u8]>, _: Visit<'_>) -> Result<(), EngineError> {
+            Ok(())
+        }
+
+        fn range_rev(&self, _: &[u8], _: &[u8], _: Visit<'_>) -> Result<(), EngineError> {
+            Ok(())
+        }
+
+        fn sync(&self) -> Result<(), EngineError> {
+            Ok(())
+        }
+
+        fn usage(&self) -> Result<Usage, EngineError> {
+            Ok(Usage { bytes: 2 << 50, table_bytes: 1 << 50, ..Usage::default() })
+        }
+
+        fn reclaim(&self, queue: &mut Vec<u64>, _: f64, _: &Supervisor) -> Result<(), EngineError> {
+            *queue = if queue.is_empty() { vec![1] } else { Vec::new() };
+            self.0.map_or(Ok(()), |fault| {
+                Err(EngineError { fault, ..EngineError::corruption("large", "", "") })
+            })
+        }
+
+        fn is_persistent(&self) -> bool {
+            true
+        }
+    }
+
+    fn compactor(directory: &tempfile::TempDir, fault: Option<Fault>) -> Compactor {
+        let (directory, engine) =
+            (Directory::lock(directory.path()).expect("a lock"), Arc::new(LargeTables(fault)));
+        let (options, hooks) = (Options::new(None, 0), Hooks::on_commit(|_| ()));
+        let shared = Shared::new(directory, options, [0; 16], (0, engine), Buffer::default(), hooks);
+        shared.measure_engine().expect("a size");
+        Compactor::new(Arc::new(shared))
+    }
+
+    /// Runs a pass, and returns `true` if deletes are accepted between its two steps.
+    fn accepts_deletes_during_pass(compactor: &mut Compactor) -> bool {
+        compactor.pass_at = Instant::now();
+        compactor.reclaim();
+        let pressure = compactor.shared.policy.pressure(&compactor.shared.sizes());
+        compactor.reclaim();
+        pressure != DiskPressure::Full
+    }
+
+    #[test]
+    fn deletes_wait_only_for_a_pass_over_known_garbage() {
+        for fault in [None, Some(Fault::NoSpace), Some(Fault::Device)] {
+            let directory = tempfile::tempdir().expect("a directory");
+            let mut compactor = compactor(&directory, fault);
+            assert!(accepts_deletes_during_pass(&mut compactor), "after a restart");
+            compactor.shared.space().garbage = 1 << 50;
+            assert!(!accepts_deletes_during_pass(&mut compactor));
+            assert!(accepts_deletes_during_pass(&mut compactor), "after {fault:?}");
+            assert_eq!(
+                compactor.shared.counters.reclaims.load(Ordering::Relaxed),
+                if fault.is_some() { 3 } else { 2 }
+            );
+        }
+    }
 }

@@ -6,6 +6,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use bytes::{BufMut, Bytes};
@@ -85,55 +86,62 @@ impl Directory {
 
     /// Keeps the files at or below `paths` in a new quarantine directory, so that they outlast their deletion.
     ///
-    /// The files stay in place, so a repair that is interrupted after this call can start again.
+    /// The files stay in place, so a repair that is interrupted after this call can start again. It then skips the files
+    /// that it has already kept.
     pub(crate) fn quarantine(&self, paths: impl IntoIterator<Item = PathBuf>) -> io::Result<()> {
-        let (quarantine, mut pending) = (self.next_quarantine()?, Vec::from_iter(paths));
+        let earlier = quarantine_directories(&self.path);
+        let last =
+            list(&self.path)?.iter().filter_map(|path| quarantine_number(path)).max().map_or(0, u64::from);
+        let (quarantine, mut pending) =
+            (self.path.join(format!("{QUARANTINE_PREFIX}{}", last + 1)), Vec::from_iter(paths));
         while let Some(path) = pending.pop() {
             match fs::symlink_metadata(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 found => found?,
             };
-            if fs::metadata(&path)?.is_dir() {
+            let (file, name) =
+                (fs::metadata(&path)?, path.strip_prefix(&self.path).map_err(io::Error::other)?);
+            if file.is_dir() {
                 pending.extend(list(&path)?);
                 continue;
             }
-            let kept = quarantine.join(path.strip_prefix(&self.path).map_err(io::Error::other)?);
-            create_directories(kept.parent().unwrap_or(&quarantine))?;
-            // Not every file system has hard links.
-            fs::hard_link(&path, &kept)
-                .or_else(|_| crate::unreadable::copy_readable_blocks(&path, &kept).map(drop))?;
+            let is_same = |kept: &PathBuf| {
+                fs::metadata(kept).is_ok_and(|kept| (kept.dev(), kept.ino()) == (file.dev(), file.ino()))
+            };
+            let kept = earlier.iter().map(|directory| directory.join(name)).find(is_same);
+            let (is_kept, kept) = (kept.is_some(), kept.unwrap_or_else(|| quarantine.join(name)));
+            if !is_kept {
+                create_directories(kept.parent().unwrap_or(&quarantine))?;
+                // Not every file system has hard links.
+                fs::hard_link(&path, &kept)
+                    .or_else(|_| crate::unreadable::copy_readable_blocks(&path, &kept).map(drop))?;
+            }
             kept.ancestors().take_while(|above| *above != self.path).try_for_each(sync_parent)?;
         }
         Ok(())
     }
 
-    /// Restores the identity file or the manifest from its copy if it is corrupt, and otherwise updates the copy.
+    /// Restores the identity file or the manifest from its copy if it is missing or corrupt, and otherwise updates the copy.
     ///
     /// A copy is older than its file only if a crash came between the two writes, and nothing has relied on the new contents.
     pub(crate) fn reconcile_copies(&self) -> io::Result<()> {
         let is_valid = |bytes: &[u8]| open_envelope(&Bytes::copy_from_slice(bytes), b"").is_some();
+        let read = |path: &Path| match fs::read(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            bytes => bytes,
+        };
         for [path, copy_path] in [identity_path(&self.path), self.manifest()].map(with_copy) {
-            let file = match fs::read(&path) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-                file => file?,
-            };
-            match fs::read(&copy_path) {
-                Ok(copy) if copy == file => {}
-                _ if is_valid(&file) => write_atomically(&copy_path, &file)?,
-                Ok(copy) if is_valid(&copy) => {
-                    tracing::error!(path = %path.display(), "restoring a corrupt file from its copy");
-                    write_atomically(&path, &copy)?;
+            let (file, copy) = (read(&path)?, read(&copy_path));
+            if is_valid(&file) {
+                if !copy.is_ok_and(|copy| copy == file) {
+                    write_atomically(&copy_path, &file)?;
                 }
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
+            } else if let Some(copy) = Some(copy?).filter(|copy| is_valid(copy)) {
+                tracing::error!(path = %path.display(), "restoring a missing or corrupt file from its copy");
+                write_atomically(&path, &copy)?;
             }
         }
         Ok(())
-    }
-
-    fn next_quarantine(&self) -> io::Result<PathBuf> {
-        let last = list(&self.path)?.iter().filter_map(|path| quarantine_number(path)).max();
-        Ok(self.path.join(format!("{QUARANTINE_PREFIX}{}", u64::from(last.unwrap_or(0)) + 1)))
     }
 
     /// Reads the corruption marker, a file that records suspected corruption and known data losses in the
@@ -226,6 +234,12 @@ impl Directory {
     pub(crate) fn draw_on_reserve(&self, bytes: u64) {
         self.resize_reserve(|reserve| reserve.saturating_sub(bytes + RESERVE_STEP_BYTES));
     }
+}
+
+/// Returns how many more bytes must be free so that `bytes` are free for the store in `store`, or 0 if that is unknown.
+#[must_use]
+pub fn space_shortfall(store: &Path, bytes: u64) -> u64 {
+    disk_space(store).map_or(0, |(free, _)| bytes.saturating_sub(free))
 }
 
 /// Returns the directories in which repairs of the store in `store` have kept damaged files. The store never reads or

@@ -32,11 +32,12 @@ mod verify;
 mod versions;
 
 pub use batch::{BatchOp, Namespace, RowKey, WriteBatch};
-pub use directory::quarantine_directories;
+pub use directory::{quarantine_directories, space_shortfall};
 pub use error::{CommitError, OpenError, ReadError};
 pub use events::{CommitEvent, DiskPressure, Event, Hooks};
 pub use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, Fault, max_engine_files};
 pub use options::Options;
+pub use recovery::REPAIR_BACKOFF;
 pub use scan::{Page, Range};
 pub use stats::Stats;
 pub use store::{OpenedStore, PartitionRow, ReopenReason, RepairNeed, Store};

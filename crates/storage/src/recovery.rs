@@ -28,7 +28,7 @@ use crate::shared::RepairCondition;
 use crate::verify::{Corruption, VerifyReport, sum_leaves, verify};
 
 /// The time after which a repair that has failed is tried again. Each attempt restarts the node.
-const REPAIR_BACKOFF: Duration = Duration::from_secs(600);
+pub const REPAIR_BACKOFF: Duration = Duration::from_secs(600);
 
 pub(crate) struct RecoveredStore {
     pub(crate) identity: Identity,

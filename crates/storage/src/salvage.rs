@@ -148,6 +148,8 @@ impl EngineFiles<'_> {
 
     fn check_space(&self, copied_bytes: u64) -> Result<(), OpenError> {
         let bytes = space_for_copy(copied_bytes);
+        // An interrupted repair or defragmentation may have left its copy.
+        self.directory.remove_other_engines(self.manifest.engine);
         if self.directory.is_nearly_full(bytes) {
             return Err(OpenError::NoSpaceToRepair { path: self.directory.path().to_owned(), bytes });
         }

@@ -105,8 +105,7 @@ impl Shared {
             losses_recorded_at: AtomicU64::new(u64::MAX),
             has_engine_failed: AtomicBool::new(false),
             engine_call_started_at: Mutex::new(None),
-            // Any part of the engine may be garbage.
-            space: Mutex::new(Space { garbage: SpacePolicy::UNLIMITED, ..Space::default() }),
+            space: Mutex::default(),
             is_log_full: AtomicBool::new(false),
             defrag_target: Mutex::new(None),
             is_stopping: AtomicBool::new(false),

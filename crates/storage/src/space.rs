@@ -45,7 +45,7 @@ pub(crate) struct Sizes {
     pub(crate) has_checkpoint_failed: bool,
     /// Whether compactions are paused after a failure.
     pub(crate) is_compaction_paused: bool,
-    /// Whether a pass over the tables is in progress.
+    /// Whether a pass over the tables is in progress, and is expected to free space.
     pub(crate) is_reclaiming: bool,
 }
 
@@ -66,6 +66,7 @@ pub(crate) enum Trigger {
 pub(crate) struct SpacePolicy {
     min_free: u64,
     max_buffered: u64,
+    table_bytes: u64,
 }
 
 impl SpacePolicy {
@@ -76,6 +77,7 @@ impl SpacePolicy {
         Self {
             min_free: options.min_free_bytes.min(Self::UNLIMITED),
             max_buffered: options.buffer_bytes.min(Self::UNLIMITED),
+            table_bytes: options.table_bytes,
         }
     }
 
@@ -178,9 +180,13 @@ impl SpacePolicy {
             || now.engine.compaction_bytes < then.engine.compaction_bytes / 4 * 3
     }
 
-    /// Returns `true` if the tables of level 0 should be merged with each other, because no compaction removes them.
-    pub(crate) fn should_merge_pending(&self, sizes: &Sizes) -> bool {
-        sizes.engine.pending_tables > URGENT_TABLES && !self.may_compact(sizes)
+    /// Returns the size up to which the tables of level 0 should be merged with each other, or `None` if there are few of
+    /// them or a compaction removes them.
+    ///
+    /// A corrupt table can block compactions for hours. With larger tables, only the disk limits the writes meanwhile.
+    pub(crate) fn merge_limit(&self, sizes: &Sizes) -> Option<u64> {
+        let (is_due, room) = (sizes.engine.pending_tables > URGENT_TABLES, self.allowance(sizes).bytes);
+        (is_due && !self.may_compact(sizes)).then(|| room.min(self.table_bytes).max(room / 8))
     }
 
     /// Returns the limits for compactions and for copies of tables. They leave space only for the log, because they give

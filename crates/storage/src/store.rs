@@ -1,7 +1,7 @@
 //! The `Store` handle, which creates, opens and closes a store, submits write batches, and reads rows.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use gramme_base::{ClusterVersion, NewerFormatError};
-use gramme_log::raw::{LogWriter, Position, create_private_dir};
+use gramme_log::raw::{Fault, LogWriter, Position, create_private_dir};
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
 
@@ -19,7 +19,7 @@ use crate::buffer::{Buffer, BufferLookup};
 use crate::checkpoint::{CheckpointRequest, Checkpointer};
 use crate::committer::{Committer, CommitterCommand};
 use crate::compactor::Compactor;
-use crate::directory::{Directory, Identity, identity_path, manifest_path};
+use crate::directory::{Directory, Identity, identity_path, manifest_path, with_copy};
 use crate::error::{OpenError, ReadError};
 use crate::events::{DiskPressure, Hooks};
 use crate::manifest::Manifest;
@@ -126,8 +126,8 @@ impl Store {
         let directory = Directory::lock(path)?;
         versions::check_all(path, options.supported_version)?;
         match directory.read_identity(options.supported_version) {
-            Err(OpenError::Missing(_)) => {}
-            Ok(_) => return Err(OpenError::Exists(path.to_owned())),
+            Err(OpenError::Missing(_)) if !Self::exists(path) => {}
+            Err(OpenError::Missing(_)) | Ok(_) => return Err(OpenError::Exists(path.to_owned())),
             Err(error) => return Err(error),
         }
         for part in [directory.log(), directory.engine(0)] {
@@ -158,6 +158,14 @@ impl Store {
         let identity =
             Identity { version: ClusterVersion::FIRST, id, leaf_bits: options.leaf_bits, engine: kind };
         directory.write_identity(&identity).map_err(OpenError::io(path))
+    }
+
+    /// Returns `true` if `path` contains a store. A disk that fails may contain one.
+    #[must_use]
+    pub fn exists(path: &Path) -> bool {
+        let exists =
+            |file: &PathBuf| file.try_exists().unwrap_or_else(|error| Fault::of(&error) == Fault::Device);
+        with_copy(identity_path(path)).iter().any(exists)
     }
 
     /// Checks that the store in `path`, if there is one, does not record a version above `supported`.
@@ -373,6 +381,11 @@ impl Store {
         } else {
             self.shared.mark_corrupt(&reason, false);
         }
+    }
+
+    /// Reports the corruption that [`Store::check_files`] has found, so that the next open repairs it.
+    pub fn report_corrupt_file(&self, reason: &str) {
+        self.shared.mark_corrupt(&reason, false);
     }
 
     /// Returns the reason that the store must be reopened, or `None` if it need not be.

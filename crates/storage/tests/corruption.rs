@@ -2,10 +2,15 @@
 
 mod common;
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use common::{TestStore, copy_dir, flip, name, object, tables};
-use gramme_storage::{BatchOp, Corruption, EngineKind, Fault, Namespace, Range, Store, WriteBatch};
+use gramme_storage::{
+    BatchOp, Corruption, DiskPressure, EngineKind, Fault, Namespace, Range, Store, WriteBatch,
+};
 
 /// Runs `test` for each persistent engine.
 fn each_on_disk(test: impl Fn(EngineKind)) {
@@ -325,16 +330,87 @@ fn damage_to_a_file_without_rows_loses_nothing() {
     files.retain(|file| {
         !tables(&fixture.path()).contains(file) && file.metadata().is_ok_and(|file| file.len() > 0)
     });
-    for file in files {
+    let damages: [fn(&Path); 2] =
+        [|file| flip(file, |bytes| bytes.len() / 2), |file| fs::remove_file(file).expect("a file")];
+    let is_log = |file: &Path| file.extension().is_some_and(|extension| extension == "log");
+    for (file, damage) in files.iter().flat_map(|file| damages.map(|damage| (file, damage))) {
         fs::remove_dir_all(fixture.path()).expect("a store");
         copy_dir(&original, &fixture.path());
-        flip(&file, |bytes| bytes.len() / 2);
+        // A log that is missing may have had later frames.
+        if is_log(file) {
+            damages[0](file)
+        } else {
+            damage(file)
+        }
         let opened = fixture.reopen_unchecked();
         assert!(!opened.lost_metadata && opened.corrupt_partitions.is_empty(), "{}", file.display());
         fixture.adopt(opened);
         fixture.check();
         fixture.crash();
     }
+}
+
+#[test]
+fn corrupt_file_is_repaired_even_after_a_recent_verification() {
+    let mut fixture = TestStore::new(EngineKind::Fjall);
+    fixture.store().report_corruption("a scrub found a mismatch");
+    fixture.reopen();
+    fixture.store().report_corruption("the same mismatch");
+    assert_eq!(fixture.store().repair_need(), None);
+    fixture.store().report_corrupt_file("a checksum does not match");
+    assert!(fixture.store().repair_need().is_some());
+}
+
+#[test]
+fn repeated_repair_keeps_each_file_once() {
+    let mut fixture = TestStore::new(EngineKind::Fjall);
+    (0..3).for_each(|key| fixture.put(&format!("key-{key}"), 100, true));
+    fixture.crash();
+    flip(&fixture.newest_segment(), position_of("key-0"));
+    (0..3).for_each(|_| drop(fixture.reopen_unchecked()));
+    let segments = gramme_storage::quarantine_directories(&fixture.path())
+        .into_iter()
+        .filter_map(|kept| fs::metadata(kept.join("log/0000000000000001.log")).ok());
+    let inodes = Vec::from_iter(segments.map(|segment| segment.ino()));
+    assert!(!inodes.is_empty() && BTreeSet::from_iter(&inodes).len() == inodes.len(), "{inodes:?}");
+}
+
+#[test]
+fn copy_of_table_list_is_used_after_a_failed_change() {
+    let mut fixture = TestStore::new(EngineKind::Fjall);
+    fixture.put("key", 100, true);
+    fixture.close();
+    let tree = fixture.path().join("engine/keyspaces/1");
+    fs::write(tree.join("v99"), b"the disk was full").expect("a partial list");
+    flip(&tree.join("current"), |_| 10);
+    fixture.reopen();
+    fixture.check();
+}
+
+/// No compaction succeeds, and every checkpoint writes a table of more than `table_bytes`.
+#[test]
+fn corrupt_pending_table_does_not_limit_the_amount_of_new_data() {
+    let mut fixture = TestStore::new(EngineKind::Fjall);
+    fixture.options.table_bytes = 4 << 10;
+    fixture.reopen();
+    for key in ["first", "second"] {
+        fixture.patch(key, 100);
+        fixture.close_and_open();
+    }
+    fixture.put("lost", 5_000, true);
+    fixture.close_and_open();
+    fixture.remove("lost");
+    flip(tables(&fixture.path()).last().expect("a table"), |table| table.len() / 2);
+    for round in 0..120 {
+        fixture.patch(&format!("key-{round}"), 8_000);
+        let before = fixture.store().stats().checkpoints;
+        while fixture.store().stats().checkpoints == before {
+            fixture.store().checkpoint();
+        }
+    }
+    assert_eq!(fixture.store().disk_pressure(), DiskPressure::Normal);
+    assert!(fixture.store().repair_need().is_some());
+    fixture.check();
 }
 
 /// No compaction succeeds until the table is repaired, but that does not limit the number of checkpoints.

@@ -171,7 +171,8 @@ fn corrupt_each_file(original: &Path, options: Options, expected: &ExpectedConte
             *outcomes.entry(format!("{outcome:?}")).or_default() += 1;
         }
     }
-    assert!(outcomes.contains_key("Rejected"), "{outcomes:?}");
+    // No single file is indispensable, except to the memory engine, which has no repair.
+    assert_eq!(outcomes.contains_key("Rejected"), options.engine == Some(EngineKind::Memory), "{outcomes:?}");
     // Truncating the newest segment to half its length looks like a torn tail.
     assert_eq!(outcomes.contains_key("TailLost"), has_tail, "{outcomes:?}");
 }

@@ -258,6 +258,7 @@ fn open_reports_missing_files() {
         fixture.close();
         let missing = |part: &str| {
             let moved = fixture.path().join("away");
+            let _ = fs::remove_file(fixture.path().join(format!("{part}.copy")));
             fs::rename(fixture.path().join(part), &moved).expect("a part to move");
             let error = fixture.try_open().err();
             let _ = fs::remove_dir_all(fixture.path().join(part))
@@ -265,6 +266,9 @@ fn open_reports_missing_files() {
             fs::rename(&moved, fixture.path().join(part)).expect("a part to move back");
             error
         };
+        fs::remove_file(fixture.path().join("IDENTITY")).expect("a file");
+        assert!(matches!(fixture.try_create(), Err(OpenError::Exists(_))));
+        drop(fixture.try_open().expect("a copy of the identity"));
         assert!(matches!(missing("IDENTITY"), Some(OpenError::Missing(_))));
         assert!(matches!(missing("MANIFEST"), Some(OpenError::Corrupt { .. })));
         assert!(missing("log").is_some());

@@ -9,11 +9,12 @@ use anyhow::Context;
 use gramme_api::{NodeTooOld, SigningKeys};
 use gramme_base::NewerFormatError;
 use gramme_ring::NodeId;
+use gramme_storage::Store;
 use gramme_transport::{ConnectError, NodeKey, send_join_request};
 use gramme_wire::JoinMessage;
 use gramme_wire::join::{Join, JoinError, JoinReply};
 
-use crate::bootstrap::{Identity, ensure_uninitialized, has_store, write_node_files};
+use crate::bootstrap::{Identity, ensure_uninitialized, write_node_files};
 use crate::config::Config;
 use crate::exit::{OUTCOME_UNKNOWN, REJECTED, UNREACHABLE, exit_error};
 use crate::files::write_private;
@@ -43,7 +44,7 @@ pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
     };
     tracing::info!(token_file = %token.display(), "this node belongs to no cluster or was removed; waiting for `gramme init` or a new join token");
     let mut last_error = String::new();
-    while !(belongs_to_cluster(config) && has_store(&config.data_dir)) {
+    while !(belongs_to_cluster(config) && Store::exists(&config.data_dir)) {
         let joined = match fs::read_to_string(token) {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Ok(text) if text.trim().is_empty() || !is_new() => None,

@@ -240,13 +240,15 @@ fn corrupt_store_prevents_startup() -> anyhow::Result<()> {
     let moved = node.join("away");
     for (part, words) in [("MANIFEST", "may lack acknowledged writes"), ("IDENTITY", "holds no store")] {
         std::fs::rename(data.join(part), &moved)?;
+        std::fs::remove_file(data.join(part).with_extension("copy"))?;
         let refused = start_node(&node, &[])?;
         ensure!(refused.contains(words), "{part}: {refused}");
         // `--lost-disk` must not overwrite an incomplete store, which may hold the only replica of some data.
         let refused = start_node(&node, &["--lost-disk"])?;
         let words = if part == "IDENTITY" { "not empty" } else { "contains a store" };
         ensure!(refused.contains(words), "{part}: {refused}");
-        std::fs::rename(&moved, data.join(part))?;
+        // The copy is enough.
+        std::fs::rename(&moved, data.join(part).with_extension("copy"))?;
     }
     // If the whole directory is missing, the disk may be lost, so the node must not start with a new store.
     std::fs::rename(&data, &moved)?;

@@ -255,7 +255,7 @@ impl Disk {
     }
 
     pub(crate) fn report_corrupt_file(&self, reason: &str) {
-        self.store.report_corruption(reason);
+        self.store.report_corrupt_file(reason);
     }
 
     /// Clears the store's corruption marker after the replica has recorded the corruption found at startup.

@@ -155,9 +155,8 @@ impl Disk {
     fn reclaim(&mut self) {
         self.is_pass_running = false;
         let sizes = self.sizes();
-        if self.policy().should_merge_pending(&sizes) {
+        if let Some(limit) = self.policy().merge_limit(&sizes) {
             // A table of at least a quarter of the limit may find no others to be merged with.
-            let limit = self.policy().allowance(&sizes).bytes.min(self.options.table_bytes);
             self.tables = self.tables.min(URGENT_TABLES.max(4 * self.pending / limit.max(1)));
         }
         let Some(min_gain) = self.policy().reclaim(&sizes) else { return };
@@ -267,6 +266,18 @@ fn freeing_space_ends_every_state() {
         disk.settle();
         assert_eq!(disk.pressure(), DiskPressure::Normal, "{disk:?}");
     });
+}
+
+#[test]
+fn writes_fill_a_quarter_of_the_disk_although_every_compaction_fails() {
+    for seed in 0..20 {
+        let mut disk = Disk { is_compaction_paused: true, ..Disk::new(&mut ChaCha8Rng::seed_from_u64(seed)) };
+        while disk.stored < disk.size / 4 {
+            assert!(disk.write(Write::Add), "{disk:?}");
+            disk.checkpoint(Trigger::Poll);
+            disk.reclaim();
+        }
+    }
 }
 
 #[test]
