@@ -376,7 +376,7 @@ fn describe_repair(repair: PendingRepair, shortfall_bytes: u64) -> String {
         PendingRepair::NeedsSpace => {
             format!("has corrupt or unreadable files. Free {} MiB of disk space so that it can repair them.", shortfall_bytes.div_ceil(1 << 20))
         }
-        PendingRepair::Failed => "could not repair its corrupt files, and tries again every ten minutes. Check its log and its disk.".to_owned(),
+        PendingRepair::Failed => "could not repair its corrupt or unreadable files, and tries again within ten minutes. Check its log and its disk.".to_owned(),
         PendingRepair::NeedsRestart => "has corrupt files. It restarts to repair them when all other members are up and every key has a quorum.".to_owned(),
     }
 }

@@ -512,6 +512,7 @@ fn classify_error(method: u16, body: &Bytes) -> Option<AttemptResult> {
         | ClientMessage::TimeReply(..)
         | ClientMessage::CheckDisk(..)
         | ClientMessage::CheckDiskReply(..)
+        | ClientMessage::ReportRepair(..)
         | ClientMessage::Watch(..) => return None,
     };
     match retry_class {

@@ -227,7 +227,8 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus, handle: &Handle) -> Me
         .then(|| millis(node.heartbeat_age_us.unwrap_or(node.state_age_us)));
     let NodeInfo { name, http, version, cert_expires_at, tls_cert_expires_at, redis } =
         node_info(node.id, status);
-    let cannot_start = node.state != MemberState::Alive && handle.shared.is_waiting_for_disk_checks(node.id);
+    let reported = handle.shared.reported_repair(node.id).filter(|_| node.state != MemberState::Alive);
+    let repair = reported.or(node.host.pending_repair);
     MemberStatus {
         id: node.id.to_string(),
         name,
@@ -252,12 +253,8 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus, handle: &Handle) -> Me
         needs_anti_entropy: node.needs_anti_entropy,
         split_brain: node.sees_split_brain,
         unresponsive: node.host.is_unresponsive,
-        pending_repair: node
-            .host
-            .pending_repair
-            .map(pending_repair)
-            .or(cannot_start.then_some(PendingRepair::Unreadable)),
-        repair_shortfall_bytes: match node.host.pending_repair {
+        pending_repair: repair.map(pending_repair),
+        repair_shortfall_bytes: match repair {
             Some(peer::PendingRepair::NeedsSpace(bytes)) => bytes,
             _ => 0,
         },

@@ -6,7 +6,7 @@ use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Receipt};
 use gramme_ring::{Layout, NodeId};
 
 use crate::message::{message_enum, messages};
-use crate::peer::KeyRange;
+use crate::peer::{KeyRange, PendingRepair};
 
 messages! {
     /// A request for the cluster's ring layout and node addresses.
@@ -145,6 +145,11 @@ messages! {
         pub is_intact: bool,
     }
 
+    /// A report from a node that cannot open its store. The recipient closes the connection instead of replying.
+    pub struct ReportRepair {
+        pub repair: PendingRepair,
+    }
+
     /// The reply to a request that the node does not support because it runs an earlier version. Nothing was
     /// changed.
     pub struct Unsupported {
@@ -170,5 +175,6 @@ message_enum! {
         Watch(Watch) = 12,
         CheckDisk(CheckDisk) = 13,
         CheckDiskReply(CheckDiskReply) = 14,
+        ReportRepair(ReportRepair) = 15,
     }
 }

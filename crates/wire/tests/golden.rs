@@ -18,7 +18,7 @@ use gramme_ring::{
 use gramme_vclock::{Actor, Context, Dot, SeenSet};
 use gramme_wire::client::{
     CheckDisk, CheckDiskReply, Get, GetReply, GetResult, GetRing, GetTime, Put as ClientPut, PutReply,
-    PutResult, RangeQuery, RangeQueryReply, RangeResult, RingReply, TimeReply,
+    PutResult, RangeQuery, RangeQueryReply, RangeResult, ReportRepair, RingReply, TimeReply,
     Unsupported as ClientUnsupported, Watch,
 };
 use gramme_wire::join::{Join, JoinError, JoinReply};
@@ -572,6 +572,7 @@ fn client_messages() -> Vec<ClientMessage> {
         ClientMessage::TimeReply(TimeReply { wall_clock_ms: 1_700_000_000_000 }),
         ClientMessage::CheckDisk(CheckDisk {}),
         ClientMessage::CheckDiskReply(CheckDiskReply { is_intact: true }),
+        ClientMessage::ReportRepair(ReportRepair { repair: gramme_wire::peer::PendingRepair::Failed }),
     ];
     messages.extend(put_errors().into_iter().map(|error| put_reply(Err(error))));
     messages

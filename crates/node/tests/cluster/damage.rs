@@ -93,7 +93,8 @@ fn single_node_discards_an_unreadable_block_only_on_command() -> anyhow::Result<
     supervise!();
     let (shim, mut cluster) = (Shim::build()?, filled_cluster(1)?);
     cluster.stop(0, Signal::TERM)?;
-    break_block(&shim, &largest_table(&cluster.node_dir(0).join("data"))?, 100_000)?;
+    let table = largest_table(&cluster.node_dir(0).join("data"))?;
+    break_block(&shim, &table, 100_000)?;
     // The consent of other nodes applies only to the files that were unreadable then.
     for args in [&[][..], &["--discard-unreadable-file=other"]] {
         shim.restart(&mut cluster, 0, args)?;
@@ -102,6 +103,12 @@ fn single_node_discards_an_unreadable_block_only_on_command() -> anyhow::Result<
         ensure!(!cluster.node_dir(0).join("data/DAMAGED").exists(), "a short read was taken for corruption");
         cluster.stop(0, Signal::TERM)?;
     }
+    let obstacle = table.with_file_name("._copy");
+    fs::create_dir(&obstacle)?;
+    shim.restart(&mut cluster, 0, &["--discard-unreadable"])?;
+    wait_for_check(&cluster, 0, "could not repair")?;
+    cluster.stop(0, Signal::TERM)?;
+    fs::remove_dir(&obstacle)?;
     shim.restart(&mut cluster, 0, &["--discard-unreadable"])?;
     accept_data_loss(&cluster)?;
     ensure!((KEYS - 10..KEYS).contains(&stored_keys(&cluster, 0)?) && quarantine(&cluster, 0).exists());
@@ -201,8 +208,9 @@ fn quarantine(cluster: &TestCluster, at: usize) -> PathBuf {
 }
 
 /// Makes one sector of a file unreadable. A copy of the file is readable, even under the same name.
-fn break_block(shim: &Shim, file: &Path, offset: u64) -> anyhow::Result<()> {
-    shim.break_disk(&format!("read {} {offset} {} /data/", fs::metadata(file)?.ino(), offset + 512))
+pub(crate) fn break_block(shim: &Shim, file: &Path, offset: u64) -> anyhow::Result<()> {
+    let name = file.file_name().context("no file name")?.display();
+    shim.break_disk(&format!("read {} {offset} {} /{name}", fs::metadata(file)?.ino(), offset + 512))
 }
 
 pub(crate) fn largest_table(store: &Path) -> anyhow::Result<PathBuf> {

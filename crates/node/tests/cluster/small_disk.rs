@@ -13,7 +13,8 @@ use gramme_testkit::{TestCluster, supervise, wait_for};
 use rustix::process::Signal;
 use xtask::run::{ChildGuard, output, succeeds, text};
 
-use crate::damage::{flip, largest_table, wait_for_check};
+use crate::damage::{break_block, flip, largest_table, wait_for_check};
+use crate::disks::Shim;
 
 /// A shell script that copies the store of the node in `$0` to a tmpfs of `$1` MiB, and keeps that mounted.
 const MOUNT_SCRIPT: &str = "cd \"$0\" && mkdir small && mount -t tmpfs -o \"size=$1m,mode=700\" none small && \
@@ -113,6 +114,25 @@ fn repair_that_does_not_fit_is_reported_and_waits_for_space() -> anyhow::Result<
     http.wait_until_ready()?;
     ensure!(http.stat("keys")? == 150 && http.stat("disk_full")? == 1);
     wait_for("the node deletes the damaged table to free space", || !node.disk.join("damaged-1").exists())
+}
+
+#[test]
+fn node_that_cannot_open_its_store_reports_the_space_that_it_needs() -> anyhow::Result<()> {
+    supervise!();
+    let Some(mut node) = Node::start(3, "fjall", 256)? else { return Ok(()) };
+    (0..10).try_for_each(|key| node.put(key))?;
+    node.cluster.kill(0)?;
+    let (shim, data_dir) = (Shim::build()?, format!("data_dir={}", node.disk.display()));
+    let segments = fs::read_dir(node.disk.join("log"))?.flatten().map(|entry| entry.path());
+    let segment = segments.filter(|path| path.extension().is_some_and(|extension| extension == "log")).max();
+    break_block(&shim, &segment.context("no log")?, 400_000)?;
+    let filler = node.fill("filler", 1 << 19)?;
+    shim.restart(&mut node.cluster, 0, &["--set", &data_dir, "--discard-unreadable"])?;
+    wait_for_check(&node.cluster, 1, "MiB of disk space")?;
+    // The operator's command still applies, so the other nodes need not approve.
+    node.cluster.kill(2)?;
+    fs::remove_file(filler)?;
+    wait_for("the node opens its store", || node.cluster.http(0).stat("keys").is_ok())
 }
 
 fn path(key: u64) -> String {

@@ -3,33 +3,36 @@
 //! A read error may be temporary, and may affect all replicas at once. The node therefore retries the read. If it keeps
 //! failing, the node asks every other node that owns partitions to read all of its files, and discards the unreadable
 //! blocks only if all of them succeed. It asks as a client would, so that this also works while its store cannot be opened.
+//! In the same way, a node that cannot open its store tells the other members what it is waiting for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
+use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use gramme_config::certificates;
 use gramme_config::config::Config;
 use gramme_config::ring_file::RingFile;
 use gramme_ring::NodeId;
 use gramme_storage::{
-    Fault, Hooks, OpenError, OpenedStore, Options, RepairNeed, Store, UnreadableFile, quarantine_directories,
+    Fault, OpenError, OpenedStore, Options, REPAIR_BACKOFF, RepairNeed, Store, UnreadableFile,
+    quarantine_directories, space_shortfall,
 };
 use gramme_transport::{
     Connection, ConnectionEvent, Credentials, Endpoint, FrameHeader, Kind, Priority, Protocol, Role,
 };
 use gramme_wire::ClientMessage;
-use gramme_wire::client::{CheckDisk, CheckDiskReply};
+use gramme_wire::client::{CheckDisk, CheckDiskReply, ReportRepair, RingReply};
 use gramme_wire::peer::PendingRepair;
 use tokio::sync::mpsc;
 
-use super::disk::Disk;
+use super::disk::{self, Disk};
 use super::frames::try_reply;
 use super::handle::Shared;
 use super::reconnect::resolve;
@@ -41,6 +44,10 @@ const GRACE_PERIOD: Duration = Duration::from_secs(30);
 const MIN_BACKOFF: Duration = Duration::from_secs(10);
 /// The ratio of the pause after a check of all files to its duration.
 const BACKOFF_FACTOR: u32 = 10;
+/// The pause between the reports of a node that cannot open its store.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// How long such a report stays valid.
+const REPORT_LIFETIME: Duration = Duration::from_secs(60);
 
 /// What the monitor thread knows about the readability of the store's files.
 #[derive(Debug, PartialEq, Eq)]
@@ -49,8 +56,8 @@ pub(super) enum DiskState {
     Readable { errors: u64 },
     /// The files must be checked, although the store may have counted no error.
     Suspect,
-    /// A block is unreadable. Its repair needs `shortfall` more bytes of free space.
-    Unreadable { shortfall: u64 },
+    /// A block is unreadable.
+    Unreadable(PendingRepair),
     /// The other owners have read their copies, so the node may restart and discard the unreadable blocks of these files.
     MayDiscard(Vec<PathBuf>),
 }
@@ -58,14 +65,16 @@ pub(super) enum DiskState {
 /// The state that the monitor thread shares with the workers.
 pub(super) struct DiskMonitor {
     state: Mutex<DiskState>,
-    /// The repair that the main worker last reported.
+    /// The repair that this node last reported.
     pending_repair: Mutex<Option<PendingRepair>>,
     /// Held while all files are read for another node, so that one such check runs at a time.
     checking: Mutex<()>,
     /// The corruption that such a check has found, until the store has been told.
     corruption: Mutex<Option<String>>,
-    /// The time by which each node will ask for another check if it is still waiting.
-    askers: Mutex<BTreeMap<NodeId, Instant>>,
+    /// The time at which unreadable blocks could not be discarded, unless lack of space explains that.
+    discard_failed_at: Mutex<Option<Instant>>,
+    /// The last report of each node that could not open its store, and the time of its arrival.
+    reports: Mutex<BTreeMap<NodeId, (PendingRepair, Instant)>>,
 }
 
 impl DiskMonitor {
@@ -76,7 +85,8 @@ impl DiskMonitor {
             pending_repair: Mutex::new(Some(PendingRepair::Checking)),
             checking: Mutex::default(),
             corruption: Mutex::default(),
-            askers: Mutex::default(),
+            discard_failed_at: Mutex::default(),
+            reports: Mutex::default(),
         }
     }
 
@@ -84,8 +94,32 @@ impl DiskMonitor {
         lock(&self.state)
     }
 
-    pub(super) fn has_asked_recently(&self, node: NodeId) -> bool {
-        lock(&self.askers).get(&node).is_some_and(|until| Instant::now() < *until)
+    /// Records another node's report, and closes its connection to confirm that.
+    pub(super) fn on_report(&self, connection: &Connection, repair: PendingRepair) {
+        if let Role::Node(node) = connection.role() {
+            lock(&self.reports).insert(*node, (repair, Instant::now()));
+        }
+        connection.close("a report has no reply");
+    }
+
+    pub(super) fn reported_repair(&self, node: NodeId) -> Option<PendingRepair> {
+        lock(&self.reports)
+            .get(&node)
+            .filter(|(_, at)| at.elapsed() < REPORT_LIFETIME)
+            .map(|(repair, _)| *repair)
+    }
+
+    /// Returns what the repair of `files` is waiting for. `Unreadable` means that it needs only approval.
+    fn need_of(&self, config: &Config, files: &[UnreadableFile]) -> PendingRepair {
+        let shortfall =
+            space_shortfall(&config.data_dir, files.iter().map(UnreadableFile::repair_bytes).sum());
+        let mut failed_at = lock(&self.discard_failed_at);
+        failed_at.take_if(|at| shortfall > 0 || at.elapsed() >= REPAIR_BACKOFF);
+        match (shortfall, *failed_at) {
+            (0, None) => PendingRepair::Unreadable,
+            (0, Some(_)) => PendingRepair::Failed,
+            (bytes, _) => needs_space(bytes),
+        }
     }
 
     /// Exchanges findings with the store, and returns what its repair is waiting for.
@@ -93,8 +127,6 @@ impl DiskMonitor {
         if let Some(reason) = lock(&self.corruption).take() {
             disk.report_corrupt_file(&reason);
         }
-        // Whole MiB, because each change is an input of the state machine.
-        let needs_space = |bytes: u64| PendingRepair::NeedsSpace(bytes.next_multiple_of(1 << 20));
         let repair = match *self.state() {
             DiskState::Readable { errors } if errors >= disk.stats().disk_errors => {
                 disk.repair_need().map(|need| match need {
@@ -104,10 +136,8 @@ impl DiskMonitor {
                 })
             }
             DiskState::Readable { .. } | DiskState::Suspect => Some(PendingRepair::Checking),
-            DiskState::Unreadable { shortfall: 0 } | DiskState::MayDiscard(_) => {
-                Some(PendingRepair::Unreadable)
-            }
-            DiskState::Unreadable { shortfall } => Some(needs_space(shortfall)),
+            DiskState::Unreadable(need) => Some(need),
+            DiskState::MayDiscard(_) => Some(PendingRepair::Unreadable),
         };
         *self.pending_repair() = repair;
         repair
@@ -118,41 +148,101 @@ impl DiskMonitor {
     }
 }
 
+/// Rounds up to whole MiB, because each change is an input of the state machine.
+const fn needs_space(bytes: u64) -> PendingRepair {
+    PendingRepair::NeedsSpace(bytes.next_multiple_of(1 << 20))
+}
+
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Opens the store. While a file that this needs is unreadable, waits for the disk or for the other owners.
 /// While a repair that it needs does not fit, waits for space.
-pub(super) fn open_store(
-    config: &Config,
-    options: Options,
-    hooks: impl Fn() -> Hooks,
-) -> anyhow::Result<OpenedStore> {
-    let (mut approved, mut owners) =
-        (config.discard_unreadable.clone(), OtherOwners { ask_at: Instant::now() });
+pub(super) fn open_store(shared: &Arc<Shared>, options: Options) -> anyhow::Result<OpenedStore> {
+    let (config, monitor) = (&shared.config, &shared.disk_monitor);
+    let (mut owners, mut reporter) = (OtherOwners { ask_at: Instant::now() }, Reporter::default());
+    let mut approved = config.discard_unreadable.clone();
+    let mut is_commanded = approved.contains(&config.data_dir);
     loop {
         let is_approved = |file: &Path| approved.iter().any(|approved| file.starts_with(approved));
         if !approved.is_empty()
             && let Err(error) = UnreadableFile::discard_all(&config.data_dir, &options, is_approved)
         {
             tracing::error!(%error, "cannot discard the unreadable blocks; if this recurs, replace the disk");
+            *lock(&monitor.discard_failed_at) = Some(Instant::now());
+        } else {
+            // The operator's command does not extend to later errors.
+            is_commanded = false;
         }
         approved.clear();
-        let error = match Store::open(&config.data_dir, options, hooks()) {
+        let error = match Store::open(&config.data_dir, options, disk::hooks(Arc::clone(&shared.commits))) {
             Err(error) if error.fault() == Fault::Device => error,
-            Err(error @ OpenError::NoSpaceToRepair { .. }) => {
-                tracing::error!("{error}");
-                if !delete_quarantine(config, || owners.have_read_their_copies(config)) {
-                    thread::sleep(MIN_BACKOFF);
-                }
+            Err(OpenError::NoSpaceToRepair { bytes, .. }) => {
+                wait_for_space(shared, bytes, &mut owners, &mut reporter);
                 continue;
             }
             opened => return Ok(opened?),
         };
         let Some(mut unreadable) = Unreadable::find(config) else { return Err(error.into()) };
-        while unreadable.persists() && !unreadable.owners.have_read_their_copies(config) {}
+        while unreadable.persists() {
+            let need = monitor.need_of(config, &unreadable.files);
+            reporter.report(shared, need);
+            if let PendingRepair::NeedsSpace(_) = need {
+                delete_quarantine(config, || owners.have_read_their_copies(config));
+            } else if need == PendingRepair::Unreadable
+                && (is_commanded || unreadable.owners.have_read_their_copies(config))
+            {
+                break;
+            }
+        }
         approved = unreadable.into_paths();
+    }
+}
+
+/// Waits until `bytes` are free. Pauses at least once, because the next attempt reads all tables again.
+fn wait_for_space(shared: &Arc<Shared>, bytes: u64, owners: &mut OtherOwners, reporter: &mut Reporter) {
+    let (config, shortfall) = (&shared.config, || space_shortfall(&shared.config.data_dir, bytes));
+    loop {
+        reporter.report(shared, needs_space(shortfall().max(1)));
+        delete_quarantine(config, || owners.have_read_their_copies(config));
+        thread::sleep(REPORT_INTERVAL);
+        if shortfall() == 0 {
+            return;
+        }
+    }
+}
+
+/// Tells the log and the other members what a node that cannot open its store is waiting for, until it is dropped.
+#[derive(Default)]
+struct Reporter {
+    /// Ends the reporting thread when it is dropped.
+    stop: Option<std::sync::mpsc::Sender<()>>,
+}
+
+impl Reporter {
+    fn report(&mut self, shared: &Arc<Shared>, need: PendingRepair) {
+        *shared.disk_monitor.pending_repair() = Some(need);
+        if self.stop.is_some() {
+            return;
+        }
+        let ((stop, stopped), shared) = (std::sync::mpsc::channel(), Arc::clone(shared));
+        let report = move || {
+            while let Some(repair) = { *shared.disk_monitor.pending_repair() } {
+                if let PendingRepair::NeedsSpace(bytes) = repair {
+                    tracing::error!(
+                        "cannot open the store without a repair; free {} MiB of disk space",
+                        bytes >> 20
+                    );
+                }
+                // The next report reaches the members that have missed this one.
+                let _ = block_on(report_to_members(&shared.config, repair));
+                if stopped.recv_timeout(REPORT_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                    return;
+                }
+            }
+        };
+        self.stop = thread::Builder::new().name("repair-report".to_owned()).spawn(report).ok().map(|_| stop);
     }
 }
 
@@ -174,11 +264,10 @@ pub(super) fn run(shared: &Shared) {
             continue;
         };
         while is_running() && unreadable.persists() {
-            let needed: u64 = unreadable.files.iter().map(UnreadableFile::repair_bytes).sum();
-            let shortfall = needed.saturating_sub(shared.stats().storage.disk_free_bytes);
-            *monitor.state() = DiskState::Unreadable { shortfall };
+            let need = monitor.need_of(config, &unreadable.files);
+            *monitor.state() = DiskState::Unreadable(need);
             delete_quarantine_if_needed(shared, &mut owners);
-            if shortfall == 0 && unreadable.owners.have_read_their_copies(config) {
+            if need == PendingRepair::Unreadable && unreadable.owners.have_read_their_copies(config) {
                 *monitor.state() = DiskState::MayDiscard(unreadable.into_paths());
                 return;
             }
@@ -199,16 +288,15 @@ fn delete_quarantine_if_needed(shared: &Shared, owners: &mut OtherOwners) {
     }
 }
 
-/// Deletes the files that repairs have kept, if there are any and `is_safe` agrees. Returns `true` if it did.
-fn delete_quarantine(config: &Config, is_safe: impl FnOnce() -> bool) -> bool {
+/// Deletes the files that repairs have kept, if there are any and `is_safe` agrees.
+fn delete_quarantine(config: &Config, is_safe: impl FnOnce() -> bool) {
     let directories = quarantine_directories(&config.data_dir);
-    let is_deleted = !directories.is_empty()
+    if !directories.is_empty()
         && is_safe()
-        && directories.iter().try_for_each(std::fs::remove_dir_all).is_ok();
-    if is_deleted {
+        && directories.iter().try_for_each(std::fs::remove_dir_all).is_ok()
+    {
         tracing::warn!(?directories, "deleted damaged files, because their disk space is needed");
     }
-    is_deleted
 }
 
 /// Files that the disk cannot read.
@@ -253,20 +341,26 @@ impl OtherOwners {
         if started_at < self.ask_at {
             return false;
         }
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let result =
-            runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(check_other_owners(config)));
+        let result = block_on(check_other_owners(config));
         self.ask_at = Instant::now() + MIN_BACKOFF.max(started_at.elapsed() * 2);
         result.inspect_err(|error| tracing::warn!("keeping the damaged files, because {error:#}")).is_ok()
     }
 }
 
+fn block_on(future: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(future)
+}
+
+async fn report_to_members(config: &Config, repair: PendingRepair) -> anyhow::Result<()> {
+    let (peers, report) = (Peers::read(config)?, ClientMessage::ReportRepair(ReportRepair { repair }));
+    let others = peers.ring.layout.members().iter().filter(|member| member.id != peers.local);
+    join_all(others.map(|member| async { peers.connect(member.id).await?.call(&report).await })).await;
+    Ok(())
+}
+
 async fn check_other_owners(config: &Config) -> anyhow::Result<()> {
-    let (ring, credentials) =
-        (RingFile::read(&config.ring_file)?.ring, Arc::new(certificates::read(config)?));
-    let (&Role::Node(local), layout) = (credentials.role(), &ring.layout) else {
-        bail!("this is not a node")
-    };
+    let peers = Peers::read(config)?;
+    let (local, layout) = (peers.local, &peers.ring.layout);
     let mut others = BTreeSet::new();
     for partition in layout.partitions() {
         ensure!(
@@ -276,30 +370,31 @@ async fn check_other_owners(config: &Config) -> anyhow::Result<()> {
         // This includes the partitions of which this node has only hints, or rows that it has yet to hand off.
         others.extend(layout.read_owners(partition).filter(|owner| *owner != local));
     }
-    let connect = |node| {
-        let known =
-            ring.addresses.iter().filter(move |(id, _)| *id == node).flat_map(|(_, addresses)| addresses);
-        Owner::connect(node, known.chain(&config.seeds), &credentials)
-    };
     // No node reads its whole disk for nothing while another one is down.
-    let owners = try_join_all(others.into_iter().map(connect)).await?;
-    try_join_all(owners.into_iter().map(Owner::check_disk)).await.map(drop)
+    let owners = try_join_all(others.into_iter().map(|node| peers.connect(node))).await?;
+    try_join_all(owners.into_iter().map(Peer::check_disk)).await.map(drop)
 }
 
-/// A client connection to another node.
-struct Owner {
-    endpoint: Endpoint,
-    connection: Connection,
-    events: mpsc::Receiver<ConnectionEvent>,
+/// What a node knows about its cluster without its store.
+struct Peers<'a> {
+    local: NodeId,
+    ring: RingReply,
+    seeds: &'a [String],
+    credentials: Arc<Credentials>,
 }
 
-impl Owner {
-    async fn connect(
-        node: NodeId,
-        addresses: impl Iterator<Item = &String>,
-        credentials: &Arc<Credentials>,
-    ) -> anyhow::Result<Self> {
-        for text in addresses {
+impl<'a> Peers<'a> {
+    fn read(config: &'a Config) -> anyhow::Result<Self> {
+        let (ring, credentials) =
+            (RingFile::read(&config.ring_file)?.ring, Arc::new(certificates::read(config)?));
+        let Role::Node(local) = *credentials.role() else { bail!("this is not a node") };
+        Ok(Self { local, ring, seeds: &config.seeds, credentials })
+    }
+
+    async fn connect(&self, node: NodeId) -> anyhow::Result<Peer> {
+        let known =
+            self.ring.addresses.iter().filter(|(id, _)| *id == node).flat_map(|(_, addresses)| addresses);
+        for text in known.chain(self.seeds) {
             for address in resolve(text).await.unwrap_or_default() {
                 let any: SocketAddr = if address.is_ipv4() {
                     (Ipv4Addr::UNSPECIFIED, 0).into()
@@ -307,17 +402,26 @@ impl Owner {
                     (Ipv6Addr::UNSPECIFIED, 0).into()
                 };
                 let (sender, events) = mpsc::channel(16);
-                let endpoint = Endpoint::bind(any, Arc::clone(credentials), None, sender)?;
+                let endpoint = Endpoint::bind(any, Arc::clone(&self.credentials), None, sender)?;
                 if let Ok(connection) = endpoint.connect(address, Protocol::Client, Some(node)).await {
-                    return Ok(Self { endpoint, connection, events });
+                    return Ok(Peer { endpoint, connection, events });
                 }
             }
         }
         bail!("node {node} is unreachable")
     }
+}
 
-    async fn check_disk(mut self) -> anyhow::Result<()> {
-        let (node, request) = (self.connection.role_id(), ClientMessage::CheckDisk(CheckDisk {}));
+/// A client connection to another node.
+struct Peer {
+    endpoint: Endpoint,
+    connection: Connection,
+    events: mpsc::Receiver<ConnectionEvent>,
+}
+
+impl Peer {
+    /// Sends a request, and waits until the node replies or closes the connection.
+    async fn call(mut self, request: &ClientMessage) -> anyhow::Result<ClientMessage> {
         let header = FrameHeader { kind: Kind::Request, method: request.method(), id: 1, ttl: 0 };
         self.connection.send_with(Priority::Foreground, header, |out| request.encode(out))?;
         let frame = loop {
@@ -328,8 +432,13 @@ impl Owner {
             }
         };
         self.endpoint.close().await;
-        let frame = frame.with_context(|| format!("node {node} did not reply"))?;
-        let reply = ClientMessage::decode(frame.method, frame.body, gramme_config::supported_version())?;
+        let frame = frame.with_context(|| format!("node {} did not reply", self.connection.role_id()))?;
+        Ok(ClientMessage::decode(frame.method, frame.body, gramme_config::supported_version())?)
+    }
+
+    async fn check_disk(self) -> anyhow::Result<()> {
+        let node = self.connection.role_id();
+        let reply = self.call(&ClientMessage::CheckDisk(CheckDisk {})).await?;
         ensure!(
             reply == ClientMessage::CheckDiskReply(CheckDiskReply { is_intact: true }),
             "node {node} has disk errors too, or is not quorum-eligible"
@@ -361,10 +470,7 @@ pub(super) fn check_for_peer(shared: &Arc<Shared>, connection: &Connection, id: 
             }
             false
         };
-        let started_at = Instant::now();
         let is_intact = !asker.is_closed() && is_sound() && is_readable() && is_sound();
-        lock(&monitor.askers)
-            .insert(asker.role_id(), Instant::now() + 3 * MIN_BACKOFF.max(2 * started_at.elapsed()));
         if try_reply(&asker, id, &ClientMessage::CheckDiskReply(CheckDiskReply { is_intact })).is_err() {
             asker.close("cannot reply");
         }

@@ -182,6 +182,9 @@ impl Worker {
             Some(NativeRequest::CheckDisk) => {
                 super::disk_monitor::check_for_peer(&self.shared, connection, id);
             }
+            Some(NativeRequest::ReportRepair(repair)) => {
+                self.shared.disk_monitor.on_report(connection, repair)
+            }
             Some(NativeRequest::TooLarge(response)) => {
                 self.shared.rejections.record(Rejection::TooLarge, &connection.remote_address());
                 self.respond_native(connection, id, response);

@@ -212,9 +212,9 @@ impl Shared {
         *self.users.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(users));
     }
 
-    /// Returns `true` if `node` has recently asked this node to read its files, which it does only while its own are damaged.
-    pub fn is_waiting_for_disk_checks(&self, node: gramme_ring::NodeId) -> bool {
-        self.disk_monitor.has_asked_recently(node)
+    /// Returns what `node` is waiting for, if it has recently reported that it cannot open its store.
+    pub fn reported_repair(&self, node: gramme_ring::NodeId) -> Option<gramme_wire::peer::PendingRepair> {
+        self.disk_monitor.reported_repair(node)
     }
 
     /// Returns the cluster's users, or `None` if this node has not received them yet.

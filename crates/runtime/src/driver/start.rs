@@ -476,8 +476,7 @@ pub(super) async fn drive(
 /// Opens the store, and logs any corrupt partitions.
 fn open(options: Options, shared: &Arc<Shared>) -> anyhow::Result<gramme_storage::OpenedStore> {
     let started_at = Instant::now();
-    let opened =
-        disk_monitor::open_store(&shared.config, options, || disk::hooks(Arc::clone(&shared.commits)))?;
+    let opened = disk_monitor::open_store(shared, options)?;
     // Log one line regardless of the number of partitions.
     if let Some((partition, corruption)) = opened.corrupt_partitions.first_key_value() {
         let count = opened.corrupt_partitions.len();

@@ -6,6 +6,7 @@ use gramme_object::{Command, ETag, Precondition, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions};
 use gramme_wire::ClientMessage;
 use gramme_wire::client::{self, GetReply, GetResult, PutReply, PutResult, RangeQueryReply, RangeResult};
+use gramme_wire::peer::PendingRepair;
 
 use crate::requests::clamp_timeout;
 
@@ -19,6 +20,8 @@ pub(crate) enum NativeRequest {
     Time,
     /// Another node's request to read all of this node's files.
     CheckDisk,
+    /// Another node's report that it cannot open its store.
+    ReportRepair(PendingRepair),
     /// A put whose value exceeds the size limit, with the response to send.
     TooLarge(Response),
 }
@@ -29,6 +32,7 @@ pub(crate) fn parse_request(message: ClientMessage, max_value: usize) -> Option<
         ClientMessage::GetRing(_) => NativeRequest::Ring,
         ClientMessage::GetTime(_) => NativeRequest::Time,
         ClientMessage::CheckDisk(_) => NativeRequest::CheckDisk,
+        ClientMessage::ReportRepair(report) => NativeRequest::ReportRepair(report.repair),
         ClientMessage::Get(client::Get { key, options }) => {
             let options = GetOptions { timeout_ms: clamp_timeout(options.timeout_ms), ..options };
             NativeRequest::Request(ClientRequest::Get(ClientGet::new(key, options)))
