@@ -60,8 +60,12 @@ impl Fault {
     pub fn of(error: &io::Error) -> Self {
         match (Errno::from_io_error(error), error.kind()) {
             (Some(Errno::IO | Errno::BADMSG | Errno::ILSEQ | Errno::NODATA), _) => Self::Device,
+            // A device was detached, or the server of a network file system is unavailable.
+            (Some(Errno::NXIO | Errno::NODEV | Errno::STALE | Errno::TIMEDOUT | Errno::NOTCONN), _) => {
+                Self::Device
+            }
             #[cfg(target_os = "linux")]
-            (Some(Errno::UCLEAN), _) => Self::Device,
+            (Some(Errno::UCLEAN | Errno::REMOTEIO), _) => Self::Device,
             (_, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => Self::NoSpace,
             // Errors without an OS code come from a library that decodes the file.
             (Some(Errno::NOENT), _) | (None, io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData) => {
@@ -82,4 +86,17 @@ pub enum AppendError {
     Poisoned,
     #[error("the records of one append must total less than 4 GiB; the log is unchanged")]
     TooLarge,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_transfer_is_a_device_fault() {
+        for errno in [Errno::IO, Errno::BADMSG, Errno::NODEV, Errno::STALE, Errno::TIMEDOUT] {
+            assert_eq!(Fault::of(&errno.into()), Fault::Device, "{errno}");
+        }
+        assert_eq!(Fault::of(&Errno::MFILE.into()), Fault::Other);
+    }
 }

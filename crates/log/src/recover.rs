@@ -13,7 +13,7 @@ use std::path::Path;
 
 use bytes::{Buf, Bytes};
 
-use crate::error::OpenError;
+use crate::error::{Fault, OpenError};
 use crate::files::{private_options, sync_directory};
 use crate::frame::{self, Frame, Header, decode_frame};
 use crate::writer::{HEADER_BYTES, LogWriter, MAGIC, Position, Segment, segment_path};
@@ -261,12 +261,21 @@ pub fn salvage(
 ///
 /// The bytes are rewritten because a sync may have failed before the restart. The kernel may then consider
 /// the pages clean although they never reached the device, and another sync would do nothing.
+///
+/// A copy-on-write file system may have no space for that. The bytes are then read back from the device instead.
 fn reopen(path: &Path, offset: u64, valid: &[u8]) -> io::Result<File> {
     let file = private_options().open(path)?;
-    file.write_all_at(valid, offset)?;
+    let rewritten = file.write_all_at(valid, offset);
     file.set_len(offset + valid.len() as u64)?;
     file.sync_all()?;
-    Ok(file)
+    match rewritten {
+        Err(error) if Fault::of(&error) == Fault::NoSpace => {
+            #[cfg(target_os = "linux")]
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+            if read_from(path, offset)? == valid { Ok(file) } else { Err(error) }
+        }
+        rewritten => rewritten.map(|()| file),
+    }
 }
 
 /// Returns the number of the segment in the file `path`, or `None` if that is not the name of a segment.

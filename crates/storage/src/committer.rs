@@ -306,7 +306,7 @@ impl Committer {
             if self.frames.is_empty() {
                 self.encode(&group);
             }
-            match self.record_version(version).and_then(|()| self.log.append(&self.frames, last)) {
+            match self.append(version, last) {
                 Ok(()) => break,
                 Err(AppendError::DiskFull) => {
                     let is_repeated = self.set_log_full(true);
@@ -314,7 +314,6 @@ impl Committer {
                         // A barrier or a shutdown is waiting, so fail instead of waiting for disk space.
                         return self.stop(first, last, CommitError::DiskFull);
                     }
-                    self.shared.directory.draw_on_reserve(self.frames.len() as u64);
                 }
                 Err(_) => return self.fail(first, last),
             }
@@ -335,6 +334,19 @@ impl Committer {
         if self.log.open_bytes() > self.shared.options.segment_bytes {
             self.rotate();
         }
+    }
+
+    /// Appends the encoded frames. If they do not fit, draws on the reserve, and retries before another process takes
+    /// that space.
+    fn append(&mut self, version: ClusterVersion, last: u64) -> Result<(), AppendError> {
+        let try_append =
+            |this: &mut Self| this.record_version(version).and_then(|()| this.log.append(&this.frames, last));
+        let result = try_append(self);
+        if result != Err(AppendError::DiskFull) {
+            return result;
+        }
+        self.shared.directory.draw_on_reserve(self.frames.len() as u64);
+        try_append(self)
     }
 
     /// Durably raises the version in the identity file to `version`, unless it is already as high.
