@@ -70,11 +70,17 @@ impl EngineKind {
     /// # Errors
     ///
     /// Returns [`EngineError`] if the engine would lose rows by opening them.
-    #[cfg_attr(not(feature = "fjall"), expect(unused_variables, reason = "only fjall needs this check"))]
+    #[cfg_attr(
+        not(any(feature = "fjall", feature = "sled")),
+        expect(unused_variables, reason = "no engine has files")
+    )]
     pub fn check_files(self, directory: &Path) -> Result<(), EngineError> {
         match self {
             #[cfg(feature = "fjall")]
             Self::Fjall => super::fjall_files::check(directory),
+            #[cfg(feature = "sled")]
+            Self::Sled => super::sled::check_readable(directory)
+                .map_err(|error| EngineError::io("sled", "open", &error)),
             _ => Ok(()),
         }
     }

@@ -151,6 +151,14 @@ fn sync_pass(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
+/// Reads every file below `path`. sled takes a read error for the end of its log, and then overwrites the rest.
+pub(super) fn check_readable(path: &Path) -> io::Result<()> {
+    if fs::metadata(path)?.is_dir() {
+        return fs::read_dir(path)?.try_for_each(|entry| check_readable(&entry?.path()));
+    }
+    io::copy(&mut io::BufReader::with_capacity(SEGMENT_BYTES, File::open(path)?), &mut io::sink()).map(drop)
+}
+
 fn catch_panic<T>(action: &'static str, call: impl FnOnce() -> sled::Result<T>) -> Result<T, EngineError> {
     let fault = |error: &sled::Error| match error {
         // sled keeps failing after it has run out of space, until it is reopened.

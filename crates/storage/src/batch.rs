@@ -128,8 +128,10 @@ pub struct WriteBatch {
 /// Error returned if a write batch cannot be decoded.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum BatchDecodeError {
-    /// The bytes are not a valid batch, or contain a reference that cannot be resolved.
+    /// The bytes are not a valid batch.
     Malformed,
+    /// A value refers to a row that is missing or has other contents.
+    MissingRow,
     /// The batch has a version or a tag that this program does not know.
     Newer,
 }
@@ -182,16 +184,25 @@ impl WriteBatch {
 
     /// Decodes a batch. `buffer` must contain the preceding batches, to which this one may refer.
     pub(crate) fn decode(bytes: &Bytes, buffer: &Buffer) -> Result<Self, BatchDecodeError> {
-        Self::parse(bytes, Some(buffer))
+        Self::parse(bytes, Some(buffer), Err)
+    }
+
+    /// Decodes a batch that follows a lost one, without the rows that refer to lost rows.
+    pub(crate) fn salvage(bytes: &Bytes, buffer: &Buffer) -> Result<Self, BatchDecodeError> {
+        Self::parse(bytes, Some(buffer), |_| Ok(()))
     }
 
     /// Returns `true` if an encoded batch has a version or a tag that this program does not know.
     pub(crate) fn is_newer(bytes: &Bytes) -> bool {
-        matches!(Self::parse(bytes, None), Err(BatchDecodeError::Newer))
+        matches!(Self::parse(bytes, None, Err), Err(BatchDecodeError::Newer))
     }
 
     /// Decodes a batch. Without a `buffer`, references are not resolved, and their values are empty.
-    fn parse(bytes: &Bytes, buffer: Option<&Buffer>) -> Result<Self, BatchDecodeError> {
+    fn parse(
+        bytes: &Bytes,
+        buffer: Option<&Buffer>,
+        on_missing_row: fn(BatchDecodeError) -> Result<(), BatchDecodeError>,
+    ) -> Result<Self, BatchDecodeError> {
         let mut rest = bytes.clone();
         let version: ClusterVersion = get(&mut rest)?;
         ClusterVersion::TEST_NEXT.check_readable(version)?;
@@ -201,9 +212,14 @@ impl WriteBatch {
         }
         let mut ops = Vec::new();
         for _ in 0..count {
-            let op = BatchOp::decode(&mut rest, &ops, buffer)?;
-            version.check_readable(op.required_version())?;
-            ops.push(op);
+            match BatchOp::decode(&mut rest, &ops, buffer) {
+                Ok(op) => {
+                    version.check_readable(op.required_version())?;
+                    ops.push(op);
+                }
+                Err(error @ BatchDecodeError::MissingRow) => on_missing_row(error)?,
+                Err(error) => return Err(error),
+            }
         }
         if rest.is_empty() { Ok(Self { version, ops }) } else { Err(BatchDecodeError::Malformed) }
     }
@@ -284,9 +300,9 @@ impl BatchOp {
                     _ => None,
                 });
                 let old = buffer.map(|buffer| {
-                    in_batch.unwrap_or_else(|| buffer.active_row(&name)).ok_or(BatchDecodeError::Malformed)
+                    in_batch.unwrap_or_else(|| buffer.active_row(&name)).map_or(&[][..], |old| old)
                 });
-                let value = resolve_reference(rest, old.transpose()?)?;
+                let value = resolve_reference(rest, old)?;
                 Self::PutObject { name, digest, value }
             }
             9 => Self::TestNext,
@@ -296,14 +312,14 @@ impl BatchOp {
 }
 
 /// Decodes a value that refers to a range of the row `old`, and verifies its checksum. Without `old`, only skips it.
-fn resolve_reference(rest: &mut Bytes, old: Option<&Bytes>) -> Result<Bytes, BatchDecodeError> {
+fn resolve_reference(rest: &mut Bytes, old: Option<&[u8]>) -> Result<Bytes, BatchDecodeError> {
     let (checksum, head) = (rest.try_get_u64_le()?, get_bytes(rest)?);
     let (offset, length) = (rest.try_get_u32_le()? as usize, rest.try_get_u32_le()? as usize);
     let tail = get_bytes(rest)?;
     let Some(old) = old else { return Ok(Bytes::new()) };
-    let shared = old.get(offset..).and_then(|old| old.get(..length)).ok_or(BatchDecodeError::Malformed)?;
+    let shared = old.get(offset..).and_then(|old| old.get(..length)).ok_or(BatchDecodeError::MissingRow)?;
     let value = [&head[..], shared, &tail[..]].concat();
-    if xxh3_64(&value) == checksum { Ok(value.into()) } else { Err(BatchDecodeError::Malformed) }
+    if xxh3_64(&value) == checksum { Ok(value.into()) } else { Err(BatchDecodeError::MissingRow) }
 }
 
 fn get<T: Codec>(rest: &mut Bytes) -> Result<T, BatchDecodeError> {
@@ -420,7 +436,7 @@ mod tests {
         ] {
             assert_eq!(
                 WriteBatch::decode(&bytes, &buffer_with(vec![other])),
-                Err(BatchDecodeError::Malformed)
+                Err(BatchDecodeError::MissingRow)
             );
         }
     }

@@ -73,6 +73,20 @@ impl Directory {
         engine_path(&self.path, number)
     }
 
+    /// Rejects a log or an engine that is a mount point or a symbolic link.
+    ///
+    /// While its disk is not mounted, such a part would pass for lost. Its free space would not be monitored either.
+    pub(crate) fn check_is_on_one_file_system(&self) -> Result<(), OpenError> {
+        let device = fs::metadata(&self.path).map_err(OpenError::io(&self.path))?.dev();
+        let is_elsewhere = |part: &PathBuf| {
+            is_needed_to_open(part)
+                && fs::symlink_metadata(part)
+                    .is_ok_and(|part| part.is_symlink() || part.is_dir() && part.dev() != device)
+        };
+        let part = list(&self.path).map_err(OpenError::io(&self.path))?.into_iter().find(is_elsewhere);
+        part.map_or(Ok(()), |part| Err(OpenError::Split(part)))
+    }
+
     /// Deletes all engine directories except that of engine `number`. Other files are left untouched.
     pub(crate) fn remove_other_engines(&self, number: u64) {
         for path in list(&self.path).unwrap_or_default() {

@@ -19,6 +19,11 @@ pub enum OpenError {
     /// The directory already contains a store.
     #[error("{0} already holds a store, which will not be overwritten")]
     Exists(PathBuf),
+    /// A part of the store may be on another file system.
+    #[error(
+        "{0} is a mount point or a symbolic link, but a store must be on one file system; replace it with its contents"
+    )]
+    Split(PathBuf),
     /// A part of the store is missing or invalid.
     #[error("{path}: {reason}; the store may lack acknowledged writes")]
     Corrupt { path: PathBuf, reason: String },
@@ -63,6 +68,7 @@ impl OpenError {
             | Self::Locked(_)
             | Self::Missing(_)
             | Self::Exists(_)
+            | Self::Split(_)
             | Self::NewerFormat(_)
             | Self::Mismatch { .. } => Fault::Other,
         }

@@ -57,6 +57,7 @@ impl RecoveredStore {
     /// Reads the store, and repairs it if that is needed and possible.
     pub(crate) fn open(directory: &Directory, options: &Options) -> Result<Self, OpenError> {
         let path = directory.path();
+        directory.check_is_on_one_file_system()?;
         directory.draw_on_reserve_if_full();
         directory.reconcile_copies().map_err(OpenError::io(path))?;
         let identity = directory.read_identity(options.supported_version)?;
@@ -216,34 +217,36 @@ fn replay(
 ) -> Result<(LogWriter, BTreeSet<PartitionId>), OpenError> {
     let path = directory.log();
     let mut rewritten = BTreeSet::new();
-    let mut apply = |buffer: &mut Buffer, frame: &log::Frame| {
-        let batch = WriteBatch::decode(&frame.batch, buffer).map_err(|_| {
-            gramme_log::OpenError::corrupt(&path, "a batch is malformed or refers to a missing row")
-        })?;
+    let mut apply = |buffer: &mut Buffer, sequence, batch: WriteBatch| {
         rewritten.extend(batch.ops.iter().filter_map(replaced_partition_record));
-        buffer.apply(frame.sequence, batch);
-        Ok(())
+        buffer.apply(sequence, batch);
     };
+    let invalid =
+        |_| gramme_log::OpenError::corrupt(&path, "a batch is malformed or refers to a missing row");
     let Manifest { store_id, replay_from, sequence, .. } = *manifest;
-    let writer =
-        match (log::recover(&path, store_id, replay_from, sequence, |frame| apply(buffer, &frame)), marker) {
-            // A directory that is missing as a whole may be on a disk that is not mounted.
-            (Err(error @ gramme_log::OpenError::Corrupt { .. }), Some(marker)) if path.is_dir() => {
-                tracing::error!(%error, "the commit log is corrupt; replaying its intact batches");
-                // A later batch can record that a partition has the versions of a lost one.
-                marker.lose_everything();
-                let prepared = directory
-                    .quarantine([path.clone()])
-                    .and_then(|()| directory.write_corruption_marker(marker));
-                prepared.map_err(OpenError::io(directory.path()))?;
-                log::salvage(&path, store_id, replay_from, buffer.sequence, |frame| {
-                    // A batch that refers to a lost row is lost too.
-                    let _ = apply(buffer, &frame);
-                    buffer.sequence = frame.sequence;
-                })?
-            }
-            (recovered_log, _) => recovered_log?.writer,
-        };
+    let recovered = log::recover(&path, store_id, replay_from, sequence, |frame| {
+        let batch = WriteBatch::decode(&frame.batch, buffer).map_err(invalid)?;
+        apply(buffer, frame.sequence, batch);
+        Ok(())
+    });
+    let writer = match (recovered, marker) {
+        // A directory that is missing as a whole may have been moved by mistake.
+        (Err(error @ gramme_log::OpenError::Corrupt { .. }), Some(marker)) if path.is_dir() => {
+            tracing::error!(%error, "the commit log is corrupt; replaying its intact batches");
+            // A later batch can record that a partition has the versions of a lost one.
+            marker.lose_everything();
+            let prepared =
+                directory.quarantine([path.clone()]).and_then(|()| directory.write_corruption_marker(marker));
+            prepared.map_err(OpenError::io(directory.path()))?;
+            log::salvage(&path, store_id, replay_from, buffer.sequence, |frame| {
+                if let Ok(batch) = WriteBatch::salvage(&frame.batch, buffer) {
+                    apply(buffer, frame.sequence, batch);
+                }
+                buffer.sequence = frame.sequence;
+            })?
+        }
+        (recovered_log, _) => recovered_log?.writer,
+    };
     Ok((writer, rewritten))
 }
 

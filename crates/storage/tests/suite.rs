@@ -278,6 +278,22 @@ fn open_reports_missing_files() {
 }
 
 #[test]
+fn store_must_be_on_one_file_system() {
+    let mut fixture = TestStore::new(EngineKind::Fjall);
+    fixture.put("key", 10, true);
+    fixture.close();
+    for part in ["log", "engine"].map(|part| fixture.path().join(part)) {
+        let elsewhere = fixture.path().join("elsewhere");
+        fs::rename(&part, &elsewhere).expect("a part to move");
+        std::os::unix::fs::symlink(&elsewhere, &part).expect("a link");
+        assert!(matches!(fixture.try_open(), Err(OpenError::Split(path)) if path == part));
+        fs::remove_file(&part).and_then(|()| fs::rename(&elsewhere, &part)).expect("a part to move back");
+    }
+    fixture.reopen();
+    fixture.check();
+}
+
+#[test]
 fn torn_tail_is_truncated_and_mid_log_corruption_is_detected() {
     for_each_engine(|engine| {
         let mut fixture = TestStore::new(engine);

@@ -115,6 +115,34 @@ fn single_node_discards_an_unreadable_block_only_on_command() -> anyhow::Result<
     Ok(())
 }
 
+/// On a copy-on-write file system, overwrites need space too.
+#[test]
+fn node_starts_and_serves_reads_although_every_write_lacks_space() -> anyhow::Result<()> {
+    supervise!();
+    let (shim, mut cluster) = (Shim::build()?, filled_cluster(1)?);
+    cluster.kill(0)?;
+    shim.break_disk("full")?;
+    shim.restart(&mut cluster, 0, &[])?;
+    wait_for("the node serves reads", || stored_keys(&cluster, 0).is_ok_and(|keys| keys == KEYS))?;
+    shim.repair_disk();
+    cluster.wait_until_ready()
+}
+
+#[test]
+fn sled_is_not_opened_while_a_block_is_unreadable() -> anyhow::Result<()> {
+    supervise!();
+    let (shim, mut cluster) = (Shim::build()?, fill(TestCluster::builder(1).engine("sled").start()?, 1)?);
+    cluster.stop(0, Signal::TERM)?;
+    let file = cluster.node_dir(0).join("data/engine/db");
+    break_block(&shim, &file, fs::metadata(&file)?.len() - 4_096)?;
+    shim.restart(&mut cluster, 0, &[])?;
+    wait_for_log(&cluster, 0, WAITING)?;
+    shim.repair_disk();
+    cluster.wait_until_ready()?;
+    ensure!(stored_keys(&cluster, 0)? == KEYS && !quarantine(&cluster, 0).exists());
+    Ok(())
+}
+
 #[test]
 fn single_node_keeps_its_users_and_other_writes_if_a_log_frame_is_corrupt() -> anyhow::Result<()> {
     supervise!();
@@ -154,7 +182,10 @@ fn value() -> String {
 }
 
 fn filled_cluster(nodes: usize) -> anyhow::Result<TestCluster> {
-    let cluster = TestCluster::start(nodes)?;
+    fill(TestCluster::start(nodes)?, nodes)
+}
+
+fn fill(cluster: TestCluster, nodes: usize) -> anyhow::Result<TestCluster> {
     let mut client = RawClient::connect(cluster.redis(0))?;
     (0..KEYS).try_for_each(|key| client.expect(&format!("SET key-{key} {}", value()), "+OK|"))?;
     (0..nodes).try_for_each(|at| wait_for_all_keys(&cluster, at))?;
