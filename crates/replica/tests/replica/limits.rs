@@ -179,7 +179,7 @@ fn recovery_may_use_its_share_of_each_shortage_of_space() {
     };
     assert!(is_stored(2, &[DiskPressure::Low]));
     assert!(!is_stored(3, &[DiskPressure::Critical]));
-    assert!(is_stored(4, &[DiskPressure::Normal, DiskPressure::Low]));
+    assert!(is_stored(4, &[DiskPressure::Normal, DiskPressure::Critical]));
 }
 
 #[test]
