@@ -56,6 +56,7 @@ impl SledEngine {
             .cache_capacity(cache_bytes)
             .segment_size(SEGMENT_BYTES)
             .flush_every_ms(None);
+        remove_unfinished_snapshots(directory).map_err(|error| EngineError::io("sled", "open", &error))?;
         let db = catch_panic("open", || config.open())?;
         Ok(Self { db, directory: directory.to_owned(), _lock: LockFile(directory.join("db")) })
     }
@@ -151,6 +152,18 @@ fn sync_pass(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
+/// Deletes the snapshots that sled has failed to write. It would read them, and then report corruption.
+fn remove_unfinished_snapshots(directory: &Path) -> io::Result<()> {
+    fs::create_dir_all(directory)?;
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "generating") {
+            fs::remove_file(path)?;
+        }
+    }
+    Ok(())
+}
+
 /// Reads every file below `path`. sled takes a read error for the end of its log, and then overwrites the rest.
 pub(super) fn check_readable(path: &Path) -> io::Result<()> {
     if fs::metadata(path)?.is_dir() {
@@ -174,6 +187,14 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use super::*;
+
+    #[test]
+    fn unfinished_snapshot_is_not_corruption() {
+        let directory = tempfile::tempdir().expect("a directory");
+        drop(SledEngine::open(directory.path(), 1 << 20).expect("an engine"));
+        fs::write(directory.path().join("snap.00000000000FFFFF.generating"), "part").expect("a file");
+        SledEngine::open(directory.path(), 1 << 20).expect("an engine");
+    }
 
     /// A dropped engine can be reopened immediately, even if CPU contention often preempts sled's threads.
     #[test]

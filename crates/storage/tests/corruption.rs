@@ -343,9 +343,9 @@ fn damage_to_a_file_without_rows_loses_nothing() {
         copy_dir(&original, &fixture.path());
         // A log that is missing may have had later frames.
         if is_log(file) {
-            damages[0](file)
+            damages[0](file);
         } else {
-            damage(file)
+            damage(file);
         }
         let opened = fixture.reopen_unchecked();
         assert!(!opened.lost_metadata && opened.corrupt_partitions.is_empty(), "{}", file.display());
