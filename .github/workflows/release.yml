@@ -46,6 +46,10 @@ jobs:
           - { name: macos, runner: macos-15, target: aarch64-apple-darwin }
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
+    # The test jobs run third-party software, which could replace an artifact under the same name, but not under its ID.
+    outputs:
+      linux: ${{ matrix.name == 'linux' && steps.upload.outputs.artifact-id || '' }}
+      macos: ${{ matrix.name == 'macos' && steps.upload.outputs.artifact-id || '' }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with: { persist-credentials: false }
@@ -58,6 +62,7 @@ jobs:
           MAINTAINER: ${{ vars.MAINTAINER }}
           TARGET: ${{ matrix.target }}
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
+        id: upload
         with:
           name: ${{ matrix.name }}
           path: target/release-artifacts
@@ -78,7 +83,7 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with: { persist-credentials: false }
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
-        with: { name: linux, path: target/release-artifacts }
+        with: { artifact-ids: "${{ needs.build.outputs.linux }}", path: target/release-artifacts }
       - run: .github/scripts/install-rust
       - run: .github/scripts/prepare-ubuntu lintian redis-tools
       - run: cargo xtask release --test --target "$TARGET"
@@ -96,7 +101,7 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with: { persist-credentials: false }
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
-        with: { name: macos, path: target/release-artifacts }
+        with: { artifact-ids: "${{ needs.build.outputs.macos }}", path: target/release-artifacts }
       - run: .github/scripts/install-rust
       - run: brew install redis
       - run: cargo xtask release --test --target aarch64-apple-darwin
@@ -111,14 +116,14 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with: { persist-credentials: false, fetch-depth: 0 }
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
-        with: { name: linux, path: target/release-artifacts }
+        with: { artifact-ids: "${{ needs.build.outputs.linux }}", path: target/release-artifacts }
       - run: .github/scripts/install-rust
       - run: .github/scripts/test-upgrade
         env:
           GH_TOKEN: ${{ github.token }}
 
   draft:
-    needs: [ci, crates, test-linux, test-macos, test-upgrade]
+    needs: [build, ci, crates, test-linux, test-macos, test-upgrade]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
@@ -128,10 +133,15 @@ jobs:
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with: { persist-credentials: false }
+      # Without an ID, a download would take all artifacts.
+      - run: test -n "$LINUX" && test -n "$MACOS"
+        env:
+          LINUX: ${{ needs.build.outputs.linux }}
+          MACOS: ${{ needs.build.outputs.macos }}
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
-        with: { name: linux, path: target/release-artifacts }
+        with: { artifact-ids: "${{ needs.build.outputs.linux }}", path: target/release-artifacts }
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
-        with: { name: macos, path: target/macos }
+        with: { artifact-ids: "${{ needs.build.outputs.macos }}", path: target/macos }
       - run: .github/scripts/collect-artifacts target/macos
       - uses: actions/attest@1e69f48acb82d1966a394da916b4c1698aa569d6 # v4.2.2
         with:
