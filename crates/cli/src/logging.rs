@@ -6,6 +6,9 @@
 //!
 //! A flood of rejected requests or a flapping peer could fill the disk and hide other messages. Only the
 //! first warnings from each call site per period are written, and the rest are counted.
+//!
+//! The audit log must be complete, so no filter applies to it, and the end of the queue is reserved for it. Only its
+//! denials are rate-limited, because anyone can cause them.
 
 use std::collections::HashMap;
 use std::fmt::Debug;
@@ -21,18 +24,21 @@ use gramme_admin::sanitize::sanitize;
 use gramme_config::config::{AUDIT_TARGET, LogFormat};
 use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};
-use tracing::{Event, Level, Subscriber};
+use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{fmt, registry};
 
 const QUEUE_CAPACITY: usize = 4_096;
+/// The number of queued lines at which even the changes in the audit log are dropped.
+const AUDIT_QUEUE_CAPACITY: usize = 4 * QUEUE_CAPACITY;
 /// The maximum time to wait for queued log lines when the process exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of warnings written per call site and `RATE_LIMIT_PERIOD`.
 const MAX_LINES_PER_CALLSITE: u64 = 20;
-/// The maximum number of audit log lines written per call site and rate limit period. It is higher so that
+/// The maximum number of denials written per call site and rate limit period. It is higher so that
 /// harmless ones cannot hide an attack.
 const MAX_AUDIT_LINES_PER_CALLSITE: u64 = 1_000;
 const RATE_LIMIT_PERIOD: Duration = Duration::from_secs(60);
@@ -42,12 +48,11 @@ static QUEUE: OnceLock<Queue> = OnceLock::new();
 /// Starts non-blocking, rate-limited logging to standard error, as text or JSON. `directives` filter the log,
 /// for example `info` or `warn,gramme_storage=debug`.
 pub fn start(format: LogFormat, directives: &str) -> anyhow::Result<()> {
-    let filter: Targets = directives.parse()?;
+    let filter = directives.parse::<Targets>()?.with_target(AUDIT_TARGET, Level::INFO);
     // Duplicate the descriptor, because a thread blocked on `io::stderr()` would hold its lock.
     let out = File::from(io::stderr().as_fd().try_clone_to_owned()?);
     let queue = Queue::start(out)?;
-    let to = queue.clone();
-    let layer = fmt::layer().with_writer(move || to.clone()).log_internal_errors(false);
+    let layer = fmt::layer().with_writer(queue.clone()).log_internal_errors(false);
     let lines = registry().with(filter).with(RateLimiter::default());
     match format {
         LogFormat::Json => lines.with(layer.json().flatten_event(true)).try_init()?,
@@ -85,12 +90,27 @@ struct Queue {
     /// The number of queued log lines that have not been written yet.
     pending: Arc<AtomicU64>,
     dropped: Arc<AtomicU64>,
+    /// The number of pending lines at which this writer drops its lines.
+    capacity: usize,
+}
+
+impl MakeWriter<'_> for Queue {
+    type Writer = Self;
+
+    fn make_writer(&self) -> Self {
+        self.clone()
+    }
+
+    fn make_writer_for(&self, metadata: &Metadata<'_>) -> Self {
+        let is_change = metadata.target() == AUDIT_TARGET && *metadata.level() == Level::INFO;
+        Self { capacity: if is_change { AUDIT_QUEUE_CAPACITY } else { self.capacity }, ..self.clone() }
+    }
 }
 
 impl Queue {
     fn start(out: File) -> io::Result<Self> {
-        let (lines, queue) = sync_channel(QUEUE_CAPACITY);
-        let this = Self { lines, pending: Arc::default(), dropped: Arc::default() };
+        let (lines, queue) = sync_channel(AUDIT_QUEUE_CAPACITY);
+        let this = Self { lines, pending: Arc::default(), dropped: Arc::default(), capacity: QUEUE_CAPACITY };
         let (pending, dropped) = (Arc::clone(&this.pending), Arc::clone(&this.dropped));
         std::thread::Builder::new()
             .name("log".to_owned())
@@ -102,8 +122,8 @@ impl Queue {
 impl Write for Queue {
     /// Queues one log line to be written. The formatter passes a complete line in each call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.pending.fetch_add(1, Ordering::AcqRel);
-        if self.lines.try_send(line.to_vec()).is_err() {
+        let is_full = self.pending.fetch_add(1, Ordering::AcqRel) >= self.capacity as u64;
+        if is_full || self.lines.try_send(line.to_vec()).is_err() {
             self.pending.fetch_sub(1, Ordering::AcqRel);
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
@@ -122,12 +142,12 @@ fn write_all(mut out: File, queue: &Receiver<Vec<u8>>, pending: &AtomicU64, drop
         pending.fetch_sub(1, Ordering::AcqRel);
         let lines = dropped.swap(0, Ordering::Relaxed);
         if lines > 0 {
-            tracing::warn!(lines, "dropped log lines because the log reader was too slow");
+            tracing::warn!(target: AUDIT_TARGET, lines, "dropped log lines because the log reader was too slow");
         }
     }
 }
 
-/// A tracing layer that rate-limits warnings, errors and audit events per call site.
+/// A tracing layer that rate-limits warnings and errors per call site.
 #[derive(Debug, Default)]
 struct RateLimiter(Mutex<HashMap<Identifier, CallsiteState>>);
 
@@ -141,7 +161,7 @@ impl<S: Subscriber> Layer<S> for RateLimiter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let metadata = event.metadata();
         let is_audit = metadata.target() == AUDIT_TARGET;
-        if *metadata.level() > Level::WARN && !is_audit {
+        if *metadata.level() > Level::WARN {
             return true;
         }
         let limit = if is_audit { MAX_AUDIT_LINES_PER_CALLSITE } else { MAX_LINES_PER_CALLSITE };
@@ -159,7 +179,9 @@ impl<S: Subscriber> Layer<S> for RateLimiter {
             }
             before.saturating_sub(limit)
         };
-        if suppressed > 0 {
+        if suppressed > 0 && is_audit {
+            tracing::info!(target: AUDIT_TARGET, lines = suppressed, "audit: suppressed repeated denials");
+        } else if suppressed > 0 {
             let mut message = Message::default();
             event.record(&mut message);
             tracing::info!(lines = suppressed, example = message.0, "suppressed repeated log lines");
@@ -216,13 +238,13 @@ mod tests {
         let lines =
             registry().with(RateLimiter::default()).with(fmt::layer().with_writer(move || to.clone()));
         tracing::subscriber::with_default(lines, || {
-            for number in 0..100 {
+            for number in 0..2_000 {
                 tracing::warn!(number, "refused");
-                tracing::info!(number, "allowed");
+                tracing::info!(target: AUDIT_TARGET, number, "allowed");
             }
         });
         let written = String::from_utf8(written.lock().expect("no panic").clone()).expect("text");
         let count = |text: &str| written.lines().filter(|line| line.contains(text)).count() as u64;
-        assert_eq!((count("refused"), count("allowed")), (MAX_LINES_PER_CALLSITE, 100));
+        assert_eq!((count("refused"), count("allowed")), (MAX_LINES_PER_CALLSITE, 2_000));
     }
 }
