@@ -159,6 +159,11 @@ fn expiring_soon(status: &StatusResponse) -> Vec<HealthCheck> {
             )
         }));
     }
+    if status.shared_secret {
+        let message = "several users have the same secret, which is therefore rejected. Run `gramme user list` to find \
+             them, and rotate the secret of each.";
+        checks.push(HealthCheck::new(CheckCode::SharedSecret, message.to_owned()));
+    }
     let secret = status.secret_expires_in_s.filter(|remaining| *remaining < EXPIRY_WARNING_SECS);
     checks.extend(secret.map(|remaining| {
         HealthCheck::new(

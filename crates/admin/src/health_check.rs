@@ -101,6 +101,7 @@ check_codes! {
     CertificateExpiring => Warning,
     DiskFillingUp => Warning,
     SecretExpiring => Warning,
+    SharedSecret => Warning,
     GcFallingBehind => Warning,
     LargeCollection => Warning,
     LowReplicationFactor => Info,

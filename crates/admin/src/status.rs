@@ -64,6 +64,8 @@ pub struct StatusResponse {
     pub scrub: Option<ScrubStatus>,
     /// The time until the earliest expiry of any user's secret, in seconds.
     pub secret_expires_in_s: Option<u64>,
+    /// Whether several users have the same secret.
+    pub shared_secret: bool,
     pub large_groups: Vec<LargeGroup>,
     /// The largest collections that approach the size limit, largest first.
     pub large_collections: Vec<LargeCollection>,

@@ -21,6 +21,11 @@ pub struct UserInfo {
     pub buckets: Vec<String>,
     /// The Unix time in seconds at which the secret expires, or 0 if it never expires.
     pub expires_at: u64,
+    /// The Unix time in seconds until which the secret from before the last rotation is valid, if it still is.
+    pub old_secret_expires_at: Option<u64>,
+    /// Whether a secret of this user is rejected, because another user has it too.
+    #[serde(default)]
+    pub shared_secret: bool,
 }
 
 /// The body of `PUT /admin/users/{name}`, which adds or replaces a user.
@@ -40,6 +45,9 @@ pub struct PutUserRequest {
     /// The Unix time in seconds at which the secret expires, or 0 if it never expires.
     #[serde(default)]
     pub expires_at: u64,
+    /// The Unix time in seconds until which the user's existing secret stays valid too. By default, it is revoked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_old_until: Option<u64>,
 }
 
 /// Serializes a role as its name.

@@ -105,6 +105,12 @@ impl<H: Ord + Clone> FairPool<H> {
         self.total
     }
 
+    /// Returns the amount that all clients have reserved.
+    #[must_use]
+    pub fn used(&self) -> u64 {
+        self.usage().total
+    }
+
     /// Returns the amount that `client` has reserved.
     #[must_use]
     pub fn used_by(&self, client: &H) -> u64 {
@@ -149,6 +155,21 @@ impl<H: Ord + Clone> FairPool<H> {
         .await;
         permit.ticket = None;
         permit
+    }
+
+    /// Reserves between 1 and `max` for `client`, and waits only if not even 1 is available.
+    ///
+    /// It takes only a part of what is left, so a few of a client's tasks cannot make its other tasks wait.
+    pub async fn acquire_up_to(self: &Arc<Self>, client: H, max: u64) -> Permit<H> {
+        let amount = {
+            let usage = self.usage();
+            let free = self.total.saturating_sub(usage.total);
+            (free.saturating_sub(self.total / 4) / 4).max((free / 8).saturating_sub(usage.used_by(&client)))
+        };
+        match self.try_acquire(client.clone(), amount.min(max).max(1)) {
+            Some(permit) => permit,
+            None => self.acquire(client, 1).await,
+        }
     }
 
     fn usage(&self) -> MutexGuard<'_, Usage<H>> {
@@ -261,6 +282,18 @@ mod tests {
         assert!(used[&0] == 7_500 && used.len() == 12, "{used:?}");
         permits.clear();
         assert!(is_unused(&pool));
+    }
+
+    #[test]
+    fn a_few_tasks_leave_room_for_their_own_client_and_for_others() {
+        let pool = FairPool::new(1_000);
+        let acquire = |client| match poll(pin!(pool.acquire_up_to(client, 128))) {
+            Poll::Ready(permit) => Some(permit),
+            Poll::Pending => None,
+        };
+        let permits = Vec::from_iter(std::iter::from_fn(|| acquire(1)));
+        assert!(permits[0].amount() == 128 && permits.len() > 16, "{}", permits.len());
+        assert!(acquire(2).is_some_and(|permit| permit.amount() > 16));
     }
 
     #[test]

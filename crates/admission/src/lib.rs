@@ -2,9 +2,11 @@
 #![forbid(unsafe_code)]
 
 mod fair_pool;
+mod fair_queue;
 mod throttle;
 mod token_bucket;
 
 pub use fair_pool::{FairPool, Permit};
+pub use fair_queue::FairQueue;
 pub use throttle::{AdaptiveThrottle, ThrottleConfig};
 pub use token_bucket::TokenBucket;

@@ -28,5 +28,5 @@ pub use request::{
 pub use signing::SigningKeys;
 pub use stats::Stats;
 pub use strict_keys::{KeyPatterns, REDIS_DATABASES, STRICT_KEYS, StrictKeys};
-pub use user::{Role, User, Users, hash_secret};
+pub use user::{INTERNAL_BUCKET_PREFIX, Login, Role, Secret, User, Users, hash_secret};
 pub use version::NodeTooOld;

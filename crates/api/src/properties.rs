@@ -1,6 +1,7 @@
 //! Bucket properties, such as quorum sizes, durability, and whether siblings are kept.
 
 use std::str::FromStr;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_base::ClusterVersion;
@@ -9,7 +10,7 @@ use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
 
 use crate::strict_keys::{KeyPatterns, STRICT_KEYS};
-use crate::user::User;
+use crate::user::{Login, User};
 
 pub use gramme_object::DEFAULT_TYPE;
 
@@ -308,10 +309,17 @@ fn read<T: PropertyType>(value: &PropertyValue) -> Result<T, String> {
 pub enum PropertiesChange {
     /// Sets the given properties and leaves the remaining ones unchanged.
     Set(PropertiesPatch),
-    /// Removes all overrides so that the defaults apply again, or removes a user.
+    /// Removes all overrides so that the defaults apply again.
     Reset,
-    /// Adds a user, or replaces an existing account.
-    User(User),
+    /// Adds, replaces or removes a user.
+    User {
+        /// The new account, or `None` to remove it.
+        user: Option<User>,
+        /// The admin who requests the change, or `None` for the node's operator.
+        author: Option<Arc<Login>>,
+        /// The Unix time in seconds until which the existing secret stays valid too, or 0 to revoke it.
+        keep_old_until: u64,
+    },
 }
 
 impl PropertiesPatch {
@@ -372,6 +380,9 @@ pub enum PropertiesError {
     /// changed.
     #[error("other changes of properties are in progress on this node; try again")]
     Busy,
+    /// The admin who requested a change of a user has lost that role. Nothing was changed.
+    #[error("the secret of this request was revoked; nothing was changed")]
+    Revoked,
     /// The maximum number of buckets with property overrides has been reached. Nothing was changed.
     #[error(
         "the limit of {limit} buckets with their own properties is reached; set the properties on a \

@@ -6,31 +6,53 @@
 //! brute-forced.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use gramme_base::Codec;
 
-/// A user's access level. Each role includes the permissions of the preceding roles.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// The start of the names of the buckets that hold the nodes' own data. Only admins can access them directly.
+pub const INTERNAL_BUCKET_PREFIX: &str = "gramme:";
+
+/// A user's access level. See [`Role::includes`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// The user role that can read keys and the cluster status.
+    /// Can read metrics and the cluster status.
+    Monitor,
+    /// Can also read keys.
     Read,
-    /// The user role that can write keys, in addition to reading keys and the cluster status.
+    /// Can read and write keys.
     Write,
-    /// The user role that can change the cluster layout, bucket properties and users, as well as read and
-    /// write keys.
+    /// Can read keys and take backups, which include the hashes of all secrets.
+    Backup,
+    /// Can do everything, including changes of the cluster layout, bucket properties and users.
     Admin,
 }
 
-gramme_base::enums! { Role { Read = 1, Write = 2, Admin = 3 } }
+gramme_base::enums! { Role { Read = 1, Write = 2, Admin = 3, Monitor = 4, Backup = 5 } }
 
 impl Role {
+    /// All roles.
+    pub const ALL: [Self; 5] = [Self::Monitor, Self::Read, Self::Write, Self::Backup, Self::Admin];
+
     /// Returns the role's name as used in commands and JSON.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
+            Self::Monitor => "monitor",
             Self::Read => "read",
             Self::Write => "write",
+            Self::Backup => "backup",
             Self::Admin => "admin",
+        }
+    }
+
+    /// Returns `true` if this role has all permissions of `other`.
+    #[must_use]
+    pub fn includes(self, other: Self) -> bool {
+        match other {
+            Self::Monitor => true,
+            Self::Read => self != Self::Monitor,
+            Self::Write | Self::Backup | Self::Admin => self == other || self == Self::Admin,
         }
     }
 }
@@ -39,27 +61,53 @@ impl std::str::FromStr for Role {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        let mut roles = [Self::Read, Self::Write, Self::Admin].into_iter();
-        roles
-            .find(|role| role.name() == name)
-            .ok_or_else(|| format!("invalid role '{name}': expected read, write or admin"))
+        let role = Self::ALL.into_iter().find(|role| role.name() == name);
+        role.ok_or_else(|| format!("invalid role '{name}': expected monitor, read, write, backup or admin"))
     }
 }
 
-/// A user account with its role, bucket restrictions and secret hash.
+/// A user's secret, as the cluster stores it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Secret {
+    /// The BLAKE3 hash of the secret.
+    pub hash: [u8; 32],
+    /// The expiry as Unix time in seconds, or 0 if the secret never expires.
+    pub expires_at: u64,
+}
+
+impl Secret {
+    /// Returns `true` if the secret has expired at the Unix time `now`, in seconds.
+    #[must_use]
+    pub const fn is_expired(&self, now: u64) -> bool {
+        self.expires_at != 0 && self.expires_at <= now
+    }
+}
+
+/// A user account with its role, bucket restrictions and secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     pub role: Role,
     /// The buckets that the user may access in any bucket type, as names or as prefixes followed by `*`.
     /// Empty means all buckets.
     pub buckets: Vec<String>,
-    /// The BLAKE3 hash of the secret.
-    pub secret_hash: [u8; 32],
-    /// The expiry of the secret as Unix time in seconds, or 0 if the secret never expires.
-    pub expires_at: u64,
+    pub secret: Secret,
+    /// The secret from before the last rotation, if that has kept it valid for a while.
+    pub old_secret: Option<Secret>,
 }
 
-gramme_base::structs! { User { role: Role, buckets: Vec<String>, secret_hash: [u8; 32], expires_at: u64; } }
+gramme_base::structs! {
+    Secret { hash: [u8; 32], expires_at: u64 }
+    User { role: Role, buckets: Vec<String>, secret: Secret, old_secret: Option<Secret>; }
+}
+
+/// The account as which a client has authenticated, in its state at that time.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Login {
+    pub name: Arc<str>,
+    /// The secret that the client has used.
+    pub secret: Secret,
+    pub user: User,
+}
 
 /// The user accounts of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -76,9 +124,44 @@ const MAX_BUCKET_PATTERNS: usize = 64;
 const MAX_ENCODED_BYTES: usize = 4_096;
 
 impl User {
-    /// Returns `true` if the user may access `bucket`. `None` checks for access to all buckets.
+    /// Returns the current secret, followed by the old one if there is one.
+    pub fn secrets(&self) -> impl Iterator<Item = Secret> {
+        std::iter::once(self.secret).chain(self.old_secret)
+    }
+
+    /// Returns this account as the successor of `before`, whose secret stays valid at most until the Unix time `until`.
+    #[must_use]
+    pub fn keeping_secret_of(self, before: &Self, until: u64) -> Self {
+        // The request may have been repeated.
+        let old = before.secrets().find(|old| old.hash != self.secret.hash);
+        let shorten =
+            |old: Secret| if old.is_expired(until) { old } else { Secret { expires_at: until, ..old } };
+        Self { old_secret: old.filter(|_| until > 0).map(shorten), ..self }
+    }
+
+    /// Returns `true` if the user has all permissions of `other`.
+    #[must_use]
+    pub fn includes(&self, other: &Self) -> bool {
+        let includes_pattern = |other: &String| match other.strip_suffix('*') {
+            Some(prefix) => self
+                .buckets
+                .iter()
+                .any(|own| own.strip_suffix('*').is_some_and(|own| prefix.starts_with(own))),
+            None => self.can_access(Some(other.as_bytes())),
+        };
+        self.role.includes(other.role)
+            && (self.buckets.is_empty()
+                || !other.buckets.is_empty() && other.buckets.iter().all(includes_pattern))
+    }
+
+    /// Returns `true` if the user may access `bucket`. `None` checks for access to all buckets of applications.
     #[must_use]
     pub fn can_access(&self, bucket: Option<&[u8]>) -> bool {
+        if self.role == Role::Monitor
+            || bucket.is_some_and(|name| name.starts_with(INTERNAL_BUCKET_PREFIX.as_bytes()))
+        {
+            return self.role == Role::Admin;
+        }
         let matches_bucket = |pattern: &String| match (pattern.strip_suffix('*'), bucket) {
             (Some(prefix), Some(bucket)) => bucket.starts_with(prefix.as_bytes()),
             (None, Some(bucket)) => pattern.as_bytes() == bucket,
@@ -90,11 +173,11 @@ impl User {
     /// Checks that the account's bucket restrictions are valid.
     ///
     /// # Errors
-    /// Returns a human-readable message if an admin has bucket restrictions, or if the account exceeds its
+    /// Returns a human-readable message if the role does not allow bucket restrictions, or if the account exceeds its
     /// size limits.
     pub fn validate(&self) -> Result<(), String> {
-        if self.role == Role::Admin && !self.buckets.is_empty() {
-            return Err("an admin can change all buckets and cannot be restricted to some of them".to_owned());
+        if !matches!(self.role, Role::Read | Role::Write) && !self.buckets.is_empty() {
+            return Err(format!("the role {} cannot be restricted to buckets", self.role.name()));
         }
         if self.buckets.len() > MAX_BUCKET_PATTERNS || self.to_bytes().len() > MAX_ENCODED_BYTES {
             return Err(format!(
@@ -116,14 +199,54 @@ pub fn hash_secret(secret: &str) -> [u8; 32] {
 mod tests {
     use super::*;
 
+    fn user(buckets: &[&str]) -> User {
+        let buckets = buckets.iter().map(|&bucket| bucket.to_owned()).collect();
+        User { role: Role::Write, buckets, secret: Secret { hash: [0; 32], expires_at: 0 }, old_secret: None }
+    }
+
+    #[test]
+    fn only_admins_can_access_internal_buckets() {
+        let can_access = |user: User| user.can_access(Some(b"gramme:scripts"));
+        assert!(![user(&[]), user(&["*"]), user(&["gramme:scripts"])].into_iter().any(can_access));
+        assert!(can_access(User { role: Role::Admin, ..user(&[]) }));
+    }
+
+    #[test]
+    fn user_includes_only_narrower_permissions() {
+        let narrowing = [
+            user(&[]),
+            user(&["a*"]),
+            user(&["ab*", "a"]),
+            user(&["ab"]),
+            User { role: Role::Read, ..user(&["ab"]) },
+        ];
+        for (at, user) in narrowing.iter().enumerate() {
+            assert!(
+                narrowing
+                    .iter()
+                    .enumerate()
+                    .all(|(other_at, other)| user.includes(other) == (at <= other_at)),
+                "{user:?}"
+            );
+        }
+        assert!(!Role::Backup.includes(Role::Write) && !Role::Write.includes(Role::Backup));
+    }
+
+    #[test]
+    fn rotation_never_extends_the_old_secret() {
+        let with = |byte, expires_at| User { secret: Secret { hash: [byte; 32], expires_at }, ..user(&[]) };
+        let old = |before: &User, until| {
+            with(2, 0).keeping_secret_of(before, until).old_secret.map(|old| old.expires_at)
+        };
+        assert_eq!(
+            [old(&with(1, 0), 50), old(&with(1, 20), 50), old(&with(1, 0), 0)],
+            [Some(50), Some(20), None]
+        );
+        assert_eq!(old(&with(2, 0).keeping_secret_of(&with(1, 0), 50), 60), Some(50));
+    }
+
     #[test]
     fn bucket_patterns_match_exactly_or_by_prefix() {
-        let user = |buckets: &[&str]| User {
-            role: Role::Write,
-            buckets: buckets.iter().map(|&bucket| bucket.to_owned()).collect(),
-            secret_hash: [0; 32],
-            expires_at: 0,
-        };
         let restricted = user(&["carts", "session*"]);
         let can_access = |bucket: &str| restricted.can_access(Some(bucket.as_bytes()));
         assert!(can_access("carts") && can_access("session") && can_access("sessions-eu"));

@@ -112,7 +112,7 @@ pub(crate) enum Command {
     /// Back up a running cluster to a directory
     ///
     /// The backup contains every write acknowledged before it started, the bucket properties and the users. It
-    /// needs the admin role, and is not encrypted. A later backup to the same directory copies only the changes.
+    /// needs the role backup or admin, and is not encrypted. A later backup to the same directory copies only the changes.
     /// Exits with 5 if the backup finished but some nodes did not respond.
     Backup(BackupArgs),
     /// Restore a backup into a running cluster of any size
@@ -247,7 +247,7 @@ pub(crate) enum UserCommand {
         /// The user's name
         name: String,
         /// The user's role
-        #[arg(long, value_parser = ["read", "write", "admin"], required = true)]
+        #[arg(long, value_parser = gramme_api::Role::ALL.map(gramme_api::Role::name), required = true)]
         role: Option<String>,
         /// A bucket, or a prefix such as 'session*', to restrict the user to. Can be repeated (default: all
         /// buckets)
@@ -256,13 +256,18 @@ pub(crate) enum UserCommand {
         /// The lifetime of the secret, such as 90d (default: never expires)
         #[arg(long, value_parser = parse_duration)]
         ttl: Option<Duration>,
+        /// A file that contains the secret, or - for standard input (default: generate and print a secret). The
+        /// secret must be random, and have 32 to 256 printable ASCII characters
+        #[arg(long, value_name = "FILE")]
+        secret_file: Option<PathBuf>,
     },
-    /// Replace the secret of the user NAME and print the new one. The old secret is rejected from then on
+    /// Replace the secret of the user NAME and print the new one. Without --keep-old, the old secret is rejected from
+    /// then on, and its connections are closed
     RotateSecret {
         /// The user's name
         name: String,
         /// The user's new role (default: unchanged)
-        #[arg(long, value_parser = ["read", "write", "admin"])]
+        #[arg(long, value_parser = gramme_api::Role::ALL.map(gramme_api::Role::name))]
         role: Option<String>,
         /// A bucket, or a prefix such as 'session*', to restrict the user to. Can be repeated (default:
         /// unchanged)
@@ -271,10 +276,17 @@ pub(crate) enum UserCommand {
         /// The lifetime of the new secret, such as 90d (default: it expires when the old secret would have)
         #[arg(long, value_parser = parse_duration)]
         ttl: Option<Duration>,
+        /// A file that contains the secret, or - for standard input (default: generate and print a secret). The
+        /// secret must be random, and have 32 to 256 printable ASCII characters
+        #[arg(long, value_name = "FILE")]
+        secret_file: Option<PathBuf>,
+        /// The time for which the old secret stays valid too, such as 1h
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        keep_old: Option<Duration>,
     },
     /// List all users with their roles, buckets and expiry times
     List,
-    /// Remove the user NAME. The user's secret is rejected from then on
+    /// Remove the user NAME. The user's secrets are rejected from then on, and their connections are closed
     Remove {
         /// The user's name
         name: String,

@@ -96,7 +96,7 @@ impl MetadataRecord {
         if let Content::Properties(patch) = &self.content { Some(patch) } else { None }
     }
 
-    fn user(&self) -> Option<&User> {
+    pub(crate) fn user(&self) -> Option<&User> {
         if let Content::User(user) = &self.content { user.as_ref() } else { None }
     }
 
@@ -305,11 +305,14 @@ impl Buckets {
         let is_user = scope.bucket_type == USERS;
         let set = newest.and_then(MetadataRecord::patch).cloned().unwrap_or_default();
         let content = match change {
-            PropertiesChange::User(user) if is_user => {
+            PropertiesChange::User { user: Some(user), keep_old_until, .. } if is_user => {
                 user.validate().map_err(PropertiesError::Invalid)?;
-                Content::User(Some(user.clone()))
+                Content::User(Some(match newest.and_then(MetadataRecord::user) {
+                    Some(before) => user.clone().keeping_secret_of(before, *keep_old_until),
+                    None => user.clone(),
+                }))
             }
-            PropertiesChange::Reset if is_user => Content::User(None),
+            PropertiesChange::User { user: None, .. } if is_user => Content::User(None),
             PropertiesChange::Set(patch) if self.types.contains_key(&scope.bucket_type) => {
                 patch.validate(replicas)?;
                 if scope.bucket_type == REDIS_TYPE && patch.allow_mult == Some(true) {
@@ -339,8 +342,24 @@ impl Buckets {
             }
             _ => return Err(PropertiesError::UnknownType(scope.bucket_type.clone())),
         };
-        let version = newest.map_or(1, |record| record.version + 1);
+        let version = newest.map_or(1, |record| record.version.saturating_add(version_step(scope, change)));
         Ok(MetadataRecord { scope: scope.clone(), version, tiebreaker, content })
+    }
+}
+
+/// Returns the amount by which a change raises its record's version.
+///
+/// Whoever has stolen an admin's secret can rewrite that account continuously. A revocation by another admin must
+/// nevertheless win against all concurrent changes, and one by the operator against those of all admins.
+pub(crate) fn version_step(scope: &Scope, change: &PropertiesChange) -> u64 {
+    match change {
+        PropertiesChange::User { author: None, .. } => 1 << 32,
+        PropertiesChange::User { author: Some(author), .. }
+            if scope.bucket.as_deref() != Some(author.name.as_bytes()) =>
+        {
+            1 << 16
+        }
+        PropertiesChange::User { .. } | PropertiesChange::Set(_) | PropertiesChange::Reset => 1,
     }
 }
 
@@ -401,8 +420,17 @@ mod tests {
         let mut buckets = Buckets::initial();
         let user_scope =
             |name: &str| Scope { bucket_type: USERS.to_owned(), bucket: Some(name.to_owned().into()) };
-        let user = |role| User { role, buckets: vec!["b*".to_owned()], secret_hash: [7; 32], expires_at: 0 };
-        change(&mut buckets, &user_scope("web"), &PropertiesChange::User(user(Role::Write)));
+        let user = |role| User {
+            role,
+            buckets: vec!["b*".to_owned()],
+            secret: gramme_api::Secret { hash: [7; 32], expires_at: 0 },
+            old_secret: None,
+        };
+        change(
+            &mut buckets,
+            &user_scope("web"),
+            &PropertiesChange::User { user: Some(user(Role::Write)), author: None, keep_old_until: 0 },
+        );
         assert_eq!(buckets.users(), None, "the user list is incomplete without the marker");
         buckets.apply(Buckets::users_marker());
         assert!(buckets.users().is_some_and(|users| users.users.contains_key("web") && users.auth_enabled));
@@ -413,7 +441,11 @@ mod tests {
             web,
             include_str!("../tests/golden/user-1.txt"),
         );
-        change(&mut buckets, &user_scope("web"), &PropertiesChange::Reset);
+        change(
+            &mut buckets,
+            &user_scope("web"),
+            &PropertiesChange::User { user: None, author: None, keep_old_until: 0 },
+        );
         let none = Users { users: BTreeMap::new(), auth_enabled: true };
         assert_eq!(buckets.users(), Some(none), "authentication stays enabled");
         assert!(buckets.all_overrides().is_empty(), "backups contain no users");

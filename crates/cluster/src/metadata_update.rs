@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use gramme_api::{PropertiesChange, PropertiesError, Response, Scope, StrictKeys, USERS};
+use gramme_api::{PropertiesChange, PropertiesError, Response, Role, Scope, StrictKeys, USERS};
 use gramme_base::{Codec, debug_panic};
 use gramme_ring::NodeId;
 use gramme_step::{ClientRequestId, DurabilityLevel, Instant, RequestId, StepContext, Timer, WriteWaiter};
@@ -16,7 +16,7 @@ use gramme_wire::PeerMessage;
 use gramme_wire::peer::{self, DiskPressure, Priority, PropertiesReply, PropertiesVersion};
 
 use crate::ClusterState;
-use crate::buckets::{Buckets, MetadataRecord, PROPERTIES};
+use crate::buckets::{Buckets, MetadataRecord, PROPERTIES, version_step};
 
 /// The maximum number of bucket property and user records in one message.
 const MAX_RECORDS_PER_MESSAGE: usize = 256;
@@ -35,6 +35,8 @@ const MAX_CUSTOM_BUCKETS: usize = 65_536;
 struct PendingUpdate {
     request_id: ClientRequestId,
     precedence: (u64, u64),
+    /// The [`version_step`] of the change. A change with a larger one does not wait for it.
+    step: u64,
     scope: Scope,
     /// The nodes that have not acknowledged this property change yet, including this node.
     missing: BTreeSet<NodeId>,
@@ -66,18 +68,8 @@ impl ClusterState {
         change: &PropertiesChange,
         timeout: u32,
     ) {
-        let changes = &self.updates.updates;
-        let is_busy =
-            changes.len() >= MAX_CONCURRENT_UPDATES || changes.values().any(|other| other.scope == scope);
-        // If this node may have lost its records, a change would be built without them and could overwrite
-        // them.
-        let is_recovering_alone = self.totals.recovering > 0 && self.map.members().len() == 1;
-        if is_busy
-            || cx.disk_pressure != DiskPressure::Normal
-            || self.totals.unverified > 0
-            || is_recovering_alone
-        {
-            return cx.reply(request_id, Response::SetProperties(Err(PropertiesError::Busy)));
+        if let Err(error) = self.check_may_change(cx, &scope, change) {
+            return cx.reply(request_id, Response::SetProperties(Err(error)));
         }
         if scope.bucket.is_some()
             && self.newest(&scope).is_none()
@@ -103,20 +95,54 @@ impl ClusterState {
             };
             return cx.reply(request_id, Response::SetProperties(Err(PropertiesError::Invalid(reason))));
         }
+        if let Some((&superseded, _)) = self.updates.updates.iter().find(|(_, other)| other.scope == scope) {
+            self.complete_update(cx, superseded, Err(PropertiesError::Conflict));
+        }
         // Nodes that have joined but own no partitions yet also serve clients.
         let mut missing: BTreeSet<NodeId> = self.map.members().iter().map(|member| member.id).collect();
         missing.extend(self.peers.connected());
         let others: Vec<NodeId> = missing.iter().copied().filter(|node| *node != cx.local_id()).collect();
         let (deadline, id) = (cx.deadline_after(timeout), cx.next_request_id());
+        let step = version_step(&scope, change);
         self.updates.updates.insert(
             id,
-            PendingUpdate { request_id, precedence: record.precedence(), scope, missing, deadline },
+            PendingUpdate { request_id, precedence: record.precedence(), step, scope, missing, deadline },
         );
         cx.timers.set(deadline, Timer::Properties(id));
         for node in others {
             send_records(cx, node, vec![PROPERTIES.encode(&record)]);
         }
         self.store_record(cx, record, None);
+    }
+
+    /// Checks that this node can start a change now, and that the author of a user's change is still an admin.
+    fn check_may_change(
+        &self,
+        cx: &StepContext,
+        scope: &Scope,
+        change: &PropertiesChange,
+    ) -> Result<(), PropertiesError> {
+        if let PropertiesChange::User { author: Some(author), .. } = change {
+            // The interface has authorized the request without the records that are not durable yet.
+            let own = Scope { bucket_type: USERS.to_owned(), bucket: Some(author.name.to_string().into()) };
+            let admin =
+                self.newest(&own).and_then(MetadataRecord::user).filter(|user| user.role == Role::Admin);
+            if !admin.is_some_and(|admin| admin.secrets().any(|secret| secret.hash == author.secret.hash)) {
+                return Err(PropertiesError::Revoked);
+            }
+        }
+        // A user must not be able to delay its revocation, with changes of its own or by filling the disk.
+        let (changes, step) = (&self.updates.updates, version_step(scope, change));
+        let is_busy = changes.values().filter(|other| other.step >= step).count() >= MAX_CONCURRENT_UPDATES
+            || changes.values().any(|other| other.scope == *scope && other.step >= step);
+        let has_space = cx.disk_pressure == DiskPressure::Normal || scope.bucket_type == USERS;
+        // If this node may have lost its records, a change would be built without them and could overwrite
+        // them.
+        let is_recovering_alone = self.totals.recovering > 0 && self.map.members().len() == 1;
+        match is_busy || !has_space || self.totals.unverified > 0 || is_recovering_alone {
+            true => Err(PropertiesError::Busy),
+            false => Ok(()),
+        }
     }
 
     /// Returns the newest bucket properties or user record for `scope`, even if it is not durable yet.

@@ -18,8 +18,6 @@ use crate::time::unix_time;
 
 /// The remaining lifetime at which a certificate is renewed: a third of a year.
 const RENEW_BEFORE_EXPIRY_SECS: u64 = 122 * 86_400;
-/// The interval at which a node checks its certificate files for changes.
-pub const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval at which a node checks whether its certificate is due for renewal.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(6 * 3_600);
 
@@ -126,7 +124,13 @@ pub fn own_hosts(config: &Config) -> Vec<String> {
 /// Replaces the node's certificate with a new one for the same private key.
 pub fn renew(config: &Config) -> anyhow::Result<()> {
     let key = read_file(&config.key_file)?;
-    let issued = load_ca(config)?.renew_node(&key, &own_hosts(config))?;
+    let issue = || anyhow::Ok(load_ca(config)?.renew_node(&key, &own_hosts(config))?);
+    let mut issued = issue()?;
+    // Nodes recognize a renewal by its later expiry, which has a resolution of one second.
+    if certificate_expiry(issued.certificate.as_bytes())? == not_after(config)? {
+        std::thread::sleep(Duration::from_secs(1));
+        issued = issue()?;
+    }
     // A certificate signed by a CA that is no longer trusted would isolate this node.
     Credentials::from_pem(
         read_file(&config.ca_file)?.as_bytes(),

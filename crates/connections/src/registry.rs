@@ -8,12 +8,15 @@
 //! A new connection is always accepted, so that health checks work and a rejected client receives an error.
 //! Unauthenticated connections can use the free part of the limit and a few spare slots. Beyond that they
 //! evict each other, and never an authenticated connection.
+//!
+//! A connection also records its client's credential, and is closed as soon as that is revoked.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use gramme_api::Login;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -168,6 +171,8 @@ impl Connections {
             is_subscribed: AtomicBool::new(false),
             slow_at_us: AtomicU64::new(0),
             evict: Notify::new(),
+            credentials: Mutex::default(),
+            revoke: Notify::new(),
         });
         activity.record_io(0);
         open.unauthenticated.insert(ClientId::Address(peer), Arc::clone(&activity));
@@ -210,6 +215,19 @@ impl Connections {
         true
     }
 
+    /// Closes the connections whose credential is not valid, and returns their credentials. Takes time linear in the
+    /// number of connections.
+    pub fn close_revoked(&self, is_valid: impl Fn(&Credential) -> bool) -> Vec<Credential> {
+        let open = self.lock();
+        let all =
+            [&open.authenticated, &open.unauthenticated].into_iter().flat_map(|set| set.by_client.values());
+        let revoke = |activity: &Arc<Activity>| {
+            let revoked = activity.credentials().iter().find(|credential| !is_valid(credential)).cloned();
+            revoked.inspect(|_| activity.revoke.notify_one())
+        };
+        all.flat_map(BTreeMap::values).filter_map(revoke).collect()
+    }
+
     /// Evicts a connection whose client is slow. Does nothing if it is already evicted or closed.
     pub(super) fn evict_slow(&self, activity: &Activity) {
         let mut open = self.lock();
@@ -231,6 +249,20 @@ impl Connections {
     }
 }
 
+/// The reason that a client was allowed to use the cluster.
+#[derive(Clone, Debug)]
+pub enum Credential {
+    /// The cluster had no users.
+    Anonymous,
+    Secret(Arc<Login>),
+}
+
+impl From<Option<Arc<Login>>> for Credential {
+    fn from(login: Option<Arc<Login>>) -> Self {
+        login.map_or(Self::Anonymous, Self::Secret)
+    }
+}
+
 /// The state of one client connection that determines whether it is evicted.
 #[derive(Debug)]
 pub struct Activity {
@@ -245,9 +277,53 @@ pub struct Activity {
     /// The time at which the credit of the current transfer runs out, in microseconds.
     slow_at_us: AtomicU64,
     evict: Notify,
+    /// The credentials of the requests in progress, or that of the last request.
+    credentials: Mutex<Vec<Credential>>,
+    revoke: Notify,
 }
 
 impl Activity {
+    /// Returns the credential that the client has used last.
+    pub fn credential(&self) -> Option<Credential> {
+        self.credentials().last().cloned()
+    }
+
+    /// Sets the only credential whose revocation closes the connection, and returns the last one.
+    pub fn replace_credential(&self, credential: Option<Credential>) -> Option<Credential> {
+        let mut credentials = self.credentials();
+        let last = credentials.pop();
+        credentials.clear();
+        credentials.extend(credential);
+        last
+    }
+
+    /// Adds a credential whose revocation closes the connection, while requests of earlier ones may still be running.
+    pub fn add_credential(&self, credential: Credential) {
+        self.credentials().push(credential);
+    }
+
+    /// Records that all requests of earlier credentials have finished.
+    pub fn keep_last_credential(&self) {
+        let mut credentials = self.credentials();
+        let earlier = credentials.len().saturating_sub(1);
+        credentials.drain(..earlier);
+    }
+
+    fn credentials(&self) -> MutexGuard<'_, Vec<Credential>> {
+        self.credentials.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs `serve`, which must be all work for the connection, until it ends or the credential is revoked.
+    ///
+    /// `serve` is not polled again after [`Connections::close_revoked`] has returned.
+    pub async fn until_revoked<T>(&self, serve: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = self.revoke.notified() => None,
+            output = serve => Some(output),
+        }
+    }
+
     /// Records that `bytes` were sent or received, which resets the connection's idle time.
     pub fn record_io(&self, bytes: usize) {
         let now = self.now_us();

@@ -5,8 +5,10 @@
 //! and read replies are therefore tracked until the response is sent. After that, a request waits at most two
 //! seconds for the remaining replicas.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use gramme_admission::{FairPool, Permit};
 
 /// The maximum size in bytes of a replica's reply that is accepted even if in-flight requests have reached
 /// their memory limit. Small replies carry a request's outcome.
@@ -19,13 +21,13 @@ const WATCH_BYTES: u64 = 1 << 10;
 #[derive(Clone, Debug, Default)]
 pub struct RequestMemory {
     requests: Arc<AtomicU64>,
-    watches: Arc<AtomicU64>,
+    watches: Arc<OnceLock<Arc<FairPool<u64>>>>,
 }
 
 impl RequestMemory {
     /// Returns `true` if no request or watch holds any memory.
     pub(crate) fn is_unused(&self) -> bool {
-        self.requests.load(Ordering::Relaxed) == 0 && self.watches.load(Ordering::Relaxed) == 0
+        self.requests.load(Ordering::Relaxed) == 0 && self.watches.get().is_none_or(|pool| pool.used() == 0)
     }
 
     /// Returns `true` if in-flight requests hold at least `max_bytes` of memory.
@@ -42,13 +44,13 @@ impl RequestMemory {
         permit
     }
 
-    /// Counts a watch that holds `bytes` until the returned permit is dropped. Returns `None` if the node's watches
-    /// would exceed `max_bytes`.
+    /// Counts a watch that holds `bytes` until the returned permit is dropped. Returns `None` if that would exceed
+    /// the client's share of `max_bytes`, which must be the same in all calls.
     #[must_use]
-    pub(crate) fn try_acquire_watch(&self, bytes: usize, max_bytes: u64) -> Option<MemoryPermit> {
-        let mut permit = MemoryPermit { total: Arc::clone(&self.watches), bytes: 0 };
-        permit.add(WATCH_BYTES.max(bytes as u64));
-        (self.watches.load(Ordering::Relaxed) <= max_bytes).then_some(permit)
+    pub(crate) fn try_acquire_watch(&self, client: u64, bytes: usize, max_bytes: u64) -> Option<Permit<u64>> {
+        self.watches
+            .get_or_init(|| FairPool::new(max_bytes))
+            .try_acquire(client, WATCH_BYTES.max(bytes as u64))
     }
 }
 
@@ -93,13 +95,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watches_have_their_own_limit() {
+    fn watches_have_their_own_limit_and_a_share_per_client() {
         let (memory, max_bytes) = (RequestMemory::default(), 100 * WATCH_BYTES);
-        let mut permits: Vec<_> = std::iter::from_fn(|| memory.try_acquire_watch(10, max_bytes)).collect();
-        assert_eq!(permits.len(), 100);
+        let mut permits: Vec<_> = std::iter::from_fn(|| memory.try_acquire_watch(1, 10, max_bytes)).collect();
+        assert_eq!(permits.len(), 75);
+        assert!(memory.try_acquire_watch(2, 10, max_bytes).is_some());
         assert!(!memory.is_full(1));
         permits.pop();
-        assert!(memory.try_acquire_watch(2_000, max_bytes).is_none());
-        assert!(memory.try_acquire_watch(10, max_bytes).is_some());
+        assert!(memory.try_acquire_watch(1, 2_000, max_bytes).is_none());
+        assert!(memory.try_acquire_watch(1, 10, max_bytes).is_some());
     }
 }

@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use gramme_admission::Permit;
 use gramme_api::{ClientGet, ClientWatch, MAX_WAIT_MS, Response};
 use gramme_base::{debug_panic, planted};
 use gramme_gossip::MemberState;
@@ -27,7 +28,6 @@ use gramme_wire::client::{self, RangeQuery};
 use gramme_wire::peer::WatchedHash;
 use gramme_wire::{ClientMessage, PeerMessage};
 
-use crate::memory::MemoryPermit;
 use crate::{Coordinator, failed_at, range};
 
 /// The minimum time between the starts of two reads of a group, in microseconds.
@@ -110,7 +110,7 @@ struct PendingWatch {
     has_read: bool,
     /// The time from which any result ends the watch.
     deadline: Instant,
-    _memory: MemoryPermit,
+    _memory: Permit<u64>,
 }
 
 impl PendingWatch {
@@ -330,7 +330,9 @@ impl Coordinator {
         mut request: ClientWatch,
     ) {
         let cx = &mut *local.cx;
-        let Some(memory) = self.memory.try_acquire_watch(held_bytes(&request), cx.limits.watch_bytes) else {
+        let Some(memory) =
+            self.memory.try_acquire_watch(request.client, held_bytes(&request), cx.limits.watch_bytes)
+        else {
             cx.stats.watches_rejected += 1;
             return cx.reply(watch_id, error_response(&request, GetError::Overloaded));
         };

@@ -3,6 +3,7 @@
 //! Each endpoint responds within `STATUS_TIMEOUT` (1.4 seconds), regardless of the state of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -14,12 +15,15 @@ use gramme_admin::status::{
     BackgroundRate, DiskPressure, ExchangeStatus, HintStatus, LargeCollection, LargeGroup, MemberStatus,
     NodeState, PendingRepair, ScrubStatus, StatusResponse, UnassignedNode,
 };
-use gramme_api::{ClientRequest, ClusterStatus, NodeStatus, RecoveringPartition, Response as NodeResponse};
+use gramme_api::{
+    ClientRequest, ClusterStatus, Login, NodeStatus, RecoveringPartition, Response as NodeResponse,
+};
 use gramme_config::time::unix_time;
+use gramme_connections::registry::Credential;
 use gramme_gossip::MemberState;
 use gramme_object::Key;
 use gramme_ring::NodeId;
-use gramme_runtime::driver::{ClientId, Handle};
+use gramme_runtime::driver::Handle;
 use gramme_runtime::metrics;
 use gramme_runtime::node_info::NodeInfo;
 use gramme_wire::peer;
@@ -195,6 +199,10 @@ fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse {
             elapsed_ms: scrub.elapsed_us / 1_000,
         }),
         secret_expires_in_s: handle.shared.users().and_then(|users| users.next_expiry_secs()),
+        shared_secret: handle
+            .shared
+            .users()
+            .is_some_and(|users| users.all().values().any(|user| users.has_shared_secret(user))),
         large_groups: large_groups(status, handle),
         large_collections: large_collections(status, handle),
         nodes,
@@ -330,10 +338,15 @@ fn index() -> Value {
 
 /// Returns `true` if the client, which is authenticated, may read `bucket` and therefore see the names of its keys.
 pub(crate) fn may_read(handle: &Handle, bucket: &[u8]) -> bool {
-    // A client without a user name is the node's operator, or there are no users.
-    let ClientId::User(name) = &handle.client_id else { return true };
-    let users = handle.shared.users().unwrap_or_default();
-    users.all().get(&**name).is_some_and(|user| user.can_access(Some(bucket)))
+    login(handle).is_none_or(|login| login.user.can_access(Some(bucket)))
+}
+
+/// Returns the user of an authenticated request, or `None` for the node's operator or if there are no users.
+pub(crate) fn login(handle: &Handle) -> Option<Arc<Login>> {
+    match handle.connection.as_ref()?.credential()? {
+        Credential::Secret(login) => Some(login),
+        Credential::Anonymous => None,
+    }
 }
 
 /// Formats a key as `BUCKET/KEY`, with escapes for bytes that are not printable ASCII.

@@ -4,10 +4,13 @@
 //! which Riak clients and browsers support. The user name in Basic authentication is ignored, because the
 //! secret alone identifies the user.
 
+use std::sync::{Arc, PoisonError};
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use gramme_api::{Role, hash_secret};
+use gramme_api::{Login, Role, hash_secret};
 use gramme_config::config::AUDIT_TARGET;
+use gramme_connections::registry::Credential;
 use gramme_runtime::access::{AUTH_FAILURE_DELAY, AuthError, Authorizer, Permission};
 use gramme_runtime::driver::ClientId;
 use hyper::http::request::Parts;
@@ -24,7 +27,11 @@ static PROXY_HEADERS: [HeaderName; 3] =
 /// The maximum number of bytes of a request path in the audit log.
 const MAX_LOGGED_PATH_BYTES: usize = 256;
 
-/// Authorizes a request, and records cluster changes and denied requests in the audit log.
+/// The name of the client that signs its requests with the node's key.
+const OPERATOR: &str = "the operator of this node";
+
+/// Authorizes a request, records its credential on the connection, and records changes of the cluster, backups
+/// and denied requests in the audit log.
 ///
 /// Returns the user's name if authentication is enabled.
 pub(crate) async fn check(
@@ -32,34 +39,44 @@ pub(crate) async fn check(
     parts: &Parts,
     resource: &Resource,
     is_local_admin: bool,
-) -> Result<Option<String>, HttpError> {
+) -> Result<Option<Arc<str>>, HttpError> {
     let permission = required_permission(resource, &parts.method);
+    if permission == Permission::Nothing {
+        return Ok(None);
+    }
     let allowed = match is_local_admin {
-        true => Ok(Some("the operator of this node".to_owned())),
+        true => Ok((Some(OPERATOR.into()), None)),
         // A local proxy may forward requests from untrusted clients, which could create the first user and
         // lock out all other clients.
         false if matches!(resource, Resource::User(_)) && has_no_users(context) => Err(AuthError::FirstUser),
-        false => authorize(context, &parts.headers, permission),
+        false => authorize(context, &parts.headers, permission).map(|login| {
+            (login.as_ref().map(|login| Arc::clone(&login.name)), Some(Credential::from(login)))
+        }),
     };
     let (method, path, peer) = (&parts.method, parts.uri.path(), context.peer);
-    match allowed {
-        Ok(user) => {
-            if permission != Permission::Nothing {
-                count_connection(context, user.as_deref())?;
-            }
-            if permission == Permission::Cluster(Role::Admin)
-                && !matches!(*method, Method::GET | Method::HEAD)
-            {
-                tracing::info!(target: AUDIT_TARGET, user = user.as_deref().unwrap_or("-"), %peer, %method, path = redact_path(path), "audit: change requested");
-            }
-            Ok(user)
-        }
+    let (user, credential) = match allowed {
+        Ok(allowed) => allowed,
         Err(auth_error) => {
             tracing::warn!(target: AUDIT_TARGET, %peer, %method, path = redact_path(path), "audit: denied: {auth_error}");
             tokio::time::sleep(AUTH_FAILURE_DELAY).await;
-            Err(auth_error.into())
+            return Err(auth_error.into());
+        }
+    };
+    if let Some(connection) = &context.handle.connection {
+        connection.replace_credential(credential);
+    }
+    count_connection(context, user.as_deref())?;
+    let name = user.as_deref().unwrap_or("-");
+    if permission == Permission::Cluster(Role::Admin) && !matches!(*method, Method::GET | Method::HEAD) {
+        tracing::info!(target: AUDIT_TARGET, user = name, %peer, %method, path = redact_path(path), "audit: change requested");
+    } else if permission == Permission::Cluster(Role::Backup) {
+        // A backup consists of thousands of requests.
+        let mut logged = context.backup_user.lock().unwrap_or_else(PoisonError::into_inner);
+        if logged.replace(name.to_owned()).as_deref() != Some(name) {
+            tracing::info!(target: AUDIT_TARGET, user = name, %peer, "audit: backup data requested on a connection");
         }
     }
+    Ok(user)
 }
 
 /// Counts the connection of an authorized request toward the connection limit. Returns a 503 error if the
@@ -85,27 +102,26 @@ pub(crate) fn has_no_users(context: &RequestContext) -> bool {
     context.handle.shared.users().is_some_and(|users| !users.requires_auth())
 }
 
-/// Checks that the request's credentials grant `permission`. Returns the user's name if authentication is
+/// Checks that the request's credentials grant `permission`. Returns the user if authentication is
 /// enabled.
 pub(crate) fn authorize(
     context: &RequestContext,
     headers: &HeaderMap,
     permission: Permission<'_>,
-) -> Result<Option<String>, AuthError> {
+) -> Result<Option<Arc<Login>>, AuthError> {
     let is_proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(name));
     let (digest, is_local) = (
         secret(headers).map(|secret| hash_secret(&secret)),
         context.is_local && !is_proxied || context.is_insecure,
     );
     match context.handle.shared.users() {
-        Some(users) => users.authorize(digest, permission, is_local).map(|user| user.map(str::to_owned)),
-        None if permission == Permission::Nothing => Ok(None),
+        Some(users) => users.authorize(digest, permission, is_local).map(Option::<&_>::cloned),
         None => Err(AuthError::UsersUnknown),
     }
 }
 
 /// Returns the cluster's user accounts, for `gramme user list`.
-pub(crate) fn users(context: &RequestContext) -> Result<std::sync::Arc<Authorizer>, HttpError> {
+pub(crate) fn users(context: &RequestContext) -> Result<Arc<Authorizer>, HttpError> {
     context.handle.shared.users().ok_or_else(|| AuthError::UsersUnknown.into())
 }
 
@@ -139,6 +155,12 @@ fn required_permission<'a>(resource: &'a Resource, method: &Method) -> Permissio
         Resource::Explain(name) => Permission::Bucket(Role::Read, Some(&name.bucket.bucket)),
         Resource::Properties(bucket) if is_read => Permission::Bucket(Role::Read, Some(&bucket.bucket)),
         Resource::Buckets(_) => Permission::Bucket(Role::Read, None),
+        Resource::Admin(Page::Metrics | Page::Stats | Page::Status) if is_read => {
+            Permission::Cluster(Role::Monitor)
+        }
+        Resource::Rows | Resource::Leaves | Resource::AllProperties | Resource::SavedUsers if is_read => {
+            Permission::Cluster(Role::Backup)
+        }
         Resource::Admin(_)
         | Resource::TypeProperties(_)
         | Resource::Ring
@@ -148,7 +170,6 @@ fn required_permission<'a>(resource: &'a Resource, method: &Method) -> Permissio
         {
             Permission::Cluster(Role::Read)
         }
-        // Backups read all buckets, and plans affect all buckets.
         _ => Permission::Cluster(Role::Admin),
     }
 }
@@ -202,17 +223,20 @@ mod tests {
         assert_eq!(required(Method::GET, "/buckets/b/keys/k"), required(Method::HEAD, "/buckets/b/props"));
         assert!(required(Method::POST, "/buckets/b/keys").starts_with("Bucket(Write, Some("));
         assert_eq!(required(Method::GET, "/buckets"), "Bucket(Read, None)");
-        for open in ["/metrics", "/stats", "/admin/status", "/admin/ring", "/admin/plan", "/admin/transfers"]
-        {
-            assert_eq!(required(Method::GET, open), "Cluster(Read)", "{open}");
+        for (role, targets) in [
+            ("Cluster(Monitor)", "/metrics /stats /admin/status"),
+            ("Cluster(Read)", "/ /admin/ring /admin/plan /admin/transfers"),
+            (
+                "Cluster(Backup)",
+                "/admin/backup/objects /admin/backup/digests /admin/backup/properties /admin/backup/users",
+            ),
+        ] {
+            targets.split(' ').for_each(|target| assert_eq!(required(Method::GET, target), role, "{target}"));
         }
         for (method, target) in [
             (Method::PUT, "/buckets/b/props"),
             (Method::PUT, "/types/default/props"),
-            (Method::GET, "/admin/backup/objects"),
-            (Method::GET, "/admin/backup/digests"),
-            (Method::GET, "/admin/backup/properties"),
-            (Method::GET, "/admin/backup/users"),
+            (Method::POST, "/admin/backup/objects"),
             (Method::GET, "/admin/users"),
             (Method::POST, "/admin/transfers"),
             (Method::POST, "/admin/accept-data-loss"),

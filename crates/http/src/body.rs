@@ -1,4 +1,4 @@
-//! Reads HTTP request bodies and enforces their size limits.
+//! Reads HTTP request bodies, enforces their size and time limits, and authorizes their requests again.
 //!
 //! A client that waits for `100 Continue` can be rejected before it sends the body. Other clients are already
 //! sending, and would not read the error response if the connection were closed immediately. Their bodies are
@@ -10,6 +10,7 @@ use axum_core::body::Body;
 use axum_core::response::{IntoResponse, Response};
 use bytes::Bytes;
 use gramme_connections::reservation::Reservation;
+use gramme_runtime::access::AuthError;
 use gramme_runtime::driver::Handle;
 use gramme_runtime::metrics::Rejection;
 use http_body_util::BodyExt;
@@ -123,6 +124,10 @@ async fn read(
         return Err(error);
     }
     permit.end_transfer();
+    // The client decides how long after its headers the body arrives.
+    if handle.is_revoked() {
+        return Err(AuthError::WrongSecret.into());
+    }
     Ok((bytes.into(), permit))
 }
 

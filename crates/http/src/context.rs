@@ -1,7 +1,7 @@
 //! State shared by the HTTP request handlers.
 
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use gramme_admin::local_admin::LocalAdminAuth;
 use gramme_runtime::driver::Handle;
@@ -22,4 +22,6 @@ pub struct RequestContext {
     pub local_admin: Arc<LocalAdminAuth>,
     /// The events that end a waiting request early, which [`serve`](crate::serve) sets.
     pub interrupts: Interrupts,
+    /// The user whose backup over this connection was last recorded in the audit log.
+    pub backup_user: Arc<Mutex<Option<String>>>,
 }

@@ -283,6 +283,7 @@ impl From<PropertiesError> for HttpError {
             PropertiesError::TooMany { .. } => {
                 Self::new(StatusCode::INSUFFICIENT_STORAGE, "too-many-properties", message)
             }
+            PropertiesError::Revoked => gramme_runtime::access::AuthError::WrongSecret.into(),
             PropertiesError::Busy => Self::new(StatusCode::SERVICE_UNAVAILABLE, "properties-busy", message),
         }
     }

@@ -82,18 +82,17 @@ async fn route(context: &RequestContext, request: Request) -> Result<Response, H
     }
     let resource = path::parse(parts.uri.path())?;
     let signed = context.local_admin.verify(&parts);
-    let is_local_admin = signed.is_some();
-    let user = auth::check(context, &parts, &resource, is_local_admin).await?;
+    let user = auth::check(context, &parts, &resource, signed.is_some()).await?;
     let body = match signed {
         Some(hash) => {
             body::verify_signed(&context.handle, PendingBody::new(&parts.headers, body), &hash).await?
         }
         None => body,
     };
-    let user_handle = user.map(|user| context.handle.for_client(ClientId::User(user.into())));
+    let user_handle = user.map(|user| context.handle.for_client(ClientId::User(user)));
     let handle = user_handle.as_ref().unwrap_or(&context.handle);
     if let Some(wait_ms) = watch::wait_ms(&parts, &resource)? {
-        return Box::pin(watch::get(context, handle, &resource, &parts, is_local_admin, wait_ms)).await;
+        return Box::pin(watch::get(context, handle, &resource, &parts, wait_ms)).await;
     }
     match (&resource, &parts.method) {
         (Resource::Object(name), &Method::GET | &Method::HEAD) => object::get(handle, name, &parts, 0).await,
@@ -186,8 +185,8 @@ async fn route_others(
         }
         (Resource::Users, Method::GET | Method::HEAD) => users::list(context),
         (Resource::Users, _) => Err(HttpError::method("GET, HEAD")),
-        (Resource::User(name), Method::PUT) => users::put(context, name, body).await,
-        (Resource::User(name), Method::DELETE) => users::delete(context, name).await,
+        (Resource::User(name), Method::PUT) => users::put(context, handle, name, &parts, body).await,
+        (Resource::User(name), Method::DELETE) => users::delete(context, handle, name).await,
         (Resource::User(_), _) => Err(HttpError::method("PUT, DELETE")),
         (Resource::AuthChallenge(number), Method::GET) => {
             Ok(admin::json_response(&context.local_admin.respond_to_challenge(&number)))

@@ -305,7 +305,8 @@ pub(crate) async fn buckets(
     loop {
         let page = requests::keys_page(handle, keys.clone()).await?;
         let buckets = page.keys.into_iter().map(|key| key.bucket().to_vec());
-        let added: BTreeSet<Vec<u8>> = buckets.filter(|name| !names.contains(name)).collect();
+        let added: BTreeSet<Vec<u8>> =
+            buckets.filter(|name| !names.contains(name) && crate::admin::may_read(handle, name)).collect();
         // The names are copied twice while the response is built.
         let added_bytes = 3 * added.iter().map(Vec::len).sum::<usize>();
         let max_bytes = handle.shared.memory.max_request_bytes();

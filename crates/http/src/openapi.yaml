@@ -609,6 +609,7 @@ components:
             - certificate-expiring
             - disk-filling-up
             - secret-expiring
+            - shared-secret
             - gc-falling-behind
             - large-collection
             - low-replication-factor
@@ -726,10 +727,11 @@ components:
       type: object
       required: [role, secret_hash]
       properties:
-        role: { enum: [read, write, admin] }
+        role: { enum: [monitor, read, write, backup, admin] }
         secret_hash: { type: string, pattern: "^[0-9a-f]{64}$", description: The BLAKE3 hash of the user's secret }
         buckets: { type: array, items: { type: string } }
         expires_at: { type: integer, description: "Unix time in seconds, or 0 if the secret never expires" }
+        keep_old_until: { type: integer, description: "Unix time in seconds until which the existing secret stays valid too" }
     RecoveryStatus:
       type: object
       required: [partitions, groups, users_lost]

@@ -11,12 +11,11 @@ use gramme_api::{
 };
 use gramme_object::Key;
 use gramme_runtime::driver::Handle;
-use http_body_util::{BodyExt, Limited};
 use hyper::http::request::Parts;
 use hyper::http::{HeaderValue, StatusCode, header};
 use serde_json::{Map, Value, json};
 
-use crate::body::empty;
+use crate::body::{PendingBody, empty};
 use crate::error::HttpError;
 use crate::params::Params;
 use crate::path::BucketName;
@@ -87,8 +86,7 @@ pub(crate) async fn put(
     parts: &Parts,
     body: Body,
 ) -> Result<Response, HttpError> {
-    let body = Limited::new(body, MAX_BODY_BYTES).collect().await.map(http_body_util::Collected::to_bytes);
-    let body = body.map_err(|_| bad("the body is larger than 64 KiB or incomplete"))?;
+    let (body, _) = PendingBody::new(&parts.headers, body).read(handle, MAX_BODY_BYTES, Vec::new()).await?;
     change(handle, scope, parts, PropertiesChange::Set(parse(&body)?)).await
 }
 

@@ -128,7 +128,7 @@ async fn serve_connection(
     let mut handle =
         context.handle.for_client(ClientId::Address(client_network(peer))).with_interface(Interface::Http);
     handle.connection = Some(Arc::clone(permit.activity()));
-    let mut context = RequestContext { handle, peer, is_local, ..context };
+    let mut context = RequestContext { handle, peer, is_local, backup_user: Arc::default(), ..context };
     let permit = Arc::new(permit);
     let task_permit = Arc::clone(&permit);
     // Use a separate task, so that eviction is not polled for each request. Dropping the set aborts the task.
@@ -139,7 +139,9 @@ async fn serve_connection(
             context.interrupts.stream = Some(stream.clone());
             let context = Arc::new(context);
             // An error means that the client aborted the connection.
-            let _ = watcher.watch(connection(stream, context, task_permit, !is_health_check)).await;
+            let serve =
+                watcher.watch(connection(stream, context, Arc::clone(&task_permit), !is_health_check));
+            let _ = task_permit.activity().until_revoked(std::pin::pin!(serve)).await;
         }
     })]);
     tokio::select! {

@@ -4,14 +4,16 @@ use axum_core::body::Body;
 use axum_core::response::Response;
 use gramme_admin::backup::SavedUsers;
 use gramme_admin::users::{PutUserRequest, UserInfo, UsersResponse};
-use gramme_api::{ClientRequest, PropertiesChange, Response as NodeResponse, Scope, USERS, User};
+use gramme_api::{ClientRequest, PropertiesChange, Response as NodeResponse, Scope, Secret, USERS, User};
+use gramme_config::config::AUDIT_TARGET;
 use gramme_object::limits;
-use http_body_util::{BodyExt, Limited};
+use gramme_runtime::driver::Handle;
 use hyper::http::StatusCode;
+use hyper::http::request::Parts;
 
-use crate::admin::json_response;
+use crate::admin::{self, json_response};
 use crate::auth;
-use crate::body::empty;
+use crate::body::{PendingBody, empty};
 use crate::context::RequestContext;
 use crate::error::HttpError;
 
@@ -23,67 +25,101 @@ const UPDATE_TIMEOUT_MS: u32 = 5_000;
 
 pub(crate) fn list(context: &RequestContext) -> Result<Response, HttpError> {
     let users = auth::users(context)?;
-    let user = |(name, entry): (&str, &User)| UserInfo {
-        name: name.to_owned(),
-        role: entry.role,
-        buckets: entry.buckets.clone(),
-        expires_at: entry.expires_at,
+    let now = context.handle.shared.clock.unix_time().as_secs();
+    let describe = |(name, user): (&String, &User)| UserInfo {
+        name: name.clone(),
+        role: user.role,
+        buckets: user.buckets.clone(),
+        expires_at: user.secret.expires_at,
+        old_secret_expires_at: user.old_secret.filter(|old| !old.is_expired(now)).map(|old| old.expires_at),
+        shared_secret: users.has_shared_secret(user),
     };
-    let list = users.all().into_iter().map(user).collect();
+    let list = users.all().iter().map(describe).collect();
     Ok(json_response(&UsersResponse { users: list, auth_enabled: users.requires_auth() }))
 }
 
-/// Responds with all users and the hashes of their secrets, for a backup.
+/// Responds with all users and the hashes of their current secrets, for a backup.
 pub(crate) fn export(context: &RequestContext) -> Result<Response, HttpError> {
     let users = auth::users(context)?;
-    let save = |(name, entry): (&str, &User)| {
-        let secret_hash = blake3::Hash::from_bytes(entry.secret_hash).to_string();
-        let (role, buckets, expires_at) = (entry.role, entry.buckets.clone(), entry.expires_at);
-        (name.to_owned(), PutUserRequest { role, secret_hash, buckets, expires_at })
+    let save = |(name, user): (&String, &User)| {
+        let secret_hash = blake3::Hash::from_bytes(user.secret.hash).to_string();
+        let (role, buckets, expires_at) = (user.role, user.buckets.clone(), user.secret.expires_at);
+        (name.clone(), PutUserRequest { role, secret_hash, buckets, expires_at, keep_old_until: None })
     };
-    let saved: SavedUsers = users.all().into_iter().map(save).collect();
+    let saved: SavedUsers = users.all().iter().map(save).collect();
     Ok(json_response(&saved))
 }
 
 /// Adds a user, or replaces an existing user's secret and permissions.
-pub(crate) async fn put(context: &RequestContext, name: String, body: Body) -> Result<Response, HttpError> {
+pub(crate) async fn put(
+    context: &RequestContext,
+    handle: &Handle,
+    name: String,
+    parts: &Parts,
+    body: Body,
+) -> Result<Response, HttpError> {
     let bad = |reason: String| HttpError::bad_request("bad-body", reason);
-    let body = Limited::new(body, MAX_BODY_BYTES)
-        .collect()
-        .await
-        .map_err(|error| bad(error.to_string()))?
-        .to_bytes();
-    let PutUserRequest { role, secret_hash, buckets, expires_at } =
+    let (body, _) = PendingBody::new(&parts.headers, body).read(handle, MAX_BODY_BYTES, Vec::new()).await?;
+    let PutUserRequest { role, secret_hash, buckets, expires_at, keep_old_until } =
         serde_json::from_slice(&body).map_err(|error| bad(error.to_string()))?;
-    let secret_hash =
-        blake3::Hash::from_hex(&secret_hash).map_err(|error| bad(format!("secret_hash: {error}")))?;
-    if expires_at > limits::MAX_EXPIRY_MS / 1_000 {
-        return Err(bad("expires_at: must not be later than the end of the year 9999".to_owned()));
+    let hash = blake3::Hash::from_hex(&secret_hash).map_err(|error| bad(format!("secret_hash: {error}")))?;
+    let (secret, keep_old_until) = (Secret { hash: hash.into(), expires_at }, keep_old_until.unwrap_or(0));
+    if expires_at.max(keep_old_until) > limits::MAX_EXPIRY_MS / 1_000 {
+        return Err(bad(
+            "expires_at, keep_old_until: must not be later than the end of the year 9999".to_owned()
+        ));
     }
-    let entry = User { role, buckets, secret_hash: *secret_hash.as_bytes(), expires_at };
-    change(context, name, PropertiesChange::User(entry)).await?;
-    Ok(empty(StatusCode::NO_CONTENT))
+    let has_secret = |user: &User| user.secrets().any(|other| other.hash == secret.hash);
+    if let Some((other, _)) =
+        auth::users(context)?.all().iter().find(|(other, user)| **other != name && has_secret(user))
+    {
+        let message = format!("the user {other} has this secret; nothing was changed. Use another secret");
+        return Err(HttpError::new(StatusCode::CONFLICT, "secret-in-use", message));
+    }
+    let user = User { role, buckets, secret, old_secret: None };
+    let (by, role, buckets) = (&handle.client_id, role.name(), &user.buckets);
+    tracing::info!(target: AUDIT_TARGET, user = %by, name, role, ?buckets, expires_at, keep_old_until, "audit: new account or secret requested");
+    change(handle, name, Some(user), keep_old_until).await
 }
 
-pub(crate) async fn delete(context: &RequestContext, name: String) -> Result<Response, HttpError> {
-    if !auth::users(context)?.all().contains_key(&*name) {
+pub(crate) async fn delete(
+    context: &RequestContext,
+    handle: &Handle,
+    name: String,
+) -> Result<Response, HttpError> {
+    if !auth::users(context)?.all().contains_key(&name) {
         return Err(HttpError::not_found(&format!("there is no user {name}")));
     }
-    change(context, name, PropertiesChange::Reset).await?;
-    Ok(empty(StatusCode::NO_CONTENT))
+    change(handle, name, None, 0).await
 }
 
-async fn change(context: &RequestContext, name: String, change: PropertiesChange) -> Result<(), HttpError> {
-    if name.is_empty() || name.len() > limits::MAX_NAME_BYTES || name.contains(char::is_control) {
-        return Err(HttpError::bad_path("expected a user name"));
+async fn change(
+    handle: &Handle,
+    name: String,
+    user: Option<User>,
+    keep_old_until: u64,
+) -> Result<Response, HttpError> {
+    // Names must be distinguishable in lists and in the audit log, where `-` stands for an anonymous client.
+    let is_visible = |character: char| character.is_alphanumeric() || character.is_ascii_graphic();
+    if user.is_some()
+        && (name.is_empty()
+            || name == "-"
+            || name.len() > limits::MAX_NAME_BYTES
+            || !name.chars().all(is_visible))
+    {
+        return Err(HttpError::bad_path("expected a user name of letters, digits and punctuation"));
     }
     let scope = Scope { bucket_type: USERS.to_owned(), bucket: Some(name.into()) };
-    match context
-        .handle
-        .request(ClientRequest::SetProperties { scope, change, timeout_ms: UPDATE_TIMEOUT_MS })
-        .await
-    {
-        Some(NodeResponse::SetProperties(result)) => Ok(result?),
+    let change = PropertiesChange::User { user, author: admin::login(handle), keep_old_until };
+    // An admin who revokes their own secret must still receive the response.
+    let credential = handle.connection.as_ref().and_then(|connection| connection.replace_credential(None));
+    let response =
+        handle.request(ClientRequest::SetProperties { scope, change, timeout_ms: UPDATE_TIMEOUT_MS }).await;
+    if let Some(connection) = &handle.connection {
+        connection.replace_credential(credential);
+    }
+    match response {
+        Some(NodeResponse::SetProperties(result)) => Ok(result.map(|()| empty(StatusCode::NO_CONTENT))?),
         _ => Err(HttpError::shutting_down(true)),
     }
 }

@@ -1,7 +1,7 @@
 //! Reads with the `wait` parameter, which wait until a key or a page changes (`docs/watches.md`).
 //!
 //! The coordinator does the waiting. This module handles what can happen to a request that lasts for minutes: the
-//! client leaves, loses its permission, or the node shuts down.
+//! client leaves, or the node shuts down.
 //!
 //! A client may close its sending side and still expect a response, so hyper does not read from a connection while a
 //! request is in progress. A waiting request therefore reads from the connection itself to notice the end.
@@ -26,9 +26,9 @@ use crate::context::RequestContext;
 use crate::error::HttpError;
 use crate::params::Params;
 use crate::path::Resource;
-use crate::{auth, listing, object};
+use crate::{listing, object};
 
-/// The interval at which a waiting request is authorized again, and marks its connection as used.
+/// The interval at which a waiting request marks its connection as used.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of bytes that a client may send behind a waiting request before that request stops waiting.
 const MAX_PEEKED_BYTES: usize = 8 << 10;
@@ -75,11 +75,10 @@ pub(crate) async fn get(
     handle: &Handle,
     resource: &Resource,
     parts: &Parts,
-    is_local_admin: bool,
     wait_ms: u32,
 ) -> Result<Response, HttpError> {
     let mut waiting = Box::pin(read(handle, resource, parts, wait_ms));
-    let response = loop {
+    loop {
         tokio::select! {
             response = &mut waiting => break response,
             () = context.interrupts.stopped() => return Err(HttpError::shutting_down(false)),
@@ -91,15 +90,11 @@ pub(crate) async fn get(
             }
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
-        auth::check(context, parts, resource, is_local_admin).await?;
         // At the connection limit, the longest-idle connection is closed.
         if let Some(activity) = &handle.connection {
             activity.record_io(0);
         }
-    };
-    // The result may have been written after the permission was revoked.
-    auth::check(context, parts, resource, is_local_admin).await?;
-    response
+    }
 }
 
 async fn read(

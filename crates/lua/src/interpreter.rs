@@ -142,7 +142,7 @@ impl State {
                 call_host(lua, run, &host, script.limits.is_quick, method, &arguments)
                     .map_err(|abort| run.stop(abort))
             })?;
-            run.start(host_function.clone(), script.limits.memory_bytes);
+            run.start(host_function.clone(), script.limits);
             // Creating the arguments is cheaper without a limit, and their size is checked below.
             let heap_limit = lua.used_memory().saturating_add(script.limits.memory_bytes);
             self.set_arguments(script)?;

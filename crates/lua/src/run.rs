@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use gramme_resp::Version;
 use mlua::Function;
 
-use crate::Abort;
 use crate::library::JsonSettings;
+use crate::{Abort, Limits};
 
 /// The time between two calls of `Host::is_out_of_time`. Counting interrupts would be cheaper than reading the clock,
 /// but the time between two of them ranges from nanoseconds to many milliseconds.
@@ -19,6 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// How long a script may run while the host cannot be called, because the script is at the recursion limit.
 const MAX_UNPOLLED: Duration = Duration::from_millis(250);
+/// The same limit for a quick run.
+const MAX_UNPOLLED_QUICK: Duration = Duration::from_millis(20);
 
 /// The first argument of the host function, which selects a method of `Host`. `prelude.lua` has the same numbers.
 pub(crate) const HOST_POLL: u8 = 0;
@@ -32,6 +34,7 @@ pub(crate) struct Run {
     host: RefCell<Option<Function>>,
     /// Carries over between runs, so that a series of short scripts also polls the host.
     polled_at: Cell<Instant>,
+    max_unpolled: Cell<Duration>,
     memory_bytes: Cell<usize>,
     /// The version that the script has selected with `redis.setresp`.
     pub(crate) version: Cell<Version>,
@@ -44,6 +47,7 @@ impl Run {
             abort: RefCell::new(None),
             host: RefCell::new(None),
             polled_at: Cell::new(Instant::now()),
+            max_unpolled: Cell::new(MAX_UNPOLLED),
             memory_bytes: Cell::new(0),
             version: Cell::new(Version::Resp2),
             json: Cell::new(JsonSettings::DEFAULT),
@@ -51,9 +55,10 @@ impl Run {
     }
 
     /// Starts a run, and resets every setting that an earlier script may have changed.
-    pub(crate) fn start(&self, host: Function, memory_bytes: usize) {
+    pub(crate) fn start(&self, host: Function, limits: Limits) {
         *self.host.borrow_mut() = Some(host);
-        self.memory_bytes.set(memory_bytes);
+        self.max_unpolled.set(if limits.is_quick { MAX_UNPOLLED_QUICK } else { MAX_UNPOLLED });
+        self.memory_bytes.set(limits.memory_bytes);
         self.version.set(Version::Resp2);
         self.json.set(JsonSettings::DEFAULT);
     }
@@ -90,7 +95,7 @@ impl Run {
                 Ok(())
             }
             Err(mlua::Error::MemoryError(_)) => Err(Abort::Memory),
-            Err(_) if unpolled < MAX_UNPOLLED => Ok(()),
+            Err(_) if unpolled < self.max_unpolled.get() => Ok(()),
             Ok(true) | Err(_) => Err(Abort::Timeout),
         }
     }

@@ -12,6 +12,14 @@ pub struct Script {
     pub program: Program,
     /// Whether the replies are encoded in RESP3 instead of RESP2.
     pub is_resp3: bool,
+    pub client: ScriptClient,
+}
+
+/// The numbers of the user and the connection to which a script's time is charged. They grant no permissions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScriptClient {
+    pub user: u64,
+    pub connection: u64,
 }
 
 /// The code of a [`Script`].
@@ -23,7 +31,10 @@ pub enum Program {
     Transaction(Vec<Vec<Bytes>>),
 }
 
-gramme_base::structs! { Script { program: Program, is_resp3: bool; } }
+gramme_base::structs! {
+    Script { program: Program, is_resp3: bool, client: ScriptClient; }
+    ScriptClient { user: u64, connection: u64 }
+}
 gramme_base::enums! { Program { Lua { source, keys, arguments } = 0, Transaction(commands) = 1 } }
 
 impl Script {

@@ -216,7 +216,9 @@ impl Broker {
     }
 }
 
-/// Returns the number of a topic's subscribers that may read one of the filter's databases.
+/// Returns the number of a topic's subscribers whose databases are all among those of the filter.
+///
+/// A channel's name may reveal data of any database that its subscriber can read.
 fn visible(topic: &Topic, filter: &SubscriptionFilter) -> u64 {
-    topic.inboxes.values().filter(|inbox| inbox.may_read(filter.databases)).count() as u64
+    topic.inboxes.values().filter(|inbox| inbox.databases() & !filter.databases == 0).count() as u64
 }

@@ -146,6 +146,7 @@ async fn counts_include_nodes_that_reply_and_hide_other_databases() {
     start(&there);
     assert_eq!(here.count(filter(&["a", "a", "b"], "", 1)).await, Ok([(Bytes::from("a"), 2)].into()));
     assert_eq!(here.count(filter(&[], "n*", 1)).await.unwrap().len(), 600);
+    many.set_databases(3);
     assert!(here.count(filter(&[], "*", 2)).await.unwrap().is_empty());
 }
 

@@ -83,6 +83,10 @@ impl Registration {
         Self(Arc::clone(&session.server), client)
     }
 
+    pub(crate) fn activity(&self) -> &Activity {
+        &self.1.activity
+    }
+
     /// Returns `true` if `CLIENT KILL` has selected the connection.
     pub(crate) fn is_killed(&self) -> bool {
         self.1.is_killed.load(Ordering::Acquire)
@@ -112,9 +116,9 @@ pub(crate) fn update(session: &Session, memory_bytes: Option<usize>) {
     details.multi = state.multi.as_ref().map(|multi| (multi.commands.len(), multi.memory));
     details.is_watching = state.watch.is_some();
     details.memory_bytes = memory_bytes.unwrap_or(details.memory_bytes);
-    if details.inbox.is_some() || session.subscriptions.is_some() {
+    if details.inbox.is_some() || session.subscriber.is_some() {
         details.subscriptions = SubscriptionKind::ALL.map(|kind| session.subscription_count(kind));
-        details.inbox = session.subscriptions.as_ref().map(|own| Arc::clone(own.subscriber.inbox()));
+        details.inbox = session.subscriber.as_ref().map(|own| Arc::clone(own.inbox()));
         client.activity.set_subscribed(details.inbox.is_some());
     }
 }

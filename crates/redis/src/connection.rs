@@ -17,10 +17,11 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
 use gramme_api::Role;
-use gramme_connections::registry::{CONNECTION_BYTES, ConnectionPermit};
+use gramme_connections::registry::{CONNECTION_BYTES, ConnectionPermit, Credential};
 use gramme_connections::reservation::Reservation;
 use gramme_connections::sockets::{Stream, WRITE_TIMEOUT};
 use gramme_connections::turns;
+use gramme_object::parse_integer;
 use gramme_resp::{Limits, Parser, Reply, Request, Version};
 use gramme_runtime::access::{AUTH_FAILURE_DELAY, Permission};
 use gramme_runtime::metrics::Rejection;
@@ -33,7 +34,7 @@ use crate::executor::{BatchState, Executor, RecentWrites};
 use crate::listing::ClientInput;
 use crate::memory::{ReplyMemory, RequestMemory, max_unit_bytes};
 use crate::plan::{Plan, Step};
-use crate::session::{KeyTypes, Multi, Session};
+use crate::session::{DATABASES, KeyTypes, Multi, Session};
 use crate::table::CommandSpec;
 use crate::unit::{Batch, BatchSize, MAX_BATCH_COMMANDS, Unit, Work};
 use crate::{clients, pubsub, scripts, transaction};
@@ -116,13 +117,13 @@ impl Connection {
                     _ = stop.changed() => break,
                     () = self.connection_permit.evicted() => break,
                     read = stream.read_buf(&mut self.input) => if read? == 0 { break },
-                    () = pubsub::ready(&self.session), if self.session.subscriptions.is_some() => {}
+                    () = pubsub::ready(&self.session), if self.session.subscriber.is_some() => {}
                 }
                 if !self.input.is_empty() {
                     self.connection_permit.activity().record_io(self.input.len());
                 }
             }
-            if self.session.subscriptions.is_some()
+            if self.session.subscriber.is_some()
                 && !Box::pin(self.send_messages(&mut stream, &mut stop)).await?
             {
                 break;
@@ -146,6 +147,7 @@ impl Connection {
             }
             self.send(&mut stream, &out).await?;
             self.batch_state = BatchState::default();
+            self.connection_permit.activity().keep_last_credential();
             if self.has_dropped_input {
                 let mut out = Vec::new();
                 exceeds_memory_limit(&self.session.server, &self.session.peer.ip())
@@ -173,10 +175,11 @@ impl Connection {
         stream: &mut Box<dyn Stream>,
         stop: &mut watch::Receiver<()>,
     ) -> io::Result<bool> {
-        let Some(subscriptions) = &self.session.subscriptions else { return Ok(true) };
-        let inbox = Arc::clone(subscriptions.subscriber.inbox());
+        let Some(subscriber) = &self.session.subscriber else { return Ok(true) };
+        let inbox = Arc::clone(subscriber.inbox());
         let (mut due, _) = inbox.waiting();
-        while let Some(out) = pubsub::encode_messages(&mut self.session, &mut due) {
+        loop {
+            let out = pubsub::encode_messages(&self.session, &mut due);
             tokio::select! {
                 biased;
                 () = inbox.closed() => {
@@ -246,7 +249,7 @@ impl Connection {
             });
             reads += unit.reads();
             // Later commands could not run concurrently with the batch.
-            let is_last = unit.ends_batch(self.session.subscriptions.is_some());
+            let is_last = unit.ends_batch(self.session.subscriber.is_some());
             batch.push(unit);
             if is_last {
                 break;
@@ -272,10 +275,13 @@ impl Connection {
     /// and ends the connection if the limit is reached.
     fn count_connection(&mut self) -> Outcome<()> {
         let (activity, session) = (self.connection_permit.activity(), &mut self.session);
-        if activity.is_authenticated()
-            || session.authorize(Permission::Cluster(Role::Read)).is_err()
-            || session.server.handle.shared.connections.authenticate(activity, &session.client_id())
-        {
+        if activity.is_authenticated() || session.authorize(Permission::Cluster(Role::Read)).is_err() {
+            return Ok(());
+        }
+        if session.state.user.is_none() {
+            activity.add_credential(Credential::Anonymous);
+        }
+        if session.server.handle.shared.connections.authenticate(activity, &session.client_id()) {
             return Ok(());
         }
         session.is_closing = true;
@@ -531,7 +537,10 @@ fn plan_command(memory: &mut RequestMemory<'_>, spec: &CommandSpec, words: Vec<B
             (spec.plan(memory.session, words), bytes)
         }
         (_, Some(multi)) => {
-            multi.has_selected |= spec.name() == "select";
+            if spec.name() == "select" {
+                let number = parse_integer(&words[1]).and_then(|number| usize::try_from(number).ok());
+                multi.database = number.filter(|number| *number < DATABASES.len()).or(multi.database);
+            }
             multi.commands.push(words);
             multi.memory += bytes;
             (Reply::SimpleString("QUEUED").into(), 0)

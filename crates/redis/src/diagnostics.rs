@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use gramme_api::Role;
+use gramme_config::config::AUDIT_TARGET;
 use gramme_object::Key;
 use gramme_resp::Reply;
 use gramme_runtime::access::Permission;
@@ -91,6 +92,7 @@ impl BatchTrace {
                     key: slowest.map(|slowest| slowest.key),
                     client: session.peer.to_string(),
                     client_name: session.state.name.clone(),
+                    owner: Some(session.client_id()),
                 }
             });
         }
@@ -119,6 +121,8 @@ pub(crate) fn slowlog(args: &mut Args<'_>) -> Outcome<Plan> {
         ("reset", 0) => {
             let authorized = args.session.authorize(Permission::Cluster(Role::Admin));
             authorized.map_err(|denied| from_auth_error(args.session, "slowlog|reset", &denied))?;
+            let (user, peer) = (args.session.user(), args.session.peer.ip());
+            tracing::info!(target: AUDIT_TARGET, user, %peer, "audit: slow log cleared");
             args.session.server.handle.shared.slow_log.clear();
             Reply::OK
         }
@@ -126,11 +130,8 @@ pub(crate) fn slowlog(args: &mut Args<'_>) -> Outcome<Plan> {
     }))
 }
 
-/// Returns the entries of the slow log, except for those in buckets that the client may not read.
 fn visible_entries(session: &Session) -> Vec<SlowEntry> {
-    let mut entries = session.server.handle.shared.slow_log.entries();
-    entries.retain(|entry| session.may_read(entry.request.bucket()));
-    entries
+    session.server.handle.shared.slow_log.entries_for(session.state.user.as_deref())
 }
 
 /// Formats an entry as Redis does. The size takes the place of the arguments that follow the key.

@@ -19,7 +19,7 @@ use gramme_connections::turns;
 use gramme_object::{Command, Expiry, Key, Projection, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError, RetryClass};
 use gramme_resp::Reply;
-use gramme_runtime::driver::ClientId;
+use gramme_runtime::driver::Handle;
 use gramme_runtime::metrics::Rejection;
 use gramme_runtime::requests::{self, RequestError};
 
@@ -49,7 +49,8 @@ pub(crate) type RecentWrites = VecDeque<(Key, Bytes)>;
 /// The executor of one batch of commands from a connection.
 pub(crate) struct Executor<'a> {
     pub(crate) server: &'a Arc<Server>,
-    pub(crate) client_id: ClientId,
+    pub(crate) handle: &'a Handle,
+    pub(crate) connection_id: u64,
     pub(crate) peer: IpAddr,
     pub(crate) key_types: &'a KeyTypes,
     /// The watched key. No read of it may return an older version than `WATCH` did.
@@ -106,14 +107,14 @@ impl<'a> Executor<'a> {
         memory: ReplyMemory<'a>,
         state: &'a mut BatchState,
     ) -> Self {
-        let (server, client_id) = (&session.server, session.client_id());
         let watched = match &session.state.watch {
             Some(Watch::Key(watched)) => Some(Arc::clone(watched)),
             Some(Watch::Failed | Watch::Rejected) | None => None,
         };
         Self {
-            server,
-            client_id,
+            server: &session.server,
+            handle: &session.handle,
+            connection_id: session.id,
             peer: session.peer.ip(),
             key_types: &session.key_types,
             watched,
@@ -140,16 +141,18 @@ impl<'a> Executor<'a> {
         let (mut rest, mut is_complete) = (&mut batches[..], true);
         // Later rounds must not overtake a deferred step on the same key.
         while is_complete && let Some(round) = rest.first().map(|batch| batch.round) {
-            let count = rest
+            let mut count = rest
                 .partition_point(|batch| batch.round == round)
-                .min(self.server.max_permits_per_connection);
-            let (wave, later) = rest.split_at_mut(count);
-            let scripts = wave.iter().filter(|batch| batch.has_scripts()).count();
-            let script_permits = match scripts {
-                0 => None,
-                _ => Some(Box::pin(self.server.script_permits.acquire_many(scripts as u32)).await),
-            };
-            let permits = self.server.permits.acquire_many(count as u32).await;
+                .min(self.server.max_permits_per_connection) as u64;
+            let mut script_permits = None;
+            if rest[..count as usize].iter().any(KeyBatch::has_scripts) {
+                let permits =
+                    Box::pin(self.server.script_permits.acquire_up_to(self.handle.client_id.clone(), count))
+                        .await;
+                count = script_permits.insert(permits).amount();
+            }
+            let permits = self.server.permits.acquire_up_to(self.handle.client_id.clone(), count).await;
+            let (wave, later) = rest.split_at_mut(permits.amount() as usize);
             let (executor, started_at) = (&*self, Instant::now());
             let requests = wave.iter_mut().map(|batch| async move {
                 let outcome = executor.send(batch).await;
@@ -355,7 +358,7 @@ impl<'a> Executor<'a> {
         }
         for reply in replies {
             if !self.memory.try_reserve(reply.size()) {
-                self.server.handle.shared.rejections.record(Rejection::Memory, &self.client_id);
+                self.server.handle.shared.rejections.record(Rejection::Memory, &self.handle.client_id);
                 *reply = reply_out_of_memory();
             }
         }
@@ -386,7 +389,7 @@ impl<'a> Executor<'a> {
                 (put.precondition, put.covered_by) =
                     (version.condition.clone(), Some(version.context.clone()));
             }
-            match requests::write(&self.server.handle, put).await {
+            match requests::write(self.handle, put).await {
                 Err(RequestError::Put(error)) if error.retry_class() == RetryClass::Overloaded => {
                     let backoff = tries.next().ok_or(RequestError::Put(error))?;
                     Box::pin(tokio::time::sleep(backoff)).await;
@@ -414,7 +417,7 @@ impl<'a> Executor<'a> {
                 projection: projection.cloned(),
                 ..ClientGet::new(key.clone(), self.read_options(key))
             };
-            match requests::read(&self.server.handle, get).await {
+            match requests::read(self.handle, get).await {
                 Err(RequestError::Get(error)) if error.is_overload() => {
                     let backoff = tries.next().ok_or(RequestError::Get(error))?;
                     Box::pin(tokio::time::sleep(backoff)).await;

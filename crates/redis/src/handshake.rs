@@ -5,11 +5,11 @@ use gramme_api::{Role, hash_secret};
 use gramme_resp::{Reply, Version};
 use gramme_runtime::access::{AuthError, Permission};
 
+use crate::clients;
 use crate::error::{Outcome, arity, coded, error, from_auth_error, syntax};
 use crate::info::VERSION;
 use crate::plan::Plan;
 use crate::session::{Args, ConnectionState, DATABASES};
-use crate::{clients, pubsub};
 
 /// The maximum length of a client name or client library name, in bytes.
 const MAX_NAME_BYTES: usize = 1_024;
@@ -60,12 +60,7 @@ fn log_in(args: &mut Args<'_>, has_name: bool) -> Outcome<()> {
         args.session.log_in(hash_secret(&String::from_utf8_lossy(&secret))),
         name.as_deref(),
     ) {
-        (Ok(true), _) | (Ok(false), Some(b"default")) => {
-            if args.session.subscriptions.is_some() {
-                pubsub::check_user(args.session);
-            }
-            return Ok(());
-        }
+        (Ok(true), _) | (Ok(false), Some(b"default")) => return Ok(()),
         (Ok(false), None) => {
             return Err(error(
                 "AUTH <password> called without any password configured for the default user. Are you sure your \
@@ -111,7 +106,7 @@ pub(crate) fn quit(args: &mut Args<'_>) -> Outcome<Plan> {
 
 pub(crate) fn reset(args: &mut Args<'_>) -> Outcome<Plan> {
     args.session.state = ConnectionState::default();
-    args.session.subscriptions = None;
+    args.session.subscriber = None;
     Ok(Reply::SimpleString("RESET").into())
 }
 

@@ -25,6 +25,7 @@ mod transaction;
 mod unit;
 
 use std::os::fd::AsRawFd;
+use std::pin::pin;
 use std::sync::Arc;
 
 use gramme_connections::registry::{Connections, client_network};
@@ -79,7 +80,11 @@ pub async fn serve(
                     () = permit.evicted() => return None,
                 };
                 // An error means that the client aborted the connection.
-                Connection::new(session, permit).serve(stream, stopping).await.ok()
+                let activity = Arc::clone(permit.activity());
+                activity
+                    .until_revoked(pin!(Connection::new(session, permit).serve(stream, stopping)))
+                    .await?
+                    .ok()
             });
         }
     };

@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use gramme_api::{ClientListKeys, Cursor, MAX_SHARDS, StrictKeys};
 use gramme_connections::sockets::Stream;
 use gramme_object::{Command, Key, REDIS_TYPE, STRICT_TYPE};
@@ -69,7 +69,7 @@ impl ClientInput<'_> {
 struct Pages {
     handle: Handle,
     /// The database to list, or `None` for all buckets of the Redis type.
-    bucket: Option<&'static str>,
+    bucket: Option<Bytes>,
     patterns: Arc<StrictKeys>,
     /// The cursor for the next page of each bucket type that has pages left.
     next: Vec<(&'static str, Cursor)>,
@@ -79,13 +79,19 @@ struct Pages {
 
 impl Pages {
     /// Starts a listing of one database, or of all databases if `bucket` is `None`, at the key hash `first`.
-    fn new(handle: Handle, patterns: Arc<StrictKeys>, bucket: Option<&'static str>, first: u64) -> Self {
+    fn new(handle: Handle, patterns: Arc<StrictKeys>, bucket: Option<&str>, first: u64) -> Self {
         let has_patterns = |name: &str| patterns.of_bucket(name.as_bytes()).is_some();
         let mut next = vec![(REDIS_TYPE, Cursor::at(KeyHash(first)))];
         if bucket.map_or_else(|| DATABASES.into_iter().any(has_patterns), has_patterns) {
             next.push((STRICT_TYPE, Cursor::at(KeyHash(first))));
         }
-        Self { handle, bucket, patterns, next, limit: MAX_PAGE_ROWS }
+        Self {
+            handle,
+            bucket: bucket.map(|name| name.to_owned().into()),
+            patterns,
+            next,
+            limit: MAX_PAGE_ROWS,
+        }
     }
 
     /// Removes the keys at and after the [cursor](Self::reached), where the listing is incomplete.
@@ -106,7 +112,7 @@ impl Pages {
     async fn read(&mut self) -> Outcome<Option<Vec<Key>>> {
         let mut page = self.read_stored().await?;
         if let Some(keys) = &mut page
-            && let Some(patterns) = self.bucket.and_then(|bucket| self.patterns.of_bucket(bucket.as_bytes()))
+            && let Some(patterns) = self.bucket.as_ref().and_then(|bucket| self.patterns.of_bucket(bucket))
         {
             keys.retain(|key| patterns.matches(key.key()) == key.is_strict());
         }
@@ -119,7 +125,7 @@ impl Pages {
         let Some((bucket_type, after)) = self.next.pop() else { return Ok(None) };
         let request = ClientListKeys {
             bucket_type: bucket_type.to_owned(),
-            bucket: self.bucket.map(Into::into),
+            bucket: self.bucket.clone(),
             after: Some(after),
             limit: self.limit as u32,
             timeout_ms: DEFAULT_TIMEOUT_MS,
@@ -201,7 +207,7 @@ impl Executor<'_> {
     }
 
     /// Deletes all keys in the given buckets of type `redis`, and in the strict buckets of those with patterns.
-    pub(crate) async fn flush(&mut self, buckets: &[&'static str]) -> Outcome<()> {
+    pub(crate) async fn flush(&mut self, buckets: &[&str]) -> Outcome<()> {
         let mut pages = self.list(if let [bucket] = buckets { Some(*bucket) } else { None }, 0)?;
         while let Some(mut keys) = pages.read_stored().await? {
             keys.retain(|key| !key.is_strict() || pages.patterns.of_bucket(key.bucket()).is_some());
@@ -251,8 +257,8 @@ impl Executor<'_> {
     }
 
     /// Starts a listing of one database, or of all databases if `bucket` is `None`, at the key hash `first`.
-    fn list(&self, bucket: Option<&'static str>, first: u64) -> Outcome<Pages> {
-        let handle = self.server.handle.for_client(self.client_id.clone());
+    fn list(&self, bucket: Option<&str>, first: u64) -> Outcome<Pages> {
+        let handle = self.handle.clone();
         Ok(Pages::new(handle, Arc::clone(self.key_types.patterns()?), bucket, first))
     }
 

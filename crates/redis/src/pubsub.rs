@@ -6,17 +6,13 @@
 //!
 //! A connection sends its waiting messages only between batches, so they never appear inside a reply.
 
-use std::time::{Duration, Instant};
-
 use bytes::Bytes;
-use gramme_api::Role;
 use gramme_connections::reservation::Reservation;
 use gramme_pubsub::SubscriptionKind::{self, Channel, Pattern, ShardChannel};
 use gramme_pubsub::{
     Delivery, MAX_MESSAGE_BYTES, MAX_NAME_BYTES, Message, SubscribeError, Subscriber, SubscriptionFilter,
 };
 use gramme_resp::{Reply, Version};
-use gramme_runtime::access::Permission;
 use gramme_runtime::metrics::Rejection;
 
 use crate::error::{Outcome, coded, error, escape_truncated, syntax, too_large};
@@ -24,10 +20,8 @@ use crate::executor::BatchState;
 use crate::memory::reserve_now;
 use crate::plan::Plan;
 use crate::server::Server;
-use crate::session::{Args, DATABASES, Session};
+use crate::session::{Args, Session};
 
-/// The interval at which the user of an idle subscriber is checked. Messages are also checked when they are sent.
-const USER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The size of the encoded messages at which a connection writes them, in bytes.
 const WRITE_CHUNK_BYTES: usize = 16 << 10;
 /// The maximum number of channels in one `PUBSUB NUMSUB` command.
@@ -43,12 +37,6 @@ pub(crate) enum PubSubCommand {
     /// A command such as `UNSUBSCRIBE`, with its name. Without names, it ends all subscriptions of the kind.
     Unsubscribe(&'static str, SubscriptionKind, Vec<Bytes>),
     Count(SubscriptionFilter),
-}
-
-/// The state of a connection that has at least one subscription.
-pub(crate) struct Subscriptions {
-    pub(crate) subscriber: Subscriber,
-    user_checked_at: Instant,
 }
 
 impl From<PubSubCommand> for Plan {
@@ -82,7 +70,7 @@ pub(crate) fn pubsub(args: &mut Args<'_>) -> Outcome<Plan> {
     let word = args.word().ok_or_else(syntax)?;
     let mut filter = SubscriptionFilter {
         kind: if word.lower.starts_with("shard") { ShardChannel } else { Channel },
-        databases: readable_databases(args.session),
+        databases: args.session.readable_databases(),
         names: Vec::new(),
         pattern: Bytes::from_static(b"*"),
     };
@@ -158,7 +146,7 @@ impl PubSubCommand {
             Self::Unsubscribe(command, kind, names) => Ok(remove(session, command, kind, names)),
         };
         if SubscriptionKind::ALL.into_iter().all(|kind| session.subscription_count(kind) == 0) {
-            session.subscriptions = None;
+            session.subscriber = None;
         }
         outcome.unwrap_or_else(|failed| failed)
     }
@@ -184,8 +172,8 @@ async fn count(session: &Session, filter: SubscriptionFilter, memory: &mut Reser
 }
 
 fn add(session: &mut Session, command: &'static str, kind: SubscriptionKind, names: Vec<Bytes>) -> Outcome {
-    let counts = match session.subscriptions.as_mut() {
-        Some(subscriptions) => subscriptions.subscriber.subscribe(kind, &names),
+    let counts = match session.subscriber.as_mut() {
+        Some(subscriber) => subscriber.subscribe(kind, &names),
         None => add_first(session, kind, &names),
     };
     let counts = counts.map_err(|limit| match limit {
@@ -210,9 +198,9 @@ fn add_first(
     names: &[Bytes],
 ) -> Result<Vec<usize>, SubscribeError> {
     let broker = &session.server.handle.shared.pubsub;
-    let mut subscriber = broker.subscriber(session.client_id().to_string(), readable_databases(session))?;
+    let mut subscriber = broker.subscriber(session.client_id().to_string(), session.readable_databases())?;
     let counts = subscriber.subscribe(kind, names)?;
-    session.subscriptions = Some(Box::new(Subscriptions { subscriber, user_checked_at: Instant::now() }));
+    session.subscriber = Some(Box::new(subscriber));
     Ok(counts)
 }
 
@@ -223,15 +211,15 @@ fn remove(
     mut names: Vec<Bytes>,
 ) -> Reply {
     let mut out = Vec::new();
-    if let Some(subscriptions) = session.subscriptions.as_ref().filter(|_| names.is_empty()) {
-        names = subscriptions.subscriber.names(kind).iter().cloned().collect();
+    if let Some(subscriber) = session.subscriber.as_ref().filter(|_| names.is_empty()) {
+        names = subscriber.names(kind).iter().cloned().collect();
     }
     if names.is_empty() {
         confirm(session, command, kind, None, 0, &mut out);
     }
     for name in names {
-        if let Some(subscriptions) = &mut session.subscriptions {
-            subscriptions.subscriber.unsubscribe(kind, &name);
+        if let Some(subscriber) = &mut session.subscriber {
+            subscriber.unsubscribe(kind, &name);
         }
         confirm(session, command, kind, Some(name), session.subscription_count(kind), &mut out);
     }
@@ -257,56 +245,23 @@ fn confirm(
         .encode(session.state.version, out);
 }
 
-fn may_read(session: &Session, database: Option<&str>) -> bool {
-    session.authorize(Permission::Bucket(Role::Read, database.map(str::as_bytes))).is_ok()
-}
-
-/// Returns one bit for each database that the session's user may read.
-fn readable_databases(session: &Session) -> u16 {
-    if may_read(session, None) {
-        return u16::MAX;
-    }
-    let readable = DATABASES.into_iter().enumerate().filter(|(_, name)| may_read(session, Some(*name)));
-    readable.fold(0, |databases, (number, _)| databases | (1 << number))
-}
-
-/// Applies the current permissions of the session's user to its subscriptions. Returns `false` if the user's secret
-/// is no longer valid.
-pub(crate) fn check_user(session: &mut Session) -> bool {
-    let databases = readable_databases(session);
-    if let Some(subscriptions) = &mut session.subscriptions {
-        subscriptions.subscriber.set_databases(databases);
-        subscriptions.user_checked_at = Instant::now();
-    }
-    session.authorize(Permission::Cluster(Role::Read)).is_ok()
-}
-
-/// Waits until the session has messages to send, or its user must be checked.
+/// Waits until the session has messages to send.
 pub(crate) async fn ready(session: &Session) {
-    if let Some(subscriptions) = &session.subscriptions {
-        let _ = tokio::time::timeout(USER_CHECK_INTERVAL, subscriptions.subscriber.inbox().ready()).await;
+    if let Some(subscriber) = &session.subscriber {
+        subscriber.inbox().ready().await;
     }
 }
 
-/// Encodes the next waiting messages, and subtracts their number from `due`. Returns `None` if the user's secret is no
-/// longer valid, so that the connection must close.
-pub(crate) fn encode_messages(session: &mut Session, due: &mut usize) -> Option<Vec<u8>> {
-    let subscriptions = session.subscriptions.as_ref()?;
-    let mut should_check = subscriptions.user_checked_at.elapsed() >= USER_CHECK_INTERVAL;
-    let (mut out, mut allowed) = (Vec::new(), None);
+/// Encodes the next waiting messages, and subtracts their number from `due`.
+pub(crate) fn encode_messages(session: &Session, due: &mut usize) -> Vec<u8> {
+    let mut out = Vec::new();
     while *due > 0 && out.len() < WRITE_CHUNK_BYTES {
         *due -= 1;
-        let Some(delivery) = subscriptions.subscriber.try_recv() else { continue };
-        // The user may have lost access since the message was queued.
-        let database = DATABASES.get(usize::from(delivery.message().database)).copied();
-        if allowed == Some(database) || may_read(session, database) {
-            allowed = Some(database);
+        if let Some(delivery) = session.subscriber.as_deref().and_then(Subscriber::try_recv) {
             encode(&delivery, session.state.version, &mut out);
-        } else {
-            should_check = true;
         }
     }
-    (!should_check || check_user(session)).then_some(out)
+    out
 }
 
 fn encode(delivery: &Delivery, version: Version, out: &mut Vec<u8>) {

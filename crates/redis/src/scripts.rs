@@ -7,7 +7,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `commands` | plans `EVAL`, `EVALSHA` and `SCRIPT` |
-//! | `store` | stores scripts by their SHA-1 hash, for all nodes |
+//! | `store` | stores each user's scripts by their SHA-1 hash, for all nodes |
 //! | `execute` | sends a connection's scripts to the coordinator, or to this node's script threads |
 //! | `jobs` | submits jobs to the script threads, which limit their CPU time |
 //! | `sandbox` | runs a job, and the Redis commands that it calls |
@@ -20,7 +20,7 @@ mod sandbox;
 mod store;
 mod threads;
 
-use crate::scripts::rate_limit::RateLimit;
+use crate::scripts::rate_limit::ClientRateLimit;
 use crate::scripts::threads::ScriptThreads;
 pub(crate) use gramme_redis_data::script::{ReadOnly, is_script, render, script_step, transaction_commands};
 use gramme_runtime::memory::MemoryBudget;
@@ -32,14 +32,14 @@ use crate::server::Server;
 
 /// The number of bytes by which a job's commands, writes or replies may exceed the maximum value size.
 const JOB_OVERHEAD_BYTES: usize = 8 << 20;
-/// The number of messages that scripts may log at once, and per second.
+/// The number of messages that one user's scripts may log at once, and per second.
 const LOG_LIMIT: (usize, usize) = (100, 10);
 
 /// The script state of a node.
 pub(crate) struct Scripts {
     threads: ScriptThreads<Server>,
     store: ScriptStore,
-    log_limit: RateLimit,
+    log_limit: ClientRateLimit,
 }
 
 impl Scripts {
@@ -47,7 +47,7 @@ impl Scripts {
         Self {
             threads: ScriptThreads::new(worker_threads.max(2).min(budget.fast_script_threads as usize)),
             store: ScriptStore::new(budget.script_sources as usize),
-            log_limit: RateLimit::new(LOG_LIMIT),
+            log_limit: ClientRateLimit::new(LOG_LIMIT),
         }
     }
 }

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
+use gramme_admission::FairPool;
 use gramme_config::config::Config;
 use gramme_redis_data::unsupported::UnsupportedCounts;
-use gramme_runtime::driver::{Handle, ScriptRunner};
+use gramme_runtime::driver::{ClientId, Handle, ScriptRunner};
 use gramme_runtime::metrics::Interface;
-use tokio::sync::Semaphore;
 
 use crate::clients::Clients;
 use crate::command_stats::CommandStats;
@@ -26,11 +26,11 @@ pub struct Server {
     /// Whether remote Redis clients may run commands without authentication while no users are configured.
     pub(crate) is_insecure: bool,
     pub(crate) sentinel_master_names: Vec<String>,
-    /// A semaphore that limits concurrent gets and puts. Under load, Redis clients expect to wait rather than
+    /// The permits for concurrent gets and puts. Under load, Redis clients expect to wait rather than
     /// be rejected.
-    pub(crate) permits: Semaphore,
-    /// A semaphore that limits the share of `permits` for scripts, which can wait for a thread for a long time.
-    pub(crate) script_permits: Semaphore,
+    pub(crate) permits: Arc<FairPool<ClientId>>,
+    /// The permits that limit the share of `permits` for scripts, which can wait for a thread for a long time.
+    pub(crate) script_permits: Arc<FairPool<ClientId>>,
     /// The maximum number of gets and puts that one Redis connection runs concurrently.
     pub(crate) max_permits_per_connection: usize,
     pub(crate) unsupported: UnsupportedCounts,
@@ -51,7 +51,7 @@ impl Server {
     ///
     /// The node runs scripts until the result is dropped.
     pub fn start(handle: Handle, config: &Config) -> Arc<Self> {
-        let permits = config.max_concurrent_requests.div_ceil(4);
+        let permits = (config.max_concurrent_requests as u64).div_ceil(3);
         let server = Arc::new(Self {
             handle: handle.clone().with_interface(Interface::Redis),
             scripts: Scripts::new(config.worker_threads.into(), &handle.shared.budget),
@@ -59,9 +59,9 @@ impl Server {
             clients: Clients::default(),
             is_insecure: config.insecure_redis,
             sentinel_master_names: config.sentinel_master_names.clone(),
-            permits: Semaphore::new(permits),
-            script_permits: Semaphore::new(permits.div_ceil(2)),
-            max_permits_per_connection: permits.div_ceil(8).min(128),
+            permits: FairPool::new(permits),
+            script_permits: FairPool::new(permits.div_ceil(2)),
+            max_permits_per_connection: config.max_concurrent_requests.div_ceil(32).min(128),
             unsupported: UnsupportedCounts::default(),
             command_stats: CommandStats::new(CommandSpec::all().len()),
             keyspace: Keyspace::new(config.worker_threads.into()),

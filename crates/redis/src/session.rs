@@ -6,20 +6,19 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
-use gramme_api::{Role, StrictKeys};
-use gramme_connections::registry::client_network;
+use gramme_api::{Login, Role, StrictKeys};
+use gramme_connections::registry::{Credential, client_network};
 use gramme_connections::sockets::is_local;
-use gramme_object::{Key, REDIS_TYPE, STRICT_TYPE};
-use gramme_pubsub::SubscriptionKind;
+use gramme_object::{Key, REDIS_TYPE, STRICT_TYPE, ScriptClient};
+use gramme_pubsub::{Subscriber, SubscriptionKind};
 use gramme_redis_data::{Caller, Clock};
 use gramme_resp::Version;
 use gramme_runtime::access::{AuthError, Permission};
-use gramme_runtime::driver::ClientId;
+use gramme_runtime::driver::{ClientId, Handle};
 use gramme_runtime::metrics::Rejection;
 
 use crate::clients::Registration;
 use crate::error::{Outcome, try_again};
-use crate::pubsub::Subscriptions;
 use crate::server::Server;
 use crate::transaction::Watch;
 
@@ -78,12 +77,15 @@ impl KeyTypes {
 
 pub(crate) struct Session {
     pub(crate) server: Arc<Server>,
+    /// The handle for requests on behalf of the client.
+    pub(crate) handle: Handle,
     pub(crate) id: u64,
     pub(crate) peer: SocketAddr,
     pub(crate) local_addr: SocketAddr,
     pub(crate) started_at: Instant,
     pub(crate) state: ConnectionState,
-    pub(crate) subscriptions: Option<Box<Subscriptions>>,
+    /// `None` unless the connection has a subscription.
+    pub(crate) subscriber: Option<Box<Subscriber>>,
     /// The entry in `CLIENT LIST`, or `None` if this is a script's session.
     pub(crate) registration: Option<Registration>,
     pub(crate) last_command: &'static str,
@@ -102,9 +104,8 @@ pub(crate) struct Session {
 pub(crate) struct ConnectionState {
     pub(crate) version: Version,
     pub(crate) database: usize,
-    /// The authenticated user's name and secret hash. The hash is checked for each command, because users can
-    /// be removed.
-    pub(crate) user: Option<(Arc<str>, [u8; 32])>,
+    /// The authenticated user. Each command is authorized with the user's current permissions.
+    pub(crate) user: Option<Arc<Login>>,
     pub(crate) name: String,
     /// The name and version of the client library.
     pub(crate) library: [String; 2],
@@ -119,8 +120,8 @@ pub(crate) struct Multi {
     /// The memory used by the queued commands, in bytes.
     pub(crate) memory: usize,
     pub(crate) has_failed: bool,
-    /// Whether a Redis transaction has queued a `SELECT`, which changes the database for its later commands.
-    pub(crate) has_selected: bool,
+    /// The database for the later commands of the transaction, if it has queued a valid `SELECT`.
+    pub(crate) database: Option<usize>,
 }
 
 impl Session {
@@ -138,12 +139,13 @@ impl Session {
     fn with_id(server: &Arc<Server>, id: u64, peer: SocketAddr, local_addr: SocketAddr) -> Self {
         Self {
             server: Arc::clone(server),
+            handle: server.handle.for_client(ClientId::Address(client_network(peer.ip()))),
             id,
             peer,
             local_addr,
             started_at: Instant::now(),
             state: ConnectionState::default(),
-            subscriptions: None,
+            subscriber: None,
             registration: None,
             last_command: "NULL",
             has_auth_failure: false,
@@ -158,13 +160,13 @@ impl Session {
     }
 
     pub(crate) fn subscription_count(&self, kind: SubscriptionKind) -> usize {
-        self.subscriptions.as_ref().map_or(0, |own| own.subscriber.names(kind).len())
+        self.subscriber.as_ref().map_or(0, |own| own.names(kind).len())
     }
 
     /// Returns `true` if the connection may run only a few commands, because RESP2 cannot distinguish their replies
     /// from messages.
     pub(crate) fn is_in_subscribed_mode(&self) -> bool {
-        self.subscriptions.is_some() && self.state.version == Version::Resp2
+        self.subscriber.is_some() && self.state.version == Version::Resp2
     }
 
     /// Returns `true` if `CLIENT KILL` has selected the connection.
@@ -174,16 +176,20 @@ impl Session {
 
     /// Returns the user or address to which the connection's memory is charged.
     pub(crate) fn client_id(&self) -> ClientId {
-        let user = self.state.user.as_ref().map(|(name, _)| ClientId::User(Arc::clone(name)));
-        user.unwrap_or_else(|| ClientId::Address(client_network(self.peer.ip())))
+        self.handle.client_id.clone()
     }
 
     pub(crate) fn user(&self) -> &str {
-        self.state.user.as_ref().map_or("default", |(name, _)| name)
+        self.state.user.as_ref().map_or("default", |login| &login.name)
+    }
+
+    /// Returns the user and the connection to which the time of the session's scripts is charged.
+    pub(crate) fn script_client(&self) -> ScriptClient {
+        ScriptClient { user: self.client_id().number(), connection: self.id }
     }
 
     pub(crate) fn authorize(&self, permission: Permission<'_>) -> Result<(), AuthError> {
-        self.authorize_digest(self.state.user.as_ref().map(|(_, digest)| *digest), permission, |_| ())
+        self.authorize_digest(self.state.user.as_ref().map(|login| login.secret.hash), permission, |_| ())
     }
 
     /// Returns `true` if the client may read `bucket`, and therefore see the names of its keys.
@@ -205,19 +211,48 @@ impl Session {
             )
     }
 
+    /// Authorizes a command. If the account has changed, records its new permissions, so that losing them closes the
+    /// connection too.
+    pub(crate) fn authorize_command(&mut self, permission: Permission<'_>) -> Result<(), AuthError> {
+        let known = self.state.user.as_ref();
+        let is_new = |login: &&Arc<Login>| known.is_some_and(|known| !Arc::ptr_eq(known, login));
+        let changed = self.authorize_digest(known.map(|login| login.secret.hash), permission, |login| {
+            login.filter(is_new).cloned()
+        })?;
+        changed.into_iter().for_each(|login| self.set_user(login));
+        Ok(())
+    }
+
     /// Authenticates the session with the hash of a secret. Returns `Ok(false)` if the cluster has no users.
     pub(crate) fn log_in(&mut self, digest: [u8; 32]) -> Result<bool, AuthError> {
-        let name =
-            self.authorize_digest(Some(digest), Permission::Cluster(Role::Read), |name| name.map(Arc::from))?;
-        self.state.user = name.map(|name| (name, digest));
-        Ok(self.state.user.is_some())
+        let login = self
+            .authorize_digest(Some(digest), Permission::Cluster(Role::Read), |login| login.map(Arc::clone))?;
+        Ok(login.map(|login| self.set_user(login)).is_some())
+    }
+
+    fn set_user(&mut self, login: Arc<Login>) {
+        if let Some(registration) = &self.registration {
+            registration.activity().add_credential(Credential::Secret(Arc::clone(&login)));
+        }
+        self.handle.client_id = ClientId::User(Arc::clone(&login.name));
+        self.state.user = Some(login);
+        if let Some(subscriber) = &self.subscriber {
+            subscriber.set_databases(self.readable_databases());
+        }
+    }
+
+    /// Returns one bit for each database that the user could read when the last command was authorized.
+    pub(crate) fn readable_databases(&self) -> u16 {
+        let Some(login) = &self.state.user else { return u16::MAX };
+        let readable = (0..).zip(DATABASES).filter(|(_, name)| login.user.can_access(Some(name.as_bytes())));
+        readable.fold(0, |databases, (number, _)| databases | (1 << number))
     }
 
     fn authorize_digest<T>(
         &self,
         digest: Option<[u8; 32]>,
         permission: Permission<'_>,
-        map: fn(Option<&str>) -> T,
+        map: impl FnOnce(Option<&Arc<Login>>) -> T,
     ) -> Result<T, AuthError> {
         let users = self.server.handle.shared.users().ok_or(AuthError::UsersUnknown)?;
         users

@@ -158,14 +158,14 @@ impl CommandSpec {
             Public => return Ok(spec),
             Authenticated => Permission::Cluster(Role::Read),
             // `EXEC` authorizes the command again, for the database in which it runs.
-            _ if session.state.multi.as_ref().is_some_and(|multi| multi.has_selected) => {
+            _ if session.state.multi.as_ref().is_some_and(|multi| multi.database.is_some()) => {
                 Permission::Cluster(Role::Read)
             }
             Read(_) | NoScript(_) => Permission::Bucket(Role::Read, bucket),
             Write(_) => Permission::Bucket(Role::Write, bucket),
         };
         session
-            .authorize(permission)
+            .authorize_command(permission)
             .map(|()| spec)
             .map_err(|auth_error| from_auth_error(session, spec.0, &auth_error))
     }

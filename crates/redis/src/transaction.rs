@@ -397,7 +397,11 @@ fn script_steps(
     read_only: Option<ReadOnly>,
 ) -> Outcome<Vec<Step>> {
     let is_resp3 = session.state.version == Version::Resp3;
-    let script = |words| Script { program: Program::Transaction(vec![words]), is_resp3 };
+    let script = |words| Script {
+        program: Program::Transaction(vec![words]),
+        is_resp3,
+        client: session.script_client(),
+    };
     let scripts: Vec<Script> = commands.into_iter().map(script).collect();
     let limit = max_job_bytes(session.server.handle.shared.max_value_bytes);
     if scripts.iter().map(Script::size).sum::<usize>() > limit {
@@ -500,7 +504,11 @@ mod tests {
             let write = |command| Step::new(key.clone(), Action::Write(command, passthrough));
             let eval = |read_only| {
                 let program = Program::Lua { source: Bytes::new(), keys: Vec::new(), arguments: Vec::new() };
-                script_step(key.clone(), Script { program, is_resp3: false }, read_only)
+                script_step(
+                    key.clone(),
+                    Script { program, is_resp3: false, client: gramme_object::ScriptClient::default() },
+                    read_only,
+                )
             };
             match &command[..1] {
                 "R" => Step::new(key.clone(), Action::Read(Query::summary(type_reply))),
@@ -524,7 +532,11 @@ mod tests {
             words: command.bytes().map(|letter| vec![letter].into()).collect(),
         });
         let to_script = |key: &Key, commands: Vec<Vec<Bytes>>, read_only| {
-            let script = |words| Script { program: Program::Transaction(vec![words]), is_resp3: false };
+            let script = |words| Script {
+                program: Program::Transaction(vec![words]),
+                is_resp3: false,
+                client: gramme_object::ScriptClient::default(),
+            };
             Ok(commands.into_iter().map(|words| script_step(key.clone(), script(words), read_only)).collect())
         };
         Transaction::new(queued.collect(), MAX_VALUE_BYTES, &to_script).expect("the block is small")

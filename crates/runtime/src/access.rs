@@ -6,11 +6,16 @@
 //! is created, every request on every node needs a secret, permanently. Anyone who can read a node's private
 //! key could impersonate that node. A credential derived from that key (`gramme_admin::operator`) therefore
 //! always grants admin access on that node, so operators cannot lock themselves out.
+//!
+//! Each HTTP or Redis connection records the credential that it has last used. When that is no longer
+//! [valid](Authorizer::is_valid), the node closes the connection, which ends everything that runs on it.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 
-use gramme_api::{Role, User, Users};
+use gramme_api::{INTERNAL_BUCKET_PREFIX, Login, Role, User, Users};
+use gramme_connections::registry::Credential;
 
 use crate::clock::ClusterClock;
 
@@ -59,60 +64,92 @@ pub enum AuthError {
 /// An index of the cluster's users by secret hash, which authorizes requests.
 #[derive(Debug, Default)]
 pub struct Authorizer {
-    by_digest: HashMap<[u8; 32], (String, User)>,
+    users: BTreeMap<String, User>,
+    /// `None` for a secret of several users, which identifies none of them. Two nodes can add such users concurrently.
+    by_digest: HashMap<[u8; 32], Option<Arc<Login>>>,
     is_auth_enabled: bool,
     clock: ClusterClock,
 }
 
 impl Authorizer {
     pub(crate) fn new(Users { users, auth_enabled: is_auth_enabled }: Users, clock: ClusterClock) -> Self {
-        let by_digest = users.into_iter().map(|(name, entry)| (entry.secret_hash, (name, entry))).collect();
-        Self { by_digest, is_auth_enabled, clock }
+        let mut by_digest = HashMap::new();
+        for (name, user) in &users {
+            for secret in user.secrets() {
+                let login =
+                    || Some(Arc::new(Login { name: name.as_str().into(), secret, user: user.clone() }));
+                by_digest.entry(secret.hash).and_modify(|shared| *shared = None).or_insert_with(login);
+            }
+        }
+        Self { users, by_digest, is_auth_enabled, clock }
+    }
+
+    fn login(&self, digest: &[u8; 32]) -> Option<&Arc<Login>> {
+        // The timing of a lookup by hash reveals nothing about the secret.
+        let login = self.by_digest.get(digest)?.as_ref()?;
+        // Reading the clock for each command would be a waste.
+        (login.secret.expires_at == 0 || !login.secret.is_expired(self.clock.unix_time().as_secs()))
+            .then_some(login)
+    }
+
+    /// Returns `true` if `credential` still grants everything that it did when it was used.
+    pub fn is_valid(&self, credential: &Credential) -> bool {
+        match credential {
+            Credential::Anonymous => !self.is_auth_enabled,
+            Credential::Secret(then) => self.login(&then.secret.hash).is_some_and(|now| {
+                Arc::ptr_eq(now, then) || now.name == then.name && now.user.includes(&then.user)
+            }),
+        }
+    }
+
+    /// Returns `true` if a secret of `user` is rejected, because another user has it too.
+    pub fn has_shared_secret(&self, user: &User) -> bool {
+        user.secrets().any(|secret| matches!(self.by_digest.get(&secret.hash), Some(None)))
     }
 
     /// Checks that the secret with the [hash](gramme_api::hash_secret) `digest` grants `permission`.
     ///
-    /// Returns the user's name, or `None` if the request needed no secret.
+    /// Returns the user, or `None` if the request needed no secret.
     pub fn authorize(
         &self,
         digest: Option<[u8; 32]>,
         permission: Permission<'_>,
         is_local: bool,
-    ) -> Result<Option<&str>, AuthError> {
+    ) -> Result<Option<&Arc<Login>>, AuthError> {
         if permission == Permission::Nothing || !self.is_auth_enabled && is_local {
             return Ok(None);
         }
         if !self.is_auth_enabled {
             return Err(AuthError::NoUsers);
         }
-        // The timing of a lookup by hash reveals nothing about the secret.
-        let digest = digest.ok_or(AuthError::NoSecret)?;
-        let is_valid =
-            |entry: &User| entry.expires_at == 0 || self.clock.unix_time().as_secs() < entry.expires_at;
-        let (user, entry) = self
-            .by_digest
-            .get(&digest)
-            .filter(|(_, candidate)| is_valid(candidate))
-            .ok_or(AuthError::WrongSecret)?;
+        let login = self.login(&digest.ok_or(AuthError::NoSecret)?).ok_or(AuthError::WrongSecret)?;
+        let user = &login.user;
         let is_allowed = match permission {
             Permission::Nothing => true,
-            Permission::Bucket(role, bucket) => entry.role >= role && entry.can_access(bucket),
-            Permission::Cluster(role) => entry.role >= role,
+            Permission::Bucket(role, bucket) => user.role.includes(role) && user.can_access(bucket),
+            Permission::Cluster(role) => user.role.includes(role),
         };
         if is_allowed {
-            return Ok(Some(user));
+            return Ok(Some(login));
         }
-        let buckets =
-            if entry.buckets.is_empty() { "all buckets".to_owned() } else { entry.buckets.join(" ") };
-        Err(AuthError::Role { user: user.clone(), allowed: format!("{} {buckets}", entry.role.name()) })
+        let allowed = match (user.role, permission) {
+            (Role::Monitor, _) => "read metrics and the cluster status over HTTP".to_owned(),
+            (_, Permission::Bucket(_, Some(name))) if name.starts_with(INTERNAL_BUCKET_PREFIX.as_bytes()) => {
+                format!("access buckets whose name does not start with {INTERNAL_BUCKET_PREFIX}")
+            }
+            (Role::Backup, _) => "read keys and take backups".to_owned(),
+            (role, _) if user.buckets.is_empty() => format!("{} all buckets", role.name()),
+            (role, _) => format!("{} {}", role.name(), user.buckets.join(" ")),
+        };
+        Err(AuthError::Role { user: login.name.to_string(), allowed })
     }
 
-    /// Returns the number of seconds until the next expiry of a valid user secret, if any.
+    /// Returns the number of seconds until the next expiry of a user's current secret, if any.
     pub fn next_expiry_secs(&self) -> Option<u64> {
         let now = self.clock.unix_time().as_secs();
-        self.by_digest
+        self.users
             .values()
-            .filter_map(|(_, entry)| entry.expires_at.checked_sub(now))
+            .filter_map(|user| user.secret.expires_at.checked_sub(now))
             .filter(|remaining| *remaining > 0)
             .min()
     }
@@ -123,31 +160,44 @@ impl Authorizer {
     }
 
     /// Returns all user accounts by name.
-    pub fn all(&self) -> BTreeMap<&str, &User> {
-        self.by_digest.values().map(|(name, entry)| (name.as_str(), entry)).collect()
+    pub const fn all(&self) -> &BTreeMap<String, User> {
+        &self.users
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use gramme_api::hash_secret;
+    use gramme_api::{Secret, hash_secret};
 
     use super::*;
 
     fn make_user(secret: &str, role: Role, buckets: &[&str], expires_at: u64) -> User {
         let buckets = buckets.iter().map(|&bucket| bucket.to_owned()).collect();
-        User { role, buckets, secret_hash: hash_secret(secret), expires_at }
+        User { role, buckets, secret: Secret { hash: hash_secret(secret), expires_at }, old_secret: None }
+    }
+
+    fn name(login: Option<&Arc<Login>>) -> Option<&str> {
+        login.map(|login| &*login.name)
+    }
+
+    #[test]
+    fn secret_of_two_users_is_rejected_and_both_are_listed() {
+        let users = ["a", "b"].map(|name| (name.to_owned(), make_user("s", Role::Admin, &[], 0))).into();
+        let users = Authorizer::new(Users { users, auth_enabled: true }, ClusterClock::default());
+        let authorized = users.authorize(Some(hash_secret("s")), Permission::Cluster(Role::Read), true);
+        assert_eq!(authorized.map(name), Err(AuthError::WrongSecret));
+        assert_eq!(users.all().values().filter(|user| users.has_shared_secret(user)).count(), 2);
     }
 
     #[test]
     fn only_local_requests_are_allowed_without_users() {
         let users = Authorizer::default();
-        assert_eq!(users.authorize(None, Permission::Cluster(Role::Admin), true), Ok(None));
+        assert_eq!(users.authorize(None, Permission::Cluster(Role::Admin), true).map(name), Ok(None));
         assert_eq!(
-            users.authorize(Some(hash_secret("x")), Permission::Bucket(Role::Read, None), false),
+            users.authorize(Some(hash_secret("x")), Permission::Bucket(Role::Read, None), false).map(name),
             Err(AuthError::NoUsers)
         );
-        assert_eq!(users.authorize(None, Permission::Nothing, false), Ok(None));
+        assert_eq!(users.authorize(None, Permission::Nothing, false).map(name), Ok(None));
     }
 
     #[test]
@@ -156,7 +206,8 @@ mod tests {
         let user = make_user("s", Role::Read, &[], clock.unix_time().as_secs() + 3_600);
         let users = Users { users: [("app".to_owned(), user)].into(), auth_enabled: true };
         let users = Authorizer::new(users, clock.clone());
-        let authorize = || users.authorize(Some(hash_secret("s")), Permission::Cluster(Role::Read), true);
+        let authorize =
+            || users.authorize(Some(hash_secret("s")), Permission::Cluster(Role::Read), true).map(name);
         assert_eq!(authorize(), Ok(Some("app")));
         clock.set_correction_ms(7_200_000);
         assert_eq!(authorize(), Err(AuthError::WrongSecret));
@@ -171,8 +222,9 @@ mod tests {
         ];
         let users = entries.map(|(name, entry)| (name.to_owned(), entry)).into();
         let users = Authorizer::new(Users { users, auth_enabled: true }, ClusterClock::default());
-        let authorize =
-            |secret: Option<&str>, permission| users.authorize(secret.map(hash_secret), permission, true);
+        let authorize = |secret: Option<&str>, permission| {
+            users.authorize(secret.map(hash_secret), permission, true).map(name)
+        };
         assert_eq!(authorize(Some("r"), Permission::Cluster(Role::Admin)), Ok(Some("root")));
         assert_eq!(authorize(Some("w"), Permission::Bucket(Role::Write, Some(b"sessions"))), Ok(Some("web")));
         assert_eq!(authorize(Some("w"), Permission::Cluster(Role::Read)), Ok(Some("web")));

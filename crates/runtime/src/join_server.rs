@@ -1,9 +1,11 @@
 //! Handles requests from nodes that join the cluster with a join token.
 
+use std::net::SocketAddr;
+
 use bytes::Bytes;
 use gramme_api::{ClientRequest, Response};
 use gramme_config::certificates;
-use gramme_config::config::{Config, check_addresses};
+use gramme_config::config::{AUDIT_TARGET, Config, check_addresses};
 use gramme_config::joining::tokens;
 use gramme_config::ring_file::RingFile;
 use gramme_transport::JoinRequest;
@@ -19,12 +21,12 @@ pub const QUEUE_CAPACITY: usize = 16;
 
 /// Serves join requests one at a time, so that two nodes cannot both redeem a single-use join token.
 pub async fn serve(mut requests: mpsc::Receiver<JoinRequest>, handle: Handle, config: Config) {
-    while let Some(JoinRequest { address, body, reply: responder }) = requests.recv().await {
+    while let Some(JoinRequest { address, key, body, reply: responder }) = requests.recv().await {
         let message = match JoinMessage::from_bytes(body, gramme_config::supported_version()) {
-            Ok(JoinMessage::Join(join)) => match admit(&handle, &config, join).await {
+            Ok(JoinMessage::Join(join)) => match admit(&handle, &config, address, key, join).await {
                 Ok(joined) => JoinMessage::JoinReply(Box::new(joined)),
                 Err(refusal) => {
-                    tracing::warn!(%address, error = %refusal, "rejected a join request");
+                    tracing::warn!(target: AUDIT_TARGET, peer = %address, "audit: denied a join request: {refusal}");
                     JoinMessage::Rejected(refusal)
                 }
             },
@@ -39,7 +41,9 @@ pub async fn serve(mut requests: mpsc::Receiver<JoinRequest>, handle: Handle, co
 async fn admit(
     handle: &Handle,
     config: &Config,
-    Join { secret, key, addresses, supported_version }: Join,
+    peer: SocketAddr,
+    key: [u8; 65],
+    Join { secret, addresses, supported_version }: Join,
 ) -> Result<JoinReply, JoinError> {
     // Check the join token first, so that an unauthenticated caller gets no information about this node and
     // causes no work.
@@ -72,7 +76,7 @@ async fn admit(
     let Some(Response::Ring { layout, addresses: known }) = handle.request(ClientRequest::Ring).await else {
         return Err(shutting_down());
     };
-    tracing::info!(%node, ?addresses, "a node has joined; `gramme plan add` assigns partitions to it");
+    tracing::info!(target: AUDIT_TARGET, %peer, %node, ?addresses, has_ca_key = !no_ca_key, "audit: a node has joined");
     Ok(JoinReply {
         certificate,
         ca_cert: ca.certificate().to_owned(),

@@ -6,6 +6,8 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use gramme_api::{Login, Role};
+use gramme_connections::ClientId;
 use gramme_object::Key;
 
 /// The description of a slow request.
@@ -27,12 +29,13 @@ pub struct SlowRequest {
     pub client: String,
     /// The name that the client set with `CLIENT SETNAME`.
     pub client_name: String,
+    /// The user or address that has sent the request, or `None` for a native client.
+    pub owner: Option<ClientId>,
 }
 
 impl SlowRequest {
     /// Returns the bucket that a user must be allowed to read in order to see the request.
-    #[must_use]
-    pub fn bucket(&self) -> &[u8] {
+    fn bucket(&self) -> &[u8] {
         self.key.as_ref().map_or(self.database.as_bytes(), Key::bucket)
     }
 }
@@ -93,6 +96,21 @@ impl SlowLog {
     /// Returns all entries, newest first.
     pub fn entries(&self) -> Vec<SlowEntry> {
         self.lock().entries.iter().cloned().collect()
+    }
+
+    /// Returns the entries that a user may see, or all for `None`. Only admins see the clients of other users.
+    pub fn entries_for(&self, login: Option<&Login>) -> Vec<SlowEntry> {
+        let mut entries = self.entries();
+        let Some(Login { name, user, .. }) = login else { return entries };
+        entries.retain(|entry| user.can_access(Some(entry.request.bucket())));
+        for SlowEntry { request, .. } in &mut entries {
+            if user.role != Role::Admin
+                && !matches!(&request.owner, Some(ClientId::User(owner)) if owner == name)
+            {
+                (request.client, request.client_name) = Default::default();
+            }
+        }
+        entries
     }
 
     /// Removes all entries.

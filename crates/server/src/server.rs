@@ -28,6 +28,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 const PARENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval at which the node records its statistics and checks its threads.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval at which the node checks for changed certificate files and expired secrets.
+const CREDENTIAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Options that apply to one start of a node and are not part of its configuration.
 #[derive(Clone, Copy, Debug, Default)]
@@ -123,7 +127,8 @@ impl Server {
         tokio::spawn(join_server::serve(join_rx, driver.handle.clone(), config.clone()));
         let expires = NodeInfo::from_config(config).first_cert_expiry();
         driver.handle.shared.cert_expires_at.store(expires, Ordering::Relaxed);
-        let mut poll_timer = tokio::time::interval(certificates::RELOAD_CHECK_INTERVAL);
+        let [mut poll_timer, mut credential_timer] =
+            [POLL_INTERVAL, CREDENTIAL_CHECK_INTERVAL].map(tokio::time::interval);
         let orphaned = watch_dev_parent(driver.endpoint.clone(), config.quic_addr);
         tokio::pin!(orphaned);
         on_ready();
@@ -148,6 +153,10 @@ impl Server {
                         runtimes.ping_all().await;
                         shared.mark_serving();
                     });
+                    continue;
+                }
+                _ = credential_timer.tick() => {
+                    driver.handle.shared.close_revoked_connections();
                     if renewer.poll(config) {
                         reload_certificates(config, &driver, tls.as_deref());
                     }
@@ -298,6 +307,7 @@ fn listen(
         is_local: false,
         local_admin: Arc::new(LocalAdminAuth::new(local_admin_key(config)?)),
         interrupts: gramme_http::Interrupts::default(),
+        backup_user: Arc::default(),
     };
     let tls = tls.filter(|_| config.http_tls).cloned();
     serving.spawn(gramme_http::serve(listener, tls, context, clients, stopped(stop.subscribe())));

@@ -111,6 +111,14 @@ pub fn shard_for(bits: u8, id: RequestId, message: &PeerMessage) -> usize {
     }
 }
 
+/// Returns the number of client requests that one of `shards` shards admits, if the node admits `max_requests`.
+///
+/// It is twice an even share, because keys are not requested evenly.
+#[must_use]
+pub const fn max_requests_per_shard(max_requests: usize, shards: usize) -> usize {
+    max_requests.div_ceil(shards.div_ceil(2))
+}
+
 impl StepContext {
     /// Creates the environment in which one shard handles inputs, for the node incarnation identified by the
     /// boot time `boot`.
@@ -174,7 +182,7 @@ impl StepContext {
 
     /// Returns this shard's share of the limit on concurrent client requests.
     pub fn max_requests(&self) -> usize {
-        self.config.max_requests.div_ceil(1 << self.shard_range.depth.saturating_sub(1))
+        max_requests_per_shard(self.config.max_requests, 1 << self.shard_range.depth)
     }
 
     /// Returns this node's ID.

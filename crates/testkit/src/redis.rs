@@ -1,7 +1,7 @@
 //! A minimal Redis client that returns RESP replies as a [`Frame`], or as text with `|` in place of each CRLF.
 
 use std::fmt::{self, Write as _};
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::sync::Barrier;
 
 use anyhow::{Context, ensure};
@@ -105,6 +105,18 @@ impl RawClient {
         let mut reply = String::new();
         self.read()?.encode(&mut reply)?;
         Ok(reply.replace("\r\n", "|"))
+    }
+
+    /// Waits until the node closes the connection. Fails if it sends a reply instead.
+    pub fn wait_until_closed(mut self) -> anyhow::Result<()> {
+        match self.0.fill_buf() {
+            Ok(reply) => ensure!(reply.is_empty(), "the node has replied {}", reply.escape_ascii()),
+            Err(error) => ensure!(
+                !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
+                "the connection is open"
+            ),
+        }
+        Ok(())
     }
 
     /// Sends a command with binary arguments, and returns its reply.

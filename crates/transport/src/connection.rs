@@ -11,20 +11,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gramme_base::NodeId;
-use quinn::{ConnectionError, ReadError, RecvStream, SendStream, VarInt};
-use tokio::sync::{Semaphore, mpsc};
+use quinn::{ConnectionError, ReadError, RecvStream, SendStream, Side, VarInt};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
 use crate::client_limits::{BytePermit, ByteSemaphore, ClientPools};
 use crate::error::{ConnectError, SendError};
 use crate::frame::{Decoder, Frame, FrameHeader, Kind, MAX_FRAME_BYTES};
-use crate::identity::Role;
+use crate::identity::{Credentials, PeerIdentity, Role, peer_chain};
 use crate::peer_pools::PeerPools;
+use crate::pki::unix_time;
 use crate::send_buffer::SendBuffer;
 use crate::settings::{
     HANDSHAKE_TIMEOUT, IDLE_TICKS, LARGE_FRAME_THRESHOLD_BYTES, LARGE_FRAME_TIMEOUT, LIVENESS_CHECK_INTERVAL,
     MAX_CONCURRENT_LARGE_FRAMES, MAX_QUEUED_LARGE_BYTES, PROTOCOL_VIOLATION, Protocol, RECV_BUFFER_BYTES,
-    SEND_BUFFER_BYTES, SEND_BUFFER_FRAMES, SUSPECT_TIMEOUT, UNRESPONSIVE_TIMEOUT,
+    RETIRED_CA_GRACE, SEND_BUFFER_BYTES, SEND_BUFFER_FRAMES, SUSPECT_TIMEOUT, UNRESPONSIVE_TIMEOUT,
 };
 
 /// The channel that receives a connection's events.
@@ -42,6 +43,10 @@ const PREFACE: &[u8; 4] = b"GRM1";
 const FOREGROUND: u8 = 1;
 const BACKGROUND: u8 = 2;
 pub(crate) const CLOSED: VarInt = VarInt::from_u32(0);
+/// The close reason for a peer whose certificate has expired.
+pub const EXPIRED_REASON: &str = "the certificate has expired";
+/// The close reason for a peer whose CA is no longer trusted.
+pub const RETIRED_CA_REASON: &str = "the certificate's CA is no longer trusted";
 /// The close reason for a client that does not read its replies.
 const SLOW_READER_REASON: &str = "the client is not reading its replies";
 
@@ -109,6 +114,8 @@ struct Inner {
     /// The peer's ID, derived from the identity in its certificate, whether it is a node or a client. For a
     /// client, this is a hash of its name.
     role_id: NodeId,
+    local_not_after: u64,
+    peer_not_after: u64,
     foreground: SendBuffer,
     background: SendBuffer,
     large: mpsc::UnboundedSender<QueuedLargeFrame>,
@@ -158,6 +165,18 @@ impl Connection {
     #[must_use]
     pub fn role_id(&self) -> NodeId {
         self.inner.role_id
+    }
+
+    /// Returns the expiry time of the certificate that this side has presented, as Unix time in seconds.
+    #[must_use]
+    pub fn local_not_after(&self) -> u64 {
+        self.inner.local_not_after
+    }
+
+    /// Returns the expiry time of the peer's certificate, as Unix time in seconds.
+    #[must_use]
+    pub fn peer_not_after(&self) -> u64 {
+        self.inner.peer_not_after
     }
 
     /// Returns `true` if this side initiated the connection.
@@ -320,28 +339,20 @@ impl Connection {
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
-/// Whether this end of a connection initiated it and opens the streams (dialer), or received it and accepts
-/// them (acceptor).
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Side {
-    Dialer,
-    Acceptor,
-}
-
 /// Opens the streams of a new connection and starts its tasks.
 ///
 /// Returns when the peer has sent its preface on both streams, which proves that it accepted the local
 /// certificate.
 pub(crate) async fn establish(
     quic: quinn::Connection,
-    side: Side,
-    peer: (Protocol, Role),
+    local: &Credentials,
+    peer: PeerIdentity,
     max_frame: usize,
     client_limits: Option<&ClientPools>,
     peer_pools: Option<&PeerPools>,
     sink: EventSink,
 ) -> Result<Connection, ConnectError> {
-    let opened = tokio::time::timeout(HANDSHAKE_TIMEOUT, open_streams(&quic, side)).await;
+    let opened = tokio::time::timeout(HANDSHAKE_TIMEOUT, open_streams(&quic)).await;
     let streams = match opened {
         Ok(Ok(streams)) => streams,
         Ok(Err(reason)) => {
@@ -359,9 +370,11 @@ pub(crate) async fn establish(
     let inner = Inner {
         id: ConnectionId(NEXT_ID.fetch_add(1, Ordering::Relaxed)),
         quic,
-        protocol: peer.0,
-        role_id: peer.1.id(),
-        role: peer.1,
+        protocol: peer.protocol,
+        role_id: peer.role.id(),
+        role: peer.role,
+        local_not_after: local.not_after(),
+        peer_not_after: peer.not_after,
         foreground: send_buffer(client_limits.map(|client_limits| client_limits.send_memory.clone())),
         background: send_buffer(None),
         large,
@@ -394,12 +407,12 @@ pub(crate) async fn establish(
 
 type Streams = (SendStream, RecvStream);
 
-async fn open_streams(quic: &quinn::Connection, side: Side) -> Result<[Streams; 2], String> {
+async fn open_streams(quic: &quinn::Connection) -> Result<[Streams; 2], String> {
     let mut streams = [None, None];
     for stream in [FOREGROUND, BACKGROUND] {
-        let (mut send, mut receive) = match side {
-            Side::Dialer => quic.open_bi().await,
-            Side::Acceptor => quic.accept_bi().await,
+        let (mut send, mut receive) = match quic.side() {
+            Side::Client => quic.open_bi().await,
+            Side::Server => quic.accept_bi().await,
         }
         .map_err(|error| error.to_string())?;
         let _ = send.set_priority(if stream == FOREGROUND { 1 } else { -1 });
@@ -711,18 +724,48 @@ async fn monitor_liveness(connection: Connection, sink: EventSink) {
 }
 
 impl Connection {
-    /// Holds a client's connection `permit` until the connection closes, and closes the connection when the
-    /// client's certificate expires.
+    /// Closes the connection when the peer's certificate expires, or when its CA is no longer trusted. Holds `permit`
+    /// until the connection closes.
     ///
-    /// Connections between nodes are not closed on expiry, so that a missed certificate renewal does not stop
-    /// the cluster.
-    pub(crate) fn hold_permit(&self, permit: BytePermit, valid_for: Duration) {
+    /// `used` are the credentials of the handshake, and `current` must not have seen any later ones.
+    pub(crate) fn close_when_untrusted(
+        &self,
+        used: Arc<Credentials>,
+        current: watch::Receiver<Arc<Credentials>>,
+        permit: Option<BytePermit>,
+    ) {
         let connection = self.clone();
+        let valid_for = Duration::from_secs(self.peer_not_after()).saturating_sub(unix_time());
         tokio::spawn(async move {
-            if tokio::time::timeout(valid_for, connection.closed()).await.is_err() {
-                connection.close("the client's certificate has expired");
-            }
+            let reason = tokio::select! {
+                () = connection.closed() => return,
+                () = tokio::time::sleep(valid_for) => EXPIRED_REASON,
+                Some(()) = connection.ca_retired(&used, current) => RETIRED_CA_REASON,
+            };
+            connection.close(reason);
             drop(permit);
         });
+    }
+
+    /// Waits until the CA of the peer's certificate is no longer trusted. Returns `None` if the endpoint was dropped.
+    async fn ca_retired(
+        &self,
+        used: &Credentials,
+        mut current: watch::Receiver<Arc<Credentials>>,
+    ) -> Option<()> {
+        loop {
+            current.changed().await.ok()?;
+            let credentials = Arc::clone(&current.borrow_and_update());
+            // A node may have thousands of connections, so avoid the signature check after a mere renewal.
+            if !credentials.trusts_all_cas_of(used)
+                && credentials.verify_chain(&peer_chain(&self.inner.quic)).is_err()
+            {
+                break;
+            }
+        }
+        if self.protocol() == Protocol::Node {
+            tokio::time::sleep(RETIRED_CA_GRACE).await;
+        }
+        Some(())
     }
 }

@@ -4,24 +4,22 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use gramme_base::NodeId;
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime};
 use quinn_proto::{ConnectionIdGenerator, HashedConnectionIdGenerator};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::client_limits::{ClientLimits, ClientPools};
-use crate::connection::{CLOSED, Connection, EventSink, Side, establish};
+use crate::connection::{CLOSED, Connection, EventSink, establish};
 use crate::error::{BindError, ConnectError};
 use crate::fault_socket::FaultSocket;
 use crate::frame::MAX_FRAME_BYTES;
 use crate::identity::{CredentialError, Credentials, Role, SERVER_NAME, negotiated_protocol, peer_identity};
 use crate::join::{self, JoinRequest};
 use crate::peer_pools::PeerPools;
-use crate::pki::unix_time;
 use crate::runtime_pool::RuntimePool;
 use crate::settings::{
     self, ADDRESS_VALIDATION_THRESHOLD, CLIENT_MEMORY_BYTES, HANDSHAKE_PERMIT_TIMEOUT, HANDSHAKE_TIMEOUT,
@@ -34,7 +32,7 @@ use crate::settings::{
 pub struct Endpoint {
     endpoint: quinn::Endpoint,
     fault_socket: Arc<FaultSocket>,
-    credentials: Arc<RwLock<Arc<Credentials>>>,
+    credentials: watch::Sender<Arc<Credentials>>,
     listens: bool,
     max_client_frame: usize,
     runtimes: RuntimePool,
@@ -108,7 +106,7 @@ impl Endpoint {
             quinn::Endpoint::new_with_abstract_socket(config, server, socket, Arc::new(TokioRuntime))
                 .map_err(|error| BindError::Socket { address, error })?;
         let cid_key = settings::cid_key(credentials.secret());
-        let credentials = Arc::new(RwLock::new(credentials));
+        let credentials = watch::Sender::new(credentials);
         let max_client_frame = listen.unwrap_or(0).min(MAX_FRAME_BYTES);
         let listens = listen.is_some();
         let (join_requests, join_permits) =
@@ -136,13 +134,23 @@ impl Endpoint {
         Ok(bound)
     }
 
-    fn credentials(&self) -> Arc<Credentials> {
-        Arc::clone(&self.credentials.read().unwrap_or_else(PoisonError::into_inner))
+    /// Returns the current credentials.
+    #[must_use]
+    pub fn credentials(&self) -> Arc<Credentials> {
+        Arc::clone(&self.credentials.borrow())
     }
 
-    /// Replaces the endpoint's credentials, for example after a certificate renewal.
+    /// Returns the current credentials, and a receiver for all later ones.
+    fn watch_credentials(&self) -> (Arc<Credentials>, watch::Receiver<Arc<Credentials>>) {
+        let later = self.credentials.subscribe();
+        (self.credentials(), later)
+    }
+
+    /// Replaces the endpoint's credentials, for example after a certificate renewal. The identity must stay the same.
     ///
-    /// The identity must stay the same. Existing connections are not affected.
+    /// Inbound connections and connections between nodes are closed if their peer's CA is no longer trusted, the latter
+    /// after three seconds. They are also closed when the peer's certificate expires, so an application must replace
+    /// its connections after a renewal. See [`Connection::local_not_after`].
     ///
     /// # Errors
     ///
@@ -159,7 +167,7 @@ impl Endpoint {
             self.endpoint
                 .set_server_config(Some(server_config(&credentials, self.join_requests.get().is_some())?));
         }
-        *self.credentials.write().unwrap_or_else(PoisonError::into_inner) = credentials;
+        self.credentials.send_replace(credentials);
         Ok(())
     }
 
@@ -256,7 +264,7 @@ impl Endpoint {
         sink: EventSink,
     ) -> Result<Connection, ConnectError> {
         let failed = |error: &dyn std::fmt::Display| ConnectError::Failed(error.to_string());
-        let credentials = self.credentials();
+        let (credentials, later) = self.watch_credentials();
         let tls = credentials.client(protocol).map_err(|error| failed(&error))?;
         let mut config = quinn::ClientConfig::new(Arc::new(tls));
         config.transport_config(settings::transport());
@@ -282,11 +290,13 @@ impl Endpoint {
                 node.map_or_else(|| "a node".to_owned(), |node| Role::Node(node).uri(credentials.cluster()));
             return Err(ConnectError::WrongPeer { expected, found: peer.role.uri(&peer.cluster) });
         }
-        let peer = (protocol, peer.role);
         let pools = self.peer_pools.get().filter(|_| protocol == Protocol::Node);
-        let connection = establish(quic, Side::Dialer, peer, MAX_FRAME_BYTES, None, pools, sink).await;
+        let connection = establish(quic, &credentials, peer, MAX_FRAME_BYTES, None, pools, sink).await?;
         drop(permit);
-        connection
+        if protocol == Protocol::Node {
+            connection.close_when_untrusted(credentials, later, None);
+        }
+        Ok(connection)
     }
 
     async fn accept_join(&self, quic: quinn::Connection) -> Result<(), ConnectError> {
@@ -376,17 +386,21 @@ async fn accept_one(
     sink: EventSink,
 ) -> Result<(), ConnectError> {
     let failed = |error: &dyn std::fmt::Display| ConnectError::Failed(error.to_string());
+    // The handshake may outlast the trust in a CA.
+    let (credentials, later) = endpoint.watch_credentials();
     let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, incoming).await;
     let quic = accepted.map_err(|_| ConnectError::TimedOut)?.map_err(|error| failed(&error))?;
     match negotiated_protocol(&quic) {
         Some(Protocol::Join) => endpoint.accept_join(quic).await,
-        _ => accept_connection(endpoint, quic, sink).await,
+        _ => accept_connection(endpoint, quic, credentials, later, sink).await,
     }
 }
 
 async fn accept_connection(
     endpoint: &Endpoint,
     quic: quinn::Connection,
+    credentials: Arc<Credentials>,
+    later: watch::Receiver<Arc<Credentials>>,
     sink: EventSink,
 ) -> Result<(), ConnectError> {
     let failed = |error: &dyn std::fmt::Display| ConnectError::Failed(error.to_string());
@@ -399,17 +413,16 @@ async fn accept_connection(
         (Protocol::Client, _) => true,
         (Protocol::Join, _) => false,
     };
-    let credentials = endpoint.credentials();
     if peer.cluster != credentials.cluster() || !allowed {
         quic.close(PROTOCOL_VIOLATION, b"this certificate is not valid for this protocol");
         let expected = format!("{:?} of {}", peer.protocol, credentials.cluster());
         return Err(ConnectError::WrongPeer { expected, found: peer.role.uri(&peer.cluster) });
     }
-    let valid_for = Duration::from_secs(peer.not_after).saturating_sub(unix_time());
-    let peer = (peer.protocol, peer.role);
-    if peer.0 != Protocol::Client {
+    if peer.protocol != Protocol::Client {
         let pools = endpoint.peer_pools.get();
-        return establish(quic, Side::Acceptor, peer, MAX_FRAME_BYTES, None, pools, sink).await.map(drop);
+        let connection = establish(quic, &credentials, peer, MAX_FRAME_BYTES, None, pools, sink).await?;
+        connection.close_when_untrusted(credentials, later, None);
+        return Ok(());
     }
     let Some(permit) = endpoint.client_limits.try_acquire_connection() else {
         quic.close(CLOSED, b"too many clients are connected to this node");
@@ -420,8 +433,8 @@ async fn accept_connection(
     quic.set_send_window(pools.window_bytes.into());
     quic.set_receive_window(pools.window_bytes.into());
     let max_frame = endpoint.max_client_frame;
-    let connection = establish(quic, Side::Acceptor, peer, max_frame, Some(&pools), None, sink).await?;
-    connection.hold_permit(permit, valid_for);
+    let connection = establish(quic, &credentials, peer, max_frame, Some(&pools), None, sink).await?;
+    connection.close_when_untrusted(credentials, later, Some(permit));
     Ok(())
 }
 

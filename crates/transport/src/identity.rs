@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use gramme_base::NodeId;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
-use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
+use rustls::{RootCertStore, SignatureScheme};
 use webpki::EndEntityCert;
 use yasna::tags::TAG_UTCTIME;
 use yasna::{ASN1Error, ASN1ErrorKind, ASN1Result, parse_der};
@@ -168,9 +168,18 @@ impl Credentials {
     ///
     /// Returns [`CredentialError`] if no trusted CA issued the certificate, or if it has expired.
     pub fn verify(&self) -> Result<(), CredentialError> {
-        let verifier = self.verifier(false)?;
-        let own = self.chain.first().ok_or(CredentialError::Certificate("is missing"))?;
-        verifier.verify_client_cert(own, &[], UnixTime::now()).map(drop).map_err(tls)
+        self.verify_chain(&self.chain)
+    }
+
+    /// Checks that the first certificate of `chain` is currently valid and was issued by a trusted CA.
+    pub(crate) fn verify_chain(&self, chain: &[CertificateDer<'_>]) -> Result<(), CredentialError> {
+        let (first, issuers) = chain.split_first().ok_or(CredentialError::Certificate("is missing"))?;
+        self.verifier(false)?.verify_client_cert(first, issuers, UnixTime::now()).map(drop).map_err(tls)
+    }
+
+    /// Returns `true` if these credentials trust every CA that `other` trusts.
+    pub(crate) fn trusts_all_cas_of(&self, other: &Self) -> bool {
+        other.roots.roots.iter().all(|root| self.roots.roots.contains(root))
     }
 
     /// Builds the verifier for peer certificates. If `is_optional` is `true`, peers may also connect without
@@ -236,6 +245,16 @@ impl TrustAnchor {
         config.resumption = rustls::client::Resumption::disabled();
         QuicClientConfig::try_from(config).map_err(|error| CredentialError::Tls(error.to_string()))
     }
+}
+
+/// Returns `true` if `signature` is the ECDSA signature of `message` by the P-256 key `key`.
+pub(crate) fn is_valid_signature(key: &[u8; 65], message: &[u8], signature: &[u8]) -> bool {
+    let mut schemes = ring_provider().signature_verification_algorithms.mapping.iter();
+    // The first algorithm of a scheme is the one that TLS 1.3 uses.
+    let algorithm = schemes
+        .find(|(scheme, _)| *scheme == SignatureScheme::ECDSA_NISTP256_SHA256)
+        .and_then(|(_, all)| all.first());
+    algorithm.is_some_and(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
 }
 
 fn tls(error: rustls::Error) -> CredentialError {
@@ -328,13 +347,18 @@ pub(crate) fn negotiated_protocol(connection: &quinn::Connection) -> Option<Prot
     alpn.as_deref().and_then(Protocol::from_alpn)
 }
 
+/// Returns the certificates that the peer has presented, starting with its own.
+pub(crate) fn peer_chain(connection: &quinn::Connection) -> Vec<CertificateDer<'static>> {
+    connection
+        .peer_identity()
+        .and_then(|identity| identity.downcast().ok())
+        .map_or_else(Vec::new, |chain| *chain)
+}
+
 pub(crate) fn peer_identity(connection: &quinn::Connection) -> Result<PeerIdentity, CredentialError> {
     let protocol = negotiated_protocol(connection);
     let protocol = protocol.ok_or(CredentialError::Certificate("was presented with an unknown protocol"))?;
-    let certificates = connection
-        .peer_identity()
-        .and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok());
-    let certificates = certificates.ok_or(CredentialError::Certificate("is missing"))?;
+    let certificates = peer_chain(connection);
     let first = certificates.first().ok_or(CredentialError::Certificate("is missing"))?;
     let CertIdentity { cluster, role, not_after } = read_certificate(first)?;
     Ok(PeerIdentity { protocol, cluster, role, not_after })

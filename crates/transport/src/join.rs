@@ -14,6 +14,10 @@
 //! TLS can verify the responding node's certificate. The request itself must prove that the machine may join,
 //! for example with a secret. The application checks that proof.
 //!
+//! A node's public key is no secret, so the sender must also prove that it has the private key. It signs keying
+//! material of the TLS session (RFC 8446, section 7.5), and the signature is therefore useless on any other connection.
+//! A request consists of the public key, the length of the signature in one byte, the signature, and the body.
+//!
 //! A joining machine gets no `Connection` with long-lived streams or buffers, and only a few join requests
 //! are served concurrently.
 
@@ -21,13 +25,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use quinn::{Connection, TokioRuntime};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::error::ConnectError;
-use crate::identity::{Role, SERVER_NAME, peer_identity};
-use crate::pki::TrustAnchor;
+use crate::identity::{Role, SERVER_NAME, is_valid_signature, peer_identity};
+use crate::pki::{NodeKey, TrustAnchor};
 use crate::settings::{self, HANDSHAKE_TIMEOUT, PROTOCOL_VIOLATION, bind_socket};
 
 /// The maximum size of a join request, in bytes.
@@ -47,6 +51,8 @@ pub(crate) const MAX_JOINS_PER_IP: usize = 2;
 #[derive(Debug)]
 pub struct JoinRequest {
     pub address: SocketAddr,
+    /// The P-256 public key, as an uncompressed point, whose private key the sender has proved to have.
+    pub key: [u8; 65],
     pub body: Bytes,
     /// The channel for the reply to the machine that requested to join the cluster. If it is dropped, the
     /// connection closes without a reply.
@@ -77,9 +83,11 @@ async fn handle_request(
         Ok((send, Bytes::from(receive.read_to_end(MAX_REQUEST_BYTES).await.map_err(connect_error)?)))
     };
     let received = tokio::time::timeout(REQUEST_TIMEOUT, received).await;
-    let (mut send, body) = received.unwrap_or(Err(ConnectError::TimedOut))?;
+    let (mut send, mut body) = received.unwrap_or(Err(ConnectError::TimedOut))?;
+    let key = take_proven_key(&mut body, &challenge(connection)?)
+        .ok_or_else(|| connect_error("the joining node has not proved that it has its private key"))?;
     let (reply, reply_rx) = oneshot::channel();
-    let request = JoinRequest { address: connection.remote_address(), body, reply };
+    let request = JoinRequest { address: connection.remote_address(), key, body, reply };
     join_requests
         .try_send(request)
         .map_err(|_| ConnectError::Failed("too many pending join requests".to_owned()))?;
@@ -90,9 +98,26 @@ async fn handle_request(
     send.finish().map_err(connect_error)
 }
 
+/// Returns the bytes that the joining machine signs. Both ends derive them, and they differ for each connection.
+fn challenge(connection: &Connection) -> Result<[u8; 32], ConnectError> {
+    let mut challenge = [0; 32];
+    let exported = connection.export_keying_material(&mut challenge, b"EXPORTER-gramme-join", b"");
+    exported.map(|()| challenge).map_err(|_| connect_error("cannot export keying material"))
+}
+
+/// Removes the public key and the signature from the start of a request. Returns the key if the signature is valid.
+fn take_proven_key(request: &mut Bytes, challenge: &[u8]) -> Option<[u8; 65]> {
+    let (key, rest) = request.split_first_chunk::<65>()?;
+    let (length, rest) = rest.split_first()?;
+    let (signature, body) = rest.split_at_checked((*length).into())?;
+    let key = is_valid_signature(key, challenge, signature).then_some(*key)?;
+    request.advance(request.len() - body.len());
+    Some(key)
+}
+
 /// Sends a join request to a node without a client certificate, and returns the reply.
 ///
-/// The node must have a certificate from the CA that `trust_anchor` identifies.
+/// The node must have a certificate from the CA that `trust_anchor` identifies. It receives the public part of `key`.
 ///
 /// # Errors
 ///
@@ -101,6 +126,7 @@ async fn handle_request(
 pub async fn send_join_request(
     address: SocketAddr,
     trust_anchor: &TrustAnchor,
+    key: &NodeKey,
     body: &[u8],
 ) -> Result<Bytes, ConnectError> {
     let any = SocketAddr::new(if address.is_ipv4() { [0; 4].into() } else { [0; 16].into() }, 0);
@@ -118,7 +144,9 @@ pub async fn send_join_request(
         let (expected, found) = (format!("a node of {}", trust_anchor.cluster), peer.role.uri(&peer.cluster));
         return Err(ConnectError::WrongPeer { expected, found });
     }
-    let reply = tokio::time::timeout(2 * REPLY_TIMEOUT, exchange(&connection, body)).await;
+    let signature = key.sign(&challenge(&connection)?).map_err(connect_error)?;
+    let request = [&key.public()[..], &[signature.len() as u8], &signature, body].concat();
+    let reply = tokio::time::timeout(2 * REPLY_TIMEOUT, exchange(&connection, &request)).await;
     let reply = reply.unwrap_or(Err(ConnectError::TimedOut));
     // If the peer closed the connection, its close reason is more informative than the stream error.
     let reply = reply.map_err(|error| connection.close_reason().map_or(error, connect_error));

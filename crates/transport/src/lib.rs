@@ -27,7 +27,9 @@ pub mod sim;
 mod tls;
 
 pub use client::Client;
-pub use connection::{Connection, ConnectionEvent, ConnectionId, Priority, RecvPermit};
+pub use connection::{
+    Connection, ConnectionEvent, ConnectionId, EXPIRED_REASON, Priority, RETIRED_CA_REASON, RecvPermit,
+};
 pub use connector::Connector;
 pub use endpoint::Endpoint;
 pub use error::{BindError, ConnectError, SendError};

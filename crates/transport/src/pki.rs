@@ -9,7 +9,7 @@ use rcgen::string::Ia5String;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SerialNumber,
-    SignatureAlgorithm, date_time_ymd,
+    SignatureAlgorithm, SigningKey, date_time_ymd,
 };
 
 use crate::identity::{Role, SERVER_NAME};
@@ -74,6 +74,11 @@ impl NodeKey {
     #[must_use]
     pub fn public(&self) -> [u8; 65] {
         raw(&self.0)
+    }
+
+    /// Returns the ECDSA signature of `message` in DER, which has at most 72 bytes.
+    pub(crate) fn sign(&self, message: &[u8]) -> Result<Vec<u8>, PkiError> {
+        Ok(self.0.sign(message)?)
     }
 }
 

@@ -67,6 +67,8 @@ pub(crate) const LARGE_FRAME_THRESHOLD_BYTES: usize = 64 << 10;
 pub(crate) const MAX_CONCURRENT_LARGE_FRAMES: usize = 4;
 /// Timeout for sending or receiving a large frame.
 pub(crate) const LARGE_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a connection between nodes outlasts the trust in its CA, so that a node can replace it first.
+pub(crate) const RETIRED_CA_GRACE: Duration = Duration::from_secs(3);
 /// The capacity of a stream's send buffer, in bytes.
 pub(crate) const SEND_BUFFER_BYTES: usize = 8 << 20;
 pub(crate) const SEND_BUFFER_FRAMES: usize = 8_192;

@@ -232,7 +232,7 @@ async fn send_fails_immediately_when_buffer_is_full() {
 }
 
 #[tokio::test]
-async fn renewed_credentials_apply_only_to_new_connections() {
+async fn connection_survives_a_renewal_but_not_its_ca() {
     let ca = create_ca();
     let issued = ca.issue_node(&[]).expect("a node");
     let mut server = side(&ca, &issued, true);
@@ -247,19 +247,20 @@ async fn renewed_credentials_apply_only_to_new_connections() {
     // Credentials of another node are rejected, and nothing is changed.
     let foreign = ca.issue_node(&[]).expect("a node");
     assert!(server.endpoint.set_credentials(credentials(&ca, &foreign)).is_err());
+    let renewed = ca.renew_node(&issued.key, &[]).expect("a certificate");
+    server.endpoint.set_credentials(credentials(&ca, &renewed)).expect("the same identity");
+    existing.send(request(1, 10)).expect("an open connection");
+    assert_eq!(server.frames().await.1, [request(1, 10)]);
     // Renew the same key under a new CA. Handshakes with peers that trust only the old CA now fail.
     let next = self::create_ca();
     let renewed = next.renew_node(&issued.key, &[]).expect("a certificate");
     assert_eq!(renewed.node, issued.node);
     server.endpoint.set_credentials(credentials(&next, &renewed)).expect("the same identity");
+    assert_eq!(server.wait_closed().await, "the certificate's CA is no longer trusted");
     let behind = client(&ca);
     assert!(behind.endpoint.connect(server.address(), Protocol::Client, server.node).await.is_err());
     let ahead = client(&next);
     ahead.endpoint.connect(server.address(), Protocol::Client, server.node).await.expect("a connection");
-    server.wait_established().await;
-    // Existing connections are not affected.
-    existing.send(request(1, 10)).expect("an open connection");
-    assert_eq!(server.frames().await.1, [request(1, 10)]);
 }
 
 /// If the peer stops reading, the full send buffer still accepts small replies, such as an error for a large

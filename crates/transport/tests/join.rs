@@ -4,11 +4,11 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use gramme_transport::{
     CertificateAuthority, ConnectError, Credentials, Endpoint, NodeKey, TrustAnchor, send_join_request,
 };
 use quinn::crypto::rustls::QuicClientConfig;
+use rcgen::{KeyPair, SigningKey};
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -30,7 +30,7 @@ fn node(ca: &CertificateAuthority) -> (Endpoint, SocketAddr) {
     (endpoint, address)
 }
 
-/// Replies to each join request with its body and an exclamation mark, except for `hush`, which gets no
+/// Replies to each join request with its body and its sender's key, except for `hush`, which gets no
 /// reply.
 fn serve_joins(endpoint: &Endpoint) {
     let (sender, mut requests) = mpsc::channel(4);
@@ -38,7 +38,7 @@ fn serve_joins(endpoint: &Endpoint) {
     tokio::spawn(async move {
         while let Some(request) = requests.recv().await {
             if request.body != "hush" {
-                let response = [&request.body[..], b"!"].concat();
+                let response = [&request.body[..], &request.key].concat();
                 request.reply.send(response.into()).expect("the requester is waiting");
             }
         }
@@ -49,28 +49,68 @@ fn serve_joins(endpoint: &Endpoint) {
 async fn join_request_succeeds_only_with_matching_trust_anchor() {
     let ca = CertificateAuthority::create("test").expect("a CA");
     let (endpoint, address) = node(&ca);
-    let trust_anchor = ca.trust_anchor();
+    let (trust_anchor, key) = (ca.trust_anchor(), NodeKey::generate().expect("a key"));
     assert!(
-        send_join_request(address, &trust_anchor, b"hello").await.is_err(),
+        send_join_request(address, &trust_anchor, &key, b"hello").await.is_err(),
         "the endpoint does not accept joins yet"
     );
     serve_joins(&endpoint);
     assert_eq!(
-        send_join_request(address, &trust_anchor, b"hello").await.expect("a reply"),
-        Bytes::from_static(b"hello!")
+        send_join_request(address, &trust_anchor, &key, b"hello").await.expect("a reply"),
+        [&b"hello"[..], &key.public()].concat()
     );
-    let rejected = send_join_request(address, &trust_anchor, b"hush").await.expect_err("no reply");
+    let rejected = send_join_request(address, &trust_anchor, &key, b"hush").await.expect_err("no reply");
     assert!(rejected.to_string().contains("no answer"), "{rejected}");
     assert!(matches!(rejected, ConnectError::NoJoinReply(_)), "{rejected:?}");
     assert!(
-        send_join_request(address, &trust_anchor, &[0; 20_000]).await.is_err(),
+        send_join_request(address, &trust_anchor, &key, &[0; 20_000]).await.is_err(),
         "the request is too large"
     );
     // Try another CA with the same cluster name, then the same CA with another cluster name.
     let other = CertificateAuthority::create("test").expect("a CA").trust_anchor();
-    assert!(send_join_request(address, &other, b"hello").await.is_err());
+    assert!(send_join_request(address, &other, &key, b"hello").await.is_err());
     let renamed = TrustAnchor { cluster: "other".to_owned(), ..trust_anchor };
-    assert!(send_join_request(address, &renamed, b"hello").await.is_err());
+    assert!(send_join_request(address, &renamed, &key, b"hello").await.is_err());
+}
+
+async fn connect_without_certificate(
+    ca: &CertificateAuthority,
+    address: SocketAddr,
+    protocol: &str,
+) -> quinn::Connection {
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(ca.certificate().as_bytes()).expect("PEM")).expect("a root");
+    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let tls = tls.with_protocol_versions(&[&rustls::version::TLS13]).expect("TLS 1.3");
+    let mut tls = tls.with_root_certificates(roots).with_no_client_auth();
+    tls.alpn_protocols = vec![protocol.into()];
+    let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).expect("QUIC")));
+    let client = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).expect("an endpoint");
+    let connecting = client.connect_with(config, address, "node.gramme").expect("a valid name");
+    connecting.await.expect("TLS accepts clients without a certificate while joins are enabled")
+}
+
+#[tokio::test]
+async fn join_request_needs_a_signature_of_its_key_for_its_connection() {
+    let ca = CertificateAuthority::create("test").expect("a CA");
+    let (endpoint, address) = node(&ca);
+    serve_joins(&endpoint);
+    let [victim, attacker] = [(); 2].map(|()| KeyPair::generate().expect("a key"));
+    let mut first_signature = None;
+    for (signer, is_served) in [(Some(&victim), true), (Some(&attacker), false), (None, false)] {
+        let (connection, mut challenge) =
+            (connect_without_certificate(&ca, address, "gramme-join/1").await, [0; 32]);
+        connection.export_keying_material(&mut challenge, b"EXPORTER-gramme-join", b"").expect("a challenge");
+        let signature = signer.map(|signer| signer.sign(&challenge).expect("a signature"));
+        let signature = signature.or_else(|| first_signature.clone()).expect("a signature to replay");
+        let (mut send, mut receive) = connection.open_bi().await.expect("a stream");
+        let request = [victim.public_key_raw(), &[signature.len() as u8], &signature, b"hello"].concat();
+        send.write_all(&request).await.expect("a write");
+        send.finish().expect("an open stream");
+        let reply = receive.read_to_end(100).await.unwrap_or_default();
+        assert_eq!(reply.starts_with(b"hello"), is_served);
+        first_signature.get_or_insert(signature);
+    }
 }
 
 /// Machines without a certificate cannot use the node or client protocol, even if the endpoint accepts join
@@ -80,20 +120,8 @@ async fn connection_without_certificate_is_rejected() {
     let ca = CertificateAuthority::create("test").expect("a CA");
     let (endpoint, address) = node(&ca);
     serve_joins(&endpoint);
-    let mut roots = RootCertStore::empty();
-    let root = CertificateDer::from_pem_slice(ca.certificate().as_bytes()).expect("PEM");
-    roots.add(root).expect("a root");
     for protocol in ["gramme-node/1", "gramme-client/1"] {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let tls = rustls::ClientConfig::builder_with_provider(provider);
-        let tls = tls.with_protocol_versions(&[&rustls::version::TLS13]).expect("TLS 1.3");
-        let mut tls = tls.with_root_certificates(roots.clone()).with_no_client_auth();
-        tls.alpn_protocols = vec![protocol.into()];
-        let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).expect("QUIC")));
-        let client = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).expect("an endpoint");
-        let connecting = client.connect_with(config, address, "node.gramme").expect("a valid name");
-        let connection =
-            connecting.await.expect("TLS accepts clients without a certificate while joins are enabled");
+        let connection = connect_without_certificate(&ca, address, protocol).await;
         let end = connection.closed().await.to_string();
         assert!(end.contains("bad certificate"), "{protocol}: {end}");
     }

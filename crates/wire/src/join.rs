@@ -10,12 +10,10 @@ use crate::client::RingReply;
 use crate::message::{message_enum, messages};
 
 messages! {
-    /// A request to join the cluster.
+    /// A request to join the cluster. The transport authenticates the sender's public key.
     pub struct Join {
         /// The secret from the join token.
         pub secret: [u8; 16],
-        /// The joining node's P-256 public key, as an uncompressed point.
-        pub key: [u8; 65],
         /// The addresses at which the joining node can be reached.
         pub addresses: Vec<String>,
         /// The highest cluster version that the joining node supports.

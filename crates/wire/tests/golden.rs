@@ -605,7 +605,6 @@ fn join_messages() -> Vec<JoinMessage> {
     let mut messages = vec![
         JoinMessage::Join(Join {
             secret: [1; 16],
-            key: [2; 65],
             addresses: vec!["n:1".into()],
             supported_version: ClusterVersion::FIRST,
         }),

@@ -24,6 +24,8 @@ pub struct ClientWatch {
     pub precondition: Precondition,
     /// The time for which the read may wait, in milliseconds. It is limited to [`MAX_WAIT_MS`].
     pub wait_ms: u32,
+    /// A number that identifies the client, for its share of the node's watches.
+    pub client: u64,
 }
 
 impl ClientWatch {

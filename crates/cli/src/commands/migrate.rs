@@ -37,7 +37,8 @@ pub(crate) fn run(
         (Some(database), []) => vec![database],
         (Some(_), _) => return Err(exit_error(USAGE, "name databases either in the URL or with --db")),
     };
-    let (redis, cluster) = (Server::connect(&address)?, Server::connect(&cluster_address(args, endpoint)?)?);
+    let cluster = cluster_address(args, endpoint)?;
+    let (redis, cluster) = (Server::connect(&address)?, Server::connect(&cluster)?);
     ensure!(cluster.is_gramme(), "the cluster's Redis address belongs to another server; check --via");
     let migration = match direction {
         Direction::Import => Migration::new(&redis, &cluster, args.dry_run),
@@ -59,11 +60,20 @@ pub(crate) fn run(
 
 /// Returns the Redis URLs of the cluster's reachable nodes, with the credentials of the other commands.
 fn cluster_address(args: &MigrationArgs, endpoint: &Endpoint) -> anyhow::Result<Address> {
-    let mut urls = args.via.clone();
+    let (mut urls, password) = (args.via.clone(), variable("GRAMME_SECRET"));
     if urls.is_empty() {
         let nodes = HttpClient::new(endpoint, STATUS_TIMEOUT)?.status()?.nodes;
         let alive = nodes.into_iter().filter(|node| node.state == NodeState::Alive);
         urls.extend(alive.filter_map(|node| node.redis));
+        // Without TLS, any process could be listening at an advertised address, especially a loopback address.
+        if password.is_some() && !urls.iter().all(|url| url.starts_with("rediss://")) {
+            let message = format!(
+                "not all Redis ports of the cluster use TLS, so the secret was not sent. If this machine reaches the \
+                 nodes safely at these addresses, repeat the command with --via {}",
+                urls.join(" --via ")
+            );
+            return Err(exit_error(USAGE, message));
+        }
     }
     ensure!(
         !urls.is_empty(),
@@ -73,7 +83,7 @@ fn cluster_address(args: &MigrationArgs, endpoint: &Endpoint) -> anyhow::Result<
     // The cluster's CA cannot verify the certificate in `tls_cert_file`.
     let uses_node_certificate = cluster_ca.is_some();
     let ca_files = cluster_ca.into_iter().chain(endpoint.cacert.clone()).collect();
-    Ok(Address { urls, password: variable("GRAMME_SECRET"), ca_files, uses_node_certificate })
+    Ok(Address { urls, password, ca_files, uses_node_certificate })
 }
 
 fn variable(name: &str) -> Option<String> {

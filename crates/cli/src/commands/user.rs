@@ -1,5 +1,9 @@
 //! `gramme user`: adds, lists and removes users.
 
+use std::fs::File;
+use std::io::Read;
+use std::ops::RangeInclusive;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -9,38 +13,33 @@ use comfy_table::{Table, presets};
 use gramme_admin::sanitize::encode_segment;
 use gramme_admin::users::{PutUserRequest, UserInfo, UsersResponse};
 use gramme_api::{Role, hash_secret};
-use gramme_config::exit::{NOT_FOUND, REJECTED, exit_error};
+use gramme_config::exit::{NOT_FOUND, REJECTED, USAGE, exit_error};
 use gramme_config::time::{ceil_secs, unix_time};
 
 use crate::cli::{UserArgs, UserCommand};
 use crate::commands::get::write_stdout;
 use crate::http_client::{HttpClient, HttpRequest, HttpResponse};
 
+/// The lengths that a secret may have. Its hash is fast, so a short secret could be guessed from a backup.
+const SECRET_LENGTHS: RangeInclusive<usize> = 32..=256;
+
 pub(crate) fn run(args: &UserArgs) -> anyhow::Result<()> {
     let client = HttpClient::new(&args.endpoint, Duration::from_secs(6))?;
     match &args.command {
         UserCommand::List => write_stdout(render(&list(&client)?).as_bytes()),
-        UserCommand::Add { name, role, buckets, ttl }
-        | UserCommand::RotateSecret { name, role, buckets, ttl } => {
-            let is_rotation = matches!(args.command, UserCommand::RotateSecret { .. });
-            let list = list(&client)?;
-            let existing = list.users.iter().find(|user| user.name == *name);
-            if existing.is_some() != is_rotation {
-                let message = match is_rotation {
-                    true => format!("user {name} does not exist"),
-                    false => format!(
-                        "user {name} already exists; to replace the secret, run `gramme user \
-                         rotate-secret {name}`"
-                    ),
-                };
-                return Err(exit_error(if is_rotation { NOT_FOUND } else { REJECTED }, message));
-            }
-            let secret = URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
-            let secret_hash: String = hash_secret(&secret).iter().map(|byte| format!("{byte:02x}")).collect();
-            let expires_at = match ttl {
-                Some(ttl) => unix_time().as_secs().saturating_add(ceil_secs(*ttl)),
-                None => existing.map_or(0, |user| user.expires_at),
+        UserCommand::Add { name, role, buckets, ttl, secret_file }
+        | UserCommand::RotateSecret { name, role, buckets, ttl, secret_file, .. } => {
+            let (is_rotation, keep_old) = match args.command {
+                UserCommand::RotateSecret { keep_old, .. } => (true, keep_old),
+                _ => (false, None),
             };
+            let given = secret_file.as_deref().map(read_secret).transpose()?;
+            let list = list(&client)?;
+            let existing = find(&list, name, is_rotation)?;
+            let secret = given.unwrap_or_else(|| URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()));
+            let secret_hash: String = hash_secret(&secret).iter().map(|byte| format!("{byte:02x}")).collect();
+            let after = |duration: Duration| unix_time().as_secs().saturating_add(ceil_secs(duration));
+            let expires_at = ttl.map(after).or(existing.map(|user| user.expires_at)).unwrap_or(0);
             let role = match role {
                 Some(role) => role.parse::<Role>().map_err(anyhow::Error::msg)?,
                 None => existing.map(|user| user.role).context("a new user needs a --role")?,
@@ -49,15 +48,24 @@ pub(crate) fn run(args: &UserArgs) -> anyhow::Result<()> {
                 Some(user) if buckets.is_empty() => user.buckets.clone(),
                 _ => buckets.to_vec(),
             };
-            let request = PutUserRequest { role, secret_hash, buckets, expires_at };
+            let request = PutUserRequest {
+                role,
+                secret_hash,
+                buckets,
+                expires_at,
+                keep_old_until: keep_old.map(after),
+            };
             let response = send(&client, "PUT", name, serde_json::to_vec(&request)?);
             // Also print the secret if the outcome is unknown, because the user may have been added.
-            if !matches!(&response, Ok(response) if (400..500).contains(&response.status)) {
+            if secret_file.is_none()
+                && !matches!(&response, Ok(response) if (400..500).contains(&response.status))
+            {
                 write_stdout(format!("{secret}\n").as_bytes())?;
             }
             check_success(response?)?;
-            let added = UserInfo { name: name.to_owned(), role, buckets: request.buckets, expires_at };
-            warn_without_admin(list.users.iter().filter(|user| user.name != *name).chain([&added]));
+            if role != Role::Admin || expires_at != 0 {
+                warn_without_admin(list.users.iter().filter(|user| user.name != *name));
+            }
             Ok(())
         }
         UserCommand::Remove { name } => {
@@ -67,6 +75,39 @@ pub(crate) fn run(args: &UserArgs) -> anyhow::Result<()> {
             write_stdout(format!("removed {name}\n").as_bytes())
         }
     }
+}
+
+/// Returns the user `name`, which must exist if and only if `must_exist` is set.
+fn find<'a>(list: &'a UsersResponse, name: &str, must_exist: bool) -> anyhow::Result<Option<&'a UserInfo>> {
+    match (list.users.iter().find(|user| user.name == name), must_exist) {
+        (None, true) => Err(exit_error(NOT_FOUND, format!("user {name} does not exist"))),
+        (Some(_), false) => Err(exit_error(
+            REJECTED,
+            format!(
+                "user {name} already exists; to replace the secret, run `gramme user rotate-secret {name}`"
+            ),
+        )),
+        (existing, _) => Ok(existing),
+    }
+}
+
+/// Reads a secret from a file, or from standard input if `path` is `-`.
+fn read_secret(path: &Path) -> anyhow::Result<String> {
+    let (mut text, name) = (String::new(), path.display());
+    let file = File::open(if path == "-" { Path::new("/dev/stdin") } else { path });
+    let read = file.and_then(|file| file.take(4 * *SECRET_LENGTHS.end() as u64).read_to_string(&mut text));
+    read.map_err(|error| exit_error(USAGE, format!("cannot read {name}: {error}")))?;
+    let secret = text.trim();
+    if SECRET_LENGTHS.contains(&secret.len()) && secret.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Ok(secret.to_owned());
+    }
+    let (min, max) = SECRET_LENGTHS.into_inner();
+    Err(exit_error(
+        USAGE,
+        format!(
+            "the secret in {name} must have {min} to {max} printable ASCII characters and no spaces; nothing was changed"
+        ),
+    ))
 }
 
 pub(crate) fn warn_without_admin<'a>(mut users: impl Iterator<Item = &'a UserInfo>) {
@@ -109,16 +150,21 @@ fn render(list: &UsersResponse) -> String {
         return format!("there are no users: {access}\n");
     }
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(["name", "role", "buckets", "expires"]);
+    let time =
+        |seconds| humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + Duration::from_secs(seconds));
+    table.load_preset(presets::NOTHING).set_header(["name", "role", "buckets", "expires", ""]);
     for user in &list.users {
-        let expires_at = match user.expires_at {
-            0 => String::new(),
-            seconds => {
-                humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + Duration::from_secs(seconds))
-                    .to_string()
-            }
-        };
-        table.add_row([user.name.clone(), user.role.name().to_owned(), user.buckets.join(" "), expires_at]);
+        let expires_at = if user.expires_at == 0 { String::new() } else { time(user.expires_at).to_string() };
+        let old = user.old_secret_expires_at.map(|until| format!("old secret valid until {}", time(until)));
+        let shared = user.shared_secret.then(|| "another user has the same secret".to_owned());
+        let notes = Vec::from_iter(old.into_iter().chain(shared)).join("; ");
+        table.add_row([
+            user.name.clone(),
+            user.role.name().to_owned(),
+            Vec::from_iter(user.buckets.iter().map(|bucket| bucket.escape_debug().to_string())).join(" "),
+            expires_at,
+            notes,
+        ]);
     }
     format!("{}\n", table.trim_fmt())
 }

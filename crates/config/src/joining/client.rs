@@ -89,14 +89,10 @@ pub fn join(config: &Config, token: &JoinToken) -> anyhow::Result<NodeId> {
 
 /// Sends a join request to the addresses in the join token, and returns the reply.
 pub fn request_join(config: &Config, token: &JoinToken, key: &NodeKey) -> anyhow::Result<JoinReply> {
-    let message = Join {
-        secret: token.secret,
-        key: key.public(),
-        addresses: config.addresses()?,
-        supported_version: supported_version(),
-    };
+    let message =
+        Join { secret: token.secret, addresses: config.addresses()?, supported_version: supported_version() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(request_from_any(token, &JoinMessage::Join(message)))
+    runtime.block_on(request_from_any(token, key, &JoinMessage::Join(message)))
 }
 
 /// Loads the node's private key from an earlier attempt to join a cluster, or generates and stores a new key.
@@ -111,7 +107,11 @@ fn load_or_generate_key(config: &Config) -> anyhow::Result<NodeKey> {
     Ok(key)
 }
 
-async fn request_from_any(token: &JoinToken, message: &JoinMessage) -> anyhow::Result<JoinReply> {
+async fn request_from_any(
+    token: &JoinToken,
+    key: &NodeKey,
+    message: &JoinMessage,
+) -> anyhow::Result<JoinReply> {
     let (anchor, message) = (token.anchor(), message.to_bytes());
     let (mut failed, mut code) = (Vec::new(), UNREACHABLE);
     for address in &token.addresses {
@@ -123,7 +123,7 @@ async fn request_from_any(token: &JoinToken, message: &JoinMessage) -> anyhow::R
             }
         };
         for at in resolved {
-            match send_join_request(at, &anchor, &message).await {
+            match send_join_request(at, &anchor, key, &message).await {
                 Ok(response) => {
                     return parse_join_reply(JoinMessage::from_bytes(response, crate::supported_version())?);
                 }

@@ -34,6 +34,8 @@ struct TokenRecord {
     joined: Vec<String>,
     /// Whether the CA key is withheld from nodes that join with this token.
     no_ca_key: bool,
+    /// The hash of the CA key at the token's creation. The holder of a token must never receive a later key.
+    ca_key_hash: String,
 }
 
 fn tokens_dir(config: &Config) -> PathBuf {
@@ -45,6 +47,10 @@ fn name(secret: &[u8; 16]) -> String {
         .iter()
         .map(|byte| format!("{byte:02x}"))
         .collect()
+}
+
+fn ca_key_hash(config: &Config) -> String {
+    blake3::hash(&fs::read(&config.ca_key_file).unwrap_or_default()).to_string()
 }
 
 fn now() -> u64 {
@@ -88,19 +94,27 @@ pub fn create(
         }
     }
     let expires_at = now().saturating_add(ceil_secs(ttl));
-    let entry = TokenRecord { version: VERSION, expires_at, max_uses, joined: Vec::new(), no_ca_key };
+    let entry = TokenRecord {
+        version: VERSION,
+        expires_at,
+        max_uses,
+        joined: Vec::new(),
+        no_ca_key,
+        ca_key_hash: ca_key_hash(config),
+    };
     write(&directory.join(name(secret)), &entry)
 }
 
-fn find(path: &Path) -> Result<TokenRecord, JoinError> {
+fn find(config: &Config, path: &Path) -> Result<TokenRecord, JoinError> {
     let unable = |error: anyhow::Error| JoinError::Unavailable(format!("{error:#}"));
-    let entry = read(path).map_err(unable)?.ok_or(JoinError::UnknownToken)?;
+    let entry = read(path).map_err(unable)?.filter(|entry| entry.ca_key_hash == ca_key_hash(config));
+    let entry = entry.ok_or(JoinError::UnknownToken)?;
     if entry.expires_at < now() { Err(JoinError::Expired) } else { Ok(entry) }
 }
 
 /// Checks that `secret` belongs to an unexpired join token that was created on this node.
 pub fn check(config: &Config, secret: &[u8; 16]) -> Result<(), JoinError> {
-    find(&tokens_dir(config).join(name(secret))).map(drop)
+    find(config, &tokens_dir(config).join(name(secret))).map(drop)
 }
 
 /// Redeems a join token for `node`, and returns `true` if the CA key must be withheld from the node.
@@ -108,7 +122,7 @@ pub fn check(config: &Config, secret: &[u8; 16]) -> Result<(), JoinError> {
 /// Fails if the token is unknown, has expired, or was already used by `max_uses` other nodes.
 pub fn redeem(config: &Config, secret: &[u8; 16], node: NodeId) -> Result<bool, JoinError> {
     let path = tokens_dir(config).join(name(secret));
-    let mut entry = find(&path)?;
+    let mut entry = find(config, &path)?;
     let node = node.to_string();
     if entry.joined.contains(&node) {
         return Ok(entry.no_ca_key);
@@ -151,12 +165,15 @@ mod tests {
             max_uses: 1,
             joined: Vec::new(),
             no_ca_key: false,
+            ca_key_hash: ca_key_hash(&config),
         };
         write(&path.join(name(&old)), &expired).expect("a file");
         assert_eq!(redeem(&config, &old, node), Err(JoinError::Expired));
         create(&config, &[3; 16], Duration::from_secs(60), 1, false).expect("a token");
         assert_eq!(redeem(&config, &old, node), Err(JoinError::UnknownToken));
         assert_eq!(redeem(&config, &secret, node), Ok(true), "valid tokens are kept");
+        fs::write(&config.ca_key_file, "a new CA").expect("a file");
+        assert_eq!(redeem(&config, &secret, node), Err(JoinError::UnknownToken));
     }
 
     #[test]

@@ -59,8 +59,7 @@ pub(crate) async fn get(
         Some(explain_key(context, &parts.headers, &key_input).await)
     };
     let samples = handle.shared.history.samples();
-    let mut slow_log = handle.shared.slow_log.entries();
-    slow_log.retain(|entry| admin::may_read(handle, entry.request.bucket()));
+    let slow_log = handle.shared.slow_log.entries_for(admin::login(handle).as_deref());
     let page = page::render(&page::PageModel {
         status: &status,
         ring: &ring,

@@ -1,6 +1,6 @@
-//! Tests that nodes reject invalid credentials.
+//! Tests that nodes reject invalid credentials, and keep users apart.
 //!
-//! Over HTTP, these are missing, wrong, revoked and expired secrets. Over QUIC, they are expired certificates
+//! Over HTTP, invalid credentials are missing, wrong, revoked and expired secrets. Over QUIC, they are expired certificates
 //! and certificates from another cluster.
 
 use std::time::Duration;
@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use gramme_testkit::http::HttpClient;
 use gramme_testkit::programs::text;
+use gramme_testkit::redis::{RawClient, subscribe};
 use gramme_testkit::{TestCluster, supervise, wait_for};
 use serde_json::json;
 
@@ -119,5 +120,138 @@ fn quic_rejects_foreign_and_expired_certificates() -> anyhow::Result<()> {
     ] {
         ensure!(!is_served(&write_cluster_json(&cluster, &with)?)?, "{who} was accepted");
     }
+    Ok(())
+}
+
+fn add_user(cluster: &TestCluster, arguments: &str) -> anyhow::Result<String> {
+    cluster.admin(0, &Vec::from_iter(format!("user add {arguments}").split(' ')))
+}
+
+#[test]
+fn monitor_and_backup_roles_can_do_only_their_job() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::start(1)?;
+    let (admin, saved) = (cluster.http(0), text(&cluster.state.path().join("saved")));
+    admin.put("/buckets/fruit/keys/apple", &[], b"red")?.assert_status(204)?;
+    for (role, allowed) in [
+        ("monitor", &["/metrics", "/admin/status"][..]),
+        ("backup", &["/", "fruit", "/metrics", "status", "back", "/buckets?"]),
+    ] {
+        let secret = add_user(&cluster, &format!("{role} --role {role}"))?;
+        cluster.set_secret(&secret);
+        gramme_testkit::redis::concurrently(PROTECTED_REQUESTS, |(method, path)| {
+            let is_allowed = method == "GET"
+                && allowed.iter().any(|part| path == *part || *part != "/" && path.contains(part));
+            let status = cluster.http(0).send(method, path, &[], b"")?.status;
+            ensure!(
+                status == if is_allowed { 200 } else { 403 },
+                "{role}: {method} {path} returned {status}"
+            );
+            Ok(())
+        })?;
+        ensure!(cluster.run(&["backup", &saved]).is_ok() == (role == "backup"), "{role}");
+    }
+    ensure!(cluster.run(&["restore", &saved]).is_err());
+    RawClient::connect(cluster.redis(0))?.expect("SET a b", "-NOPERM")
+}
+
+#[test]
+fn secret_belongs_to_one_user_and_changes_are_audited() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::builder(2).setting("log_level", "\"error\"").start()?;
+    let file = text(&cluster.state.path().join("secret"));
+    std::fs::write(&file, "short")?;
+    let add = |name: &str| add_user(&cluster, &format!("{name} --role admin --secret-file {file}"));
+    ensure!(add("first").is_err());
+    std::fs::write(&file, "x".repeat(32))?;
+    add("first")?;
+    ensure!(add_user(&cluster, "in\u{200b}visible --role read").is_err());
+    ensure!(add("copy").is_err() && !cluster.run(&["user", "list"])?.contains("copy"));
+    // The response arrives although the request revokes its own credential.
+    let first = HttpClient::new(cluster.http(0).endpoint().with_secret(Some(&"x".repeat(32))));
+    first.send("DELETE", "/admin/users/first", &[], b"")?.assert_status(204)?;
+    let has_line = |parts: &[&str]| {
+        let log = std::fs::read_to_string(cluster.log(0)).unwrap_or_default();
+        log.lines().any(|line| parts.iter().all(|part| line.contains(part)))
+    };
+    wait_for("the changes are in the audit log", || {
+        has_line(&["audit: a node has joined", "peer=127.0.0.1:"]) && has_line(&["audit:", "DELETE", "first"])
+    })
+}
+
+#[test]
+fn users_cannot_see_or_delete_what_belongs_to_others() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::builder(1).setting("slow_log_threshold_ms", 0).start()?;
+    let [billing, other, guest] =
+        ["billing --role write", "other --role write", "guest --role read --bucket 1"];
+    let secrets = [add_user(&cluster, billing)?, add_user(&cluster, other)?, add_user(&cluster, guest)?];
+    let [billing, other, guest] = secrets.each_ref().map(|secret| cluster.redis(0).with_secret(Some(secret)));
+    let _subscriber = subscribe(&billing, "session:abc")?;
+    let (mut billing, mut other, mut guest) =
+        (RawClient::connect(billing)?, RawClient::connect(other)?, RawClient::connect(guest)?);
+    let script_buckets = || -> anyhow::Result<Vec<String>> {
+        let listed = cluster.http(0).get("/types/redis/buckets?buckets=true")?.json()?;
+        Ok(serde_json::from_value(listed["buckets"].clone())?)
+    };
+    guest.expect("MULTI\nSELECT 0\nEVAL return_SP_7 0\nDISCARD", "+OK|+QUEUED|+QUEUED|+OK|")?;
+    let hash = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
+    billing.expect("CLIENT SETNAME worker-7\nSCRIPT LOAD return_SP_1", &format!("+OK|$40|{hash}|"))?;
+    other.expect(&format!("EVALSHA {hash} 0"), "-NOSCRIPT")?;
+    other.expect("SCRIPT FLUSH", "+OK|")?;
+    billing.expect(&format!("EVALSHA {hash} 0"), ":1|")?;
+    let [bucket] = &script_buckets()?[..] else { anyhow::bail!("{:?}", script_buckets()) };
+    let path = format!("/types/redis/buckets/{bucket}/keys/{hash}");
+    cluster.http(0).get(&path)?.assert_status(200)?;
+    HttpClient::new(cluster.http(0).endpoint().with_secret(Some(&secrets[1])))
+        .get(&path)?
+        .assert_status(403)?;
+    ensure!(
+        billing.query("SLOWLOG GET -1")?.contains("worker-7")
+            && !other.query("SLOWLOG GET -1")?.contains("worker-7")
+    );
+    other.expect("PUBSUB CHANNELS", "*1|")?;
+    guest.expect("SELECT 1\nPUBSUB CHANNELS", "+OK|*0|")
+}
+
+#[test]
+fn connection_ends_with_each_credential_that_its_running_commands_have_used() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    let (file, admin) =
+        (text(&cluster.state.path().join("secret")), cluster.redis(0).secret.clone().unwrap_or_default());
+    let secret = add_user(&cluster, "eve --role write --bucket 1")?;
+    std::fs::write(&file, &secret)?;
+    let eve = cluster.redis(0).with_secret(Some(&secret));
+    let allow = |bucket| {
+        cluster.admin(0, &["user", "rotate-secret", "eve", "--secret-file", &file, "--bucket", bucket])
+    };
+    let mut subscriber = RawClient::connect(&eve)?;
+    allow("*")?;
+    subscriber.expect("PSUBSCRIBE *", "*3|")?;
+    allow("1")?;
+    subscriber.wait_until_closed()?;
+
+    let mut pipeline = RawClient::connect(&eve)?;
+    let endless = "EVAL while_SP_true_SP_do_SP_end 0\n".repeat(50);
+    pipeline.send(&format!("SELECT 1\n{endless}SET finished 1\nAUTH {admin}"))?;
+    cluster.admin(0, &["user", "remove", "eve"])?;
+    while pipeline.reply().is_ok_and(|reply| reply != "<CLOSED>") {}
+    RawClient::connect(cluster.redis(0))?.expect("SELECT 1\nEXISTS finished", "+OK|:0|")
+}
+
+#[test]
+fn secret_is_sent_to_a_plaintext_redis_port_only_if_the_user_names_it() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::builder(1).plaintext().start()?;
+    cluster.set_secret(&add_user(&cluster, "ada --role admin")?);
+    let import = |more: &[&str]| -> anyhow::Result<String> {
+        let output =
+            cluster.command().args(["import", "--from", "redis://127.0.0.1:1"]).args(more).output()?;
+        Ok(String::from_utf8(output.stderr)?)
+    };
+    let error = import(&[])?;
+    let (_, url) = error.split_once("--via ").with_context(|| error.clone())?;
+    ensure!(import(&["--via", url.split([' ', '\n']).next().unwrap_or_default()])?.contains("127.0.0.1:1"));
     Ok(())
 }

@@ -34,6 +34,7 @@ mod packages;
 mod production_guide;
 mod protocol;
 mod redis;
+mod revocation;
 mod riak;
 mod ring;
 mod small_disk;

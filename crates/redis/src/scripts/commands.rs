@@ -11,10 +11,11 @@ use gramme_object::{Program, Script, parse_integer};
 use gramme_resp::Version;
 use gramme_runtime::access::Permission;
 
-use super::{ReadOnly, script_step, store};
+use super::store::{self, UserScripts};
+use super::{ReadOnly, script_step};
 use crate::error::{Outcome, coded, error, from_auth_error, not_an_integer, syntax};
 use crate::plan::{BarrierCommand, Fold, Plan};
-use crate::session::{Args, Session};
+use crate::session::{Args, DATABASES, Session};
 use crate::table::CommandSpec;
 
 /// A command that needs the script store or the script threads, and has no key.
@@ -54,18 +55,23 @@ pub(crate) async fn resolve(
     spec: &'static CommandSpec,
     words: &mut [Bytes],
 ) -> &'static CommandSpec {
-    let server = &session.server;
+    // `EXEC` will reject the command, so it must have no effect now.
+    let selected = session.state.multi.as_ref().and_then(|multi| multi.database);
+    if selected.is_some_and(|database| !session.may_read(DATABASES[database].as_bytes())) {
+        return spec;
+    }
+    let store = UserScripts::new(&session.server, session.client_id(), session.id);
     match (spec.name(), words) {
-        ("eval" | "eval_ro", [_, source, ..]) => store::remember(server, session.client_id(), source).await,
+        ("eval" | "eval_ro", [_, source, ..]) => store.remember(source).await,
         // A later command of the transaction is resolved before `SCRIPT LOAD` runs.
         ("script", [_, word, source])
             if session.state.multi.is_some() && word.eq_ignore_ascii_case(b"load") =>
         {
-            store::remember(server, session.client_id(), source).await;
+            store.remember(source).await;
         }
         (by_hash @ ("evalsha" | "evalsha_ro"), [name, script, ..]) => {
             let by_source: &'static [u8] = if by_hash == "evalsha" { b"eval" } else { b"eval_ro" };
-            if let Some(source) = store::find(server, script).await {
+            if let Some(source) = store.find(script).await {
                 (*name, *script) = (Bytes::from_static(by_source), source);
                 return CommandSpec::by_name(by_source).unwrap_or(spec);
             }
@@ -111,7 +117,11 @@ pub(crate) fn eval(args: &mut Args<'_>) -> Outcome<Plan> {
         false => (!args.session.may_write()).then_some(ReadOnly::User),
     };
     let is_resp3 = args.session.state.version == Version::Resp3;
-    let script = Script { program: Program::Lua { source, keys, arguments }, is_resp3 };
+    let script = Script {
+        program: Program::Lua { source, keys, arguments },
+        is_resp3,
+        client: args.session.script_client(),
+    };
     Ok(match key {
         Some(key) => Plan::Steps(vec![script_step(key, script, read_only)], Fold::First),
         None => ScriptCommand::Eval { script, bucket: args.session.bucket(), read_only }.into(),
@@ -148,7 +158,7 @@ fn flush(args: &mut Args<'_>) -> Outcome<Plan> {
     let allowed = session.authorize(Permission::Bucket(Role::Write, Some(session.bucket().as_bytes())));
     allowed.map_err(|auth_error| from_auth_error(session, "script|flush", &auth_error))?;
     let (user, peer) = (session.user(), session.peer.ip());
-    tracing::info!(target: AUDIT_TARGET, user, %peer, "audit: deletion of all scripts requested");
+    tracing::info!(target: AUDIT_TARGET, user, %peer, "audit: deletion of the user's scripts requested");
     Ok(ScriptCommand::Flush.into())
 }
 

@@ -9,7 +9,8 @@ use gramme_runtime::requests::RequestError;
 use super::commands::ScriptCommand;
 use super::jobs::{self, Attempt};
 use super::sandbox::{Data, Sandbox};
-use super::{ReadOnly, is_script, render, script_step, store, transaction_commands};
+use super::store::UserScripts;
+use super::{ReadOnly, is_script, render, script_step, transaction_commands};
 use crate::error::{Outcome, from_request_error};
 use crate::executor::Executor;
 use crate::plan::{Entry, Fold};
@@ -63,6 +64,7 @@ impl Executor<'_> {
         }
         debug_assert!(scripts.iter().copied().all(is_script), "other commands need a put");
         let scripts: Vec<Command> = scripts.iter().copied().cloned().collect();
+        let client = jobs::client_of(&scripts);
         let (entry, key, peer) = (Entry::from_object(&found.object), key.clone(), self.peer);
         drop(found);
         // The job holds the value while it waits for a thread.
@@ -82,29 +84,28 @@ impl Executor<'_> {
             }
             Ok(replies)
         };
-        let replies = jobs::run(self.server, work).await.map_err(RequestError::Put)?;
+        let replies = jobs::run(self.server, client, work).await.map_err(RequestError::Put)?;
         Ok(ScriptRun::Done { replies, context: Bytes::new() })
     }
 
     /// Runs a `SCRIPT` command, or a script without keys.
     pub(crate) async fn run_script_command(&mut self, command: ScriptCommand) -> Outcome {
+        let store = UserScripts::new(self.server, self.handle.client_id.clone(), self.connection_id);
         match command {
             ScriptCommand::Eval { script, bucket, read_only } => {
                 self.run_keyless(script, bucket, read_only).await
             }
-            ScriptCommand::Load { source, may_write } => {
-                store::load(self.server, &self.client_id, source, may_write).await.map(Reply::bulk)
-            }
+            ScriptCommand::Load { source, may_write } => store.load(source, may_write).await.map(Reply::bulk),
             ScriptCommand::Exists(hashes) => {
                 let mut replies = Vec::with_capacity(hashes.len());
                 for hash in hashes {
-                    replies.push(Reply::from(store::find(self.server, &hash).await.is_some()));
+                    replies.push(Reply::from(store.find(&hash).await.is_some()));
                 }
                 Ok(Reply::Array(replies))
             }
             ScriptCommand::Flush => {
-                self.flush(&[store::BUCKET]).await?;
-                self.server.scripts.store.expire_leases().await;
+                self.flush(&[&store.bucket()]).await?;
+                store.expire_leases().await;
                 Ok(Reply::OK)
             }
         }
@@ -125,7 +126,7 @@ impl Executor<'_> {
             Ok((encoded, sandbox.wanted_key))
         };
         loop {
-            let finished = jobs::run(self.server, work.clone()).await;
+            let finished = jobs::run(self.server, script.client, work.clone()).await;
             let (encoded, wanted_key) =
                 finished.map_err(|failed| from_request_error(&RequestError::Put(failed)))?;
             if let Some(key) = wanted_key {
@@ -142,10 +143,14 @@ impl Executor<'_> {
 /// Joins the steps of a transaction, each of which holds one Redis command, into one script. Returns `None` if
 /// `commands` are not such steps.
 fn join_transaction(commands: &[&Command]) -> Option<Command> {
-    let Command::Script(Script { is_resp3, .. }) = commands.first()? else { return None };
+    let Command::Script(Script { is_resp3, client, .. }) = commands.first()? else { return None };
     let parts: Vec<&[Vec<Bytes>]> =
         commands.iter().copied().map(transaction_commands).collect::<Option<_>>()?;
-    Some(Command::Script(Script { program: Program::Transaction(parts.concat()), is_resp3: *is_resp3 }))
+    Some(Command::Script(Script {
+        program: Program::Transaction(parts.concat()),
+        is_resp3: *is_resp3,
+        client: *client,
+    }))
 }
 
 /// Converts the reply of a joined transaction to one reply for each of its steps.
@@ -160,7 +165,11 @@ mod tests {
 
     fn transaction(names: &[&'static str]) -> Command {
         let commands = names.iter().map(|name| vec![Bytes::from(*name)]).collect();
-        Command::Script(Script { program: Program::Transaction(commands), is_resp3: true })
+        Command::Script(Script {
+            program: Program::Transaction(commands),
+            is_resp3: true,
+            client: gramme_object::ScriptClient::default(),
+        })
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use gramme_object::MutationError;
+use gramme_object::{Command, MutationError, ScriptClient};
 use gramme_quorum::{DEFAULT_TIMEOUT_MS, PutError};
 use tokio::sync::oneshot;
 
@@ -11,16 +11,24 @@ use crate::server::Server;
 
 pub(super) type Attempt<'a> = crate::scripts::threads::Attempt<'a, Server>;
 
+/// Returns the client that is charged for a job, whose commands may come from several clients of one key.
+pub(super) fn client_of(commands: &[Command]) -> ScriptClient {
+    let client =
+        |command: &Command| if let Command::Script(script) = command { Some(script.client) } else { None };
+    commands.iter().find_map(client).unwrap_or_default()
+}
+
 /// Runs `work` on a script thread, and passes its result to `done`. `work` may run twice.
 ///
 /// Drops `done` without calling it if the queue is full, the deadline passes, or `work` panics.
 pub(super) fn submit<T: 'static>(
     server: &Arc<Server>,
+    client: ScriptClient,
     deadline: Instant,
     work: impl FnMut(&mut Attempt<'_>) -> Result<T, MutationError> + Send + 'static,
     done: impl FnOnce(Result<T, MutationError>) + Send + 'static,
 ) {
-    server.scripts.threads.submit(server, deadline, work, move |server, result| {
+    server.scripts.threads.submit(server, client, deadline, work, move |server, result| {
         if matches!(result, Err(MutationError::ScriptTimeout { .. })) {
             server.handle.shared.metrics.record_script_timeout();
         }
@@ -31,10 +39,11 @@ pub(super) fn submit<T: 'static>(
 /// Runs `work` on a script thread, and waits for its result. `work` may run twice.
 pub(super) async fn run<T: Send + 'static>(
     server: &Arc<Server>,
+    client: ScriptClient,
     work: impl FnMut(&mut Attempt<'_>) -> Result<T, MutationError> + Send + 'static,
 ) -> Result<T, PutError> {
     let (sender, receiver) = oneshot::channel();
     let deadline = Instant::now() + Duration::from_millis(DEFAULT_TIMEOUT_MS.into());
-    submit(server, deadline, work, move |result| drop(sender.send(result)));
+    submit(server, client, deadline, work, move |result| drop(sender.send(result)));
     receiver.await.map_err(|_| PutError::Overloaded)?.map_err(PutError::Rejected)
 }

@@ -4,13 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-use gramme_connections::ClientId;
-
 /// The maximum number of clients that have their own token bucket.
 const MAX_CLIENTS: usize = 256;
 
 /// A token bucket that starts full.
-pub(crate) struct RateLimit {
+struct RateLimit {
     burst: f64,
     per_second: f64,
     /// The available tokens, and the time at which they were counted.
@@ -19,13 +17,13 @@ pub(crate) struct RateLimit {
 
 impl RateLimit {
     /// Creates a limit from the size of a burst and the number of tokens per second.
-    pub(crate) fn new((burst, per_second): (usize, usize)) -> Self {
+    fn new((burst, per_second): (usize, usize)) -> Self {
         let (burst, per_second) = (burst as f64, per_second as f64);
         Self { burst, per_second, state: Mutex::new((burst, Instant::now())) }
     }
 
     /// Takes `amount` tokens. Returns `false` and takes none if there are fewer.
-    pub(crate) fn try_take(&self, amount: usize, now: Instant) -> bool {
+    fn try_take(&self, amount: usize, now: Instant) -> bool {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let (tokens, counted_at) = *state;
         let tokens = self.burst.min(tokens + self.per_second * now.duration_since(counted_at).as_secs_f64());
@@ -44,7 +42,7 @@ impl RateLimit {
 /// A token bucket for each client. If there are too many clients, the additional ones share a bucket.
 pub(crate) struct ClientRateLimit {
     limit: (usize, usize),
-    clients: Mutex<BTreeMap<ClientId, RateLimit>>,
+    clients: Mutex<BTreeMap<u64, RateLimit>>,
     overflow: RateLimit,
 }
 
@@ -55,14 +53,14 @@ impl ClientRateLimit {
     }
 
     /// Takes `amount` of a client's tokens. Returns `false` and takes none if there are fewer.
-    pub(crate) fn try_take(&self, client: &ClientId, amount: usize, now: Instant) -> bool {
+    pub(crate) fn try_take(&self, client: u64, amount: usize, now: Instant) -> bool {
         let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
         // A full bucket is the same as a new one.
         clients.retain(|_, bucket| !bucket.is_full(now));
-        if clients.len() >= MAX_CLIENTS && !clients.contains_key(client) {
+        if clients.len() >= MAX_CLIENTS && !clients.contains_key(&client) {
             return self.overflow.try_take(amount, now);
         }
-        clients.entry(client.clone()).or_insert_with(|| RateLimit::new(self.limit)).try_take(amount, now)
+        clients.entry(client).or_insert_with(|| RateLimit::new(self.limit)).try_take(amount, now)
     }
 }
 
@@ -85,7 +83,7 @@ mod tests {
     #[test]
     fn bounded_number_of_clients_have_their_own_tokens() {
         let (limit, now) = (ClientRateLimit::new((10, 0)), Instant::now());
-        let take = |client: usize| limit.try_take(&ClientId::User(client.to_string().into()), 10, now);
+        let take = |client: usize| limit.try_take(client as u64, 10, now);
         assert!(take(0) && !take(0));
         assert!((1..=MAX_CLIENTS).all(take));
         assert!(!take(MAX_CLIENTS + 1));

@@ -47,6 +47,7 @@ const FORBIDDEN_COMMANDS: &str = "acl bgrewriteaof bgsave debug failover fcall f
 impl ScriptRunner for Server {
     fn submit(self: Arc<Self>, job: ScriptJob, completion: ScriptCompletion) {
         let ScriptJob { key, ttl_us, mutation, cluster_version, write, .. } = job;
+        let client = jobs::client_of(mutation.commands());
         let work = move |attempt: &mut Attempt<'_>| {
             let mut sandbox = Sandbox::new(attempt, key.bucket(), Some(key.clone()), None);
             sandbox.cluster_version = cluster_version;
@@ -56,7 +57,7 @@ impl ScriptRunner for Server {
                 .run_all(&mutation, |script, copy| sandbox.run(interpreter, script, Data::Copy(copy)))
         };
         let deadline = Instant::now() + Duration::from_micros(ttl_us);
-        jobs::submit(&self, deadline, work, move |result| {
+        jobs::submit(&self, client, deadline, work, move |result| {
             completion.send(result.map_err(PutError::Rejected));
         });
     }
@@ -102,6 +103,8 @@ pub(super) struct Sandbox {
     pub(super) wanted_key: Option<Key>,
     /// The highest version that a write command may need.
     cluster_version: ClusterVersion,
+    /// The number of the current script's user.
+    user: u64,
     written_bytes: usize,
     reply_bytes: usize,
 }
@@ -119,6 +122,7 @@ impl Sandbox {
             key,
             wanted_key: None,
             cluster_version: ClusterVersion::FIRST,
+            user: 0,
             written_bytes: 0,
             reply_bytes: 0,
         }
@@ -138,6 +142,7 @@ impl Sandbox {
                 Some(self.session.server.handle.shared.clock.unix_time().as_millis() as u64)
             }
         };
+        self.user = script.client.user;
         self.budget.start_script();
         let mut host =
             ScriptHost { sandbox: self, data, entry: None, is_current: false, undo: None, may_write: true };
@@ -196,7 +201,7 @@ impl Sandbox {
     }
 
     fn may_log(&self) -> bool {
-        self.session.server.scripts.log_limit.try_take(1, Instant::now())
+        self.session.server.scripts.log_limit.try_take(self.user, 1, Instant::now())
     }
 
     /// Aborts the script unless `key` is the job's key.

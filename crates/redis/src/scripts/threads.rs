@@ -4,8 +4,10 @@
 //! short time on one of the *fast* threads. If it needs more, it starts again on the single *slow* thread,
 //! which is possible because a job changes only its private copy. Any number of long jobs then use one core,
 //! and each delays the short ones only once. The short time applies to each script of a job, so that the batches
-//! of a hot key stay on the fast threads. The slow thread remembers the sources that reached its time limit, and
-//! runs their jobs only when no other job waits.
+//! of a hot key stay on the fast threads.
+//!
+//! Users share the time of each pool equally. A user's share of the fast threads is divided among its connections, and
+//! that of the slow thread among its sources, so that an endless script delays the others only by the run in progress.
 //!
 //! The limits count the thread's CPU time, so that a busy or paused machine does not fail short scripts.
 //!
@@ -13,20 +15,19 @@
 //! the server that owns it alive.
 
 use std::cell::Cell;
-use std::collections::VecDeque;
+use std::hash::{DefaultHasher, Hasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use gramme_lua::{Interpreter, sha1_hex};
-use gramme_object::MutationError;
+use gramme_admission::FairQueue;
+use gramme_lua::Interpreter;
+use gramme_object::{MutationError, ScriptClient};
 use rustix::time::{ClockId, clock_gettime};
 
 const FAST_LIMITS: CpuLimits = CpuLimits { script_ms: 20, job_ms: 250 };
 const SLOW_LIMITS: CpuLimits = CpuLimits { script_ms: 1_000, job_ms: 1_000 };
-/// The maximum number of sources that a pool remembers as having reached the time limit.
-const MAX_RUNAWAY_SOURCES: usize = 256;
 /// The maximum number of jobs that wait in one queue.
 const MAX_QUEUED_JOBS: usize = 4_096;
 const STACK_BYTES: usize = 8 << 20;
@@ -60,8 +61,8 @@ pub(crate) struct Budget {
     script: CpuTimer,
     limits: CpuLimits,
     deadline: Instant,
-    /// The hash and CPU time of the Lua script that ran out of time. Clones share it.
-    stopped: Rc<Cell<Option<(String, Duration)>>>,
+    /// The hash of the Lua script that ran out of time. Clones share it.
+    stopped: Rc<Cell<Option<u64>>>,
 }
 
 /// Measures the CPU time of the current thread.
@@ -78,8 +79,8 @@ struct Job<S> {
     /// The time after which the result is no longer needed.
     deadline: Instant,
     run: RunJob<S>,
-    /// The hash of the Lua script at which the previous attempt ran out of time.
-    source_hash: Option<String>,
+    /// The user, and the connection or source, to which the job's time is charged.
+    client: [u64; 2],
 }
 
 /// A queue of jobs, and the threads that serve it.
@@ -94,11 +95,7 @@ struct Pool<S> {
 }
 
 struct Queue<S> {
-    jobs: VecDeque<Job<S>>,
-    /// The jobs that run only while `jobs` is empty.
-    postponed: VecDeque<Job<S>>,
-    /// The hashes of the sources that reached the time limit, oldest first.
-    runaway_sources: VecDeque<String>,
+    jobs: FairQueue<Job<S>>,
     threads: usize,
     idle_threads: usize,
     is_closed: bool,
@@ -118,6 +115,7 @@ impl<S: Send + Sync + 'static> ScriptThreads<S> {
     pub(crate) fn submit<T: 'static>(
         &self,
         server: &Arc<S>,
+        client: ScriptClient,
         deadline: Instant,
         mut work: impl FnMut(&mut Attempt<'_, S>) -> Result<T, MutationError> + Send + 'static,
         done: impl FnOnce(&S, Result<T, MutationError>) + Send + 'static,
@@ -126,7 +124,7 @@ impl<S: Send + Sync + 'static> ScriptThreads<S> {
         let run = move |attempt: &mut Attempt<'_, S>| {
             let result = work(attempt);
             if matches!(result, Err(MutationError::ScriptTimeout { .. }))
-                && (!attempt.is_last || !attempt.budget.is_cpu_time_used())
+                && (!attempt.is_last || attempt.budget.is_late())
             {
                 return false;
             }
@@ -135,7 +133,8 @@ impl<S: Send + Sync + 'static> ScriptThreads<S> {
             }
             true
         };
-        self.fast.push(Job { deadline, run: Box::new(run), source_hash: None }, server);
+        self.fast
+            .push(Job { deadline, run: Box::new(run), client: [client.user, client.connection] }, server);
     }
 }
 
@@ -166,7 +165,9 @@ impl Budget {
 
     /// Records the source of the current script, which has run out of time.
     pub(crate) fn record_stopped(&self, source: &[u8]) {
-        self.stopped.set(Some((sha1_hex(source), self.script.used())));
+        let mut hasher = DefaultHasher::new();
+        hasher.write(source);
+        self.stopped.set(Some(hasher.finish()));
     }
 
     /// Returns `true` if the job must stop.
@@ -182,8 +183,10 @@ impl Budget {
         MutationError::ScriptTimeout { limit_ms: self.limits.script_ms }
     }
 
-    fn is_cpu_time_used(&self) -> bool {
-        self.job.has_used(self.limits.job_ms, Instant::now())
+    /// Returns `true` if the deadline has passed before the job could use its CPU time.
+    fn is_late(&self) -> bool {
+        let now = Instant::now();
+        now >= self.deadline && !self.job.has_used(self.limits.job_ms, now)
     }
 }
 
@@ -205,38 +208,7 @@ impl CpuTimer {
 
 impl<S> Default for Queue<S> {
     fn default() -> Self {
-        Self {
-            jobs: VecDeque::new(),
-            postponed: VecDeque::new(),
-            runaway_sources: VecDeque::new(),
-            threads: 0,
-            idle_threads: 0,
-            is_closed: false,
-        }
-    }
-}
-
-impl<S> Queue<S> {
-    /// Removes the next job, preferring those whose source has not reached the time limit.
-    fn next_job(&mut self) -> Option<Job<S>> {
-        let now = Instant::now();
-        // Expired jobs must not pile up while other jobs keep the thread busy.
-        self.postponed.retain(|job| job.deadline > now);
-        while let Some(job) = self.jobs.pop_front() {
-            if !job.source_hash.as_ref().is_some_and(|hash| self.runaway_sources.contains(hash)) {
-                return Some(job);
-            }
-            self.postponed.push_back(job);
-        }
-        self.postponed.pop_front()
-    }
-
-    fn record_runaway(&mut self, hash: String) {
-        self.runaway_sources.retain(|known| *known != hash);
-        if self.runaway_sources.len() == MAX_RUNAWAY_SOURCES {
-            self.runaway_sources.pop_front();
-        }
-        self.runaway_sources.push_back(hash);
+        Self { jobs: FairQueue::default(), threads: 0, idle_threads: 0, is_closed: false }
     }
 }
 
@@ -254,7 +226,7 @@ impl<S: Send + Sync + 'static> Pool<S> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a job, or drops it if the queue is full or has no thread.
+    /// Queues a job, or drops it if the pool has no thread. A full queue drops a job of the client that has the most.
     fn push(self: &Arc<Self>, job: Job<S>, server: &Arc<S>) {
         let mut queue = self.lock();
         if queue.jobs.len() >= queue.idle_threads && queue.threads < self.max_threads {
@@ -265,9 +237,11 @@ impl<S: Send + Sync + 'static> Pool<S> {
                 Err(error) => tracing::error!(%error, "cannot start a thread for scripts"),
             }
         }
-        if queue.threads > 0 && queue.jobs.len() + queue.postponed.len() < MAX_QUEUED_JOBS {
-            queue.jobs.push_back(job);
-            drop(queue);
+        if queue.threads > 0 {
+            let client = job.client;
+            queue.jobs.push(&client, job);
+            let excess = (queue.jobs.len() > MAX_QUEUED_JOBS).then(|| queue.jobs.pop_excess());
+            drop((queue, excess));
             self.changed.notify_one();
         }
     }
@@ -276,7 +250,7 @@ impl<S: Send + Sync + 'static> Pool<S> {
     fn pop(&self) -> Option<Job<S>> {
         let mut queue = self.lock();
         while !queue.is_closed {
-            match queue.next_job() {
+            match queue.jobs.pop() {
                 Some(job) if job.deadline > Instant::now() => return Some(job),
                 Some(_) => {}
                 None => {
@@ -292,8 +266,7 @@ impl<S: Send + Sync + 'static> Pool<S> {
     fn close(&self) {
         let mut queue = self.lock();
         queue.is_closed = true;
-        queue.jobs.clear();
-        queue.postponed.clear();
+        queue.jobs = FairQueue::default();
         self.changed.notify_all();
     }
 
@@ -309,19 +282,16 @@ impl<S: Send + Sync + 'static> Pool<S> {
             };
             // This is safe to unwind: the job and the interpreter are discarded.
             let finished = catch_unwind(AssertUnwindSafe(|| (job.run)(&mut attempt)));
-            let stopped = attempt.budget.stopped.take();
+            self.lock().jobs.charge(&job.client, attempt.budget.job.started_at.elapsed());
             match (finished, &self.next) {
                 (Ok(false), Some(next)) => {
-                    next.push(Job { source_hash: stopped.map(|(hash, _)| hash), ..job }, &server);
+                    let [user, connection] = job.client;
+                    next.push(
+                        Job { client: [user, attempt.budget.stopped.get().unwrap_or(connection)], ..job },
+                        &server,
+                    );
                 }
-                (Ok(_), _) => {
-                    // A script is not at fault if it was stopped early, by the deadline or by the rest of its job.
-                    if let Some((hash, used)) = stopped
-                        && used >= Duration::from_millis(self.limits.script_ms.into()) / 2
-                    {
-                        self.lock().record_runaway(hash);
-                    }
-                }
+                (Ok(_), _) => {}
                 (Err(_), _) => {
                     tracing::error!("running a script panicked; nothing was changed");
                     interpreter = None;
@@ -343,7 +313,7 @@ mod tests {
     fn enqueue(pool: &Pool<()>, deadline: Instant, token: &Arc<()>) {
         let token = Arc::clone(token);
         let run = move |_: &mut Attempt<'_, ()>| Arc::strong_count(&token) > 0;
-        pool.lock().jobs.push_back(Job { deadline, run: Box::new(run), source_hash: None });
+        pool.lock().jobs.push(&[0, 0], Job { deadline, run: Box::new(run), client: [0, 0] });
     }
 
     #[test]
@@ -360,14 +330,30 @@ mod tests {
     }
 
     #[test]
+    fn job_overtakes_the_queued_jobs_of_other_connections() {
+        let (threads, server, (sender, order)) =
+            (ScriptThreads::new(1), Arc::new(()), std::sync::mpsc::channel());
+        let gate = Arc::new(Mutex::new(()));
+        let closed = gate.lock();
+        for connection in [1, 1, 1, 1, 2] {
+            let (gate, sender) = (Arc::clone(&gate), sender.clone());
+            let work = move |_: &mut Attempt<'_, ()>| Ok(gate.lock().is_ok());
+            let done = move |(): &(), _| sender.send(connection).expect("a receiver");
+            threads.submit(&server, ScriptClient { user: 0, connection }, in_an_hour(), work, done);
+        }
+        drop(closed);
+        assert!(Vec::from_iter(order.iter().take(5))[..2].contains(&2));
+    }
+
+    #[test]
     fn budget_ends_with_cpu_time_or_deadline() {
         let late = Budget::start(CpuLimits { script_ms: u32::MAX, job_ms: u32::MAX }, Instant::now());
-        assert!(late.is_exhausted() && !late.is_cpu_time_used());
+        assert!(late.is_exhausted() && late.is_late());
         let short = Budget::start(CpuLimits { script_ms: u32::MAX, job_ms: 1 }, in_an_hour());
         while !short.is_exhausted() {
             std::hint::spin_loop();
         }
-        assert!(short.is_cpu_time_used());
+        assert!(!short.is_late());
     }
 
     #[test]
@@ -378,25 +364,5 @@ mod tests {
         }
         budget.start_script();
         assert!(!budget.is_exhausted());
-    }
-
-    #[test]
-    fn runaway_sources_run_last() {
-        let mut queue = Queue::default();
-        for hash in ["endless", "a", "endless", "b"] {
-            let run = |_: &mut Attempt<'_, ()>| true;
-            queue.jobs.push_back(Job {
-                deadline: in_an_hour(),
-                run: Box::new(run),
-                source_hash: Some(hash.to_owned()),
-            });
-        }
-        queue.record_runaway("endless".to_owned());
-        let order: Vec<String> = std::iter::from_fn(|| queue.next_job()?.source_hash).collect();
-        assert_eq!(order, ["a", "b", "endless", "endless"]);
-        for number in 0..MAX_RUNAWAY_SOURCES {
-            queue.record_runaway(number.to_string());
-        }
-        assert_eq!(queue.runaway_sources.len(), MAX_RUNAWAY_SOURCES);
     }
 }

@@ -350,7 +350,11 @@ fn script_patches_fold_that_replaced_its_base() {
     let base = Remote::base(&[]);
     let mut harness = owner_with(&base);
     harness.now += PAUSE_US;
-    let script = Script { program: Program::Transaction(Vec::new()), is_resp3: false };
+    let script = Script {
+        program: Program::Transaction(Vec::new()),
+        is_resp3: false,
+        client: gramme_object::ScriptClient::default(),
+    };
     harness.put(1, commands(vec![Command::Script(script)]));
     let ScriptJob { put, key, mutation, write, .. } = harness.script_jobs.pop().expect("a job");
     let fold = base.fold(set("folded"));

@@ -16,7 +16,11 @@ use crate::peers::*;
 
 /// Returns a put with a script. In these tests, every script increments the key.
 fn script() -> ClientPut {
-    let script = Script { program: Program::Transaction(Vec::new()), is_resp3: false };
+    let script = Script {
+        program: Program::Transaction(Vec::new()),
+        is_resp3: false,
+        client: gramme_object::ScriptClient::default(),
+    };
     commands(vec![Command::Script(script)])
 }
 

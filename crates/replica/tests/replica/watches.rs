@@ -26,8 +26,14 @@ fn watching(r: u8, wait_ms: u32) -> Harness {
 }
 
 fn start(harness: &mut Harness, id: u64, options: GetOptions, wait_ms: u32) {
-    let watch =
-        ClientWatch { key: key(), key_range: None, options, precondition: Precondition::default(), wait_ms };
+    let watch = ClientWatch {
+        client: 0,
+        key: key(),
+        key_range: None,
+        options,
+        precondition: Precondition::default(),
+        wait_ms,
+    };
     harness.step(Input::Client {
         request_id: ClientRequestId(id),
         request: ClientRequest::Watch(Box::new(watch)),

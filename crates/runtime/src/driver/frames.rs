@@ -16,7 +16,7 @@ use crate::interfaces::native::{self, NativeRequest};
 use crate::metrics::Rejection;
 
 /// The reason for closing the connection of a client that may no longer use the cluster.
-const REMOVED: &str = "this node or client was removed from the cluster";
+pub(super) const REMOVED: &str = "this node or client was removed from the cluster";
 
 impl Worker {
     /// Sends a message to a peer. Returns an `Undelivered` input for the replica if a request cannot be sent.
@@ -154,7 +154,7 @@ impl Worker {
     }
 
     fn on_client_message(&mut self, connection: &Connection, id: u64, message: ClientMessage) {
-        match native::parse_request(message, self.shared.max_value_bytes) {
+        match native::parse_request(message, connection.role_id().0, self.shared.max_value_bytes) {
             Some(NativeRequest::Request(request)) => {
                 let shard = self.replica.shard_of(&request);
                 self.dispatch(
@@ -183,7 +183,7 @@ impl Worker {
                 super::disk_monitor::check_for_peer(&self.shared, connection, id);
             }
             Some(NativeRequest::ReportRepair(repair)) => {
-                self.shared.disk_monitor.on_report(connection, repair)
+                self.shared.disk_monitor.on_report(connection, repair);
             }
             Some(NativeRequest::TooLarge(response)) => {
                 self.shared.rejections.record(Rejection::TooLarge, &connection.remote_address());

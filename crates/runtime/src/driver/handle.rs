@@ -7,11 +7,12 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use gramme_api::{ClientRequest, Response, StrictKeys};
-use gramme_config::config::Config;
-use gramme_connections::registry::{Activity, Connections};
+use gramme_config::config::{AUDIT_TARGET, Config};
+use gramme_connections::registry::{Activity, Connections, Credential};
 use gramme_connections::reservation::ClientMemory;
 use gramme_connections::{ClientId, PauseSignal, turns};
 use gramme_pubsub::Broker;
+use gramme_quorum::{GetError, PutError};
 use gramme_replica::{ClientRoutes, Replica};
 use gramme_wire::client::RingReply;
 use tokio::time::Instant;
@@ -27,7 +28,7 @@ use crate::access::Authorizer;
 use crate::clock::ClusterClock;
 use crate::history::History;
 use crate::memory::MemoryBudget;
-use crate::metrics::{ConnectionCounts, Interface, Metrics, Rejections};
+use crate::metrics::{ConnectionCounts, Interface, Metrics, Operation, Rejections};
 use crate::slow_log::SlowLog;
 
 /// The node state that the driver, which runs the replica's event loops, shares with other threads.
@@ -54,6 +55,8 @@ pub struct Shared {
     pub pubsub: Arc<Broker>,
     /// The permits that limit the number of listing pages that are read concurrently.
     pub(crate) listing_pool: ListingPool,
+    /// The number of HTTP and Redis requests that exceeded their client's share.
+    overloads: AtomicU64,
     /// The expiry of the node's certificate as Unix time in seconds.
     pub cert_expires_at: AtomicU64,
     /// The time at which the threads that serve clients last reported that they are responsive.
@@ -120,6 +123,7 @@ impl Shared {
             memory,
             pubsub: Broker::new(rand::random(), budget.pubsub),
             listing_pool: ListingPool::new(),
+            overloads: AtomicU64::new(0),
             cert_expires_at: AtomicU64::new(0),
             last_served_at: Mutex::new(std::time::Instant::now()),
             commits: Arc::default(),
@@ -137,7 +141,13 @@ impl Shared {
         }
     }
 
-    pub(super) fn publish(&self, replica: gramme_api::Stats, storage: gramme_storage::Stats, is_ready: bool) {
+    pub(super) fn publish(
+        &self,
+        mut replica: gramme_api::Stats,
+        storage: gramme_storage::Stats,
+        is_ready: bool,
+    ) {
+        replica.requests_overloaded += self.overloads.load(Ordering::Relaxed);
         *self.stats.lock().unwrap_or_else(PoisonError::into_inner) = StatsSnapshot { replica, storage };
         let at = is_ready.then(std::time::Instant::now);
         *self.ready_at.lock().unwrap_or_else(PoisonError::into_inner) = at;
@@ -210,6 +220,26 @@ impl Shared {
             gramme_config::auth_marker::record(&self.config.ring_file);
         }
         *self.users.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(users));
+        // The change is acknowledged only after this.
+        self.close_revoked_connections();
+    }
+
+    /// Closes the HTTP and Redis connections whose credentials have expired or lost permissions.
+    pub fn close_revoked_connections(&self) {
+        // Holding the lock keeps a connection of a newer user from being judged by older users.
+        let users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(users) = users.as_ref() else { return };
+        let mut by_user = BTreeMap::<Arc<str>, usize>::new();
+        for credential in self.connections.close_revoked(|credential| users.is_valid(credential)) {
+            let name = match credential {
+                Credential::Anonymous => "-".into(),
+                Credential::Secret(login) => Arc::clone(&login.name),
+            };
+            *by_user.entry(name).or_default() += 1;
+        }
+        for (user, count) in by_user {
+            tracing::info!(target: AUDIT_TARGET, user = &*user, count, "audit: closed connections whose credential was revoked");
+        }
     }
 
     /// Returns what `node` is waiting for, if it has recently reported that it cannot open its store.
@@ -308,14 +338,51 @@ impl Handle {
         let shard = self.queues.replica.shard_of(&request);
         // The Redis interface logs whole commands instead.
         let subject = (self.interface == Some(Interface::Http)).then(|| Subject::of(&request)).flatten();
+        let is_limited =
+            matches!(request, ClientRequest::Get(_) | ClientRequest::Put(_) | ClientRequest::Range(_));
+        let slot = match self.interface.filter(|_| is_limited) {
+            Some(interface) => {
+                match self.queues.workers[shard].in_progress.try_acquire(self.client_id.clone(), 1) {
+                    None => return Some(self.reject(interface, &request)),
+                    slot => slot,
+                }
+            }
+            None => None,
+        };
         let subject = subject.map(|subject| (subject, Instant::now()));
         let response =
             request_queue::send_request(&self.queues.workers, shard, request, self.interface).await?;
+        drop(slot);
         if let Some((subject, started_at)) = subject {
-            subject.observe(&self.shared, Interface::Http, &self.client_id, &response, started_at.elapsed());
+            subject.observe(
+                &self.shared,
+                Interface::Http,
+                &self.client_id,
+                Some(&self.client_id),
+                &response,
+                started_at.elapsed(),
+            );
         }
         // One task can receive many responses at once, and each may take long to render.
         turns::yield_if_due().await;
         Some(response)
+    }
+
+    /// Returns the response to a get, put or range query that exceeds the client's share.
+    fn reject(&self, interface: Interface, request: &ClientRequest) -> Response {
+        let response = match request {
+            ClientRequest::Put(_) => Response::Put(Err(PutError::Overloaded)),
+            ClientRequest::Range(_) => Response::Range(Err(GetError::Overloaded)),
+            _ => Response::Get(Err(GetError::Overloaded)),
+        };
+        self.shared.overloads.fetch_add(1, Ordering::Relaxed);
+        self.shared.metrics.observe(interface, Operation::from_request(request), &response, Duration::ZERO);
+        response
+    }
+
+    /// Returns `true` if the credential of the handle's connection is no longer valid.
+    pub fn is_revoked(&self) -> bool {
+        let credential = self.connection.as_ref().and_then(|connection| connection.credential());
+        credential.zip(self.shared.users()).is_some_and(|(credential, users)| !users.is_valid(&credential))
     }
 }

@@ -9,16 +9,20 @@ use std::time::Duration;
 
 use gramme_api::{HostStatus, NodeTooOld};
 use gramme_base::debug_panic;
+use gramme_config::config::AUDIT_TARGET;
 use gramme_ring::NodeId;
 use gramme_step::{Effect, Input};
 use gramme_storage::ReopenReason;
-use gramme_transport::{Connection, ConnectionEvent, Endpoint, Protocol, Role};
+use gramme_transport::{
+    Connection, ConnectionEvent, ConnectionId, EXPIRED_REASON, Endpoint, Protocol, RETIRED_CA_REASON, Role,
+};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{DiskPressure, DuplicateIdentity, PendingRepair};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use super::disk_monitor::DiskState;
+use super::frames::REMOVED;
 use super::peers::{DUPLICATE_IDENTITY_REASON, IdentityConflict, PeerEvent, PeerSnapshot, Peers};
 use super::readers::ReaderPool;
 use super::reconnect::{ConnectionManager, Target};
@@ -47,6 +51,8 @@ pub(super) struct MainWorker {
     pub(super) ring_file_writer: RingFileWriter,
     pub(super) readers: ReaderPool,
     pub(super) peers: Peers,
+    /// The open connections of native clients.
+    pub(super) clients: BTreeMap<ConnectionId, Connection>,
     /// The peers to stay connected to, with their addresses.
     pub(super) targets: BTreeMap<NodeId, watch::Sender<Target>>,
     /// The manager that dials the peers. `None` until the QUIC endpoint exists.
@@ -220,6 +226,10 @@ impl MainWorker {
         self.resolve_duplicate_connections();
         self.publish();
         self.prune_removed_nodes();
+        let peers = &self.worker.peer_snapshot;
+        self.connection_manager.iter_mut().for_each(|manager| manager.renew_connections(peers));
+        let revoked = self.clients.values().filter(|client| peers.layout.is_removed(client.role_id()));
+        revoked.for_each(|client| client.close(REMOVED));
         if let Some(layout) = self.worker.replica.stored_layout() {
             self.ring_file_writer.update(
                 &layout,
@@ -350,6 +360,7 @@ impl MainWorker {
         match event {
             ConnectionEvent::Established(connection) if connection.protocol() == Protocol::Client => {
                 self.worker.shared.open_connections.record_open(Interface::Native);
+                self.clients.insert(connection.id(), connection);
             }
             ConnectionEvent::Established(connection) => self.on_up(connection),
             ConnectionEvent::Suspect(connection) => {
@@ -367,6 +378,11 @@ impl MainWorker {
             ConnectionEvent::Closed { connection, reason, closed_locally } => {
                 if connection.protocol() == Protocol::Client {
                     self.worker.shared.open_connections.record_close(Interface::Native);
+                    self.clients.remove(&connection.id());
+                }
+                if closed_locally && [REMOVED, EXPIRED_REASON, RETIRED_CA_REASON].contains(&&*reason) {
+                    let (role, peer) = (connection.role(), connection.remote_address());
+                    tracing::warn!(target: AUDIT_TARGET, ?role, %peer, "audit: closed a connection: {reason}");
                 }
                 self.on_down(&connection, &reason, closed_locally);
             }

@@ -19,6 +19,10 @@
 //! both connections, and both ends keep the connection that the node with the smaller ID dialed. A process
 //! that has not identified itself on a connection is never rejected as a copy, because rejection is
 //! permanent.
+//!
+//! A node that has renewed its certificate dials each peer again, because a connection ends with the certificates of
+//! its handshake. Both ends then prefer the connection with the later certificates. They still receive on the other one
+//! for a while, so that no message is lost.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -36,6 +40,8 @@ const SILENCE_TIMEOUT: Duration = Duration::from_millis(450);
 ///
 /// A process normally identifies itself every second.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a connection stays open after a renewed certificate has made it unnecessary.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of peer processes that are remembered as rejected for using the identity of a node that
 /// is already running.
@@ -71,6 +77,8 @@ impl DuplicateConnection {
 struct Peer {
     active: ActiveConnection,
     duplicate: Option<DuplicateConnection>,
+    /// The connections of the active process on which nothing is sent anymore, each with the time to close it.
+    draining: Vec<(Connection, Instant)>,
 }
 
 /// A change in the connections to a peer.
@@ -114,10 +122,11 @@ impl Peers {
 
     /// Returns a copy of each peer's connections, for the workers that send and receive on them.
     pub(super) fn connections(&self) -> BTreeMap<NodeId, PeerConnections> {
-        let to_connections = |Peer { active, duplicate }: &Peer| PeerConnections {
+        let to_connections = |Peer { active, duplicate, draining }: &Peer| PeerConnections {
             connection: active.connection.clone(),
             duplicate: duplicate.as_ref().map(|duplicate| duplicate.candidate.connection.clone()),
             is_same_process: duplicate.as_ref().is_some_and(|duplicate| duplicate.is_same_process(active)),
+            draining: draining.iter().map(|(connection, _)| connection.id()).collect(),
         };
         self.peers.iter().map(|(node, peer)| (*node, to_connections(peer))).collect()
     }
@@ -150,7 +159,7 @@ impl Peers {
         let active = ActiveConnection { connection, process: None };
         match self.peers.get_mut(&node) {
             None => {
-                self.peers.insert(node, Peer { active, duplicate: None });
+                self.peers.insert(node, Peer { active, duplicate: None, draining: Vec::new() });
                 Some(PeerEvent::Up(node))
             }
             Some(_) if is_duplicate => None,
@@ -192,6 +201,7 @@ impl Peers {
                 active.process = Some(process);
             }
         }
+        peer.complete_renewal(self.local_id < node);
         None
     }
 
@@ -206,6 +216,7 @@ impl Peers {
         if peer.active.connection.id() != connection {
             return None;
         }
+        peer.close_draining();
         match peer.duplicate.take() {
             Some(duplicate) => {
                 peer.active = duplicate.candidate;
@@ -239,11 +250,36 @@ impl Peers {
 }
 
 impl Peer {
+    /// Decides between two connections of one process, if a certificate was renewed, and drains the other one.
+    fn complete_renewal(&mut self, is_initiator: bool) {
+        let expiries = |connection: &Connection| connection.local_not_after() + connection.peer_not_after();
+        let Some(DuplicateConnection { candidate: mut other, .. }) = self.duplicate.take_if(|duplicate| {
+            // Both nodes may have renewed their certificates at once, and both have then dialed.
+            let is_renewal = expiries(&duplicate.candidate.connection) > expiries(&self.active.connection)
+                || !self.draining.is_empty();
+            is_renewal && duplicate.is_same_process(&self.active)
+        }) else {
+            return;
+        };
+        let rank = |connection: &Connection| (expiries(connection), connection.is_outbound() == is_initiator);
+        if rank(&other.connection) >= rank(&self.active.connection) {
+            std::mem::swap(&mut self.active, &mut other);
+        }
+        self.draining.push((other.connection, Instant::now() + DRAIN_TIMEOUT));
+    }
+
+    fn close_draining(&mut self) {
+        self.draining.drain(..).for_each(|(connection, _)| connection.close("redundant connection"));
+    }
+
     /// Decides whether to keep the active or the duplicate connection to `node`.
     ///
     /// `is_initiator` is `true` if the local node has the smaller ID and is therefore responsible for
     /// dialing.
     fn resolve_duplicate(&mut self, node: NodeId, is_initiator: bool) -> Option<PeerEvent> {
+        if self.draining.last().is_some_and(|(_, close_at)| *close_at <= Instant::now()) {
+            self.close_draining();
+        }
         let duplicate = self.duplicate.as_ref()?;
         let waited = duplicate.since.elapsed();
         if self.active.connection.is_closed()
@@ -285,6 +321,7 @@ impl Peer {
         let ActiveConnection { connection, process } =
             std::mem::replace(&mut self.active, duplicate.candidate);
         connection.close(reason);
+        self.close_draining();
         if reason == DUPLICATE_IDENTITY_REASON {
             return Some(PeerEvent::IdentityConflict(IdentityConflict {
                 node,
@@ -310,6 +347,7 @@ pub(super) struct PeerConnections {
     pub(super) duplicate: Option<Connection>,
     /// Whether both connections belong to the same peer process.
     is_same_process: bool,
+    draining: Vec<ConnectionId>,
 }
 
 /// An immutable snapshot of the peer connections, which the main worker publishes to all workers.
@@ -334,7 +372,7 @@ impl PeerSnapshot {
         self.nodes.get(&node)?.duplicate.as_ref()
     }
 
-    /// Returns `true` if `connection` is the active connection to `node`, or a duplicate from the same
+    /// Returns `true` if `connection` is the active connection to `node`, or another one from the same
     /// process.
     ///
     /// The two ends may briefly disagree about which connection is active.
@@ -343,6 +381,7 @@ impl PeerSnapshot {
             let duplicate = connections.duplicate.as_ref().filter(|_| connections.is_same_process);
             connections.connection.id() == connection
                 || duplicate.is_some_and(|duplicate| duplicate.id() == connection)
+                || connections.draining.contains(&connection)
         })
     }
 }

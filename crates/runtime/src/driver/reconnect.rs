@@ -4,17 +4,21 @@
 //! new address through gossip, which needs a connection. After some time without a connection, the node with
 //! the larger ID therefore also dials.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use gramme_ring::NodeId;
-use gramme_transport::{ConnectError, Endpoint, Protocol};
+use gramme_transport::{ConnectError, ConnectionId, Endpoint, Protocol};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
+
+use super::peers::PeerSnapshot;
 
 /// The range of the random delay between connection attempts, in milliseconds.
 const RETRY_INTERVAL_MS: std::ops::Range<u64> = 100..300;
@@ -38,6 +42,10 @@ const NON_INITIATOR_DELAY_MS: std::ops::Range<u64> = 2_000..4_000;
 /// When all nodes of a large cluster start together, the initiator may take longer to dial each peer.
 const PEERS_PER_DELAY_FACTOR: usize = 10;
 const MAX_DELAY_FACTOR: usize = 8;
+/// The time that the node with the larger ID leaves to the other one for replacing their connection after a renewal.
+const NON_INITIATOR_RENEWAL_DELAY: Duration = Duration::from_millis(1_500);
+/// The range of the delay between attempts to replace a connection.
+const RENEWAL_BACKOFF: std::ops::Range<Duration> = Duration::from_millis(250)..Duration::from_secs(10);
 
 /// The result of dialing a peer's addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +70,9 @@ pub(super) struct ConnectionManager {
     pub(crate) endpoint: Endpoint,
     pub(crate) local_id: NodeId,
     pub(crate) rng: StdRng,
-    pub(crate) tasks: tokio::task::JoinSet<()>,
+    pub(crate) tasks: JoinSet<()>,
+    /// The tasks that replace connections with an outdated certificate.
+    pub(crate) renewals: BTreeMap<ConnectionId, JoinSet<()>>,
     /// The number of peers that have a dialing task.
     pub(crate) peer_count: Arc<AtomicUsize>,
 }
@@ -74,6 +84,36 @@ impl ConnectionManager {
         let reconnector = Reconnector { endpoint, peer, is_initiator: self.local_id < peer, peer_count };
         let rng = StdRng::from_seed(self.rng.random());
         self.tasks.spawn(reconnector.keep_connected(target.subscribe(), rng));
+    }
+
+    /// Dials each peer whose connection has a certificate that this node has renewed since, until it is replaced.
+    pub(crate) fn renew_connections(&mut self, peers: &PeerSnapshot) {
+        let (not_after, mut before) =
+            (self.endpoint.credentials().not_after(), std::mem::take(&mut self.renewals));
+        for (&peer, connections) in &peers.nodes {
+            let old = &connections.connection;
+            if old.local_not_after() >= not_after || peers.layout.is_removed(peer) {
+                continue;
+            }
+            let (endpoint, address) = (self.endpoint.clone(), old.remote_address());
+            let mut delay = if self.local_id < peer { Duration::ZERO } else { NON_INITIATOR_RENEWAL_DELAY };
+            let dial = async move {
+                loop {
+                    tokio::time::sleep(delay).await;
+                    let result = endpoint.connect(address, Protocol::Node, Some(peer)).await;
+                    delay = (2 * delay).clamp(RENEWAL_BACKOFF.start, RENEWAL_BACKOFF.end);
+                    match result {
+                        Ok(_) => delay = RENEWAL_BACKOFF.end,
+                        Err(error) if delay == RENEWAL_BACKOFF.end => {
+                            tracing::warn!(%peer, %error, "cannot connect with the renewed certificate; still trying");
+                        }
+                        Err(_) => {}
+                    }
+                }
+            };
+            self.renewals
+                .insert(old.id(), before.remove(&old.id()).unwrap_or_else(|| JoinSet::from_iter([dial])));
+        }
     }
 }
 

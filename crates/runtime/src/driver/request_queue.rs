@@ -9,9 +9,11 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
+use gramme_admission::FairPool;
 use gramme_api::{ClientRequest, Response};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
+use super::ClientId;
 use crate::metrics::Interface;
 
 /// The maximum number of requests that are queued for one shard. Further senders wait.
@@ -30,12 +32,17 @@ pub(super) struct RequestQueue {
     sender: mpsc::UnboundedSender<QueuedRequest>,
     /// The permits for the requests to this worker's shard, in whichever worker's queue they are.
     capacity: Arc<Semaphore>,
+    /// The gets, puts and range queries of HTTP and Redis clients that are in progress in this worker's shard.
+    pub(super) in_progress: Arc<FairPool<ClientId>>,
 }
 
 impl RequestQueue {
-    pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<QueuedRequest>) {
+    /// Creates the queue of a shard that admits `max_requests` requests at once.
+    pub(super) fn new(max_requests: usize) -> (Self, mpsc::UnboundedReceiver<QueuedRequest>) {
         let (sender, receiver) = mpsc::unbounded_channel();
-        (Self { sender, capacity: Arc::new(Semaphore::new(MAX_QUEUED_REQUESTS)) }, receiver)
+        let (capacity, in_progress) =
+            (Arc::new(Semaphore::new(MAX_QUEUED_REQUESTS)), FairPool::new(max_requests as u64));
+        (Self { sender, capacity, in_progress }, receiver)
     }
 }
 
@@ -113,7 +120,7 @@ mod tests {
     #[tokio::test]
     async fn request_goes_to_own_worker_and_resolves_when_it_exits() {
         attach_thread(0);
-        let (queues, receivers): (Vec<_>, Vec<_>) = (0..2).map(|_| RequestQueue::new()).unzip();
+        let (queues, receivers): (Vec<_>, Vec<_>) = (0..2).map(|_| RequestQueue::new(1)).unzip();
         let mut pending = pin!(send_request(&queues, 1, ClientRequest::Status, None));
         assert!(pending.as_mut().now_or_never().is_none());
         assert_eq!((receivers[0].len(), receivers[1].len()), (1, 0));

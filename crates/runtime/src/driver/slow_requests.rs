@@ -6,6 +6,7 @@ use std::time::Duration;
 use gramme_api::{ClientRequest, GetResult, Response};
 use gramme_object::{Command, Content, Key, WriteOp};
 
+use super::ClientId;
 use super::handle::Shared;
 use crate::metrics::Interface;
 use crate::slow_log::SlowRequest;
@@ -58,6 +59,7 @@ impl Subject {
         shared: &Shared,
         interface: Interface,
         client: &dyn Display,
+        owner: Option<&ClientId>,
         response: &Response,
         duration: Duration,
     ) {
@@ -72,6 +74,7 @@ impl Subject {
                 _ => self.written,
             },
             client: client.to_string(),
+            owner: owner.cloned(),
             ..SlowRequest::default()
         });
     }

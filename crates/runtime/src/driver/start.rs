@@ -12,7 +12,7 @@ use bytes::Bytes;
 use gramme_api::{HostStatus, NodeTooOld};
 use gramme_config::bootstrap::{LOST_DISK_MARKER, storage_options};
 use gramme_config::certificates;
-use gramme_config::config::Config;
+use gramme_config::config::{AUDIT_TARGET, Config};
 use gramme_config::network_partition::NetworkPartition;
 use gramme_config::ring_file::RingFile;
 use gramme_connections::registry::max_connections;
@@ -20,7 +20,7 @@ use gramme_connections::turns;
 use gramme_object::{DecodeError, Object, limits};
 use gramme_replica::{Replica, StartError};
 use gramme_ring::{NodeId, Partitioner};
-use gramme_step::{Limits, Now};
+use gramme_step::{Limits, Now, max_requests_per_shard};
 use gramme_storage::Options;
 use gramme_transport::{ConnectionEvent, Credentials, Endpoint, JoinRequest, Role, RuntimePool};
 use gramme_wire::client::RingReply;
@@ -66,7 +66,7 @@ impl Driver {
         let renewed = certificates::read(config)
             .and_then(|credentials| Ok(self.endpoint.set_credentials(Arc::new(credentials))?));
         match renewed {
-            Ok(()) => tracing::info!("reloaded the certificates; new connections use them"),
+            Ok(()) => tracing::info!(target: AUDIT_TARGET, "audit: reloaded the certificates"),
             Err(error) => {
                 tracing::error!("cannot reload the certificates; still using the old ones: {error:#}");
             }
@@ -280,10 +280,11 @@ impl MainWorker {
             Err(StartError::NewerFormat(error)) => return Err(error.into()),
             started => Arc::new(started?),
         };
+        let max_requests = max_requests_per_shard(settings.max_concurrent_requests, replica.shards());
         let queue = |_| {
-            let ((message_tx, message_rx), (request_tx, request_queues)) =
-                (mpsc::unbounded_channel(), RequestQueue::new());
-            ((message_tx, request_tx), Inbox { messages: message_rx, requests: request_queues })
+            let ((message_tx, messages), (request_tx, requests)) =
+                (mpsc::unbounded_channel(), RequestQueue::new(max_requests));
+            ((message_tx, request_tx), Inbox { messages, requests })
         };
         let (queues, mut inboxes): (Vec<_>, VecDeque<_>) = (0..replica.shards()).map(queue).unzip();
         let (queues, request_queues): (Vec<_>, Vec<_>) = queues.into_iter().unzip();
@@ -310,6 +311,7 @@ impl MainWorker {
             peers: Peers::new(local_id),
             targets,
             connection_manager: None,
+            clients: BTreeMap::new(),
             last_reached,
             addresses: ring.addresses,
             fatal: None,
@@ -466,6 +468,7 @@ pub(super) async fn drive(
         local_id,
         rng,
         tasks: tokio::task::JoinSet::new(),
+        renewals: BTreeMap::new(),
         peer_count: Arc::default(),
     };
     main_worker.targets.iter().for_each(|(peer, target)| manager.keep_connected(*peer, target));

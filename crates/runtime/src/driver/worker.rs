@@ -537,7 +537,7 @@ impl ShardIoState {
             if let (Some(subject), Requester::Native { connection, .. }) = (subject, &requester)
                 && latency >= shared.slow_log.threshold()
             {
-                subject.observe(shared, interface, &connection.remote_address(), &response, latency);
+                subject.observe(shared, interface, &connection.remote_address(), None, &response, latency);
             }
             if matches!(response, Response::Put(Err(PutError::Rejected(MutationError::TooLarge { .. })))) {
                 shared.rejections.record(Rejection::TooLarge, &interface.name());

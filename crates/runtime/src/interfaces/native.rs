@@ -27,7 +27,7 @@ pub(crate) enum NativeRequest {
 }
 
 /// Converts a native client's message to a request. Returns `None` for replies, which clients must not send.
-pub(crate) fn parse_request(message: ClientMessage, max_value: usize) -> Option<NativeRequest> {
+pub(crate) fn parse_request(message: ClientMessage, client: u64, max_value: usize) -> Option<NativeRequest> {
     Some(match message {
         ClientMessage::GetRing(_) => NativeRequest::Ring,
         ClientMessage::GetTime(_) => NativeRequest::Time,
@@ -45,7 +45,7 @@ pub(crate) fn parse_request(message: ClientMessage, max_value: usize) -> Option<
             let options = GetOptions { timeout_ms: clamp_timeout(options.timeout_ms), ..options };
             let if_none_match = tag.map(|tag| vec![ETag::Strong(tag)]);
             let precondition = Precondition { if_none_match, ..Precondition::default() };
-            let watch = ClientWatch { key, key_range, options, precondition, wait_ms };
+            let watch = ClientWatch { key, key_range, options, precondition, wait_ms, client };
             NativeRequest::Request(ClientRequest::Watch(Box::new(watch)))
         }
         ClientMessage::Put(put) => {
@@ -176,7 +176,7 @@ mod tests {
             if_match: None,
             if_absent: false,
         };
-        let context = |put| match parse_request(ClientMessage::Put(put), 1) {
+        let context = |put| match parse_request(ClientMessage::Put(put), 0, 1) {
             Some(NativeRequest::Request(ClientRequest::Put(put))) => put.context,
             _ => panic!("a put"),
         };

@@ -42,7 +42,14 @@ pub async fn watch_key(
     precondition: Precondition,
     wait_ms: u32,
 ) -> Result<GetResult, RequestError> {
-    let watch = ClientWatch { key: get.key, key_range: None, options: get.options, precondition, wait_ms };
+    let watch = ClientWatch {
+        key: get.key,
+        key_range: None,
+        options: get.options,
+        precondition,
+        wait_ms,
+        client: handle.client_id.number(),
+    };
     get_result(handle.request(ClientRequest::Watch(Box::new(watch))).await)
 }
 
@@ -91,7 +98,14 @@ pub async fn watch_page(
     wait_ms: u32,
 ) -> Result<RangeResult, RequestError> {
     let RangeQuery { prefix, key_range, options } = query;
-    let watch = ClientWatch { key: prefix, key_range: Some(key_range), options, precondition, wait_ms };
+    let watch = ClientWatch {
+        key: prefix,
+        key_range: Some(key_range),
+        options,
+        precondition,
+        wait_ms,
+        client: handle.client_id.number(),
+    };
     range_result(handle.request(ClientRequest::Watch(Box::new(watch))).await)
 }
 

@@ -159,6 +159,7 @@ impl Cluster {
         watcher.request_id = Some(request_id);
         let if_none_match = watcher.tag.clone().map(|tag| vec![ETag::Strong(tag)]);
         let watch = ClientWatch {
+            client: 0,
             key: watcher.key.clone(),
             key_range: watcher.key_range.clone(),
             options: GetOptions { session: watcher.context.iter().cloned().collect(), ..options() },

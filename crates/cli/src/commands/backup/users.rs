@@ -121,6 +121,7 @@ mod tests {
             secret_hash: hash.to_owned(),
             buckets: Vec::new(),
             expires_at: 0,
+            keep_old_until: None,
         };
         let existing = SavedUsers::from([("ada".to_owned(), user("01"))]);
         assert!(find_existing(&existing, "ada", &user("02")).is_some());

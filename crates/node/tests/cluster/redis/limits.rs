@@ -297,6 +297,8 @@ fn users_are_limited_to_their_databases() -> anyhow::Result<()> {
     client.expect("PING", "+PONG|")?;
     let (root, web) =
         (add(&["root", "--role", "admin"])?, add(&["web", "--role", "write", "--bucket", "1"])?);
+    client.wait_until_closed()?;
+    let mut client = RawClient::connect(dev.redis(0))?;
     client.expect("GET k\nHELLO 3", "-NOAUTH Authentication required.|-NOAUTH HELLO must")?;
     client.expect("AUTH guess", "-WRONGPASS ")?;
     client.expect(&format!("AUTH web {web}\nGET k"), "+OK|-NOPERM ")?;
@@ -310,8 +312,8 @@ fn users_are_limited_to_their_databases() -> anyhow::Result<()> {
     )?;
     client.expect("RENAME s t\nHMGET t creationTime data\nEXPIRE t 60\nDEL t", "+OK|*2|$1|1|$-1|:1|:1|")?;
     dev.admin(0, &["user", "remove", "web"])?;
-    client.expect("SELECT 1", "-NOAUTH ")?;
+    client.wait_until_closed()?;
     RawClient::connect(dev.redis(0))?
         .expect("MGET 1 2 3 4 5 6 7 8 9 10", "-ERR Protocol error: unauthenticated multibulk length|")?;
-    client.expect(&format!("HELLO 2 AUTH default {root}"), "*14|")
+    RawClient::connect(dev.redis(0))?.expect(&format!("HELLO 2 AUTH default {root}"), "*14|")
 }
