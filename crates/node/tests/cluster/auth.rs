@@ -142,7 +142,8 @@ fn monitor_and_backup_roles_can_do_only_their_job() -> anyhow::Result<()> {
         gramme_testkit::redis::concurrently(PROTECTED_REQUESTS, |(method, path)| {
             let is_allowed = method == "GET"
                 && allowed.iter().any(|part| path == *part || *part != "/" && path.contains(part));
-            let status = cluster.http(0).send(method, path, &[], b"")?.status;
+            let status =
+                cluster.http(0).send(method, path, &[("content-type", "application/json")], b"")?.status;
             ensure!(
                 status == if is_allowed { 200 } else { 403 },
                 "{role}: {method} {path} returned {status}"
@@ -215,29 +216,37 @@ fn users_cannot_see_or_delete_what_belongs_to_others() -> anyhow::Result<()> {
 }
 
 #[test]
-fn connection_ends_with_each_credential_that_its_running_commands_have_used() -> anyhow::Result<()> {
+fn subscriber_is_closed_when_it_loses_a_database_that_it_had_gained() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(1)?;
-    let (file, admin) =
-        (text(&cluster.state.path().join("secret")), cluster.redis(0).secret.clone().unwrap_or_default());
-    let secret = add_user(&cluster, "eve --role write --bucket 1")?;
+    let (file, secret) =
+        (text(&cluster.state.path().join("secret")), add_user(&cluster, "eve --role read --bucket 1")?);
     std::fs::write(&file, &secret)?;
-    let eve = cluster.redis(0).with_secret(Some(&secret));
     let allow = |bucket| {
         cluster.admin(0, &["user", "rotate-secret", "eve", "--secret-file", &file, "--bucket", bucket])
     };
-    let mut subscriber = RawClient::connect(&eve)?;
+    let mut subscriber = RawClient::connect(cluster.redis(0).with_secret(Some(&secret)))?;
     allow("*")?;
     subscriber.expect("PSUBSCRIBE *", "*3|")?;
     allow("1")?;
-    subscriber.wait_until_closed()?;
+    subscriber.wait_until_closed()
+}
 
-    let mut pipeline = RawClient::connect(&eve)?;
-    let endless = "EVAL while_SP_true_SP_do_SP_end 0\n".repeat(50);
-    pipeline.send(&format!("SELECT 1\n{endless}SET finished 1\nAUTH {admin}"))?;
+#[test]
+fn later_login_does_not_protect_the_commands_of_a_removed_user() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    let (secret, other) = (add_user(&cluster, "eve --role write")?, add_user(&cluster, "guest --role read")?);
+    let mut pipeline = RawClient::connect(cluster.redis(0).with_secret(Some(&secret)))?;
+    // After a small reply, the whole pipeline fits in one batch.
+    pipeline.expect("GET none", "$-1|")?;
+    let endless = "MULTI\nEVAL while_SP_true_SP_do_SP_end 1 finished\nEXEC\n".repeat(30);
+    pipeline.send(&format!("SET started 1\n{endless}SET finished 1\nAUTH {other}"))?;
+    let mut admin = RawClient::connect(cluster.redis(0))?;
+    wait_for("the pipeline runs", || admin.expect("EXISTS started", ":1|").is_ok())?;
     cluster.admin(0, &["user", "remove", "eve"])?;
-    while pipeline.reply().is_ok_and(|reply| reply != "<CLOSED>") {}
-    RawClient::connect(cluster.redis(0))?.expect("SELECT 1\nEXISTS finished", "+OK|:0|")
+    pipeline.wait_until_closed()?;
+    admin.expect("EXISTS finished", ":0|")
 }
 
 #[test]

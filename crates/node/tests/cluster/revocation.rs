@@ -130,13 +130,17 @@ fn remove_admin_who_resists(cluster: &TestCluster) -> anyhow::Result<()> {
         let rewrite = |at| {
             let attacker = HttpClient::new(cluster.http(at).endpoint().with_secret(Some(&secret)));
             while !is_removed.load(Ordering::Relaxed) {
-                let _ = attacker.send("PUT", "/admin/users/deploy", &[], account.as_bytes());
-                rewrites.fetch_add(1, Ordering::Relaxed);
+                let json = [("content-type", "application/json")];
+                let response = attacker.send("PUT", "/admin/users/deploy", &json, account.as_bytes());
+                rewrites.fetch_add(
+                    response.is_ok_and(|response| response.status == 204).into(),
+                    Ordering::Relaxed,
+                );
             }
         };
         std::thread::scope(|scope| {
             let _attackers = [0, 0, 1, 2].map(|at| scope.spawn(move || rewrite(at)));
-            let started = wait_for("the attack starts", || rewrites.load(Ordering::Relaxed) > 20);
+            let started = wait_for("the attack starts", || rewrites.load(Ordering::Relaxed) > 5);
             let removed = started.and_then(|()| cluster.run(&["user", "remove", "deploy"]));
             is_removed.store(true, Ordering::Relaxed);
             removed

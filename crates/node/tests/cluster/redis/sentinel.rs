@@ -76,6 +76,8 @@ fn sentinel_needs_authentication_once_a_user_exists() -> anyhow::Result<()> {
     let mut client = RawClient::connect(dev.redis(0))?;
     client.expect(ASK, "*2|")?;
     let secret = dev.admin(0, &["user", "add", "ada", "--role", "admin"])?;
+    client.wait_until_closed()?;
+    let mut client = RawClient::connect(dev.redis(0))?;
     client.expect(ASK, "-NOAUTH")?;
     client.expect(&format!("AUTH {secret}\n{ASK}"), "+OK|*2|")
 }
