@@ -65,15 +65,15 @@ impl EngineKind {
         Self::ALL.iter().copied().find(|kind| kind.code() == code)
     }
 
+    #[cfg_attr(
+        not(any(feature = "fjall", feature = "sled")),
+        expect(unused_variables, reason = "no engine has files")
+    )]
     /// Checks the files in `directory` before they are opened.
     ///
     /// # Errors
     ///
     /// Returns [`EngineError`] if the engine would lose rows by opening them.
-    #[cfg_attr(
-        not(any(feature = "fjall", feature = "sled")),
-        expect(unused_variables, reason = "no engine has files")
-    )]
     pub fn check_files(self, directory: &Path) -> Result<(), EngineError> {
         match self {
             #[cfg(feature = "fjall")]
