@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_few_tasks_leave_room_for_their_own_client_and_for_others() {
+    fn few_tasks_leave_room_for_same_client_and_for_others() {
         let pool = FairPool::new(1_000);
         let acquire = |client| match poll(pin!(pool.acquire_up_to(client, 128))) {
             Poll::Ready(permit) => Some(permit),

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn users_share_time_equally_whatever_their_connections() {
+    fn users_share_time_equally_regardless_of_connection_count() {
         let mut queue = FairQueue::default();
         for number in 0..1_000 {
             queue.push(&[1, number % 50], ([1, number % 50], 20));
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_connection_overtakes_the_busy_ones_of_its_user() {
+    fn idle_connection_overtakes_busy_connections_of_same_user() {
         let mut queue = FairQueue::default();
         (0..1_000).for_each(|number| queue.push(&[1, number % 8], ([1, number % 8], 20)));
         for _ in 0..20 {
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn new_clients_neither_starve_an_old_one_nor_accumulate() {
+    fn new_clients_neither_starve_old_client_nor_accumulate() {
         let (mut queue, mut turns) = (FairQueue::default(), 0);
         (0..1_000).for_each(|_| queue.push(&[0, 0], ([0, 0], 5)));
         for user in 1..1_000 {
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn longest_queue_loses_its_newest_item() {
+    fn longest_queue_drops_newest_item() {
         let mut queue = FairQueue::default();
         for (client, item) in [(1, 'a'), (1, 'b'), (2, 'c')] {
             queue.push(&[client], item);

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn rotation_never_extends_the_old_secret() {
+    fn rotation_never_extends_old_secret() {
         let with = |byte, expires_at| User { secret: Secret { hash: [byte; 32], expires_at }, ..user(&[]) };
         let old = |before: &User, until| {
             with(2, 0).keeping_secret_of(before, until).old_secret.map(|old| old.expires_at)

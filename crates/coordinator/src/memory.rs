@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watches_have_their_own_limit_and_a_share_per_client() {
+    fn watches_have_separate_limit_and_share_per_client() {
         let (memory, max_bytes) = (RequestMemory::default(), 100 * WATCH_BYTES);
         let mut permits: Vec<_> = std::iter::from_fn(|| memory.try_acquire_watch(1, 10, max_bytes)).collect();
         assert_eq!(permits.len(), 75);

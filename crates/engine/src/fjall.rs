@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn repair_deletes_the_copy_that_an_earlier_attempt_has_left() {
+    fn repair_deletes_copy_left_by_earlier_attempt() {
         let directory = tempfile::tempdir().expect("a directory");
         let database = directory.path().join("engine");
         put(&FjallEngine::open(&database, SIZES).expect("an engine"), "key");

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failed_transfer_is_a_device_fault() {
+    fn failed_transfer_is_device_fault() {
         for errno in [Errno::IO, Errno::BADMSG, Errno::NODEV, Errno::STALE, Errno::TIMEDOUT] {
             assert_eq!(Fault::of(&errno.into()), Fault::Device, "{errno}");
         }

@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn deletes_wait_only_for_a_pass_over_known_garbage() {
+    fn deletes_wait_only_for_pass_over_known_garbage() {
         for fault in [None, Some(Fault::NoSpace), Some(Fault::Device)] {
             let directory = tempfile::tempdir().expect("a directory");
             let mut compactor = compactor(&directory, fault);

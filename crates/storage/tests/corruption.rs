@@ -356,7 +356,7 @@ fn damage_to_a_file_without_rows_loses_nothing() {
 }
 
 #[test]
-fn corrupt_file_is_repaired_even_after_a_recent_verification() {
+fn corrupt_file_is_repaired_even_after_recent_verification() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
     fixture.store().report_corruption("a scrub found a mismatch");
     fixture.reopen();
@@ -381,7 +381,7 @@ fn repeated_repair_keeps_each_file_once() {
 }
 
 #[test]
-fn copy_of_table_list_is_used_after_a_failed_change() {
+fn copy_of_table_list_is_used_after_failed_change() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
     fixture.put("key", 100, true);
     fixture.close();
@@ -394,7 +394,7 @@ fn copy_of_table_list_is_used_after_a_failed_change() {
 
 /// No compaction succeeds, and every checkpoint writes a table of more than `table_bytes`.
 #[test]
-fn corrupt_pending_table_does_not_limit_the_amount_of_new_data() {
+fn corrupt_pending_table_does_not_limit_amount_of_new_data() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
     fixture.options.table_bytes = 4 << 10;
     fixture.reopen();

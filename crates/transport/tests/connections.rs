@@ -232,7 +232,7 @@ async fn send_fails_immediately_when_buffer_is_full() {
 }
 
 #[tokio::test]
-async fn connection_survives_a_renewal_but_not_its_ca() {
+async fn connection_survives_renewal_but_not_ca_removal() {
     let ca = create_ca();
     let issued = ca.issue_node(&[]).expect("a node");
     let mut server = side(&ca, &issued, true);

@@ -91,7 +91,7 @@ async fn connect_without_certificate(
 }
 
 #[tokio::test]
-async fn join_request_needs_a_signature_of_its_key_for_its_connection() {
+async fn join_request_needs_signature_bound_to_key_and_connection() {
     let ca = CertificateAuthority::create("test").expect("a CA");
     let (endpoint, address) = node(&ca);
     serve_joins(&endpoint);

@@ -70,7 +70,7 @@ async fn peer_lost_during_call_is_detected_within_two_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn connection_survives_a_large_frame_that_times_out() {
+async fn connection_survives_timeout_of_large_frame() {
     let (ca, net) =
         (CertificateAuthority::create("test").expect("a CA"), SimNetwork::new(1, Conditions::default()));
     let [(receiver, mut received), (sender, _events)] =

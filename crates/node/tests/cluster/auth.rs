@@ -128,7 +128,7 @@ fn add_user(cluster: &TestCluster, arguments: &str) -> anyhow::Result<String> {
 }
 
 #[test]
-fn monitor_and_backup_roles_can_do_only_their_job() -> anyhow::Result<()> {
+fn monitor_and_backup_roles_are_denied_other_operations() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = TestCluster::start(1)?;
     let (admin, saved) = (cluster.http(0), text(&cluster.state.path().join("saved")));
@@ -181,7 +181,7 @@ fn secret_belongs_to_one_user_and_changes_are_audited() -> anyhow::Result<()> {
 }
 
 #[test]
-fn users_cannot_see_or_delete_what_belongs_to_others() -> anyhow::Result<()> {
+fn users_cannot_see_or_delete_resources_of_other_users() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::builder(1).setting("slow_log_threshold_ms", 0).start()?;
     let [billing, other, guest] =
@@ -216,7 +216,7 @@ fn users_cannot_see_or_delete_what_belongs_to_others() -> anyhow::Result<()> {
 }
 
 #[test]
-fn subscriber_is_closed_when_it_loses_a_database_that_it_had_gained() -> anyhow::Result<()> {
+fn subscriber_is_closed_when_later_granted_database_is_revoked() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(1)?;
     let (file, secret) =
@@ -233,7 +233,7 @@ fn subscriber_is_closed_when_it_loses_a_database_that_it_had_gained() -> anyhow:
 }
 
 #[test]
-fn later_login_does_not_protect_the_commands_of_a_removed_user() -> anyhow::Result<()> {
+fn later_login_does_not_protect_commands_of_removed_user() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(1)?;
     let (secret, other) = (add_user(&cluster, "eve --role write")?, add_user(&cluster, "guest --role read")?);
@@ -250,7 +250,7 @@ fn later_login_does_not_protect_the_commands_of_a_removed_user() -> anyhow::Resu
 }
 
 #[test]
-fn secret_is_sent_to_a_plaintext_redis_port_only_if_the_user_names_it() -> anyhow::Result<()> {
+fn secret_is_sent_to_plaintext_redis_port_only_if_named_explicitly() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = TestCluster::builder(1).plaintext().start()?;
     cluster.set_secret(&add_user(&cluster, "ada --role admin")?);

@@ -129,7 +129,7 @@ fn node_starts_and_serves_reads_although_every_write_lacks_space() -> anyhow::Re
 }
 
 #[test]
-fn sled_is_not_opened_while_a_block_is_unreadable() -> anyhow::Result<()> {
+fn sled_is_not_opened_while_block_is_unreadable() -> anyhow::Result<()> {
     supervise!();
     let (shim, mut cluster) = (Shim::build()?, fill(TestCluster::builder(1).engine("sled").start()?, 1)?);
     cluster.stop(0, Signal::TERM)?;

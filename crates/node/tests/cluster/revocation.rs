@@ -30,7 +30,7 @@ const SECRET_REVOCATIONS: [(&str, bool); 6] = [
 ];
 
 #[test]
-fn revocation_ends_everything_that_a_credential_has_started() -> anyhow::Result<()> {
+fn revocation_ends_all_activity_of_credential() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = TestCluster::start(3)?;
     cluster.join_node()?;

@@ -117,7 +117,7 @@ fn repair_that_does_not_fit_is_reported_and_waits_for_space() -> anyhow::Result<
 }
 
 #[test]
-fn node_that_cannot_open_its_store_reports_the_space_that_it_needs() -> anyhow::Result<()> {
+fn node_that_cannot_open_store_reports_required_space() -> anyhow::Result<()> {
     supervise!();
     let Some(mut node) = Node::start(3, "fjall", 256)? else { return Ok(()) };
     (0..10).try_for_each(|key| node.put(key))?;

@@ -15,7 +15,7 @@ const KEY: &str = "/buckets/carts/keys/ann";
 const GROUP: &str = "/types/grouped/buckets/chats/keys";
 
 #[test]
-fn watch_ends_when_its_node_stops() -> anyhow::Result<()> {
+fn watch_ends_when_node_stops() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = TestCluster::start(3)?;
     let absent = "/buckets/carts/keys/bob?wait=60000";
@@ -52,7 +52,7 @@ fn put(node: &HttpClient, path: &str, headers: Headers<'_>, value: &[u8]) -> any
 }
 
 #[test]
-fn watch_returns_when_a_key_changes() -> anyhow::Result<()> {
+fn watch_returns_when_key_changes() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(3)?;
     let (node, other) = (&cluster.http(0), &cluster.http(1));
@@ -75,7 +75,7 @@ fn watch_returns_when_a_key_changes() -> anyhow::Result<()> {
 }
 
 #[test]
-fn watch_returns_when_a_page_changes() -> anyhow::Result<()> {
+fn watch_returns_when_page_changes() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(3)?;
     let (node, other) = (&cluster.http(0), &cluster.http(1));
@@ -101,7 +101,7 @@ fn send_raw(node: &Endpoint) -> anyhow::Result<Stream> {
 }
 
 #[test]
-fn watch_ends_when_its_client_disconnects() -> anyhow::Result<()> {
+fn watch_ends_when_client_disconnects() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(3)?;
     let node = &cluster.http(0);

@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cache_evicts_oldest_scripts_of_the_largest_user() {
+    fn cache_evicts_oldest_scripts_of_largest_user() {
         let (mut cache, source) = (Cache { users: BTreeMap::new(), max_bytes: 4 << 20 }, vec![b' '; 1 << 20]);
         cache.insert(&"other".into(), "a", b"return 1");
         for hash in ["a", "b", "c", "c", "d"] {

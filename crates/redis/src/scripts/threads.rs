@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn job_overtakes_the_queued_jobs_of_other_connections() {
+    fn job_overtakes_queued_jobs_of_other_connections() {
         let (threads, server, (sender, order)) =
             (ScriptThreads::new(1), Arc::new(()), std::sync::mpsc::channel());
         let gate = Arc::new(Mutex::new(()));

@@ -168,7 +168,7 @@ fn replica_that_is_low_on_space_admits_writes_by_their_effect() {
 }
 
 #[test]
-fn recovery_may_use_its_share_of_each_shortage_of_space() {
+fn recovery_budget_applies_per_space_shortage() {
     let mut harness = with_lost_disk(3);
     harness.step(Input::HostStatus(HostStatus { disk_free_bytes: 64, ..HostStatus::default() }));
     let mut is_stored = |actor, pressures: &[DiskPressure]| {

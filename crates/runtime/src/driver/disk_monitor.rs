@@ -1,9 +1,9 @@
-//! Decides when a node gives up files that it cannot read, and when it deletes the files that a repair has kept.
+//! Decides when a node discards unreadable files, and when it deletes the files that a repair has kept.
 //!
 //! A read error may be temporary, and may affect all replicas at once. The node therefore retries the read. If it keeps
-//! failing, the node asks every other node that owns partitions to read all of its files, and discards the unreadable
-//! blocks only if all of them succeed. It asks as a client would, so that this also works while its store cannot be opened.
-//! In the same way, a node that cannot open its store tells the other members what it is waiting for.
+//! failing, the node requests a disk check from every other node that owns partitions, and discards the unreadable blocks
+//! only if all checks succeed. It connects as a client, so that this also works while its store cannot be opened.
+//! In the same way, a node that cannot open its store reports the reason to the other members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -38,9 +38,9 @@ use super::handle::Shared;
 use super::reconnect::resolve;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a block must stay unreadable before the other owners are asked.
+/// How long a block must stay unreadable before disk checks are requested from the other owners.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// The shortest pause before the other owners are asked again.
+/// The shortest pause between two rounds of such requests.
 const MIN_BACKOFF: Duration = Duration::from_secs(10);
 /// The ratio of the pause after a check of all files to its duration.
 const BACKOFF_FACTOR: u32 = 10;
@@ -49,7 +49,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long such a report stays valid.
 const REPORT_LIFETIME: Duration = Duration::from_secs(60);
 
-/// What the monitor thread knows about the readability of the store's files.
+/// The readability of the store's files, as observed by the monitor thread.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum DiskState {
     /// All files were readable after the store had counted this many errors.
@@ -69,7 +69,7 @@ pub(super) struct DiskMonitor {
     pending_repair: Mutex<Option<PendingRepair>>,
     /// Held while all files are read for another node, so that one such check runs at a time.
     checking: Mutex<()>,
-    /// The corruption that such a check has found, until the store has been told.
+    /// The corruption that such a check has found, until it is reported to the store.
     corruption: Mutex<Option<String>>,
     /// The time at which unreadable blocks could not be discarded, unless lack of space explains that.
     discard_failed_at: Mutex<Option<Instant>>,
@@ -213,7 +213,7 @@ fn wait_for_space(shared: &Arc<Shared>, bytes: u64, owners: &mut OtherOwners, re
     }
 }
 
-/// Tells the log and the other members what a node that cannot open its store is waiting for, until it is dropped.
+/// Reports to the log and the other members why the store cannot be opened, until it is dropped.
 #[derive(Default)]
 struct Reporter {
     /// Ends the reporting thread when it is dropped.
@@ -335,7 +335,7 @@ struct OtherOwners {
 }
 
 impl OtherOwners {
-    /// Asks the other owners, unless it is too early for that. Blocks while they read their files.
+    /// Requests disk checks from the other owners, except during the backoff. Blocks while they read their files.
     fn have_read_their_copies(&mut self, config: &Config) -> bool {
         let started_at = Instant::now();
         if started_at < self.ask_at {
@@ -370,12 +370,12 @@ async fn check_other_owners(config: &Config) -> anyhow::Result<()> {
         // This includes the partitions of which this node has only hints, or rows that it has yet to hand off.
         others.extend(layout.read_owners(partition).filter(|owner| *owner != local));
     }
-    // No node reads its whole disk for nothing while another one is down.
+    // Connect to all owners first: a disk check is expensive, and useless while another owner is down.
     let owners = try_join_all(others.into_iter().map(|node| peers.connect(node))).await?;
     try_join_all(owners.into_iter().map(Peer::check_disk)).await.map(drop)
 }
 
-/// What a node knows about its cluster without its store.
+/// The cluster state that is available without the store.
 struct Peers<'a> {
     local: NodeId,
     ring: RingReply,

@@ -22,7 +22,7 @@
 //!
 //! A node that has renewed its certificate dials each peer again, because a connection ends with the certificates of
 //! its handshake. Both ends then prefer the connection with the later certificates. They still receive on the other one
-//! for a while, so that no message is lost.
+//! for a while, so that requests in flight complete.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -269,7 +269,7 @@ fn freeing_space_ends_every_state() {
 }
 
 #[test]
-fn writes_fill_a_quarter_of_the_disk_although_every_compaction_fails() {
+fn writes_fill_quarter_of_disk_although_every_compaction_fails() {
     for seed in 0..20 {
         let mut disk = Disk { is_compaction_paused: true, ..Disk::new(&mut ChaCha8Rng::seed_from_u64(seed)) };
         while disk.stored < disk.size / 4 {
