@@ -485,7 +485,7 @@ impl Executor<'_> {
 
 #[cfg(test)]
 mod tests {
-    use gramme_object::{Content, Expiry, REDIS_TYPE};
+    use gramme_object::{Content, Expiry, REDIS_TYPE, STRICT_TYPE};
 
     use gramme_redis_data::plan::passthrough;
 
@@ -497,10 +497,12 @@ mod tests {
 
     const MAX_VALUE_BYTES: usize = 8;
 
-    /// Plans a command that is given as a letter for its kind, followed by one letter for each key.
+    /// Plans a command that is given as a letter for its kind, followed by one letter for each key. Keys in upper
+    /// case are strict.
     fn plan(command: &str) -> Plan {
         let step = |name: &u8| {
-            let key = Key::new(REDIS_TYPE, "0", [*name]).expect("valid parts");
+            let bucket_type = if name.is_ascii_uppercase() { STRICT_TYPE } else { REDIS_TYPE };
+            let key = Key::new(bucket_type, "0", [*name]).expect("valid parts");
             let write = |command| Step::new(key.clone(), Action::Write(command, passthrough));
             let eval = |read_only| {
                 let program = Program::Lua { source: Bytes::new(), keys: Vec::new(), arguments: Vec::new() };
@@ -555,16 +557,69 @@ mod tests {
         key_batch::combine(groups, max_bytes).iter().map(describe).collect()
     }
 
-    /// Returns the requests of a pipeline whose blocks are in brackets.
-    fn requests(pipeline: &str) -> Vec<String> {
+    /// Returns the units of a pipeline whose blocks are in brackets.
+    fn units(pipeline: &str) -> Vec<Unit> {
         let work = pipeline.split(['[', ']']).enumerate().flat_map(|(nth, text)| match nth % 2 {
             0 => text.split_whitespace().map(plan).map(Work::Command).collect(),
             _ => vec![Work::Transaction(transaction(text))],
         });
         let unit = |work| Unit { spec: None, version: Version::Resp2, request_bytes: 0, work };
-        let (mut units, mut groups) = (work.map(unit).collect::<Vec<_>>(), Vec::new());
+        work.map(unit).collect()
+    }
+
+    fn requests(pipeline: &str) -> Vec<String> {
+        let (mut units, mut groups) = (units(pipeline), Vec::new());
         units.iter_mut().for_each(|unit| unit.lend_steps(&mut groups));
         describe(groups, MAX_VALUE_BYTES)
+    }
+
+    /// Returns one word for each round of a pipeline, with the keys of the requests that run concurrently.
+    fn rounds(pipeline: &str) -> String {
+        let (mut units, mut groups) = (units(pipeline), Vec::new());
+        units.iter_mut().for_each(|unit| unit.lend_steps(&mut groups));
+        let batches = key_batch::combine(groups, MAX_VALUE_BYTES);
+        let rounds = batches.chunk_by(|one, next| one.round == next.round);
+        let words: Vec<String> = rounds
+            .map(|round| round.iter().map(|batch| char::from(batch.key().key()[0])).collect())
+            .collect();
+        words.join(" ")
+    }
+
+    #[test]
+    fn strict_write_runs_between_commands_on_other_keys() {
+        for (pipeline, expected) in [
+            ("Sa Rb DL Sc Rd", "ab L cd"),
+            ("Sa Ra EL Sa", "a a L a"),
+            ("SM DL SM", "M L M"),
+            ("DabLcd", "ab L cd"),
+            ("RL DL RL Sa", "L L aL"),
+            ("[Sa] [DL] Sb", "a L b"),
+        ] {
+            assert_eq!(rounds(pipeline), expected, "{pipeline}");
+        }
+    }
+
+    #[test]
+    fn plain_writes_and_strict_reads_run_concurrently() {
+        assert_eq!(rounds("Sa RL Db OM [Sc RN] Ed"), "abcdLMN");
+        assert_eq!(requests("DL DL DL"), ["L3"]);
+    }
+
+    #[test]
+    fn block_releases_lock_after_earlier_writes() {
+        for (block, expected) in [
+            ("SM DL", "M L"),
+            ("RL SM DL", "M L"),
+            ("SL SM DL", "M L"),
+            ("SL Sa DL", "a L"),
+            ("SM DL RM", "M L"),
+            ("Sa DL Sa", "a L"),
+            ("Ra DL Ra", "a L"),
+            ("Ra SL Sa Sb", "L ab"),
+            ("DMaL", "M a L"),
+        ] {
+            assert_eq!(rounds(&format!("[{block}]")), expected, "{block}");
+        }
     }
 
     #[test]

@@ -71,6 +71,7 @@ fn only_the_majority_serves_strict_keys() -> anyhow::Result<()> {
     let [mut one, mut other] = strict_clients(&cluster)?;
     props(&cluster, "r=1")?;
     props(&cluster, "w=1")?;
+    cluster.run(&["props", "--type", "redis", "1", "w=3"])?;
     one.expect("SET lock:held 1", "+OK|")?;
     for (from, to) in [(0, 1), (1, 0), (0, 2), (2, 0)] {
         cluster.proxy().set(from, to, PathFaults { is_blocked: true, ..PathFaults::default() });
@@ -81,7 +82,18 @@ fn only_the_majority_serves_strict_keys() -> anyhow::Result<()> {
     one.expect("GET lock:held", "-TRYAGAIN")?;
     one.expect("SET lock:free 1 NX", "-")?;
     wait_for("the majority serves strict keys", || other.expect("GET lock:held", "$1|1|").is_ok())?;
-    Ok(())
+    unknown_outcome_keeps_lock(&mut other)
+}
+
+/// Checks that a block does not release `lock:held` after a write to database 1, which cannot reach its quorum.
+fn unknown_outcome_keeps_lock(client: &mut RawClient) -> anyhow::Result<()> {
+    for release in ["DEL lock:held", "EVAL return_SP_redis.call('del','lock:held') 0"] {
+        let replies = client.query(&format!("MULTI\nSELECT 1\nSET data 1\nSELECT 0\n{release}\nEXEC"))?;
+        ensure!(replies.matches("-UNAVAILABLE ").count() == 2, "{replies}");
+        ensure!(replies.contains("was not started"), "{replies}");
+        client.expect("GET lock:held", "$1|1|")?;
+    }
+    client.expect("SELECT 1\nGET data\nSELECT 0\nDEL lock:held", "+OK|$1|1|+OK|:1|")
 }
 
 #[test]
