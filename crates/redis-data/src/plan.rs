@@ -50,6 +50,16 @@ impl Step {
         self.reply.is_none()
     }
 
+    /// Returns `true` if the step may change its key.
+    pub const fn may_write(&self) -> bool {
+        self.action.command().is_some() && self.read_only.is_none()
+    }
+
+    /// Returns `true` if the step may change a strict key, and can therefore acquire or release a lock.
+    pub fn is_strict_write(&self) -> bool {
+        self.may_write() && self.key.is_strict()
+    }
+
     /// Returns the reply of a step that has run.
     pub fn into_reply(self) -> Reply {
         debug_assert!(!self.is_pending(), "the step has not run");

@@ -30,7 +30,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::diagnostics::{BatchTrace, record_rejected};
 use crate::error::{Outcome, error, exceeds_memory_limit, forbid_retry, out_of_memory, too_large};
-use crate::executor::{BatchState, Executor, RecentWrites};
+use crate::executor::{BatchState, Executor, RecentWrites, Scope};
 use crate::listing::ClientInput;
 use crate::memory::{ReplyMemory, RequestMemory, max_unit_bytes};
 use crate::plan::{Plan, Step};
@@ -359,7 +359,7 @@ impl Connection {
         // A client retries a whole pipeline, and the pipeline's other batches may contain writes.
         let has_more = !self.input.is_empty() || self.parser.memory() > 0;
         let mut is_split = std::mem::replace(&mut self.had_more, has_more) || has_more;
-        let (started_at, barrier) = (Instant::now(), units.last().and_then(Unit::barrier));
+        let (started_at, barrier) = (Instant::now(), units.last().and_then(Unit::name_after_batch));
         self.run_concurrently(&mut units).await;
         let batch_bytes = self.memory.bytes().saturating_sub(self.input_bytes);
         let mut finished = Vec::with_capacity(units.len());
@@ -386,24 +386,24 @@ impl Connection {
     async fn run_concurrently(&mut self, units: &mut [Unit]) {
         let (mut groups, mut reads, request_bytes) =
             (Vec::with_capacity(units.len()), 0, self.memory.bytes());
-        for unit in units {
+        for unit in units.iter_mut().filter(|unit| !unit.runs_alone()) {
             reads += unit.reads();
             unit.lend_steps(&mut groups);
         }
         let Self { session, recent_writes, memory, batch_state, .. } = self;
         let memory = ReplyMemory::for_batch(session, memory);
-        let mut executor = Executor::new(session, recent_writes, memory, batch_state);
+        let mut executor = Executor::new(session, Scope::Batch, recent_writes, memory, batch_state);
         let is_complete = executor.run_groups(groups, true).await;
         if let Some(average) = (self.memory.bytes() - request_bytes).checked_div(reads) {
             self.bytes_per_read = if is_complete { average } else { BATCH_REPLY_BYTES };
         }
     }
 
-    /// Runs the deferred steps and the barriers of one unit. Only its own memory counts toward the limit.
+    /// Runs the pending steps and the barriers of one unit. Only its own memory counts toward the limit.
     async fn run_alone(&mut self, stream: &mut Box<dyn Stream>, unit: &mut Unit) {
         let Self { session, recent_writes, memory, batch_state, input, .. } = self;
         let memory = ReplyMemory::for_unit(session, memory, unit.step_bytes());
-        let mut executor = Executor::new(session, recent_writes, memory, batch_state);
+        let mut executor = Executor::new(session, Scope::Unit, recent_writes, memory, batch_state);
         unit.run(&mut executor, &mut ClientInput { stream, input }).await;
     }
 

@@ -55,6 +55,14 @@ pub(crate) fn reply_out_of_memory() -> Reply {
     coded(UNAVAILABLE_CODE, "the write was applied, but the node has no memory for its reply")
 }
 
+pub(crate) fn strict_write_withheld() -> Reply {
+    coded(
+        UNAVAILABLE_CODE,
+        "this write to a strict key was not started, because an earlier write of the same command or transaction has \
+         an unknown outcome; check that write, and then send this one again",
+    )
+}
+
 pub(crate) fn abandoned() -> Reply {
     coded(
         UNAVAILABLE_CODE,

@@ -1,8 +1,8 @@
 //! Executes the reads and writes of a Redis pipeline.
 //!
 //! A put waits for disk I/O, so running commands sequentially would defeat pipelining. Steps on different
-//! keys run concurrently. Steps on the same key keep their order, and share gets and puts (see `key_batch`). A get
-//! asks for only those fields or members that its reads need.
+//! keys run concurrently, except for writes to strict keys. Steps on the same key keep their order, and share gets
+//! and puts (see `key_batch`). A get asks for only those fields or members that its reads need.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -24,7 +24,9 @@ use gramme_runtime::metrics::Rejection;
 use gramme_runtime::requests::{self, RequestError};
 
 use crate::diagnostics::SlowestRequest;
-use crate::error::{Outcome, error, from_request_error, may_be_stored, reply_out_of_memory};
+use crate::error::{
+    Outcome, error, from_request_error, may_be_stored, reply_out_of_memory, strict_write_withheld,
+};
 use crate::key_batch::{KeyBatch, StepGroup, combine};
 use crate::memory::{ReplyMemory, STEP_BYTES};
 use crate::plan::{Action, Entry, Step, as_ok, projection};
@@ -57,9 +59,22 @@ pub(crate) struct Executor<'a> {
     pub(crate) watched: Option<Arc<WatchedKey>>,
     /// Whether the steps run only if the watched key is unchanged.
     pub(crate) is_guarded: bool,
+    scope: Scope,
     recent_writes: &'a mut RecentWrites,
     pub(crate) memory: ReplyMemory<'a>,
     pub(crate) state: &'a mut BatchState,
+}
+
+/// The owner of an executor's steps.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// Several units. They may come from different callers that share the connection, so they fail independently.
+    Batch,
+    /// One command or transaction.
+    Unit,
+    /// One command or transaction with a write whose outcome is unknown. That write may still take effect, so the unit
+    /// must not release a lock.
+    UnsettledUnit,
 }
 
 /// The state that the executors of one batch of commands share.
@@ -103,6 +118,7 @@ fn busy_retries() -> impl Iterator<Item = Duration> {
 impl<'a> Executor<'a> {
     pub(crate) fn new(
         session: &'a Session,
+        scope: Scope,
         recent_writes: &'a mut RecentWrites,
         memory: ReplyMemory<'a>,
         state: &'a mut BatchState,
@@ -119,6 +135,7 @@ impl<'a> Executor<'a> {
             key_types: &session.key_types,
             watched,
             is_guarded: false,
+            scope,
             recent_writes,
             memory,
             state,
@@ -126,10 +143,11 @@ impl<'a> Executor<'a> {
     }
 
     /// Runs the steps of a barrier, and returns their replies in the same order. Consecutive steps on one key run
-    /// atomically.
+    /// atomically, and different keys run concurrently, even if they are strict.
     pub(crate) async fn run(&mut self, mut steps: Vec<Step>) -> Vec<Reply> {
         let by_key = steps.chunk_by_mut(|one, next| one.key == next.key);
-        let groups = by_key.filter_map(|steps| StepGroup::atomic("", steps)).collect();
+        let groups =
+            by_key.filter_map(|steps| StepGroup::atomic("", steps)).map(StepGroup::unordered).collect();
         self.run_groups(groups, false).await;
         steps.into_iter().map(Step::into_reply).collect()
     }
@@ -139,7 +157,7 @@ impl<'a> Executor<'a> {
     pub(crate) async fn run_groups(&mut self, groups: Vec<StepGroup<'_>>, may_defer: bool) -> bool {
         let mut batches = combine(groups, self.server.handle.shared.max_value_bytes);
         let (mut rest, mut is_complete) = (&mut batches[..], true);
-        // Later rounds must not overtake a deferred step on the same key.
+        // Later rounds must not overtake a deferred step.
         while is_complete && let Some(round) = rest.first().map(|batch| batch.round) {
             let mut count = rest
                 .partition_point(|batch| batch.round == round)
@@ -274,6 +292,10 @@ impl<'a> Executor<'a> {
     async fn send(&self, batch: &mut KeyBatch<'_>) -> Result<Progress, RequestError> {
         match batch.steps[0].action {
             Action::Read(_) => self.send_get(batch).await,
+            Action::Write(..) if self.scope == Scope::UnsettledUnit && batch.steps[0].is_strict_write() => {
+                batch.answer_pending(&strict_write_withheld());
+                Ok(Progress::NOTHING_WRITTEN)
+            }
             Action::Write(..) => self.send_put(batch).await,
         }
     }
@@ -467,6 +489,9 @@ impl<'a> Executor<'a> {
 
     pub(crate) fn fail(&mut self, key: &Key, failed: &RequestError) -> Reply {
         self.state.has_written |= may_be_stored(failed);
+        if self.scope == Scope::Unit && may_be_stored(failed) {
+            self.scope = Scope::UnsettledUnit;
+        }
         // Drop the session context, because the earlier write may be unreachable for a long time and pooled
         // connections stay open indefinitely.
         if matches!(failed, RequestError::Get(GetError::SessionNotSatisfied) | RequestError::Put(_))

@@ -3,6 +3,9 @@
 //! Steps on the same key keep their order: consecutive writes become one put, and consecutive reads become one get. A
 //! hot counter therefore needs only one put for many increments. Steps arrive in groups, which are never split, so
 //! the atomicity of a transaction does not depend on the rules in this module.
+//!
+//! Steps on different keys run concurrently, unless a *fence* separates them. A fence is a write to a strict key. It may
+//! release a lock that protects the earlier steps, or acquire one that protects the later ones, so it runs alone.
 
 use std::time::Duration;
 
@@ -20,23 +23,37 @@ pub(crate) struct StepGroup<'a> {
     name: &'static str,
     steps: &'a mut [Step],
     is_atomic: bool,
+    is_fence: bool,
 }
 
 impl<'a> StepGroup<'a> {
     /// Creates the group of a step outside a transaction.
-    pub(crate) const fn single(name: &'static str, step: &'a mut Step) -> Self {
-        Self { name, steps: std::slice::from_mut(step), is_atomic: false }
+    pub(crate) fn single(name: &'static str, step: &'a mut Step) -> Self {
+        let is_fence = step.is_strict_write();
+        Self { name, steps: std::slice::from_mut(step), is_atomic: false, is_fence }
     }
 
     /// Creates a group of reads that see one value, or of writes that are stored together and separately from all
     /// others. Omits the steps that have run, and returns `None` if all have.
     pub(crate) fn atomic(name: &'static str, steps: &'a mut [Step]) -> Option<Self> {
         let first = steps.iter().position(Step::is_pending)?;
-        Some(Self { name, steps: &mut steps[first..], is_atomic: true })
+        let is_fence = steps[first].is_strict_write();
+        Some(Self { name, steps: &mut steps[first..], is_atomic: true, is_fence })
+    }
+
+    /// Lets the group run concurrently with those on other keys, even if it writes a strict key.
+    pub(crate) fn unordered(mut self) -> Self {
+        self.is_fence = false;
+        self
     }
 
     fn key(&self) -> &Key {
         &self.steps[0].key
+    }
+
+    /// Returns the key if the group is a fence.
+    fn fence(&self) -> Option<&Key> {
+        self.is_fence.then(|| self.key())
     }
 }
 
@@ -47,7 +64,8 @@ pub(crate) struct KeyBatch<'a> {
     pub(crate) steps: Vec<&'a mut Step>,
     /// Whether the steps include an atomic group.
     pub(crate) is_atomic: bool,
-    /// The number of batches for the same key that must run before this one.
+    is_fence: bool,
+    /// The position in the order of execution. The batches of one round have different keys, and run concurrently.
     pub(crate) round: usize,
     /// The duration of the get or put.
     pub(crate) duration: Duration,
@@ -57,14 +75,20 @@ pub(crate) struct KeyBatch<'a> {
 
 impl<'a> KeyBatch<'a> {
     pub(crate) fn new(group: StepGroup<'a>, round: usize) -> Self {
-        let (name, duration) = (group.name, Duration::ZERO);
-        let mut batch = Self { name, steps: Vec::new(), is_atomic: false, round, duration, bytes: 0 };
+        let (name, is_fence, duration) = (group.name, group.is_fence, Duration::ZERO);
+        let mut batch =
+            Self { name, steps: Vec::new(), is_atomic: false, is_fence, round, duration, bytes: 0 };
         batch.append(group);
         batch
     }
 
     pub(crate) fn key(&self) -> &Key {
         &self.steps[0].key
+    }
+
+    /// Returns the key if the batch is a fence.
+    fn fence(&self) -> Option<&Key> {
+        self.is_fence.then(|| self.key())
     }
 
     pub(crate) fn commands(&self) -> impl Iterator<Item = &Command> {
@@ -135,15 +159,25 @@ impl<'a> KeyBatch<'a> {
     }
 }
 
-/// Combines groups into gets and puts of about `max_bytes` at most, sorted by the round in which they run.
+/// Combines groups, which are in request order, into gets and puts of about `max_bytes` at most. Sorts them by the
+/// round in which they run.
 pub(crate) fn combine(mut groups: Vec<StepGroup<'_>>, max_bytes: usize) -> Vec<KeyBatch<'_>> {
-    groups.sort_by(|one, other| one.key().cmp(other.key()));
+    // A stage consists of consecutive fences on one key, or of the groups between fences.
+    for stage in groups.chunk_by_mut(|one, next| one.fence() == next.fence()) {
+        stage.sort_by(|one, other| one.key().cmp(other.key()));
+    }
     let mut batches: Vec<KeyBatch<'_>> = Vec::with_capacity(groups.len());
+    let (mut first_round_of_stage, mut rounds) = (0, 0);
     for group in groups {
-        match batches.last_mut().filter(|last| last.key() == group.key()) {
+        let previous = batches.last_mut().filter(|last| last.fence() == group.fence());
+        if previous.is_none() {
+            first_round_of_stage = rounds;
+        }
+        match previous.filter(|last| last.key() == group.key()) {
             Some(last) if last.can_append(&group, max_bytes) => last.append(group),
             last => {
-                let round = last.map_or(0, |last| last.round + 1);
+                let round = last.map_or(first_round_of_stage, |last| last.round + 1);
+                rounds = usize::max(rounds, round + 1);
                 batches.push(KeyBatch::new(group, round));
             }
         }

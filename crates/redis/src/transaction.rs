@@ -5,6 +5,9 @@
 //! key's coordinator runs. A command with several keys, such as `DEL a b`, contributes one single-key command to each
 //! script.
 //!
+//! The order of the groups matters if one writes a strict key (see `key_batch`). A strict key's group takes the place of
+//! its last write, and a plain key's that of its first, so that a lock's release follows the writes before it.
+//!
 //! `WATCH` reads the key and records its version. `EXEC` sends the whole block as one transaction, with that
 //! version as its precondition. Both are barriers, so the connection plans no later command until they have run.
 
@@ -197,6 +200,8 @@ struct Part {
 struct KeySteps {
     /// The name of the first command.
     name: &'static str,
+    /// The position among the part's steps at which all these steps run.
+    position: usize,
     steps: VecDeque<Step>,
 }
 
@@ -219,6 +224,22 @@ impl Transaction {
 
     pub(crate) fn steps(&self) -> impl Iterator<Item = &Step> {
         self.parts.iter().flat_map(|part| part.by_key.values()).flat_map(|own| &own.steps)
+    }
+
+    /// Returns the number of gets, puts and barriers.
+    pub(crate) fn requests(&self) -> usize {
+        self.parts.iter().map(|part| part.by_key.len()).sum::<usize>() + self.barriers().count()
+    }
+
+    /// Returns `true` if a step writes a strict key, or a script without `KEYS` could do so.
+    pub(crate) fn may_write_strict_key(&self) -> bool {
+        self.steps().any(Step::is_strict_write)
+            || self.calls().any(|call| match &call.plan {
+                Plan::Barrier(barrier) => {
+                    matches!(**barrier, BarrierCommand::Script(ScriptCommand::Eval { read_only: None, .. }))
+                }
+                Plan::Done(_) | Plan::Steps(..) | Plan::PubSub(_) => false,
+            })
     }
 
     /// Returns the pending steps that precede the first barrier.
@@ -270,13 +291,15 @@ impl Part {
     fn new(block: &mut [QueuedCall], max_value_bytes: usize, to_script: &ToScript<'_>) -> Outcome<Self> {
         let (mut calls, mut uses) =
             (Vec::with_capacity(block.len()), BTreeMap::<Key, Vec<KeyUse<'_>>>::new());
+        let mut position = 0;
         for QueuedCall { call, words } in block {
             let (name, words) = (call.name(), &words[..]);
             let plan = std::mem::replace(&mut call.plan, Reply::Null.into()).map_steps(|steps, fold| {
                 let (keys, count) = (steps.iter().map(|step| step.key.clone()).collect(), steps.len());
                 for (nth, step) in steps.into_iter().enumerate() {
                     let own = uses.entry(step.key.clone()).or_insert_with(|| Vec::with_capacity(1));
-                    own.push(KeyUse { step, name, words, fold, nth, count });
+                    own.push(KeyUse { step, position, name, words, fold, nth, count });
+                    position += 1;
                 }
                 keys
             });
@@ -285,25 +308,32 @@ impl Part {
         let mut by_key = BTreeMap::new();
         for (key, uses) in uses {
             let (name, steps): (_, Vec<&Step>) = (uses[0].name, uses.iter().map(|used| &used.step).collect());
+            let mut writes = uses.iter().filter(|used| used.step.may_write());
+            let write = if key.is_strict() { writes.next_back() } else { writes.next() };
+            let position = write.unwrap_or(&uses[0]).position;
             let steps = if needs_script(&steps, max_value_bytes) {
                 let read_only = steps.into_iter().fold(Some(ReadOnly::Script), with_step);
                 to_script(&key, uses.iter().map(KeyUse::command).collect(), read_only)?
             } else {
                 uses.into_iter().map(|used| used.step).collect()
             };
-            by_key.insert(key, KeySteps { name, steps: steps.into() });
+            by_key.insert(key, KeySteps { name, position, steps: steps.into() });
         }
         Ok(Self { calls, by_key })
     }
 
     fn groups(&mut self) -> impl Iterator<Item = StepGroup<'_>> {
-        self.by_key.values_mut().filter_map(|own| StepGroup::atomic(own.name, own.steps.make_contiguous()))
+        let mut ordered: Vec<&mut KeySteps> = self.by_key.values_mut().collect();
+        ordered.sort_by_key(|own| own.position);
+        ordered.into_iter().filter_map(|own| StepGroup::atomic(own.name, own.steps.make_contiguous()))
     }
 }
 
 /// Step `nth` of a command with `count` steps.
 struct KeyUse<'a> {
     step: Step,
+    /// The position among all steps of the part.
+    position: usize,
     name: &'static str,
     words: &'a [Bytes],
     fold: Fold,
@@ -619,6 +649,17 @@ mod tests {
             ("DMaL", "M a L"),
         ] {
             assert_eq!(rounds(&format!("[{block}]")), expected, "{block}");
+        }
+    }
+
+    #[test]
+    fn unit_with_strict_write_and_other_requests_ends_batch() {
+        let ends_batch = |pipeline| units(pipeline)[0].ends_batch(false);
+        for pipeline in ["[Sa DL]", "DaL"] {
+            assert!(ends_batch(pipeline), "{pipeline}");
+        }
+        for pipeline in ["DL", "[RL DL]", "[Sa RL]", "Dab", "RLM"] {
+            assert!(!ends_batch(pipeline), "{pipeline}");
         }
     }
 

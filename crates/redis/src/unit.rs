@@ -43,7 +43,7 @@ pub(crate) struct Batch {
 
 impl Batch {
     pub(crate) fn push(&mut self, unit: Unit) {
-        debug_assert!(self.units.last().and_then(Unit::barrier).is_none(), "a barrier ends its batch");
+        debug_assert!(self.units.last().and_then(Unit::name_after_batch).is_none(), "the batch has ended");
         let queued = match &unit.work {
             Work::Command(_) | Work::Watched(..) => 0,
             Work::Transaction(transaction) => transaction.calls().count(),
@@ -112,11 +112,29 @@ impl Unit {
     }
 
     /// Returns the name of the first barrier that has not run.
-    pub(crate) fn barrier(&self) -> Option<&'static str> {
+    fn barrier(&self) -> Option<&'static str> {
         match &self.work {
             Work::Command(plan) | Work::Watched(plan, _) => plan.is_barrier().then(|| self.name()),
             Work::Transaction(transaction) => transaction.barriers().next(),
         }
+    }
+
+    /// Returns `true` if the unit may write a strict key and has other requests, on whose outcome that write depends.
+    /// All its steps then run after the rest of its batch.
+    pub(crate) fn runs_alone(&self) -> bool {
+        match &self.work {
+            Work::Command(plan) | Work::Watched(plan, _) => {
+                plan.steps().len() > 1 && plan.steps().iter().any(Step::is_strict_write)
+            }
+            Work::Transaction(transaction) => {
+                transaction.requests() > 1 && transaction.may_write_strict_key()
+            }
+        }
+    }
+
+    /// Returns the name of the command that must run after the rest of the batch, if any.
+    pub(crate) fn name_after_batch(&self) -> Option<&'static str> {
+        self.barrier().or_else(|| self.runs_alone().then(|| self.name()))
     }
 
     /// Returns `true` if a step or a barrier has not run.
@@ -126,6 +144,9 @@ impl Unit {
 
     /// Returns `true` if no later command may be planned until this unit has run.
     pub(crate) fn ends_batch(&self, is_subscribed: bool) -> bool {
+        if self.runs_alone() {
+            return true;
+        }
         match &self.work {
             Work::Command(plan) | Work::Watched(plan, _) => plan.ends_batch(is_subscribed),
             Work::Transaction(transaction) => {
