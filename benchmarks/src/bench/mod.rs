@@ -11,6 +11,7 @@ mod groups;
 mod instructions;
 mod load;
 mod nodes;
+mod pipelines;
 mod pubsub;
 mod rebalance;
 mod redis;
@@ -132,6 +133,8 @@ enum BenchCommand {
         #[arg(long, value_name = "PROGRAM", default_value = "etcd")]
         etcd: PathBuf,
     },
+    /// Compare pipelines of independent commands on strict keys and on plain keys
+    Pipelines,
     /// Measure range queries on a key group, and the anti-entropy traffic of a frequently written key group
     Groups {
         /// Duration of the write phase, in seconds
@@ -208,6 +211,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Some(BenchCommand::Pubsub) => pubsub::run(&gramme()?),
         Some(BenchCommand::Atomic { against }) => atomic::run(&gramme()?, against.as_deref()),
         Some(BenchCommand::Strict { etcd }) => strict::run(&gramme()?, etcd),
+        Some(BenchCommand::Pipelines) => pipelines::run(&gramme()?),
         Some(BenchCommand::Failover { against }) => failover::run(&gramme()?, against.as_deref()),
         Some(BenchCommand::Store { keys }) => store::run(&gramme()?, *keys),
         Some(BenchCommand::Engines { keys, only }) => engines::run(&gramme()?, *keys, only.as_deref()),
