@@ -116,7 +116,16 @@ fn scripts_and_transactions_use_strict_keys() -> anyhow::Result<()> {
         other.query("INCR lock:w")?;
         one.expect(&block.replace("lock:n", "lock:w"), "+OK|+QUEUED|*-1|")?;
     }
-    Ok(())
+    rename_is_rejected(&mut one)
+}
+
+fn rename_is_rejected(client: &mut RawClient) -> anyhow::Result<()> {
+    client.expect("MSET lock:old 1 old 2", "+OK|")?;
+    for keys in ["lock:old lock:new", "lock:old new", "old lock:new"] {
+        client.expect(&format!("RENAME {keys}"), "-UNSUPPORTED 'rename|strict-key'")?;
+    }
+    client.expect("MGET lock:old old lock:new new", "*4|$1|1|$1|2|$-1|$-1|")?;
+    client.expect("GETDEL lock:old\nSET lock:new 1 NX", "$1|1|+OK|")
 }
 
 #[test]
