@@ -2,6 +2,7 @@
 
 use gramme_api::Role;
 use gramme_config::config::AUDIT_TARGET;
+use gramme_redis_data::unsupported::unsupported;
 use gramme_resp::Reply;
 use gramme_runtime::access::Permission;
 
@@ -16,6 +17,11 @@ pub(crate) fn rename(args: &mut Args<'_>) -> Outcome<Plan> {
             old,
             Query::summary(|found| found.map(|_| Reply::OK).ok_or_else(|| error("no such key"))),
         ),
+        false if old.is_strict() || new.is_strict() => {
+            let reason = "a value cannot move atomically from or to a strict key; nothing was changed. Claim a string \
+                          with GETDEL, or a name with SET NX";
+            return Err(unsupported(&*args.session, "rename|strict-key", reason));
+        }
         false => BarrierCommand::Rename(old, new).into(),
     })
 }

@@ -62,7 +62,7 @@ fn conflict(before: &StrictKeys, after: &StrictKeys, key: &Key) -> Option<String
     let problem = match (key.is_strict(), old == key.bucket_type()) {
         _ if old == new => return None,
         (false, true) => "would become strict and lose its value; delete or rename such keys",
-        (true, true) => "would become plain and lose its value; delete or rename such keys",
+        (true, true) => "would become plain and lose its value; delete such keys",
         (false, false) => {
             "has an outdated plain value that would reappear; delete it from the type `redis` with `gramme delete`"
         }
