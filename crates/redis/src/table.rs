@@ -7,11 +7,13 @@ use std::sync::LazyLock;
 use Access::{Authenticated, NoScript, Public, Read, Write};
 use bytes::Bytes;
 use gramme_api::Role;
+use gramme_base::ClusterVersion;
+use gramme_object::Command;
 use gramme_pubsub::SubscriptionKind::{Channel, Pattern, ShardChannel};
 use gramme_redis_data::args::Args as DataArgs;
 use gramme_redis_data::bulks;
-use gramme_redis_data::plan::Plan as DataPlan;
-use gramme_redis_data::table::{self as data, ALL, Access, KeySpec, NONE};
+use gramme_redis_data::plan::{Plan as DataPlan, passthrough};
+use gramme_redis_data::table::{self as data, ALL, Access, KeySpec, NONE, ONE};
 use gramme_redis_data::unsupported::unknown_command;
 use gramme_resp::Reply;
 use gramme_runtime::access::Permission;
@@ -23,10 +25,11 @@ use crate::scripts::commands as scripts;
 use crate::session::{Args, Session};
 use crate::{database, diagnostics, handshake, info, transaction};
 
-/// The name, arity and required access of a Redis command, and the function that builds its execution plan.
+/// The name, arity and required access of a Redis command, the function that builds its execution plan, and the cluster
+/// version from which all nodes know it.
 ///
 /// As in Redis, the arity includes the name, and a negative arity is a minimum.
-pub(crate) struct CommandSpec(&'static str, i8, Access, Planner);
+pub(crate) struct CommandSpec(&'static str, i8, Access, Planner, ClusterVersion);
 
 enum Planner {
     Data(fn(&mut DataArgs<'_>) -> Outcome<DataPlan>),
@@ -35,6 +38,12 @@ enum Planner {
 
 /// The fields of a [`CommandSpec`] for a command that uses the whole session.
 struct Row(&'static str, i8, Access, fn(&mut Args<'_>) -> Outcome<Plan>);
+
+/// A command that a release after the first has added.
+struct LaterRow {
+    since: ClusterVersion,
+    row: Row,
+}
 
 /// Whether a script can call a command.
 pub(crate) enum InScript {
@@ -46,14 +55,26 @@ pub(crate) enum InScript {
 
 /// The supported Redis commands. Lookup is linear, so the most frequent commands come first.
 static COMMANDS: LazyLock<Vec<CommandSpec>> = LazyLock::new(|| {
-    let data = |row: &data::CommandSpec| CommandSpec(row.0, row.1, row.2, Planner::Data(row.3));
-    let session = |row: &Row| CommandSpec(row.0, row.1, row.2, Planner::Session(row.3));
+    let data = |row: &data::CommandSpec| {
+        CommandSpec(row.0, row.1, row.2, Planner::Data(row.3), ClusterVersion::FIRST)
+    };
+    let with_version = |row: &Row, since| CommandSpec(row.0, row.1, row.2, Planner::Session(row.3), since);
+    let session = |row: &Row| with_version(row, ClusterVersion::FIRST);
+    let later = LATER_COMMANDS.iter().filter(|later| later.since <= gramme_config::supported_version());
     (data::KEY_COMMANDS.iter().map(data))
         .chain(DATABASE_COMMANDS.iter().map(session))
         .chain(data::COLLECTION_COMMANDS.iter().map(data))
         .chain(SESSION_COMMANDS.iter().map(session))
+        .chain(later.map(|later| with_version(&later.row, later.since)))
         .collect()
 });
+
+static LATER_COMMANDS: &[LaterRow] = &[LaterRow {
+    since: ClusterVersion::TEST_NEXT,
+    row: Row("testnext", 2, Write(ONE), |args| {
+        Ok(DataPlan::write(args.key()?, Command::TestNext, passthrough).into())
+    }),
+}];
 
 #[rustfmt::skip]
 static DATABASE_COMMANDS: &[Row] = &[

@@ -12,6 +12,7 @@ use gramme_admin::health_check::CheckCode;
 use gramme_testkit::http::{HttpResponse, JSON};
 use gramme_testkit::ports::free_port;
 use gramme_testkit::programs::{example, gramme, text};
+use gramme_testkit::redis::RawClient;
 use gramme_testkit::{TestCluster, supervise, wait_for};
 use rustix::process::Signal;
 use xtask::cluster::parameter;
@@ -149,12 +150,41 @@ fn assert_features_refused(dev: &TestCluster, client: &Path) -> anyhow::Result<(
     for at in 0..NODES {
         set_new_property(dev, at)?.assert_error(400, "bad-property")?;
     }
+    assert_redis_command_refused(dev)?;
     dev.http(0).get(NEW_KEY)?.assert_status(404).map(drop)
+}
+
+/// Checks that no part of a block or script with the new command is applied, whichever node coordinates its key.
+fn assert_redis_command_refused(dev: &TestCluster) -> anyhow::Result<()> {
+    // The first node runs the new release.
+    let mut client = RawClient::connect(dev.redis(0))?;
+    for key in (0..12).map(|number| format!("next:{number}")) {
+        let call = "redis.call('testnext',KEYS[1])";
+        for commands in [
+            format!("MULTI\nSET {key} 1\nGET {key}\nTESTNEXT {key}\nEXEC"),
+            format!("MULTI\nSET {key} 1\nTESTNEXT other\nEXEC"),
+            format!("WATCH {key}\nMULTI\nSET {key} 1\nTESTNEXT {key}\nEXEC"),
+            format!("MULTI\nSET {key} 1\nEVAL {call} 1 {key}\nEXEC"),
+            format!("EVAL redis.call('set',KEYS[1],1)_SP_{call} 1 {key}"),
+        ] {
+            let replies = client.query(&commands)?;
+            client
+                .expect(&format!("EXISTS {key}"), ":0|")
+                .with_context(|| format!("{commands}: {replies}"))?;
+            ensure!(replies.contains("nothing was changed"), "{commands}: {replies}");
+        }
+    }
+    Ok(())
 }
 
 fn assert_features_work(dev: &TestCluster, client: &Path) -> anyhow::Result<()> {
     let results = use_native_features(dev, client)?;
     ensure!(results.starts_with("stored\n[Ok(Number("), "{results}");
+    let mut redis = RawClient::connect(dev.redis(0))?;
+    let block = "MULTI\nSET next 1\nGET next\nTESTNEXT next\nEXEC";
+    wait_for("a block can use the new command", || {
+        redis.query(block).is_ok_and(|replies| replies.contains("*3|+OK|$1|1|:"))
+    })?;
     set_new_property(dev, 0)?.assert_status(204)?;
     // The property forbids deletes.
     dev.http(1).send("DELETE", NEW_KEY, &[], b"")?.assert_error(403, "read-only")?;

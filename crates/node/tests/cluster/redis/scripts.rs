@@ -131,6 +131,14 @@ fn second_key(client: &mut RawClient) -> anyhow::Result<()> {
     let replies = client.query("UNWATCH\nWATCH first\nMULTI\nDEL first\nDEL second\nEXEC")?;
     ensure!(replies.contains("|-UNSUPPORTED "), "{replies}");
     unchanged(client)?;
+    let aborted = eval("redis.call('GET', 'second')", "1 first");
+    let replies = client.query(&format!("MULTI\nDEL first\n{aborted}\nINCR first\nEXEC"))?;
+    ensure!(replies.matches("|-UNSUPPORTED ").count() == 3, "{replies}");
+    let block = format!("WATCH first\nMULTI\nDEL first\n{aborted}\nEXEC");
+    client.expect(&block, "+OK|+OK|+QUEUED|+QUEUED|-UNSUPPORTED ")?;
+    client
+        .expect(&eval(&format!("{WRITE} redis.pcall('NOSUCH')"), "1 first"), "-ERR Unknown Redis command")?;
+    unchanged(client)?;
     // A key that is declared but not used is harmless.
     client.expect(&eval(READ, "2 first second"), "$1|1|")
 }
