@@ -42,7 +42,7 @@ pub use partial::{IncomingObject, ObjectWithoutBases, PartialObject, WholeObject
 pub use precondition::{ETag, Precondition, PreconditionFailed, object_etag, page_etag, version_etag};
 pub use reply::ReplyObject;
 pub use score::{Score, ScoreCondition};
-pub use script::{Program, Script, ScriptClient};
+pub use script::{Program, RequiredVersion, Script, ScriptClient};
 pub use sibling::{Content, ContentError, Sibling, write_id};
 pub use sorted_set::{MemberRange, NameBound, ScoreBound, SortedSet};
 pub use strict::{Ballot, Rank, StrictVersion};

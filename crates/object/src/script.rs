@@ -5,6 +5,7 @@
 //! script need not be deterministic.
 
 use bytes::Bytes;
+use gramme_base::{ClusterVersion, Codec, DecodeError};
 
 /// A Lua script or a Redis transaction that runs atomically on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,14 +29,36 @@ pub enum Program {
     /// Lua source code with the values of `KEYS` and `ARGV`. Has one reply.
     Lua { source: Bytes, keys: Vec<Bytes>, arguments: Vec<Bytes> },
     /// Redis commands, each with its arguments. Has one reply per command.
-    Transaction(Vec<Vec<Bytes>>),
+    ///
+    /// If a command is aborted, nothing is changed, and the replies are an empty string and the error.
+    Transaction { commands: Vec<Vec<Bytes>>, version: RequiredVersion },
+}
+
+/// The cluster version that the commands of a transaction need. Any message that contains it needs that version too.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RequiredVersion(pub ClusterVersion);
+
+impl Codec for RequiredVersion {
+    const MIN_SIZE: usize = ClusterVersion::MIN_SIZE;
+
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        self.0.encode_to(out);
+    }
+
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        ClusterVersion::decode_from(input).map(Self)
+    }
+
+    fn required_version(&self) -> ClusterVersion {
+        self.0
+    }
 }
 
 gramme_base::structs! {
     Script { program: Program, is_resp3: bool, client: ScriptClient; }
     ScriptClient { user: u64, connection: u64 }
 }
-gramme_base::enums! { Program { Lua { source, keys, arguments } = 0, Transaction(commands) = 1 } }
+gramme_base::enums! { Program { Lua { source, keys, arguments } = 0, Transaction { commands, version } = 1 } }
 
 impl Script {
     /// Returns the size of the code and its arguments in memory, in bytes.
@@ -45,7 +68,7 @@ impl Script {
             |words: &Vec<Bytes>| words.iter().map(|word| word.len() + size_of::<Bytes>()).sum::<usize>();
         match &self.program {
             Program::Lua { source, keys, arguments } => source.len() + size(keys) + size(arguments),
-            Program::Transaction(commands) => commands.iter().map(size).sum(),
+            Program::Transaction { commands, .. } => commands.iter().map(size).sum(),
         }
     }
 }

@@ -31,7 +31,7 @@ pub const fn is_script(command: &Command) -> bool {
 /// Returns the commands of a transaction, or `None` if `command` is not a transaction.
 pub fn transaction_commands(command: &Command) -> Option<&[Vec<Bytes>]> {
     match command {
-        Command::Script(Script { program: Program::Transaction(commands), .. }) => Some(commands),
+        Command::Script(Script { program: Program::Transaction { commands, .. }, .. }) => Some(commands),
         _ => None,
     }
 }

@@ -9,6 +9,7 @@
 
 use std::fmt::Display;
 
+use gramme_base::ClusterVersion;
 use gramme_config::config::AUDIT_TARGET;
 use gramme_object::MutationError;
 use gramme_quorum::{PutError, ReplicaError, RetryClass};
@@ -53,6 +54,10 @@ pub(crate) fn exceeds_memory_limit(server: &Server, client: &dyn Display) -> Rep
 
 pub(crate) fn reply_out_of_memory() -> Reply {
     coded(UNAVAILABLE_CODE, "the write was applied, but the node has no memory for its reply")
+}
+
+pub(crate) fn needs_upgrade(required: ClusterVersion) -> Reply {
+    from_request_error(&RequestError::Put(PutError::NeedsUpgrade(required)))
 }
 
 pub(crate) fn strict_write_withheld() -> Reply {

@@ -356,6 +356,10 @@ impl<'a> Executor<'a> {
         let (results, context) = match has_scripts {
             true => match Box::pin(self.run_scripts(key, &commands, read_only)).await? {
                 ScriptRun::Done { replies, context } => (replies, context),
+                ScriptRun::Discarded(error) => {
+                    batch.answer_pending(&error);
+                    return Ok(Progress::NOTHING_WRITTEN);
+                }
                 ScriptRun::NeedsMemory { bytes } => return Ok(Progress::NeedsMemory { bytes }),
             },
             false => self.write(key, &commands).await.map(|stored| (stored.replies, stored.context))?,

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use Access::{Authenticated, NoScript, Public, Read, Write};
 use bytes::Bytes;
 use gramme_api::Role;
-use gramme_base::ClusterVersion;
+use gramme_base::{ClusterVersion, Codec};
 use gramme_object::Command;
 use gramme_pubsub::SubscriptionKind::{Channel, Pattern, ShardChannel};
 use gramme_redis_data::args::Args as DataArgs;
@@ -203,6 +203,12 @@ impl CommandSpec {
             Planner::Session(plan) => plan(&mut Args { session, name: self.0, arguments }),
         };
         planned.unwrap_or_else(Plan::Done)
+    }
+
+    /// Returns the cluster version from which all nodes can plan this command as `plan`, and run its writes.
+    pub(crate) fn required_version(&self, plan: &Plan) -> ClusterVersion {
+        let writes = plan.steps().iter().filter_map(|step| step.action.command());
+        writes.map(Codec::required_version).fold(self.4, Ord::max)
     }
 
     const fn flag_and_keys(&self) -> (&'static str, KeySpec) {

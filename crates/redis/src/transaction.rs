@@ -15,12 +15,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use gramme_object::{Command, ETag, Key, Precondition, Program, Script, limits};
+use gramme_object::{Command, ETag, Key, Precondition, Program, RequiredVersion, Script, limits};
 use gramme_pubsub::Message;
 use gramme_redis_data::unsupported::unsupported;
 use gramme_resp::{Reply, Version};
 
-use crate::error::{Outcome, coded, error, too_large};
+use crate::error::{Outcome, coded, error, needs_upgrade, too_large};
 use crate::executor::Executor;
 use crate::key_batch::StepGroup;
 use crate::listing::ClientInput;
@@ -28,7 +28,7 @@ use crate::memory::RequestMemory;
 use crate::plan::{Action, BarrierCommand, Fold, Plan, Step};
 use crate::pubsub::{self, PubSubCommand};
 use crate::scripts::commands::ScriptCommand;
-use crate::scripts::{ReadOnly, max_job_bytes, script_step};
+use crate::scripts::{ReadOnly, is_script, max_job_bytes, script_step};
 use crate::session::{Args, Multi, Session};
 use crate::table::CommandSpec;
 use crate::unit::{BlockEffects, Work};
@@ -136,17 +136,31 @@ pub(crate) fn plan_exec(memory: &mut RequestMemory<'_>) -> Outcome<Work> {
     let state = std::mem::replace(&mut session.state, before);
     debug_assert_eq!(state.version, session.state.version, "a block cannot change the protocol");
     let block = block?;
+    let version = check_version(session, &block)?;
     if let Some(watch) = watch {
         let specs = block.iter().filter_map(|queued| queued.call.spec).collect();
         return Ok(Work::Watched(
-            plan_watched(session, watch, block)?,
+            plan_watched(session, watch, block, version)?,
             Box::new(BlockEffects { specs, state }),
         ));
     }
-    let to_script = |key: &Key, commands, read_only| script_steps(session, key, commands, read_only);
+    let to_script = |key: &Key, commands, read_only| script_steps(session, key, commands, version, read_only);
     let transaction = Transaction::new(block, session.server.handle.shared.max_value_bytes, &to_script)?;
     session.state = state;
     Ok(Work::Transaction(transaction))
+}
+
+/// Returns the cluster version that a block needs, or an error if the cluster has not reached it.
+///
+/// Each put is checked too, but that would let the block's other keys change.
+fn check_version(session: &Session, block: &[QueuedCall]) -> Outcome<RequiredVersion> {
+    let versions =
+        block.iter().filter_map(|queued| Some(queued.call.spec?.required_version(&queued.call.plan)));
+    let required = versions.max().unwrap_or_default();
+    if required > session.server.handle.shared.cluster_version() {
+        return Err(needs_upgrade(required));
+    }
+    Ok(RequiredVersion(required))
 }
 
 fn plan_block(memory: &mut RequestMemory<'_>, multi: Multi) -> Outcome<Vec<QueuedCall>> {
@@ -361,7 +375,12 @@ fn single_key_command(words: &[Bytes], nth: usize, count: usize) -> Vec<Bytes> {
 }
 
 /// Converts the plans of a block to the single plan of an `EXEC` after `WATCH`.
-fn plan_watched(session: &Session, watch: Watch, block: Vec<QueuedCall>) -> Outcome<Plan> {
+fn plan_watched(
+    session: &Session,
+    watch: Watch,
+    block: Vec<QueuedCall>,
+    version: RequiredVersion,
+) -> Outcome<Plan> {
     let watched = match watch {
         // After a change of `strict_keys`, the name may refer to another stored key.
         Watch::Key(watched)
@@ -415,7 +434,7 @@ fn plan_watched(session: &Session, watch: Watch, block: Vec<QueuedCall>) -> Outc
         // The version is checked together with a step.
         commands.push(vec![Bytes::from_static(b"ping")]);
     }
-    let steps = script_steps(session, &watched.key, commands, read_only)?;
+    let steps = script_steps(session, &watched.key, commands, version, read_only)?;
     Ok(BarrierCommand::Exec(WatchedBlock { watched, replies, steps }).into())
 }
 
@@ -424,11 +443,12 @@ fn script_steps(
     session: &Session,
     key: &Key,
     commands: Vec<Vec<Bytes>>,
+    version: RequiredVersion,
     read_only: Option<ReadOnly>,
 ) -> Outcome<Vec<Step>> {
     let is_resp3 = session.state.version == Version::Resp3;
     let script = |words| Script {
-        program: Program::Transaction(vec![words]),
+        program: Program::Transaction { commands: vec![words], version },
         is_resp3,
         client: session.script_client(),
     };
@@ -459,11 +479,14 @@ fn with_step(read_only: Option<ReadOnly>, step: &Step) -> Option<ReadOnly> {
 }
 
 /// Returns `true` if a block's steps on one key are neither all reads, nor writes within the limits of a put.
+///
+/// The commands of a put fail independently, so it cannot hold a Lua script whose abort must discard other steps.
 fn needs_script(steps: &[&Step], max_value_bytes: usize) -> bool {
     let commands = steps.iter().map(|step| step.action.command().filter(|_| step.read_only.is_none()));
     match commands.collect::<Option<Vec<&Command>>>().as_deref() {
-        Some([earlier @ .., _]) => {
+        Some(all @ [earlier @ .., _]) => {
             earlier.len() >= limits::MAX_COMMANDS
+                || !earlier.is_empty() && all.iter().copied().any(is_script)
                 || earlier.iter().copied().any(Command::returns_string)
                 || earlier.iter().copied().map(Command::size).sum::<usize>() > max_value_bytes
         }
@@ -565,7 +588,7 @@ mod tests {
         });
         let to_script = |key: &Key, commands: Vec<Vec<Bytes>>, read_only| {
             let script = |words| Script {
-                program: Program::Transaction(vec![words]),
+                program: Program::Transaction { commands: vec![words], version: RequiredVersion::default() },
                 is_resp3: false,
                 client: gramme_object::ScriptClient::default(),
             };
@@ -684,7 +707,7 @@ mod tests {
     #[test]
     fn blocks_that_fit_in_one_request_need_no_script() {
         let (deletes, reads) = ("Da ".repeat(limits::MAX_COMMANDS), "Ra ".repeat(200));
-        for block in ["Da Ga", "Sa Sa", "Ea Da Ea", "Oa", "Daa", &deletes, &reads] {
+        for block in ["Da Ga", "Sa Sa", "Ea", "Oa", "Daa", &deletes, &reads] {
             assert_eq!(requests(&format!("[{block}]")), [format!("a{}", block.matches('a').count())]);
         }
     }
@@ -692,7 +715,7 @@ mod tests {
     #[test]
     fn other_blocks_run_as_script() {
         let deletes = ["Da"; limits::MAX_COMMANDS + 1].join(" ");
-        for block in ["Ra Da", "Ga Da", "Oa Ea", "Sa Sa Sa", &deletes] {
+        for block in ["Ra Da", "Ga Da", "Oa Ea", "Da Ea", "Ea Da", "Sa Sa Sa", &deletes] {
             assert_eq!(requests(&format!("[{block}]")), [block]);
         }
         assert_eq!(requests("[Ra Rb Db Dc Da]"), ["Ra Da", "Rb Db", "c1"]);

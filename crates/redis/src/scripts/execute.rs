@@ -19,6 +19,8 @@ use crate::plan::{Entry, Fold};
 pub(crate) enum ScriptRun {
     /// Each command has a reply. The causal context is empty if nothing was written.
     Done { replies: Replies, context: Bytes },
+    /// A transaction has changed nothing, because one of its commands was aborted with this error.
+    Discarded(Reply),
     /// Nothing has run, because there is no memory for the key's value.
     NeedsMemory { bytes: usize },
 }
@@ -45,6 +47,9 @@ impl Executor<'_> {
             },
         };
         if let (Some(_), ScriptRun::Done { replies, .. }) = (joined, &mut run) {
+            if let Some(error) = abort_error(replies) {
+                return Ok(ScriptRun::Discarded(error));
+            }
             *replies = split_transaction(std::mem::take(replies));
         }
         Ok(run)
@@ -143,14 +148,26 @@ impl Executor<'_> {
 /// Joins the steps of a transaction, each of which holds one Redis command, into one script. Returns `None` if
 /// `commands` are not such steps.
 fn join_transaction(commands: &[&Command]) -> Option<Command> {
-    let Command::Script(Script { is_resp3, client, .. }) = commands.first()? else { return None };
+    let Command::Script(Script { program: Program::Transaction { version, .. }, is_resp3, client }) =
+        commands.first()?
+    else {
+        return None;
+    };
     let parts: Vec<&[Vec<Bytes>]> =
         commands.iter().copied().map(transaction_commands).collect::<Option<_>>()?;
     Some(Command::Script(Script {
-        program: Program::Transaction(parts.concat()),
+        program: Program::Transaction { commands: parts.concat(), version: *version },
         is_resp3: *is_resp3,
         client: *client,
     }))
+}
+
+/// Returns the error of a joined transaction if it was aborted.
+fn abort_error(replies: &Replies) -> Option<Reply> {
+    let Some(Ok(gramme_object::Reply::Strings(encoded))) = replies.last() else { return None };
+    let [marker, error] = &encoded[..] else { return None };
+    let text = error.strip_prefix(b"-").filter(|_| marker.is_empty())?;
+    Some(Reply::Error(String::from_utf8_lossy(text.trim_ascii_end()).into_owned()))
 }
 
 /// Converts the reply of a joined transaction to one reply for each of its steps.
@@ -166,7 +183,10 @@ mod tests {
     fn transaction(names: &[&'static str]) -> Command {
         let commands = names.iter().map(|name| vec![Bytes::from(*name)]).collect();
         Command::Script(Script {
-            program: Program::Transaction(commands),
+            program: Program::Transaction {
+                commands,
+                version: gramme_object::RequiredVersion(gramme_base::ClusterVersion::TEST_NEXT),
+            },
             is_resp3: true,
             client: gramme_object::ScriptClient::default(),
         })
@@ -180,5 +200,15 @@ mod tests {
         let encoded = [Bytes::from(":1\r\n"), Bytes::from(":2\r\n")];
         let replies = split_transaction(vec![Ok(gramme_object::Reply::Strings(encoded.to_vec()))]);
         assert_eq!(replies.into_iter().map(render).collect::<Vec<_>>(), encoded.map(Reply::Encoded));
+    }
+
+    #[test]
+    fn abort_differs_from_failed_command() {
+        let error_after = |first: &'static str| {
+            let encoded = vec![Bytes::from(first), Bytes::from("-ERR no\r\n")];
+            abort_error(&vec![Ok(gramme_object::Reply::Strings(encoded))])
+        };
+        assert_eq!(error_after(""), Some(Reply::Error("ERR no".to_owned())));
+        assert_eq!(error_after(":1\r\n"), None);
     }
 }

@@ -5,7 +5,8 @@
 //!
 //! As in Redis, a script keeps its earlier writes after an error. A script that Redis would have completed
 //! must not be applied in part, however. A second key, an unsupported command or a lack of memory therefore
-//! *aborts* the script, which `pcall` cannot prevent, and undoes its writes.
+//! *aborts* the script, which `pcall` cannot prevent, and undoes its writes. So does an unknown command, which a later
+//! release may have added. An abort in a transaction undoes all its commands.
 //!
 //! Native clients can send scripts too, so nothing here relies on checks by the node that received one.
 
@@ -14,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use gramme_base::{ClusterVersion, Codec};
+use gramme_base::ClusterVersion;
 use gramme_config::config::AUDIT_TARGET;
 use gramme_lua::{Abort, Host, Interpreter, Invocation, Limits, LogLevel};
 use gramme_object::{Command, CrdtWrite, Key, MutationError, Program, Script, ValueView};
@@ -29,7 +30,7 @@ use gramme_step::ScriptJob;
 use super::commands::{self, Eval};
 use super::jobs::{self, Attempt};
 use super::{ReadOnly, max_job_bytes};
-use crate::error::{Outcome, coded, error, escape_truncated, from_request_error, too_large};
+use crate::error::{Outcome, coded, error, escape_truncated, from_request_error, needs_upgrade, too_large};
 use crate::plan::{Action, Entry, Plan, Query, projection};
 use crate::scripts::threads::Budget;
 use crate::server::Server;
@@ -50,7 +51,7 @@ impl ScriptRunner for Server {
         let client = jobs::client_of(mutation.commands());
         let work = move |attempt: &mut Attempt<'_>| {
             let mut sandbox = Sandbox::new(attempt, key.bucket(), Some(key.clone()), None);
-            sandbox.cluster_version = cluster_version;
+            sandbox.cluster_version = sandbox.cluster_version.max(cluster_version);
             let interpreter = &mut *attempt.interpreter;
             write
                 .clone()
@@ -101,7 +102,7 @@ pub(super) struct Sandbox {
     key: Option<Key>,
     /// The first key that a script without a key tried to access.
     pub(super) wanted_key: Option<Key>,
-    /// The highest version that a write command may need.
+    /// The highest version that a command may need.
     cluster_version: ClusterVersion,
     /// The number of the current script's user.
     user: u64,
@@ -121,7 +122,7 @@ impl Sandbox {
             database: DATABASES.iter().position(|name| name.as_bytes() == bucket),
             key,
             wanted_key: None,
-            cluster_version: ClusterVersion::FIRST,
+            cluster_version: attempt.server.handle.shared.cluster_version(),
             user: 0,
             written_bytes: 0,
             reply_bytes: 0,
@@ -151,13 +152,11 @@ impl Sandbox {
                 let reply = host.run_lua(interpreter, source, keys, arguments, false);
                 Ok(vec![host.sandbox.finish(reply)?])
             }
-            Program::Transaction(commands) => commands
-                .iter()
-                .map(|words| {
-                    let reply = host.run_queued(interpreter, words);
-                    host.sandbox.finish(reply)
-                })
-                .collect(),
+            Program::Transaction { commands, version } => {
+                // The client's node has checked the version, and may have learned of an upgrade before this one.
+                host.sandbox.cluster_version = host.sandbox.cluster_version.max(version.0);
+                host.run_transaction(interpreter, commands)
+            }
         }
     }
 
@@ -220,15 +219,15 @@ impl Sandbox {
     }
 
     /// Handles a command that is not in the command table.
-    fn unknown_command(&self, name: &[u8]) -> Reply {
+    fn unknown_command(&self, name: &[u8]) -> Result<Reply, Abort> {
         let name = escape_truncated(name).to_string().to_ascii_lowercase();
         if FORBIDDEN_COMMANDS.split(' ').any(|forbidden| forbidden == name) {
-            return not_allowed();
+            return Ok(not_allowed());
         }
-        known_unsupported(&self.session, &name).unwrap_or_else(|| {
+        Err(Abort::Host(known_unsupported(&self.session, &name).unwrap_or_else(|| {
             self.session.count_unsupported(&name, false);
-            error("Unknown Redis command called from script")
-        })
+            error("Unknown Redis command called from script; nothing was changed")
+        })))
     }
 
     /// Returns the error for a write by a script that may not write.
@@ -297,14 +296,47 @@ impl ScriptHost<'_, '_> {
         result
     }
 
+    /// Runs the commands of a transaction, and undoes all their writes if one is aborted. Returns the replies that
+    /// [`Program::Transaction`] describes.
+    fn run_transaction(
+        &mut self,
+        interpreter: &mut Option<Interpreter>,
+        commands: &[Vec<Bytes>],
+    ) -> Result<Vec<Bytes>, MutationError> {
+        let before = match &self.data {
+            Data::Copy(copy) => Some(CrdtWrite::clone(copy)),
+            Data::Snapshot(..) => None,
+        };
+        let mut replies = Vec::with_capacity(commands.len());
+        for words in commands {
+            let result = self.run_queued(interpreter, words);
+            let is_aborted = result.is_err();
+            let reply = self.sandbox.finish(result)?;
+            if is_aborted {
+                if let (Some(before), Data::Copy(copy)) = (before, &mut self.data) {
+                    **copy = before;
+                }
+                return Ok(vec![Bytes::new(), reply]);
+            }
+            replies.push(reply);
+        }
+        Ok(replies)
+    }
+
     /// Runs one command of a transaction.
+    ///
+    /// The client's node sends only commands that it could plan. If this node cannot, it runs another release, and the
+    /// command must not fail by itself.
     fn run_queued(&mut self, interpreter: &mut Option<Interpreter>, words: &[Bytes]) -> Result<Reply, Abort> {
         if self.is_out_of_time() {
             return Err(Abort::Timeout);
         }
         match commands::parse_queued(words) {
-            None => self.call(words.to_vec()),
-            Some(Err(invalid)) => Ok(invalid),
+            None => match self.plan(words.to_vec())? {
+                (_, Plan::Done(invalid @ Reply::Error(_))) => Err(Abort::Host(invalid)),
+                (name, plan) => self.run_plan(name, plan),
+            },
+            Some(Err(invalid)) => Err(Abort::Host(invalid)),
             Some(Ok(Eval { source, keys, arguments, is_read_only })) => {
                 self.sandbox.budget.start_script();
                 self.run_lua(interpreter, &source, &keys, &arguments, is_read_only)
@@ -321,7 +353,7 @@ impl ScriptHost<'_, '_> {
             return Err(Abort::Host(unsupported(&sandbox.session, "eval|bucket", reason)));
         };
         let name = words.first().map_or(&[][..], |name| &name[..]);
-        let Some(spec) = CommandSpec::by_name(name) else { return done(sandbox.unknown_command(name)) };
+        let Some(spec) = CommandSpec::by_name(name) else { return done(sandbox.unknown_command(name)?) };
         if !spec.accepts(words.len()) {
             return done(error("Wrong number of args calling Redis command from script"));
         }
@@ -338,10 +370,34 @@ impl ScriptHost<'_, '_> {
         }
         sandbox.session.state.database = database;
         let plan = spec.plan(&mut sandbox.session, words);
+        // The check of the put could not see the commands that a Lua script calls.
+        let required = spec.required_version(&plan);
+        if required > sandbox.cluster_version {
+            return Err(Abort::Host(needs_upgrade(required)));
+        }
         if sandbox.session.state.database == database {
             Ok((spec.name(), plan))
         } else {
             Err(sandbox.second_key())
+        }
+    }
+
+    fn run_plan(&mut self, name: &str, plan: Plan) -> Result<Reply, Abort> {
+        match plan {
+            Plan::Done(reply) if is_unsupported(&reply) => Err(Abort::Host(reply)),
+            Plan::Done(reply) => Ok(reply),
+            Plan::Steps(steps, fold) => {
+                steps.iter().try_for_each(|step| self.sandbox.check_key(&step.key))?;
+                let replies: Result<Vec<Reply>, Abort> =
+                    steps.into_iter().map(|step| self.run_action(name, step.action)).collect();
+                Ok(fold.apply(replies?))
+            }
+            Plan::Barrier(_) => Err(self.sandbox.second_key()),
+            Plan::PubSub(_) => {
+                let reason = "a script can run more than once, and before its write is stored; send PUBLISH after the script, \
+                              or in the same MULTI block; nothing was changed";
+                Err(Abort::Host(unsupported(&self.sandbox.session, "eval|publish", reason)))
+            }
         }
     }
 
@@ -359,13 +415,6 @@ impl ScriptHost<'_, '_> {
             Data::Snapshot(_, reason) => return Ok(self.sandbox.deny(*reason, name)),
             Data::Copy(copy) => &mut **copy,
         };
-        // The coordinator has checked only the script, whose commands were not known yet.
-        let required = command.required_version();
-        if required > self.sandbox.cluster_version {
-            return Err(Abort::Host(from_request_error(&RequestError::Put(PutError::NeedsUpgrade(
-                required,
-            )))));
-        }
         // A string replaces the previous value, so it needs no additional memory.
         if !matches!(command, Command::Set { .. }) {
             self.sandbox.written_bytes += command.size();
@@ -399,23 +448,7 @@ impl ScriptHost<'_, '_> {
 impl Host for ScriptHost<'_, '_> {
     fn call(&mut self, words: Vec<Bytes>) -> Result<Reply, Abort> {
         let (name, plan) = self.plan(words)?;
-        match plan {
-            Plan::Done(reply) if is_unsupported(&reply) => Err(Abort::Host(reply)),
-            Plan::Done(reply) => Ok(reply),
-            Plan::Steps(steps, fold) => {
-                // A command of a transaction is not undone, so check all keys before the first write.
-                steps.iter().try_for_each(|step| self.sandbox.check_key(&step.key))?;
-                let replies: Result<Vec<Reply>, Abort> =
-                    steps.into_iter().map(|step| self.run_action(name, step.action)).collect();
-                Ok(fold.apply(replies?))
-            }
-            Plan::Barrier(_) => Err(self.sandbox.second_key()),
-            Plan::PubSub(_) => {
-                let reason = "a script can run more than once, and before its write is stored; send PUBLISH after the script, \
-                              or in the same MULTI block; nothing was changed";
-                Err(Abort::Host(unsupported(&self.sandbox.session, "eval|publish", reason)))
-            }
-        }
+        self.run_plan(name, plan)
     }
 
     fn is_out_of_time(&mut self) -> bool {

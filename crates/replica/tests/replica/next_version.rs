@@ -5,7 +5,9 @@ use gramme_api::{
 };
 use gramme_base::{ClusterVersion, DecodeError};
 use gramme_cluster::Buckets;
-use gramme_object::{Command, Content, Mutation, Timestamp, WriteOp};
+use gramme_object::{
+    Command, Content, Mutation, Program, RequiredVersion, Script, ScriptClient, Timestamp, WriteOp,
+};
 use gramme_quorum::{GetOptions, PutError, PutOptions};
 use gramme_step::{ClientRequestId, Input, RequestId};
 use gramme_wire::PeerMessage;
@@ -49,7 +51,9 @@ fn new_features_are_refused_until_cluster_version_is_raised() {
         let mut harness = harness_supporting(supported);
         let with_option =
             ClientPut { options: PutOptions { test_next: true, ..options() }, ..client_put("v") };
-        for put in [with_option, commands(vec![Command::Delete, Command::TestNext])] {
+        let program = Program::Transaction { commands: Vec::new(), version: RequiredVersion(NEXT) };
+        let block = Command::Script(Script { program, is_resp3: false, client: ScriptClient::default() });
+        for put in [with_option, commands(vec![Command::Delete, Command::TestNext]), commands(vec![block])] {
             harness.put(1, put);
             let response = harness.take_response();
             assert!(matches!(&response, Response::Put(Err(error)) if *error == expected), "{response:?}");

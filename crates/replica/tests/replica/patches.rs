@@ -351,7 +351,10 @@ fn script_patches_fold_that_replaced_its_base() {
     let mut harness = owner_with(&base);
     harness.now += PAUSE_US;
     let script = Script {
-        program: Program::Transaction(Vec::new()),
+        program: Program::Transaction {
+            commands: Vec::new(),
+            version: gramme_object::RequiredVersion::default(),
+        },
         is_resp3: false,
         client: gramme_object::ScriptClient::default(),
     };

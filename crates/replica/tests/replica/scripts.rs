@@ -17,7 +17,10 @@ use crate::peers::*;
 /// Returns a put with a script. In these tests, every script increments the key.
 fn script() -> ClientPut {
     let script = Script {
-        program: Program::Transaction(Vec::new()),
+        program: Program::Transaction {
+            commands: Vec::new(),
+            version: gramme_object::RequiredVersion::default(),
+        },
         is_resp3: false,
         client: gramme_object::ScriptClient::default(),
     };

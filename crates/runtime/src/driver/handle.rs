@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use gramme_api::{ClientRequest, Response, StrictKeys};
+use gramme_base::ClusterVersion;
 use gramme_config::config::{AUDIT_TARGET, Config};
 use gramme_connections::registry::{Activity, Connections, Credential};
 use gramme_connections::reservation::ClientMemory;
@@ -181,6 +182,11 @@ impl Shared {
     /// Returns the current snapshot of the connections to other nodes.
     pub(super) fn peer_snapshot(&self) -> Arc<PeerSnapshot> {
         Arc::clone(&self.peer_snapshot.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Returns the cluster version of this node's layout.
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.peer_snapshot().layout.cluster_version()
     }
 
     /// Returns the number of members in the cluster.
