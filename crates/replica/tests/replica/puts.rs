@@ -274,6 +274,24 @@ fn owner_coordinates_forwarded_put_once() {
     assert!(harness.take_writes().is_empty());
 }
 
+/// Each write has its own coordinator, which has not received the other writes.
+#[test]
+fn writes_within_one_millisecond_are_ordered_by_clock() {
+    let set = gramme_object::Command::set(Content::from_body(b"x"), gramme_object::Expiry::Never);
+    let writes = [("lww", WriteOp::Put(Content::from_body(b"x"))), ("redis", WriteOp::Commands(vec![set]))];
+    for (bucket_type, change) in writes {
+        let timestamps = [100, 101, 999, 1_000].map(|micros| {
+            let (mut harness, key) = (harness(3), Key::new(bucket_type, "b", "k").expect("valid parts"));
+            harness.now = harness.now.next_multiple_of(1_000) + micros;
+            harness.put(1, ClientPut { key, change: change.clone(), ..client_put("x") });
+            let (_, _, write) = harness.take_writes().pop().expect("a write");
+            Object::decode(&write.object).expect("an object").newest_timestamp()
+        });
+        assert!(timestamps.is_sorted_by(|earlier, later| earlier < later), "{bucket_type}: {timestamps:?}");
+        assert_eq!(timestamps[0].millis(), timestamps[2].millis());
+    }
+}
+
 /// The later of two last-write-wins puts has the greater timestamp, even if the clock was set back between
 /// them.
 #[test]
