@@ -177,7 +177,12 @@ impl ClockMonitor {
     ///
     /// A single peer cannot override the local clock.
     pub fn now_ms(&self, now: Now) -> u64 {
-        now.wall_clock_us.saturating_add_signed(self.skewed_median(now, Some(0)).unwrap_or_default()) / 1_000
+        self.now_us(now) / 1_000
+    }
+
+    /// Returns the same time as [`now_ms`](Self::now_ms), in microseconds.
+    pub fn now_us(&self, now: Now) -> u64 {
+        now.wall_clock_us.saturating_add_signed(self.skewed_median(now, Some(0)).unwrap_or_default())
     }
 }
 

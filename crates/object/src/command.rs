@@ -416,7 +416,7 @@ impl Value {
     /// `expires` is in Unix milliseconds.
     #[must_use]
     pub fn into_content(self, actor: Actor, timestamp: Timestamp, expires: Option<u64>) -> Option<Content> {
-        let origin = WriteOrigin { timestamp: timestamp.next(0), actor };
+        let origin = WriteOrigin { timestamp: timestamp.next(), actor };
         let mut executor = CommandExecutor::new(CrdtState::cleared(origin), origin, timestamp.millis());
         for command in Command::replace(self, expires.map_or(Expiry::Never, Expiry::At)) {
             executor.run(&command).ok()?;

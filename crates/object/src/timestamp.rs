@@ -5,8 +5,11 @@ use gramme_base::{Codec, DecodeError};
 
 /// A hybrid logical clock timestamp that records when a coordinator wrote a version.
 ///
-/// The upper 48 bits are Unix milliseconds. The lower bits are a counter that orders events that the wall
-/// clock cannot (Kulkarni et al., 2014).
+/// The upper 48 bits are Unix milliseconds, and the next 10 bits are microseconds. The lower 6 bits are a counter
+/// that orders events that the wall clock cannot (Kulkarni et al., 2014), and carries into the microseconds.
+///
+/// A round trip takes longer than a microsecond. If the clocks agree, a write that begins after another was
+/// acknowledged therefore has the later timestamp, even if its coordinator has not received the other write.
 ///
 /// Timestamps do not determine causality. Last-write-wins buckets return the highest among *concurrent*
 /// siblings, and HTTP reports it as `Last-Modified`.
@@ -38,6 +41,19 @@ impl Timestamp {
         Self(millis << 16)
     }
 
+    /// Returns the first timestamp of the given Unix microsecond.
+    ///
+    /// ```
+    /// use gramme_object::Timestamp;
+    /// assert_eq!(Timestamp::from_micros(7_000), Timestamp::from_millis(7));
+    /// assert_eq!(Timestamp::from_micros(7_999).millis(), 7);
+    /// assert!(Timestamp::from_micros(7_000).next() < Timestamp::from_micros(7_001));
+    /// ```
+    #[must_use]
+    pub const fn from_micros(micros: u64) -> Self {
+        Self(Self::from_millis(micros / 1_000).0 | ((micros % 1_000) << 6))
+    }
+
     /// Returns the physical time in Unix milliseconds.
     #[must_use]
     pub const fn millis(self) -> u64 {
@@ -49,19 +65,10 @@ impl Timestamp {
         Self(self.0.saturating_sub(1))
     }
 
-    /// Returns a timestamp that is later than `self` and at least `wall_millis`, even if the wall clock went
-    /// backward.
-    ///
-    /// ```
-    /// use gramme_object::Timestamp;
-    /// let first = Timestamp::from_millis(1_000);
-    /// assert!(first.next(900) > first && first.next(900).millis() == 1_000);
-    /// assert_eq!(first.next(2_000), Timestamp::from_millis(2_000));
-    /// ```
+    /// Returns the immediately following hybrid logical clock timestamp.
     #[must_use]
-    pub const fn next(self, wall_millis: u64) -> Self {
-        let wall = Self::from_millis(wall_millis);
-        if wall.0 > self.0 { wall } else { Self(self.0.saturating_add(1)) }
+    pub const fn next(self) -> Self {
+        Self(self.0.saturating_add(1))
     }
 
     /// Returns `true` if the timestamp is so far ahead of `wall_millis` that the local clock should not

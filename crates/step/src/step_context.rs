@@ -305,11 +305,11 @@ impl StepContext {
         }
     }
 
-    /// Returns a new timestamp that is later than all observed ones, unless those are too far ahead of the
-    /// wall clock.
-    pub fn next_timestamp(&mut self, wall_millis: u64) -> Timestamp {
-        let next = self.timestamp.next(wall_millis);
-        self.timestamp = if next.is_ahead(wall_millis) { Timestamp::from_millis(wall_millis) } else { next };
+    /// Returns a new timestamp that is at least `wall`. It is also later than all observed ones, unless those are
+    /// too far ahead of `wall`.
+    pub fn next_timestamp(&mut self, wall: Timestamp) -> Timestamp {
+        let next = self.timestamp.next().max(wall);
+        self.timestamp = if next.is_ahead(wall.millis()) { wall } else { next };
         self.timestamp
     }
 

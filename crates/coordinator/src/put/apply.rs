@@ -8,7 +8,7 @@ use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
 use gramme_object::{
     CommandContext, CommandOutcome, CrdtOutcome, CrdtWrite, Freshness, Mutation, MutationError,
-    MutationResult, NewVersion, Object, PatchPolicy, Replies, TimeBounds,
+    MutationResult, NewVersion, Object, PatchPolicy, Replies, TimeBounds, Timestamp,
 };
 use gramme_quorum::{GetFsm, PutError};
 use gramme_ring::PartitionId;
@@ -140,7 +140,7 @@ pub(super) fn apply_mutation(
     cx.observe_timestamp(object.newest_timestamp(), time.now);
     let new_version = NewVersion {
         dot: store.next_dot(cx, partition),
-        stamp: cx.next_timestamp(time.now),
+        stamp: cx.next_timestamp(Timestamp::from_micros(cluster.clock.now_us(cx.now))),
         random: cx.random(),
     };
     let Draft { mutation, freshness, .. } = draft;

@@ -238,7 +238,7 @@ impl Object {
             patches,
         } = command_context;
         self.check_write(mutation, time, ttl)?;
-        let next = self.newest_timestamp().next(0);
+        let next = self.newest_timestamp().next();
         let timestamp =
             if next.exceeds_max_skew(time.now) { new_version.stamp } else { new_version.stamp.max(next) };
         let origin = WriteOrigin { actor: new_version.dot.actor, timestamp };

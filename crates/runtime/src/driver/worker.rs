@@ -355,6 +355,7 @@ impl Worker {
         if inputs.is_empty() {
             return;
         }
+        // The clock is read after the whole batch has arrived, so no write gets a timestamp from before its arrival.
         let (now, replica, timer) = (self.now(started_at), Arc::clone(&self.replica), io_state.timer);
         let (mut guard, mut effects) = (replica.lock_shard(shard), std::mem::take(&mut self.effects));
         self.watchdog.before_steps();
@@ -362,7 +363,14 @@ impl Worker {
             let label = StepLabel::from_input(&input);
             guard.step(now, input, &mut effects);
             for effect in effects.drain(..) {
+                let queued = inputs.len();
                 self.perform(shard, io_state, effect, inputs);
+                debug_assert!(
+                    !inputs
+                        .range(queued..)
+                        .any(|input| matches!(input, Input::Client { .. } | Input::Message { .. })),
+                    "a request must not join a batch whose time has been read"
+                );
             }
             if guard.is_global() || inputs.is_empty() {
                 self.disk.flush();

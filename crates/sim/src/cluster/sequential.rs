@@ -29,7 +29,7 @@ use crate::interpreter::unpack_replies;
 
 /// The interval at which a client checks for a response, in microseconds.
 const POLL_INTERVAL_US: u64 = 5_000;
-/// A delay that gives the next write a later timestamp, in microseconds. Timestamps have millisecond precision.
+/// A delay that gives the next write a later timestamp, in microseconds. Start limits and deadlines are in milliseconds.
 const TICK_US: u64 = 5_000;
 const MAX_REGISTERS: usize = 16;
 const MAX_REGISTER_WRITES: usize = 4;
