@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,9 @@ use gramme_quorum::{GetOptions, PutError, PutOptions, Quorum};
 use gramme_ring::NodeId;
 use gramme_storage::EngineKind;
 use gramme_transport::sim::{Conditions, SimNetwork, TraceEntry};
-use gramme_transport::{CertificateAuthority, ConnectionEvent, Credentials, Endpoint, Frame, Kind, Protocol};
+use gramme_transport::{
+    CertificateAuthority, Connection, ConnectionEvent, Credentials, Endpoint, Frame, Kind, Protocol,
+};
 use gramme_wire::ClientMessage;
 use gramme_wire::client::{Get, GetTime, Put};
 use tokio::sync::{mpsc, oneshot};
@@ -383,6 +386,64 @@ async fn slow_reader_does_not_block_other_clients() {
         let response = timeout(SECOND, cluster.put(1, &format!("k{number}"), b"x", Quorum::All)).await;
         assert!(is_ok(&response.expect("within a second")));
     }
+    cluster.stop().await;
+}
+
+/// Connects a client that receives nothing until the returned queue is read, and sends one read for each ID.
+async fn send_reads(
+    cluster: &Cluster,
+    host: u8,
+    ids: Range<u64>,
+) -> (Endpoint, Connection, mpsc::Receiver<ConnectionEvent>) {
+    let (events, events_rx) = mpsc::channel::<ConnectionEvent>(1);
+    let client = Arc::new(client_credentials(&cluster.directory));
+    let endpoint = Endpoint::in_memory(&cluster.net, address(host), client, None, events, [host; 32])
+        .expect("an endpoint");
+    let connection = endpoint.connect(address(1), Protocol::Client, None).await.expect("a connection");
+    let options = GetOptions { r: Quorum::One, timeout_ms: 60_000, ..GetOptions::default() };
+    let (message, mut body) = (ClientMessage::Get(Get { key: key_of("large"), options }), Vec::new());
+    message.encode(&mut body);
+    for id in ids {
+        let frame =
+            Frame { kind: Kind::Request, method: message.method(), id, ttl: 0, body: body.clone().into() };
+        connection.send(frame).expect("an open connection");
+    }
+    (endpoint, connection, events_rx)
+}
+
+/// Receives successful replies to reads until none has arrived for a second, and returns their sorted IDs.
+async fn receive_reads(events: &mut mpsc::Receiver<ConnectionEvent>) -> Vec<u64> {
+    let mut ids = Vec::new();
+    while let Ok(Some(event)) = timeout(SECOND, events.recv()).await {
+        let ConnectionEvent::Frames { frames, .. } = event else { continue };
+        for Frame { method, id, body, .. } in frames {
+            let reply = ClientMessage::decode(method, body, ClusterVersion::LATEST);
+            assert!(
+                matches!(&reply, Ok(ClientMessage::GetReply(reply)) if reply.outcome.is_ok()),
+                "{reply:?}"
+            );
+            ids.push(id);
+        }
+    }
+    ids.sort_unstable();
+    ids
+}
+
+#[tokio::test(start_paused = true)]
+async fn native_reads_wait_until_client_receives_replies() {
+    let directory = bootstrap_cluster();
+    let cluster = Cluster::start(directory.path(), 10).await;
+    assert!(is_ok(&cluster.put(1, "large", &vec![7; 50_000], Quorum::All).await));
+    // These replies exceed the send buffer and QUIC's window together.
+    let (_slow_endpoint, slow, mut slow_events) = send_reads(&cluster, 98, 0..400).await;
+    sleep(SECOND).await;
+    let (_other_endpoint, _other, mut other_events) = send_reads(&cluster, 99, 0..20).await;
+    assert_eq!(receive_reads(&mut other_events).await, Vec::from_iter(0..20));
+    // The last reads have not started, so they can be canceled.
+    (390..400).for_each(|id| slow.send(Frame::control(Kind::Cancel, id)).expect("an open connection"));
+    sleep(SECOND).await;
+    assert_eq!(receive_reads(&mut slow_events).await, Vec::from_iter(0..390));
+    assert_eq!(cluster.nodes[&1].handle.shared.rejections.count(Rejection::Memory), 0);
     cluster.stop().await;
 }
 
