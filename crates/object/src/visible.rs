@@ -199,6 +199,12 @@ impl VisibleObject {
 pub struct EncodedView(Bytes);
 
 impl EncodedView {
+    /// Returns the number of bytes.
+    #[must_use]
+    pub const fn len(&self) -> usize {
+        self.0.len()
+    }
+
     /// Returns `true` if there are no bytes.
     #[must_use]
     pub const fn is_empty(&self) -> bool {

@@ -210,8 +210,8 @@ mod tests {
                 2 * buffer,
                 // Each shard gets twice its even share.
                 2 * (staged + cached),
-                // Both directions, and the frames that wait to be handled.
-                2 * native_clients + native_clients / 2,
+                // Both directions, the frames that wait to be handled, and the reads that wait to start.
+                2 * native_clients + native_clients / 2 + native_clients / 8,
                 // The send queues, and the frames that wait to be handled.
                 peers + peers / 4,
                 // The limit for waiting messages has a minimum.

@@ -21,7 +21,7 @@ use crate::frame::{Decoder, Frame, FrameHeader, Kind, MAX_FRAME_BYTES};
 use crate::identity::{Credentials, PeerIdentity, Role, peer_chain};
 use crate::peer_pools::PeerPools;
 use crate::pki::unix_time;
-use crate::send_buffer::SendBuffer;
+use crate::send_buffer::{SendBuffer, SendGuard};
 use crate::settings::{
     HANDSHAKE_TIMEOUT, IDLE_TICKS, LARGE_FRAME_THRESHOLD_BYTES, LARGE_FRAME_TIMEOUT, LIVENESS_CHECK_INTERVAL,
     MAX_CONCURRENT_LARGE_FRAMES, MAX_QUEUED_LARGE_BYTES, PROTOCOL_VIOLATION, Protocol, RECV_BUFFER_BYTES,
@@ -51,8 +51,8 @@ pub const RETIRED_CA_REASON: &str = "the certificate's CA is no longer trusted";
 const SLOW_READER_REASON: &str = "the client is not reading its replies";
 
 /// A large frame queued for sending, with its permits from the connection's memory pool and the pool shared
-/// with other connections.
-type QueuedLargeFrame = (Frame, (BytePermit, Option<BytePermit>));
+/// with other connections, and the sender's guard.
+type QueuedLargeFrame = (Frame, (BytePermit, Option<BytePermit>, Option<SendGuard>));
 
 /// The send priority of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -207,7 +207,7 @@ impl Connection {
         if frame.body.len() <= LARGE_FRAME_THRESHOLD_BYTES {
             return self.inner.foreground.push(&frame);
         }
-        self.send_on_own_stream(frame)
+        self.send_on_own_stream(frame, None)
     }
 
     /// Queues a frame for sending at the given priority, letting `encode` write the body directly into the
@@ -222,9 +222,37 @@ impl Connection {
         header: FrameHeader,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> Result<(), SendError> {
+        self.enqueue(priority, header, None, encode)
+    }
+
+    /// Queues a frame like [`send_with`](Self::send_with), and keeps `guard` until the frame has left the queue.
+    ///
+    /// The guard is dropped when QUIC's flow control has accepted the frame, or when the frame is discarded. A server
+    /// can use this to start further work only as fast as its client receives the replies.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SendError`] if the frame cannot be queued. No part of the frame is sent in that case.
+    pub fn send_guarded(
+        &self,
+        priority: Priority,
+        header: FrameHeader,
+        guard: impl Send + Sync + 'static,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> Result<(), SendError> {
+        self.enqueue(priority, header, Some(Box::new(guard)), encode)
+    }
+
+    fn enqueue(
+        &self,
+        priority: Priority,
+        header: FrameHeader,
+        mut guard: Option<SendGuard>,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> Result<(), SendError> {
         self.inner.is_used.store(true, Ordering::Relaxed);
-        match self.send_buffer(priority).push_with(header, encode)? {
-            Some(large) => self.send_on_own_stream(large),
+        match self.send_buffer(priority).push_with(header, &mut guard, encode)? {
+            Some(large) => self.send_on_own_stream(large, guard),
             None => Ok(()),
         }
     }
@@ -245,7 +273,7 @@ impl Connection {
     }
 
     /// Sends a large frame on its own stream.
-    fn send_on_own_stream(&self, frame: Frame) -> Result<(), SendError> {
+    fn send_on_own_stream(&self, frame: Frame, guard: Option<SendGuard>) -> Result<(), SendError> {
         if frame.size() > MAX_FRAME_BYTES {
             return Err(SendError::TooLarge);
         }
@@ -261,7 +289,7 @@ impl Connection {
             },
             (None, None) => None,
         };
-        self.inner.large.send((frame, (own, shared))).map_err(|_| SendError::Closed)
+        self.inner.large.send((frame, (own, shared, guard))).map_err(|_| SendError::Closed)
     }
 
     /// Returns how long the peer has left sent data unacknowledged.
@@ -452,7 +480,7 @@ fn start_tasks(
 
 async fn write_stream(connection: Connection, mut stream: SendStream, buffer: fn(&Inner) -> &SendBuffer) {
     let mut spare = Vec::new();
-    while let Some((bytes, _permit)) = buffer(&connection.inner).take(spare).await {
+    while let Some((bytes, _held)) = buffer(&connection.inner).take(spare).await {
         // Liveness checks detect a node that stops reading. A client could respond to pings and never read
         // anything else, so it needs a timeout.
         let timeout =

@@ -1,5 +1,6 @@
 //! The send buffer of a stream. Callers append frames, and one task writes all accumulated frames together.
 
+use std::any::Any;
 use std::mem;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -12,12 +13,22 @@ use crate::frame::{Frame, FrameHeader, Kind};
 use crate::peer_pools::PeerPools;
 use crate::settings::{LARGE_FRAME_THRESHOLD_BYTES, SEND_BUFFER_FRAMES};
 
+/// A caller's value that is dropped when its frame no longer waits to be sent.
+pub(crate) type SendGuard = Box<dyn Any + Send + Sync>;
+
+/// The resources that buffered frames hold until they are written.
+#[derive(Debug, Default)]
+pub(crate) struct Held {
+    /// The reservation in the shared memory pool.
+    permit: Option<BytePermit>,
+    guards: Vec<SendGuard>,
+}
+
 #[derive(Debug, Default)]
 struct Buffer {
     bytes: Vec<u8>,
     frames: usize,
-    /// The reservation for a send buffer's queued frames in the shared memory pool.
-    permit: Option<BytePermit>,
+    held: Held,
     closed: bool,
 }
 
@@ -73,17 +84,18 @@ impl SendBuffer {
 
     /// Appends a frame to the stream's send buffer. If this fails, no part of the frame is sent.
     pub(crate) fn push(&self, frame: &Frame) -> Result<(), SendError> {
-        self.push_with(frame.header(), |out| out.extend_from_slice(&frame.body)).map(drop)
+        self.push_with(frame.header(), &mut None, |out| out.extend_from_slice(&frame.body)).map(drop)
     }
 
     /// Appends a frame whose body `encode` writes directly into the send buffer, or returns the frame if it
     /// is large enough to need its own stream.
     ///
     /// If the body is larger than `LARGE_FRAME_THRESHOLD_BYTES`, the frame is removed from the buffer and
-    /// returned, because it needs its own stream.
+    /// returned, because it needs its own stream. `guard` is taken only if the frame stays in the buffer.
     pub(crate) fn push_with(
         &self,
         header: FrameHeader,
+        guard: &mut Option<SendGuard>,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> Result<Option<Frame>, SendError> {
         let mut buffer = self.buffer();
@@ -115,23 +127,24 @@ impl SendBuffer {
             return Err(SendError::Busy);
         }
         if let Some(acquired) = acquired.flatten() {
-            match &mut buffer.permit {
+            match &mut buffer.held.permit {
                 Some(permit) => permit.merge(acquired),
                 permit => *permit = Some(acquired),
             }
         }
         header.patch_length(&mut buffer.bytes, start);
         buffer.frames += 1;
+        buffer.held.guards.extend(guard.take());
         drop(buffer);
         self.filled.notify_one();
         Ok(None)
     }
 
-    /// Waits for frames and returns all buffered bytes with their memory permit, or `None` if the buffer is
+    /// Waits for frames and returns all buffered bytes with their resources, or `None` if the buffer is
     /// closed.
     ///
     /// The buffer reuses the allocation of `spare`.
-    pub(crate) async fn take(&self, mut spare: Vec<u8>) -> Option<(Vec<u8>, Option<BytePermit>)> {
+    pub(crate) async fn take(&self, mut spare: Vec<u8>) -> Option<(Vec<u8>, Held)> {
         loop {
             {
                 let mut buffer = self.buffer();
@@ -140,7 +153,7 @@ impl SendBuffer {
                     spare.clear();
                     spare.shrink_to(MAX_IDLE_CAPACITY_BYTES);
                     mem::swap(&mut buffer.bytes, &mut spare);
-                    return Some((spare, buffer.permit.take()));
+                    return Some((spare, mem::take(&mut buffer.held)));
                 }
                 if buffer.closed {
                     return None;
@@ -154,14 +167,19 @@ impl SendBuffer {
     pub(crate) fn close(&self) {
         let mut buffer = self.buffer();
         buffer.closed = true;
-        (buffer.bytes, buffer.permit) = (Vec::new(), None);
+        buffer.bytes = Vec::new();
+        let held = mem::take(&mut buffer.held);
+        // A guard's destructor may use the connection.
         drop(buffer);
+        drop(held);
         self.filled.notify_one();
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
 
     #[tokio::test]
@@ -182,5 +200,25 @@ mod tests {
         buffers[1].push(&reply(60 << 10)).expect("the permit was released");
         buffers[1].close();
         buffers[0].push(&reply(60 << 10)).expect("closing releases the permit");
+    }
+
+    #[tokio::test]
+    async fn guard_is_held_until_frame_is_written_or_dropped() {
+        let (buffer, guard) = (SendBuffer::new(1 << 20, 100, None), Arc::new(()));
+        let push = || {
+            let guard: SendGuard = Box::new(Arc::clone(&guard));
+            buffer
+                .push_with(Frame::control(Kind::Reply, 1).header(), &mut Some(guard), |_| {})
+                .expect("space");
+        };
+        let held = || Arc::strong_count(&guard) - 1;
+        push();
+        let writing = buffer.take(Vec::new()).await;
+        push();
+        assert_eq!(held(), 2);
+        drop(writing);
+        assert_eq!(held(), 1);
+        buffer.close();
+        assert_eq!(held(), 0);
     }
 }

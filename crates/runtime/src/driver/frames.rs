@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gramme_api::Response;
+use gramme_api::{ClientRequest, Response};
 use gramme_base::ClusterVersion;
 use gramme_object::ReplyObject;
 use gramme_ring::{Layout, NodeId};
@@ -10,8 +10,10 @@ use gramme_step::{Input, RequestId};
 use gramme_transport::{Connection, ConnectionEvent, Frame, FrameHeader, Kind, Protocol, Role, SendError};
 use gramme_wire::peer::{Priority, ReadReply, ReplicaStatus, ReplyHeader, Unsupported};
 use gramme_wire::{ClientMessage, PeerMessage, WireError, client};
+use tokio::time::Instant;
 
-use super::worker::{ControlEvent, Requester, Worker, WorkerMessage};
+use super::read_queue::Arrival;
+use super::worker::{ControlEvent, NativeCall, Requester, Worker, WorkerMessage};
 use crate::interfaces::native::{self, NativeRequest};
 use crate::metrics::Rejection;
 
@@ -64,15 +66,21 @@ impl Worker {
     pub(super) fn on_connection_event(&mut self, event: ConnectionEvent) {
         match event {
             ConnectionEvent::Frames { connection, frames, received, permit } => {
-                let waited = received.elapsed();
-                let frames = frames.into_iter().filter(|frame| !is_expired(frame, waited));
+                let now = Instant::now();
+                let frames =
+                    frames.into_iter().filter(|frame| expires_at(frame, received).is_none_or(|at| now <= at));
                 match (connection.protocol(), connection.role()) {
                     (Protocol::Node, Role::Node(node)) => self.on_peer_frames(*node, &connection, frames),
-                    _ => frames.for_each(|frame| self.on_client_frame(&connection, frame)),
+                    _ => frames.for_each(|frame| self.on_client_frame(&connection, frame, received)),
                 }
                 self.retain_permit(permit);
             }
-            event => self.control_events.push_back(ControlEvent::Connection(event)),
+            event => {
+                if let ConnectionEvent::Closed { connection, .. } = &event {
+                    self.read_queues.remove(&connection.id());
+                }
+                self.control_events.push_back(ControlEvent::Connection(event));
+            }
         }
     }
 
@@ -125,15 +133,16 @@ impl Worker {
         self.dispatch(shard, WorkerMessage::Input(Input::Message { from: node, id, message }));
     }
 
-    fn on_client_frame(&mut self, connection: &Connection, frame: Frame) {
+    fn on_client_frame(&mut self, connection: &Connection, frame: Frame, received: Instant) {
         if self.peer_snapshot.layout.is_removed(connection.role_id()) {
             // The certificate is still valid, so it must be rejected here.
             return connection.close(REMOVED);
         }
+        let arrival = Arrival { id: frame.id, bytes: frame.size(), expires_at: expires_at(&frame, received) };
         let Frame { kind, method, id, body, .. } = frame;
         match kind {
             Kind::Request => match ClientMessage::decode(method, body, self.replica.supported_version()) {
-                Ok(message) => self.on_client_message(connection, id, message),
+                Ok(message) => self.on_client_message(connection, arrival, message),
                 Err(error) if error.is_unsupported() => {
                     self.record_unsupported(connection, method, error);
                     self.reply(connection, id, &ClientMessage::Unsupported(client::Unsupported { method }));
@@ -143,8 +152,11 @@ impl Worker {
                     connection.close("undecodable message");
                 }
             },
-            // Only a watch can be canceled, and the frame does not identify its shard.
             Kind::Cancel => {
+                if self.read_queues.get_mut(&connection.id()).is_some_and(|queue| queue.cancel(id)) {
+                    return;
+                }
+                // Of the started requests, only a watch can be canceled. The frame does not identify its shard.
                 for shard in 0..self.replica.shards() {
                     self.dispatch(shard, WorkerMessage::Cancel(connection.id(), id));
                 }
@@ -153,14 +165,14 @@ impl Worker {
         }
     }
 
-    fn on_client_message(&mut self, connection: &Connection, id: u64, message: ClientMessage) {
+    fn on_client_message(&mut self, connection: &Connection, arrival: Arrival, message: ClientMessage) {
+        let id = arrival.id;
         match native::parse_request(message, connection.role_id().0, self.shared.max_value_bytes) {
+            Some(NativeRequest::Request(request @ (ClientRequest::Get(_) | ClientRequest::Range(_)))) => {
+                self.on_native_read(connection, arrival, request);
+            }
             Some(NativeRequest::Request(request)) => {
-                let shard = self.replica.shard_of(&request);
-                self.dispatch(
-                    shard,
-                    WorkerMessage::Request(request, Requester::Native { connection: connection.clone(), id }),
-                );
+                self.start_native(request, NativeCall::new(connection, id))
             }
             Some(NativeRequest::Ring) => {
                 let (layout, addresses) =
@@ -187,21 +199,36 @@ impl Worker {
             }
             Some(NativeRequest::TooLarge(response)) => {
                 self.shared.rejections.record(Rejection::TooLarge, &connection.remote_address());
-                self.respond_native(connection, id, response);
+                self.respond_native(NativeCall::new(connection, id), response);
             }
             None => connection.close("a reply without a request"),
         }
     }
 
-    pub(super) fn respond_native(&self, connection: &Connection, id: u64, response: Response) {
+    /// Passes a native client's request to its shard.
+    pub(super) fn start_native(&mut self, request: ClientRequest, call: NativeCall) {
+        let shard = self.replica.shard_of(&request);
+        self.dispatch(shard, WorkerMessage::Request(request, Requester::Native(call)));
+    }
+
+    pub(super) fn respond_native(&self, call: NativeCall, response: Response) {
+        let NativeCall { connection, id, slot } = call;
         if self.peer_snapshot.layout.is_removed(connection.role_id()) {
             // The client was removed while its watch was waiting.
             return connection.close(REMOVED);
         }
         let Some(message) = native::to_reply(self.peer_snapshot.layout.version(), response) else { return };
-        if let Err(SendError::Busy | SendError::TooLarge) = try_reply(connection, id, &message) {
+        let sent = match slot {
+            Some(mut slot) => {
+                slot.finish(native::result_bytes(&message));
+                let priority = gramme_transport::Priority::Foreground;
+                connection.send_guarded(priority, reply_header(id, &message), slot, |out| message.encode(out))
+            }
+            None => try_reply(&connection, id, &message),
+        };
+        if let Err(SendError::Busy | SendError::TooLarge) = sent {
             self.shared.rejections.record(Rejection::Memory, &connection.remote_address());
-            self.reply(connection, id, &native::without_value(message));
+            self.reply(&connection, id, &native::without_value(message));
         }
     }
 
@@ -224,13 +251,18 @@ const fn transport_priority(wire_priority: Priority) -> gramme_transport::Priori
     }
 }
 
-/// Returns `true` if `frame` is a request that has waited longer than its time to live.
-fn is_expired(frame: &Frame, waited: Duration) -> bool {
-    let ttl = Duration::from_micros(u64::from(frame.ttl));
-    frame.kind == Kind::Request && frame.ttl > 0 && waited > ttl
+/// Returns the time after which the sender of `frame` no longer waits, if it is a request with a time to live.
+fn expires_at(frame: &Frame, received: Instant) -> Option<Instant> {
+    (frame.kind == Kind::Request && frame.ttl > 0)
+        .then(|| received + Duration::from_micros(u64::from(frame.ttl)))
+}
+
+fn reply_header(id: u64, message: &ClientMessage) -> FrameHeader {
+    FrameHeader { kind: Kind::Reply, method: message.method(), id, ttl: 0 }
 }
 
 pub(super) fn try_reply(connection: &Connection, id: u64, message: &ClientMessage) -> Result<(), SendError> {
-    let frame_header = FrameHeader { kind: Kind::Reply, method: message.method(), id, ttl: 0 };
-    connection.send_with(gramme_transport::Priority::Foreground, frame_header, |out| message.encode(out))
+    connection.send_with(gramme_transport::Priority::Foreground, reply_header(id, message), |out| {
+        message.encode(out)
+    })
 }

@@ -22,6 +22,7 @@ use super::disk::Commits;
 use super::disk_monitor::DiskMonitor;
 use super::listing_pool::ListingPool;
 use super::peers::PeerSnapshot;
+use super::read_queue::ReadPools;
 use super::request_queue::{self, RequestQueue};
 use super::scripts::ScriptRunner;
 use super::slow_requests::Subject;
@@ -56,6 +57,7 @@ pub struct Shared {
     pub pubsub: Arc<Broker>,
     /// The permits that limit the number of listing pages that are read concurrently.
     pub(crate) listing_pool: ListingPool,
+    pub(super) read_pools: ReadPools,
     /// The number of HTTP and Redis requests that exceeded their client's share.
     overloads: AtomicU64,
     /// The expiry of the node's certificate as Unix time in seconds.
@@ -124,6 +126,7 @@ impl Shared {
             memory,
             pubsub: Broker::new(rand::random(), budget.pubsub),
             listing_pool: ListingPool::new(),
+            read_pools: ReadPools::new(budget.native_clients),
             overloads: AtomicU64::new(0),
             cert_expires_at: AtomicU64::new(0),
             last_served_at: Mutex::new(std::time::Instant::now()),

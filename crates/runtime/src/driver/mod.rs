@@ -12,6 +12,7 @@ mod handle;
 mod listing_pool;
 mod main_worker;
 mod peers;
+mod read_queue;
 mod readers;
 mod reconnect;
 mod request_queue;

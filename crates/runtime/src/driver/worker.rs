@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use super::disk::Disk;
 use super::handle::Shared;
 use super::peers::PeerSnapshot;
+use super::read_queue::{ReadQueue, ReadSlot};
 use super::readers::{ReadHandle, ReadJob};
 use super::request_queue::{QueuedRequest, Reply};
 use super::scripts::ScriptCompletion;
@@ -43,14 +44,28 @@ const WATCH_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The destination of a response: a task in this process, or a native client connection.
 pub(super) enum Requester {
     Local(Reply),
-    Native { connection: Connection, id: u64 },
+    Native(NativeCall),
+}
+
+/// A native client's request that has not been answered.
+pub(super) struct NativeCall {
+    pub(super) connection: Connection,
+    pub(super) id: u64,
+    /// The share of a get or range query in the connection's window.
+    pub(super) slot: Option<ReadSlot>,
+}
+
+impl NativeCall {
+    pub(super) fn new(connection: &Connection, id: u64) -> Self {
+        Self { connection: connection.clone(), id, slot: None }
+    }
 }
 
 impl Requester {
     fn is_gone(&self) -> bool {
         match self {
             Self::Local(reply) => reply.is_closed(),
-            Self::Native { connection, .. } => connection.is_closed(),
+            Self::Native(call) => call.connection.is_closed(),
         }
     }
 }
@@ -76,6 +91,8 @@ pub(super) enum WorkerMessage {
     Request(ClientRequest, Requester),
     /// A native client has canceled the call with this ID.
     Cancel(ConnectionId, u64),
+    /// The window of a connection with waiting reads may have room again.
+    ResumeReads(ConnectionId),
     Control(ControlEvent),
     /// Another worker has changed the shard's timer deadline.
     TimerChanged,
@@ -161,6 +178,8 @@ pub(super) struct Worker {
     /// The received client requests that are not dispatched yet, where reads and writes wait briefly for
     /// peers to reconnect after a process pause.
     deferred_requests: Vec<QueuedRequest>,
+    /// The read queues of this worker's open native connections.
+    pub(super) read_queues: BTreeMap<ConnectionId, ReadQueue>,
     /// The message queues of all workers.
     pub(super) queues: Arc<[mpsc::UnboundedSender<WorkerMessage>]>,
     pub(super) control_events: VecDeque<ControlEvent>,
@@ -195,6 +214,7 @@ impl Worker {
             pause_detector: PauseDetector::new(Instant::now()),
             watchdog: Watchdog::default(),
             deferred_requests: Vec::new(),
+            read_queues: BTreeMap::new(),
             queues,
             control_events: VecDeque::new(),
         }
@@ -267,6 +287,7 @@ impl Worker {
             WorkerMessage::Batch(batch) => {
                 batch.into_iter().for_each(|message| self.dispatch(shard, message));
             }
+            WorkerMessage::ResumeReads(connection) => self.resume_reads(connection),
             message => self.outboxes[shard].push(message),
         }
     }
@@ -347,7 +368,9 @@ impl Worker {
                 WorkerMessage::Control(control_event) => self.control_events.push_back(control_event),
                 // `poll_sources` reads the new deadline in the next iteration.
                 WorkerMessage::TimerChanged => {}
-                WorkerMessage::Batch(_) => unreachable!("`dispatch` unpacks batches"),
+                WorkerMessage::Batch(_) | WorkerMessage::ResumeReads(_) => {
+                    unreachable!("`dispatch` handles these")
+                }
             }
         }
         io_state.cancel_abandoned_watches(started_at, inputs);
@@ -440,9 +463,8 @@ impl Worker {
                 inputs.extend(self.send(to, id.0, ttl_us, &message));
             }
             Effect::Reply { request_id, response } => {
-                if let Some((connection, id, response)) = io_state.respond(&self.shared, request_id, response)
-                {
-                    self.respond_native(&connection, id, response);
+                if let Some((call, response)) = io_state.respond(&self.shared, request_id, response) {
+                    self.respond_native(call, response);
                 }
             }
             Effect::Load { load, hashed_key } => match self.disk.load_buffered(&hashed_key) {
@@ -489,11 +511,11 @@ impl ShardIoState {
         self.next_request_id += 1;
         let request_id = ClientRequestId(self.next_request_id);
         let operation = Operation::from_request(&request);
-        let subject = matches!(requester, Requester::Native { .. }).then(|| Subject::of(&request)).flatten();
+        let subject = matches!(requester, Requester::Native(_)).then(|| Subject::of(&request)).flatten();
         let is_watch = matches!(request, ClientRequest::Watch(_));
         if is_watch {
             self.next_watch_sweep.get_or_insert(started_at + WATCH_SWEEP_INTERVAL);
-            if let Requester::Native { connection, id } = &requester {
+            if let Requester::Native(NativeCall { connection, id, .. }) = &requester {
                 self.native_watches.insert((connection.id(), *id), request_id);
             }
         }
@@ -525,15 +547,15 @@ impl ShardIoState {
         shared: &Shared,
         request_id: ClientRequestId,
         response: Response,
-    ) -> Option<(Connection, u64, Response)> {
+    ) -> Option<(NativeCall, Response)> {
         let PendingRequest { requester, operation, subject, is_watch, started_at } =
             self.pending.remove(&request_id)?;
-        if is_watch && let Requester::Native { connection, id } = &requester {
+        if is_watch && let Requester::Native(NativeCall { connection, id, .. }) = &requester {
             self.native_watches.remove(&(connection.id(), *id));
         }
         let interface = match &requester {
             Requester::Local(reply) => reply.interface,
-            Requester::Native { .. } => Some(Interface::Native),
+            Requester::Native(_) => Some(Interface::Native),
         };
         // The time for which a watch waits is not latency.
         if let Some(interface) = interface.filter(|_| !is_watch) {
@@ -542,7 +564,7 @@ impl ShardIoState {
             if operation != Operation::other {
                 shared.history.observe(latency);
             }
-            if let (Some(subject), Requester::Native { connection, .. }) = (subject, &requester)
+            if let (Some(subject), Requester::Native(NativeCall { connection, .. })) = (subject, &requester)
                 && latency >= shared.slow_log.threshold()
             {
                 subject.observe(shared, interface, &connection.remote_address(), None, &response, latency);
@@ -556,7 +578,7 @@ impl ShardIoState {
                 reply.send(response);
                 None
             }
-            Requester::Native { connection, id } => Some((connection, id, response)),
+            Requester::Native(call) => Some((call, response)),
         }
     }
 }

@@ -110,6 +110,18 @@ pub(crate) fn without_value(message: ClientMessage) -> ClientMessage {
     }
 }
 
+/// Returns the approximate size of the reply to a successful get or range query, or `None` for any other message.
+pub(crate) fn result_bytes(message: &ClientMessage) -> Option<usize> {
+    let size = |found: &GetResult| found.context.len() + found.object.len();
+    match message {
+        ClientMessage::GetReply(GetReply { outcome: Ok(found), .. }) => Some(size(found)),
+        ClientMessage::RangeQueryReply(RangeQueryReply { outcome: Ok(page), .. }) => {
+            Some(page.items.iter().map(|(key, found)| key.as_bytes().len() + size(found)).sum())
+        }
+        _ => None,
+    }
+}
+
 /// Converts a response to a native protocol reply. Returns `None` for responses that native clients cannot
 /// request.
 pub(crate) fn to_reply(ring: u64, response: Response) -> Option<ClientMessage> {
