@@ -166,3 +166,37 @@ async fn drain_body(mut body: Body) {
     // A client that is still sending after the timeout may not see the error.
     let _ = tokio::time::timeout(BODY_TIMEOUT, drain).await;
 }
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::pin::Pin;
+    use std::task::{Context, Poll};
+
+    use hyper::body::Frame;
+
+    use super::*;
+
+    struct Stalled;
+
+    impl hyper::body::Body for Stalled {
+        type Data = Bytes;
+        type Error = Infallible;
+
+        fn poll_frame(
+            self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+            Poll::Pending
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_body_is_not_drained() {
+        for (body, is_closed) in [(Body::new(Stalled), true), (Body::from("complete"), false)] {
+            let reject = PendingBody::new(&HeaderMap::new(), body).reject(bad_body("invalid"));
+            let error = tokio::time::timeout(BODY_TIMEOUT / 2, reject).await.expect("an early response");
+            assert_eq!(error.render(false).headers().contains_key(header::CONNECTION), is_closed);
+        }
+    }
+}

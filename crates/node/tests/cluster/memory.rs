@@ -1,6 +1,6 @@
 //! Tests that a node's resident memory stays below `max_memory_mib`.
 
-use std::io::Write;
+use std::io::{Read, Write};
 
 use anyhow::{Context, ensure};
 use gramme_testkit::processes::peak_rss_bytes;
@@ -23,7 +23,30 @@ fn replies_of_keyless_scripts_count_as_memory() -> anyhow::Result<()> {
     let mut last = send_without_reading(&cluster, LARGE_REPLY, 100)?.pop().context("no connections")?;
     let reply = last.reply()?;
     ensure!(reply.starts_with("*8|$1000000|"), "{reply:.200}");
+    check_evicted_upload_gets_response(&cluster)?;
     check_peak(&cluster)
+}
+
+/// Stalls more uploads than fit in memory, so that the node evicts the first.
+fn check_evicted_upload_gets_response(cluster: &TestCluster) -> anyhow::Result<()> {
+    let upload = |_| -> anyhow::Result<Stream> {
+        let mut stream = cluster.http(0).endpoint().connect()?;
+        stream.write_all(
+            b"PUT /buckets/b/keys/stalled HTTP/1.1\r\nHost: localhost\r\nContent-Type: a/b\r\n\
+              Content-Length: 1000000\r\nExpect: 100-continue\r\n\r\n",
+        )?;
+        Ok(stream)
+    };
+    let (mut first, mut response) = (upload(0)?, String::new());
+    // The node asks for the body once it has reserved the memory.
+    first.read_exact(&mut [0; b"HTTP/1.1 100 Continue\r\n\r\n".len()])?;
+    let others = (1..80).map(upload).collect::<anyhow::Result<Vec<_>>>()?;
+    first.read_to_string(&mut response)?;
+    let expected = ["HTTP/1.1 408 ", "connection: close\r\n", "request-timeout", "\"may_be_stored\":false"];
+    ensure!(expected.iter().all(|part| response.contains(part)), "{response:?}");
+    drop(others);
+    cluster.http(0).get("/buckets/b/keys/stalled")?.assert_status(404)?;
+    cluster.http(0).put("/buckets/b/keys/stalled", &[], &vec![0; 1_000_000])?.assert_status(204).map(drop)
 }
 
 #[test]

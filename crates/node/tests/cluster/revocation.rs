@@ -203,12 +203,15 @@ impl Attack {
             client.wait_until_closed().context(name)?;
         }
         for (name, mut stream) in [("watch", watch), ("upload", upload), ("kept alive", kept_alive)] {
-            match stream.read_to_end(&mut Vec::new()) {
+            let mut rest = Vec::new();
+            match stream.read_to_end(&mut rest) {
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
                     bail!("{name} is open")
                 }
                 _ => {}
             }
+            // The upload may have written to a closed connection, whose reset can discard the response.
+            ensure!(name != "watch" || rest.starts_with(b"HTTP/1.1 401"), "{name}: {}", rest.escape_ascii());
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 //! The simulator checks what watchers receive. This test covers what surrounds it: status codes, and requests whose
 //! client leaves, loses its permission, or whose node stops.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Stdio;
 
 use anyhow::{Context, ensure};
@@ -15,13 +15,25 @@ const KEY: &str = "/buckets/carts/keys/ann";
 const GROUP: &str = "/types/grouped/buckets/chats/keys";
 
 #[test]
-fn watch_ends_when_node_stops() -> anyhow::Result<()> {
+fn watch_and_stalled_upload_get_responses_when_node_stops() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = TestCluster::start(3)?;
     let absent = "/buckets/carts/keys/bob?wait=60000";
-    wait_during(&cluster.http(2), absent, &[], || cluster.stop(2, Signal::TERM))?
-        .assert_error(503, "shutting-down")
-        .map(drop)
+    let node = cluster.http(2);
+    let (mut upload, mut response) = (node.endpoint().connect()?, String::new());
+    write!(
+        upload,
+        "PUT {KEY} HTTP/1.1\r\nHost: localhost\r\n{}Content-Type: a/b\r\nContent-Length: 4\r\n\
+         Expect: 100-continue\r\n\r\n",
+        node.endpoint().authorization_line()
+    )?;
+    upload.flush()?;
+    upload.read_exact(&mut [0; b"HTTP/1.1 100 Continue\r\n\r\n".len()])?;
+    wait_during(&node, absent, &[], || cluster.stop(2, Signal::TERM))?.assert_error(503, "shutting-down")?;
+    upload.read_to_string(&mut response)?;
+    let expected = ["HTTP/1.1 503 ", "connection: close\r\n", "shutting-down", "\"may_be_stored\":false"];
+    ensure!(expected.iter().all(|part| response.contains(part)), "{response:?}");
+    Ok(())
 }
 
 fn wait_until_watches(node: &HttpClient, count: u64) -> anyhow::Result<()> {
