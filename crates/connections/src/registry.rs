@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use gramme_api::Login;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -170,6 +170,8 @@ impl Connections {
             is_authenticated: AtomicBool::new(false),
             is_subscribed: AtomicBool::new(false),
             slow_at_us: AtomicU64::new(0),
+            has_started: AtomicBool::new(false),
+            eviction: OnceLock::new(),
             evict: Notify::new(),
             credentials: Mutex::default(),
             revoke: Notify::new(),
@@ -239,6 +241,7 @@ impl Connections {
 
     fn evict(&self, evicted: Option<Arc<Activity>>, reason: Rejection) {
         if let Some(activity) = evicted {
+            activity.eviction.get_or_init(|| reason);
             activity.evict.notify_one();
             self.rejections.record(reason, &ClientId::Address(activity.peer));
         }
@@ -276,6 +279,8 @@ pub struct Activity {
     is_subscribed: AtomicBool,
     /// The time at which the credit of the current transfer runs out, in microseconds.
     slow_at_us: AtomicU64,
+    has_started: AtomicBool,
+    eviction: OnceLock<Rejection>,
     evict: Notify,
     /// The credentials of the requests in progress, or that of the last request.
     credentials: Mutex<Vec<Credential>>,
@@ -340,6 +345,21 @@ impl Activity {
     /// Sets whether the connection waits for pub/sub messages. Such connections are evicted last.
     pub fn set_subscribed(&self, is_subscribed: bool) {
         self.is_subscribed.store(is_subscribed, Ordering::Relaxed);
+    }
+
+    /// Sets whether the connection's current request has passed anything to the replica.
+    pub fn set_has_started(&self, has_started: bool) {
+        self.has_started.store(has_started, Ordering::Relaxed);
+    }
+
+    /// Returns `true` if the connection's current request has passed anything to the replica.
+    pub fn has_started(&self) -> bool {
+        self.has_started.load(Ordering::Relaxed)
+    }
+
+    /// Returns the reason that the connection was evicted, if it was.
+    pub fn eviction(&self) -> Option<Rejection> {
+        self.eviction.get().copied()
     }
 
     /// Makes [`ConnectionPermit::evicted`] complete. The connection counts toward the limit until it closes.

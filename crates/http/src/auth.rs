@@ -27,6 +27,8 @@ static PROXY_HEADERS: [HeaderName; 3] =
 /// The maximum number of bytes of a request path in the audit log.
 const MAX_LOGGED_PATH_BYTES: usize = 256;
 
+/// The challenge of a 401 response. There is only one, because browsers support only one.
+pub(crate) const CHALLENGE: &str = "Basic realm=\"gramme\"";
 /// The name of the client that signs its requests with the node's key.
 const OPERATOR: &str = "the operator of this node";
 
@@ -185,9 +187,7 @@ impl From<AuthError> for HttpError {
             AuthError::Role { .. } => Self::new(StatusCode::FORBIDDEN, "forbidden", message),
             AuthError::NoSecret | AuthError::WrongSecret => {
                 let error = Self::new(StatusCode::UNAUTHORIZED, "unauthorized", message);
-                // Send a single challenge, because browsers support only one.
-                let challenge = HeaderValue::from_static("Basic realm=\"gramme\"");
-                error.with_header(header::WWW_AUTHENTICATE, challenge)
+                error.with_header(header::WWW_AUTHENTICATE, HeaderValue::from_static(CHALLENGE))
             }
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! A client that waits for `100 Continue` can be rejected before it sends the body. Other clients are already
 //! sending, and would not read the error response if the connection were closed immediately. Their bodies are
-//! therefore read and discarded first, up to a limit.
+//! therefore read and discarded first, as long as they keep arriving and up to a limit.
 
 use std::time::Duration;
 
@@ -10,14 +10,15 @@ use axum_core::body::Body;
 use axum_core::response::{IntoResponse, Response};
 use bytes::Bytes;
 use gramme_connections::reservation::Reservation;
-use gramme_runtime::access::AuthError;
 use gramme_runtime::driver::Handle;
 use gramme_runtime::metrics::Rejection;
 use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use hyper::http::{HeaderMap, StatusCode, header};
+use tokio::time::{Instant, timeout_at};
 
 use crate::error::HttpError;
+use crate::give_up::Reason;
 use crate::memory::{self, UNTRACKED_BYTES};
 
 /// The maximum number of bytes of a rejected body that are read and discarded.
@@ -25,8 +26,10 @@ const MAX_DRAIN_BYTES: u64 = 128 << 20;
 /// The maximum body size of an HTTP request that a local admin command has signed, in bytes. Every body that
 /// the CLI sends is smaller.
 const MAX_SIGNED_BODY_BYTES: usize = 64 << 20;
-/// The timeout for receiving a request body.
+/// The timeout for receiving a request body, including any part that is discarded.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time without data after which the rest of a rejected body is no longer awaited.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates a response with the given status and no body.
 pub(crate) fn empty(status: StatusCode) -> Response {
@@ -62,10 +65,10 @@ impl PendingBody {
     /// Returns `error` for a rejected HTTP request, first discarding any body that the client is sending so
     /// that it will read the response.
     pub(crate) async fn reject(self, error: HttpError) -> HttpError {
-        if !self.expects_continue {
-            drain_body(self.body).await;
+        if self.expects_continue {
+            return error;
         }
-        error
+        drain_body(self.body, Instant::now() + BODY_TIMEOUT, error).await
     }
 
     /// Reads an HTTP request body of at most `limit` bytes and appends it to `prefix`.
@@ -116,17 +119,17 @@ async fn read(
         }
         Ok(())
     };
-    let late = |_| bad_body("timed out reading the request body");
-    let read = tokio::time::timeout(BODY_TIMEOUT, read).await.map_err(late);
-    if let Err(error) = read.and_then(std::convert::identity) {
+    let deadline = Instant::now() + BODY_TIMEOUT;
+    let read: Result<(), HttpError> =
+        timeout_at(deadline, read).await.map_err(|_| Reason::SlowClient.nothing_stored())?;
+    if let Err(error) = read {
         drop((bytes, permit));
-        drain_body(body).await;
-        return Err(error);
+        return Err(drain_body(body, deadline, error).await);
     }
     permit.end_transfer();
     // The client decides how long after its headers the body arrives.
     if handle.is_revoked() {
-        return Err(AuthError::WrongSecret.into());
+        return Err(Reason::Revoked.nothing_stored());
     }
     Ok((bytes.into(), permit))
 }
@@ -151,20 +154,20 @@ async fn yield_if_large(read: usize) {
     }
 }
 
-async fn drain_body(mut body: Body) {
-    let drain = async {
-        let mut remaining = MAX_DRAIN_BYTES;
-        while let Some(Ok(frame)) = body.frame().await {
-            let length = frame.data_ref().map_or(0, |data| data.len() as u64);
-            match remaining.checked_sub(length) {
-                Some(rest) => remaining = rest,
-                None => return,
-            }
-            yield_if_large(length as usize).await;
-        }
-    };
-    // A client that is still sending after the timeout may not see the error.
-    let _ = tokio::time::timeout(BODY_TIMEOUT, drain).await;
+/// Discards the rest of a rejected body, and returns `error`. The error closes the connection if the body stalls, is
+/// too large or has not ended by `deadline`. A client that is still sending may then not see it.
+async fn drain_body(mut body: Body, deadline: Instant, error: HttpError) -> HttpError {
+    let mut drained = 0;
+    while drained <= MAX_DRAIN_BYTES && Instant::now() < deadline {
+        let length = match timeout_at(deadline.min(Instant::now() + STALL_TIMEOUT), body.frame()).await {
+            Ok(Some(Ok(frame))) => frame.data_ref().map_or(0, Bytes::len),
+            Ok(None) => return error,
+            Ok(Some(Err(_))) | Err(_) => break,
+        };
+        drained += length as u64;
+        yield_if_large(length).await;
+    }
+    error.closing()
 }
 
 #[cfg(test)]

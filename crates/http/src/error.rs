@@ -48,6 +48,17 @@ impl HttpError {
         self
     }
 
+    /// Marks the HTTP error to show that the failed request has changed nothing.
+    pub(crate) fn with_nothing_stored(mut self) -> Self {
+        self.detail.may_be_stored = Some(false);
+        self
+    }
+
+    /// Makes the HTTP error the last response on its connection.
+    pub(crate) fn closing(self) -> Self {
+        self.with_header(header::CONNECTION, HeaderValue::from_static("close"))
+    }
+
     pub(crate) fn with_header(mut self, name: header::HeaderName, value: HeaderValue) -> Self {
         self.headers.push((name, value));
         self
@@ -92,7 +103,7 @@ impl HttpError {
         );
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "too-many-connections", message)
             .with_detail(ErrorDetail::with_limit(limit as u64))
-            .with_header(header::CONNECTION, HeaderValue::from_static("close"))
+            .closing()
     }
 
     pub(crate) fn precondition(message: &str) -> Self {

@@ -15,6 +15,7 @@ mod explain;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
+mod give_up;
 mod item;
 mod listing;
 mod memory;

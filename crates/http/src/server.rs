@@ -6,13 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum_core::body::Body;
-use gramme_connections::registry::{ConnectionPermit, Connections, READ_BUFFER_BYTES, client_network};
+use gramme_connections::registry::{
+    Activity, ConnectionPermit, Connections, READ_BUFFER_BYTES, client_network,
+};
 use gramme_connections::sockets::{self, DRAIN_TIMEOUT, WRITE_TIMEOUT};
 use gramme_connections::turns;
 use gramme_runtime::driver::ClientId;
 use gramme_runtime::interfaces::threads::WorkerRuntimes;
 use gramme_runtime::interfaces::warm_up;
-use gramme_runtime::metrics::Interface;
+use gramme_runtime::metrics::{Interface, Rejection};
 use gramme_transport::TlsServer;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -20,10 +22,12 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulConnection, GracefulShutdown, Watcher};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_io_timeout::TimeoutStream;
 use tokio_util::io::{InspectReader, InspectWriter};
 
+use crate::give_up::{OpenRequest, RESPONSE_TIMEOUT, Reason};
 use crate::watch::SharedStream;
 use crate::{RequestContext, handle_request};
 
@@ -56,7 +60,7 @@ pub async fn serve(
     stop: impl Future<Output = ()> + Send + 'static,
 ) {
     let graceful = GracefulShutdown::new();
-    let stop_waiting = tokio::sync::watch::Sender::new(());
+    let (stop_waiting, abort) = (watch::Sender::new(()), watch::Sender::new(()));
     context.interrupts.stop = Some(stop_waiting.subscribe());
     tokio::pin!(stop);
     tokio::select! {
@@ -73,7 +77,8 @@ pub async fn serve(
             Some(accepted) = idle.join_next() => {
                 let Ok(Some(accepted)) = accepted else { continue };
                 let is_health_check = accepted.is_health_check;
-                let task = serve_connection(accepted, context.clone(), tls.clone(), graceful.watcher());
+                let (watcher, abort) = (graceful.watcher(), abort.subscribe());
+                let task = serve_connection(accepted, context.clone(), tls.clone(), watcher, abort);
                 if is_health_check {
                     tokio::spawn(task);
                 } else {
@@ -88,6 +93,9 @@ pub async fn serve(
         () = graceful.shutdown() => {}
         () = tokio::time::sleep(DRAIN_TIMEOUT) => tracing::warn!("aborted requests that were still in progress"),
     }
+    abort.send_replace(());
+    // Each connection drops its receiver after its last response. A stuck worker thread must not delay the shutdown.
+    let _ = tokio::time::timeout(4 * RESPONSE_TIMEOUT, abort.closed()).await;
 }
 
 /// A connection that has received its first bytes. Its socket is not yet registered with a runtime.
@@ -116,12 +124,13 @@ async fn peek_first_bytes(
     Some(AcceptedConnection { stream: stream.into_std().ok()?, peer, permit, is_health_check })
 }
 
-/// Serves the HTTP requests of one connection until it is closed or evicted.
+/// Serves the HTTP requests of one connection until it is closed, evicted or revoked, or until `abort` changes.
 async fn serve_connection(
     accepted: AcceptedConnection,
     context: RequestContext,
     tls: Option<Arc<TlsServer>>,
     watcher: Watcher,
+    mut abort: watch::Receiver<()>,
 ) {
     let AcceptedConnection { stream, peer, permit, is_health_check } = accepted;
     let is_local = stream.local_addr().is_ok_and(|own| sockets::is_local(peer, own.ip()));
@@ -129,24 +138,35 @@ async fn serve_connection(
         context.handle.for_client(ClientId::Address(client_network(peer))).with_interface(Interface::Http);
     handle.connection = Some(Arc::clone(permit.activity()));
     let mut context = RequestContext { handle, peer, is_local, backup_user: Arc::default(), ..context };
-    let permit = Arc::new(permit);
-    let task_permit = Arc::clone(&permit);
+    let pause_signal = Arc::clone(&context.handle.shared.pause_signal);
+    let opened = tokio::select! {
+        opened = sockets::open(stream, tls.as_deref(), PLAINTEXT_ERROR_RESPONSE, pause_signal) => opened,
+        () = permit.evicted() => None,
+        _ = abort.changed() => None,
+    };
+    let Some(stream) = opened.map(SharedStream::new) else { return };
+    context.interrupts.stream = Some(stream.clone());
+    let (activity, open_request) = (Arc::clone(permit.activity()), Arc::new(OpenRequest::default()));
+    let (task_stream, task_request) = (stream.clone(), Arc::clone(&open_request));
     // Use a separate task, so that eviction is not polled for each request. Dropping the set aborts the task.
     let mut task = JoinSet::from_iter([turns::client_task(async move {
-        let pause_signal = Arc::clone(&context.handle.shared.pause_signal);
-        let opened = sockets::open(stream, tls.as_deref(), PLAINTEXT_ERROR_RESPONSE, pause_signal).await;
-        if let Some(stream) = opened.map(SharedStream::new) {
-            context.interrupts.stream = Some(stream.clone());
-            let context = Arc::new(context);
-            // An error means that the client aborted the connection.
-            let serve =
-                watcher.watch(connection(stream, context, Arc::clone(&task_permit), !is_health_check));
-            let _ = task_permit.activity().until_revoked(std::pin::pin!(serve)).await;
-        }
+        let serve =
+            connection(task_stream, Arc::new(context), Arc::clone(&activity), task_request, !is_health_check);
+        // An error means that the client aborted the connection.
+        let ended = activity.until_revoked(std::pin::pin!(watcher.watch(serve))).await;
+        ended.is_none().then_some(Reason::Revoked)
     })]);
-    tokio::select! {
-        _ = task.join_next() => {}
-        () = permit.evicted() => {}
+    let reason = tokio::select! {
+        ended = task.join_next() => ended.and_then(Result::ok).flatten(),
+        () = permit.evicted() => match permit.activity().eviction() {
+            Some(Rejection::SlowClient) => Some(Reason::SlowClient),
+            _ => Some(Reason::ConnectionLimit),
+        },
+        _ = abort.changed() => Some(Reason::ShuttingDown),
+    };
+    if let Some(reason) = reason {
+        task.shutdown().await;
+        open_request.give_up(reason, permit.activity(), stream).await;
     }
 }
 
@@ -156,13 +176,13 @@ async fn serve_connection(
 fn connection(
     stream: SharedStream,
     context: Arc<RequestContext>,
-    permit: Arc<ConnectionPermit>,
+    activity: Arc<Activity>,
+    open_request: Arc<OpenRequest>,
     keep_alive: bool,
 ) -> impl GracefulConnection<Error = hyper::Error> {
-    let read_permit = Arc::clone(&permit);
-    let stream =
-        InspectReader::new(stream, move |bytes: &[u8]| read_permit.activity().record_io(bytes.len()));
-    let stream = InspectWriter::new(stream, move |bytes: &[u8]| permit.activity().record_io(bytes.len()));
+    let (read_activity, write_activity) = (Arc::clone(&activity), Arc::clone(&activity));
+    let stream = InspectReader::new(stream, move |bytes: &[u8]| read_activity.record_io(bytes.len()));
+    let stream = InspectWriter::new(stream, move |bytes: &[u8]| write_activity.record_io(bytes.len()));
     let mut stream = TimeoutStream::new(stream);
     stream.set_write_timeout(Some(WRITE_TIMEOUT));
     let stream = Box::pin(stream);
@@ -174,8 +194,13 @@ fn connection(
         .keep_alive(keep_alive)
         .max_buf_size(READ_BUFFER_BYTES);
     let service = service_fn(move |request: hyper::Request<Incoming>| {
-        let context = Arc::clone(&context);
-        async move { Ok::<_, Infallible>(handle_request(&context, request.map(Body::new)).await) }
+        open_request.begin(&request, &activity);
+        let (context, open_request) = (Arc::clone(&context), Arc::clone(&open_request));
+        async move {
+            let response = handle_request(&context, request.map(Body::new)).await;
+            open_request.end();
+            Ok::<_, Infallible>(response)
+        }
     });
     builder.serve_connection(TokioIo::new(stream), service)
 }

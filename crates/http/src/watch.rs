@@ -118,11 +118,24 @@ struct Peekable {
     stream: Box<dyn Stream>,
     /// The bytes that a waiting request has read, and that hyper has not received yet.
     peeked: VecDeque<u8>,
+    /// Whether a flush has followed the last attempt to write. hyper flushes only once its own buffer is empty.
+    is_flushed: bool,
 }
 
 impl SharedStream {
     pub(crate) fn new(stream: Box<dyn Stream>) -> Self {
-        Self(Arc::new(Mutex::new(Peekable { stream, peeked: VecDeque::new() })))
+        Self(Arc::new(Mutex::new(Peekable { stream, peeked: VecDeque::new(), is_flushed: true })))
+    }
+
+    /// Returns `false` if only a part of a response may have been written.
+    pub(crate) fn is_flushed(&self) -> bool {
+        self.lock().is_flushed
+    }
+
+    fn lock_for_write(&self) -> MutexGuard<'_, Peekable> {
+        let mut this = self.lock();
+        this.is_flushed = false;
+        this
     }
 
     /// Checks whether the client has closed the stream, or has sent so much data that a close would go unnoticed.
@@ -161,7 +174,7 @@ impl AsyncRead for SharedStream {
 
 impl AsyncWrite for SharedStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.lock().stream).poll_write(cx, buf)
+        Pin::new(&mut self.lock_for_write().stream).poll_write(cx, buf)
     }
 
     fn poll_write_vectored(
@@ -169,7 +182,7 @@ impl AsyncWrite for SharedStream {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.lock().stream).poll_write_vectored(cx, bufs)
+        Pin::new(&mut self.lock_for_write().stream).poll_write_vectored(cx, bufs)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -177,7 +190,10 @@ impl AsyncWrite for SharedStream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.lock().stream).poll_flush(cx)
+        let mut this = self.lock();
+        ready!(Pin::new(&mut this.stream).poll_flush(cx))?;
+        this.is_flushed = true;
+        Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -358,6 +358,9 @@ impl Handle {
             }
             None => None,
         };
+        if let Some(connection) = &self.connection {
+            connection.set_has_started(true);
+        }
         let subject = subject.map(|subject| (subject, Instant::now()));
         let response =
             request_queue::send_request(&self.queues.workers, shard, request, self.interface).await?;
