@@ -10,6 +10,7 @@ use anyhow::{Context, ensure};
 use clap::ValueEnum;
 use gramme_testkit::TestCluster;
 use gramme_testkit::processes::{disk_usage, rss_bytes};
+use gramme_testkit::redis::set_strict_keys;
 use rustix::process::Signal;
 use xtask::run::build;
 
@@ -33,6 +34,9 @@ pub(crate) struct Args {
     /// Number of new keys per second
     #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
+    /// Number of connections to each node. Strict keys need many to reach a high rate
+    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..))]
+    connections: u32,
     /// Run only this workload
     #[arg(long, value_enum)]
     workload: Option<Workload>,
@@ -50,6 +54,8 @@ enum Workload {
     Delete,
     /// SET with EX 1
     Expire,
+    /// SET with NX and EX 1, on strict keys
+    StrictExpire,
 }
 
 /// The stored rows and the disk usage of all nodes together.
@@ -61,7 +67,7 @@ struct Usage {
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let gramme = build("gramme-node", &["--bin", "gramme"], !args.debug)?;
-    for workload in args.workload.map_or(vec![Workload::Delete, Workload::Expire], |only| vec![only]) {
+    for workload in args.workload.map_or_else(|| Workload::value_variants().to_vec(), |only| vec![only]) {
         let mut dev = TestCluster::dev(&gramme, NODES)?;
         if args.throttled {
             // Keep the number of workers that `gramme dev` chose. A restart would otherwise vary it.
@@ -73,6 +79,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             }
         }
         dev.wait_until_ready()?;
+        if matches!(workload, Workload::StrictExpire) {
+            set_strict_keys(&dev.http(0), "soak:*")?;
+        }
         println!("soak {workload:?}: {} keys per second for {} s", args.rate, args.seconds);
         soak(&dev, args, workload).with_context(|| format!("soak {workload:?} failed"))?;
         println!("soak {workload:?} passed");
@@ -85,10 +94,10 @@ fn soak(dev: &TestCluster, args: &Args, workload: Workload) -> anyhow::Result<()
     sample(dev, 0)?;
     let started_at = Instant::now();
     let (samples, written) = std::thread::scope(|scope| {
-        let clients: Vec<_> = (0..NODES)
-            .map(|at| {
-                let address = &dev.redis(at).address;
-                scope.spawn(move || write_keys(address, at, args, workload, started_at))
+        let clients: Vec<_> = (0..NODES as u32 * args.connections)
+            .map(|client| {
+                let address = &dev.redis(client as usize % NODES).address;
+                scope.spawn(move || write_keys(address, client, args, workload, started_at))
             })
             .collect();
         let samples: anyhow::Result<Vec<Usage>> = (1..=args.seconds / SAMPLE_INTERVAL.as_secs())
@@ -112,34 +121,39 @@ fn soak(dev: &TestCluster, args: &Args, workload: Workload) -> anyhow::Result<()
     Ok(())
 }
 
-/// Sends one node's share of the load until the run ends. Returns the number of keys written without errors.
+/// Sends one connection's share of the load until the run ends. Returns the number of keys written without errors.
 fn write_keys(
     address: &str,
-    at: usize,
+    client: u32,
     args: &Args,
     workload: Workload,
     started_at: Instant,
 ) -> anyhow::Result<u64> {
     let mut connection = redis::Client::open(format!("redis://{address}"))?.get_connection()?;
     connection.set_read_timeout(Some(Duration::from_secs(60)))?;
-    let interval = Duration::from_secs(NODES as u64) * BATCH_KEYS / args.rate;
+    let stagger = Duration::from_secs(BATCH_KEYS.into()) / args.rate;
+    let interval = stagger * NODES as u32 * args.connections;
+    std::thread::sleep(stagger * client);
     let (value, mut batch, mut written) = ("v".repeat(100), 0_u32, 0_u64);
     while started_at.elapsed().as_secs() < args.seconds {
         let mut pipeline = redis::pipe();
         for number in 0..BATCH_KEYS {
-            let key = format!("soak:{at}:{batch}:{number}");
+            let key = format!("soak:{client}:{batch}:{number}");
             match workload {
                 Workload::Delete => pipeline.cmd("SET").arg(&key).arg(&value).cmd("DEL").arg(&key),
                 Workload::Expire => pipeline.cmd("SET").arg(&key).arg(&value).arg("EX").arg(1),
+                Workload::StrictExpire => {
+                    pipeline.cmd("SET").arg(&key).arg(&value).arg("NX").arg("EX").arg(1)
+                }
             };
         }
         match pipeline.exec(&mut connection) {
             Ok(()) => written += u64::from(BATCH_KEYS),
             Err(error) if error.is_io_error() => return Err(error.into()),
-            Err(error) => println!("n{}: {error}", at + 1),
+            Err(error) => println!("{address}: {error}"),
         }
         batch += 1;
-        std::thread::sleep((interval * batch).saturating_sub(started_at.elapsed()));
+        std::thread::sleep((stagger * client + interval * batch).saturating_sub(started_at.elapsed()));
     }
     Ok(written)
 }

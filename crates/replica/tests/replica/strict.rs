@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use gramme_api::{ClientPut, Response};
 use gramme_base::plant::{Bug, plant};
 use gramme_object::{
-    Ballot, Command, CrdtOutcome, Key, Mutation, MutationError, Object, Rank, Reply, STRICT_TYPE, Value,
-    WriteOp,
+    Ballot, Command, Content, CrdtOutcome, Expiry, Key, Mutation, MutationError, Object, Rank, Reply,
+    STRICT_TYPE, Value, WriteOp,
 };
 use gramme_quorum::PutError;
 use gramme_ring::{NodeId, PartitionId};
@@ -87,11 +87,16 @@ const fn ballots(promise: u64, floor: u64) -> PartitionBallots {
 
 /// Returns the first version of `round`, which results from running `command` on `base`.
 fn written(round: u64, base: &Object, command: Command) -> Object {
+    written_at(Rank { ballot: ballot(round), counter: 1 }, base, command)
+}
+
+fn written_at(rank: Rank, base: &Object, command: Command) -> Object {
     let (mutation, now_ms) = (Mutation::new(WriteOp::Commands(vec![command])), WALL_CLOCK_US / 1_000);
-    let write = base.begin_strict_write(&mutation, now_ms, 0, 1 << 20, round).expect("a valid write");
+    let write =
+        base.begin_strict_write(&mutation, now_ms, 0, 1 << 20, rank.ballot.round).expect("a valid write");
     let outcome = write.run_all(&mutation, |_, _| Err(MutationError::ScriptTimeout { limit_ms: 0 }));
     let Ok(CrdtOutcome::Changed(version, _)) = outcome else { panic!("the command should change the key") };
-    Object::new().with_strict_write(Rank { ballot: ballot(round), counter: 1 }, version, now_ms)
+    Object::new().with_strict_write(rank, version, now_ms)
 }
 
 fn counter(round: u64, value: i64) -> Object {
@@ -116,7 +121,10 @@ struct Owner {
 
 impl Owner {
     fn new() -> Self {
-        let node = with_owners([LOCAL_ID, B, C]);
+        Self::of(with_owners([LOCAL_ID, B, C]))
+    }
+
+    fn of(node: Harness) -> Self {
         let keys = (0..).map(|number| Key::new(STRICT_TYPE, "b", format!("{number}")).expect("valid parts"));
         let keys: Vec<_> = keys.filter(|key| node.partition_of(key) == node.partition()).take(2).collect();
         Self { node, key: keys[0].clone(), other_key: keys[1].clone() }
@@ -175,6 +183,45 @@ impl Owner {
         self.node.now += micros;
         self.node.step(Input::Timer);
         self.sync();
+    }
+
+    /// Advances time, during which the other owners stay alive.
+    fn wait(&mut self, micros: u64) {
+        const STEP_US: u64 = SECOND / 10;
+        for _ in 0..micros / STEP_US {
+            self.advance(STEP_US);
+            [B, C].into_iter().for_each(|peer| self.node.step(Input::PeerUp(peer)));
+        }
+    }
+
+    /// Stores `count` keys that expire in a second.
+    fn store_expiring_keys(&mut self, count: u64) {
+        let set = Command::set(Content::from_body(b"v"), Expiry::After(1_000));
+        let keys =
+            (0..).map(|number| Key::new(STRICT_TYPE, "expiring", format!("{number}")).expect("valid parts"));
+        let keys = keys.filter(|key| self.node.partition_of(key) == self.node.partition());
+        let keys: Vec<Key> = keys.take(count as usize).collect();
+        for (counter, key) in (1..).zip(keys) {
+            let version = written_at(Rank { ballot: ballot(2), counter }, &Object::new(), set.clone());
+            assert!(self.repair(&key, &version));
+        }
+    }
+
+    /// Accepts the requests to B, which has no versions, until the node sends no more.
+    fn accept_all(&mut self) {
+        loop {
+            let requests = self.take_requests(B);
+            if requests.is_empty() {
+                return;
+            }
+            for (id, StrictRequest { ballot: promise, .. }) in requests {
+                self.reply(
+                    B,
+                    id,
+                    StrictReply { header: header(ReplicaStatus::DoneSynced), promise, version: None },
+                );
+            }
+        }
     }
 
     /// Delivers a request of another proposer, without syncing.
@@ -590,4 +637,48 @@ fn tombstone_stays_if_an_owner_has_promised_higher_ballot() {
 #[test]
 fn tombstone_stays_until_every_floor_has_reached_it() {
     assert!(!is_collected(true, ballots(5, 1)));
+}
+
+const EXPIRED_KEYS: u64 = 300;
+
+/// With a fixed number of concurrent rewrites, enough clients create garbage faster than it is collected.
+#[test]
+fn write_starts_two_waiting_rewrites() {
+    let mut owner = Owner::new();
+    owner.store_expiring_keys(EXPIRED_KEYS);
+    owner.wait(25 * SECOND);
+    owner.node.sent.clear();
+    let rewrites = owner.node.replica.requests_in_flight();
+    assert!(rewrites > 0);
+    owner.start_increment();
+    owner.accept(B, None);
+    assert_eq!(owner.node.replica.requests_in_flight(), rewrites + 1 + 2);
+}
+
+#[test]
+fn failed_rewrites_are_repeated() {
+    let mut owner = Owner::new();
+    owner.store_expiring_keys(10);
+    owner.wait(28 * SECOND);
+    assert_eq!(owner.node.replica.stats().strict_rewrites, 0);
+    for _ in 0..15 {
+        owner.wait(SECOND);
+        owner.accept_all();
+    }
+    let stats = owner.node.replica.stats();
+    assert!(stats.strict_rewrites >= 10 && stats.gc_keys_pending == 10, "{stats:?}");
+}
+
+#[test]
+fn expired_keys_are_reported_without_repeated_scans() {
+    let mut owner = Owner::of(with_owners([B, LOCAL_ID, C]));
+    owner.store_expiring_keys(EXPIRED_KEYS);
+    owner.wait(30 * SECOND);
+    let scanned = owner.node.replica.stats().scrub_rows;
+    owner.wait(60 * SECOND);
+    let stats = owner.node.replica.stats();
+    assert_eq!(stats.gc_keys_pending, EXPIRED_KEYS);
+    assert!(stats.gc_lag_us >= 60 * SECOND, "{}", stats.gc_lag_us);
+    // The periodic scrub also reads each row.
+    assert!(stats.scrub_rows - scanned <= 2 * EXPIRED_KEYS, "{scanned} rows, then {}", stats.scrub_rows);
 }
