@@ -156,7 +156,7 @@ gramme_base::stats! {
             hints_pending_bytes,
             /// Tombstones and obsolete contexts that wait for garbage collection, plus other dead keys once scanned.
             gc_keys_pending,
-            /// Longest time that a due scan for garbage has been queued, or a scanned key has waited for other members.
+            /// Longest time that a due scan for garbage has been queued, or a scanned key has waited for members or a rewrite.
             gc_lag_us,
             /// Partitions in which actor epochs are being retired.
             partitions_retiring_actors,

@@ -47,3 +47,10 @@ pub(crate) fn prefers_other_owner(local: &ShardContext<'_>, partition: Partition
         first != Some(local.cx.local_id())
     })
 }
+
+/// Returns `true` if this node is the first choice for the operations on a partition's strict keys.
+pub(crate) fn is_proposer(local: &ShardContext<'_>, partition: PartitionId) -> bool {
+    let owners = local.cluster.map.all_owners(partition);
+    owners.min_by_key(|&owner| rank(local, Some(CoordinatorScope::Cluster), owner))
+        == Some(local.cx.local_id())
+}

@@ -10,7 +10,7 @@
 
 mod decide;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, GetResult, HashedKey, Response};
@@ -29,16 +29,19 @@ use gramme_wire::peer::{Put, PutOutput, StrictReply, StrictRequest};
 
 use self::decide::{Decision, decide};
 use crate::dedup::{PutId, PutRequester};
-use crate::route::prefers_other_owner;
+use crate::route::is_proposer;
 use crate::table::{Entry, Request, RequestTable};
 use crate::{Coordinator, failed_at};
 
 /// The longest wait after an operation's first conflict, in microseconds. It doubles with each further one.
 const FIRST_BACKOFF_US: u64 = 4_000;
 const MAX_BACKOFF_US: u64 = 250_000;
-/// The maximum number of rewrites for garbage collection that run at a time.
-const MAX_RUNNING_REWRITES: usize = 32;
-/// The maximum number of keys that wait for such a rewrite. A later sweep finds the others again.
+/// The number of rewrites for garbage collection that run at a time, apart from those that writes pay for.
+const BACKGROUND_REWRITES: usize = 32;
+/// The number of waiting rewrites that each write starts. A write leaves at most one key to rewrite, so a backlog
+/// shrinks however many clients there are.
+const REWRITES_PER_WRITE: usize = 2;
+/// The maximum number of keys that wait for a rewrite. The others are found again when there is room.
 const MAX_WAITING_REWRITES: usize = 8_192;
 
 /// What the client is told once a majority has confirmed it: a result, or a rejection such as a failed condition.
@@ -49,9 +52,35 @@ type Answer = Result<PutOutput, PutError>;
 pub(crate) struct Proposals {
     /// The operations by the request ID of their current stage, so that replies to earlier stages are ignored.
     running: RequestTable<Proposal>,
-    waiting_rewrites: VecDeque<Key>,
+    waiting_rewrites: RewriteQueue,
     running_rewrites: usize,
     is_starting_rewrites: bool,
+}
+
+/// The keys that wait for a rewrite for garbage collection, in order and without duplicates.
+#[derive(Debug, Default)]
+struct RewriteQueue {
+    order: VecDeque<Key>,
+    keys: BTreeSet<Key>,
+}
+
+impl RewriteQueue {
+    fn len(&self) -> usize {
+        self.order.len()
+    }
+
+    /// Adds `key` unless the queue is full or has it.
+    fn push(&mut self, key: Key) {
+        if self.len() < MAX_WAITING_REWRITES && self.keys.insert(key.clone()) {
+            self.order.push_back(key);
+        }
+    }
+
+    fn pop(&mut self) -> Option<Key> {
+        let key = self.order.pop_front()?;
+        self.keys.remove(&key);
+        Some(key)
+    }
 }
 
 /// An in-flight operation on a strict key.
@@ -123,7 +152,7 @@ impl Proposals {
 
     /// Returns `true` if no operation is running or waiting.
     pub(crate) fn is_empty(&self) -> bool {
-        self.len() == 0 && self.running_rewrites == 0 && self.waiting_rewrites.is_empty()
+        self.len() == 0 && self.running_rewrites == 0 && self.waiting_rewrites.len() == 0
     }
 }
 
@@ -174,6 +203,13 @@ fn is_majority(
 
 fn is_alive(local: &ShardContext<'_>, node: NodeId) -> bool {
     node == local.cx.local_id() || local.cluster.peers.state(node) == MemberState::Alive
+}
+
+/// Returns `true` if this node should rewrite the partition's keys for garbage collection, and is likely to succeed.
+fn can_rewrite(local: &ShardContext<'_>, partition: PartitionId) -> bool {
+    is_proposer(local, partition)
+        && check_can_propose(local, partition).is_ok()
+        && is_majority(local, partition, true, |owner| is_alive(local, owner))
 }
 
 impl Entry<Proposal> {
@@ -318,11 +354,12 @@ impl Coordinator {
             }
             Ok(Decision::Answer(answer)) => self.answer_proposal(local, id, *answer),
             Ok(Decision::Write(stored, answer)) => {
-                proposal
-                    .put_id
-                    .into_iter()
-                    .for_each(|put_id| self.put_queues.record_write(put_id, stored.len()));
+                let (put_id, bytes) = (proposal.put_id, stored.len());
                 self.send_requests(local, id, Stage::Writing(answer), Some(stored));
+                if let Some(put_id) = put_id {
+                    self.put_queues.record_write(put_id, bytes);
+                    self.start_rewrites(local, REWRITES_PER_WRITE);
+                }
             }
             Err(error) => self.fail_proposal(local, id, Some(error)),
         }
@@ -541,7 +578,7 @@ impl Coordinator {
         }
         if proposal.put_id.is_none() {
             self.proposals.running_rewrites -= 1;
-            self.start_rewrites(local);
+            self.start_rewrites(local, 0);
         }
         Some(proposal)
     }
@@ -549,24 +586,37 @@ impl Coordinator {
     /// Reads a strict key that has expired or whose tombstone has an old ballot, if this node is its proposer. By
     /// rules 7 and 8, the read leaves a tombstone that can be collected.
     pub fn queue_rewrite(&mut self, local: &mut ShardContext<'_>, hashed_key: HashedKey) {
-        if self.proposals.waiting_rewrites.len() < MAX_WAITING_REWRITES {
-            self.proposals.waiting_rewrites.push_back(hashed_key.key);
-            self.start_rewrites(local);
+        if is_proposer(local, hashed_key.partition) {
+            self.proposals.waiting_rewrites.push(hashed_key.key);
+            self.start_rewrites(local, 0);
         }
     }
 
-    fn start_rewrites(&mut self, local: &mut ShardContext<'_>) {
+    /// Has sweeps find the keys again that were not rewritten, because the queue was full, the rewrite failed or
+    /// another node was the proposer.
+    pub fn refill_rewrites(&self, local: &mut ShardContext<'_>) {
+        let waiting = self.proposals.waiting_rewrites.len();
+        if waiting <= MAX_WAITING_REWRITES / 2 {
+            local.queue_rewrite_sweeps((MAX_WAITING_REWRITES - waiting) as u64, can_rewrite);
+        }
+    }
+
+    /// Starts waiting rewrites until [`BACKGROUND_REWRITES`] are running, and at least `paid` of them unless the
+    /// node is overloaded.
+    fn start_rewrites(&mut self, local: &mut ShardContext<'_>, paid: usize) {
         // A rewrite that fails at once calls this function again.
         if std::mem::replace(&mut self.proposals.is_starting_rewrites, true) {
             return;
         }
-        while self.proposals.running_rewrites < MAX_RUNNING_REWRITES
-            && let Some(key) = self.proposals.waiting_rewrites.pop_front()
+        let paid = if self.is_overloaded(local.cx) { 0 } else { paid };
+        let limit =
+            (self.proposals.running_rewrites + paid).min(local.cx.max_requests()).max(BACKGROUND_REWRITES);
+        while self.proposals.running_rewrites < limit
+            && let Some(key) = self.proposals.waiting_rewrites.pop()
         {
             let (hashed_key, put) =
                 (local.cluster.map.hash_key(key.clone()), read_as_put(key, PutOptions::default()));
-            if !prefers_other_owner(local, hashed_key.partition, &put)
-                && is_majority(local, hashed_key.partition, true, |owner| is_alive(local, owner))
+            if can_rewrite(local, hashed_key.partition)
                 && self.check_can_coordinate(local, &hashed_key, &put).is_ok()
             {
                 self.proposals.running_rewrites += 1;

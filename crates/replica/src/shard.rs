@@ -545,6 +545,7 @@ impl Shard {
             Timer::HandoffRound => handoff.on_round(local),
             Timer::Gc => {
                 anti_entropy.on_gc_timer(local);
+                coordinator.refill_rewrites(local);
                 scrub.on_timer(local);
             }
             Timer::AntiEntropy => anti_entropy.on_timer(local),

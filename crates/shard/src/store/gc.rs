@@ -55,7 +55,8 @@ pub(super) struct PartitionGc {
     pub(super) next_slot_ms: u64,
     /// The Merkle leaf at which the next sweep starts, or `None` unless the partition is queued.
     pub(super) next_leaf: Option<u32>,
-    /// The time since which the oldest blocked row had been waiting at the last check of the schedule.
+    /// The time since which the oldest row had been waiting for other owners or for a rewrite at the last check of
+    /// the schedule.
     pub(super) blocked_since_ms: Option<u64>,
 }
 
@@ -208,7 +209,8 @@ impl PartitionGc {
                 || blocked.expired_ms.zip(purge_before).is_some_and(|(expired, before)| expired <= before)
         };
         self.schedule.unblock(now, is_met, |leaf| owned.scan_cost(leaf));
-        self.blocked_since_ms = self.schedule.blocked().map(|blocked| blocked.since_ms).min();
+        let blocked = self.schedule.blocked().map(|blocked| blocked.since_ms);
+        self.blocked_since_ms = blocked.chain(self.schedule.awaits_rewrite_since()).min();
     }
 }
 

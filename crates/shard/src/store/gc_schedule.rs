@@ -21,6 +21,12 @@
 //! a minute. A leaf is also swept once an eighth of the rows that the last scan kept are due. Large rows count
 //! as several rows. Rows that wait for another owner are not due until that owner's report arrives.
 //!
+//! # Strict keys
+//!
+//! An expired strict key is garbage only after its proposer has rewritten it. Its leaf records how many rows wait
+//! for that, and is not due because of them: the rewrite schedules the leaf like any write. The proposer has such
+//! leaves swept again when it has room for their keys, so a backlog needs neither memory nor repeated scans.
+//!
 //! # Steady state
 //!
 //! Let `w` be the number of keys per second that are deleted or expire on a node.
@@ -109,6 +115,17 @@ pub(super) struct Blocked {
     pub(super) expired_ms: Option<u64>,
 }
 
+/// The strict keys of a leaf that their proposer must rewrite before they can be collected. Times are Unix times
+/// in milliseconds.
+#[derive(Clone, Copy, Debug)]
+struct AwaitedRewrites {
+    rows: u64,
+    /// The time since which the oldest row has been waiting.
+    since_ms: u64,
+    /// The time of the scan that counted the rows.
+    scanned_ms: u64,
+}
+
 /// The rows that a scan has left in one Merkle leaf, summarized to schedule the leaf's next garbage
 /// collection.
 #[derive(Debug, Default)]
@@ -119,6 +136,8 @@ pub struct RemainingRows {
     /// The due time of each row that has one.
     pub(super) due: Vec<u64>,
     pub(super) blocked: Option<Blocked>,
+    /// For each strict key that waits for a rewrite, the time at which that was due.
+    pub(super) rewrites: Vec<u64>,
 }
 
 impl RemainingRows {
@@ -142,10 +161,13 @@ struct LeafEntry {
     /// the next scan.
     pending: u64,
     blocked: Option<Box<Blocked>>,
+    /// The pending rows that wait for a rewrite.
+    rewrites: Option<Box<AwaitedRewrites>>,
 }
 
 impl LeafEntry {
-    const IDLE: Self = Self { first_ms: NEVER, latest_ms: NEVER, debt: 0, pending: 0, blocked: None };
+    const IDLE: Self =
+        Self { first_ms: NEVER, latest_ms: NEVER, debt: 0, pending: 0, blocked: None, rewrites: None };
 
     fn due_ms(&self) -> u64 {
         self.first_ms.saturating_add(self.debt.saturating_mul(DELAY_PER_DEBT_MS)).min(self.latest_ms)
@@ -166,6 +188,8 @@ impl LeafEntry {
 pub(super) struct GcSchedule {
     leaves: BTreeMap<u32, LeafEntry>,
     pending: u64,
+    /// The number of leaves that wait for rewrites. Most partitions have none, and need not be searched.
+    rewrite_leaves: usize,
 }
 
 impl GcSchedule {
@@ -209,6 +233,49 @@ impl GcSchedule {
         }
     }
 
+    fn awaited_rewrites(&self) -> impl Iterator<Item = &AwaitedRewrites> {
+        self.leaves.values().filter_map(|entry| entry.rewrites.as_deref()).take(self.rewrite_leaves)
+    }
+
+    /// Returns the time since which the oldest row has been waiting for a rewrite.
+    pub(super) fn awaits_rewrite_since(&self) -> Option<u64> {
+        self.awaited_rewrites().map(|rewrites| rewrites.since_ms).min()
+    }
+
+    /// Returns the time of the oldest scan whose rows still wait for a rewrite.
+    pub(super) fn oldest_rewrite_scan(&self) -> Option<u64> {
+        self.awaited_rewrites().map(|rewrites| rewrites.scanned_ms).min()
+    }
+
+    /// Records that a row of `leaf` that needed a rewrite has changed. Returns `false` if no scan has counted
+    /// such a row as pending.
+    pub(super) fn end_rewrite(&mut self, leaf: u32) -> bool {
+        let Some(entry) = self.leaves.get_mut(&leaf) else { return false };
+        let Some(rewrites) = &mut entry.rewrites else { return false };
+        rewrites.rows -= 1;
+        if rewrites.rows == 0 {
+            entry.rewrites = None;
+            self.rewrite_leaves -= 1;
+        }
+        true
+    }
+
+    /// Forces sweeps of the leaves that were scanned by `scanned_by` and still wait for rewrites, until they have
+    /// `max_rows` such rows. Returns the number of these rows.
+    pub(super) fn force_rewrites(&mut self, scanned_by: u64, max_rows: u64) -> u64 {
+        let mut rows = 0;
+        for entry in self.leaves.values_mut() {
+            if let Some(rewrites) = &entry.rewrites
+                && rewrites.scanned_ms <= scanned_by
+                && rows < max_rows
+            {
+                rows += rewrites.rows;
+                entry.latest_ms = 0;
+            }
+        }
+        rows
+    }
+
     /// Schedules the blocked leaves whose condition `is_met`. Their waiting rows pay for the sweep.
     pub(super) fn unblock(&mut self, now: u64, is_met: impl Fn(&Blocked) -> bool, cost: impl Fn(u32) -> u64) {
         for (leaf, entry) in &mut self.leaves {
@@ -242,7 +309,7 @@ impl GcSchedule {
 
     /// Schedules the next sweep of a leaf that has been scanned completely.
     pub(super) fn on_scanned(&mut self, leaf: u32, remaining: RemainingRows, leaf_cost: u64, now: u64) {
-        let RemainingRows { rows, pending, mut due, blocked } = remaining;
+        let RemainingRows { rows, pending, mut due, blocked, rewrites } = remaining;
         let mut entry = self.leaves.remove(&leaf).unwrap_or(LeafEntry::IDLE);
         self.pending = self.pending - entry.pending + pending;
         entry.pending = pending;
@@ -250,6 +317,13 @@ impl GcSchedule {
         let noticed_ms = entry.blocked.as_ref().map_or(now, |before| before.since_ms);
         entry.blocked = blocked
             .map(|blocked| Box::new(Blocked { since_ms: blocked.since_ms.max(noticed_ms), ..blocked }));
+        let before = entry.rewrites.take();
+        self.rewrite_leaves =
+            self.rewrite_leaves + usize::from(!rewrites.is_empty()) - usize::from(before.is_some());
+        entry.rewrites = rewrites.iter().min().map(|&due_ms| {
+            let since_ms = due_ms.max(before.map_or(now, |before| before.since_ms));
+            Box::new(AwaitedRewrites { rows: rewrites.len() as u64, since_ms, scanned_ms: now })
+        });
         due.sort_unstable();
         if let Some(first_ms) = due.first() {
             entry.schedule(*first_ms, leaf_cost, 0);
@@ -257,7 +331,7 @@ impl GcSchedule {
         if let Some(latest_ms) = due.get((rows / ROWS_PER_WRITE) as usize) {
             entry.latest_ms = entry.latest_ms.min(*latest_ms);
         }
-        if entry.due_ms() != NEVER || entry.blocked.is_some() {
+        if entry.due_ms() != NEVER || entry.blocked.is_some() || entry.rewrites.is_some() {
             self.leaves.insert(leaf, entry);
         }
     }
@@ -288,6 +362,22 @@ mod tests {
         assert!(!schedule.is_due(99 * DELAY_PER_DEBT_MS) && schedule.is_due(100 * DELAY_PER_DEBT_MS));
         (0..99).for_each(|_| schedule.schedule(7, 5_000, 100 * ROWS_PER_WRITE, 1));
         assert!(schedule.is_due(1_000));
+    }
+
+    #[test]
+    fn backlog_of_rewrites_is_swept_in_parts() {
+        let mut schedule = GcSchedule::default();
+        for leaf in [1, 2, 3] {
+            let remaining =
+                RemainingRows { rows: 2, pending: 2, rewrites: vec![500; 2], ..RemainingRows::default() };
+            schedule.on_scanned(leaf, remaining, 2, 1_000);
+        }
+        assert_eq!((schedule.force_rewrites(999, 4), schedule.is_due(9_000)), (0, false));
+        assert_eq!(schedule.force_rewrites(1_000, 4), 4);
+        assert_eq!(schedule.take_due(0, 9_000, |_| 2), Some((1, 2)));
+        assert_eq!(schedule.awaits_rewrite_since(), Some(1_000));
+        assert!([1, 1, 2, 2, 3, 3].into_iter().all(|leaf| schedule.end_rewrite(leaf)));
+        assert_eq!((schedule.end_rewrite(1), schedule.awaits_rewrite_since()), (false, None));
     }
 
     #[test]

@@ -25,6 +25,16 @@ use crate::shard_context::status_if_eligible;
 use crate::{ShardContext, empty_header};
 
 const SYNCED: DurabilityLevel = DurabilityLevel::Synced;
+/// The number of slots after which every owner scans a key again that waits for a rewrite. This corrects the
+/// backlog metrics if the key changed during the previous scan.
+const RECOUNT_SLOTS: u64 = 12;
+
+/// Returns `true` if a strict key has expired at `now_ms` (Unix milliseconds), or has a tombstone that rule 14 keeps
+/// because its ballot is below `promise`.
+pub(super) fn needs_rewrite(object: &Object, promise: Ballot, now_ms: u64) -> bool {
+    object.next_expiry().is_some_and(|expires_ms| expires_ms <= now_ms)
+        || !object.has_value() && object.rank().is_some_and(|rank| rank.ballot < promise)
+}
 
 /// Returns the waiter that sends a proposer the reply to its request.
 pub(super) fn strict_waiter(
@@ -278,23 +288,30 @@ impl ShardContext<'_> {
         let limits = self.cx.limits;
         let due = |changed_ms| gc_due(&limits, partition, changed_ms, false);
         let other_owners = self.store.gc.partitions.get(&partition)?.other_owners();
-        let mut needs_rewrite = object.next_expiry().is_some_and(|expires_ms| expires_ms <= now);
-        let mut due_ms = object.next_expiry().map(|expires_ms| due(expires_ms.max(now)));
-        if has_garbage(object, other_owners) {
+        let is_pending = has_garbage(object, other_owners);
+        if is_pending {
             self.raise_floor(partition);
             if self.store.after_strict_gc(partition, object).is_some() {
                 return Some(KeyOp::Gc(None));
             }
+        }
+        let changed_ms = object.newest_timestamp().millis().min(now);
+        let is_seen =
+            self.store.gc.is_seen_by_all(partition, self.store.owned(partition)?.seen(), object.context());
+        // While an owner lacks a tombstone, a rewrite would not let it be collected either.
+        if needs_rewrite(object, self.store.ballots(partition).promise, now)
+            && (is_seen || object.has_value())
+        {
+            self.cx.completions.push_back(Completion::NeedsRewrite(hashed_key.clone()));
             remaining.pending += 1;
-            let changed_ms = object.newest_timestamp().millis().min(now);
-            let is_seen = self.store.gc.is_seen_by_all(
-                partition,
-                self.store.owned(partition)?.seen(),
-                object.context(),
-            );
+            remaining.rewrites.push(due(object.next_expiry().unwrap_or(changed_ms)));
+            remaining.due.push(due(now + RECOUNT_SLOTS * limits.gc_interval_ms));
+            return None;
+        }
+        let mut due_ms = object.next_expiry().map(due);
+        if is_pending {
+            remaining.pending += 1;
             if is_seen || due(changed_ms) > now {
-                let promise = self.store.ballots(partition).promise;
-                needs_rewrite |= is_seen && object.rank().is_some_and(|rank| rank.ballot < promise);
                 due_ms = Some(due(if is_seen { now } else { changed_ms }));
             } else {
                 let (context, since_ms) = (object.context().clone(), due(changed_ms));
@@ -306,9 +323,6 @@ impl ShardContext<'_> {
                     expired_ms: None,
                 });
             }
-        }
-        if needs_rewrite {
-            self.cx.completions.push_back(Completion::NeedsRewrite(hashed_key.clone()));
         }
         remaining.due.extend(due_ms);
         None

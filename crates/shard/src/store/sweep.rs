@@ -16,6 +16,7 @@ use super::ShardStore;
 use super::delete::after_purge;
 use super::gc::{PartitionGc, has_garbage, is_single_expired_value, last_change};
 use super::gc_schedule::{Blocked, RemainingRows, gc_due, purge_due, row_cost, slot_after};
+use super::strict::needs_rewrite;
 use crate::ShardContext;
 
 /// The delay before a leaf is swept again after a failure, in milliseconds.
@@ -32,10 +33,15 @@ impl ShardStore {
         bytes: usize,
     ) {
         let HashedKey { partition, key, .. } = hashed_key;
+        let leaf = hashed_key.leaf(self.leaf_bits);
+        let needed_rewrite = key.is_strict()
+            && needs_rewrite(&old.object, self.ballots(*partition).promise, cx.now.wall_clock_us / 1_000);
         let Some(state) = self.gc.partitions.get_mut(partition) else { return };
+        let was_pending = needed_rewrite && state.schedule.end_rewrite(leaf)
+            || has_garbage(&old.object, state.other_owners());
         let is_pending = has_garbage(new, state.other_owners());
-        if is_pending != has_garbage(&old.object, state.other_owners()) {
-            state.schedule.count(hashed_key.leaf(self.leaf_bits), is_pending);
+        if is_pending != was_pending {
+            state.schedule.count(leaf, is_pending);
         }
         let written_ms = || new.newest_timestamp().millis();
         let changed_ms = if is_pending {
@@ -51,7 +57,7 @@ impl ShardStore {
         let purge = new.purgeable_at(key).map(|expires_ms| purge_due(&cx.limits, *partition, expires_ms, 0));
         if let Some(due_ms) = gc.into_iter().chain(purge).min() {
             let payment = row_cost(bytes.max(old.stored.len()) as u64);
-            self.schedule_leaf(*partition, hashed_key.leaf(self.leaf_bits), due_ms, payment);
+            self.schedule_leaf(*partition, leaf, due_ms, payment);
         }
     }
 
@@ -127,6 +133,32 @@ impl ShardContext<'_> {
         let queued_us = gc.queue.front().map_or(0, |(_, since)| cx.now.monotonic.since(*since));
         (cx.stats.gc_keys_pending, cx.stats.gc_lag_us) =
             (pending, queued_us.max(lag_ms.saturating_mul(1_000)));
+    }
+
+    /// Queues sweeps that find about `max_rows` strict keys again that still wait for a rewrite, in the partitions
+    /// that match `can_rewrite`.
+    pub fn queue_rewrite_sweeps(
+        &mut self,
+        mut max_rows: u64,
+        can_rewrite: impl Fn(&Self, PartitionId) -> bool,
+    ) {
+        // The keys of a recent scan are probably still being rewritten.
+        let scanned_by = self.cluster.clock.now_ms(self.cx.now).saturating_sub(self.cx.limits.gc_interval_ms);
+        let all = self.store.gc.partitions.iter();
+        let waiting = all.filter_map(|(id, state)| Some((state.schedule.oldest_rewrite_scan()?, *id)));
+        let mut waiting: Vec<_> = waiting.filter(|(scanned_ms, _)| *scanned_ms <= scanned_by).collect();
+        waiting.retain(|(_, id)| can_rewrite(self, *id));
+        // Partitions take turns, so that one whose rewrites keep failing does not hold up the others.
+        waiting.sort_unstable();
+        let gc = &mut self.store.gc;
+        for (_, id) in waiting {
+            let Some(state) = gc.partitions.get_mut(&id).filter(|_| max_rows > 0) else { continue };
+            max_rows = max_rows.saturating_sub(state.schedule.force_rewrites(scanned_by, max_rows));
+            if state.next_leaf.is_none() {
+                state.next_leaf = Some(0);
+                gc.queue.push_back((id, self.cx.now.monotonic));
+            }
+        }
     }
 
     /// Returns the next partition and range of Merkle leaves to scan for garbage.
