@@ -6,13 +6,13 @@
 
 use std::collections::BTreeSet;
 
-use gramme_api::{ClientPut, Response};
+use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
 use gramme_base::plant::{Bug, plant};
 use gramme_object::{
     Ballot, Command, Content, CrdtOutcome, Expiry, Key, Mutation, MutationError, Object, Rank, Reply,
     STRICT_TYPE, Value, WriteOp,
 };
-use gramme_quorum::PutError;
+use gramme_quorum::{GetOptions, PutError};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{ClientRequestId, Input, RequestId};
 use gramme_vclock::{Actor, SeenSet};
@@ -681,4 +681,48 @@ fn expired_keys_are_reported_without_repeated_scans() {
     assert!(stats.gc_lag_us >= 60 * SECOND, "{}", stats.gc_lag_us);
     // The periodic scrub also reads each row.
     assert!(stats.scrub_rows - scanned <= 2 * EXPIRED_KEYS, "{scanned} rows, then {}", stats.scrub_rows);
+}
+
+/// Starts a read, and then an increment whose write is still in flight when the read has its replies. Returns the
+/// request of that write.
+fn read_during_write(owner: &mut Owner) -> (RequestId, StrictRequest) {
+    owner.start_increment();
+    owner.accept(B, None);
+    let first = Object::decode(&owner.take_request(C).1.write.expect("a write")).expect("an object");
+    owner.accept(B, None);
+    assert_eq!(owner.take_number(), 1);
+    let options = GetOptions { timeout_ms: 5_000, ..GetOptions::default() };
+    let request = ClientRequest::Get(ClientGet::new(owner.key.clone(), options));
+    owner.node.step(Input::Client { request_id: ClientRequestId(1), request });
+    owner.sync();
+    owner.start_increment();
+    let [(read, StrictRequest { ballot: promise, .. }), write] =
+        <[_; 2]>::try_from(owner.take_requests(B)).expect("a read and a write");
+    let version = Some((first.rank().expect("a rank"), first.encode().into()));
+    owner.reply(B, read, StrictReply { header: header(ReplicaStatus::DoneSynced), promise, version });
+    owner.assert_waiting();
+    write
+}
+
+#[test]
+fn read_waits_for_write_in_flight() {
+    let mut owner = Owner::new();
+    let (id, StrictRequest { ballot: promise, .. }) = read_during_write(&mut owner);
+    assert!(owner.take_requests(B).is_empty(), "the read has written");
+    owner.reply(B, id, StrictReply { header: header(ReplicaStatus::DoneSynced), promise, version: None });
+    assert!(matches!(owner.node.replies.remove(0).1, Response::Put(Ok(_))));
+    assert_eq!(owner.take_number(), 2);
+}
+
+#[test]
+fn read_rewrites_after_awaited_write_fails() {
+    let mut owner = Owner::new();
+    read_during_write(&mut owner);
+    owner.advance(SECOND + 1_000);
+    assert!(matches!(owner.node.take_response(), Response::Put(Err(PutError::Unavailable(_)))));
+    owner.advance(1);
+    owner.accept(B, None);
+    owner.assert_waiting();
+    owner.accept(B, None);
+    assert_eq!(owner.take_number(), 2);
 }
