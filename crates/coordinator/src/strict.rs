@@ -10,7 +10,7 @@
 
 mod decide;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, GetResult, HashedKey, Response};
@@ -47,11 +47,15 @@ const MAX_WAITING_REWRITES: usize = 8_192;
 /// What the client is told once a majority has confirmed it: a result, or a rejection such as a failed condition.
 type Answer = Result<PutOutput, PutError>;
 
+/// The versions that are being written to a majority, each with the operations that wait for it.
+type WritesInFlight = BTreeMap<(Key, Rank), Vec<RequestId>>;
+
 /// The operations that one shard is proposing.
 #[derive(Debug, Default)]
 pub(crate) struct Proposals {
     /// The operations by the request ID of their current stage, so that replies to earlier stages are ignored.
     running: RequestTable<Proposal>,
+    writing: WritesInFlight,
     waiting_rewrites: RewriteQueue,
     running_rewrites: usize,
     is_starting_rewrites: bool,
@@ -117,7 +121,9 @@ enum Stage {
         now_ms: u64,
         outcome: Option<Box<Result<CrdtOutcome, PutError>>>,
     },
-    Writing(Box<Answer>),
+    Writing(Rank, Box<Answer>),
+    /// The answer is valid once another operation's write of this version has reached a majority (rule 7).
+    AwaitingWrite(Rank, Box<Answer>),
 }
 
 /// An event that advances an operation on a strict key.
@@ -152,7 +158,21 @@ impl Proposals {
 
     /// Returns `true` if no operation is running or waiting.
     pub(crate) fn is_empty(&self) -> bool {
-        self.len() == 0 && self.running_rewrites == 0 && self.waiting_rewrites.len() == 0
+        self.len() == 0
+            && self.writing.is_empty()
+            && self.running_rewrites == 0
+            && self.waiting_rewrites.len() == 0
+    }
+}
+
+/// Ends the write of an operation, if it has one in flight, and wakes the operations that waited for it in vain.
+///
+/// They start again from a timer, because a change of the layout may not have been applied to them yet.
+fn abandon_write(cx: &mut StepContext, writing: &mut WritesInFlight, proposal: &Proposal) {
+    if let Stage::Writing(rank, _) = proposal.stage {
+        for id in writing.remove(&(proposal.put.key.clone(), rank)).unwrap_or_default() {
+            cx.timers.set(cx.now.monotonic, Timer::Strict(id));
+        }
     }
 }
 
@@ -235,7 +255,7 @@ impl Entry<Proposal> {
     }
 
     fn is_awaiting(&self, owner: NodeId) -> bool {
-        matches!(self.stage, Stage::Reading | Stage::Writing(_))
+        matches!(self.stage, Stage::Reading | Stage::Writing(..))
             && !self.has_accepted(owner)
             && !self.has_failed(owner)
     }
@@ -287,6 +307,7 @@ impl Coordinator {
         }
         let has_read = match event {
             ProposalEvent::Started => {
+                abandon_write(local.cx, &mut self.proposals.writing, proposal);
                 (proposal.ballot, proposal.is_preempted) = (own_ballot(local, partition), false);
                 if !proposal.can_skip_read(local) || self.script_locks.is_locked(&proposal.put.key) {
                     return self.send_requests(local, id, Stage::Reading, None);
@@ -295,10 +316,10 @@ impl Coordinator {
             }
             ProposalEvent::Responded => {
                 debug_assert!(
-                    matches!(proposal.stage, Stage::Reading | Stage::Writing(_)),
+                    matches!(proposal.stage, Stage::Reading | Stage::Writing(..)),
                     "no request is in flight"
                 );
-                let is_write = matches!(proposal.stage, Stage::Writing(_));
+                let is_write = matches!(proposal.stage, Stage::Writing(..));
                 if !is_majority(local, partition, is_write, |owner| proposal.has_accepted(owner)) {
                     let is_possible =
                         is_majority(local, partition, is_write, |owner| !proposal.has_failed(owner));
@@ -308,7 +329,11 @@ impl Coordinator {
                     return;
                 }
                 return match std::mem::replace(&mut proposal.stage, Stage::Loading) {
-                    Stage::Writing(answer) => self.answer_proposal(local, id, *answer),
+                    Stage::Writing(rank, answer) => {
+                        let key = proposal.put.key.clone();
+                        self.answer_proposal(local, id, *answer);
+                        self.answer_waiters(local, key, rank);
+                    }
                     _ => local.store.load_for_put(local.cx, &proposal.hashed_key, id),
                 };
             }
@@ -335,7 +360,7 @@ impl Coordinator {
         let Some(proposal) = self.proposals.running.get_mut(id) else {
             return debug_panic!("the operation has ended");
         };
-        match decide(local, proposal, has_read) {
+        match decide(local, proposal, &self.proposals.writing, has_read) {
             Ok(Decision::Read) => self.send_requests(local, id, Stage::Reading, None),
             Ok(Decision::Retry) => self.preempt(local.cx, id),
             Ok(Decision::RunScripts(write)) => {
@@ -353,9 +378,19 @@ impl Coordinator {
                 }
             }
             Ok(Decision::Answer(answer)) => self.answer_proposal(local, id, *answer),
-            Ok(Decision::Write(stored, answer)) => {
+            Ok(Decision::AwaitWrite(rank, answer)) => {
+                // The answer may contain the value, and takes the place of the owners' versions.
+                proposal.accepted.iter_mut().for_each(|(_, version)| *version = None);
+                let bytes = local.store.cached(&proposal.hashed_key).map_or(0, |cached| cached.stored.len());
+                proposal.memory = self.memory.acquire(proposal.put.mutation.size() + bytes);
+                proposal.stage = Stage::AwaitingWrite(rank, answer);
+                let waiters = self.proposals.writing.get_mut(&(proposal.put.key.clone(), rank));
+                waiters.into_iter().for_each(|waiters| waiters.push(id));
+            }
+            Ok(Decision::Write(rank, stored, answer)) => {
+                self.proposals.writing.insert((proposal.put.key.clone(), rank), Vec::new());
                 let (put_id, bytes) = (proposal.put_id, stored.len());
-                self.send_requests(local, id, Stage::Writing(answer), Some(stored));
+                self.send_requests(local, id, Stage::Writing(rank, answer), Some(stored));
                 if let Some(put_id) = put_id {
                     self.put_queues.record_write(put_id, bytes);
                     self.start_rewrites(local, REWRITES_PER_WRITE);
@@ -427,7 +462,7 @@ impl Coordinator {
         };
         let ShardContext { cx, cluster, .. } = local;
         let (id, partition) = (proposal.id(), proposal.hashed_key.partition);
-        debug_assert_eq!(matches!(stage, Stage::Writing(_)), write.is_some());
+        debug_assert_eq!(matches!(stage, Stage::Writing(..)), write.is_some());
         (proposal.stage, proposal.is_preempted) = (stage, false);
         proposal.accepted.clear();
         proposal.failed.clear();
@@ -502,14 +537,21 @@ impl Coordinator {
         (proposal.is_preempted, proposal.backoff_us) = (true, MAX_BACKOFF_US.min(2 * proposal.backoff_us));
     }
 
-    /// Fails an operation at its deadline, or retries it after a conflict.
+    /// Fails an operation at its deadline, or retries it after a conflict or the failure of the write that it awaited.
     pub fn on_strict_timer(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         match self.proposals.running.get(id) {
             Some(proposal) if proposal.deadline() <= local.cx.now.monotonic => {
                 self.fail_proposal(local, id, None);
             }
             Some(proposal) if proposal.is_preempted => self.on_proposal(local, id, ProposalEvent::Started),
-            _ => {}
+            Some(proposal) => {
+                if let Stage::AwaitingWrite(rank, _) = proposal.stage
+                    && !self.proposals.writing.contains_key(&(proposal.put.key.clone(), rank))
+                {
+                    self.on_proposal(local, id, ProposalEvent::Started);
+                }
+            }
+            None => {}
         }
     }
 
@@ -545,6 +587,18 @@ impl Coordinator {
         self.complete(local.cx, put_id, outcome);
     }
 
+    /// Answers the operations that waited for the version `rank` of `key`, which a majority has stored.
+    fn answer_waiters(&mut self, local: &mut ShardContext<'_>, key: Key, rank: Rank) {
+        for id in self.proposals.writing.remove(&(key, rank)).unwrap_or_default() {
+            if let Some(waiter) = self.proposals.running.get_mut(id)
+                && matches!(waiter.stage, Stage::AwaitingWrite(awaited, _) if awaited == rank)
+                && let Stage::AwaitingWrite(_, answer) = std::mem::replace(&mut waiter.stage, Stage::Loading)
+            {
+                self.answer_proposal(local, id, *answer);
+            }
+        }
+    }
+
     /// Ends an operation that no majority has confirmed. `rejection` is the reason if it lies with this node, in
     /// which case another owner may still take the operation.
     fn fail_proposal(&mut self, local: &mut ShardContext<'_>, id: RequestId, rejection: Option<PutError>) {
@@ -573,7 +627,8 @@ impl Coordinator {
         id: RequestId,
     ) -> Option<Box<Entry<Proposal>>> {
         let proposal = self.proposals.running.remove(local.cx, id)?;
-        if matches!(proposal.stage, Stage::Writing(_)) || !proposal.writes.is_empty() {
+        abandon_write(local.cx, &mut self.proposals.writing, &proposal);
+        if matches!(proposal.stage, Stage::Writing(..)) || !proposal.writes.is_empty() {
             proposal.failed.iter().for_each(|(node, _)| local.cx.mark_stale(*node));
         }
         if proposal.put_id.is_none() {

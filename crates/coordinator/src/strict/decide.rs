@@ -12,7 +12,7 @@ use gramme_shard::ShardContext;
 use gramme_step::WriteWaiter;
 use gramme_wire::peer::{Priority, PutOutput, ReplicaStatus};
 
-use super::{Answer, Proposal, Stage, is_majority, is_strict_read};
+use super::{Answer, Proposal, Stage, WritesInFlight, is_majority, is_strict_read};
 
 /// The next stage of an operation.
 pub(super) enum Decision {
@@ -22,8 +22,10 @@ pub(super) enum Decision {
     Retry,
     RunScripts(Box<CrdtWrite>),
     Answer(Box<Answer>),
-    /// The answer is valid once a majority has stored this encoded state, which is already staged locally.
-    Write(Bytes, Box<Answer>),
+    /// The answer is valid once another operation's write of this version has reached a majority.
+    AwaitWrite(Rank, Box<Answer>),
+    /// The answer is valid once a majority has stored this version and its encoding, which is already staged locally.
+    Write(Rank, Bytes, Box<Answer>),
 }
 
 /// The result of running an operation on a version.
@@ -39,6 +41,7 @@ enum Evaluation {
 pub(super) fn decide(
     local: &mut ShardContext<'_>,
     proposal: &mut Proposal,
+    writing: &WritesInFlight,
     has_read: bool,
 ) -> Result<Decision, PutError> {
     let partition = proposal.hashed_key.partition;
@@ -55,7 +58,7 @@ pub(super) fn decide(
         _ => (proposer_time(local, &current)?, None),
     };
     if let Some(result) = earlier_result(proposal, &current)? {
-        return confirm(local, proposal, &current, now_ms, has_read, Ok(result));
+        return confirm(local, proposal, writing, &current, now_ms, has_read, Ok(result));
     }
     let (version, replies) =
         match script_outcome.map_or_else(|| evaluate(local, proposal, &current, now_ms), Evaluation::Done) {
@@ -66,10 +69,10 @@ pub(super) fn decide(
             Evaluation::Done(Ok(CrdtOutcome::Changed(version, replies))) => (version, replies),
             Evaluation::Done(Ok(CrdtOutcome::Unchanged(replies))) => {
                 let result = result(proposal, &current, now_ms, None, replies);
-                return confirm(local, proposal, &current, now_ms, has_read, Ok(result));
+                return confirm(local, proposal, writing, &current, now_ms, has_read, Ok(result));
             }
             Evaluation::Done(Err(rejection @ PutError::Rejected(_))) => {
-                return confirm(local, proposal, &current, now_ms, has_read, Err(rejection));
+                return confirm(local, proposal, writing, &current, now_ms, has_read, Err(rejection));
             }
             Evaluation::Done(Ok(CrdtOutcome::WantsCompleteRead)) => {
                 unreachable!("a strict key has only one writer")
@@ -85,13 +88,14 @@ pub(super) fn decide(
     let result = result(proposal, &state, now_ms, Some(rank), replies);
     let stored = stage(local, proposal, state)?;
     proposal.writes.push((rank, result.clone()));
-    Ok(Decision::Write(stored, Box::new(Ok(result))))
+    Ok(Decision::Write(rank, stored, Box::new(Ok(result))))
 }
 
 /// Makes sure that `current`, on which an answer without a change is based, can no longer be lost (rules 7 and 8).
 fn confirm(
     local: &mut ShardContext<'_>,
     proposal: &Proposal,
+    writing: &WritesInFlight,
     current: &Object,
     now_ms: u64,
     has_read: bool,
@@ -114,6 +118,12 @@ fn confirm(
     if is_chosen && (!has_expired || planted!(StrictUnwrittenExpiry)) {
         return Ok(Decision::Answer(Box::new(answer)));
     }
+    if !has_expired
+        && rank.ballot == proposal.ballot
+        && writing.contains_key(&(proposal.put.key.clone(), rank))
+    {
+        return Ok(Decision::AwaitWrite(rank, Box::new(answer)));
+    }
     local.cx.stats.strict_rewrites += 1;
     let rank = next_rank(local, proposal);
     let state = current.with_strict_rewrite(rank, now_ms).unwrap_or_default();
@@ -122,7 +132,7 @@ fn confirm(
         None => result(proposal, &state, now_ms, None, earlier.replies),
         Some(_) => earlier,
     });
-    Ok(Decision::Write(stage(local, proposal, state)?, Box::new(answer)))
+    Ok(Decision::Write(rank, stage(local, proposal, state)?, Box::new(answer)))
 }
 
 /// Returns the result of the operation's earlier write that has taken effect, or `None` if it must run (rule 9).
