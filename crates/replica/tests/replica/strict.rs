@@ -76,9 +76,10 @@ fn scripts_detect_planted_bugs() {
     assert!(missed.is_empty(), "the scripts pass with these bugs: {missed:?}");
 }
 
-/// Returns the ballot of another proposer. Each round has its own actor.
+/// Returns the ballot of another proposer, which outranks those that the node derives from its clock. Each round has
+/// its own actor.
 const fn ballot(round: u64) -> Ballot {
-    Ballot { round, actor: Actor(100 + round) }
+    Ballot { round: WALL_CLOCK_US / 1_000 + 3_600_000 + round, actor: Actor(100 + round) }
 }
 
 const fn ballots(promise: u64, floor: u64) -> PartitionBallots {
@@ -725,4 +726,16 @@ fn read_rewrites_after_awaited_write_fails() {
     owner.assert_waiting();
     owner.accept(B, None);
     assert_eq!(owner.take_number(), 2);
+}
+
+/// A cluster that is restored from a backup knows none of the old cluster's ballots.
+#[test]
+fn later_cluster_has_higher_round() {
+    let first_round = |micros| {
+        let mut owner = Owner::new();
+        owner.wait(micros);
+        owner.start_increment();
+        owner.take_request(B).1.ballot.round
+    };
+    assert!(first_round(SECOND) > first_round(0));
 }
