@@ -691,7 +691,10 @@ fn own_ballot(local: &mut ShardContext<'_>, partition: PartitionId) -> Ballot {
     if actor == promise.actor {
         return promise;
     }
-    let ballot = Ballot { round: promise.round + 1, actor };
+    // Starting at the time keeps fencing tokens growing in a cluster that is restored from a backup. The lower bound
+    // keeps one node whose clock is ahead from raising the rounds for good.
+    let now_ms = local.cluster.clock.time(local.cx.now).earliest;
+    let ballot = Ballot { round: promise.round.saturating_add(1).max(now_ms), actor };
     local.cx.stats.strict_ballots += 1;
     if !planted!(StrictOwnPromiseLate) {
         local.store.raise_promise(local.cx, partition, ballot);
