@@ -16,6 +16,7 @@ const IF_ABSENT: (&str, &str) = ("if-none-match", "*");
 fn fencing_tokens_grow_and_survive_a_restart() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = TestCluster::start(3)?;
+    contexts(&cluster)?;
     let token = conditions(&cluster)?;
     restart(&mut cluster, &token)
 }
@@ -56,6 +57,21 @@ fn conditions(cluster: &TestCluster) -> anyhow::Result<String> {
     let tokens = [&created, &replaced, &deleted, &again];
     ensure!(tokens.is_sorted_by(|a, b| a < b), "the tokens do not grow: {tokens:?}");
     Ok(again)
+}
+
+/// Checks that a write with a context succeeds only if the key has not changed since.
+fn contexts(cluster: &TestCluster) -> anyhow::Result<()> {
+    const CONTEXT: &str = "x-gramme-context";
+    let (node, path) = (cluster.http(0), "/types/strict/buckets/app/keys/config");
+    let context_of =
+        |response: HttpResponse| response.header(CONTEXT).map(str::to_owned).context("no context");
+    let first = context_of(node.put(path, &[], b"1")?.assert_status(204)?)?;
+    node.put(path, &[(CONTEXT, &first)], b"2")?.assert_status(204)?;
+    node.put(path, &[(CONTEXT, &first)], b"3")?.assert_error(412, "precondition-failed")?;
+    node.send("DELETE", path, &[(CONTEXT, &first)], &[])?.assert_error(412, "precondition-failed")?;
+    let second = context_of(node.get(path)?.assert_body(b"2")?)?;
+    node.send("DELETE", path, &[(CONTEXT, &second)], &[])?.assert_status(204)?;
+    Ok(())
 }
 
 /// Checks that a restart of all nodes keeps the lock's token, and that a later write gets a higher one.
