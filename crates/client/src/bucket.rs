@@ -106,7 +106,7 @@ impl Bucket {
     ///
     /// The request deletes the versions that [`Put::context`] covers. Without a context, it reads the key
     /// first and deletes the versions that were read. In the bucket types `redis` and `strict`, it is
-    /// equivalent to `DEL`.
+    /// equivalent to `DEL`, except that a context on a strict key is a condition.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Put<'static> {
         self.write(key, Action::Other(WriteOp::Delete))
     }
@@ -487,6 +487,10 @@ enum Action<'a> {
 impl Put<'_> {
     /// Sets the write's causal context, which identifies the versions that it replaces. The write replaces
     /// exactly the versions that `context` covers.
+    ///
+    /// A strict key has no siblings, so there the context is a condition. The write fails with
+    /// [a failed condition](Error::is_condition_failed) if the key has changed since the response that contained
+    /// `context`, or if `context` is empty and the key has a value.
     pub fn context(mut self, context: &Context) -> Self {
         self.context = Some(context.clone());
         self
@@ -661,8 +665,12 @@ impl Writer<'_> {
         if bytes > limits::MAX_VALUE_BYTES {
             return Err(PutError::ValueTooLarge { limit: limits::MAX_VALUE_BYTES as u64 }.into());
         }
+        // The node cannot tell an empty context from none.
+        let has_read_nothing =
+            key.is_strict() && context.as_ref().is_some_and(|context| context.0.is_empty());
         let ((origin, request), context) = (bucket.client.next_request_id(), context.unwrap_or_default().0);
-        let (if_match, if_absent) = (condition.if_match.map(|tag| tag.0), condition.if_absent);
+        let (if_match, if_absent) =
+            (condition.if_match.map(|tag| tag.0), condition.if_absent || has_read_nothing);
         let put = client::Put {
             origin,
             request,

@@ -2,6 +2,7 @@
 
 use gramme_vclock::{Context, Dot};
 
+use crate::strict::HAD_VALUE;
 use crate::{Key, VisibleObject, VisibleSibling};
 
 /// Returns the ETag of a single version.
@@ -121,6 +122,20 @@ impl Precondition {
             || self.if_none_match.is_some()
             || self.unmodified_since.is_some()
             || self.covered_by.is_some()
+    }
+
+    /// Also requires that a strict key has not changed since the response that contained the context `read`.
+    pub fn require_unchanged(&mut self, read: Context) {
+        self.covered_by = Some(match self.covered_by.take() {
+            None => read,
+            Some(other) => {
+                let mut both = other.intersection(&read);
+                if other.covers(HAD_VALUE) || read.covers(HAD_VALUE) {
+                    both.insert(HAD_VALUE);
+                }
+                both
+            }
+        });
     }
 
     /// Checks a write's preconditions against the visible state of the key.

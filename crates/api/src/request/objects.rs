@@ -44,7 +44,8 @@ pub struct ClientPut {
     /// The signed causal context from an earlier response, or an empty context if the client has not read the
     /// key.
     ///
-    /// If `None`, a delete supersedes the versions that a read from R replicas finds.
+    /// If `None`, a delete supersedes the versions that a read from R replicas finds. For a strict key, a context
+    /// is a condition like `covered_by`.
     pub context: Option<Bytes>,
     pub change: WriteOp,
     pub expiry: Expiry,
@@ -100,9 +101,14 @@ impl ClientPut {
             // could deliver it after the tombstone of a concurrent delete has been garbage-collected.
             (context, options.sloppy) = (None, Some(false));
         }
-        let verified = context.map(|context| signing_keys.verify(&key, &context)).transpose()?;
+        let context = context.filter(|context| !context.is_empty() || !key.is_strict());
+        let mut verified = context.map(|context| signing_keys.verify(&key, &context)).transpose()?;
         precondition.covered_by =
             self.covered_by.map(|context| signing_keys.verify(&key, &context)).transpose()?;
+        // A strict key has no siblings, so a write can spare a version that it has not read only by failing.
+        if let Some(read) = verified.take_if(|_| key.is_strict()) {
+            precondition.require_unchanged(read);
+        }
         let mutation = Mutation { op, expiry, context: verified, condition: precondition };
         Ok(peer::Put { key, mutation, options, read_options })
     }

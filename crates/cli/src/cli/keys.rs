@@ -110,7 +110,8 @@ pub(crate) struct WriteArgs {
     /// The quorum of the read that precedes the write (default: the bucket's setting)
     #[arg(long)]
     pub(crate) r: Option<Quorum>,
-    /// A context from an earlier read or write. Replaces the versions that it covers, without reading first
+    /// A context from an earlier read or write. Replaces the versions that it covers, without reading first. A
+    /// strict key is written only if it has not changed since
     #[arg(long, conflicts_with = "blind")]
     pub(crate) context: Option<String>,
     /// Write without a context or a read. Existing values remain as siblings

@@ -4,6 +4,7 @@ use std::io::Read;
 use std::time::Duration;
 
 use gramme_config::exit::{NOT_FOUND, REJECTED, USAGE, exit_error};
+use gramme_object::STRICT_TYPE;
 
 use crate::cli::{DeleteArgs, KeyArgs, PutArgs, TouchArgs, WriteArgs};
 use crate::commands::get::read;
@@ -62,6 +63,8 @@ fn write(
     let context = match (&write.context, write.blind) {
         (Some(context), _) => Some(context.clone()),
         (None, true) => None,
+        // A strict key has no siblings, and a context would make the write conditional.
+        (None, false) if key.bucket_type == STRICT_TYPE => None,
         (None, false) => read_context(&client, key, write)?,
     };
     headers.extend(context.map(|context| ("x-gramme-context", context)));
