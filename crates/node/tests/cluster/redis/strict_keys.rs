@@ -133,10 +133,13 @@ fn listings_include_strict_and_plain_keys() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(3)?;
     let [mut one, mut other] = strict_clients(&cluster)?;
-    // Neither key is on the side that its name refers to.
-    for path in ["/types/redis/buckets/0/keys/lock:hidden", "/types/strict/buckets/0/keys/hidden"] {
-        cluster.http(0).put(path, &[], b"1")?.assert_status(204)?;
-    }
+    // Neither path is the side that the name refers to.
+    let (node, twin) = (cluster.http(0), "/types/redis/buckets/0/keys/lock:hidden");
+    node.put("/types/strict/buckets/0/keys/hidden", &[], b"1")?.assert_status(204)?;
+    node.put(twin, &[], b"1")?.assert_error(400, "key-is-strict")?;
+    node.send("DELETE", twin, &[], &[])?.assert_status(204)?;
+    node.put("/types/strict/buckets/0/keys/lock:shown", &[], b"1")?.assert_status(204)?;
+    one.expect("GET lock:shown", "$1|1|")?;
     one.expect("KEYS *hidden", "*0|")?;
     one.expect("FLUSHDB\nDBSIZE", "+OK|:0|")?;
     let names: BTreeSet<String> = (0..150).flat_map(|at| [format!("k{at}"), format!("lock:{at}")]).collect();
