@@ -22,7 +22,7 @@ use gramme_api::{
     StrictKeys, USERS, User, Users,
 };
 use gramme_base::{ClusterVersion, Codec, DecodeError};
-use gramme_object::{GROUPED_TYPE, REDIS_TYPE, STRICT_TYPE};
+use gramme_object::{GROUPED_TYPE, Key, REDIS_TYPE, STRICT_TYPE};
 use gramme_step::{MetaRecords, RecordKind};
 use gramme_wire::peer::PropertiesVersion;
 
@@ -180,6 +180,13 @@ impl Buckets {
             own.ttl = own_ttl.unwrap_or(database.ttl);
         }
         Some(own)
+    }
+
+    /// Returns `true` if `key` is a plain Redis key whose name refers to a strict key instead.
+    pub fn has_strict_twin(&self, key: &Key) -> bool {
+        key.is_crdt()
+            && !key.is_strict()
+            && self.strict_keys.of_bucket(key.bucket()).is_some_and(|patterns| patterns.matches(key.key()))
     }
 
     /// Returns the patterns of all Redis databases, or `None` if this node has not received the records yet.

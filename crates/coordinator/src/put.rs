@@ -486,6 +486,10 @@ impl Coordinator {
         if !restores && local.cluster.properties(&put.key).is_some_and(|properties| properties.read_only) {
             return self.complete(local.cx, put_id, Err(PutError::ReadOnly));
         }
+        // A delete can remove a key that a change of the patterns has left behind.
+        if !put.mutation.op.is_delete() && local.cluster.buckets.has_strict_twin(&put.key) {
+            return self.complete(local.cx, put_id, Err(PutError::KeyIsStrict));
+        }
         self.route_put(local, put_id, hashed_key, put);
     }
 

@@ -226,6 +226,7 @@ impl From<PutError> for HttpError {
             | PutError::UnknownType(_)
             | PutError::Context(_)
             | PutError::RequestReused
+            | PutError::KeyIsStrict
             | PutError::Unsupported
             | PutError::NeedsUpgrade(_)
             | PutError::Content => Self::bad_request(code, message),

@@ -285,6 +285,13 @@ pub enum PutError {
          upgrade`"
     )]
     NeedsUpgrade(ClusterVersion),
+    /// The key is in a Redis database whose `strict_keys` match its name, but not in the type `strict`. Nothing was
+    /// changed.
+    #[error(
+        "the name matches the database's `strict_keys`, so Redis clients would not see this key; nothing was \
+         changed. Write it in the bucket type `strict`"
+    )]
+    KeyIsStrict,
     /// The node returned an error that this version does not recognize. The write may still be stored.
     #[error(
         "the node returned an error that this version does not recognize; the write may still be stored \
@@ -344,6 +351,7 @@ gramme_base::enums! {
         ReadFailed(error) = 16,
         Unsupported = 17,
         NeedsUpgrade(version) = 18,
+        KeyIsStrict = 19,
         Other = 255,
     } | Other
 }
@@ -441,6 +449,7 @@ impl PutError {
             | Self::Content
             | Self::Rejected(_)
             | Self::ReadOnly
+            | Self::KeyIsStrict
             | Self::Unsupported
             | Self::NeedsUpgrade(_)
             | Self::ValueTooLarge { .. } => RetryClass::InvalidRequest,
@@ -482,6 +491,7 @@ impl PutError {
             Self::Disk => "disk-error",
             Self::ClockSkew => "clock-skew",
             Self::ReadOnly => "read-only",
+            Self::KeyIsStrict => "key-is-strict",
             Self::Unsupported => "unsupported",
             Self::NeedsUpgrade(_) => "needs-upgrade",
             Self::ReadFailed(error) => error.code(),
