@@ -12,7 +12,7 @@ use gramme_object::{
     Ballot, Command, Content, CrdtOutcome, Expiry, Key, Mutation, MutationError, Object, Rank, Reply,
     STRICT_TYPE, Value, WriteOp,
 };
-use gramme_quorum::{GetOptions, PutError};
+use gramme_quorum::{GetOptions, PutError, RetryClass};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{ClientRequestId, Input, RequestId};
 use gramme_vclock::{Actor, SeenSet};
@@ -738,4 +738,42 @@ fn later_cluster_has_higher_round() {
         owner.take_request(B).1.ballot.round
     };
     assert!(first_round(SECOND) > first_round(0));
+}
+
+impl Owner {
+    /// Rejects the latest request to B because of a higher ballot.
+    fn reject(&mut self, round: u64) {
+        let (id, _) = self.take_request(B);
+        let header = header(ReplicaStatus::Rejected);
+        self.reply(B, id, StrictReply { header, promise: ballot(round), version: None });
+    }
+
+    fn take_error(&mut self) -> PutError {
+        match self.node.take_response() {
+            Response::Put(Err(error)) => error,
+            other => panic!("the put did not fail: {other:?}"),
+        }
+    }
+}
+
+#[test]
+fn error_after_conflict_names_other_proposer() {
+    let mut owner = Owner::new();
+    owner.start_increment();
+    owner.reject(5);
+    owner.advance(SECOND + 1_000);
+    let error = owner.take_error();
+    assert!(error.to_string().contains("another node"), "{error}");
+    assert_eq!(error.retry_class(), RetryClass::Retryable);
+
+    // The other proposer's write hides whether this one took effect.
+    let mut owner = Owner::new();
+    owner.start_increment();
+    owner.accept(B, None);
+    owner.reject(5);
+    owner.advance(SECOND / 100);
+    owner.accept(B, Some(&counter(5, 10)));
+    let error = owner.take_error();
+    assert!(error.to_string().contains("another node"), "{error}");
+    assert_eq!(error.retry_class(), RetryClass::Indeterminate);
 }
