@@ -58,7 +58,7 @@ gramme_base::stats! {
             strict_conflicts,
             /// Versions of strict keys that were written again unchanged, or as tombstones after their expiry.
             strict_rewrites,
-            /// Operations on strict keys that failed because no majority of the owners responded.
+            /// Operations on strict keys that failed for lack of a majority, after a conflict, or at their deadline.
             strict_failed,
             /// Client requests that were rejected because this node or the key's owners were overloaded.
             requests_overloaded,

@@ -19,7 +19,8 @@ use gramme_cluster::QuorumSpec;
 use gramme_gossip::MemberState;
 use gramme_object::{Ballot, CrdtOutcome, Key, Mutation, Rank, WriteOp};
 use gramme_quorum::{
-    GetError, GetOptions, PutError, PutOptions, Quorum, QuorumNotMet, Receipt, ReplicaError,
+    GetError, GetOptions, Interruption, PutError, PutOptions, Quorum, QuorumNotMet, Receipt, ReplicaError,
+    ReplicaSet,
 };
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
@@ -279,8 +280,33 @@ impl Entry<Proposal> {
                 owners.filter(|owner| self.is_awaiting(*owner)).map(|owner| (owner, ReplicaError::Timeout)),
             );
         }
-        let required = local.cluster.map.quorum(self.hashed_key.partition) as u8;
-        QuorumNotMet { required, responded: self.accepted.iter().map(|(node, _)| *node).collect(), failed }
+        // During a transfer, report the owner set that is furthest from its majority.
+        let sets = local
+            .cluster
+            .map
+            .write_sets(self.hashed_key.partition, QuorumSpec::new(Quorum::Majority, Quorum::Majority));
+        let responded = |set: &ReplicaSet| -> Vec<NodeId> {
+            set.owners.iter().copied().filter(|owner| self.has_accepted(*owner)).collect()
+        };
+        let missing = |set: &ReplicaSet| usize::from(set.required).saturating_sub(responded(set).len());
+        let set = sets
+            .pending
+            .as_ref()
+            .filter(|set| missing(set) > missing(&sets.current))
+            .unwrap_or(&sets.current);
+        QuorumNotMet { required: set.required, responded: responded(set), failed }
+    }
+
+    /// Returns what has kept the operation from finishing, or `None` if too few owners have responded.
+    /// `has_scripts` tells whether scripts are running on its key.
+    fn interruption(&self, has_scripts: bool) -> Option<Interruption> {
+        match self.stage {
+            _ if self.is_preempted => Some(Interruption::Conflict),
+            Stage::Reading | Stage::Writing(..) => None,
+            Stage::AwaitingWrite(..) => Some(Interruption::OtherWrite),
+            Stage::Loading if !has_scripts => Some(Interruption::Proposer(ReplicaError::Disk)),
+            Stage::Loading | Stage::Scripts { .. } => Some(Interruption::Scripts),
+        }
     }
 
     fn receipt(&self, local: &ShardContext<'_>) -> Receipt {
@@ -606,16 +632,19 @@ impl Coordinator {
             return debug_panic!("the operation has ended");
         };
         let Some(put_id) = proposal.put_id else { return };
-        let error = match rejection {
-            // Rule 10.
-            _ if !proposal.writes.is_empty() && !planted!(StrictFailAfterWrite) => {
-                PutError::Unavailable(proposal.not_met(local))
-            }
-            Some(rejection) => {
+        let interruption = proposal.interruption(self.script_locks.is_locked(&proposal.put.key));
+        // Rule 10.
+        let has_written = !proposal.writes.is_empty() && !planted!(StrictFailAfterWrite);
+        let error = match (rejection, interruption) {
+            (Some(rejection), _) if has_written => PutError::Unconfirmed(to_interruption(&rejection)),
+            (Some(rejection), _) => {
                 proposal.put.options.timeout_ms = proposal.remaining_ms(local.cx);
                 return self.start_again(local, put_id, proposal.state.put, Some(rejection));
             }
-            None => PutError::ReadQuorumNotMet(proposal.not_met(local)),
+            (None, Some(reason)) if has_written => PutError::Unconfirmed(reason),
+            (None, Some(reason)) => PutError::Interrupted(reason),
+            (None, None) if has_written => PutError::Unavailable(proposal.not_met(local)),
+            (None, None) => PutError::ReadQuorumNotMet(proposal.not_met(local)),
         };
         local.cx.stats.strict_failed += 1;
         self.complete(local.cx, put_id, Err(error));
@@ -720,6 +749,21 @@ fn read_error(error: PutError) -> GetError {
         | PutError::ReadQuorumNotMet(not_met)
         | PutError::Unavailable(not_met) => GetError::Unavailable(not_met),
         PutError::OutcomeUnknown(node) => GetError::Unavailable(failed_at(node, ReplicaError::Timeout)),
-        _ => GetError::Unavailable(QuorumNotMet { required: 1, ..QuorumNotMet::default() }),
+        other => GetError::Interrupted(to_interruption(&other)),
     }
+}
+
+/// Returns the reason that `error` gives for the failure of a proposer.
+fn to_interruption(error: &PutError) -> Interruption {
+    Interruption::Proposer(match error {
+        PutError::Interrupted(reason) | PutError::Unconfirmed(reason) => return *reason,
+        PutError::NoCoordinator(not_met) => {
+            not_met.failed.first().map_or(ReplicaError::NotOwner, |(_, failure)| *failure)
+        }
+        PutError::Overloaded => ReplicaError::Overloaded,
+        PutError::Disk => ReplicaError::Disk,
+        PutError::DiskFull => ReplicaError::DiskFull,
+        PutError::ClockSkew => ReplicaError::ClockSkew,
+        _ => ReplicaError::Other,
+    })
 }

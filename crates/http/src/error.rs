@@ -208,9 +208,10 @@ impl From<GetError> for HttpError {
             GetError::Unavailable(not_met) => Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
                 .with_detail(quorum_detail(&not_met, false)),
             GetError::Overloaded => Self::busy(message),
-            GetError::SessionNotSatisfied | GetError::ClockSkew | GetError::Other => {
-                Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
-            }
+            GetError::SessionNotSatisfied
+            | GetError::Interrupted(_)
+            | GetError::ClockSkew
+            | GetError::Other => Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message),
             _ => Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message),
         }
     }
@@ -243,8 +244,12 @@ impl From<PutError> for HttpError {
                 unavailable().with_detail(quorum_detail(&not_met, false))
             }
             PutError::Overloaded => Self::busy(message),
-            PutError::DiskFull | PutError::Disk | PutError::ClockSkew => unavailable(),
-            PutError::Other => unavailable().with_detail(ErrorDetail::outcome_unknown()),
+            PutError::DiskFull | PutError::Disk | PutError::ClockSkew | PutError::Interrupted(_) => {
+                unavailable()
+            }
+            PutError::Unconfirmed(_) | PutError::Other => {
+                unavailable().with_detail(ErrorDetail::outcome_unknown())
+            }
             _ => unavailable().with_detail(ErrorDetail::outcome_unknown()),
         }
     }

@@ -134,13 +134,38 @@ impl fmt::Display for QuorumNotMet {
         // A request fails as soon as success is impossible, so responses may still be in flight.
         write!(f, "{} required, {} responded", self.required, self.responded.len())?;
         if self.responded.len() >= usize::from(self.required) {
-            write!(f, ", but the zone or durability requirement was not met")?;
+            write!(f, ", but the requirement for primaries, zones or durability was not met")?;
         }
         for (node, error) in &self.failed {
             write!(f, "; {node} {error}")?;
         }
         Ok(())
     }
+}
+
+/// The reason that an operation on a strict key failed, other than too few responses of the owners.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Interruption {
+    /// Two owners acted as the key's proposer.
+    #[error("another node ran operations on the key's partition at the same time")]
+    Conflict,
+    /// The operation's own scripts, or others on its key, did not finish before its deadline.
+    #[error("the request timed out while scripts on the key were running or waiting to run")]
+    Scripts,
+    /// The operation's result depends on a write that did not reach a majority before the deadline.
+    #[error("the request timed out while another write of the key was waiting for a majority of the owners")]
+    OtherWrite,
+    /// The proposer itself failed.
+    #[error("the key's proposer could not continue ({0})")]
+    Proposer(ReplicaError),
+    /// The node reported a reason that this version does not recognize.
+    #[error("the operation was interrupted")]
+    Other,
+}
+
+gramme_base::enums! {
+    Interruption { Conflict = 0, Scripts = 1, OtherWrite = 2, Proposer(failure) = 3, Other = 255 } | Other
 }
 
 /// The retry category of an error: whether another node may succeed, and whether retrying is safe.
@@ -198,6 +223,9 @@ pub enum GetError {
          as alice/) and a limit of 1 to 1,000 keys; `after` must be a complete key in the same group"
     )]
     InvalidRange,
+    /// The read of a strict key was interrupted. Retry.
+    #[error("{0}; try again")]
+    Interrupted(Interruption),
     /// The node returned an error that this version does not recognize.
     #[error("the node returned an error that this version does not recognize")]
     Other,
@@ -292,6 +320,12 @@ pub enum PutError {
          changed. Write it in the bucket type `strict`"
     )]
     KeyIsStrict,
+    /// An operation on a strict key was interrupted before it wrote anything. Nothing was changed.
+    #[error("{0}; nothing was changed. Try again")]
+    Interrupted(Interruption),
+    /// An operation on a strict key was interrupted after it had sent its write, which may take effect.
+    #[error("{0}; the write may have taken effect, or still may. Read the key to find out")]
+    Unconfirmed(Interruption),
     /// The node returned an error that this version does not recognize. The write may still be stored.
     #[error(
         "the node returned an error that this version does not recognize; the write may still be stored \
@@ -329,6 +363,7 @@ gramme_base::enums! {
         SessionNotSatisfied = 5,
         ClockSkew = 6,
         InvalidRange = 7,
+        Interrupted(reason) = 8,
         Other = 255,
     } | Other
     PutError {
@@ -352,6 +387,8 @@ gramme_base::enums! {
         Unsupported = 17,
         NeedsUpgrade(version) = 18,
         KeyIsStrict = 19,
+        Interrupted(reason) = 20,
+        Unconfirmed(reason) = 21,
         Other = 255,
     } | Other
 }
@@ -385,9 +422,11 @@ impl GetError {
     pub const fn retry_class(&self) -> RetryClass {
         match self {
             Self::Overloaded => RetryClass::Overloaded,
-            Self::Unavailable(_) | Self::SessionNotSatisfied | Self::ClockSkew | Self::Other => {
-                RetryClass::Retryable
-            }
+            Self::Unavailable(_)
+            | Self::Interrupted(_)
+            | Self::SessionNotSatisfied
+            | Self::ClockSkew
+            | Self::Other => RetryClass::Retryable,
             Self::InvalidQuorum(_) | Self::UnknownType(_) | Self::Context(_) | Self::InvalidRange => {
                 RetryClass::InvalidRequest
             }
@@ -401,7 +440,7 @@ impl GetError {
             Self::InvalidQuorum(_) => "bad-quorum",
             Self::UnknownType(_) => "unknown-bucket-type",
             Self::Context(error) => error.code(),
-            Self::Unavailable(_) => "unavailable",
+            Self::Unavailable(_) | Self::Interrupted(_) => "unavailable",
             Self::InvalidRange => "bad-range",
             Self::SessionNotSatisfied => "session-behind",
             Self::ClockSkew => "clock-skew",
@@ -419,6 +458,7 @@ impl From<GetError> for PutError {
             GetError::UnknownType(name) => Self::UnknownType(name),
             GetError::Context(error) => Self::Context(error),
             GetError::Unavailable(not_met) => Self::ReadQuorumNotMet(not_met),
+            GetError::Interrupted(reason) => Self::Interrupted(reason),
             GetError::ClockSkew => Self::ClockSkew,
             GetError::Overloaded => Self::Overloaded,
             GetError::SessionNotSatisfied | GetError::InvalidRange | GetError::Other => {
@@ -437,11 +477,14 @@ impl PutError {
             Self::Overloaded => RetryClass::Overloaded,
             Self::NoCoordinator(_)
             | Self::ReadQuorumNotMet(_)
+            | Self::Interrupted(_)
             | Self::DiskFull
             | Self::Disk
             | Self::ClockSkew => RetryClass::Retryable,
             Self::ReadFailed(error) => error.retry_class(),
-            Self::Unavailable(_) | Self::OutcomeUnknown(_) | Self::Other => RetryClass::Indeterminate,
+            Self::Unavailable(_) | Self::OutcomeUnknown(_) | Self::Unconfirmed(_) | Self::Other => {
+                RetryClass::Indeterminate
+            }
             Self::InvalidQuorum(_)
             | Self::UnknownType(_)
             | Self::Context(_)
@@ -481,10 +524,10 @@ impl PutError {
                 MutationError::TooLarge { .. } | MutationError::RepliesTooLarge { .. } => "value-too-large",
                 _ => "bad-operation",
             },
-            Self::ReadQuorumNotMet(_) => "unavailable",
+            Self::ReadQuorumNotMet(_) | Self::Interrupted(_) => "unavailable",
             Self::ValueTooLarge { .. } => "value-too-large",
             Self::Unavailable(_) => "unavailable",
-            Self::OutcomeUnknown(_) => "outcome-unknown",
+            Self::OutcomeUnknown(_) | Self::Unconfirmed(_) => "outcome-unknown",
             Self::NoCoordinator(_) => "no-coordinator",
             Self::Overloaded => "busy",
             Self::DiskFull => "disk-full",

@@ -7,8 +7,8 @@ use gramme_object::{
     WriteOp,
 };
 use gramme_quorum::{
-    ActorEpoch, ContextError, GetError, GetOptions, PutError, PutOptions, Quorum, QuorumError, QuorumNotMet,
-    Receipt, ReplicaError, ReplicaPosition,
+    ActorEpoch, ContextError, GetError, GetOptions, Interruption, PutError, PutOptions, Quorum, QuorumError,
+    QuorumNotMet, Receipt, ReplicaError, ReplicaPosition,
 };
 use gramme_ring::{
     Layout, Member, NodeId, PartitionId, PlanRequest,
@@ -491,6 +491,9 @@ fn put_errors() -> Vec<PutError> {
         PutError::ClockSkew,
         PutError::Unsupported,
         PutError::NeedsUpgrade(ClusterVersion(7)),
+        PutError::KeyIsStrict,
+        PutError::Interrupted(Interruption::Proposer(ReplicaError::Disk)),
+        PutError::Unconfirmed(Interruption::Conflict),
         PutError::Other,
     ]
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gramme_base::planted;
 use gramme_object::{CrdtOutcome, CrdtWrite, MutationError, Object, Rank, Replies, TimeBounds, WholeObject};
-use gramme_quorum::PutError;
+use gramme_quorum::{Interruption, PutError};
 use gramme_shard::ShardContext;
 use gramme_step::WriteWaiter;
 use gramme_wire::peer::{Priority, PutOutput, ReplicaStatus};
@@ -143,12 +143,13 @@ fn earlier_result(proposal: &Proposal, current: &Object) -> Result<Option<PutOut
     let Some((first, _)) = proposal.writes.first().filter(|_| !planted!(StrictRetryBlindly)) else {
         return Ok(None);
     };
-    let token = current.token().ok_or(PutError::Other)?;
+    let unknown = || PutError::Unconfirmed(Interruption::Conflict);
+    let token = current.token().ok_or_else(unknown)?;
     // The versions of one ballot form a chain, so a later one includes the operation's write.
     match proposal.writes.iter().find(|(rank, _)| rank.ballot == token.ballot && *rank <= token) {
         Some((_, result)) => Ok(Some(result.clone())),
         None if token < *first => Ok(None),
-        None => Err(PutError::Other),
+        None => Err(unknown()),
     }
 }
 
