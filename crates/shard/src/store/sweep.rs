@@ -37,14 +37,15 @@ impl ShardStore {
         let needed_rewrite = key.is_strict()
             && needs_rewrite(&old.object, self.ballots(*partition).promise, cx.now.wall_clock_us / 1_000);
         let Some(state) = self.gc.partitions.get_mut(partition) else { return };
-        let was_pending = needed_rewrite && state.schedule.end_rewrite(leaf)
-            || has_garbage(&old.object, state.other_owners());
+        let is_rewritten = needed_rewrite && state.schedule.end_rewrite(leaf);
+        let was_pending = is_rewritten || has_garbage(&old.object, state.other_owners());
         let is_pending = has_garbage(new, state.other_owners());
         if is_pending != was_pending {
             state.schedule.count(leaf, is_pending);
         }
         let written_ms = || new.newest_timestamp().millis();
-        let changed_ms = if is_pending {
+        // The last scan may have counted another row than this one, so only a scan can tell whether any still waits.
+        let changed_ms = if is_pending || is_rewritten {
             Some(written_ms().min(cx.now.wall_clock_us / 1_000))
         } else if key.is_crdt() && !new.is_empty() {
             new.fully_expires_at().map(|end| end.max(written_ms()))
