@@ -15,7 +15,7 @@ use crate::harness::*;
 use crate::peers::*;
 
 /// Returns a put with a script. In these tests, every script increments the key.
-fn script() -> ClientPut {
+pub(crate) fn script() -> ClientPut {
     let script = Script {
         program: Program::Transaction {
             commands: Vec::new(),

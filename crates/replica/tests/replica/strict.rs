@@ -12,7 +12,7 @@ use gramme_object::{
     Ballot, Command, Content, CrdtOutcome, Expiry, Key, Mutation, MutationError, Object, Rank, Reply,
     STRICT_TYPE, Value, WriteOp,
 };
-use gramme_quorum::{GetOptions, PutError, RetryClass};
+use gramme_quorum::{GetOptions, Interruption, PutError, RetryClass};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{ClientRequestId, Input, RequestId};
 use gramme_vclock::{Actor, SeenSet};
@@ -776,4 +776,14 @@ fn error_after_conflict_names_other_proposer() {
     let error = owner.take_error();
     assert!(error.to_string().contains("another node"), "{error}");
     assert_eq!(error.retry_class(), RetryClass::Indeterminate);
+}
+
+#[test]
+fn error_at_deadline_names_running_script() {
+    let mut owner = Owner::new();
+    owner.node.put(2, ClientPut { key: owner.key.clone(), ..crate::scripts::script() });
+    owner.sync();
+    owner.accept(B, None);
+    owner.advance(SECOND + 1_000);
+    assert_eq!(owner.take_error(), PutError::Interrupted(Interruption::Scripts));
 }
