@@ -184,8 +184,16 @@ fn requests_without_a_quorum_are_unavailable() -> anyhow::Result<()> {
     ensure!(detail["failed"][0]["reason"].is_string(), "{rejected}");
     let rejected = a.get(&format!("{path}?r=3"))?.assert_error(503, "unavailable")?.json()?;
     ensure!(rejected["detail"]["may_be_stored"] == false, "{rejected}");
+    let names_node =
+        |error: &serde_json::Value| error["message"].as_str().is_some_and(|text| text.contains(" n3"));
+    wait_for("the error names the stopped node", || {
+        a.get(&format!("{path}?r=3"))
+            .and_then(|response| response.json())
+            .is_ok_and(|error| names_node(&error))
+    })?;
     let props = a.send("PUT", "/buckets/b/props?timeout=300", &[], br#"{"props":{"r":1}}"#)?;
-    props.assert_error(503, "properties-unacknowledged")?;
+    let rejected = props.assert_error(503, "properties-unacknowledged")?.json()?;
+    ensure!(names_node(&rejected), "{rejected}");
     status_in_time(&a)?;
     cluster.kill(1)?;
     a.get(path)?.assert_error(503, "unavailable")?;
