@@ -6,8 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gramme_base::ClusterVersion;
 use gramme_object::{BucketPolicy, limits};
-use gramme_quorum::Quorum;
-use gramme_ring::NodeId;
+use gramme_quorum::{NamedNode, Quorum};
 
 use crate::strict_keys::{KeyPatterns, STRICT_KEYS};
 use crate::user::{Login, User};
@@ -371,7 +370,7 @@ pub enum PropertiesError {
     )]
     Unacknowledged {
         /// The nodes that have not acknowledged.
-        missing: Vec<NodeId>,
+        missing: Vec<NamedNode>,
     },
     /// A concurrent change took precedence. This change had no effect and can be retried.
     #[error("a concurrent change of properties took precedence; this change had no effect, so retry it")]
@@ -391,6 +390,6 @@ pub enum PropertiesError {
     TooMany { limit: usize },
 }
 
-fn list(nodes: &[NodeId]) -> String {
-    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
+fn list(nodes: &[NamedNode]) -> String {
+    nodes.iter().map(NamedNode::to_string).collect::<Vec<_>>().join(", ")
 }

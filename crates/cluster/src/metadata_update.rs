@@ -280,7 +280,7 @@ impl ClusterState {
     /// Fails a property change that some nodes did not acknowledge before its deadline.
     pub fn on_property_change_deadline(&mut self, cx: &mut StepContext, id: RequestId) {
         if let Some(change) = self.updates.updates.get(&id) {
-            let missing = change.missing.iter().copied().collect();
+            let missing = change.missing.iter().map(|&node| node.into()).collect();
             self.complete_update(cx, id, Err(PropertiesError::Unacknowledged { missing }));
         }
     }

@@ -266,7 +266,7 @@ impl PendingExport {
             let required = u8::try_from(required).unwrap_or(u8::MAX);
             return error_response(
                 self.kind,
-                GetError::Unavailable(QuorumNotMet { required, responded, failed }),
+                GetError::Unavailable(QuorumNotMet::new(required, responded, failed)),
             );
         }
         match self.kind {

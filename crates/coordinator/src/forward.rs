@@ -143,7 +143,7 @@ impl Coordinator {
                 // No owner was tried, so return this node's own error.
                 return self.complete_forward(local.cx, id, Err(rejection));
             }
-            let not_met = QuorumNotMet { required: 1, responded: Vec::new(), failed: forward.failed.clone() };
+            let not_met = QuorumNotMet::new(1, Vec::new(), forward.failed.clone());
             return self.complete_forward(local.cx, id, Err(PutError::NoCoordinator(not_met)));
         };
         if owner == local.cx.local_id() {
@@ -328,7 +328,7 @@ impl Coordinator {
         {
             observe(local, Timestamp::from_millis(start_by_ms));
             local.cx.stats.puts_forwarded_unknown += 1;
-            self.complete_forward(local.cx, id, Err(PutError::OutcomeUnknown(node)));
+            self.complete_forward(local.cx, id, Err(PutError::OutcomeUnknown(node.into())));
         }
     }
 

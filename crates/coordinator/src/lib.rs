@@ -45,7 +45,7 @@ const LINGER_US: u64 = 2_000_000;
 
 /// Returns the error of a request that needed only `node`, and failed there.
 fn failed_at(node: NodeId, failure: ReplicaError) -> QuorumNotMet {
-    QuorumNotMet { required: 1, responded: Vec::new(), failed: vec![(node, failure)] }
+    QuorumNotMet::new(1, Vec::new(), vec![(node, failure)])
 }
 
 /// The state of all requests that one shard coordinates or forwards, by request ID.

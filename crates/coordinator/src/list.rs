@@ -95,7 +95,7 @@ impl PendingList {
                 let failure = |owner: &NodeId| Some((*owner, self.outcome(*owner, partition)?.err()?));
                 let failed = owners.iter().filter_map(failure).collect();
                 let responded = self.responded(&owners, partition).collect();
-                return Err(QuorumNotMet { required, responded, failed });
+                return Err(QuorumNotMet::new(required, responded, failed));
             }
             self.unchecked.prefix += 1;
         }

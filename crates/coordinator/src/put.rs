@@ -437,7 +437,7 @@ impl Coordinator {
             (Stage::Replicating(..), _) | (Stage::Preparing(..), Exit::Replicated) => {
                 debug_panic!("a put ended in the wrong stage");
                 let local_id = local.cx.local_id();
-                self.complete(local.cx, put_id, Err(PutError::OutcomeUnknown(local_id)));
+                self.complete(local.cx, put_id, Err(PutError::OutcomeUnknown(local_id.into())));
             }
         }
     }
@@ -531,7 +531,7 @@ impl Coordinator {
             // Not `Overloaded`, which would claim that nothing was started. The original put was.
             DedupResult::TooManyWaiters(requester) => {
                 let local_id = cx.local_id();
-                send_outcome(cx, requester, Err(PutError::OutcomeUnknown(local_id)));
+                send_outcome(cx, requester, Err(PutError::OutcomeUnknown(local_id.into())));
             }
             DedupResult::Done(requester, outcome) => {
                 cx.stats.puts_deduplicated += 1;
@@ -829,7 +829,7 @@ impl Coordinator {
         if let ResponseState::Delayed(receipt) = *response {
             *response = ResponseState::Sent;
             let outcome = match params.options.return_body {
-                true => Err(PutError::OutcomeUnknown(local.cx.local_id())),
+                true => Err(PutError::OutcomeUnknown(local.cx.local_id().into())),
                 false => Ok(build_result(&hashed_key.key, params, fsm, write, receipt)),
             };
             self.complete(local.cx, put_id, outcome);

@@ -294,7 +294,7 @@ impl Entry<Proposal> {
             .as_ref()
             .filter(|set| missing(set) > missing(&sets.current))
             .unwrap_or(&sets.current);
-        QuorumNotMet { required: set.required, responded: responded(set), failed }
+        QuorumNotMet::new(set.required, responded(set), failed)
     }
 
     /// Returns what has kept the operation from finishing, or `None` if too few owners have responded.
@@ -748,7 +748,7 @@ fn read_error(error: PutError) -> GetError {
         PutError::NoCoordinator(not_met)
         | PutError::ReadQuorumNotMet(not_met)
         | PutError::Unavailable(not_met) => GetError::Unavailable(not_met),
-        PutError::OutcomeUnknown(node) => GetError::Unavailable(failed_at(node, ReplicaError::Timeout)),
+        PutError::OutcomeUnknown(node) => GetError::Unavailable(failed_at(node.id, ReplicaError::Timeout)),
         other => GetError::Interrupted(to_interruption(&other)),
     }
 }

@@ -237,7 +237,7 @@ impl From<PutError> for HttpError {
             PutError::ReadFailed(read) => Self { message, ..Self::from(read) },
             PutError::Unavailable(not_met) => unavailable().with_detail(quorum_detail(&not_met, true)),
             PutError::OutcomeUnknown(node) => unavailable().with_detail(ErrorDetail {
-                coordinator: Some(node.to_string()),
+                coordinator: Some(node.id.to_string()),
                 ..ErrorDetail::outcome_unknown()
             }),
             PutError::NoCoordinator(not_met) | PutError::ReadQuorumNotMet(not_met) => {
@@ -290,7 +290,8 @@ impl From<PropertiesError> for HttpError {
             PropertiesError::UnknownType(_) => Self::bad_request("unknown-bucket-type", message),
             PropertiesError::Invalid(_) => Self::bad_request("bad-property", message),
             PropertiesError::Unacknowledged { missing } => {
-                let detail = ErrorDetail { missing: Some(id_strings(&missing)), ..ErrorDetail::default() };
+                let missing = Some(missing.iter().map(|node| node.id.to_string()).collect());
+                let detail = ErrorDetail { missing, ..ErrorDetail::default() };
                 Self::new(StatusCode::SERVICE_UNAVAILABLE, "properties-unacknowledged", message)
                     .with_detail(detail)
             }

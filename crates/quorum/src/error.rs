@@ -114,6 +114,29 @@ impl ReplicaError {
     }
 }
 
+/// A node that an error refers to. It is displayed by its name, or by its ID if the name is not known.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NamedNode {
+    pub id: NodeId,
+    /// The node's name. The node that responds to the client adds it.
+    pub name: Option<String>,
+}
+
+impl From<NodeId> for NamedNode {
+    fn from(id: NodeId) -> Self {
+        Self { id, name: None }
+    }
+}
+
+impl fmt::Display for NamedNode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.name {
+            Some(name) => f.write_str(name),
+            None => write!(f, "{}", self.id),
+        }
+    }
+}
+
 /// Details of a request that did not reach its quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QuorumNotMet {
@@ -123,10 +146,25 @@ pub struct QuorumNotMet {
     pub responded: Vec<NodeId>,
     /// The replicas that failed, with their errors. Replicas with pending replies are not listed.
     pub failed: Vec<(NodeId, ReplicaError)>,
+    /// The names of the failed replicas. The node that responds to the client adds them.
+    pub names: Vec<NamedNode>,
 }
 
 gramme_base::structs! {
-    QuorumNotMet { required: u8, responded: Vec<NodeId>, failed: Vec<(NodeId, ReplicaError)> }
+    NamedNode { id: NodeId, name: Option<String> }
+    QuorumNotMet { required: u8, responded: Vec<NodeId>, failed: Vec<(NodeId, ReplicaError)>, names: Vec<NamedNode> }
+}
+
+impl QuorumNotMet {
+    /// Creates the details of a failed request, without the names of the replicas.
+    #[must_use]
+    pub const fn new(required: u8, responded: Vec<NodeId>, failed: Vec<(NodeId, ReplicaError)>) -> Self {
+        Self { required, responded, failed, names: Vec::new() }
+    }
+
+    fn name_nodes(&mut self, name_of: impl Fn(NodeId) -> Option<String>) {
+        self.names = self.failed.iter().map(|&(id, _)| NamedNode { id, name: name_of(id) }).collect();
+    }
 }
 
 impl fmt::Display for QuorumNotMet {
@@ -137,7 +175,10 @@ impl fmt::Display for QuorumNotMet {
             write!(f, ", but the requirement for primaries, zones or durability was not met")?;
         }
         for (node, error) in &self.failed {
-            write!(f, "; {node} {error}")?;
+            match self.names.iter().find(|named| named.id == *node) {
+                Some(named) => write!(f, "; {named} {error}")?,
+                None => write!(f, "; {node} {error}")?,
+            }
         }
         Ok(())
     }
@@ -269,12 +310,11 @@ pub enum PutError {
         "too few replicas acknowledged in time: {0}; the write may still be stored and become visible later"
     )]
     Unavailable(QuorumNotMet),
-    /// The write was forwarded to a replica that did not reply. It may still be stored and become visible
-    /// later.
+    /// The write's coordinator did not confirm it in time. It may still be stored and become visible later.
     #[error(
-        "the write was forwarded to {0}, which did not respond; it may still be stored and become visible later"
+        "the write's coordinator, {0}, did not confirm it in time; it may still be stored and become visible later"
     )]
-    OutcomeUnknown(NodeId),
+    OutcomeUnknown(NamedNode),
     /// No replica could be reached to coordinate the write. Nothing was changed.
     #[error("no replica could coordinate the write: {0}; nothing was changed")]
     NoCoordinator(QuorumNotMet),
@@ -407,6 +447,13 @@ impl ContextError {
 }
 
 impl GetError {
+    /// Adds the names of the nodes that the error refers to.
+    pub fn name_nodes(&mut self, name_of: impl Fn(NodeId) -> Option<String>) {
+        if let Self::Unavailable(not_met) = self {
+            not_met.name_nodes(name_of);
+        }
+    }
+
     /// Returns `true` if the read failed only because this node or the replicas were overloaded, so that it is
     /// likely to succeed a moment later.
     #[must_use]
@@ -469,6 +516,18 @@ impl From<GetError> for PutError {
 }
 
 impl PutError {
+    /// Adds the names of the nodes that the error refers to.
+    pub fn name_nodes(&mut self, name_of: impl Fn(NodeId) -> Option<String>) {
+        match self {
+            Self::ReadQuorumNotMet(not_met) | Self::Unavailable(not_met) | Self::NoCoordinator(not_met) => {
+                not_met.name_nodes(name_of);
+            }
+            Self::OutcomeUnknown(node) => node.name = name_of(node.id),
+            Self::ReadFailed(error) => error.name_nodes(name_of),
+            _ => {}
+        }
+    }
+
     /// Returns the error's retry category, which indicates whether another node may succeed and a retry is
     /// safe.
     #[must_use]
@@ -546,6 +605,23 @@ impl PutError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn errors_show_known_names_after_encoding() {
+        use gramme_base::Codec;
+        let failed = vec![(NodeId(1), ReplicaError::Down), (NodeId(2), ReplicaError::Timeout)];
+        for (mut error, expected) in [
+            (
+                PutError::Unavailable(QuorumNotMet::new(2, Vec::new(), failed)),
+                "; n1 down; 0000000000000002 timeout",
+            ),
+            (PutError::OutcomeUnknown(NodeId(1).into()), "coordinator, n1,"),
+        ] {
+            error.name_nodes(|node| (node == NodeId(1)).then(|| "n1".to_owned()));
+            let text = PutError::decode_exact(error.to_bytes()).expect("a valid encoding").to_string();
+            assert!(text.contains(expected), "{text}");
+        }
+    }
 
     #[test]
     fn failed_read_of_put_keeps_its_code_and_retry_class() {

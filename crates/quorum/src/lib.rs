@@ -8,7 +8,9 @@ mod put;
 mod quorum;
 mod tracker;
 
-pub use error::{ContextError, GetError, Interruption, PutError, QuorumNotMet, ReplicaError, RetryClass};
+pub use error::{
+    ContextError, GetError, Interruption, NamedNode, PutError, QuorumNotMet, ReplicaError, RetryClass,
+};
 pub use get::{DotQuery, GetAction, GetFsm, GetReply, ReadRepair, ReplyExtras};
 pub use options::{DEFAULT_TIMEOUT_MS, GetOptions, PutOptions};
 pub use put::{Ack, ActorEpoch, PutAction, PutFsm, PutRequirements, Receipt};

@@ -564,6 +564,7 @@ impl<T> QuorumTracker<T> {
             required: self.required[set],
             responded: responded.into_iter().map(|participant| participant.node).collect(),
             failed,
+            names: Vec::new(),
         }
     }
 }

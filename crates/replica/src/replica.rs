@@ -8,8 +8,10 @@
 //! sees a partially applied layout or data loss. Global steps are rare: they handle heartbeats, gossip,
 //! layouts and operator requests.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use bytes::Bytes;
 use gramme_api::{ClientRequest, Stats, shard_of};
 use gramme_base::{ClusterVersion, debug_panic};
 use gramme_cluster::ClusterState;
@@ -162,6 +164,12 @@ impl Replica {
     #[must_use]
     pub fn client_routes(&self) -> crate::ClientRoutes {
         self.lock_all().global().client_routes()
+    }
+
+    /// Returns the metadata that each member has published through gossip.
+    #[must_use]
+    pub fn member_metadata(&self) -> BTreeMap<NodeId, Bytes> {
+        self.read().cluster.members.metadata()
     }
 
     /// Returns the statistics aggregated over all shards.

@@ -7,8 +7,8 @@ use gramme_object::{
     WriteOp,
 };
 use gramme_quorum::{
-    ActorEpoch, ContextError, GetError, GetOptions, Interruption, PutError, PutOptions, Quorum, QuorumError,
-    QuorumNotMet, Receipt, ReplicaError, ReplicaPosition,
+    ActorEpoch, ContextError, GetError, GetOptions, Interruption, NamedNode, PutError, PutOptions, Quorum,
+    QuorumError, QuorumNotMet, Receipt, ReplicaError, ReplicaPosition,
 };
 use gramme_ring::{
     Layout, Member, NodeId, PartitionId, PlanRequest,
@@ -94,7 +94,13 @@ fn content() -> Content {
 }
 
 fn quorum_not_met() -> QuorumNotMet {
-    QuorumNotMet { required: 2, responded: vec![NodeId(1)], failed: vec![(NodeId(2), ReplicaError::Down)] }
+    let names = vec![NamedNode { id: NodeId(2), name: Some("n2".into()) }];
+    QuorumNotMet {
+        required: 2,
+        responded: vec![NodeId(1)],
+        failed: vec![(NodeId(2), ReplicaError::Down)],
+        names,
+    }
 }
 
 fn get_options() -> GetOptions {
@@ -479,7 +485,7 @@ fn put_errors() -> Vec<PutError> {
         PutError::Context(ContextError::InvalidSignature),
         PutError::Rejected(gramme_object::MutationError::TooManySiblings { siblings: 101, limit: 100 }),
         PutError::Unavailable(quorum_not_met()),
-        PutError::OutcomeUnknown(NodeId(1)),
+        PutError::OutcomeUnknown(NodeId(1).into()),
         PutError::NoCoordinator(quorum_not_met()),
         PutError::Overloaded,
         PutError::DiskFull,

@@ -159,3 +159,22 @@ pub enum Response {
     },
     Transfers(TransfersView),
 }
+
+impl Response {
+    /// Adds the names of the nodes that an error refers to. Errors of plans keep IDs, which the admin API expects.
+    pub fn name_nodes(&mut self, name_of: impl Fn(NodeId) -> Option<String>) {
+        match self {
+            Self::Get(Err(error))
+            | Self::Range(Err(error))
+            | Self::ListKeys(Err(error))
+            | Self::Leaves(Err(error))
+            | Self::ExportRange(Err(error))
+            | Self::Explain(Err(error)) => error.name_nodes(name_of),
+            Self::Put(Err(error)) => error.name_nodes(name_of),
+            Self::SetProperties(Err(PropertiesError::Unacknowledged { missing })) => {
+                missing.iter_mut().for_each(|node| node.name = name_of(node.id));
+            }
+            _ => {}
+        }
+    }
+}

@@ -262,7 +262,7 @@ fn not_found_requires_owner_reply() {
             (F, ReplicaError::NotOwner),
             (NodeId(10), ReplicaError::NotOwner),
         ];
-        GetAction::Fail(QuorumNotMet { required: 2, responded: Vec::new(), failed })
+        GetAction::Fail(QuorumNotMet::new(2, Vec::new(), failed))
     });
     let mut found = get();
     found.on_reply(F, GetReply::Object(written(1, 1).into()));
@@ -547,7 +547,7 @@ proptest! {
 /// Applications distinguish errors by these codes, in every client interface.
 #[test]
 fn error_codes_are_stable() {
-    let not_met = || QuorumNotMet { required: 2, responded: Vec::new(), failed: Vec::new() };
+    let not_met = || QuorumNotMet::new(2, Vec::new(), Vec::new());
     let context = [ContextError::Malformed, ContextError::Expired, ContextError::InvalidSignature];
     assert_eq!(
         context.map(|error| error.code()),
@@ -568,7 +568,7 @@ fn error_codes_are_stable() {
         PutError::Context(ContextError::InvalidSignature),
         PutError::Rejected(gramme_object::MutationError::TooManySiblings { siblings: 2, limit: 1 }),
         PutError::Unavailable(not_met()),
-        PutError::OutcomeUnknown(A),
+        PutError::OutcomeUnknown(A.into()),
         PutError::NoCoordinator(not_met()),
         PutError::Overloaded,
         PutError::DiskFull,

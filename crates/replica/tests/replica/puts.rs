@@ -163,7 +163,7 @@ fn put_is_forwarded_to_owners_sequentially() {
     let Response::Put(Err(PutError::OutcomeUnknown(node))) = harness.take_response() else {
         panic!("the outcome should be unknown")
     };
-    assert_eq!(node, third[0].0);
+    assert_eq!(node.id, third[0].0);
 }
 
 /// A put that is rejected for a stale epoch is resent with the same dot once the new layout arrives, and its

@@ -100,7 +100,9 @@ fn sent_put_is_not_resent_after_lost_connection() {
     harness.now += 1_000_000;
     harness.step(Input::Timer);
     assert!(harness.take_forwards().is_empty() && harness.take_writes().is_empty());
-    assert!(matches!(harness.take_response(), Response::Put(Err(PutError::OutcomeUnknown(B)))));
+    assert!(
+        matches!(harness.take_response(), Response::Put(Err(PutError::OutcomeUnknown(node))) if node.id == B)
+    );
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use gramme_api::{ClientRequest, Response, StrictKeys};
 use gramme_base::ClusterVersion;
 use gramme_config::config::{AUDIT_TARGET, Config};
@@ -15,6 +16,7 @@ use gramme_connections::{ClientId, PauseSignal, turns};
 use gramme_pubsub::Broker;
 use gramme_quorum::{GetError, PutError};
 use gramme_replica::{ClientRoutes, Replica};
+use gramme_ring::NodeId;
 use gramme_wire::client::RingReply;
 use tokio::time::Instant;
 
@@ -31,6 +33,7 @@ use crate::clock::ClusterClock;
 use crate::history::History;
 use crate::memory::MemoryBudget;
 use crate::metrics::{ConnectionCounts, Interface, Metrics, Operation, Rejections};
+use crate::node_info::NodeInfo;
 use crate::slow_log::SlowLog;
 
 /// The node state that the driver, which runs the replica's event loops, shares with other threads.
@@ -74,6 +77,8 @@ pub struct Shared {
     ready_at: Mutex<Option<std::time::Instant>>,
     /// The members to which clients can connect, with the time at which the driver published them.
     client_routes: Mutex<Option<(std::time::Instant, Arc<ClientRoutes>)>>,
+    /// The gossip metadata of each member, as the driver last published it.
+    member_metadata: Mutex<BTreeMap<NodeId, Bytes>>,
     identity_conflict: Mutex<Option<(std::time::Instant, String)>>,
     pub history: History,
     pub slow_log: SlowLog,
@@ -136,6 +141,7 @@ impl Shared {
             stats: Mutex::default(),
             ready_at: Mutex::default(),
             client_routes: Mutex::default(),
+            member_metadata: Mutex::default(),
             identity_conflict: Mutex::default(),
             history: History::default(),
             slow_log: SlowLog::new(Duration::from_millis(slow_log_threshold_ms as u64)),
@@ -180,6 +186,17 @@ impl Shared {
     pub fn client_routes(&self) -> Option<Arc<ClientRoutes>> {
         let routes = self.client_routes.lock().unwrap_or_else(PoisonError::into_inner).clone();
         routes.filter(|(at, _)| at.elapsed() < READY_TTL).map(|(_, routes)| routes)
+    }
+
+    pub(super) fn set_member_metadata(&self, metadata: BTreeMap<NodeId, Bytes>) {
+        *self.member_metadata.lock().unwrap_or_else(PoisonError::into_inner) = metadata;
+    }
+
+    /// Returns the name of a member, or `None` if this node has not received it.
+    pub(super) fn node_name(&self, node: NodeId) -> Option<String> {
+        let metadata =
+            self.member_metadata.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()?;
+        Some(NodeInfo::from_metadata(metadata).name).filter(|name| !name.is_empty())
     }
 
     /// Returns the current snapshot of the connections to other nodes.
@@ -252,7 +269,7 @@ impl Shared {
     }
 
     /// Returns what `node` is waiting for, if it has recently reported that it cannot open its store.
-    pub fn reported_repair(&self, node: gramme_ring::NodeId) -> Option<gramme_wire::peer::PendingRepair> {
+    pub fn reported_repair(&self, node: NodeId) -> Option<gramme_wire::peer::PendingRepair> {
         self.disk_monitor.reported_repair(node)
     }
 

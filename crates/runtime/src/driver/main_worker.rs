@@ -269,6 +269,7 @@ impl MainWorker {
         self.reopen_reason = self.due_reopening(stats.members_down + stats.members_suspect == 0 && is_ready);
         self.worker.disk.set_live_bytes(&stats);
         self.worker.shared.set_client_routes(self.worker.replica.client_routes());
+        self.worker.shared.set_member_metadata(self.worker.replica.member_metadata());
         let is_eligible = stats.partitions_recovering + stats.partitions_unverified == 0;
         self.worker.shared.publish(stats, self.worker.disk.stats(), is_ready && is_eligible);
     }

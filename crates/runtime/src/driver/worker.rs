@@ -462,7 +462,8 @@ impl Worker {
             Effect::Send { to, id, ttl_us, message } => {
                 inputs.extend(self.send(to, id.0, ttl_us, &message));
             }
-            Effect::Reply { request_id, response } => {
+            Effect::Reply { request_id, mut response } => {
+                response.name_nodes(|node| self.shared.node_name(node));
                 if let Some((call, response)) = io_state.respond(&self.shared, request_id, response) {
                     self.respond_native(call, response);
                 }
