@@ -172,7 +172,7 @@ impl Worker {
                 self.on_native_read(connection, arrival, request);
             }
             Some(NativeRequest::Request(request)) => {
-                self.start_native(request, NativeCall::new(connection, id))
+                self.start_native(request, NativeCall::new(connection, id));
             }
             Some(NativeRequest::Ring) => {
                 let (layout, addresses) =
@@ -263,6 +263,6 @@ fn reply_header(id: u64, message: &ClientMessage) -> FrameHeader {
 
 pub(super) fn try_reply(connection: &Connection, id: u64, message: &ClientMessage) -> Result<(), SendError> {
     connection.send_with(gramme_transport::Priority::Foreground, reply_header(id, message), |out| {
-        message.encode(out)
+        message.encode(out);
     })
 }
