@@ -158,6 +158,6 @@ fn removed_user_receives_no_value() -> anyhow::Result<()> {
     put(&node, KEY, &[], b"secret")?;
     let mut status = String::new();
     BufReader::new(stream).read_line(&mut status)?;
-    ensure!(status.is_empty(), "a removed user received {status}");
+    ensure!(status.starts_with("HTTP/1.1 401 "), "a removed user received {status}");
     Ok(())
 }
