@@ -58,8 +58,8 @@ pub(super) fn run(programs: &[Program<'_>], rounds: usize) -> anyhow::Result<()>
     let clusters = programs.iter().map(|program| start(program, 3)).collect::<anyhow::Result<Vec<_>>>()?;
     super::common::wait_for_quorum_reads();
     let dev = clusters[0].gramme().context("the first cluster is not Gramme")?;
-    let owners = preference_list(dev, &format!("hash{LARGE}"))?;
-    let versions = owners[0]["versions"].as_array().into_iter().flatten();
+    let explained = explain(dev, &format!("hash{LARGE}"))?;
+    let versions = explained["preference_list"][0]["versions"].as_array().into_iter().flatten();
     let sizes: Vec<String> = versions.map(|version| version["bytes"].to_string()).collect();
     println!("bytes in the versions of the large hash during reads: {}\n", sizes.join(", "));
 
@@ -109,20 +109,20 @@ fn substitute(words: &str, member: usize) -> String {
     words.replace("NAME", &format!("m{member:09}")).replace("NUMBER", &number.to_string())
 }
 
-/// Returns the nodes in order of preference for a key, each with the versions that it stores.
-fn preference_list(dev: &TestCluster, key: &str) -> anyhow::Result<Value> {
-    let explained =
-        dev.http(0).get(&format!("/admin/explain/types/redis/0/{key}"))?.assert_status(200)?.json()?;
-    Ok(explained["preference_list"].clone())
+/// Returns a key's coordinator, and the nodes in order of preference, each with the versions that it stores.
+fn explain(dev: &TestCluster, key: &str) -> anyhow::Result<Value> {
+    dev.http(0).get(&format!("/admin/explain/types/redis/0/{key}"))?.assert_status(200)?.json()
 }
 
 /// Returns the address to which the commands for `key` are sent: that of a node that is not an owner if there is one,
-/// and otherwise that of the first owner. Requests thus take the same path for every key.
+/// and otherwise that of the coordinator. Requests thus take the same path for every key.
 fn address<'a>(cluster: &'a Cluster, key: &str) -> anyhow::Result<&'a str> {
     let Some(dev) = cluster.gramme() else { return Ok(cluster.addresses()[0]) };
-    let nodes = preference_list(dev, key)?;
-    let non_owner = nodes.as_array().into_iter().flatten().find(|node| node["replica_index"].is_null());
-    let id = &non_owner.unwrap_or(&nodes[0])["node"];
+    let explained = explain(dev, key)?;
+    let mut nodes = explained["preference_list"].as_array().into_iter().flatten();
+    let id = nodes
+        .find(|node| node["replica_index"].is_null())
+        .map_or(&explained["coordinator"], |node| &node["node"]);
     let at = (0..dev.nodes()).find(|at| dev.node_id(*at).is_ok_and(|node| *id == node));
     Ok(&dev.redis(at.with_context(|| format!("the cluster has no node {id}"))?).address)
 }

@@ -19,6 +19,8 @@ pub struct ExplainResponse {
     pub partition: String,
     /// The partition epoch.
     pub epoch: u64,
+    /// The owner that runs the key's conditional and read-modify-write requests, or `None` if any owner may.
+    pub coordinator: Option<String>,
     pub preference_list: Vec<ReplicaVersions>,
     /// Whether all owners have the same versions, or `None` if an owner did not respond.
     pub in_sync: Option<bool>,
@@ -76,6 +78,9 @@ pub fn render(result: &ExplainResponse, names: &NodeNames) -> String {
     table.load_preset(presets::NOTHING).set_header(["node", "role", "state", "versions"]);
     for replica in &result.preference_list {
         let role = match replica.replica_index {
+            Some(index) if result.coordinator.as_ref() == Some(&replica.node) => {
+                format!("owner {index}, coordinator")
+            }
             Some(index) => format!("owner {index}"),
             None => "fallback".to_owned(),
         };

@@ -136,6 +136,8 @@ pub struct MemberStatus {
     /// The size of the member's stored objects in bytes, or `None` before its first heartbeat.
     pub bytes: Option<u64>,
     pub partitions: u32,
+    /// The fraction of the keys whose conditional and read-modify-write requests the member coordinates, from 0 to 1.
+    pub coordinator_share: f64,
     /// How low the member is on disk space, or `None` before its first heartbeat.
     #[serde(deserialize_with = "Option::deserialize")]
     pub disk_pressure: Option<DiskPressure>,
@@ -177,6 +179,12 @@ pub struct MemberStatus {
 }
 
 impl MemberStatus {
+    /// Formats [`coordinator_share`](Self::coordinator_share) as a percentage.
+    #[must_use]
+    pub fn coordinator_percent(&self) -> String {
+        format!("{:.1}%", 100.0 * self.coordinator_share)
+    }
+
     /// Returns `true` if the member is alive and reports that some of its replicas do not count toward quorums.
     pub fn is_alive_but_ineligible(&self) -> bool {
         self.state == NodeState::Alive && self.quorum_eligible == Some(false)

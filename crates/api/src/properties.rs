@@ -58,9 +58,9 @@ impl FromStr for BucketDurability {
 /// The set of nodes within which one node coordinates the writes that depend on a key's current value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CoordinatorScope {
-    /// The key's first reachable owner coordinates all such writes.
+    /// One of the key's owners coordinates all such writes.
     Cluster,
-    /// The key's first reachable owner in the client's zone coordinates the writes from that zone.
+    /// One of the key's owners in the client's zone coordinates the writes from that zone.
     Zone,
     /// Every owner coordinates the writes that it receives.
     Any,

@@ -38,6 +38,10 @@ gramme_base::stats! {
             puts_forwarded,
             /// Forwarded puts and deletes whose outcome is unknown.
             puts_forwarded_unknown,
+            /// Puts and deletes that this node relayed for a node that cannot reach the key's coordinator.
+            puts_relayed,
+            /// Puts and deletes that waited at this node while their key changed its coordinator.
+            puts_awaited_coordinator,
             /// Puts that were rejected because the key has too many siblings.
             puts_too_many_siblings,
             /// Puts and deletes that were restarted because the partition's owners changed.

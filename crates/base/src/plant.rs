@@ -211,6 +211,16 @@ bugs! {
     NoRouting,
     /// send a routed put to the next owner if the first is overloaded
     RouteAroundOverload,
+    /// handover: start a routed put while another owner still claims its key
+    IgnoreClaims,
+    /// handover: apply a claim from an older layout to the current one
+    IgnoreClaimedLayout,
+    /// handover: lower a claim while puts that it covers are running
+    ReleaseBeforeDrain,
+    /// handover: coordinate as soon as the node has started
+    ServeAtOnce,
+    /// handover: replace an unreachable coordinator that another node still reaches
+    NoRelay,
     /// apply other puts to a key while a script is running on it
     NoScriptLock,
     /// strict keys: count a suspected owner as if a fallback had answered for it

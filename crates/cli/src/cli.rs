@@ -54,8 +54,8 @@ pub(crate) enum Command {
     Join(JoinArgs),
     /// Run a node
     ///
-    /// On SIGTERM or Ctrl-C, the node finishes in-flight requests, checkpoints its store and exits. It
-    /// reloads its certificates on SIGHUP and when their files change.
+    /// On SIGTERM or Ctrl-C, the node finishes in-flight requests, hands over the keys that it coordinates,
+    /// checkpoints its store and exits. It reloads its certificates on SIGHUP and when their files change.
     Node(NodeArgs),
     /// Show, renew or issue certificates, or rotate the certificate authority (CA)
     Certificate(CertificateArgs),

@@ -200,13 +200,13 @@ impl Client {
         self.route_request(key, false)
     }
 
-    /// Returns the nodes to try for a request. The first reachable owner coordinates all requests for strict keys
+    /// Returns the nodes to try for a request. One owner coordinates all requests for strict keys
     /// and the puts that depend on the current value, so sending them there saves a hop.
     fn route_request(&self, key: &Key, depends_on_value: bool) -> Vec<NodeId> {
         let state = self.state();
         let hash = state.partitioner.hash(key.partition_key());
         let nodes = match depends_on_value || key.is_strict() {
-            true => state.router.coordinators(hash, !key.is_strict(), self.now()),
+            true => state.router.coordinators(key, hash, self.now()),
             false => state.router.candidates(hash, self.now()),
         };
         drop(state);

@@ -3,6 +3,7 @@
 
 mod buckets;
 mod clock;
+mod coordination;
 mod layout_sync;
 mod members;
 mod metadata_update;
@@ -23,6 +24,7 @@ use metadata_update::PendingUpdates;
 
 pub use buckets::{Buckets, MetadataRecord, PROPERTIES};
 pub use clock::ClockMonitor;
+pub use coordination::{Coordination, Path, Route};
 pub use layout_sync::{LAYOUT, LayoutSync};
 pub use members::Members;
 pub use partition_map::{PartitionMap, QuorumSpec};
@@ -61,6 +63,7 @@ pub struct ClusterState {
     pub members: Members,
     pub layouts: LayoutSync,
     pub peers: Peers,
+    pub coordination: Coordination,
     updates: PendingUpdates,
 }
 
@@ -75,8 +78,19 @@ impl ClusterState {
         let clock = ClockMonitor::new(map.layout().members().len() == 1);
         let (peers, updates) = (Peers::default(), PendingUpdates::default());
         let layouts = LayoutSync::new(map.layout().id());
-        let totals = NodeTotals::default();
-        Self { totals, map, buckets, rollback_detector, clock, members, layouts, peers, updates }
+        let (totals, coordination) = (NodeTotals::default(), Coordination::new(map.layout().id()));
+        Self {
+            totals,
+            map,
+            buckets,
+            rollback_detector,
+            clock,
+            members,
+            layouts,
+            peers,
+            coordination,
+            updates,
+        }
     }
 
     /// Passes the `strict_keys` properties and the user accounts to the runtime that drives the node's state

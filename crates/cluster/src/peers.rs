@@ -83,6 +83,11 @@ impl Peers {
         self.peers.get(&node).map_or(MemberState::Suspect, Peer::state)
     }
 
+    /// Returns `true` if this node has a connection to `node`.
+    pub(crate) fn is_connected(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.is_connected)
+    }
+
     /// Returns the peers that are currently connected.
     pub fn connected(&self) -> Vec<NodeId> {
         self.peers.iter().filter(|(_, peer)| peer.is_connected).map(|(node, _)| *node).collect()

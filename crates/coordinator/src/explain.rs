@@ -18,6 +18,7 @@ use gramme_wire::peer::{Read, ReadReply, ReadReplyDecoder};
 
 use crate::Coordinator;
 use crate::get::to_get_reply;
+use crate::route::coordinator_of;
 use crate::table::Request;
 
 /// The maximum number of concurrent explain requests.
@@ -129,6 +130,7 @@ impl Coordinator {
         let Some(mut explain) = self.explains.remove(local.cx, id).map(|explain| explain.state) else {
             return debug_panic!("the request has ended");
         };
+        let coordinator = coordinator_of(local, 0, &explain.hashed_key.key);
         let ShardContext { cx, cluster, .. } = local;
         let partition = explain.hashed_key.partition;
         let replica_info = |&id: &NodeId| {
@@ -140,7 +142,8 @@ impl Coordinator {
         };
         let replicas = explain.queried.iter().map(replica_info).collect();
         let epoch = cluster.map.epoch(partition).version;
-        let result = ExplainResult { partition, epoch, gc_blockers: explain.gc_blockers, replicas };
+        let result =
+            ExplainResult { partition, epoch, coordinator, gc_blockers: explain.gc_blockers, replicas };
         cx.reply(explain.request_id, Response::Explain(Ok(result)));
     }
 }

@@ -5,6 +5,10 @@
 //! was not sent, or the owner's reply reported that it was not started. If the message was sent and no reply
 //! arrives, the client receives an error that the outcome is unknown.
 //!
+//! While a key changes its coordinator, no owner starts its routed puts. Such a put waits at the node that received it
+//! from the client, which chooses again after a growing delay. Owners and relays never choose another node, so a put
+//! cannot travel in a loop.
+//!
 //! # Late puts
 //!
 //! After that error, the client may write the key again. If the owner was only paused and then applied the
@@ -19,45 +23,133 @@
 use gramme_api::HashedKey;
 use gramme_base::{debug_panic, planted};
 use gramme_cluster::ClusterState;
-use gramme_gossip::MemberState;
 use gramme_object::Timestamp;
 use gramme_quorum::{PutError, QuorumNotMet, ReplicaError, ReplicaPosition};
 use gramme_ring::NodeId;
 use gramme_shard::{Ineligible, ShardContext, request_header};
-use gramme_step::{Instant, RequestId, StepContext, Timer};
+use gramme_step::{Instant, RequestId, ShardEvent, StepContext, Timer};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{self, ForwardReply};
+use gramme_wire::peer::{self, ForwardReply, Phase};
 
-use crate::Coordinator;
 use crate::dedup::{PutId, PutRequester};
-use crate::route::{rank, routing_scope};
+use crate::route::{Choice, Ranking};
 use crate::strict::is_strict_read;
-use crate::table::Request;
+use crate::table::{Entry, Request};
+use crate::{Coordinator, failed_at};
 
 /// The time within which an owner must apply a forwarded put, in microseconds. An owner that responds too late
 /// gets a second attempt with all the remaining time.
 const START_WINDOW_US: u64 = 1_000_000;
+/// The first delay before a waiting put is routed again, in microseconds. It doubles with each further one.
+const FIRST_BACKOFF_US: u64 = 500;
+const MAX_BACKOFF_US: u64 = 32_000;
 
-/// An in-flight put that this node has forwarded to an owner.
+/// An in-flight put that another node is to coordinate, or that waits for its key to get a coordinator.
 #[derive(Debug)]
 pub(crate) struct PendingForward {
     pub(crate) hashed_key: HashedKey,
     put_id: PutId,
     /// The put as this node received it. Its `start_by_ms` refers to this node's clock.
     put: peer::Put,
-    /// The owners to which the put has not been forwarded yet, in reverse order. They may include this node.
-    candidates: Vec<NodeId>,
-    is_routed: bool,
+    /// The only owner to send the put to, if this node is a relay.
+    relay_to: Option<NodeId>,
+    /// The owners that cannot coordinate the put. They may include this node.
+    skipped: Vec<NodeId>,
     failed: Vec<(NodeId, ReplicaError)>,
-    /// The owner that is currently handling the put.
-    sent_to: Option<NodeId>,
+    stage: Stage,
+    /// The number of times that the put has been sent.
+    attempts: u32,
     /// The time within which the next owner must apply the put, in microseconds.
     window_us: u64,
-    /// The time after which `sent_to` no longer applies the put, on this node's monotonic clock and as the
-    /// owner's Unix time in milliseconds.
-    start_by: (Instant, u64),
-    /// The time at which the outcome is reported as unknown: the deadline, or `start_by` if `sent_to` is down.
+    backoff_us: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Stage {
+    /// No other node has the put. It is routed at the given time.
+    Waiting(Instant),
+    Sent(Attempt),
+}
+
+/// The message with which a put was last forwarded.
+#[derive(Clone, Copy, Debug)]
+struct Attempt {
+    owner: NodeId,
+    /// The recipient, which is `owner` or a relay.
+    next_hop: NodeId,
+    /// The time after which no node applies the put, on this node's monotonic clock.
+    start_by: Instant,
+    /// The same time as the recipient's Unix time in milliseconds.
+    start_by_ms: u64,
+    /// The time at which the outcome is reported as unknown: the deadline, or `start_by` if the recipient is down.
     gives_up_at: Instant,
+}
+
+impl PendingForward {
+    const fn new(put_id: PutId, hashed_key: HashedKey, put: peer::Put, skipped: Vec<NodeId>) -> Self {
+        Self {
+            hashed_key,
+            put_id,
+            put,
+            relay_to: None,
+            skipped,
+            failed: Vec::new(),
+            stage: Stage::Waiting(Instant(0)),
+            attempts: 0,
+            window_us: START_WINDOW_US,
+            backoff_us: FIRST_BACKOFF_US,
+        }
+    }
+
+    fn ranking<'a>(&self, local: &ShardContext<'a>) -> Ranking<'a> {
+        Ranking::new(local, self.put_id.origin, self.hashed_key.partition, &self.put)
+    }
+
+    /// Returns the current attempt if its recipient is `node`.
+    fn attempt_at(&self, node: NodeId) -> Option<Attempt> {
+        match self.stage {
+            Stage::Sent(attempt) if attempt.next_hop == node => Some(attempt),
+            _ => None,
+        }
+    }
+
+    /// Returns the time for which the sender of the put still allows it to start, in microseconds.
+    fn sender_window_us(&self, cx: &StepContext) -> u64 {
+        let remaining = |limit: u64| limit.saturating_mul(1_000).saturating_sub(cx.now.wall_clock_us);
+        self.put.options.start_by_ms.map_or(u64::MAX, remaining)
+    }
+
+    fn skip(&mut self, owner: NodeId, failure: ReplicaError) {
+        self.skipped.push(owner);
+        self.failed.push((owner, failure));
+    }
+}
+
+impl Entry<PendingForward> {
+    fn send(&mut self, local: &mut ShardContext<'_>, owner: NodeId, next_hop: NodeId) {
+        debug_assert!(matches!(self.stage, Stage::Waiting(_)), "two owners must never have the same put");
+        let ShardContext { cx, cluster, .. } = local;
+        let (ttl, mut put) = (self.remaining_us(cx), self.put.clone());
+        // The owner gets 90% of the remaining time, so that its reply still arrives before the deadline.
+        put.options.timeout_ms = (ttl * 9 / 10_000) as u32;
+        let window_us = self.window_us.min(ttl).min(self.sender_window_us(cx));
+        let peer_ms = cluster.clock.peer_ms(next_hop, cx.now).unwrap_or_else(|| cluster.clock.now_ms(cx.now));
+        let (start_by, start_by_ms) = (cx.now.monotonic + window_us, peer_ms + window_us / 1_000);
+        put.options.start_by_ms = Some(start_by_ms);
+        // An owner would treat a second attempt with the same ID as a duplicate, and repeat its rejection.
+        let PutId { origin, boot, request } = match self.attempts {
+            0 => self.put_id,
+            _ => PutId { origin: cx.local_id().0, boot: cx.boot, request: self.id().0 },
+        };
+        cx.stats.puts_forwarded += u64::from(self.attempts == 0);
+        self.attempts += 1;
+        self.stage =
+            Stage::Sent(Attempt { owner, next_hop, start_by, start_by_ms, gives_up_at: self.deadline() });
+        let (header, timestamp) = (request_header(cluster, self.hashed_key.partition), cx.timestamp());
+        let skipped = self.skipped.clone();
+        let forward = peer::Forward { header, origin, boot, request, timestamp, owner, skipped, put };
+        cx.send(next_hop, self.id(), ttl, PeerMessage::Forward(Box::new(forward)));
+    }
 }
 
 impl Request for PendingForward {
@@ -82,91 +174,90 @@ impl Coordinator {
         put: peer::Put,
         rejection: Option<&PutError>,
     ) {
-        let scope = routing_scope(local, &put);
-        let mut candidates: Vec<NodeId> = local.cluster.map.all_owners(hashed_key.partition).collect();
-        candidates.retain(|&owner| owner != local.cx.local_id() || rejection.is_none());
-        // Candidates are popped from the end.
-        candidates.sort_by_key(|&owner| rank(local, scope, owner));
-        candidates.reverse();
-        let ShardContext { cx, cluster, store } = local;
-        if self.is_overloaded(cx) || scope.is_some() && rejection == Some(&PutError::Overloaded) {
-            cx.stats.requests_overloaded += 1;
-            return self.complete(cx, put_id, Err(PutError::Overloaded));
-        }
-        cx.stats.puts_forwarded += 1;
-        if is_sloppy(cluster, &put) && !store.owns(hashed_key.partition) {
-            // Skip unresponsive owners: they could hold the put until its deadline, and this node can act as
-            // a fallback now.
-            candidates.retain(|&owner| cluster.peers.state(owner) == MemberState::Alive);
-        }
-        let deadline = cx.deadline_after(put.options.timeout_ms);
-        let memory = self.memory.acquire(put.mutation.size());
-        let (failed, sent_to, window_us, start_by) = (Vec::new(), None, START_WINDOW_US, (deadline, 0));
-        let forward = PendingForward {
-            hashed_key,
+        let forward = PendingForward::new(
             put_id,
+            hashed_key,
             put,
-            candidates,
-            is_routed: scope.is_some(),
-            failed,
-            sent_to,
-            window_us,
-            start_by,
-            gives_up_at: deadline,
-        };
-        let id = self.forwards.insert(cx, deadline, memory, forward).id();
-        self.forward_to_next(local, id);
+            Vec::from_iter(rejection.map(|_| local.cx.local_id())),
+        );
+        if rejection == Some(&PutError::Overloaded) && forward.ranking(local).is_routed {
+            local.cx.stats.requests_overloaded += 1;
+            return self.complete(local.cx, put_id, Err(PutError::Overloaded));
+        }
+        self.admit_forward(local, forward);
     }
 
-    fn forward_to_next(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+    fn admit_forward(&mut self, local: &mut ShardContext<'_>, forward: PendingForward) {
+        if self.is_overloaded(local.cx) {
+            local.cx.stats.requests_overloaded += 1;
+            return self.complete(local.cx, forward.put_id, Err(PutError::Overloaded));
+        }
+        let deadline = local.cx.deadline_after(forward.put.options.timeout_ms);
+        let memory = self.memory.acquire(forward.put.mutation.size());
+        let id = self.forwards.insert(local.cx, deadline, memory, forward).id();
+        self.route_forward(local, id);
+    }
+
+    /// Chooses the coordinator of a put that no other node has, and acts on the choice.
+    fn route_forward(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(forward) = self.forwards.get_mut(id) else { return debug_panic!("the put has ended") };
-        debug_assert!(forward.sent_to.is_none(), "two owners must never have the same put");
-        let client_window_us =
-            forward.put.options.start_by_ms.map_or(u64::MAX, |limit| {
-                limit.saturating_mul(1_000).saturating_sub(local.cx.now.wall_clock_us)
-            });
-        if client_window_us == 0 {
+        if forward.sender_window_us(local.cx) == 0 {
             return self.complete_forward(local.cx, id, Err(PutError::Overloaded));
         }
-        let Some(owner) = forward.candidates.pop() else {
-            let Some(forward) = self.forwards.get(id) else { return debug_panic!("the put has ended") };
-            if self.can_act_as_fallback(local, forward) {
-                return self.coordinate_as_fallback(local, id);
-            }
-            let rejection = self.check_can_coordinate(local, &forward.hashed_key, &forward.put).err();
-            let is_busy = rejection == Some(PutError::Overloaded);
-            if is_busy && forward.failed.iter().all(|(_, failure)| *failure == ReplicaError::Overloaded) {
-                local.cx.stats.requests_overloaded += 1;
-                return self.complete_forward(local.cx, id, Err(PutError::Overloaded));
-            }
-            if let Some(rejection) = rejection.filter(|_| forward.failed.is_empty()) {
-                // No owner was tried, so return this node's own error.
-                return self.complete_forward(local.cx, id, Err(rejection));
-            }
-            let not_met = QuorumNotMet::new(1, Vec::new(), forward.failed.clone());
-            return self.complete_forward(local.cx, id, Err(PutError::NoCoordinator(not_met)));
+        let choice = match forward.relay_to {
+            Some(owner) => Choice::Remote { owner, next_hop: owner },
+            None => forward.ranking(local).choose(&forward.skipped),
         };
-        if owner == local.cx.local_id() {
-            return self.coordinate_as_next_owner(local, id);
+        match choice {
+            Choice::Local => self.coordinate_as_next_owner(local, id),
+            Choice::Remote { owner, next_hop } => forward.send(local, owner, next_hop),
+            Choice::Wait(owner) => self.wait_for_coordinator(local.cx, id, owner),
+            Choice::Unavailable(owner) => {
+                // An unresponsive owner could hold the put until its deadline, and is only a last resort.
+                let may_fall_back =
+                    is_sloppy(local.cluster, &forward.put) && !local.store.owns(forward.hashed_key.partition);
+                if !may_fall_back && local.cluster.coordination.route(owner).phase != Phase::Stopping {
+                    return forward.send(local, owner, owner);
+                }
+                forward.skip(owner, ReplicaError::Down);
+                self.route_forward(local, id);
+            }
+            Choice::None => self.end_without_owner(local, id),
         }
-        let ShardContext { cx, cluster, .. } = local;
-        (forward.sent_to, forward.gives_up_at) = (Some(owner), forward.deadline());
-        let ttl = forward.remaining_us(cx);
-        let mut put = forward.put.clone();
-        // The owner gets 90% of the remaining time, so that its reply still arrives before the deadline.
-        put.options.timeout_ms = (ttl * 9 / 10_000) as u32;
-        let window_us = forward.window_us.min(ttl).min(client_window_us);
-        let owner_ms = cluster.clock.peer_ms(owner, cx.now).unwrap_or_else(|| cluster.clock.now_ms(cx.now));
-        forward.start_by = (cx.now.monotonic + window_us, owner_ms + window_us / 1_000);
-        put.options.start_by_ms = Some(forward.start_by.1);
-        // The owner would treat a second attempt with the same ID as a duplicate, and repeat its rejection.
-        let PutId { origin, boot, request } = match forward.window_us {
-            START_WINDOW_US => forward.put_id,
-            _ => PutId { origin: cx.local_id().0, boot: cx.boot, request: id.0 },
-        };
-        let header = request_header(cluster, forward.hashed_key.partition);
-        let forward = peer::Forward { header, origin, boot, request, timestamp: cx.timestamp(), put };
-        cx.send(owner, id, ttl, PeerMessage::Forward(Box::new(forward)));
+    }
+
+    /// Routes a put again after a delay, or fails it if that would be too late. `owner` is the reason for the delay.
+    fn wait_for_coordinator(&mut self, cx: &mut StepContext, id: RequestId, owner: NodeId) {
+        let Some(forward) = self.forwards.get_mut(id) else { return debug_panic!("the put has ended") };
+        if forward.remaining_us(cx) <= 2 * forward.backoff_us {
+            let error = PutError::NoCoordinator(failed_at(owner, ReplicaError::NotCoordinator));
+            return self.complete_forward(cx, id, Err(error));
+        }
+        cx.stats.puts_awaited_coordinator += u64::from(forward.backoff_us == FIRST_BACKOFF_US);
+        let at = cx.now.monotonic + forward.backoff_us;
+        (forward.stage, forward.backoff_us) =
+            (Stage::Waiting(at), MAX_BACKOFF_US.min(2 * forward.backoff_us));
+        cx.timers.set(at, Timer::Forward(id));
+    }
+
+    /// Coordinates a put that no owner has accepted as a fallback, or fails it.
+    fn end_without_owner(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(forward) = self.forwards.get(id) else { return debug_panic!("the put has ended") };
+        if self.can_act_as_fallback(local, forward) {
+            return self.coordinate_as_fallback(local, id);
+        }
+        let rejection = self.check_can_coordinate(local, &forward.hashed_key, &forward.put).err();
+        let is_busy = rejection == Some(PutError::Overloaded);
+        if is_busy && forward.failed.iter().all(|(_, failure)| *failure == ReplicaError::Overloaded) {
+            local.cx.stats.requests_overloaded += 1;
+            return self.complete_forward(local.cx, id, Err(PutError::Overloaded));
+        }
+        if let Some(rejection) = rejection.filter(|_| forward.failed.is_empty()) {
+            // No owner was tried, so return this node's own error.
+            return self.complete_forward(local.cx, id, Err(rejection));
+        }
+        let not_met = QuorumNotMet::new(1, Vec::new(), forward.failed.clone());
+        self.complete_forward(local.cx, id, Err(PutError::NoCoordinator(not_met)));
     }
 
     /// Returns `true` if this node may act as a fallback and coordinate a put that no owner accepted.
@@ -192,7 +283,7 @@ impl Coordinator {
         }
     }
 
-    /// Coordinates a routed put on this node if possible, because the preferred owners did not start it.
+    /// Coordinates a put on this node if possible, because it has become the preferred owner.
     fn coordinate_as_next_owner(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(forward) = self.forwards.get(id) else { return debug_panic!("the put has ended") };
         match self.check_can_coordinate(local, &forward.hashed_key, &forward.put) {
@@ -202,7 +293,13 @@ impl Coordinator {
                 }
             }
             Err(PutError::Overloaded) => self.complete_forward(local.cx, id, Err(PutError::Overloaded)),
-            Err(_) => self.forward_to_next(local, id),
+            Err(_) => {
+                self.forwards
+                    .get_mut(id)
+                    .into_iter()
+                    .for_each(|forward| forward.skipped.push(local.cx.local_id()));
+                self.route_forward(local, id);
+            }
         }
     }
 
@@ -212,7 +309,7 @@ impl Coordinator {
             debug_panic!("the put has ended");
             return None;
         };
-        debug_assert!(forward.sent_to.is_none(), "an owner may still start the put");
+        debug_assert!(matches!(forward.stage, Stage::Waiting(_)), "an owner may still start the put");
         let timeout_ms = forward.remaining_ms(cx);
         let PendingForward { hashed_key, put_id, mut put, .. } = forward.state;
         put.options.timeout_ms = timeout_ms;
@@ -227,7 +324,7 @@ impl Coordinator {
         id: RequestId,
         forward: peer::Forward,
     ) {
-        let peer::Forward { origin, boot, request, timestamp, put, .. } = forward;
+        let peer::Forward { header, origin, boot, request, timestamp, owner, mut skipped, put } = forward;
         observe(local, timestamp);
         let hashed_key = local.cluster.map.hash_key(put.key.clone());
         let requester = PutRequester::Peer(from, id);
@@ -236,6 +333,27 @@ impl Coordinator {
         // was written, which may be false.
         if !self.register_put(local.cx, put_id, &put, requester) {
             return;
+        }
+        let local_id = local.cx.local_id();
+        if owner != local_id {
+            local.cx.stats.puts_relayed += 1;
+            let forward = PendingForward::new(put_id, hashed_key, put, skipped);
+            return self.admit_forward(local, PendingForward { relay_to: Some(owner), ..forward });
+        }
+        // If several links are broken, the sender cannot follow this node's choice, and would try again forever.
+        let owners = local.cluster.map.all_owners(hashed_key.partition);
+        skipped.extend(
+            owners.filter(|&other| {
+                other != local_id && local.cluster.coordination.is_out_of_reach(from, other)
+            }),
+        );
+        let ranking = Ranking::new(local, origin, hashed_key.partition, &put);
+        if ranking.is_routed && ranking.choose(&skipped) != Choice::Local {
+            if header.epoch < local.cluster.map.epoch(header.partition) {
+                local.cx.notify_global(ShardEvent::SendLayout(from));
+            }
+            let error = PutError::NoCoordinator(failed_at(local_id, ReplicaError::NotCoordinator));
+            return self.complete(local.cx, put_id, Err(error));
         }
         match self.check_can_coordinate(local, &hashed_key, &put) {
             Ok(()) => self.start_or_queue_put(local, put_id, hashed_key, put),
@@ -252,13 +370,17 @@ impl Coordinator {
         reply: ForwardReply,
     ) {
         observe(local, reply.timestamp);
-        let Some(forward) = self.forwards.get_mut(id).filter(|forward| forward.sent_to == Some(from)) else {
-            return;
-        };
+        let Some(forward) = self.forwards.get_mut(id) else { return };
+        let Some(attempt) = forward.attempt_at(from) else { return };
+        if forward.relay_to.is_some() {
+            return self.complete_forward(local.cx, id, reply.outcome);
+        }
         // A slow link or a long queue can exceed the window although the owner is healthy.
-        let may_be_late = forward.start_by.0.since(local.cx.now.monotonic) < START_WINDOW_US / 2;
+        let may_be_late = attempt.start_by.since(local.cx.now.monotonic) < START_WINDOW_US / 2;
         if reply.outcome == Err(PutError::Overloaded) && may_be_late && forward.window_us == START_WINDOW_US {
-            return self.forward_again(local, id, from);
+            forward.window_us = u64::MAX;
+            let Some(id) = self.end_attempt(local.cx, id) else { return };
+            return self.route_forward(local, id);
         }
         let not_started = match &reply.outcome {
             Err(PutError::Overloaded) => Some(ReplicaError::Overloaded),
@@ -276,20 +398,14 @@ impl Coordinator {
         }
     }
 
-    /// Forwards a put with all its remaining time to an owner that received the first attempt too late.
-    ///
-    /// The attempt has a new request ID, so that a reply to the first one is not mistaken for its outcome.
-    fn forward_again(&mut self, local: &mut ShardContext<'_>, old: RequestId, owner: NodeId) {
-        let Some(forward) = self.forwards.renumber(local.cx, old) else {
-            return debug_panic!("the put has ended");
-        };
-        (forward.sent_to, forward.window_us) = (None, u64::MAX);
-        forward.candidates.push(owner);
-        let id = forward.id();
-        self.forward_to_next(local, id);
+    /// Gives a put that no other node has started a new request ID, so that a duplicate of the last reply is ignored.
+    fn end_attempt(&mut self, cx: &mut StepContext, old: RequestId) -> Option<RequestId> {
+        let forward = self.forwards.renumber(cx, old)?;
+        forward.stage = Stage::Waiting(cx.now.monotonic);
+        Some(forward.id())
     }
 
-    /// Forwards a put to the next owner after `node` definitely did not start it.
+    /// Routes a put again after `node` definitely did not start it.
     pub(crate) fn on_forward_not_started(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -297,17 +413,31 @@ impl Coordinator {
         node: NodeId,
         failure: ReplicaError,
     ) {
-        if let Some(forward) = self.forwards.get_mut(id)
-            && forward.sent_to == Some(node)
-        {
-            if forward.is_routed && failure == ReplicaError::Overloaded && !planted!(RouteAroundOverload) {
+        let Some(forward) = self.forwards.get_mut(id) else { return };
+        let Some(Attempt { owner, .. }) = forward.attempt_at(node) else { return };
+        if forward.relay_to.is_some() {
+            return self.complete_forward(
+                local.cx,
+                id,
+                Err(PutError::NoCoordinator(failed_at(owner, failure))),
+            );
+        }
+        let ranking = forward.ranking(local);
+        let must_wait = match failure {
+            ReplicaError::Overloaded if ranking.is_routed && !planted!(RouteAroundOverload) => {
                 local.cx.stats.requests_overloaded += 1;
                 return self.complete_forward(local.cx, id, Err(PutError::Overloaded));
             }
-            forward.failed.push((node, failure));
-            forward.sent_to = None;
-            self.forward_to_next(local, id);
+            ReplicaError::NotCoordinator => true,
+            // Only this link may have failed.
+            ReplicaError::Down | ReplicaError::Timeout => ranking.is_routed && !ranking.is_unavailable(owner),
+            _ => false,
+        };
+        if !must_wait {
+            forward.skip(owner, failure);
         }
+        let Some(id) = self.end_attempt(local.cx, id) else { return };
+        if must_wait { self.wait_for_coordinator(local.cx, id, owner) } else { self.route_forward(local, id) }
     }
 
     fn complete_forward(
@@ -320,22 +450,40 @@ impl Coordinator {
         self.complete(cx, forward.put_id, outcome);
     }
 
-    /// Fails a forwarded put with an unknown outcome when its deadline expires.
-    pub fn on_forward_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        if let Some(&PendingForward { sent_to: Some(node), start_by: (_, start_by_ms), gives_up_at, .. }) =
-            self.forwards.get(id).map(|forward| &forward.state)
-            && gives_up_at <= local.cx.now.monotonic
-        {
-            observe(local, Timestamp::from_millis(start_by_ms));
-            local.cx.stats.puts_forwarded_unknown += 1;
-            self.complete_forward(local.cx, id, Err(PutError::OutcomeUnknown(node.into())));
+    /// Routes a waiting put again, or fails a forwarded put with an unknown outcome when its deadline expires.
+    pub fn on_forward_timer(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(forward) = self.forwards.get(id) else { return };
+        let now = local.cx.now.monotonic;
+        match forward.stage {
+            Stage::Waiting(_) if forward.deadline() <= now => {
+                self.complete_forward(local.cx, id, Err(PutError::Overloaded));
+            }
+            Stage::Waiting(at) if at <= now => self.route_forward(local, id),
+            Stage::Sent(Attempt { next_hop, start_by_ms, gives_up_at, .. }) if gives_up_at <= now => {
+                observe(local, Timestamp::from_millis(start_by_ms));
+                local.cx.stats.puts_forwarded_unknown += 1;
+                self.complete_forward(local.cx, id, Err(PutError::OutcomeUnknown(next_hop.into())));
+            }
+            Stage::Waiting(_) | Stage::Sent(_) => {}
         }
     }
 
-    /// Sends the reads of strict keys that are waiting for `node` to the next owner. A read can safely run twice.
+    /// Returns the owners and relays whose replies this shard's forwarded puts wait for, with repetitions.
+    pub fn forwarded_to(&self) -> impl Iterator<Item = NodeId> {
+        self.forwards
+            .iter()
+            .filter_map(|forward| match forward.stage {
+                Stage::Sent(Attempt { owner, next_hop, .. }) => Some([owner, next_hop]),
+                Stage::Waiting(_) => None,
+            })
+            .flatten()
+    }
+
+    /// Routes the reads of strict keys again that are waiting for `node`. A read can safely run twice.
     pub(crate) fn reroute_strict_reads(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
-        for id in
-            self.forwards.ids_where(|forward| forward.sent_to == Some(node) && is_strict_read(&forward.put))
+        for id in self
+            .forwards
+            .ids_where(|forward| forward.attempt_at(node).is_some() && is_strict_read(&forward.put))
         {
             self.on_forward_not_started(local, id, node, ReplicaError::Timeout);
         }
@@ -343,9 +491,11 @@ impl Coordinator {
 
     /// Gives up on each put that was forwarded to `node` as soon as that node can no longer apply it.
     pub(crate) fn on_forward_peer_down(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
-        for forward in self.forwards.iter_mut().filter(|forward| forward.sent_to == Some(node)) {
-            forward.gives_up_at = forward.start_by.0;
-            local.cx.timers.set(forward.gives_up_at, Timer::Forward(forward.id()));
+        for forward in self.forwards.iter_mut() {
+            if let Some(attempt) = forward.attempt_at(node) {
+                forward.stage = Stage::Sent(Attempt { gives_up_at: attempt.start_by, ..attempt });
+                local.cx.timers.set(attempt.start_by, Timer::Forward(forward.id()));
+            }
         }
     }
 }

@@ -39,6 +39,7 @@ use crate::watch::Watches;
 
 pub use export::{ClientExport, ExportKind, hash_range_in};
 pub use memory::RequestMemory;
+pub use route::coordinator_shares;
 
 /// The time that a request waits for late replies after reaching its quorum, in microseconds.
 const LINGER_US: u64 = 2_000_000;
@@ -64,6 +65,8 @@ pub struct Coordinator {
     script_locks: ScriptLocks,
     proposals: Proposals,
     forwards: RequestTable<PendingForward>,
+    /// The puts that must end before this node lowers a claim. See [`Self::is_drained`].
+    draining: BTreeSet<Option<PutId>>,
     lists: RequestTable<PendingList>,
     ranges: RequestTable<PendingRange>,
     watches: Watches,

@@ -58,7 +58,7 @@ pub(crate) use self::script::ScriptLocks;
 use crate::dedup::{DedupResult, DedupWindow, PutId, PutRequester};
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
 use crate::get::GetRequester;
-use crate::route::prefers_other_owner;
+use crate::route::{Choice, Ranking};
 use crate::strict::{check_can_propose, is_strict_read};
 use crate::table::{Entry, Request};
 use crate::{Coordinator, LINGER_US, failed_at};
@@ -90,7 +90,7 @@ pub(crate) enum PutEvent {
 /// An in-flight put coordinated by this node.
 #[derive(Debug)]
 pub(crate) struct PendingPut {
-    put_id: PutId,
+    pub(crate) put_id: PutId,
     pub(crate) hashed_key: HashedKey,
     params: PutParams,
     fsm: PutFsm,
@@ -501,7 +501,7 @@ impl Coordinator {
         hashed_key: HashedKey,
         put: peer::Put,
     ) {
-        if prefers_other_owner(local, hashed_key.partition, &put) {
+        if Ranking::new(local, put_id.origin, hashed_key.partition, &put).choose(&[]) != Choice::Local {
             return self.start_forward(local, put_id, hashed_key, put, None);
         }
         match self.check_can_coordinate(local, &hashed_key, &put) {

@@ -2,55 +2,239 @@
 //!
 //! Any owner can coordinate a put that does not depend on the current value. Two owners that evaluate a
 //! condition at the same time could both find it true, however. A put that depends on the current value is
-//! therefore *routed*: it runs at the first reachable owner in the preference list, as in section 4.5 of the
-//! Dynamo paper. That owner applies each put to the result of the previous one.
+//! therefore *routed*: it runs at the key's first owner, as in section 4.5 of the Dynamo paper. That owner applies
+//! each put to the result of the previous one.
 //!
-//! Reachability is each node's own opinion, so two owners can coordinate during a failover or a network
-//! partition. Their writes then merge like any concurrent writes. Overload is not a reason to use the next
-//! owner, because it would break atomicity exactly when a key is most contended.
+//! The order of the owners depends on their phases and on the key's [`RoutingGroup`]. A sender's view of it can be
+//! outdated, so the receiver chooses again. It starts the put only if it is first, and no other owner still
+//! [claims](gramme_cluster::Coordination) the key.
+//!
+//! Two owners can still coordinate during a failover or a network partition. Their writes then merge like any
+//! concurrent writes. Overload is not a reason to use the next owner, because it would break atomicity exactly when a
+//! key is most contended.
 
-use gramme_api::CoordinatorScope;
+use std::collections::{BTreeMap, BTreeSet};
+
+use gramme_api::{CoordinatorScope, HashedKey};
 use gramme_base::planted;
-use gramme_gossip::MemberState;
+use gramme_cluster::{ClusterState, Path, Route};
+use gramme_object::Key;
 use gramme_ring::{NodeId, PartitionId};
+use gramme_router::RoutingGroup;
 use gramme_shard::ShardContext;
-use gramme_wire::peer::Put;
+use gramme_wire::peer::{Claim, Phase, Put};
 
-/// Returns the scope within which one owner must coordinate the put, or `None` if any owner may.
-pub(crate) fn routing_scope(local: &ShardContext<'_>, put: &Put) -> Option<CoordinatorScope> {
-    if put.key.is_strict() {
-        return Some(CoordinatorScope::Cluster);
+use crate::Coordinator;
+use crate::dedup::PutId;
+
+/// What to do next with a put.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Choice {
+    /// This node is the coordinator.
+    Local,
+    /// The put goes to the node `next_hop`, which is `owner` or a relay.
+    Remote { owner: NodeId, next_hop: NodeId },
+    /// The given owner has not released the key yet, or it is not yet known whether it has failed.
+    Wait(NodeId),
+    /// The given owner is the best that remains, but has failed or is stopping.
+    Unavailable(NodeId),
+    /// No owner remains.
+    None,
+}
+
+/// The order of the owners as the coordinators of one put.
+pub(crate) struct Ranking<'a> {
+    cluster: &'a ClusterState,
+    local_id: NodeId,
+    partition: PartitionId,
+    group: RoutingGroup,
+    /// Whether one owner must coordinate the put.
+    pub(crate) is_routed: bool,
+    /// The zone whose owners are preferred.
+    zone: Option<&'a str>,
+}
+
+impl<'a> Ranking<'a> {
+    /// Ranks the owners for a put that entered the cluster at the node or native client `origin`.
+    pub(crate) fn new(local: &ShardContext<'a>, origin: u64, partition: PartitionId, put: &Put) -> Self {
+        let is_routed = put.key.is_strict() || put.mutation.depends_on_value() && !planted!(NoRouting);
+        let scope = if is_routed { scope_of(local.cluster, &put.key) } else { CoordinatorScope::Any };
+        Self::of_key(local, origin, partition, &put.key, scope)
     }
-    if !put.mutation.depends_on_value() || planted!(NoRouting) {
-        return None;
+
+    fn of_key(
+        local: &ShardContext<'a>,
+        origin: u64,
+        partition: PartitionId,
+        key: &Key,
+        scope: CoordinatorScope,
+    ) -> Self {
+        let (layout, local_id) = (local.cluster.map.layout(), local.cx.local_id());
+        let entry = || layout.member(NodeId(origin)).or_else(|| layout.member(local_id));
+        Self {
+            is_routed: scope != CoordinatorScope::Any,
+            zone: (scope == CoordinatorScope::Zone).then(entry).flatten().map(|member| &*member.zone),
+            ..Self::of_group(local.cluster, local_id, partition, RoutingGroup::of(key, partition))
+        }
     }
-    Some(local.cluster.properties(&put.key)?.coordinator).filter(|scope| *scope != CoordinatorScope::Any)
+
+    /// Ranks the owners for keys that have one coordinator in the cluster.
+    const fn of_group(
+        cluster: &'a ClusterState,
+        local_id: NodeId,
+        partition: PartitionId,
+        group: RoutingGroup,
+    ) -> Self {
+        Self { cluster, local_id, partition, group, is_routed: true, zone: None }
+    }
+
+    fn route(&self, owner: NodeId) -> Route {
+        match owner == self.local_id {
+            true => {
+                Route { path: Path::Direct, phase: self.cluster.coordination.phase(), ..Route::default() }
+            }
+            false => self.cluster.coordination.route(owner),
+        }
+    }
+
+    /// Returns the position of an owner among those in the same phase.
+    fn position(&self, owner: NodeId) -> impl Ord + use<> {
+        let serves_reads = self.cluster.map.read_owners(self.partition).any(|other| other == owner);
+        let is_remote =
+            |zone| self.cluster.map.layout().member(owner).is_none_or(|member| member.zone != zone);
+        (!serves_reads, self.zone.is_some_and(is_remote), self.group.rank(owner))
+    }
+
+    /// Returns `true` if `owner` appears to have failed, or is a peer that is stopping.
+    pub(crate) fn is_unavailable(&self, owner: NodeId) -> bool {
+        let Route { path, phase, .. } = self.route(owner);
+        // Any owner can take a put that is not routed, so it needs no relay.
+        let is_reachable = if self.is_routed { path != Path::None } else { path == Path::Direct };
+        !is_reachable || phase == Phase::Stopping && owner != self.local_id
+    }
+
+    /// Returns a value that is lower for an owner that is preferred.
+    fn preference(&self, owner: NodeId) -> impl Ord + use<> {
+        (self.is_unavailable(owner), self.route(owner).phase, self.position(owner))
+    }
+
+    /// Returns the preferred owner among those that are not `skipped`.
+    fn first(&self, skipped: &[NodeId]) -> Option<NodeId> {
+        let owners = self.cluster.map.all_owners(self.partition).filter(|owner| !skipped.contains(owner));
+        owners.min_by_key(|owner| self.preference(*owner))
+    }
+
+    /// Returns `true` if `owner` may be running puts of the key.
+    fn is_claimed_by(&self, owner: NodeId) -> bool {
+        let Route { claim, layout, .. } = self.route(owner);
+        match claim {
+            _ if planted!(IgnoreClaims) => false,
+            Claim::Nothing => false,
+            Claim::Share => {
+                layout < self.cluster.map.epoch(self.partition) && !planted!(IgnoreClaimedLayout)
+                    || self.position(owner) < self.position(self.local_id)
+            }
+            Claim::Everything => true,
+        }
+    }
+
+    /// Chooses the coordinator among the owners that are not `skipped`.
+    pub(crate) fn choose(&self, skipped: &[NodeId]) -> Choice {
+        let mut owners = self.cluster.map.all_owners(self.partition).filter(|owner| !skipped.contains(owner));
+        if !self.is_routed && owners.any(|owner| owner == self.local_id) {
+            return Choice::Local;
+        }
+        let Some(owner) = self.first(skipped) else { return Choice::None };
+        if owner == self.local_id {
+            return owners.find(|other| self.is_claimed_by(*other)).map_or(Choice::Local, Choice::Wait);
+        }
+        match self.route(owner).path {
+            Path::Direct if !self.is_unavailable(owner) => Choice::Remote { owner, next_hop: owner },
+            Path::Via(next_hop) if !self.is_unavailable(owner) => Choice::Remote { owner, next_hop },
+            Path::Unknown if !self.is_unavailable(owner) => Choice::Wait(owner),
+            _ => Choice::Unavailable(owner),
+        }
+    }
 }
 
-/// Returns the rank of `owner` as the coordinator of a put. The lowest rank is preferred, and ties are broken
-/// by the order of the preference list.
-pub(crate) fn rank(
-    local: &ShardContext<'_>,
-    scope: Option<CoordinatorScope>,
-    owner: NodeId,
-) -> (MemberState, bool) {
-    let (cluster, local_id) = (local.cluster, local.cx.local_id());
-    let state = if owner == local_id { MemberState::Alive } else { cluster.peers.state(owner) };
-    (state, scope == Some(CoordinatorScope::Zone) && cluster.map.zone(owner) != cluster.map.zone(local_id))
+/// Returns the scope within which one owner must coordinate the puts of `key` that depend on its value.
+fn scope_of(cluster: &ClusterState, key: &Key) -> CoordinatorScope {
+    match key.is_strict() {
+        true => CoordinatorScope::Cluster,
+        false => cluster.properties(key).map_or(CoordinatorScope::Any, |properties| properties.coordinator),
+    }
 }
 
-/// Returns `true` if the put is routed, and another node is its first choice.
-pub(crate) fn prefers_other_owner(local: &ShardContext<'_>, partition: PartitionId, put: &Put) -> bool {
-    routing_scope(local, put).is_some_and(|scope| {
-        let first =
-            local.cluster.map.all_owners(partition).min_by_key(|&owner| rank(local, Some(scope), owner));
-        first != Some(local.cx.local_id())
-    })
-}
-
-/// Returns `true` if this node is the first choice for the operations on a partition's strict keys.
+/// Returns `true` if this node may start operations on a partition's strict keys, and is not stopping.
 pub(crate) fn is_proposer(local: &ShardContext<'_>, partition: PartitionId) -> bool {
-    let owners = local.cluster.map.all_owners(partition);
-    owners.min_by_key(|&owner| rank(local, Some(CoordinatorScope::Cluster), owner))
-        == Some(local.cx.local_id())
+    let group = RoutingGroup::of_partition(partition);
+    local.cluster.coordination.phase() != Phase::Stopping
+        && Ranking::of_group(local.cluster, local.cx.local_id(), partition, group).choose(&[])
+            == Choice::Local
+}
+
+/// Returns the number of owners that are preferred to the node `local_id` as the coordinator of a key.
+pub(crate) fn preferred_owners(cluster: &ClusterState, local_id: NodeId, hashed_key: &HashedKey) -> usize {
+    let HashedKey { partition, ref key, .. } = *hashed_key;
+    let ranking = Ranking::of_group(cluster, local_id, partition, RoutingGroup::of(key, partition));
+    let own = cluster.map.layout().is_any_owner(partition, local_id).then(|| ranking.preference(local_id));
+    cluster
+        .map
+        .all_owners(partition)
+        .filter(|owner| own.as_ref().is_none_or(|own| ranking.preference(*owner) < *own))
+        .count()
+}
+
+/// Returns the fraction of the keys that each node coordinates, as the node `local_id` sees it.
+///
+/// The result is an estimate from one sample per partition or routing group, whichever are more numerous.
+#[must_use]
+pub fn coordinator_shares(cluster: &ClusterState, local_id: NodeId) -> BTreeMap<NodeId, f64> {
+    let (layout, mut shares) = (cluster.map.layout(), BTreeMap::new());
+    let depth = layout.depth().max(RoutingGroup::BITS);
+    for sample in (0..1 << depth).map(|prefix| PartitionId { prefix, depth }) {
+        let (partition, group) =
+            (sample.ancestor(depth - layout.depth()), RoutingGroup::of_partition(sample));
+        let ranking = Ranking::of_group(cluster, local_id, partition, group);
+        if let Some(owner) = ranking.first(&[]).filter(|owner| !ranking.is_unavailable(*owner)) {
+            *shares.entry(owner).or_default() += 1.0 / f64::from(1_u32 << depth);
+        }
+    }
+    shares
+}
+
+/// Returns the preferred owner for the routed puts of `key` that come from `origin`, or `None` if none are routed.
+pub(crate) fn coordinator_of(local: &ShardContext<'_>, origin: u64, key: &Key) -> Option<NodeId> {
+    let partition = local.cluster.map.hash_key(key.clone()).partition;
+    let ranking = Ranking::of_key(local, origin, partition, key, scope_of(local.cluster, key));
+    ranking.first(&[]).filter(|_| ranking.is_routed)
+}
+
+impl Coordinator {
+    /// Returns the puts that this shard is running for keys that have another coordinator, and `None` for any rewrites.
+    ///
+    /// A put counts until all owners have replied. The next coordinator may read from itself and a fallback only.
+    fn foreign_puts(&self, local: &ShardContext<'_>) -> BTreeSet<Option<PutId>> {
+        let puts =
+            self.puts.iter().map(|put| (put.put_id, &put.hashed_key.key)).chain(self.put_queues.puts());
+        let all = puts.map(|(put_id, key)| (Some(put_id), key)).chain(self.proposals.operations());
+        let is_foreign = |(put_id, key): &(Option<PutId>, &Key)| {
+            let origin = put_id.map_or(0, |put_id| put_id.origin);
+            coordinator_of(local, origin, key).is_some_and(|owner| owner != local.cx.local_id())
+        };
+        all.filter(is_foreign).map(|(put_id, _)| put_id).collect()
+    }
+
+    /// Returns `true` if the puts have ended that this shard started under earlier routes and no longer coordinates.
+    ///
+    /// Later puts do not count even if their keys have another coordinator. That owner has rejected them, and may
+    /// keep doing so.
+    pub fn is_drained(&mut self, local: &ShardContext<'_>, have_routes_changed: bool) -> bool {
+        if have_routes_changed {
+            self.draining = self.foreign_puts(local);
+        } else if !self.draining.is_empty() {
+            self.draining = &self.draining & &self.foreign_puts(local);
+        }
+        self.draining.is_empty() || planted!(ReleaseBeforeDrain)
+    }
 }

@@ -22,7 +22,7 @@ use gramme_quorum::{
     GetError, GetOptions, Interruption, PutError, PutOptions, Quorum, QuorumNotMet, Receipt, ReplicaError,
     ReplicaSet,
 };
-use gramme_ring::{NodeId, PartitionId};
+use gramme_ring::{NodeId, PartitionId, change::Assignment};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
 use gramme_step::{ClientRequestId, LoadFailed, RequestId, StepContext, Timer};
 use gramme_wire::PeerMessage;
@@ -152,6 +152,11 @@ impl Proposals {
         self.running.get(id)?.put_id
     }
 
+    /// Returns the key of each running operation, with the ID under which a client waits for it.
+    pub(crate) fn operations(&self) -> impl Iterator<Item = (Option<PutId>, &Key)> {
+        self.running.iter().map(|proposal| (proposal.put_id, &proposal.put.key))
+    }
+
     /// Returns the IDs of all running operations.
     pub(crate) fn ids(&self) -> Vec<RequestId> {
         self.running.ids_where(|_| true)
@@ -192,14 +197,17 @@ fn read_as_put(key: Key, options: PutOptions) -> Put {
     }
 }
 
-/// Checks that this node serves reads of the partition and has not lost data (rules 3 and 12).
+/// Checks that this node is an owner that has received the partition, and has not lost data (rules 3 and 12).
+///
+/// An old owner may propose until the transfer ends, so that it can finish its operations when the reads switch.
 pub(crate) fn check_can_propose(
     local: &ShardContext<'_>,
     partition: PartitionId,
 ) -> Result<(), ReplicaError> {
-    if !local.store.owns(partition)
-        || !local.cluster.map.read_owners(partition).any(|owner| owner == local.cx.local_id())
-    {
+    let map = &local.cluster.map;
+    let has_data = map.read_owners(partition).any(|owner| owner == local.cx.local_id())
+        || matches!(map.layout().assignment(partition), Some(Assignment::WriteBothReadNew { .. }));
+    if !local.store.owns(partition) || !has_data {
         return Err(ReplicaError::NotOwner);
     }
     Ok(local.store.check_eligible(partition)?)

@@ -252,6 +252,7 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus, handle: &Handle) -> Me
         keys: node.heartbeat_age_us.map(|_| node.keys),
         bytes: node.heartbeat_age_us.map(|_| node.bytes),
         partitions: node.partitions,
+        coordinator_share: node.coordinator_share,
         disk_pressure: node.heartbeat_age_us.map(|_| disk_pressure(node.disk_pressure)),
         disk_used_percent: node.host.disk_used_percent,
         disk_free_bytes: node.has_reported.then_some(node.host.disk_free_bytes),

@@ -38,7 +38,7 @@ pub(crate) async fn explain(handle: &Handle, key: Key) -> Result<ExplainResponse
 }
 
 fn render(name: &Key, explained: &ExplainResult) -> ExplainResponse {
-    let ExplainResult { partition, epoch, gc_blockers, replicas } = explained;
+    let ExplainResult { partition, epoch, coordinator, gc_blockers, replicas } = explained;
     let blocked = gc_blockers.as_ref().map(|blocked| {
         let owner = |blocked: &GcBlocker| BlockingOwner {
             node: blocked.node.to_string(),
@@ -52,6 +52,7 @@ fn render(name: &Key, explained: &ExplainResult) -> ExplainResponse {
         key: String::from_utf8_lossy(name.key()).into_owned(),
         partition: partition.to_string(),
         epoch: *epoch,
+        coordinator: coordinator.map(|node| node.to_string()),
         preference_list: replicas.iter().map(render_replica).collect(),
         in_sync: are_equal(replicas),
         gc_blocked_by: blocked,

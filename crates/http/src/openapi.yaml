@@ -641,6 +641,7 @@ components:
         keys: { type: [integer, "null"] }
         bytes: { type: [integer, "null"] }
         partitions: { type: [integer, "null"] }
+        coordinator_share: { type: number, description: The fraction of the keys that a member coordinates }
         disk_pressure: { enum: [normal, low, full, null] }
         disk_free_bytes: { type: [integer, "null"] }
         pending_repair: { enum: [checking, unreadable, needs-space, needs-restart, failed, null] }
@@ -661,6 +662,7 @@ components:
       required: [type, bucket, key, partition, preference_list, in_sync]
       properties:
         in_sync: { type: [boolean, "null"] }
+        coordinator: { type: [string, "null"], description: The ID of the owner that coordinates the key }
         preference_list:
           type: array
           items:

@@ -41,6 +41,8 @@ pub enum ReplicaError {
     /// The replica is a fallback node and has reached its limit on hinted writes stored for the unavailable
     /// owner.
     HintsFull,
+    /// The owner did not start the write, because the key is changing its coordinator.
+    NotCoordinator,
     /// The replica returned an error that this version does not recognize.
     Other,
 }
@@ -61,6 +63,7 @@ gramme_base::enums! {
         Unsupported = 11,
         ClockSkew = 12,
         HintsFull = 13,
+        NotCoordinator = 14,
         Other = 255,
     } | Other
 }
@@ -82,6 +85,7 @@ impl fmt::Display for ReplicaError {
             Self::Unsupported => "unsupported",
             Self::ClockSkew => "clock-skew",
             Self::HintsFull => "hints-full",
+            Self::NotCoordinator => "not-coordinator",
             Self::Other => "failed",
         })
     }
@@ -107,6 +111,7 @@ impl ReplicaError {
             Self::Overloaded
             | Self::StaleEpoch
             | Self::NotOwner
+            | Self::NotCoordinator
             | Self::Rejected
             | Self::TooLarge
             | Self::ClockSkew => false,

@@ -13,13 +13,14 @@ use gramme_ring::change::LayoutDelta;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{
     BOOT, DATA_LOSS, DataLossState, MAX_EPOCHS_PER_RUN, MAX_PARTITIONS_PER_REQUEST, MAX_REPLY_BYTES,
+    ShardContext,
 };
 use gramme_step::{
     BatchOp, ClientRequestId, Completion, DurabilityLevel, Effect, GlobalTask, Input, Now, ReplyTo,
     RequestId, ShardEvent, Timer, WriteWaiter,
 };
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Leaves, LeavesReply, PartitionSeenSet, Priority, Roots, RootsReply};
+use gramme_wire::peer::{Leaves, LeavesReply, PartitionSeenSet, Phase, Priority, Roots, RootsReply};
 
 use crate::rebalance::consensus::LayoutConsensus;
 use crate::rebalance::plan::PlanManager;
@@ -62,8 +63,25 @@ impl GlobalStep<'_> {
                 None => break,
             }
         }
+        self.update_coordination();
         self.end_step();
         std::mem::swap(&mut self.shard.cx.out, out);
+    }
+
+    /// Derives the coordinators of keys from what this step has changed, and tells the peers.
+    fn update_coordination(&mut self) {
+        let is_eligible = self.all_eligible();
+        let ClusterState { coordination, map, peers, .. } = self.cluster;
+        let has_changed = coordination.update_routes(&self.shard.cx, map.layout(), peers, is_eligible);
+        let (mut is_drained, mut awaited) = (true, BTreeSet::new());
+        self.for_each_shard(|cluster, Shard { cx, store, coordinator, .. }| {
+            is_drained &= coordinator.is_drained(&ShardContext { cx, cluster, store }, has_changed);
+            if cluster.coordination.has_stopping_peer() {
+                let is_stopping = |node: &NodeId| cluster.coordination.route(*node).phase == Phase::Stopping;
+                awaited.extend(coordinator.forwarded_to().filter(is_stopping));
+            }
+        });
+        self.cluster.coordination.announce(&mut self.shard.cx, &self.cluster.peers, is_drained, &awaited);
     }
 
     fn next_task(&mut self) -> Option<GlobalTask> {
@@ -224,6 +242,7 @@ impl GlobalStep<'_> {
             Input::PeerDown(peer) => self.on_peer_down(peer),
             Input::DiskPressure(room) => self.for_each_shard(|_, shard| shard.cx.set_disk_pressure(room)),
             Input::HostStatus(machine) => self.for_each_shard(|_, shard| shard.cx.host = machine),
+            Input::Stop => self.cluster.coordination.stop(),
             Input::Undelivered { .. }
             | Input::Loaded { .. }
             | Input::Scanned { .. }
@@ -361,6 +380,7 @@ impl GlobalStep<'_> {
             PeerMessage::Gossip(gossip) => {
                 cluster.gossip(&mut shard.cx, GossipInput::Message { from, message: gossip.message });
             }
+            PeerMessage::Coordination(message) => cluster.coordination.on_message(from, *message),
             PeerMessage::Properties(properties) => cluster.on_properties(&mut shard.cx, from, id, properties),
             PeerMessage::PropertiesReply(reply) => cluster.on_properties_reply(&mut shard.cx, from, reply),
             PeerMessage::NewLayout(new) => {
@@ -424,6 +444,7 @@ impl GlobalStep<'_> {
             }
             Timer::VerifyDeadline => self.on_verify_deadline(),
             Timer::Gossip => cluster.gossip(&mut shard.cx, GossipInput::Timer),
+            Timer::Coordination => cluster.coordination.on_timer(),
             Timer::Properties(id) => cluster.on_property_change_deadline(&mut shard.cx, id),
             Timer::Plan => {
                 let delta = plan_manager.on_timer(&mut shard.context(cluster), consensus);

@@ -224,6 +224,15 @@ impl Replica {
         (0..self.shards.len()).map(|shard| self.shard(shard).coordinator.in_flight()).sum()
     }
 
+    /// Returns `true` if the node has received [`Input::Stop`], and can now exit without failing a request.
+    #[must_use]
+    pub fn has_handed_over(&self) -> bool {
+        let mut all = self.lock_all();
+        let global = all.global();
+        global.cluster.coordination.has_handed_over(&global.shard.cx)
+            && global.shards().all(|shard| shard.coordinator.in_flight() == 0)
+    }
+
     /// Asserts that the node is idle. Tests call this once the deadlines of all requests have passed.
     ///
     /// # Panics

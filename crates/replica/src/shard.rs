@@ -116,6 +116,7 @@ impl Shard {
             | Input::PeerDown(_)
             | Input::DiskPressure(_)
             | Input::HostStatus(_)
+            | Input::Stop
             | Input::ShardEvent(_) => cx.defer_to_global(input),
         }
     }
@@ -317,6 +318,7 @@ impl Shard {
             PeerMessage::Unsupported(_) => self.on_failed(cluster, from, id, ReplicaError::Unsupported),
             PeerMessage::Heartbeat(_)
             | PeerMessage::Gossip(_)
+            | PeerMessage::Coordination(_)
             | PeerMessage::Properties(_)
             | PeerMessage::PropertiesReply(_)
             | PeerMessage::NewLayout(_)
@@ -558,7 +560,7 @@ impl Shard {
             Timer::Put(id) => coordinator.on_put_deadline(local, id),
             Timer::PutBatch(id) => coordinator.on_put_batch_timer(local, id),
             Timer::Strict(id) => coordinator.on_strict_timer(local, id),
-            Timer::Forward(id) => coordinator.on_forward_deadline(local, id),
+            Timer::Forward(id) => coordinator.on_forward_timer(local, id),
             Timer::Explain(id) => coordinator.on_explain_deadline(local, id),
             Timer::Export(id) => coordinator.on_export_timer(local, id),
             Timer::List(id) => coordinator.on_list_deadline(local.cx, cluster, id),
@@ -566,6 +568,7 @@ impl Shard {
             | Timer::Throttle
             | Timer::VerifyDeadline
             | Timer::Gossip
+            | Timer::Coordination
             | Timer::Properties(_)
             | Timer::Plan
             | Timer::Transfer

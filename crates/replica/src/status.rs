@@ -6,6 +6,7 @@ use gramme_api::{
     BucketProperties, ClusterStatus, DEFAULT_TYPE, ExchangeProgress, HintBacklog, HostStatus, NodeStatus,
     ScrubProgress, leaf_bits,
 };
+use gramme_coordinator::coordinator_shares;
 use gramme_gossip::MemberState;
 use gramme_quorum::Quorum;
 use gramme_ring::{NodeId, PartitionId};
@@ -55,7 +56,14 @@ impl GlobalStep<'_> {
         let default = cluster.buckets.get(DEFAULT_TYPE, b"");
         let joined = cluster.members.joined().filter(|joined| !layout.is_member(*joined));
         let partitions = layout.partitions_per_node();
-        let count = |id| partitions.get(&id).copied().unwrap_or_default();
+        let shares = coordinator_shares(cluster, cx.local_id());
+        let node_status = |id| {
+            self.node_status(
+                id,
+                partitions.get(&id).copied().unwrap_or(0),
+                shares.get(&id).copied().unwrap_or(0.0),
+            )
+        };
         ClusterStatus {
             node: cx.local_id(),
             replicas: layout.replication_factor(),
@@ -90,11 +98,7 @@ impl GlobalStep<'_> {
             ),
             joined: joined.map(|joined| (joined, cluster.peers.state(joined))).collect(),
             metadata: cluster.members.metadata(),
-            nodes: layout
-                .members()
-                .iter()
-                .map(|member| self.node_status(member.id, count(member.id)))
-                .collect(),
+            nodes: layout.members().iter().map(|member| node_status(member.id)).collect(),
         }
     }
 
@@ -107,7 +111,7 @@ impl GlobalStep<'_> {
         distinct(owners.chain(members).filter(|node| self.cluster.peers.state(*node) != MemberState::Alive))
     }
 
-    fn node_status(&self, id: NodeId, partitions: u32) -> NodeStatus {
+    fn node_status(&self, id: NodeId, partitions: u32, coordinator_share: f64) -> NodeStatus {
         let Self { cluster, shard: Shard { cx, store, .. }, .. } = self;
         let now = cx.now.monotonic;
         let state = if id == cx.local_id() { MemberState::Alive } else { cluster.peers.state(id) };
@@ -145,6 +149,7 @@ impl GlobalStep<'_> {
             lost_acceptor_state: heartbeat.is_some_and(|heartbeat| heartbeat.lost_acceptor_state),
             clock_skew_us: cluster.clock.peer_skew(id, cx.now).map(i64::unsigned_abs),
             partitions,
+            coordinator_share,
             hints: hints.fold(HintBacklog::default(), HintBacklog::merge),
             handoff: pass.reduce(|one, other| (one.0 + other.0, one.1.max(other.1))),
             exchange: exchanges.reduce(ExchangeProgress::merge),

@@ -1,12 +1,15 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod group;
 mod request;
 
 use std::collections::BTreeMap;
 
+pub use group::RoutingGroup;
 pub use request::{Action, MAX_ATTEMPTS, RequestResult, RequestState};
 
+use gramme_object::Key;
 use gramme_ring::{KeyHash, Layout, NodeId};
 
 // Re-exported because its types appear in the public API.
@@ -157,19 +160,19 @@ impl Router {
         ranked.into_iter().map(|(.., node)| node).collect()
     }
 
-    /// Returns all nodes in the order in which to try them for a request that the key's first reachable owner
-    /// must coordinate. Any other node would forward it.
+    /// Returns all nodes in the order in which to try them for a request that the coordinator of `key` must run. Any
+    /// other node would forward it.
     ///
-    /// Nodes that failed recently come last, and latency is ignored. If `may_stay_in_zone` is `true`, the owners
-    /// in a [pinned zone](Self::pin_zone) come first, because a bucket may have one coordinator per zone.
+    /// Nodes that failed recently come last, and latency is ignored. Unless the key is strict, the owners in a
+    /// [pinned zone](Self::pin_zone) come first, because its bucket may have one coordinator per zone.
     #[must_use]
-    pub fn coordinators(&self, hash: KeyHash, may_stay_in_zone: bool, now: u64) -> Vec<NodeId> {
+    pub fn coordinators(&self, key: &Key, hash: KeyHash, now: u64) -> Vec<NodeId> {
         let partition = self.layout.partition_of(hash);
-        let mut nodes = self.layout.preference_list(partition);
+        let (group, mut nodes) = (RoutingGroup::of(key, partition), self.layout.preference_list(partition));
         nodes.sort_by_cached_key(|node| {
             let has_failed = self.health.get(node).is_some_and(|health| health.avoid_until > now);
             let is_owner = self.layout.read_owners(partition).any(|owner| owner == *node);
-            (has_failed, !is_owner, may_stay_in_zone && self.is_last_resort(*node))
+            (has_failed, !is_owner, !key.is_strict() && self.is_last_resort(*node), group.rank(*node))
         });
         nodes
     }
@@ -311,14 +314,15 @@ mod tests {
 
     #[test]
     fn first_healthy_owner_coordinates_regardless_of_latency() {
-        let members =
-            [(1, "a"), (2, "b"), (3, "c")].map(|(id, zone)| Member::new(NodeId(id)).with_zone(zone));
+        let members = [1, 2, 3].map(|id| Member::new(NodeId(id)).with_zone(id.to_string()));
         let mut router = Router::new(Layout::new(1, 0, 3, members.into(), &[0, 1, 2]).expect("a layout"));
-        router.on_outcome(NodeId(1), AttemptResult::Success(50_000), 0);
-        assert_eq!(router.coordinators(KeyHash(0), true, 0), [1, 2, 3].map(NodeId));
-        router.pin_zone("c".to_owned());
-        assert_eq!(router.coordinators(KeyHash(0), true, 0), [3, 1, 2].map(NodeId));
-        router.on_outcome(NodeId(1), AttemptResult::NotSent, 0);
-        assert_eq!(router.coordinators(KeyHash(0), false, 0), [2, 3, 1].map(NodeId));
+        let [plain, strict] = ["default", "strict"].map(|kind| Key::new(kind, "b", "k").expect("a key"));
+        let [a, b, c] = router.coordinators(&plain, KeyHash(0), 0)[..] else { panic!("three nodes") };
+        router.on_outcome(a, AttemptResult::Success(50_000), 0);
+        assert_eq!(router.coordinators(&plain, KeyHash(0), 0), [a, b, c]);
+        router.pin_zone(c.0.to_string());
+        assert_eq!(router.coordinators(&plain, KeyHash(0), 0), [c, a, b]);
+        router.on_outcome(a, AttemptResult::NotSent, 0);
+        assert_eq!(router.coordinators(&strict, KeyHash(0), 0), [b, c, a]);
     }
 }

@@ -194,9 +194,9 @@ impl Scenario {
     }
 
     /// Returns the simulated nodes in two lists: the owners of the test cluster's only partition, and all
-    /// other nodes.
+    /// other nodes. The owners are in the order in which they coordinate the key named `key`.
     pub fn owners_and_others(&mut self) -> (Vec<usize>, Vec<usize>) {
-        self.cluster.owners_and_others()
+        self.cluster.owners_and_others(&self.key("key"))
     }
 
     /// Holds back all further messages of the type `name`, such as `Write` or `ReadReply`, from `from` to

@@ -98,6 +98,8 @@ pub enum Input {
     DiskPressure(DiskPressure),
     /// The status of the host machine has changed. It is only reported to operators.
     HostStatus(HostStatus),
+    /// The process is about to exit, and hands over the keys that it coordinates. It still serves requests.
+    Stop,
     /// A notification that the wakeup time requested by the replica state machine has been reached.
     Timer,
     /// An input that carries an event from one shard that must be handled for the whole node rather than by

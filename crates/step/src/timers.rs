@@ -13,6 +13,8 @@ pub enum Timer {
     Heartbeat,
     /// Run gossip's periodic work.
     Gossip,
+    /// Continue the agreement with other nodes on which owner coordinates a key.
+    Coordination,
     /// Start or time out anti-entropy exchanges.
     AntiEntropy,
     /// Adapt the rate limit for background work.
@@ -50,6 +52,7 @@ pub enum Timer {
     PutBatch(RequestId),
     /// A timer that retries an operation on a strict key after a conflict, or fails it at its deadline.
     Strict(RequestId),
+    /// A timer that chooses the coordinator of a waiting put again, or fails a forwarded put at its deadline.
     Forward(RequestId),
     List(RequestId),
     Explain(RequestId),
@@ -75,6 +78,7 @@ impl Timer {
             | Self::Properties(_) => true,
             Self::Heartbeat
             | Self::Gossip
+            | Self::Coordination
             | Self::AntiEntropy
             | Self::Throttle
             | Self::Gc
@@ -101,6 +105,7 @@ impl Timer {
             | Self::Export(_) => true,
             Self::Heartbeat
             | Self::Gossip
+            | Self::Coordination
             | Self::AntiEntropy
             | Self::Throttle
             | Self::Gc

@@ -567,7 +567,7 @@ fn handle_control_frame(connection: &Connection, frame: &Frame) -> bool {
             connection.record_pong(frame.id);
             false
         }
-        Kind::Request | Kind::Reply | Kind::Cancel => true,
+        Kind::Request | Kind::Reply | Kind::Cancel | Kind::GoAway => true,
     }
 }
 

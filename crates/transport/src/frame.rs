@@ -29,10 +29,12 @@ pub enum Kind {
     Ping,
     /// The response to a ping.
     Pong,
+    /// A server's request that the client send no more requests, and close the connection once it has its replies.
+    GoAway,
 }
 
 impl Kind {
-    const ALL: [Self; 5] = [Self::Request, Self::Reply, Self::Cancel, Self::Ping, Self::Pong];
+    const ALL: [Self; 6] = [Self::Request, Self::Reply, Self::Cancel, Self::Ping, Self::Pong, Self::GoAway];
 
     const fn code(self) -> u8 {
         match self {
@@ -41,6 +43,7 @@ impl Kind {
             Self::Cancel => 3,
             Self::Ping => 4,
             Self::Pong => 5,
+            Self::GoAway => 6,
         }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::connection::Connection;
 use crate::error::SendError;
@@ -43,7 +43,14 @@ pub struct RpcClient {
 struct PendingCalls {
     next: u64,
     closed: bool,
-    calls: BTreeMap<u64, oneshot::Sender<CallResult>>,
+    calls: BTreeMap<u64, PendingCall>,
+}
+
+#[derive(Debug)]
+struct PendingCall {
+    reply_tx: oneshot::Sender<CallResult>,
+    /// The call's share of the limit on concurrent calls, or `None` if the server may hold it for a long time.
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl RpcClient {
@@ -73,13 +80,14 @@ impl RpcClient {
         body: Bytes,
         timeout: Duration,
     ) -> Result<ServerMessage, CallError> {
-        let _permit = self.permits.try_acquire().map_err(|_| SendError::Busy)?;
-        self.call_unlimited(method, body, timeout).await
+        let permit = Arc::clone(&self.permits).try_acquire_owned().map_err(|_| SendError::Busy)?;
+        self.send_call(method, body, timeout, Some(permit)).await
     }
 
     /// Sends a request like [`call`](Self::call), without counting it toward the limit on concurrent calls.
     ///
-    /// This is for requests that the server holds for a long time, and whose number it limits itself.
+    /// This is for requests that the server holds for a long time, and whose number it limits itself. A server
+    /// that sends [`Kind::GoAway`] does not get to finish them.
     ///
     /// # Errors
     ///
@@ -90,8 +98,18 @@ impl RpcClient {
         body: Bytes,
         timeout: Duration,
     ) -> Result<ServerMessage, CallError> {
+        self.send_call(method, body, timeout, None).await
+    }
+
+    async fn send_call(
+        &self,
+        method: u16,
+        body: Bytes,
+        timeout: Duration,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> CallResult {
         let (reply_tx, reply_rx) = oneshot::channel();
-        let id = self.register(reply_tx)?;
+        let id = self.register(PendingCall { reply_tx, permit })?;
         let guard = CallGuard { rpc: self, id, done: false };
         // A timeout of more than about an hour does not fit, and is sent as 0 (no limit).
         let ttl = u32::try_from(timeout.as_micros().max(1)).unwrap_or(0);
@@ -99,34 +117,45 @@ impl RpcClient {
         guard.wait(reply_rx, timeout).await
     }
 
-    fn register(&self, reply_tx: oneshot::Sender<CallResult>) -> Result<u64, SendError> {
+    fn register(&self, call: PendingCall) -> Result<u64, SendError> {
         let mut pending = self.pending();
         if pending.closed {
             return Err(SendError::Closed);
         }
         pending.next += 1;
         let id = pending.next;
-        pending.calls.insert(id, reply_tx);
+        pending.calls.insert(id, call);
         self.connection.set_awaiting_reply(true);
         Ok(id)
     }
 
-    /// Completes pending RPC calls with the replies and cancellations received on the connection. Other frames
-    /// are dropped.
+    /// Completes pending RPC calls with the replies and cancellations received on the connection, and obeys
+    /// [`Kind::GoAway`]. Other frames are dropped.
     pub fn handle_frames(&self, frames: Vec<Frame>) {
         let mut pending = self.pending();
         for frame in frames {
             let result = match frame.kind {
                 Kind::Reply => Ok((frame.method, frame.body)),
                 Kind::Cancel => Err(CallError::NotSent(SendError::Busy)),
+                Kind::GoAway => {
+                    pending.closed = true;
+                    continue;
+                }
                 Kind::Request | Kind::Ping | Kind::Pong => continue,
             };
-            if let Some(reply_tx) = pending.calls.remove(&frame.id) {
+            if let Some(call) = pending.calls.remove(&frame.id) {
                 // The call may just have been dropped.
-                let _ = reply_tx.send(result);
+                let _ = call.reply_tx.send(result);
             }
         }
+        self.on_calls_ended(&pending);
+    }
+
+    fn on_calls_ended(&self, pending: &PendingCalls) {
         self.connection.set_awaiting_reply(!pending.calls.is_empty());
+        if pending.closed && pending.calls.values().all(|call| call.permit.is_none()) {
+            self.connection.close("the server is going away");
+        }
     }
 
     /// Closes the RPC client, failing all pending calls with an unknown outcome and rejecting new calls.
@@ -168,8 +197,8 @@ impl Drop for CallGuard<'_> {
         }
         let mut pending = self.rpc.pending();
         if pending.calls.remove(&self.id).is_some() {
-            self.rpc.connection.set_awaiting_reply(!pending.calls.is_empty());
             let _ = self.rpc.connection.send(Frame::control(Kind::Cancel, self.id));
+            self.rpc.on_calls_ended(&pending);
         }
     }
 }

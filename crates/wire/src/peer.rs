@@ -1,6 +1,7 @@
 //! Messages between nodes.
 
 mod change;
+mod coordination;
 mod exchange;
 mod header;
 mod pubsub;
@@ -18,6 +19,7 @@ pub use change::{
     CollectionSize, Drain, DrainReply, GetLayout, GetProgress, GroupSize, Health, LayoutDeltas, NewLayout,
     PaxosMessage, PendingRepair, Progress,
 };
+pub use coordination::{Claim, Coordination, CoordinationState, CoordinationVersion, Phase};
 pub use exchange::{
     CompareRange, CompareRangeReply, Leaves, LeavesReply, PartitionLeaves, PartitionSeenSet, RetireActors,
     RetireActorsReply, Roots, RootsReply,
@@ -177,6 +179,10 @@ messages! {
         pub request: u64,
         /// The sender's hybrid logical clock. The write gets a later timestamp.
         pub timestamp: Timestamp,
+        /// The owner that is to coordinate the put. Any other recipient relays the put to it.
+        pub owner: NodeId,
+        /// The owners that cannot coordinate the put, so that the recipient must not defer to them.
+        pub skipped: Vec<NodeId>,
         pub put: Put,
     }
 
@@ -464,6 +470,7 @@ message_enum! {
         Publish(Publish) = 36,
         CountSubscribers(CountSubscribers) = 37,
         CountSubscribersReply(CountSubscribersReply) = 38,
+        Coordination(Box<Coordination>) = 39,
     }
 }
 
@@ -492,6 +499,7 @@ impl PeerMessage {
             | Self::ListKeysReply(_)
             | Self::DuplicateIdentity(_)
             | Self::Gossip(_)
+            | Self::Coordination(_)
             | Self::HintReply(_)
             | Self::Roots(_)
             | Self::RootsReply(_)
@@ -539,6 +547,7 @@ impl PeerMessage {
             | Self::ListKeys(_)
             | Self::DuplicateIdentity(_)
             | Self::Gossip(_)
+            | Self::Coordination(_)
             | Self::Hint(_)
             | Self::Roots(_)
             | Self::RootsReply(_)
@@ -582,6 +591,7 @@ impl PeerMessage {
             | Self::ListKeysReply(_)
             | Self::DuplicateIdentity(_)
             | Self::Gossip(_)
+            | Self::Coordination(_)
             | Self::Hint(_)
             | Self::HintReply(_)
             | Self::Roots(_)
@@ -642,6 +652,7 @@ impl PeerMessage {
             | Self::ListKeysReply(_)
             | Self::DuplicateIdentity(_)
             | Self::Gossip(_)
+            | Self::Coordination(_)
             | Self::HintReply(_)
             | Self::GetLayout(_)
             | Self::NewLayout(_)
@@ -682,6 +693,7 @@ impl PeerMessage {
             | Self::ListKeys(_)
             | Self::DuplicateIdentity(_)
             | Self::Gossip(_)
+            | Self::Coordination(_)
             | Self::Hint(_)
             | Self::Roots(_)
             | Self::Leaves(_)

@@ -174,6 +174,20 @@ fn replies() -> Replies {
     vec![Ok(Reply::Number(-1)), Ok(Reply::String(Some("s".into()))), Err(CommandError::Overflow)]
 }
 
+fn coordination() -> PeerMessage {
+    use gramme_wire::peer::{Claim, Coordination, CoordinationState, CoordinationVersion, Phase};
+    let state = CoordinationState {
+        phase: Phase::Starting,
+        claim: Claim::Share,
+        layout: LayoutId::new(1, 9),
+        unreachable: vec![NodeId(2)],
+        relays: vec![(NodeId(3), Phase::Stopping)],
+        awaits_reply: true,
+    };
+    let [version, acked] = [4, 5].map(|sequence| CoordinationVersion { process: 6, sequence });
+    PeerMessage::Coordination(Box::new(Coordination { version, acked, needs_ack: true, state }))
+}
+
 #[expect(clippy::too_many_lines, reason = "a table with one example per message")]
 fn peer_messages() -> Vec<PeerMessage> {
     let receipt = Receipt { acks: 3, primaries: 3, fallbacks: 0, zones: 1, synced: 2 };
@@ -291,8 +305,11 @@ fn peer_messages() -> Vec<PeerMessage> {
             origin: 4,
             boot: 5,
             request: 6,
+            owner: NodeId(7),
+            skipped: vec![NodeId(2)],
             put: put(),
         })),
+        coordination(),
         forward_reply(Ok(done)),
         forward_reply(Err(PutError::Unavailable(quorum_not_met()))),
         PeerMessage::Properties(Properties { records: vec!["p".into(), "q".into()] }),
@@ -704,7 +721,9 @@ fn features_of_next_version_raise_message_version() {
     let with_command = Put { mutation: Mutation::new(WriteOp::Commands(vec![Command::TestNext])), ..put() };
     for put in [with_option, with_command] {
         let timestamp = gramme_object::Timestamp(8);
-        let forward = Forward { header: header(), timestamp, origin: 4, boot: 5, request: 6, put };
+        let (owner, skipped) = (NodeId(7), Vec::new());
+        let forward =
+            Forward { header: header(), timestamp, origin: 4, boot: 5, request: 6, owner, skipped, put };
         let message = PeerMessage::Forward(Box::new(forward));
         let (method, mut body) = (message.method(), Vec::new());
         message.encode(&mut body);

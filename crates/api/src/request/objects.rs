@@ -218,6 +218,8 @@ pub struct PutResult {
 pub struct ExplainResult {
     pub partition: PartitionId,
     pub epoch: u64,
+    /// The owner that runs the routed puts that the queried node receives, or `None` if no single owner does.
+    pub coordinator: Option<NodeId>,
     /// The owners that block tombstone GC of the key because they are not known to have seen all superseded
     /// versions.
     ///

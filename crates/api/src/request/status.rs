@@ -11,7 +11,7 @@ use gramme_ring::{NodeId, PartitionId};
 use gramme_wire::peer::{DiskPressure, PendingRepair};
 
 /// The status of the cluster as seen by one node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct ClusterStatus {
     pub node: NodeId,
     /// The replication factor N.
@@ -93,7 +93,7 @@ impl ClusterStatus {
 }
 
 /// The status of one member as seen by the queried node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct NodeStatus {
     /// A sample of the member's oversized key groups.
     pub large_groups: Vec<gramme_wire::peer::GroupSize>,
@@ -140,6 +140,8 @@ pub struct NodeStatus {
     pub clock_skew_us: Option<u64>,
     /// The number of partitions that the member owns.
     pub partitions: u32,
+    /// The fraction of the keys whose routed puts the member coordinates.
+    pub coordinator_share: f64,
     /// The hints that the queried node stores for the member.
     pub hints: HintBacklog,
     /// The progress of a running hinted handoff to the member: the number of hints delivered, and the elapsed

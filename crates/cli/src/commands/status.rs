@@ -94,7 +94,8 @@ fn wait(client: &HttpClient) -> anyhow::Result<()> {
 
 fn render(status: &StatusResponse) -> String {
     let mut table = Table::new();
-    let header = ["node", "state", "duration", "keys", "bytes", "partitions", "http", "id", "version"];
+    let header =
+        ["node", "state", "duration", "keys", "bytes", "partitions", "coordinates", "http", "id", "version"];
     table.load_preset(presets::NOTHING).set_header(header);
     for node in &status.nodes {
         let mut state = node.state.to_string();
@@ -117,6 +118,7 @@ fn render(status: &StatusResponse) -> String {
             metric(node.keys),
             metric(node.bytes),
             node.partitions.to_string(),
+            node.coordinator_percent(),
             node.http.clone(),
             node.id.clone(),
             status.describe_version(node),

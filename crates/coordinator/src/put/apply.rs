@@ -17,6 +17,7 @@ use gramme_step::StepContext;
 use gramme_wire::peer::DiskPressure;
 
 use super::{Draft, PutParams, ScriptOutcome};
+use crate::route::preferred_owners;
 
 /// The result of the read that precedes a put.
 #[derive(Debug)]
@@ -87,15 +88,16 @@ pub(super) fn can_read_completely(local: &ShardContext<'_>, partition: Partition
 /// Returns the conditions for a patch, or `None` if an owner is low on disk space.
 ///
 /// Such an owner accepts only writes that add no data, and a patch that removes a member is larger than none.
-fn patch_policy(cx: &StepContext, cluster: &ClusterState, partition: PartitionId) -> Option<PatchPolicy> {
-    let owners = || cluster.map.all_owners(partition);
-    let pressures = owners()
+fn patch_policy(cx: &StepContext, cluster: &ClusterState, hashed_key: &HashedKey) -> Option<PatchPolicy> {
+    let pressures = cluster
+        .map
+        .all_owners(hashed_key.partition)
         .filter_map(|owner| Some(cluster.peers.recent_heartbeat(owner, cx.now.monotonic)?.disk_pressure));
     pressures.chain([cx.disk_pressure]).all(|pressure| pressure == DiskPressure::Normal).then(|| {
         PatchPolicy {
             min_base_bytes: cx.limits.patch_base_bytes,
             max_total_bytes: cx.limits.collection_bytes,
-            position: 1 + owners().take_while(|owner| *owner != cx.local_id()).count(),
+            position: 1 + preferred_owners(cluster, cx.local_id(), hashed_key),
         }
     })
 }
@@ -153,7 +155,7 @@ pub(super) fn apply_mutation(
         }
     } else if hashed_key.key.is_crdt() {
         let context =
-            command_context(local, partition, params, &object, copies, *freshness, time, new_version);
+            command_context(local, hashed_key, params, &object, copies, *freshness, time, new_version);
         let had_versions = !stored.versions().is_empty();
         match mutation.has_scripts() {
             true => object
@@ -182,7 +184,7 @@ pub(super) fn apply_mutation(
 /// Returns the context in which CRDT commands run on `object`, which `copies` owners are known to store.
 fn command_context(
     local: &ShardContext<'_>,
-    partition: PartitionId,
+    hashed_key: &HashedKey,
     params: &PutParams,
     object: &Object,
     copies: u8,
@@ -190,7 +192,7 @@ fn command_context(
     time: TimeBounds,
     new_version: NewVersion,
 ) -> CommandContext {
-    let ShardContext { cx, cluster, store } = local;
+    let (ShardContext { cx, cluster, store }, partition) = (local, hashed_key.partition);
     let stable_before_ms =
         || cluster.stable_before(cx.local_id(), partition).min(store.stable_before(partition));
     let w = params.options.w.resolve(cluster.map.replication_factor(), params.properties.w);
@@ -204,7 +206,7 @@ fn command_context(
         ttl: params.properties.policy().ttl,
         max_collection_bytes: cx.limits.collection_bytes,
         patches: (object.collection_bytes() >= cx.limits.patch_base_bytes)
-            .then(|| patch_policy(cx, cluster, partition))
+            .then(|| patch_policy(cx, cluster, hashed_key))
             .flatten(),
     }
 }

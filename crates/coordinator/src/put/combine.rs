@@ -90,6 +90,12 @@ impl PutQueues {
         self.waiting.len()
     }
 
+    /// Returns the puts that are waiting or are part of a batch of several puts, with their keys.
+    pub(crate) fn puts(&self) -> impl Iterator<Item = (PutId, &Key)> {
+        let combined = self.running.values().flat_map(|batch| &batch.puts);
+        self.waiting.iter().chain(combined).map(|each| (each.put_id, &each.put.key))
+    }
+
     /// Returns `true` if no batch is running, and every queue is about to be removed by its timer.
     pub(crate) fn is_idle(&self) -> bool {
         self.len() == 0 && self.running.is_empty() && self.queues.len() == self.delayed.len()

@@ -119,7 +119,7 @@ fn nodes(status: &StatusResponse) -> Markup {
                     thead { tr {
                         (headings(&["node", "state"], false))
                         @if has_zones { (headings(&["zone"], false)) }
-                        (headings(&["keys", "data", "free disk", "partitions"], true))
+                        (headings(&["keys", "data", "free disk", "partitions", "coordinates"], true))
                         (headings(&["address", "version"], false))
                     } }
                     tbody { @for node in &status.nodes { tr {
@@ -131,6 +131,7 @@ fn nodes(status: &StatusResponse) -> Markup {
                         td.number { (size(node.bytes)) }
                         td.number { (size(node.disk_free_bytes)) }
                         td.number { (group_digits(node.partitions.into())) }
+                        td.number { (node.coordinator_percent()) }
                         td { (node.http) }
                         td { (status.describe_version(node)) }
                     } } }

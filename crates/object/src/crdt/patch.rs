@@ -45,7 +45,7 @@ pub struct PatchPolicy {
     pub min_base_bytes: usize,
     /// The size that the bases and the patch may have together, in bytes.
     pub max_total_bytes: usize,
-    /// The coordinator's position among the key's owners, starting at 1.
+    /// The coordinator's position in the order in which the key's owners coordinate it, starting at 1.
     ///
     /// Later owners fold less often. If all folded at the same size, each would send a whole version, and the
     /// resulting concurrent bases would need another fold.

@@ -71,6 +71,7 @@ fn size(message: &PeerMessage) -> usize {
         | PeerMessage::ListKeysReply(_)
         | PeerMessage::DuplicateIdentity(_)
         | PeerMessage::Gossip(_)
+        | PeerMessage::Coordination(_)
         | PeerMessage::HintReply(_)
         | PeerMessage::Roots(_)
         | PeerMessage::RootsReply(_)

@@ -19,8 +19,9 @@ use gramme_step::{
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    DiskPressure, Durability, HandoffWatermark, Heartbeat, LogPosition, NewLayout, ReadExtras, Repair,
-    ReplicaStatus, ReplyHeader, RequestHeader, SignedPosition, Timeline, Write, WriteReply,
+    Coordination, CoordinationState, CoordinationVersion, DiskPressure, Durability, HandoffWatermark,
+    Heartbeat, LogPosition, NewLayout, Phase, ReadExtras, Repair, ReplicaStatus, ReplyHeader, RequestHeader,
+    SignedPosition, Timeline, Write, WriteReply,
 };
 
 pub(crate) const LOCAL_ID: NodeId = NodeId(1);
@@ -64,6 +65,14 @@ pub(crate) struct Harness {
     pub(crate) script_jobs: Vec<ScriptJob>,
     /// The error with which the replica has stopped, if it does not support the cluster version.
     pub(crate) too_old: Option<NodeTooOld>,
+    /// The states with which peers answer the node's coordination messages. A peer without one reaches the same nodes as
+    /// this node, and leaves all keys to it.
+    pub(crate) peer_states: std::collections::BTreeMap<NodeId, CoordinationState>,
+    /// The node's latest coordination message to each peer.
+    pub(crate) announced: std::collections::BTreeMap<NodeId, Coordination>,
+    /// The peers that do not answer coordination messages by themselves.
+    pub(crate) silent_peers: Vec<NodeId>,
+    peer_sequence: u64,
 }
 
 pub(crate) const LIMITS: Limits = Limits {
@@ -103,7 +112,7 @@ pub(crate) fn without_owners() -> (Harness, Key, Vec<NodeId>) {
 }
 
 /// Returns a connected node in a three-node cluster in which every key has the preference list `owners`. The
-/// node shares its zone with B.
+/// node shares its zone with B, and coordinates all keys.
 pub(crate) fn with_owners(owners: [NodeId; 3]) -> Harness {
     let members = [(LOCAL_ID, "a"), (B, "a"), (C, "b")].map(|(id, zone)| Member::new(id).with_zone(zone));
     let positions = owners.map(|owner| owner.0 as u16 - 1).repeat(8);
@@ -210,6 +219,10 @@ pub(crate) fn start_with_config(config: Config, recovered: StoredState) -> Harne
         blocked_loads: Vec::new(),
         script_jobs: Vec::new(),
         too_old: None,
+        peer_states: std::collections::BTreeMap::new(),
+        announced: std::collections::BTreeMap::new(),
+        silent_peers: Vec::new(),
+        peer_sequence: 0,
     };
     harness.apply_effects(effects);
     harness.commit_all();
@@ -313,7 +326,28 @@ impl Harness {
         self.apply_effects(effects);
     }
 
+    /// Delivers a peer's coordination state, which acknowledges the node's latest one.
+    pub(crate) fn receive_state(&mut self, from: NodeId) {
+        let Some(announced) = self.announced.get(&from) else { return };
+        let unreachable = announced.state.unreachable.clone();
+        let yielding =
+            CoordinationState { phase: Phase::Starting, unreachable, ..CoordinationState::default() };
+        self.peer_sequence += 1;
+        let message = Coordination {
+            version: CoordinationVersion { process: 1, sequence: self.peer_sequence },
+            acked: announced.version,
+            needs_ack: false,
+            state: self.peer_states.get(&from).cloned().unwrap_or(yielding),
+        };
+        self.step(Input::Message {
+            from,
+            id: RequestId(1),
+            message: PeerMessage::Coordination(Box::new(message)),
+        });
+    }
+
     pub(crate) fn apply_effects(&mut self, effects: Vec<Effect>) {
+        let mut informed = Vec::new();
         for effect in effects {
             match effect {
                 // Gossip has its own tests.
@@ -321,6 +355,10 @@ impl Harness {
                 | Effect::Addresses { .. }
                 | Effect::StrictKeys(_)
                 | Effect::Users(_) => {}
+                Effect::Send { to, message: PeerMessage::Coordination(message), .. } => {
+                    self.announced.insert(to, *message);
+                    informed.push(to);
+                }
                 Effect::Send { to, id, message, .. } => self.sent.push((to, id, message)),
                 Effect::Reply { request_id, response } => self.replies.push((request_id, response)),
                 Effect::Load { load, hashed_key } if self.blocked_keys.contains(&hashed_key.key) => {
@@ -349,6 +387,8 @@ impl Harness {
                 Effect::SplitBrain => panic!("unexpected split brain"),
             }
         }
+        informed.retain(|peer| !self.silent_peers.contains(peer));
+        informed.into_iter().for_each(|peer| self.receive_state(peer));
     }
 
     /// Completes all blocked loads.

@@ -13,15 +13,25 @@ use gramme_step::{ClientRequestId, Input, RequestId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Durability, Forward, Properties, Put, Unsupported};
 
-use crate::harness::{B, C, Harness, client_put, commands, harness, harness_supporting, key, options};
+use crate::harness::{
+    B, C, Harness, LOCAL_ID, client_put, commands, harness, harness_supporting, key, options,
+};
 
 const NEXT: ClusterVersion = ClusterVersion::TEST_NEXT;
 
 /// Delivers a put that B has forwarded.
 fn forward(harness: &mut Harness, request: u64, op: WriteOp, options: PutOptions) {
     let put = Put { key: key(), mutation: Mutation::new(op), options, read_options: GetOptions::default() };
-    let forward =
-        Forward { header: harness.header(), origin: B.0, boot: 1, request, timestamp: Timestamp(0), put };
+    let forward = Forward {
+        header: harness.header(),
+        origin: B.0,
+        boot: 1,
+        request,
+        timestamp: Timestamp(0),
+        owner: LOCAL_ID,
+        skipped: Vec::new(),
+        put,
+    };
     let message = PeerMessage::Forward(Box::new(forward));
     harness.step(Input::Message { from: B, id: RequestId(request), message });
 }

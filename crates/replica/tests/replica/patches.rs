@@ -109,9 +109,9 @@ fn deliver(harness: &mut Harness, key: &Key, write: (Dot, Bytes)) -> ReplicaStat
     status.expect("a reply")
 }
 
-/// Returns the first of three owners, which stores the state of `remote`.
+/// Returns the key's coordinator, which stores the state of `remote`. It is the last of three owners in the layout.
 fn owner_with(remote: &Remote) -> Harness {
-    let mut owner = with_owners([LOCAL_ID, B, C]);
+    let mut owner = with_owners([B, C, LOCAL_ID]);
     assert_eq!(deliver(&mut owner, &crdt_key(), remote.whole()), ReplicaStatus::DoneSynced);
     owner
 }

@@ -242,6 +242,8 @@ fn owner_coordinates_forwarded_put_once() {
         boot: 1,
         request: 1,
         timestamp: gramme_object::Timestamp(0),
+        owner: LOCAL_ID,
+        skipped: Vec::new(),
         put,
     };
     let send_forward = |harness: &mut Harness, id| {

@@ -1,22 +1,128 @@
 //! Tests for the choice of the owner that coordinates a put that depends on the current value.
 
+use std::ops::{Deref, DerefMut};
+
 use gramme_api::{ClientPut, CoordinatorScope, Response};
-use gramme_object::{Command, Content, Expiry, Object, Timestamp};
-use gramme_quorum::PutError;
+use gramme_object::{Command, Content, Expiry, Key, Mutation, Object, REDIS_TYPE, Timestamp, WriteOp};
+use gramme_quorum::{GetOptions, PutError, Quorum, QuorumNotMet, ReplicaError};
 use gramme_ring::NodeId;
+use gramme_router::RoutingGroup;
 use gramme_step::{Input, RequestId};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{ForwardReply, ReadReply, ReplicaStatus};
+use gramme_wire::peer::{
+    Claim, CoordinationState, Forward, ForwardReply, Phase, Put, ReadReply, ReplicaStatus,
+};
 
 use crate::harness::*;
+use crate::peers::SECOND;
 
-impl Harness {
+/// The longest time for which a waiting put is not routed again, in microseconds.
+const MAX_BACKOFF_US: u64 = 32_000;
+
+/// A node whose peers are serving, and a key.
+struct Owner {
+    harness: Harness,
+    key: Key,
+}
+
+impl Deref for Owner {
+    type Target = Harness;
+
+    fn deref(&self) -> &Harness {
+        &self.harness
+    }
+}
+
+impl DerefMut for Owner {
+    fn deref_mut(&mut self) -> &mut Harness {
+        &mut self.harness
+    }
+}
+
+/// Returns a node, and a key that the owners coordinate in the given order.
+fn ranked(order: [NodeId; 3]) -> Owner {
+    let harness = with_owners([LOCAL_ID, B, C]);
+    let mut keys = (0..).map(|number| Key::new(REDIS_TYPE, "0", format!("{number}")).expect("valid parts"));
+    let has_order =
+        |key: &Key| order.is_sorted_by_key(|node| RoutingGroup::of(key, harness.partition()).rank(*node));
+    let key = keys.find(has_order).expect("a key");
+    let mut owner = Owner { harness, key };
+    [B, C].into_iter().for_each(|peer| owner.receive(peer, |_| {}));
+    owner
+}
+
+impl Owner {
+    /// Delivers the state of a serving peer that reaches all nodes, after `change` has been applied to it.
+    fn receive(&mut self, from: NodeId, change: impl FnOnce(&mut CoordinationState)) {
+        let layout = self.replica.layout().id();
+        let mut state = CoordinationState { claim: Claim::Share, layout, ..CoordinationState::default() };
+        change(&mut state);
+        self.peer_states.insert(from, state);
+        self.receive_state(from);
+    }
+
+    fn start_increment(&mut self) {
+        let put = ClientPut { key: self.key.clone(), ..commands(vec![INCREMENT]) };
+        self.put(1, ClientPut { options: PutOptions { timeout_ms: 9_000, ..options() }, ..put });
+    }
+
     /// Sends an increment, and returns the node to which it went.
     fn route_increment(&mut self) -> NodeId {
-        self.put(1, commands(vec![INCREMENT]));
+        self.start_increment();
         self.take_destination().0
     }
 
+    /// Delivers an increment that `from` has forwarded for `owner` to coordinate.
+    fn receive_forward(&mut self, from: NodeId, owner: NodeId) {
+        let (key, mutation) = (self.key.clone(), Mutation::new(WriteOp::Commands(vec![INCREMENT])));
+        let read_options = GetOptions { r: Quorum::One, ..GetOptions::default() };
+        let put = Put { key, mutation, options: options(), read_options };
+        let (header, request, timestamp) = (self.header(), self.now, Timestamp(0));
+        let forward =
+            Forward { header, origin: from.0, boot: 1, request, timestamp, owner, skipped: Vec::new(), put };
+        self.step(Input::Message {
+            from,
+            id: RequestId(5),
+            message: PeerMessage::Forward(Box::new(forward)),
+        });
+    }
+
+    /// Returns the outcome of the forwarded put that the node has answered.
+    fn take_forward_error(&mut self) -> Option<PutError> {
+        self.sent.drain(..).find_map(|(.., message)| match message {
+            PeerMessage::ForwardReply(reply) => reply.outcome.err(),
+            _ => None,
+        })
+    }
+
+    fn wait(&mut self, micros: u64) {
+        self.now += micros;
+        self.step(Input::Timer);
+    }
+
+    /// Asserts that a put is neither started, forwarded nor answered, even after it was routed again.
+    fn assert_waiting(&mut self) {
+        self.wait(MAX_BACKOFF_US);
+        assert!(self.take_forwards().is_empty() && self.take_writes().is_empty() && self.replies.is_empty());
+    }
+
+    /// Returns the node that gets a waiting put, and the request ID.
+    fn take_later_destination(&mut self) -> (NodeId, RequestId) {
+        self.wait(MAX_BACKOFF_US);
+        self.take_destination()
+    }
+
+    fn claim_toward(&mut self, peer: NodeId) -> Claim {
+        self.wait(MAX_BACKOFF_US);
+        self.announced[&peer].state.claim
+    }
+}
+
+fn not_coordinator(node: NodeId) -> PutError {
+    PutError::NoCoordinator(QuorumNotMet::new(1, Vec::new(), vec![(node, ReplicaError::NotCoordinator)]))
+}
+
+impl Harness {
     /// Drains the sent messages. Returns the node to which a put was forwarded, or this node if it coordinated
     /// the put, and the request ID.
     fn take_destination(&mut self) -> (NodeId, RequestId) {
@@ -37,87 +143,238 @@ impl Harness {
 
 #[test]
 fn dependent_put_runs_at_first_owner() {
-    for owners in [[LOCAL_ID, B, C], [B, LOCAL_ID, C], [C, B, LOCAL_ID]] {
-        assert_eq!(with_owners(owners).route_increment(), owners[0]);
-        let mut harness = with_owners(owners);
-        harness.put(1, client_delete(key()));
-        assert_eq!(harness.take_destination().0, owners[0], "a delete without a context");
+    for order in [[LOCAL_ID, B, C], [B, LOCAL_ID, C], [C, B, LOCAL_ID]] {
+        assert_eq!(ranked(order).route_increment(), order[0]);
     }
 }
 
 #[test]
 fn independent_put_is_not_forwarded() {
-    let set = Command::set(Content::from_body(b"v"), Expiry::Never);
-    for put in [commands(vec![set]), client_put("v")] {
-        let mut harness = with_owners([B, C, LOCAL_ID]);
-        harness.put(1, put);
-        assert_eq!(harness.take_destination().0, LOCAL_ID);
+    let mut owner = ranked([B, C, LOCAL_ID]);
+    let set = commands(vec![Command::set(Content::from_body(b"v"), Expiry::Never)]);
+    for put in [ClientPut { key: owner.key.clone(), ..set }, client_put("v")] {
+        owner.put(1, put);
+        assert_eq!(owner.take_destination().0, LOCAL_ID);
     }
 }
 
 #[test]
 fn bucket_property_selects_coordinator() {
     // This node shares its zone with B.
-    for (owners, scope, expected) in [
+    for (order, scope, expected) in [
         ([C, B, LOCAL_ID], CoordinatorScope::Cluster, C),
         ([C, B, LOCAL_ID], CoordinatorScope::Zone, B),
         ([C, LOCAL_ID, B], CoordinatorScope::Zone, LOCAL_ID),
         ([C, B, LOCAL_ID], CoordinatorScope::Any, LOCAL_ID),
     ] {
-        let mut harness = with_owners(owners);
-        harness.set_coordinator(&crdt_key(), scope);
-        assert_eq!(harness.route_increment(), expected, "{scope:?} with the owners {owners:?}");
+        let mut owner = ranked(order);
+        owner.set_coordinator(&crdt_key(), scope);
+        assert_eq!(owner.route_increment(), expected, "{scope:?} with the order {order:?}");
     }
 }
 
 #[test]
-fn unreachable_first_owner_is_skipped() {
-    for owners in [[B, C, LOCAL_ID], [B, LOCAL_ID, C]] {
+fn first_owner_is_skipped_once_no_peer_reaches_it() {
+    for order in [[B, C, LOCAL_ID], [B, LOCAL_ID, C]] {
         for failure in [Input::PeerSuspect(B), Input::PeerDown(B)] {
-            let mut harness = with_owners(owners);
-            harness.step(failure);
-            assert_eq!(harness.route_increment(), owners[1]);
+            let mut owner = ranked(order);
+            owner.step(failure);
+            owner.start_increment();
+            owner.assert_waiting();
+            owner.receive(C, |state| state.unreachable = vec![B]);
+            assert_eq!(owner.take_later_destination().0, order[1]);
         }
     }
 }
 
 #[test]
+fn silent_peer_delays_failover_only_briefly() {
+    let mut owner = ranked([B, LOCAL_ID, C]);
+    owner.step(Input::PeerDown(B));
+    owner.start_increment();
+    owner.wait(2 * SECOND);
+    assert_eq!(owner.take_later_destination().0, LOCAL_ID);
+}
+
+#[test]
+fn put_goes_through_peer_that_reaches_first_owner() {
+    let mut owner = ranked([B, LOCAL_ID, C]);
+    owner.step(Input::PeerDown(B));
+    owner.receive(C, |state| state.relays = vec![(B, Phase::Serving)]);
+    owner.start_increment();
+    assert!(matches!(&owner.sent.last(), Some((C, _, PeerMessage::Forward(forward))) if forward.owner == B));
+}
+
+#[test]
+fn relay_passes_put_and_rejection_on() {
+    let mut owner = ranked([B, LOCAL_ID, C]);
+    owner.receive(C, |state| state.unreachable = vec![B]);
+    assert_eq!(owner.announced[&C].state.relays, [(B, Phase::Serving)]);
+    owner.receive_forward(C, B);
+    let (to, id) = owner.take_destination();
+    owner.reject_forward(to, id, PutError::DiskFull);
+    assert_eq!((to, owner.take_forward_error()), (B, Some(PutError::DiskFull)));
+}
+
+/// The first owner may have crashed, which this node notices only when it sends something.
+#[test]
+fn relay_is_offered_only_after_fresh_response() {
+    let mut owner = ranked([B, LOCAL_ID, C]);
+    owner.silent_peers.push(B);
+    owner.receive(C, |state| state.unreachable = vec![B]);
+    assert_eq!(owner.announced[&C].state.relays, []);
+    owner.receive_state(B);
+    assert_eq!(owner.announced[&C].state.relays, [(B, Phase::Serving)]);
+}
+
+#[test]
+fn first_owner_that_sender_cannot_reach_through_this_node_is_skipped() {
+    let mut owner = ranked([B, LOCAL_ID, C]);
+    owner.step(Input::PeerDown(B));
+    owner.receive(C, |state| state.relays = vec![(B, Phase::Serving)]);
+    owner.receive_forward(C, LOCAL_ID);
+    assert_eq!(owner.take_forward_error(), Some(not_coordinator(LOCAL_ID)));
+    owner.receive(C, |state| (state.relays, state.unreachable) = (vec![(B, Phase::Serving)], vec![B]));
+    owner.now += 1;
+    owner.receive_forward(C, LOCAL_ID);
+    assert_eq!(owner.take_destination().0, LOCAL_ID);
+}
+
+#[test]
+fn put_waits_until_stopping_owner_releases_key() {
+    let mut owner = ranked([B, LOCAL_ID, C]);
+    owner.receive(B, |state| state.phase = Phase::Stopping);
+    owner.start_increment();
+    owner.assert_waiting();
+    owner.receive(B, |state| (state.phase, state.claim) = (Phase::Stopping, Claim::Nothing));
+    assert_eq!(owner.take_later_destination().0, LOCAL_ID);
+}
+
+#[test]
+fn stopping_node_finishes_started_puts_and_rejects_others() {
+    let mut owner = ranked([LOCAL_ID, B, C]);
+    owner.start_increment();
+    let (_, id) = owner.take_destination();
+    owner.step(Input::Stop);
+    owner.receive_forward(B, LOCAL_ID);
+    assert_eq!(owner.take_forward_error(), Some(not_coordinator(LOCAL_ID)));
+    owner.commit_all();
+    owner.acknowledge(B, id, ReplicaStatus::DoneSynced);
+    assert!(matches!(owner.take_response(), Response::Put(Ok(_))));
+    assert_eq!(owner.claim_toward(B), Claim::Share, "the next coordinator may read from C");
+    owner.receive(C, |state| state.awaits_reply = true);
+    owner.acknowledge(C, id, ReplicaStatus::DoneSynced);
+    assert_eq!(owner.claim_toward(B), Claim::Nothing);
+    // The put's read no longer waits for late replies.
+    owner.wait(2 * SECOND);
+    assert!(!owner.replica.has_handed_over(), "a put of C is on its way");
+    owner.receive(C, |_| {});
+    assert!(owner.replica.has_handed_over());
+}
+
+#[test]
+fn rejected_put_follows_key_to_next_coordinator() {
+    let mut owner = ranked([B, C, LOCAL_ID]);
+    owner.start_increment();
+    let (_, id) = owner.take_destination();
+    owner.receive(B, |state| state.phase = Phase::Stopping);
+    assert!(owner.announced[&B].state.awaits_reply);
+    owner.reject_forward(B, id, not_coordinator(B));
+    let (next, id) = owner.take_later_destination();
+    assert!(!owner.announced[&B].state.awaits_reply);
+    owner.reject_forward(next, id, not_coordinator(next));
+    assert_eq!([next, owner.take_later_destination().0], [C, C]);
+}
+
+#[test]
+fn starting_owner_gets_keys_back_after_running_puts_end() {
+    let mut owner = ranked([B, LOCAL_ID, C]);
+    owner.receive(B, |state| (state.phase, state.claim) = (Phase::Starting, Claim::Nothing));
+    owner.start_increment();
+    let (_, id) = owner.take_destination();
+    owner.receive(B, |_| {});
+    assert_eq!((owner.route_increment(), owner.claim_toward(B)), (B, Claim::Everything));
+    owner.commit_all();
+    [B, C].into_iter().for_each(|peer| owner.acknowledge(peer, id, ReplicaStatus::DoneSynced));
+    assert_eq!(owner.claim_toward(B), Claim::Share);
+}
+
+#[test]
+fn node_serves_only_once_connected_to_all_that_peers_reach() {
+    for is_link_broken in [false, true] {
+        let mut harness = start_harness(3, gramme_step::StoredState::default(), LIMITS);
+        let relaying =
+            CoordinationState { relays: vec![(C, Phase::Serving)], ..CoordinationState::default() };
+        harness.peer_states.insert(B, relaying);
+        harness.step(Input::PeerUp(B));
+        harness.verify_startup();
+        assert_eq!(harness.announced[&B].state.phase, Phase::Starting);
+        harness.now += if is_link_broken { 10 * SECOND } else { 0 };
+        harness.step(Input::PeerUp(if is_link_broken { B } else { C }));
+        assert_eq!(harness.announced[&B].state.phase, Phase::Serving);
+    }
+}
+
+#[test]
+fn put_waits_for_owners_to_adopt_layout_but_not_forever() {
+    let mut owner = ranked([LOCAL_ID, B, C]);
+    let layout = owner.layout_with_rotated_owners(owner.partition_of(&owner.key));
+    owner.receive_layout(B, layout);
+    owner.commit_all();
+    owner.receive(B, |_| {});
+    owner.start_increment();
+    owner.assert_waiting();
+    owner.now += 5 * SECOND;
+    owner.step(Input::PeerUp(C));
+    assert_eq!(owner.take_later_destination().0, LOCAL_ID);
+}
+
+#[test]
+fn put_that_waits_until_deadline_has_changed_nothing() {
+    let mut owner = ranked([LOCAL_ID, B, C]);
+    owner.receive(B, |state| state.claim = Claim::Everything);
+    let put = ClientPut { key: owner.key.clone(), ..commands(vec![INCREMENT]) };
+    owner.put(1, ClientPut { options: PutOptions { timeout_ms: 100, ..options() }, ..put });
+    (0..100).for_each(|_| owner.wait(1_000));
+    assert!(matches!(owner.take_response(), Response::Put(Err(error)) if error == not_coordinator(B)));
+}
+
+#[test]
 fn put_that_was_not_started_goes_to_next_owner() {
-    let mut harness = with_owners([B, C, LOCAL_ID]);
-    harness.put(1, commands(vec![INCREMENT]));
-    let (to, id) = harness.take_destination();
-    harness.step(Input::Undelivered { to, id, busy: false });
-    let (next, id) = harness.take_destination();
-    harness.reject_forward(next, id, PutError::DiskFull);
-    assert_eq!([to, next, harness.take_destination().0], [B, C, LOCAL_ID]);
+    let mut owner = ranked([B, C, LOCAL_ID]);
+    owner.start_increment();
+    let (to, id) = owner.take_destination();
+    owner.reject_forward(to, id, PutError::ClockSkew);
+    let (next, id) = owner.take_destination();
+    owner.reject_forward(next, id, PutError::DiskFull);
+    assert_eq!([to, next, owner.take_destination().0], [B, C, LOCAL_ID]);
 }
 
 #[test]
 fn sent_put_is_not_resent_after_lost_connection() {
-    let mut harness = with_owners([B, LOCAL_ID, C]);
-    assert_eq!(harness.route_increment(), B);
-    harness.step(Input::PeerDown(B));
-    harness.now += 1_000_000;
-    harness.step(Input::Timer);
-    assert!(harness.take_forwards().is_empty() && harness.take_writes().is_empty());
+    let mut owner = ranked([B, LOCAL_ID, C]);
+    assert_eq!(owner.route_increment(), B);
+    owner.step(Input::PeerDown(B));
+    owner.wait(SECOND);
+    assert!(owner.take_forwards().is_empty() && owner.take_writes().is_empty());
     assert!(
-        matches!(harness.take_response(), Response::Put(Err(PutError::OutcomeUnknown(node))) if node.id == B)
+        matches!(owner.take_response(), Response::Put(Err(PutError::OutcomeUnknown(node))) if node.id == B)
     );
 }
 
 #[test]
 fn overload_causes_no_failover() {
-    for owners in [[B, C, LOCAL_ID], [B, LOCAL_ID, C]] {
-        let mut harness = with_owners(owners);
-        harness.put(1, commands(vec![INCREMENT]));
-        let (to, id) = harness.take_destination();
-        harness.reject_forward(to, id, PutError::Overloaded);
-        harness.assert_overloaded();
+    for order in [[B, C, LOCAL_ID], [B, LOCAL_ID, C]] {
+        let mut owner = ranked(order);
+        owner.start_increment();
+        let (to, id) = owner.take_destination();
+        owner.reject_forward(to, id, PutError::Overloaded);
+        owner.assert_overloaded();
 
-        harness.put(2, commands(vec![INCREMENT]));
-        let (to, id) = harness.take_destination();
-        harness.step(Input::Undelivered { to, id, busy: true });
-        harness.assert_overloaded();
+        owner.start_increment();
+        let (to, id) = owner.take_destination();
+        owner.step(Input::Undelivered { to, id, busy: true });
+        owner.assert_overloaded();
     }
 }
 

@@ -122,10 +122,7 @@ struct Owner {
 
 impl Owner {
     fn new() -> Self {
-        Self::of(with_owners([LOCAL_ID, B, C]))
-    }
-
-    fn of(node: Harness) -> Self {
+        let node = with_owners([LOCAL_ID, B, C]);
         let keys = (0..).map(|number| Key::new(STRICT_TYPE, "b", format!("{number}")).expect("valid parts"));
         let keys: Vec<_> = keys.filter(|key| node.partition_of(key) == node.partition()).take(2).collect();
         Self { node, key: keys[0].clone(), other_key: keys[1].clone() }
@@ -672,7 +669,9 @@ fn failed_rewrites_are_repeated() {
 
 #[test]
 fn expired_keys_are_reported_without_repeated_scans() {
-    let mut owner = Owner::of(with_owners([B, LOCAL_ID, C]));
+    let mut owner = Owner::new();
+    // The node then leaves all rewrites to its peers.
+    owner.node.step(Input::Stop);
     owner.store_expiring_keys(EXPIRED_KEYS);
     owner.wait(30 * SECOND);
     let scanned = owner.node.replica.stats().scrub_rows;

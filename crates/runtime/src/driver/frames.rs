@@ -161,7 +161,7 @@ impl Worker {
                     self.dispatch(shard, WorkerMessage::Cancel(connection.id(), id));
                 }
             }
-            Kind::Reply | Kind::Ping | Kind::Pong => {}
+            Kind::Reply | Kind::Ping | Kind::Pong | Kind::GoAway => {}
         }
     }
 

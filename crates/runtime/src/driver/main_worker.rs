@@ -14,12 +14,13 @@ use gramme_ring::NodeId;
 use gramme_step::{Effect, Input};
 use gramme_storage::ReopenReason;
 use gramme_transport::{
-    Connection, ConnectionEvent, ConnectionId, EXPIRED_REASON, Endpoint, Protocol, RETIRED_CA_REASON, Role,
+    Connection, ConnectionEvent, ConnectionId, EXPIRED_REASON, Endpoint, Frame, Kind, Protocol,
+    RETIRED_CA_REASON, Role,
 };
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{DiskPressure, DuplicateIdentity, PendingRepair};
 use tokio::sync::{oneshot, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, MissedTickBehavior};
 
 use super::disk_monitor::DiskState;
 use super::frames::REMOVED;
@@ -32,6 +33,10 @@ use crate::metrics::Interface;
 
 /// The interval at which the main worker checks free disk space and publishes metrics.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The maximum time for which a stopping node waits for its requests, its peers and its native clients.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The maximum time for which a node defers reopening a corrupt store while other nodes are down.
 const MAX_REOPEN_DEFERRAL: Duration = Duration::from_secs(3_600);
@@ -222,6 +227,23 @@ impl MainWorker {
         }
     }
 
+    /// Asks the other nodes to take over this node's keys, and the native clients to use other nodes.
+    fn start_handover(&mut self, endpoint: &Endpoint) {
+        self.worker.shared.stopping.store(true, Ordering::Release);
+        self.worker.push_global_input(Input::Stop);
+        endpoint.set_max_clients(0);
+        self.clients.values().for_each(send_go_away);
+    }
+
+    /// Returns `true` if the handover that began at `stopped_at` has finished or timed out.
+    fn may_exit(&self, stopped_at: Instant) -> bool {
+        let is_late = stopped_at.elapsed() >= HANDOVER_TIMEOUT;
+        if is_late {
+            tracing::warn!("the handover timed out; requests that are still in progress may fail");
+        }
+        is_late || self.clients.is_empty() && self.worker.replica.has_handed_over()
+    }
+
     fn housekeeping(&mut self) {
         self.resolve_duplicate_connections();
         self.publish();
@@ -275,6 +297,13 @@ impl MainWorker {
     }
 }
 
+/// Asks a native client to disconnect once it has its replies, or disconnects one that is not reading them.
+fn send_go_away(client: &Connection) {
+    if client.send(Frame::control(Kind::GoAway, 0)).is_err() {
+        client.close("the node is shutting down");
+    }
+}
+
 /// The reason that the node's driver exited without being asked to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum ExitReason {
@@ -292,7 +321,7 @@ pub enum ExitReason {
     TooOld(#[source] NodeTooOld),
 }
 
-/// Runs the main worker until it is stopped or cannot continue, and then stops the other workers and closes
+/// Runs the main worker until it has been stopped and has handed over, or cannot continue, and then stops the other workers and closes
 /// the store.
 pub(super) async fn run(
     mut main_worker: MainWorker,
@@ -300,7 +329,10 @@ pub(super) async fn run(
     mut sources: Sources,
     mut stop: oneshot::Receiver<()>,
 ) -> Result<(), ExitReason> {
-    let mut housekeeping = tokio::time::interval(HOUSEKEEPING_INTERVAL);
+    let [mut housekeeping, mut handover_poll] =
+        [HOUSEKEEPING_INTERVAL, HANDOVER_POLL_INTERVAL].map(tokio::time::interval);
+    handover_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut stopped_at = None;
     loop {
         main_worker.handle_control_events();
         main_worker.worker.process();
@@ -317,7 +349,15 @@ pub(super) async fn run(
         tokio::select! {
             () = main_worker.worker.poll_sources(&mut sources) => {}
             _ = housekeeping.tick() => main_worker.housekeeping(),
-            _ = &mut stop => break,
+            _ = &mut stop, if stopped_at.is_none() => {
+                stopped_at = Some(Instant::now());
+                main_worker.start_handover(&endpoint);
+            }
+            _ = handover_poll.tick(), if stopped_at.is_some() => {
+                if stopped_at.is_some_and(|at| main_worker.may_exit(at)) {
+                    break;
+                }
+            }
         }
     }
     main_worker.worker.shared.stopping.store(true, Ordering::Release);
@@ -361,6 +401,9 @@ impl MainWorker {
         match event {
             ConnectionEvent::Established(connection) if connection.protocol() == Protocol::Client => {
                 self.worker.shared.open_connections.record_open(Interface::Native);
+                if self.worker.shared.stopping.load(Ordering::Acquire) {
+                    send_go_away(&connection);
+                }
                 self.clients.insert(connection.id(), connection);
             }
             ConnectionEvent::Established(connection) => self.on_up(connection),

@@ -83,7 +83,7 @@ impl Driver {
         Ok(self.endpoint.accept_joins(join_requests)?)
     }
 
-    /// Stops the node's event loop and worker threads, and waits until its store is closed.
+    /// Hands over the node's keys, stops its event loop and worker threads, and waits until its store is closed.
     ///
     /// # Errors
     /// Returns an [`ExitReason`] if the driver had already exited on its own.

@@ -54,6 +54,7 @@ impl StepLabel {
             Input::ScriptsFinished(_) => ("scripts-finished", ""),
             Input::Committed { .. } | Input::CommitFailed => ("committed", ""),
             Input::DiskPressure(_) | Input::HostStatus(_) => ("host status", ""),
+            Input::Stop => ("stop", ""),
             Input::Timer => ("timer", ""),
             Input::ShardEvent(_) => ("shard event", ""),
         };

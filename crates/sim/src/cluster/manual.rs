@@ -1,11 +1,11 @@
 //! The cluster operations that a [`Scenario`](crate::Scenario) uses to control a simulation manually.
 
 use gramme_api::{Response, Stats};
+use gramme_object::Key;
 use gramme_replica::Replica;
-use gramme_ring::PartitionId;
 use gramme_step::ClientRequestId;
 
-use super::{Cluster, HoldRule, node_of};
+use super::{Cluster, HoldRule};
 use crate::event::Event;
 
 impl Cluster {
@@ -64,11 +64,10 @@ impl Cluster {
         self.stop(node);
     }
 
-    /// Returns the simulated nodes in two lists: the owners of the first partition, and all other nodes.
-    pub(crate) fn owners_and_others(&mut self) -> (Vec<usize>, Vec<usize>) {
-        self.refresh_layout();
-        let owners: Vec<usize> =
-            self.layout.read_owners(PartitionId { prefix: 0, depth: 0 }).map(node_of).collect();
+    /// Returns the simulated nodes in two lists: the owners of `key` in the order in which they coordinate it, and all
+    /// other nodes.
+    pub(crate) fn owners_and_others(&mut self, key: &Key) -> (Vec<usize>, Vec<usize>) {
+        let owners = self.owners_of(key);
         let others = (0..self.members()).filter(|node| !owners.contains(node)).collect();
         (owners, others)
     }

@@ -5,6 +5,7 @@ use gramme_object::Key;
 use gramme_replica::Replica;
 use gramme_ring::change::Assignment;
 use gramme_ring::{KeyHash, Layout, Member, NodeId, PartitionId};
+use gramme_router::RoutingGroup;
 use gramme_wire::PeerMessage;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
@@ -121,11 +122,14 @@ impl Cluster {
         self.layout.read_owners(self.layout.partition_of(self.keys[key].hash)).map(node_of).collect()
     }
 
-    /// Returns the owners of any key in the latest layout, in replica index order.
+    /// Returns the owners of any key in the latest layout, in the order in which they coordinate it.
     pub(super) fn owners_of(&mut self, key: &Key) -> Vec<usize> {
         self.refresh_layout();
         let partition = self.layout.partition_of(partitioner().hash(key.partition_key()));
-        self.layout.read_owners(partition).map(node_of).collect()
+        let (group, mut owners) =
+            (RoutingGroup::of(key, partition), Vec::from_iter(self.layout.read_owners(partition)));
+        owners.sort_by_key(|owner| group.rank(*owner));
+        owners.into_iter().map(node_of).collect()
     }
 
     /// Finds an unfinished transfer, a node without the latest layout, or data of a partition that its node

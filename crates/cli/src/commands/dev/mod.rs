@@ -46,7 +46,7 @@ const DEFAULT_REDIS_PORT: u16 = 6379;
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time between SIGTERM and SIGKILL when nodes are stopped.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {

@@ -1,5 +1,6 @@
 //! Tests of the Redis interface: reply compatibility, atomicity, scripts, limits, and network partitions.
 
+mod coordinators;
 mod diagnostics;
 mod differential;
 mod limits;

@@ -65,7 +65,6 @@ fn data_types_converge_after_a_network_partition() -> anyhow::Result<()> {
 #[test]
 fn connection_never_loses_its_own_increments() -> anyhow::Result<()> {
     supervise!();
-    // Only the layout of `gramme dev` spreads the coordinators of keys evenly over the nodes.
     let mut cluster = TestCluster::builder(4).proxy().start_dev(&[])?;
     let props =
         ["props", "--type", "redis", "0", "r=1", "w=1", "sloppy=false", "--endpoint", cluster.address(0)];

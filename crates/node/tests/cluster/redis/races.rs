@@ -89,8 +89,7 @@ fn next_owner_takes_over_from_a_failed_coordinator() -> anyhow::Result<()> {
     supervise!();
     let mut dev = TestCluster::start(3)?;
     let explained = dev.http(0).get("/admin/explain/types/redis/0/k")?.assert_status(200)?.json()?;
-    let is_first =
-        |at: &usize| dev.node_id(*at).is_ok_and(|id| explained["preference_list"][0]["node"] == id);
+    let is_first = |at: &usize| dev.node_id(*at).is_ok_and(|id| explained["coordinator"] == id);
     let owner = (0..3).find(is_first).context("the key has no owner")?;
     let mut clients = connect(&dev, (0..3).filter(|at| *at != owner))?;
     clients[0].expect("SET k 0\nINCR k", "+OK|:1|")?;

@@ -1,0 +1,354 @@
+//! Agrees with the other nodes on which owner of a key runs its routed puts.
+//!
+//! # Problem
+//!
+//! Routed puts are atomic only while one owner runs them. Nodes learn of a restart or a new layout at different times,
+//! and the previous coordinator still has puts in flight. After a link breaks, they even disagree indefinitely about
+//! which owners are alive. Consensus would solve this, but routed puts must stay available without a majority.
+//!
+//! # Claims
+//!
+//! A node tells each peer its [`Phase`] and its [`Claim`], which covers every routed put that it may be running. It
+//! raises the claim as soon as it is preferred for more keys, and lowers it only after the puts that it no longer
+//! coordinates have ended. An owner starts a put only if it ranks first, and no other owner claims the key
+//! (`coordinator/src/route.rs`). The claims of unreachable nodes are ignored, which is what gives up atomicity in a
+//! failover.
+//!
+//! # Relays
+//!
+//! A node also lists the members that it does not reach. Each peer then sends those a message, and offers itself as a
+//! relay for the ones that respond. A member counts as failed only once no peer reaches it. A node cannot take a
+//! peer's word without this fresh response, because the peer may not have noticed a crash yet.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gramme_base::planted;
+use gramme_gossip::MemberState;
+use gramme_ring::{Layout, NodeId, change::LayoutId};
+use gramme_step::{Instant, StepContext, Timer};
+use gramme_wire::PeerMessage;
+use gramme_wire::peer::{self, Claim, CoordinationState, CoordinationVersion, Phase};
+
+use crate::Peers;
+
+/// The interval at which a node checks whether the puts that delay a handover have ended, in microseconds.
+const DRAIN_POLL_US: u64 = 2_000;
+/// The interval at which an unacknowledged state is sent again and timeouts are checked, in microseconds.
+const RESEND_US: u64 = 100_000;
+/// How long a node waits for its peers to report whether they reach a member, in microseconds.
+const RELAY_TIMEOUT_US: u64 = 2_000_000;
+/// How long a node respects a claim that refers to an older layout, in microseconds.
+const LAYOUT_TIMEOUT_US: u64 = 5_000_000;
+/// How long a starting node waits for connections to the members that its peers reach, in microseconds.
+const CONNECT_TIMEOUT_US: u64 = 10_000_000;
+
+/// The way in which this node reaches another one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Path {
+    Direct,
+    /// Only through the given peer.
+    Via(NodeId),
+    /// Not directly, and some peers have yet to report whether they do.
+    Unknown,
+    #[default]
+    None,
+}
+
+/// What this node knows about another one as a coordinator.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Route {
+    pub path: Path,
+    /// The last phase that the node is known to have had.
+    pub phase: Phase,
+    /// The node's claim toward this one, or `Nothing` unless the path is direct.
+    pub claim: Claim,
+    /// The layout to which the claim refers.
+    pub layout: LayoutId,
+}
+
+/// The exchange of states with one peer.
+#[derive(Debug, Default)]
+struct Link {
+    route: Route,
+    sent: CoordinationState,
+    sequence: u64,
+    /// The time at which `sent` was last sent, or `None` if it must be sent now.
+    sent_at: Option<Instant>,
+    received: Option<peer::Coordination>,
+    /// The peer's unreachable members, each with the sequence number that it must acknowledge to get a relay.
+    probes: BTreeMap<NodeId, u64>,
+    unknown_since: Option<Instant>,
+    behind_since: Option<Instant>,
+}
+
+impl Link {
+    /// Returns `true` if the peer has acknowledged the state `sequence` of this node's process, or a later one.
+    fn has_acked(&self, cx: &StepContext, sequence: u64) -> bool {
+        let acked = self.received.as_ref().map(|received| received.acked);
+        acked.is_some_and(|acked| acked.process == cx.first_boot && acked.sequence >= sequence)
+    }
+
+    fn state(&self) -> Option<&CoordinationState> {
+        self.received.as_ref().map(|received| &received.state)
+    }
+
+    fn is_direct(&self) -> bool {
+        self.route.path == Path::Direct
+    }
+}
+
+/// Returns `true` if `condition` has held for `timeout_us`, where `since` remembers when it began to hold.
+fn has_lasted(since: &mut Option<Instant>, condition: bool, now: Instant, timeout_us: u64) -> bool {
+    *since = condition.then(|| since.unwrap_or(now));
+    since.is_some_and(|since| now.since(since) >= timeout_us)
+}
+
+/// This node's phase, and its routes to all members and connected nodes.
+#[derive(Debug)]
+pub struct Coordination {
+    phase: Phase,
+    links: BTreeMap<NodeId, Link>,
+    /// The sequence number of the latest state that was sent to any peer.
+    sequence: u64,
+    /// The layout for which the routes were computed.
+    layout: LayoutId,
+    /// Whether a phase or a path has changed since [`Self::update_routes`] last returned.
+    has_changed: bool,
+    connecting_since: Option<Instant>,
+    timer: Option<Instant>,
+}
+
+impl Coordination {
+    pub(crate) const fn new(layout: LayoutId) -> Self {
+        Self {
+            phase: Phase::Starting,
+            links: BTreeMap::new(),
+            sequence: 0,
+            layout,
+            has_changed: false,
+            connecting_since: None,
+            timer: None,
+        }
+    }
+
+    /// Returns this node's phase.
+    pub const fn phase(&self) -> Phase {
+        self.phase
+    }
+
+    /// Returns the route to another node.
+    pub fn route(&self, node: NodeId) -> Route {
+        self.links.get(&node).map(|link| link.route).unwrap_or_default()
+    }
+
+    /// Returns `true` if `peer` does not reach `node` directly, and this node reaches it only through a relay.
+    pub fn is_out_of_reach(&self, peer: NodeId, node: NodeId) -> bool {
+        matches!(self.route(node).path, Path::Via(_))
+            && self
+                .links
+                .get(&peer)
+                .and_then(Link::state)
+                .is_some_and(|state| state.unreachable.contains(&node))
+    }
+
+    /// Begins to hand over this node's keys, for good.
+    pub const fn stop(&mut self) {
+        (self.phase, self.has_changed) = (Phase::Stopping, true);
+    }
+
+    /// Returns `true` if this node is stopping, and every peer that it reaches has taken over and sends it no more puts.
+    pub fn has_handed_over(&self, cx: &StepContext) -> bool {
+        let is_released = |link: &Link| {
+            link.sent.claim == Claim::Nothing
+                && link.has_acked(cx, link.sequence)
+                && link.state().is_some_and(|state| !state.awaits_reply)
+        };
+        self.phase == Phase::Stopping && self.links.values().filter(|link| link.is_direct()).all(is_released)
+    }
+
+    /// Returns `true` if a peer is stopping, and may be waiting for this node.
+    pub fn has_stopping_peer(&self) -> bool {
+        self.links.values().any(|link| link.is_direct() && link.route.phase == Phase::Stopping)
+    }
+
+    /// Stores a peer's state. It takes effect in [`Self::update_routes`].
+    pub fn on_message(&mut self, from: NodeId, message: peer::Coordination) {
+        let link = self.links.entry(from).or_default();
+        if message.needs_ack {
+            link.sent_at = None;
+        }
+        let is_outdated = link.received.as_ref().is_some_and(|known| {
+            known.version.process == message.version.process
+                && known.version.sequence > message.version.sequence
+        });
+        if is_outdated {
+            return;
+        }
+        let mut probes = std::mem::take(&mut link.probes);
+        probes.retain(|member, _| message.state.unreachable.contains(member));
+        let unreachable = message.state.unreachable.clone();
+        link.received = Some(message);
+        for member in unreachable {
+            if let Some(probed) = self.links.get_mut(&member).filter(|_| !probes.contains_key(&member)) {
+                self.sequence += 1;
+                (probed.sequence, probed.sent_at) = (self.sequence, None);
+                probes.insert(member, self.sequence);
+            }
+        }
+        self.links.entry(from).or_default().probes = probes;
+    }
+
+    /// Records that [`Timer::Coordination`] has fired.
+    pub const fn on_timer(&mut self) {
+        self.timer = None;
+    }
+
+    /// Recomputes the routes and this node's phase. `is_eligible` says whether all local replicas count toward quorums.
+    ///
+    /// Returns `true` if some keys may now have another coordinator. Takes O(S) time for S nodes, and O(S) more for
+    /// each node that is unreachable.
+    pub fn update_routes(
+        &mut self,
+        cx: &StepContext,
+        layout: &Layout,
+        peers: &Peers,
+        is_eligible: bool,
+    ) -> bool {
+        let members = layout.members().iter().map(|member| member.id);
+        for node in members.chain(peers.connected()).filter(|node| *node != cx.local_id()) {
+            self.links.entry(node).or_default();
+        }
+        self.links.retain(|node, _| {
+            layout.is_member(*node) || peers.is_connected(*node) && !layout.is_removed(*node)
+        });
+        let is_alive = |node: &NodeId| peers.state(*node) == MemberState::Alive;
+        let unreachable = self.links.keys().filter(|node| !is_alive(node));
+        let indirect: BTreeMap<_, _> =
+            unreachable.map(|&node| (node, self.find_relay(node, peers))).collect();
+        let now = cx.now.monotonic;
+        for (node, link) in &mut self.links {
+            let (mut path, phase) = match indirect.get(node) {
+                Some(&indirect) => indirect,
+                None => (Path::Direct, link.state().map(|state| state.phase)),
+            };
+            if has_lasted(&mut link.unknown_since, path == Path::Unknown, now, RELAY_TIMEOUT_US) {
+                path = Path::None;
+            }
+            // A claim toward an earlier process of this node may have been raised since.
+            let (claim, claimed_layout) = match link.state().filter(|_| link.has_acked(cx, 0)) {
+                _ if path != Path::Direct => (Claim::Nothing, layout.id()),
+                Some(state) => (state.claim, state.layout),
+                None => (Claim::Everything, layout.id()),
+            };
+            let is_stuck =
+                has_lasted(&mut link.behind_since, claimed_layout < layout.id(), now, LAYOUT_TIMEOUT_US);
+            let (phase, layout) =
+                (phase.unwrap_or(link.route.phase), if is_stuck { layout.id() } else { claimed_layout });
+            self.has_changed |= (path, phase) != (link.route.path, link.route.phase);
+            link.route = Route { path, phase, claim, layout };
+        }
+        self.update_phase(cx, is_eligible);
+        std::mem::take(&mut self.has_changed)
+            | (std::mem::replace(&mut self.layout, layout.id()) != layout.id())
+    }
+
+    /// Returns the path to a node that this one does not reach directly, and its phase if a relay reports it.
+    fn find_relay(&self, node: NodeId, peers: &Peers) -> (Path, Option<Phase>) {
+        let mut path = Path::None;
+        for (peer, link) in self.links.iter().filter(|_| !planted!(NoRelay)) {
+            let state = link.state();
+            if peers.state(*peer) != MemberState::Alive
+                || state.is_some_and(|state| state.phase == Phase::Stopping)
+            {
+                continue;
+            }
+            if let Some((_, phase)) = state.and_then(|state| state.relays.iter().find(|(to, _)| *to == node))
+            {
+                return (Path::Via(*peer), Some(*phase));
+            }
+            if state.is_none_or(|state| !state.unreachable.contains(&node)) {
+                path = Path::Unknown;
+            }
+        }
+        (path, None)
+    }
+
+    fn update_phase(&mut self, cx: &StepContext, is_eligible: bool) {
+        // An owner that this node has not connected to may still be coordinating its keys.
+        let is_connected =
+            |link: &Link| link.route.path == Path::None || link.is_direct() && link.has_acked(cx, 0);
+        let is_connecting = self.phase == Phase::Starting && is_eligible;
+        let is_overdue =
+            has_lasted(&mut self.connecting_since, is_connecting, cx.now.monotonic, CONNECT_TIMEOUT_US);
+        let phase = match self.phase {
+            Phase::Stopping => Phase::Stopping,
+            _ if planted!(ServeAtOnce) => Phase::Serving,
+            _ if !is_eligible => Phase::Starting,
+            Phase::Starting if !is_overdue && !self.links.values().all(is_connected) => Phase::Starting,
+            Phase::Starting | Phase::Serving => Phase::Serving,
+        };
+        self.has_changed |= std::mem::replace(&mut self.phase, phase) != phase;
+    }
+
+    /// Sends each peer this node's state, if it has changed or has not been acknowledged.
+    ///
+    /// `is_drained` says whether the puts have ended that this node started under earlier routes and no longer
+    /// coordinates. `awaited` has the stopping peers to which this node has forwarded puts that have no reply yet.
+    pub fn announce(
+        &mut self,
+        cx: &mut StepContext,
+        peers: &Peers,
+        is_drained: bool,
+        awaited: &BTreeSet<NodeId>,
+    ) {
+        let unreachable: Vec<NodeId> =
+            self.links.iter().filter(|(_, link)| !link.is_direct()).map(|(node, _)| *node).collect();
+        let state_toward = |(node, link): (&NodeId, &Link)| {
+            let claim = match (self.phase, link.route) {
+                (Phase::Stopping, _) => Claim::Nothing,
+                (_, Route { path: Path::None, .. }) => Claim::Everything,
+                (ours, Route { phase: theirs, .. }) if ours == theirs => Claim::Share,
+                (ours, Route { phase: theirs, .. }) if ours < theirs => Claim::Everything,
+                _ => Claim::Nothing,
+            };
+            let relay = |(member, sequence): (&NodeId, &u64)| {
+                let probed = self.links.get(member).filter(|probed| probed.is_direct())?;
+                probed.has_acked(cx, *sequence).then_some((*member, probed.route.phase))
+            };
+            CoordinationState {
+                phase: self.phase,
+                claim: if is_drained { claim } else { claim.max(link.sent.claim) },
+                layout: if is_drained { self.layout } else { link.sent.layout },
+                unreachable: unreachable.clone(),
+                relays: link.probes.iter().filter_map(relay).collect(),
+                awaits_reply: awaited.contains(node),
+            }
+        };
+        let states: Vec<CoordinationState> = self.links.iter().map(state_toward).collect();
+        let (now, mut is_pending) = (cx.now.monotonic, self.connecting_since.is_some());
+        for ((node, link), state) in self.links.iter_mut().zip(states) {
+            if state != link.sent {
+                self.sequence += 1;
+                (link.sent, link.sequence, link.sent_at) = (state, self.sequence, None);
+            }
+            let needs_ack = peers.is_connected(*node) && !link.has_acked(cx, link.sequence);
+            is_pending |= needs_ack || link.route.path == Path::Unknown || link.route.layout < self.layout;
+            if peers.is_connected(*node)
+                && link.sent_at.is_none_or(|at| needs_ack && now.since(at) >= RESEND_US)
+            {
+                link.sent_at = Some(now);
+                let version = CoordinationVersion { process: cx.first_boot, sequence: link.sequence };
+                let acked = link.received.as_ref().map(|received| received.version).unwrap_or_default();
+                let message = peer::Coordination { version, acked, needs_ack, state: link.sent.clone() };
+                let id = cx.next_request_id();
+                cx.send(*node, id, 0, PeerMessage::Coordination(Box::new(message)));
+            }
+        }
+        let delay = if is_drained && awaited.is_empty() {
+            is_pending.then_some(RESEND_US)
+        } else {
+            Some(DRAIN_POLL_US)
+        };
+        cx.timers.set_if_earlier(&mut self.timer, delay.map(|delay| now + delay), Timer::Coordination);
+    }
+}
