@@ -79,6 +79,12 @@ pub(crate) enum Event {
     /// A fault is healed.
     Heal(Heal),
     Start(usize),
+    /// A process that was asked to stop exits if it has handed over, or if its deadline has passed.
+    Exit {
+        node: usize,
+        run_id: u64,
+        deadline: u64,
+    },
     /// The operator installs the old release on the given node.
     Downgrade(usize),
     /// Two nodes detect that their connection is down, unless it has recovered.

@@ -100,6 +100,10 @@ faults! {
     NodeLost = "node-lost",
     /// An operator replaces the disks of all nodes one at a time, whenever the cluster status is healthy.
     DiskReplacement = "disk-replacement",
+    /// A process hands over its keys, exits and is started again.
+    PlannedRestart = "planned-restart",
+    /// The link between two nodes breaks for a long time.
+    BrokenLink = "broken-link",
 }
 
 impl Fault {

@@ -76,17 +76,17 @@ fn interpret(script: &Script, write: &mut CrdtWrite) -> Result<Vec<Bytes>, Mutat
 }
 
 /// Runs or fails a job, as the driver's script threads do. Returns the result, and the time in microseconds
-/// after which the node receives it.
-pub(crate) fn run_job(job: ScriptJob, rng: &mut Rng) -> (ScriptResult, u64) {
+/// after which the node receives it. Unless `may_fail` is set, the job succeeds in time.
+pub(crate) fn run_job(job: ScriptJob, may_fail: bool, rng: &mut Rng) -> (ScriptResult, u64) {
     let ScriptJob { put, key, mutation, write, .. } = job;
     let outcome: Result<CrdtOutcome, PutError> = match rng.random_range(0..24) {
-        0 => Err(PutError::Overloaded),
-        1 => Err(MutationError::ScriptTimeout { limit_ms: 100 }.into()),
+        0 if may_fail => Err(PutError::Overloaded),
+        1 if may_fail => Err(MutationError::ScriptTimeout { limit_ms: 100 }.into()),
         _ => write.run_all(&mutation, interpret).map_err(PutError::from),
     };
     // The longest delays exceed both a put's timeout and the time within which a forwarded put must start.
     let max_delay_us: u64 = match rng.random_range(0..48) {
-        0 => 3_000_000,
+        0 if may_fail => 3_000_000,
         1..7 => 50_000,
         _ => 2_000,
     };

@@ -47,6 +47,12 @@ pub struct RecoveryStats {
     pub deferred: u64,
     /// The number of routed puts that were checked and found to be linearizable.
     pub linearized: u64,
+    /// The number of races that were checked during a planned restart.
+    pub restart_races: u64,
+    /// The number of races that were checked while a link was broken.
+    pub broken_link_races: u64,
+    /// The number of races that were checked while the layout moved their key's coordinator.
+    pub layout_races: u64,
     /// The number of strict keys that were used.
     pub strict_keys: u64,
     /// The number of operations on strict keys that were checked and found to be linearizable.
@@ -82,6 +88,9 @@ impl RecoveryStats {
         self.removed += other.removed;
         self.deferred += other.deferred;
         self.linearized += other.linearized;
+        self.restart_races += other.restart_races;
+        self.broken_link_races += other.broken_link_races;
+        self.layout_races += other.layout_races;
         self.strict_keys += other.strict_keys;
         self.strict_linearized += other.strict_linearized;
         self.strict_exempt += other.strict_exempt;
@@ -122,10 +131,11 @@ impl fmt::Display for RecoveryStats {
              versions; {corrupt_partitions} corrupt partitions repaired, {purged} expired values \
              purged; {layouts} layouts decided, {replica_count_changes} changes of N, {splits} splits, \
              {dropped} partitions transferred, {removed} members removed; {restarted} requests \
-             restarted and {deferred} deferred by layout changes; {} routed puts linearized; \
+             restarted and {deferred} deferred by layout changes; {} routed puts linearized, \
+             including {} races with a restart, {} with a broken link and {} with a layout change; \
              {strict_linearized} strict operations linearized and {strict_exempt} exempt, \
              {strict_undecided} of {strict_keys} strict keys undecided; {}",
-            self.linearized, self.upgrades
+            self.linearized, self.restart_races, self.broken_link_races, self.layout_races, self.upgrades
         )
     }
 }

@@ -139,6 +139,11 @@ impl Cluster {
     fn end_faults(&mut self, except: Option<usize>) {
         self.ops_left = 0;
         self.end_clone();
+        // Otherwise, a node could restart in the middle of a later phase.
+        let is_stopping = |node: &usize| self.nodes[*node].is_stopping;
+        for node in (0..self.members()).filter(is_stopping).collect::<Vec<_>>() {
+            self.exit_if_handed_over(node, self.nodes[node].run_id, 0);
+        }
         self.queue.retain(|event| {
             !matches!(
                 event,

@@ -3,7 +3,7 @@
 //! A run has three phases. First, faults are injected at random while clients work (safety). Then all nodes
 //! but one are healed, that node keeps a permanent fault, and every client must complete its work within a
 //! time limit (liveness). Finally all faults that can be healed are healed, every key is read from all its
-//! replicas, and the replicas are compared. Half of the runs end with a race on a healthy cluster (`race.rs`).
+//! replicas, and the replicas are compared. Half of the runs end with a race on a new cluster (`race.rs`).
 
 mod clones;
 mod coordinators;
@@ -119,6 +119,8 @@ struct Node {
     raised_at: Option<u64>,
     /// Whether the process has just learned of a cluster version that it does not support, and must exit.
     is_too_old: bool,
+    /// Whether the process has been asked to stop, and is handing over its keys.
+    is_stopping: bool,
 }
 
 /// The simulation's random number generators, one per purpose.
@@ -178,6 +180,8 @@ pub(crate) struct Cluster {
     /// shard.
     inputs: VecDeque<(usize, usize, Input)>,
     is_stepping: bool,
+    /// Whether faults, low limits or failing scripts can make a request fail.
+    requests_may_fail: bool,
     /// The total number of times that any node has started during the simulation. Each run of a node writes
     /// with new actors.
     starts: u64,
@@ -316,6 +320,7 @@ impl Cluster {
             trace: blake3::Hasher::new(),
             inputs: VecDeque::new(),
             is_stepping: false,
+            requests_may_fail: true,
             starts: 0,
             events_this_instant: 0,
             probes: BTreeMap::new(),
@@ -412,6 +417,7 @@ impl Cluster {
                 self.start(node);
                 self.maybe_start_strict_burst();
             }
+            Event::Exit { node, run_id, deadline } => self.exit_if_handed_over(node, run_id, deadline),
             Event::Downgrade(node) => self.install(node, versions::OLD),
             Event::DetectDisconnect { between: (a, b) } => self.detect_disconnect(a, b),
             Event::Connect { between: (a, b) } => self.connect(a, b),
@@ -467,6 +473,7 @@ impl Node {
             release,
             raised_at: None,
             is_too_old: false,
+            is_stopping: false,
         }
     }
 }

@@ -14,7 +14,11 @@ use crate::fault::Fault;
 use crate::history::{BucketKind, ChangeRecord, DataLoss, KeyRecord};
 
 /// The time that nodes take to detect a network partition, in microseconds.
-const DETECTION_DELAY_US: std::ops::Range<u64> = 200_000..3_000_000;
+pub(super) const DETECTION_DELAY_US: std::ops::Range<u64> = 200_000..3_000_000;
+/// The time after which a stopping process exits even if it has not handed over, in microseconds.
+const HANDOVER_TIMEOUT_US: u64 = 10_000_000;
+/// The interval at which a stopping process checks whether it has handed over, in microseconds.
+const HANDOVER_POLL_US: u64 = 1_000;
 
 impl Cluster {
     /// Runs the workload while injecting faults, until all client operations have started, and the crash loop and
@@ -49,7 +53,7 @@ impl Cluster {
                 200_000..4_000_000
             }
             Fault::ClusterPowerLoss => 100_000..3_000_000,
-            Fault::LongOutage => 200_000..5_000_000,
+            Fault::LongOutage | Fault::PlannedRestart | Fault::BrokenLink => 200_000..5_000_000,
             Fault::BitFlip | Fault::PropertyChange | Fault::Overload => 100_000..2_000_000,
             Fault::RingChange => 300_000..6_000_000,
             // Injected once per run.
@@ -71,6 +75,8 @@ impl Cluster {
         match fault {
             Fault::Crash if is_running => self.crash(node, fault, 3_000_000),
             Fault::LongOutage if is_running => self.crash(node, fault, 30_000_000),
+            Fault::PlannedRestart if is_running => self.request_stop(node),
+            Fault::BrokenLink if self.members() > 1 => _ = self.break_link(node, 4 * duration),
             Fault::CrashLoop => return self.start_crash_loop(),
             Fault::PowerLoss if is_running => self.lose_power(node, Fault::PowerLoss),
             Fault::ClusterPowerLoss => {
@@ -154,6 +160,41 @@ impl Cluster {
         self.counts.record(fault);
         self.kill(node);
         self.start_later(node, max_delay);
+    }
+
+    /// Asks a node's process to hand over its keys and exit. It is then started again.
+    pub(super) fn request_stop(&mut self, node: usize) {
+        self.counts.record(Fault::PlannedRestart);
+        self.nodes[node].is_stopping = true;
+        self.input(node, Input::Stop);
+        let (run_id, deadline) = (self.nodes[node].run_id, self.now + HANDOVER_TIMEOUT_US);
+        self.schedule(HANDOVER_POLL_US, Event::Exit { node, run_id, deadline });
+    }
+
+    pub(super) fn exit_if_handed_over(&mut self, node: usize, run_id: u64, deadline: u64) {
+        let Some(replica) = self.nodes[node].replica.as_ref().filter(|_| self.is_alive(node, run_id)) else {
+            return;
+        };
+        if self.now < deadline && (self.nodes[node].frozen.is_some() || !replica.has_handed_over()) {
+            return self.schedule(HANDOVER_POLL_US, Event::Exit { node, run_id, deadline });
+        }
+        self.shut_down(node);
+        for other in (0..self.members()).filter(|other| *other != node) {
+            // The process closes its connections, but the notice can be lost.
+            if self.random.nemesis.random_range(0..8) > 0 {
+                let after = self.random.nemesis.random_range(50..500);
+                self.schedule(after, Event::DetectDisconnect { between: (node, other) });
+            }
+        }
+        self.start_later(node, 50_000);
+    }
+
+    /// Blocks both directions between `node` and another one for `duration` microseconds. Returns the other node.
+    pub(super) fn break_link(&mut self, node: usize, duration: u64) -> usize {
+        self.counts.record(Fault::BrokenLink);
+        let other = (node + self.random.nemesis.random_range(1..self.members())) % self.members();
+        self.block_directions(vec![(node, other), (other, node)], duration);
+        other
     }
 
     pub(super) fn start_later(&mut self, node: usize, max_delay: u64) {

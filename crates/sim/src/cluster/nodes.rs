@@ -152,7 +152,7 @@ impl Cluster {
         this.replica = None;
         this.frozen = None;
         this.fatal = None;
-        (this.raised_at, this.is_too_old) = (None, false);
+        (this.raised_at, this.is_too_old, this.is_stopping) = (None, false, false);
         this.run_id += 1;
         self.pending_requests.retain(|_, pending| !pending.is_at(node));
         for other in (0..self.members()).filter(|other| *other != node) {
@@ -402,7 +402,8 @@ impl Cluster {
                     self.schedule(after, Event::Local { node, run_id, shard, input });
                 }
                 Effect::RunScripts(job) => {
-                    let (result, after) = interpreter::run_job(*job, &mut self.random.scripts);
+                    let (result, after) =
+                        interpreter::run_job(*job, self.requests_may_fail, &mut self.random.scripts);
                     let input = Box::new(Input::ScriptsFinished(Box::new(result)));
                     self.schedule(after, Event::Local { node, run_id, shard, input });
                 }

@@ -2,26 +2,29 @@
 //!
 //! Clients at all nodes send conditional and read-modify-write commands to two keys. The commands on each key must
 //! be [linearizable](crate::linearizability), even if messages, disks or scripts are slow or nodes are overloaded.
-//! The guarantee ends when a node suspects another, so the history of such a race is not checked.
+//! They must also be linearizable during a [`Disturbance`], and then no request may fail unless another fault is enabled.
+//! The guarantee ends when a node suspects another for any other reason, so the history of such a race is not checked.
 //!
 //! The race runs on a new cluster with the run's settings, and with only those of its faults that delay or reject
 //! work. It therefore does not depend on what the other faults have left behind.
 
 use bytes::Bytes;
-use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
+use gramme_api::{ClientGet, ClientPut, ClientRequest, PlanChange, PlanCommand, Response};
 use gramme_gossip::MemberState;
 use gramme_object::{
-    Command, Content, DEFAULT_TYPE, ETag, Expiry, MutationError, REDIS_TYPE, Reply, WriteOp, parse_integer,
+    Command, Content, DEFAULT_TYPE, ETag, Expiry, Key, MutationError, REDIS_TYPE, Reply, STRICT_TYPE,
+    WriteOp, parse_integer,
 };
 use gramme_quorum::{GetOptions, PutError, RetryClass};
 use gramme_step::ClientRequestId;
 use rand::RngExt;
 
-use super::Cluster;
 use super::data_types::{content_of, key_in, new_put};
+use super::nemesis::DETECTION_DELAY_US;
+use super::{Cluster, HoldRule, id_of, node_of};
 use crate::clients::TIMEOUT_MS;
 use crate::crdt_model::Consistency;
-use crate::fault::Fault;
+use crate::fault::{Fault, FaultSet};
 use crate::history::RuntimeViolation;
 use crate::interpreter::{Routine, unpack_replies};
 use crate::linearizability::{self, Model, Operation, Verdict};
@@ -34,6 +37,8 @@ const MESSAGE_FAULTS: [Fault; 3] = [Fault::Delay, Fault::Reorder, Fault::Busy];
 const NODE_FAULTS: [Fault; 4] = [Fault::SlowNode, Fault::SlowDisk, Fault::DiskStall, Fault::Overload];
 const CLIENTS: usize = 8;
 const MAX_OPERATIONS: i64 = 150;
+/// The number of operations in a race that must outlast a restart.
+const MAX_RESTART_OPERATIONS: i64 = 400;
 /// The number of unknown outcomes that ends a race. Each one can double the cost of the check.
 const MAX_UNKNOWN_OUTCOMES: usize = 4;
 /// The time after which no more operations start, in microseconds.
@@ -121,8 +126,25 @@ enum Activity {
     },
 }
 
+/// An event during a race that affects the coordinator of the string, and that does not excuse a second one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Disturbance {
+    None,
+    /// The node is restarted as planned. It has no clients.
+    Restart(usize),
+    /// The link between the nodes is broken, and they have detected that.
+    BrokenLink(usize, usize),
+    /// A new layout gives the string another coordinator.
+    Layout,
+}
+
 struct Race {
     rng: Rng,
+    /// The bucket type of the string, which is `redis` or `strict`.
+    string_type: &'static str,
+    disturbance: Disturbance,
+    /// The first error that was not a failed condition.
+    failure: Option<PutError>,
     /// The kind of the key that is used besides the string.
     other_kind: Kind,
     /// The number of operations that have started.
@@ -134,6 +156,20 @@ struct Race {
 }
 
 impl Race {
+    fn key_of(&self, kind: Kind) -> Key {
+        let bucket_type = match kind {
+            Kind::String => self.string_type,
+            Kind::Hash | Kind::Set => REDIS_TYPE,
+            Kind::Plain => DEFAULT_TYPE,
+        };
+        key_in(bucket_type, "race", format!("{kind:?}"))
+    }
+
+    /// Returns `node`, or another of the first `nodes` nodes if that one is restarted.
+    fn serving(&self, node: usize, nodes: usize) -> usize {
+        if self.disturbance == Disturbance::Restart(node) { (node + 1) % nodes } else { node }
+    }
+
     /// Returns a number that no other operation writes.
     const fn new_number(&self) -> i64 {
         1_000 * self.started
@@ -164,12 +200,13 @@ impl Race {
         };
         // Puts with different quorums do not share a batch, so they can overlap at the coordinator.
         let consistency = match self.rng.random_range(0..8) {
-            0 => Consistency::One,
+            // The next coordinator could miss the write.
+            0 if self.disturbance == Disturbance::None => Consistency::One,
             1 => Consistency::Strict,
             _ => Consistency::Sloppy,
         };
         let timeout_ms = if self.rng.random() { TIMEOUT_MS } else { 3 * TIMEOUT_MS };
-        let mut put = new_put(key_of(kind), change, consistency, timeout_ms);
+        let mut put = new_put(self.key_of(kind), change, consistency, timeout_ms);
         match (kind, op) {
             (Kind::Plain, Op::SetIfAbsent(_)) => put.precondition.if_none_match = Some(vec![ETag::Any]),
             // Any context covers a key that was deleted and garbage-collected since the read.
@@ -183,6 +220,11 @@ impl Race {
 
     /// Adds an operation to the history, unless it was rejected without revealing the key's number.
     fn record(&mut self, kind: Kind, input: Op, sent: u64, now: u64, response: &Response) {
+        if let Response::Put(Err(error)) = response
+            && !matches!(error, PutError::Rejected(_))
+        {
+            self.failure.get_or_insert_with(|| error.clone());
+        }
         let output = match response {
             Response::Put(Ok(stored)) => Some(match unpack_replies(&stored.replies).first() {
                 Some(Ok(Reply::Number(number))) => Some(*number),
@@ -206,10 +248,6 @@ impl Race {
         self.unknown_outcomes += usize::from(output.is_none());
         self.history.push((kind, Operation { input, sent, response: output.map(|output| (now, output)) }));
     }
-}
-
-fn key_of(kind: Kind) -> gramme_object::Key {
-    key_in(if kind == Kind::Plain { DEFAULT_TYPE } else { REDIS_TYPE }, "race", format!("{kind:?}"))
 }
 
 fn content(number: i64) -> Content {
@@ -253,21 +291,89 @@ impl Cluster {
             return;
         }
         let faults = MESSAGE_FAULTS.into_iter().chain(NODE_FAULTS).filter(|fault| self.has(*fault)).collect();
-        let mut cluster = Self::new(Settings { clients: 0, faults, ..self.settings });
+        let mut settings = Settings { clients: 0, faults, has_mixed_versions: false, ..self.settings };
+        let is_disturbed = settings.replicas >= 3 && rng.random_range(0..3) > 0;
+        let requests_may_fail = !is_disturbed || rng.random();
+        if !requests_may_fail {
+            (settings.faults, settings.staged) = (FaultSet::default(), 1_000);
+        }
+        let mut cluster = Self { requests_may_fail, ..Self::new(settings) };
         cluster.bootstrap();
-        cluster.race(rng);
+        let other_kind = [Kind::Hash, Kind::Set, Kind::Plain][rng.random_range(0..3)];
+        let mut race = Race {
+            string_type: if self.settings.is_mostly_strict || rng.random_range(0..4) == 0 {
+                STRICT_TYPE
+            } else {
+                REDIS_TYPE
+            },
+            rng,
+            disturbance: Disturbance::None,
+            failure: None,
+            other_kind,
+            started: 0,
+            lock_token: 0,
+            unknown_outcomes: 0,
+            history: Vec::new(),
+        };
+        if is_disturbed {
+            race.disturbance = cluster.prepare_disturbance(&mut race);
+        }
+        cluster.race(race);
         self.trace.update(cluster.trace.finalize().as_bytes());
         self.recovery.linearized += cluster.recovery.linearized;
+        self.recovery.restart_races += cluster.recovery.restart_races;
+        self.recovery.broken_link_races += cluster.recovery.broken_link_races;
+        self.recovery.layout_races += cluster.recovery.layout_races;
         self.history.violations.append(&mut cluster.history.violations);
     }
 
-    fn race(&mut self, mut rng: Rng) {
-        let other_kind = [Kind::Hash, Kind::Set, Kind::Plain][rng.random_range(0..3)];
-        let mut race =
-            Race { rng, other_kind, started: 0, lock_token: 0, unknown_outcomes: 0, history: Vec::new() };
+    /// Returns the node that coordinates a key while all nodes are serving.
+    fn coordinator_of(&mut self, key: &Key) -> usize {
+        self.owners_of(key)[0]
+    }
+
+    fn prepare_disturbance(&mut self, race: &mut Race) -> Disturbance {
+        let coordinator = self.coordinator_of(&race.key_of(Kind::String));
+        match race.rng.random_range(0..4) {
+            0 => {
+                let other = self.break_link(coordinator, 10 * END_TIMEOUT_US);
+                self.run_until(self.now + DETECTION_DELAY_US.end + 1_000_000);
+                Disturbance::BrokenLink(coordinator, other)
+            }
+            1 if self.members() > self.settings.replicas.into() => {
+                self.move_reads_from(coordinator);
+                Disturbance::Layout
+            }
+            _ => Disturbance::Restart(coordinator),
+        }
+    }
+
+    /// Moves all partitions away from `node`, and holds back the decision that switches the first reads to new owners.
+    fn move_reads_from(&mut self, node: usize) {
+        for command in [PlanCommand::Stage(vec![PlanChange::Weight(id_of(node), 0)]), PlanCommand::Commit] {
+            let request_id = self.send_request(0, ClientRequest::Plan(command));
+            self.wait_for(request_id);
+        }
+        self.run_until(self.now + 20_000);
+        let pairs = (0..self.members()).flat_map(|from| (0..self.members()).map(move |to| (from, to)));
+        self.holds = pairs.map(|(from, to)| HoldRule { name: "Paxos", from, to }).collect();
+        let deadline = self.now + END_TIMEOUT_US;
+        while self.held.is_empty() && self.now < deadline && self.step() {}
+    }
+
+    fn race(&mut self, mut race: Race) {
         let (start, mut clients) = (self.now, [Activity::Idle(0); CLIENTS]);
+        let (coordinator, mut disturb_at) =
+            (self.coordinator_of(&race.key_of(Kind::String)), Some(start + 10_000));
+        let is_restart = matches!(race.disturbance, Disturbance::Restart(_));
+        let max_operations = if is_restart { MAX_RESTART_OPERATIONS } else { MAX_OPERATIONS };
         loop {
-            let is_over = race.started >= MAX_OPERATIONS
+            match disturb_at.take_if(|at| *at <= self.now).map(|_| race.disturbance) {
+                Some(Disturbance::Restart(node)) => self.request_stop(node),
+                Some(Disturbance::Layout) => _ = self.release(),
+                _ => {}
+            }
+            let is_over = race.started >= max_operations
                 || race.unknown_outcomes >= MAX_UNKNOWN_OUTCOMES
                 || self.now > start + MAX_DURATION_US;
             let mut next = self.now + MAX_DURATION_US;
@@ -292,9 +398,30 @@ impl Cluster {
             }
             self.run_until(self.queue.next_time().map_or(next, |at| at.min(next)));
         }
-        if (0..self.members()).all(|node| self.has_trusted_peers_since(node, start)) {
-            self.assert_linearizable(&race, Kind::String);
-            self.assert_linearizable(&race, other_kind);
+        self.check_race(&race, start, coordinator);
+    }
+
+    /// Checks a race that began at `start`, when `coordinator` coordinated its string.
+    fn check_race(&mut self, race: &Race, start: u64, coordinator: usize) {
+        if let Some(error) = race.failure.as_ref().filter(|_| !self.requests_may_fail) {
+            let description = format!("a put failed during {:?}: {error}", race.disturbance);
+            self.record_violation(RuntimeViolation::NoProgress(description));
+        }
+        if !(0..self.members()).all(|node| self.has_trusted_peers_since(node, start, race.disturbance)) {
+            return;
+        }
+        self.assert_linearizable(race, Kind::String);
+        self.assert_linearizable(race, race.other_kind);
+        match race.disturbance {
+            Disturbance::None => {}
+            Disturbance::Restart(node) => {
+                self.recovery.restart_races += u64::from(self.nodes[node].run_id > 2);
+            }
+            Disturbance::BrokenLink(..) => self.recovery.broken_link_races += 1,
+            Disturbance::Layout => {
+                self.recovery.layout_races +=
+                    u64::from(self.coordinator_of(&race.key_of(Kind::String)) != coordinator);
+            }
         }
     }
 
@@ -309,8 +436,11 @@ impl Cluster {
             return self.send_racing_put(race, client, kind, op, None);
         }
         let options = GetOptions { timeout_ms: TIMEOUT_MS, ..GetOptions::default() };
-        let get = ClientRequest::Get(ClientGet::new(key_of(kind), options));
-        Activity::Reading { kind, request_id: self.send_request(client % self.members(), get) }
+        let get = ClientRequest::Get(ClientGet::new(race.key_of(kind), options));
+        Activity::Reading {
+            kind,
+            request_id: self.send_request(race.serving(client % self.members(), self.members()), get),
+        }
     }
 
     /// Sends a put to the client's own node as a Redis client does, or to any owner as a native client does.
@@ -330,7 +460,8 @@ impl Cluster {
             put.options.start_by_ms =
                 Some((START_TIME_US + self.now) / 1_000 + u64::from(put.options.timeout_ms));
         }
-        let request_id = self.send_request(node, ClientRequest::Put(Box::new(put)));
+        let request_id =
+            self.send_request(race.serving(node, self.members()), ClientRequest::Put(Box::new(put)));
         Activity::Writing { kind, request_id, op, sent: self.now }
     }
 
@@ -356,12 +487,21 @@ impl Cluster {
         Activity::Idle(self.now + race.rng.random_range(1..5_000_u64))
     }
 
-    /// Returns `true` if `node` has considered all members alive from `start` until now.
-    fn has_trusted_peers_since(&mut self, node: usize, start: u64) -> bool {
+    /// Returns `true` if `node` has considered all members alive from `start` until now, unless `disturbance` affects them.
+    fn has_trusted_peers_since(&mut self, node: usize, start: u64, disturbance: Disturbance) -> bool {
+        let is_affected = |peer: usize| match disturbance {
+            Disturbance::None | Disturbance::Layout => false,
+            Disturbance::Restart(restarted) => peer == restarted,
+            Disturbance::BrokenLink(a, b) => [(a, b), (b, a)].contains(&(node, peer)),
+        };
+        if disturbance == Disturbance::Restart(node) {
+            return true;
+        }
         let request_id = self.send_request(node, ClientRequest::Status);
         let Some(Response::Status(status)) = self.responses.remove(&request_id) else { return false };
         let duration = self.now - start;
-        status.nodes.iter().all(|peer| peer.state == MemberState::Alive && peer.state_age_us >= duration)
+        let mut peers = status.nodes.iter().filter(|peer| !is_affected(node_of(peer.id)));
+        peers.all(|peer| peer.state == MemberState::Alive && peer.state_age_us >= duration)
     }
 
     fn assert_linearizable(&mut self, race: &Race, kind: Kind) {
@@ -373,7 +513,7 @@ impl Cluster {
             Verdict::NotLinearizable { operation } => {
                 self.record_violation(RuntimeViolation::NotLinearizable(format!(
                     "no order of the routed puts on {} explains {:?} in {history:?}",
-                    key_of(kind),
+                    race.key_of(kind),
                     history[operation]
                 )));
             }
