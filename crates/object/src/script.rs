@@ -16,11 +16,15 @@ pub struct Script {
     pub client: ScriptClient,
 }
 
-/// The numbers of the user and the connection to which a script's time is charged. They grant no permissions.
+/// The origin of a script. It grants no permissions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScriptClient {
+    /// The number of the user to which the script's time is charged.
     pub user: u64,
+    /// The number of the connection to which the script's time is charged.
     pub connection: u64,
+    /// The supported version of the client's node. If it is higher than the coordinator's, it may know more commands.
+    pub supported_version: ClusterVersion,
 }
 
 /// The code of a [`Script`].
@@ -56,7 +60,7 @@ impl Codec for RequiredVersion {
 
 gramme_base::structs! {
     Script { program: Program, is_resp3: bool, client: ScriptClient; }
-    ScriptClient { user: u64, connection: u64 }
+    ScriptClient { user: u64, connection: u64, supported_version: ClusterVersion }
 }
 gramme_base::enums! { Program { Lua { source, keys, arguments } = 0, Transaction { commands, version } = 1 } }
 

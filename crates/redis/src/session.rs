@@ -183,9 +183,10 @@ impl Session {
         self.state.user.as_ref().map_or("default", |login| &login.name)
     }
 
-    /// Returns the user and the connection to which the time of the session's scripts is charged.
+    /// Returns the origin of the session's scripts.
     pub(crate) fn script_client(&self) -> ScriptClient {
-        ScriptClient { user: self.client_id().number(), connection: self.id }
+        let supported_version = gramme_config::supported_version();
+        ScriptClient { user: self.client_id().number(), connection: self.id, supported_version }
     }
 
     pub(crate) fn authorize(&self, permission: Permission<'_>) -> Result<(), AuthError> {

@@ -167,7 +167,11 @@ fn abort_error(replies: &Replies) -> Option<Reply> {
     let Some(Ok(gramme_object::Reply::Strings(encoded))) = replies.last() else { return None };
     let [marker, error] = &encoded[..] else { return None };
     let text = error.strip_prefix(b"-").filter(|_| marker.is_empty())?;
-    Some(Reply::Error(String::from_utf8_lossy(text.trim_ascii_end()).into_owned()))
+    // Every step on the key gets this error, and a command with several keys passes it on as its own.
+    let text = String::from_utf8_lossy(text.trim_ascii_end()).replace("; nothing was changed", "");
+    Some(Reply::Error(format!(
+        "{text}; nothing was changed in this key, but other keys may have been written"
+    )))
 }
 
 /// Converts the reply of a joined transaction to one reply for each of its steps.
@@ -208,7 +212,8 @@ mod tests {
             let encoded = vec![Bytes::from(first), Bytes::from("-ERR no\r\n")];
             abort_error(&vec![Ok(gramme_object::Reply::Strings(encoded))])
         };
-        assert_eq!(error_after(""), Some(Reply::Error("ERR no".to_owned())));
+        let expected = "ERR no; nothing was changed in this key, but other keys may have been written";
+        assert_eq!(error_after(""), Some(Reply::Error(expected.to_owned())));
         assert_eq!(error_after(":1\r\n"), None);
     }
 }

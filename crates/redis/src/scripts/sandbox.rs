@@ -5,8 +5,8 @@
 //!
 //! As in Redis, a script keeps its earlier writes after an error. A script that Redis would have completed
 //! must not be applied in part, however. A second key, an unsupported command or a lack of memory therefore
-//! *aborts* the script, which `pcall` cannot prevent, and undoes its writes. So does an unknown command, which a later
-//! release may have added. An abort in a transaction undoes all its commands.
+//! *aborts* the script, which `pcall` cannot prevent, and undoes its writes. So does an unknown command, if the
+//! client's node runs a later release. An abort in a transaction undoes all its commands.
 //!
 //! Native clients can send scripts too, so nothing here relies on checks by the node that received one.
 
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use gramme_base::ClusterVersion;
 use gramme_config::config::AUDIT_TARGET;
 use gramme_lua::{Abort, Host, Interpreter, Invocation, Limits, LogLevel};
-use gramme_object::{Command, CrdtWrite, Key, MutationError, Program, Script, ValueView};
+use gramme_object::{Command, CrdtWrite, Key, MutationError, Program, Script, ScriptClient, ValueView};
 use gramme_quorum::PutError;
 use gramme_redis_data::Caller;
 use gramme_redis_data::unsupported::{is_unsupported, known_unsupported, unsupported};
@@ -104,8 +104,8 @@ pub(super) struct Sandbox {
     pub(super) wanted_key: Option<Key>,
     /// The highest version that a command may need.
     cluster_version: ClusterVersion,
-    /// The number of the current script's user.
-    user: u64,
+    /// The origin of the current script.
+    client: ScriptClient,
     written_bytes: usize,
     reply_bytes: usize,
 }
@@ -123,7 +123,7 @@ impl Sandbox {
             key,
             wanted_key: None,
             cluster_version: attempt.server.handle.shared.cluster_version(),
-            user: 0,
+            client: ScriptClient::default(),
             written_bytes: 0,
             reply_bytes: 0,
         }
@@ -143,7 +143,7 @@ impl Sandbox {
                 Some(self.session.server.handle.shared.clock.unix_time().as_millis() as u64)
             }
         };
-        self.user = script.client.user;
+        self.client = script.client;
         self.budget.start_script();
         let mut host =
             ScriptHost { sandbox: self, data, entry: None, is_current: false, undo: None, may_write: true };
@@ -200,7 +200,7 @@ impl Sandbox {
     }
 
     fn may_log(&self) -> bool {
-        self.session.server.scripts.log_limit.try_take(self.user, 1, Instant::now())
+        self.session.server.scripts.log_limit.try_take(self.client.user, 1, Instant::now())
     }
 
     /// Aborts the script unless `key` is the job's key.
@@ -224,10 +224,16 @@ impl Sandbox {
         if FORBIDDEN_COMMANDS.split(' ').any(|forbidden| forbidden == name) {
             return Ok(not_allowed());
         }
-        Err(Abort::Host(known_unsupported(&self.session, &name).unwrap_or_else(|| {
+        if self.client.supported_version > gramme_config::supported_version() {
+            let reason = format_args!(
+                "the script calls '{name}', which the release of the key's coordinator does not know; nothing was changed"
+            );
+            return Err(Abort::Host(coded("REJECTED", reason)));
+        }
+        Ok(known_unsupported(&self.session, &name).unwrap_or_else(|| {
             self.session.count_unsupported(&name, false);
-            error("Unknown Redis command called from script; nothing was changed")
-        })))
+            error("Unknown Redis command called from script")
+        }))
     }
 
     /// Returns the error for a write by a script that may not write.

@@ -143,7 +143,11 @@ impl UserScripts {
             ClientId::User(name) => name,
             ClientId::Address(_) => Arc::default(),
         };
-        Self { server: Arc::clone(server), user, client: ScriptClient { user: number, connection } }
+        Self {
+            server: Arc::clone(server),
+            user,
+            client: ScriptClient { user: number, connection, ..ScriptClient::default() },
+        }
     }
 
     /// Returns the bucket of type `redis` that holds the scripts. A user's name would be too long for it.

@@ -339,7 +339,13 @@ mod tests {
             let (gate, sender) = (Arc::clone(&gate), sender.clone());
             let work = move |_: &mut Attempt<'_, ()>| Ok(gate.lock().is_ok());
             let done = move |(): &(), _| sender.send(connection).expect("a receiver");
-            threads.submit(&server, ScriptClient { user: 0, connection }, in_an_hour(), work, done);
+            threads.submit(
+                &server,
+                ScriptClient { connection, ..ScriptClient::default() },
+                in_an_hour(),
+                work,
+                done,
+            );
         }
         drop(closed);
         assert!(Vec::from_iter(order.iter().take(5))[..2].contains(&2));

@@ -136,9 +136,13 @@ fn second_key(client: &mut RawClient) -> anyhow::Result<()> {
     ensure!(replies.matches("|-UNSUPPORTED ").count() == 3, "{replies}");
     let block = format!("WATCH first\nMULTI\nDEL first\n{aborted}\nEXEC");
     client.expect(&block, "+OK|+OK|+QUEUED|+QUEUED|-UNSUPPORTED ")?;
-    client
-        .expect(&eval(&format!("{WRITE} redis.pcall('NOSUCH')"), "1 first"), "-ERR Unknown Redis command")?;
     unchanged(client)?;
+    // The reply to a command with several keys must not claim that none of them has changed.
+    let replies = client.query(&format!("MULTI\nMSET first 7 third 7\n{aborted}\nEXEC\nGET third"))?;
+    ensure!(replies.contains("other keys may have been written") && replies.ends_with("|7|"), "{replies}");
+    unchanged(client)?;
+    // A script can probe for a command, as in Redis.
+    client.expect(&eval("redis.pcall('NOSUCH') return 7", "1 first"), ":7|")?;
     // A key that is declared but not used is harmless.
     client.expect(&eval(READ, "2 first second"), "$1|1|")
 }
