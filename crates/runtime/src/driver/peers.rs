@@ -21,8 +21,8 @@
 //! permanent.
 //!
 //! A node that has renewed its certificate dials each peer again, because a connection ends with the certificates of
-//! its handshake. Both ends then prefer the connection with the later certificates. They still receive on the other one
-//! for a while, so that requests in flight complete.
+//! its handshake. Both ends then prefer the connection with the later certificates. In both cases, they still receive on
+//! the other connection for a while, so that requests in flight complete.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_millis(450);
 ///
 /// A process normally identifies itself every second.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a connection stays open after a renewed certificate has made it unnecessary.
+/// How long a connection stays open after another one to the same process has made it unnecessary.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of peer processes that are remembered as rejected for using the identity of a node that
@@ -164,6 +164,10 @@ impl Peers {
             }
             Some(_) if is_duplicate => None,
             Some(peer) => {
+                // The peer may be sending on the earlier duplicate, so that one must not be closed at once.
+                if peer.duplicate.as_ref().is_some_and(|duplicate| duplicate.is_same_process(&peer.active)) {
+                    peer.keep_preferred(self.local_id < node);
+                }
                 let before =
                     peer.duplicate.replace(DuplicateConnection { candidate: active, since: Instant::now() });
                 if let Some(duplicate) = before {
@@ -249,18 +253,28 @@ impl Peers {
     }
 }
 
+/// Returns a number that grows when either end of a connection has a renewed certificate.
+fn expiries(connection: &Connection) -> u64 {
+    connection.local_not_after() + connection.peer_not_after()
+}
+
 impl Peer {
     /// Decides between two connections of one process, if a certificate was renewed, and drains the other one.
     fn complete_renewal(&mut self, is_initiator: bool) {
-        let expiries = |connection: &Connection| connection.local_not_after() + connection.peer_not_after();
-        let Some(DuplicateConnection { candidate: mut other, .. }) = self.duplicate.take_if(|duplicate| {
+        let is_renewal = self.duplicate.as_ref().is_some_and(|duplicate| {
             // Both nodes may have renewed their certificates at once, and both have then dialed.
-            let is_renewal = expiries(&duplicate.candidate.connection) > expiries(&self.active.connection)
-                || !self.draining.is_empty();
-            is_renewal && duplicate.is_same_process(&self.active)
-        }) else {
-            return;
-        };
+            duplicate.is_same_process(&self.active)
+                && (expiries(&duplicate.candidate.connection) > expiries(&self.active.connection)
+                    || !self.draining.is_empty())
+        });
+        if is_renewal {
+            self.keep_preferred(is_initiator);
+        }
+    }
+
+    /// Makes the preferred of two connections to one process the active one, and drains the other.
+    fn keep_preferred(&mut self, is_initiator: bool) {
+        let Some(DuplicateConnection { candidate: mut other, .. }) = self.duplicate.take() else { return };
         let rank = |connection: &Connection| (expiries(connection), connection.is_outbound() == is_initiator);
         if rank(&other.connection) >= rank(&self.active.connection) {
             std::mem::swap(&mut self.active, &mut other);
@@ -294,12 +308,8 @@ impl Peer {
         match (self.active.process, duplicate.candidate.process) {
             // Two connections of the same process.
             (Some(active), Some(other)) if active == other => {
-                let is_preferred = |connection: &Connection| connection.is_outbound() == is_initiator;
-                if !is_preferred(&self.active.connection) || is_preferred(&duplicate.candidate.connection) {
-                    return self.replace(node, "replaced by a newer connection");
-                }
                 if both_alive {
-                    self.duplicate.take()?.candidate.connection.close("redundant connection");
+                    self.keep_preferred(is_initiator);
                 }
                 None
             }

@@ -142,11 +142,21 @@ impl Cluster {
     }
 
     async fn id(&self, node: u8) -> NodeId {
+        self.status(node).await.node
+    }
+
+    async fn status(&self, node: u8) -> gramme_api::ClusterStatus {
         let Some(Response::Status(status)) = self.nodes[&node].handle.request(ClientRequest::Status).await
         else {
             panic!("a status")
         };
-        status.node
+        status
+    }
+
+    /// Returns how long `node` has considered `peer` alive without interruption.
+    async fn alive_for(&self, node: u8, peer: NodeId) -> Option<Duration> {
+        let peer = self.status(node).await.nodes.into_iter().find(|other| other.id == peer)?;
+        (peer.state == gramme_gossip::MemberState::Alive).then(|| Duration::from_micros(peer.state_age_us))
     }
 
     /// Isolates node 3 from the other nodes, or heals that network partition.
@@ -244,7 +254,8 @@ async fn killed_node_reconnects_after_restart() {
     cluster.stop().await;
 }
 
-/// Checks that two nodes that dial each other simultaneously are not reported as an identity conflict.
+/// Checks that two nodes that dial each other simultaneously are not reported as an identity conflict, and stay
+/// connected while they choose one connection.
 ///
 /// Each node sees its own connection first and its peer's connection second.
 #[tokio::test(start_paused = true)]
@@ -261,11 +272,20 @@ async fn simultaneous_connect_is_not_identity_conflict() {
         };
         let (forward, back) = tokio::join!(dial(1, 3, three), dial(3, 1, one));
         assert!(forward.is_ok() && back.is_ok());
+        while cluster.alive_for(1, three).await.is_none() || cluster.alive_for(3, one).await.is_none() {
+            sleep(Duration::from_millis(1)).await;
+        }
+        let alive_at = Instant::now();
         for _ in 0..20 {
             sleep(SECOND).await;
             for node in [1, 3] {
                 assert_eq!(cluster.nodes[&node].handle.shared.identity_conflict(), None);
             }
+        }
+        // A peer that counts as down for a moment fails the puts that were forwarded to it.
+        for (node, peer) in [(1, three), (3, one)] {
+            let (elapsed, alive_for) = (alive_at.elapsed(), cluster.alive_for(node, peer).await);
+            assert!(alive_for >= Some(elapsed), "{alive_for:?} of {elapsed:?}");
         }
         assert!(is_ok(&cluster.put(1, "key", b"x", Quorum::All).await));
     }
