@@ -141,16 +141,6 @@ impl Coordination {
         self.links.get(&node).map(|link| link.route).unwrap_or_default()
     }
 
-    /// Returns `true` if `peer` does not reach `node` directly, and this node reaches it only through a relay.
-    pub fn is_out_of_reach(&self, peer: NodeId, node: NodeId) -> bool {
-        matches!(self.route(node).path, Path::Via(_))
-            && self
-                .links
-                .get(&peer)
-                .and_then(Link::state)
-                .is_some_and(|state| state.unreachable.contains(&node))
-    }
-
     /// Begins to hand over this node's keys, for good.
     pub const fn stop(&mut self) {
         (self.phase, self.has_changed) = (Phase::Stopping, true);
@@ -221,10 +211,16 @@ impl Coordination {
         self.links.retain(|node, _| {
             layout.is_member(*node) || peers.is_connected(*node) && !layout.is_removed(*node)
         });
-        let is_alive = |node: &NodeId| peers.state(*node) == MemberState::Alive;
-        let unreachable = self.links.keys().filter(|node| !is_alive(node));
-        let indirect: BTreeMap<_, _> =
-            unreachable.map(|&node| (node, self.find_relay(node, peers))).collect();
+        let indirect = |(&node, link): (&NodeId, &Link)| {
+            if peers.state(node) != MemberState::Alive {
+                return Some((node, self.find_relay(node, peers)));
+            }
+            // One end of a link can see it heal while the other still drops what it receives.
+            let is_healing = matches!(link.route.path, Path::Via(_)) && !link.has_acked(cx, link.sequence);
+            let relay = is_healing.then(|| self.find_relay(node, peers));
+            relay.filter(|(path, _)| matches!(path, Path::Via(_))).map(|relay| (node, relay))
+        };
+        let indirect: BTreeMap<_, _> = self.links.iter().filter_map(indirect).collect();
         let now = cx.now.monotonic;
         for (node, link) in &mut self.links {
             let (mut path, phase) = match indirect.get(node) {

@@ -189,6 +189,14 @@ impl DedupTable {
         requesters
     }
 
+    /// Returns `true` if another node has forwarded the in-flight put `put_id` to this one.
+    pub(crate) fn is_forwarded(&mut self, put_id: PutId) -> bool {
+        let Some(Entry { state: State::InFlight { requesters, .. }, .. }) = self.entry(put_id) else {
+            return false;
+        };
+        matches!(requesters.first(), Some(PutRequester::Peer(..)))
+    }
+
     /// Returns `true` if every put has an outcome. Takes linear time.
     pub(crate) fn is_complete(&self) -> bool {
         self.entries.iter().all(|entry| matches!(entry.state, State::Done(_)))

@@ -22,7 +22,7 @@
 
 use gramme_api::HashedKey;
 use gramme_base::{debug_panic, planted};
-use gramme_cluster::ClusterState;
+use gramme_cluster::{ClusterState, Path};
 use gramme_object::Timestamp;
 use gramme_quorum::{PutError, QuorumNotMet, ReplicaError, ReplicaPosition};
 use gramme_ring::NodeId;
@@ -146,7 +146,13 @@ impl Entry<PendingForward> {
         self.stage =
             Stage::Sent(Attempt { owner, next_hop, start_by, start_by_ms, gives_up_at: self.deadline() });
         let (header, timestamp) = (request_header(cluster, self.hashed_key.partition), cx.timestamp());
-        let skipped = self.skipped.clone();
+        let mut skipped = self.skipped.clone();
+        // If several links are broken, the owner may keep deferring to one that this node cannot reach at all.
+        if self.backoff_us == MAX_BACKOFF_US {
+            let owners = cluster.map.all_owners(self.hashed_key.partition);
+            let is_lost = |other: &NodeId| cluster.coordination.route(*other).path == Path::None;
+            skipped.extend(owners.filter(is_lost).filter(|other| ![owner, cx.local_id()].contains(other)));
+        }
         let forward = peer::Forward { header, origin, boot, request, timestamp, owner, skipped, put };
         cx.send(next_hop, self.id(), ttl, PeerMessage::Forward(Box::new(forward)));
     }
@@ -230,8 +236,7 @@ impl Coordinator {
     fn wait_for_coordinator(&mut self, cx: &mut StepContext, id: RequestId, owner: NodeId) {
         let Some(forward) = self.forwards.get_mut(id) else { return debug_panic!("the put has ended") };
         if forward.remaining_us(cx) <= 2 * forward.backoff_us {
-            let error = PutError::NoCoordinator(failed_at(owner, ReplicaError::NotCoordinator));
-            return self.complete_forward(cx, id, Err(error));
+            return self.complete_forward(cx, id, Err(not_coordinator(owner)));
         }
         cx.stats.puts_awaited_coordinator += u64::from(forward.backoff_us == FIRST_BACKOFF_US);
         let at = cx.now.monotonic + forward.backoff_us;
@@ -324,7 +329,7 @@ impl Coordinator {
         id: RequestId,
         forward: peer::Forward,
     ) {
-        let peer::Forward { header, origin, boot, request, timestamp, owner, mut skipped, put } = forward;
+        let peer::Forward { header, origin, boot, request, timestamp, owner, skipped, put } = forward;
         observe(local, timestamp);
         let hashed_key = local.cluster.map.hash_key(put.key.clone());
         let requester = PutRequester::Peer(from, id);
@@ -340,20 +345,12 @@ impl Coordinator {
             let forward = PendingForward::new(put_id, hashed_key, put, skipped);
             return self.admit_forward(local, PendingForward { relay_to: Some(owner), ..forward });
         }
-        // If several links are broken, the sender cannot follow this node's choice, and would try again forever.
-        let owners = local.cluster.map.all_owners(hashed_key.partition);
-        skipped.extend(
-            owners.filter(|&other| {
-                other != local_id && local.cluster.coordination.is_out_of_reach(from, other)
-            }),
-        );
         let ranking = Ranking::new(local, origin, hashed_key.partition, &put);
         if ranking.is_routed && ranking.choose(&skipped) != Choice::Local {
             if header.epoch < local.cluster.map.epoch(header.partition) {
                 local.cx.notify_global(ShardEvent::SendLayout(from));
             }
-            let error = PutError::NoCoordinator(failed_at(local_id, ReplicaError::NotCoordinator));
-            return self.complete(local.cx, put_id, Err(error));
+            return self.complete(local.cx, put_id, Err(not_coordinator(local_id)));
         }
         match self.check_can_coordinate(local, &hashed_key, &put) {
             Ok(()) => self.start_or_queue_put(local, put_id, hashed_key, put),
@@ -498,6 +495,11 @@ impl Coordinator {
             }
         }
     }
+}
+
+/// Returns the error of a put that `owner` has not started, because the key is changing its coordinator.
+pub(crate) fn not_coordinator(owner: NodeId) -> PutError {
+    PutError::NoCoordinator(failed_at(owner, ReplicaError::NotCoordinator))
 }
 
 fn observe(local: &mut ShardContext<'_>, timestamp: Timestamp) {

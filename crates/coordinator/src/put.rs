@@ -904,7 +904,7 @@ impl Coordinator {
             Ok(()) => self.start_put(local, put_id, hashed_key, put),
             // Let the forwarding node try another owner. If this node forwarded the put, it could loop back
             // to that node, which is waiting for it.
-            Err(error) if put_id.origin != local.cx.local_id().0 || self.put_queues.is_combined(put_id) => {
+            Err(error) if self.dedup.is_forwarded(put_id) || self.put_queues.is_combined(put_id) => {
                 self.complete(local.cx, put_id, Err(error));
             }
             Err(error) => self.start_forward(local, put_id, hashed_key, put, Some(&error)),

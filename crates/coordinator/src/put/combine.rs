@@ -25,6 +25,7 @@ use gramme_wire::peer::{Put, PutOutput};
 
 use crate::Coordinator;
 use crate::dedup::PutId;
+use crate::forward::not_coordinator;
 use crate::get::MAX_SESSION_CONTEXTS;
 use crate::table::{Entry, Request, RequestTable};
 
@@ -203,6 +204,7 @@ impl Coordinator {
     /// Starts the next batch of the key that was delayed under `id`.
     pub fn on_put_batch_timer(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(key) = self.put_queues.delayed.remove(&id) else { return debug_panic!("no key is delayed") };
+        self.hand_over_waiting_puts(local, &key);
         let mut puts = self.put_queues.take_batch(local.cx, &key);
         let Some(first) = puts.first() else { return drop(self.put_queues.queues.remove(&key)) };
         let (put_id, started_at) = (first.put_id, local.cx.now.monotonic);
@@ -221,6 +223,29 @@ impl Coordinator {
         }
         self.put_queues.running.insert(put_id, Batch { key, started_at, written_bytes: 0, puts });
         self.start_again(local, put_id, put, None);
+    }
+
+    /// Leaves the waiting puts of a key to its new coordinator, which cannot start any key until they have ended.
+    fn hand_over_waiting_puts(&mut self, local: &mut ShardContext<'_>, key: &Key) {
+        if self.draining.is_empty() {
+            return;
+        }
+        let ids = self.put_queues.queues.get(key).map(|queue| queue.ids.clone());
+        for id in ids.unwrap_or_default() {
+            if self.put_queues.waiting.get(id).is_some_and(|each| self.draining.remove(&Some(each.put_id)))
+                && let Some(waiting) = self.put_queues.waiting.remove(local.cx, id)
+            {
+                let timeout_ms = waiting.remaining_ms(local.cx);
+                let WaitingPut { put_id, mut put, .. } = waiting.state;
+                put.options.timeout_ms = timeout_ms;
+                match self.dedup.is_forwarded(put_id) {
+                    true => self.complete(local.cx, put_id, Err(not_coordinator(local.cx.local_id()))),
+                    false => {
+                        self.start_forward(local, put_id, local.cluster.map.hash_key(key.clone()), put, None);
+                    }
+                }
+            }
+        }
     }
 
     /// Fails a put that is still waiting at its deadline.

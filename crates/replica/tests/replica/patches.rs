@@ -210,6 +210,16 @@ fn patch_of_superseded_base_is_accepted() {
 }
 
 #[test]
+fn coordinator_folds_concurrent_bases() {
+    let base = Remote::base(&[]);
+    let mut harness = owner_with(&base.fold(set("one")));
+    let other = base.write(Dot::new(Actor(3), 2), vec![set("other")], None);
+    assert_eq!(deliver(&mut harness, &crdt_key(), other.whole()), ReplicaStatus::DoneSynced);
+    write_without_c(&mut harness, set("local"));
+    assert_eq!(stored(&harness).versions().len(), 1);
+}
+
+#[test]
 fn writes_wait_for_one_whole_state() {
     // C either replies to the whole state, or lets it time out.
     for reply in [Some(ReplicaStatus::DoneSynced), Some(ReplicaStatus::Overloaded), None] {

@@ -228,16 +228,45 @@ fn relay_is_offered_only_after_fresh_response() {
 }
 
 #[test]
-fn first_owner_that_sender_cannot_reach_through_this_node_is_skipped() {
+fn relay_is_used_until_healed_link_has_carried_round_trip() {
     let mut owner = ranked([B, LOCAL_ID, C]);
     owner.step(Input::PeerDown(B));
     owner.receive(C, |state| state.relays = vec![(B, Phase::Serving)]);
-    owner.receive_forward(C, LOCAL_ID);
-    assert_eq!(owner.take_forward_error(), Some(not_coordinator(LOCAL_ID)));
-    owner.receive(C, |state| (state.relays, state.unreachable) = (vec![(B, Phase::Serving)], vec![B]));
-    owner.now += 1;
-    owner.receive_forward(C, LOCAL_ID);
-    assert_eq!(owner.take_destination().0, LOCAL_ID);
+    owner.silent_peers.push(B);
+    owner.step(Input::PeerUp(B));
+    assert_eq!(owner.route_increment(), C);
+    owner.receive_state(B);
+    assert_eq!(owner.route_increment(), B);
+}
+
+/// C reaches B through a relay, which this node cannot use.
+#[test]
+fn owner_that_keeps_deferring_to_unreachable_one_is_told_to_skip_it() {
+    let mut sender = ranked([B, C, LOCAL_ID]);
+    sender.step(Input::PeerDown(B));
+    sender.receive(C, |state| state.unreachable = vec![B]);
+    sender.start_increment();
+    let mut skipped = Vec::new();
+    for _ in 0..8 {
+        let Some((C, id, PeerMessage::Forward(forward))) = sender.sent.pop() else { panic!("no forward") };
+        skipped.push(forward.skipped);
+        sender.reject_forward(C, id, not_coordinator(C));
+        sender.wait(MAX_BACKOFF_US);
+        sender.sent.retain(|(.., message)| message.name() == "Forward");
+    }
+    assert_eq!([&skipped[1][..], &skipped[7]], [&[][..], &[B]]);
+}
+
+#[test]
+fn waiting_puts_do_not_delay_handover() {
+    let mut owner = ranked([LOCAL_ID, B, C]);
+    owner.start_increment();
+    let (_, id) = owner.take_destination();
+    owner.start_increment();
+    owner.step(Input::Stop);
+    owner.commit_all();
+    [B, C].into_iter().for_each(|peer| owner.acknowledge(peer, id, ReplicaStatus::DoneSynced));
+    assert_eq!((owner.take_later_destination().0, owner.claim_toward(B)), (B, Claim::Nothing));
 }
 
 #[test]
