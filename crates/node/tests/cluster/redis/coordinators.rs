@@ -24,7 +24,7 @@ const INCREMENTS: [&str; 3] =
 #[test]
 fn restarts_and_broken_link_fail_no_request() -> anyhow::Result<()> {
     supervise!();
-    let runs: &[_] = if parameter("LONG").unwrap_or(false) { &[(3, 30), (5, 30)] } else { &[(3, 2)] };
+    let runs: &[_] = if parameter("LONG").unwrap_or(false) { &[(5, 30), (3, 30)] } else { &[(3, 2)] };
     for &(nodes, restarts) in runs {
         let mut cluster = TestCluster::builder(nodes).proxy().start()?;
         set_strict_keys(&cluster.http(0), "strict:*")?;
@@ -80,6 +80,7 @@ fn check_shares(cluster: &TestCluster) -> anyhow::Result<()> {
     })?;
     // The keys are a random sample, so allow more than for the shares.
     ensure!(added.iter().all(|count| 2 * count * cluster.nodes() as u64 > COMMANDS), "{added:?}");
+    cluster.run(&["status", "--wait"])?;
     ensure!(cluster.run(&["status"])?.contains("coordinates"));
     Ok(())
 }
