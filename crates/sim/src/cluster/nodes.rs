@@ -553,6 +553,10 @@ impl Cluster {
             return;
         }
         let to_node = self.process_of(from, to);
+        // Paxos tolerates no acceptor that votes twice. Nodes report the result as a split brain, which has its own fault.
+        if matches!(message, PeerMessage::Paxos(_)) && [from, to_node].contains(&self.members()) {
+            return;
+        }
         self.record_repair_message(&message);
         match self.network.send(from, to_node, self.now, &mut self.counts) {
             Delivery::Undelivered { busy } => self.notify_undelivered((from, shard), to_node, id, busy),
