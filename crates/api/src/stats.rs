@@ -22,6 +22,10 @@ gramme_base::stats! {
             gets_second_round,
             /// Gets, including the reads before writes, that started with only as many owners as their quorum needs.
             gets_from_quorum,
+            /// Client gets that the local replica served, after another owner had confirmed it if the quorum needs one.
+            gets_served_locally,
+            /// Client gets that started on the local replica and then needed a quorum read, usually because of a concurrent write.
+            gets_unconfirmed,
             /// Gets that queried the remaining owners because a reply was late.
             gets_hedged,
             /// Gets that were restarted because the partition's owners changed.

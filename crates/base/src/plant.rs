@@ -113,6 +113,12 @@ bugs! {
     ForgetOmitted,
     /// count an owner that a get has not queried toward its quorum
     CountReserve,
+    /// local gets: ignore that the other owner's digest differs
+    ConfirmAny,
+    /// local gets: use a digest that was requested before the get arrived
+    ConfirmEarly,
+    /// local gets: return a staged write before it is durable
+    ConfirmStaged,
     /// return an older state than the session has already seen
     IgnoreSession,
     /// become quorum-eligible after data loss before the full sync completes

@@ -2,7 +2,8 @@
 //!
 //! [`Coordinator::on_get`] drives a get from start to finish. The coordinator queries the owners that
 //! [`crate::read_router::ReadRouter`] chooses, responds to the client after R replies, and sends read repairs to the
-//! owners whose replies, including late ones, show that they are out of date.
+//! owners whose replies, including late ones, show that they are out of date. A client's get first tries the shorter
+//! path in `local_get.rs`.
 
 use bytes::Bytes;
 use gramme_api::{BucketProperties, ClientGet, GetResult, HashedKey, Response};
@@ -10,10 +11,12 @@ use gramme_base::debug_panic;
 use gramme_cluster::{ClusterState, QuorumSpec};
 use gramme_gossip::MemberState;
 use gramme_object::{Excerpt, Key, Object, Projection, ReadObject, limits};
-use gramme_quorum::{DotQuery, GetAction, GetError, GetFsm, GetOptions, GetReply, ReplicaError, ReplyExtras};
+use gramme_quorum::{
+    DotQuery, GetAction, GetError, GetFsm, GetOptions, GetReply, ReplicaError, ReplicaSet, ReplyExtras,
+};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
-use gramme_step::{ClientRequestId, RequestId, StepContext, Timer};
+use gramme_step::{ClientRequestId, Instant, RequestId, StepContext, Timer};
 use gramme_vclock::Context;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{self, KeyRange, Read, ReadReply, ReadReplyDecoder, Repair, ReplicaStatus};
@@ -72,14 +75,32 @@ impl PendingQuery {
     }
 }
 
-/// The validated parameters of a get.
-struct GetParams {
+/// A get whose options have been validated and resolved.
+#[derive(Debug)]
+pub(crate) struct CheckedGet {
+    pub(crate) hashed_key: HashedKey,
+    pub(crate) projection: Option<Projection>,
+    pub(crate) deadline: Instant,
+    pub(crate) allow_mult: bool,
     r: QuorumSpec,
     pr: u8,
-    allow_mult: bool,
+    zones: u8,
     sloppy: bool,
     read_all: bool,
     session: Context,
+}
+
+impl CheckedGet {
+    /// Returns the owners and the number of them that must reply, if the get has no other requirement.
+    pub(crate) fn plain_quorum(&self, cluster: &ClusterState) -> Option<ReplicaSet> {
+        if self.read_all || self.zones > 1 || !self.session.is_empty() {
+            return None;
+        }
+        let (map, partition) = (&cluster.map, self.hashed_key.partition);
+        let ReplicaSet { owners, required } = map.read_sets(partition, self.r).current;
+        let primaries = if self.pr == 0 { 0 } else { map.read_primaries(partition, self.pr) };
+        Some(ReplicaSet { owners, required: required.max(primaries) })
+    }
 }
 
 /// The client or operation that is waiting for the result of a get.
@@ -177,7 +198,13 @@ impl Coordinator {
             return self.start_strict_get(local, request_id, request);
         }
         let ClientGet { key, options, projection } = request;
-        self.start_projected_get(local, GetRequester::Client(request_id), key, &options, projection);
+        match self.check_get(local, key, &options) {
+            Ok(get) => {
+                local.cx.stats.gets_coordinated += 1;
+                self.start_local_get(local, request_id, CheckedGet { projection, ..get });
+            }
+            Err(error) => local.cx.reply(request_id, Response::Get(Err(error))),
+        }
     }
 
     pub(crate) fn start_get(
@@ -187,38 +214,31 @@ impl Coordinator {
         key: Key,
         options: &GetOptions,
     ) {
-        self.start_projected_get(local, requester, key, options, None);
+        let error = match self.check_get(local, key, options) {
+            Ok(get) => return self.start_quorum_get(local, requester, get),
+            Err(error) => error,
+        };
+        match requester {
+            GetRequester::PendingPut(put) => self.on_put(local, put, PutEvent::ReadCompleted(Err(error))),
+            GetRequester::CompleteRead(put) => self.on_put(local, put, PutEvent::CompleteReadEnded(None)),
+            GetRequester::Range(page) | GetRequester::Item(page) => {
+                self.on_range_event(local, page, Err(error));
+            }
+            GetRequester::Listing(list) => self.on_listed_key(local, list, Err(error)),
+            GetRequester::Client(request_id) => local.cx.reply(request_id, Response::Get(Err(error))),
+        }
     }
 
-    fn start_projected_get(
+    /// Starts a get that reads the key from a quorum of replicas.
+    pub(crate) fn start_quorum_get(
         &mut self,
         local: &mut ShardContext<'_>,
         requester: GetRequester,
-        key: Key,
-        options: &GetOptions,
-        projection: Option<Projection>,
+        get: CheckedGet,
     ) {
-        let params = match self.check_get(local.cx, local.cluster, &key, options) {
-            Ok(params) => params,
-            Err(error) => {
-                return match requester {
-                    GetRequester::PendingPut(put) => {
-                        self.on_put(local, put, PutEvent::ReadCompleted(Err(error)));
-                    }
-                    GetRequester::CompleteRead(put) => {
-                        self.on_put(local, put, PutEvent::CompleteReadEnded(None));
-                    }
-                    GetRequester::Range(page) | GetRequester::Item(page) => {
-                        self.on_range_event(local, page, Err(error));
-                    }
-                    GetRequester::Listing(list) => self.on_listed_key(local, list, Err(error)),
-                    GetRequester::Client(request_id) => local.cx.reply(request_id, Response::Get(Err(error))),
-                };
-            }
-        };
-        let GetParams { r, pr, allow_mult, sloppy, read_all, session } = params;
-        local.cx.stats.gets_coordinated += u64::from(matches!(requester, GetRequester::Client(_)));
-        let hashed_key = local.cluster.map.hash_key(key);
+        let CheckedGet {
+            hashed_key, projection, deadline, allow_mult, r, pr, sloppy, read_all, session, ..
+        } = get;
         let mut fsm = new_get_fsm(local.cluster, hashed_key.partition, r, pr);
         fsm.set_projection(projection);
         let (includes_fallbacks, backoff_us) = (false, SESSION_MIN_BACKOFF_US);
@@ -239,7 +259,6 @@ impl Coordinator {
             decoder: ReadReplyDecoder::default(),
             key_range: self.key_range_for(requester).map(|key_range| Box::new((key_range, Vec::new()))),
         };
-        let deadline = local.cx.deadline_after(options.timeout_ms);
         let id = self.gets.insert(local.cx, deadline, self.memory.acquire(0), get).id();
         self.send_reads(local, id);
     }
@@ -253,11 +272,8 @@ impl Coordinator {
             get.state.fsm.allow_fallbacks(max_fallbacks(local.cluster, get.state.hashed_key.partition));
             assign_fallbacks_for_unreachable(local, get.hashed_key.partition, &mut get.fsm, None);
         }
-        let ShardContext { cx, cluster, store } = local;
         let (partition, read_all, deadline) = (get.hashed_key.partition, get.read_all, get.deadline());
-        let is_usable = store.check_eligible(partition).is_ok() && !store.is_overloaded(cx);
-        get.route =
-            self.read_router.route(cx, cluster, partition, &mut get.fsm, is_usable, read_all, deadline);
+        get.route = self.read_router.route(local, partition, &mut get.fsm, read_all, deadline);
         get.fsm.participants().for_each(|to| send_first_read(local, id, get, to));
     }
 
@@ -271,10 +287,15 @@ impl Coordinator {
 
     /// Sends the gets whose replies are late to the replicas that they have kept in reserve.
     pub fn on_hedge_timer(&mut self, local: &mut ShardContext<'_>) {
-        let gets = self.gets.iter().map(|get| (get.id(), &get.route, &get.fsm));
-        for id in self.read_router.on_timer(local.cx, gets) {
+        self.read_router.on_timer();
+        let with_reserves = self.gets.iter().filter(|get| get.fsm.has_reserves());
+        let late = with_reserves.filter(|get| {
+            self.read_router.should_hedge(local.cx, get.route.hedge, get.fsm.pending_since_start())
+        });
+        for id in late.map(Entry::id).collect::<Vec<_>>() {
             self.read_from_reserves(local, id);
         }
+        self.hedge_local_gets(local);
     }
 
     /// Performs the next action of a get's state machine after a reply, failure or timeout.
@@ -288,7 +309,7 @@ impl Coordinator {
             GetAction::Wait | GetAction::Finished => {}
             GetAction::WaitForValue => {
                 let now = cx.now.monotonic;
-                cx.timers.set(get.route.hedge_at().clamp(now, now + VALUE_TIMEOUT_US), Timer::GetValue(id));
+                cx.timers.set(get.route.hedge.due_at.clamp(now, now + VALUE_TIMEOUT_US), Timer::GetValue(id));
             }
             // A fallback for an unfilled position may have the missing versions.
             GetAction::SessionNotSatisfied if get.fsm.next_unfilled().is_some() => {
@@ -443,12 +464,11 @@ impl Coordinator {
 
     fn check_get(
         &self,
-        cx: &mut StepContext,
-        cluster: &ClusterState,
-        key: &Key,
+        ShardContext { cx, cluster, .. }: &mut ShardContext<'_>,
+        key: Key,
         options: &GetOptions,
-    ) -> Result<GetParams, GetError> {
-        let Some(BucketProperties { r, pr, allow_mult, sloppy, read_all, .. }) = cluster.properties(key)
+    ) -> Result<CheckedGet, GetError> {
+        let Some(BucketProperties { r, pr, allow_mult, sloppy, read_all, .. }) = cluster.properties(&key)
         else {
             return Err(GetError::UnknownType(key.bucket_type().to_owned()));
         };
@@ -460,9 +480,18 @@ impl Coordinator {
             cx.stats.requests_overloaded += 1;
             return Err(GetError::Overloaded);
         }
-        let sloppy = options.sloppy.unwrap_or(sloppy);
-        let session = session_context(cx, key, &options.session)?;
-        Ok(GetParams { r, pr, allow_mult, sloppy, read_all, session })
+        Ok(CheckedGet {
+            session: session_context(cx, &key, &options.session)?,
+            hashed_key: cluster.map.hash_key(key),
+            projection: None,
+            deadline: cx.deadline_after(options.timeout_ms),
+            allow_mult,
+            r,
+            pr,
+            zones: options.zones,
+            sloppy: options.sloppy.unwrap_or(sloppy),
+            read_all,
+        })
     }
 
     /// Handles a replica's reply to a get, a follow-up query or an explain request.

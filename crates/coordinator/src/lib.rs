@@ -8,6 +8,7 @@ mod fallback;
 mod forward;
 mod get;
 mod list;
+mod local_get;
 mod memory;
 mod put;
 mod range;
@@ -30,6 +31,7 @@ use crate::export::PendingExport;
 use crate::forward::PendingForward;
 use crate::get::{PendingGet, PendingQuery};
 use crate::list::PendingList;
+use crate::local_get::LocalGets;
 use crate::put::{PendingPut, PutEvent, PutQueues, ScriptLocks};
 use crate::range::PendingRange;
 use crate::read_router::ReadRouter;
@@ -53,6 +55,7 @@ fn failed_at(node: NodeId, failure: ReplicaError) -> QuorumNotMet {
 #[derive(Debug, Default)]
 pub struct Coordinator {
     gets: RequestTable<PendingGet>,
+    local_gets: LocalGets,
     /// Chooses the owners that each get queries first.
     read_router: ReadRouter,
     /// The in-flight follow-up queries that gets sent to replicas to fetch values or check for superseded
@@ -89,7 +92,11 @@ impl Coordinator {
     /// Returns the number of in-flight requests, including requests that have responded and are waiting for
     /// late replies.
     pub fn in_flight(&self) -> usize {
-        let reads = self.gets.len() + self.lists.len() + self.explains.len() + self.exports.len();
+        let reads = self.gets.len()
+            + self.local_gets.len()
+            + self.lists.len()
+            + self.explains.len()
+            + self.exports.len();
         reads + self.puts.len() + self.put_queues.len() + self.proposals.len() + self.forwards.len()
     }
 
@@ -135,10 +142,11 @@ impl Coordinator {
         cx.open_requests > max || self.in_flight() >= 4 * max || is_full
     }
 
-    /// Continues the put or the strict operation `id`, whose key has been loaded.
+    /// Continues the get, put or strict operation `id`, whose key has been loaded.
     pub fn on_loaded(&mut self, local: &mut ShardContext<'_>, id: RequestId, result: Result<(), LoadFailed>) {
         match self.proposals.key_of(id) {
             Some(_) => self.on_proposal(local, id, ProposalEvent::Loaded(result)),
+            None if self.local_gets.contains(id) => self.on_local_get_loaded(local, id, result),
             None => self.on_put(local, id, PutEvent::Loaded(result)),
         }
     }
@@ -152,6 +160,7 @@ impl Coordinator {
         id: RequestId,
         failure: ReplicaError,
     ) {
+        self.on_digests_failure(local, id, to);
         self.on_query_failure(local, id, failure);
         self.on_get_failure(local, id, to, failure);
         self.on_put_failure(local, id, to, failure);
@@ -170,6 +179,7 @@ impl Coordinator {
     /// Sends the gets and puts that are waiting for a suspect node to fallbacks as well.
     pub fn on_peer_suspect(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
         self.on_get_peer_suspect(local, node);
+        self.convert_gets_awaiting(local, node);
         self.on_put_peer_suspect(local, node);
         self.reroute_strict_reads(local, node);
     }
@@ -185,6 +195,7 @@ impl Coordinator {
         for id in self.waiting_for(node) {
             self.on_undelivered(local, node, id, ReplicaError::Timeout);
         }
+        self.convert_gets_awaiting(local, node);
         self.wake_watches_at(local, node);
     }
 
@@ -206,6 +217,7 @@ impl Coordinator {
     pub fn on_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
         self.update_partitions(local.cluster.map.layout());
         self.on_get_layout(local, changed);
+        self.convert_local_gets(local);
         self.on_put_layout(local, changed);
         self.restart_proposals(local, |_, partition| changed.binary_search(&partition).is_ok());
         self.restart_lists(local);
@@ -228,6 +240,7 @@ impl Coordinator {
     /// quorum-eligible.
     pub fn exclude_own_replies(&mut self, local: &mut ShardContext<'_>) {
         self.exclude_own_reads(local);
+        self.convert_local_gets(local);
         self.exclude_own_acks(local);
         self.restart_proposals(local, |local, partition| local.store.check_eligible(partition).is_err());
         self.restart_lists(local);

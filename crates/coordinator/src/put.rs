@@ -320,7 +320,7 @@ impl Coordinator {
             }
             (awaiting, _) => return debug_panic!("a put that awaits {awaiting:?} received another event"),
         };
-        local.store.load_for_put(local.cx, &put.hashed_key, id);
+        local.store.load_for_request(local.cx, &put.hashed_key, id);
     }
 
     /// Applies a put's mutation to its loaded key, and replicates the result.
@@ -652,7 +652,7 @@ impl Coordinator {
                 let (requester, key) = (GetRequester::PendingPut(put.id()), put.hashed_key.key.clone());
                 self.start_get(local, requester, key, &options);
             }
-            None => local.store.load_for_put(local.cx, &put.hashed_key, put.id()),
+            None => local.store.load_for_request(local.cx, &put.hashed_key, put.id()),
         }
     }
 

@@ -10,14 +10,20 @@
 //!
 //! Almost all gets finish before their hedge is due, so a timer for each would only cause wakeups. A shard has
 //! one hedge timer instead. It is never canceled, and under load it fires once per hedge delay.
+//!
+//! In an overload all replies are late, and hedging every get would add to the load. Hedges therefore have a budget, as in
+//! "The Tail at Scale" (Dean and Barroso, 2013).
 
 use std::collections::BTreeMap;
 
 use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
-use gramme_quorum::GetFsm;
+use gramme_quorum::{GetFsm, ReplicaSet};
 use gramme_ring::{NodeId, PartitionId};
+use gramme_shard::ShardContext;
 use gramme_step::{Instant, StepContext, Timer};
+
+use crate::get::CheckedGet;
 
 /// The shortest hedge delay, in microseconds. It exceeds ordinary scheduling delays, and limits how often the
 /// timer wakes a busy shard.
@@ -30,6 +36,18 @@ const LATENCY_STEP_US: u64 = 1_000;
 /// One in this many gets goes to all owners. It is prime, so that a client that cycles through its keys is
 /// unlikely to have the same ones sampled each time.
 const SAMPLE_INTERVAL: u32 = 31;
+/// The number of gets that pay for one hedge.
+const GETS_PER_HEDGE: u32 = 20;
+/// The number of hedges that the budget can save up, which covers the gets in flight when an owner hangs.
+const MAX_HEDGE_BURST: u32 = 256;
+/// The interval at which gets check an exhausted budget again, in microseconds.
+const HEDGE_RETRY_US: u64 = 50_000;
+/// The amounts by which the penalty of local gets rises for one that is not confirmed, and falls for one that is. It
+/// grows if more than a third are not confirmed.
+const UNCONFIRMED_PENALTY: u32 = 16;
+const CONFIRMED_REWARD: u32 = 8;
+/// The penalty above which gets skip the local path. Each one that does lowers the penalty by one.
+const MAX_PENALTY: u32 = 32 * UNCONFIRMED_PENALTY;
 
 /// What a shard has observed about one node's replies to reads.
 #[derive(Clone, Copy, Debug, Default)]
@@ -37,6 +55,8 @@ struct Observed {
     /// The smoothed latency and its mean deviation in microseconds, as in RFC 6298, or `None` before the first
     /// reply.
     latency: Option<(u64, u64)>,
+    /// The lowest latency since the node last came up, which reflects its distance and not its load.
+    fastest_us: Option<u64>,
     /// The time at which a late reply last raised the hedge delay.
     raised_at: Instant,
     /// Whether the node has missed a hedge delay or failed a read since its last successful reply.
@@ -53,6 +73,7 @@ impl Observed {
 
     fn record_latency(&mut self, sent_at: Instant, now: Instant) {
         let sample = now.since(sent_at);
+        self.fastest_us = Some(self.fastest_us.map_or(sample, |fastest| fastest.min(sample)));
         if sample > self.hedge_delay() {
             // One pause delays all reads in flight, so only one late reply per round trip counts.
             if sent_at < self.raised_at {
@@ -78,6 +99,24 @@ struct Candidate {
     /// Whether the node is avoided, and its latency and distance in steps. Lower is better.
     rank: (bool, u64),
     hedge_delay: u64,
+    /// Whether the node is close enough to take part in a local get.
+    is_near: bool,
+}
+
+/// The times at which a get queries further replicas.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Hedge {
+    /// The time after which the replies of the replicas that were queried first are late.
+    pub(crate) due_at: Instant,
+    /// The time from which the budget does not apply, because the other replicas must reply before the deadline.
+    forced_at: Instant,
+}
+
+impl Hedge {
+    fn new(now: Instant, delay_us: u64, deadline: Instant) -> Self {
+        let forced_at = now + deadline.since(now) / 2;
+        Self { due_at: forced_at.min(now + delay_us), forced_at }
+    }
 }
 
 /// The choices that a [`ReadRouter`] has made for one get.
@@ -86,16 +125,10 @@ pub(crate) struct ReadRoute {
     /// The owner that must send its values regardless of their size, or `None` if no owner is suitable.
     pub(crate) value_source: Option<NodeId>,
     sent_at: Instant,
-    hedge_at: Instant,
+    pub(crate) hedge: Hedge,
 }
 
 impl ReadRoute {
-    /// Returns the time after which the replies of the replicas that were queried first are late.
-    #[must_use]
-    pub(crate) const fn hedge_at(&self) -> Instant {
-        self.hedge_at
-    }
-
     /// Returns the replicas that `get` kept in reserve, which the caller must now query.
     ///
     /// If the value source has not replied, one of them takes over its role.
@@ -117,32 +150,31 @@ pub(crate) struct ReadRouter {
     /// The candidates of the latest get, kept to reuse the allocation.
     candidates: Vec<Candidate>,
     gets_since_sample: u32,
+    /// The number of gets that must still pay for earlier hedges.
+    hedge_debt: u32,
+    /// A measure of how many recent local gets were not confirmed. See [`MAX_PENALTY`].
+    penalty: u32,
     /// The time for which [`Timer::Hedge`] is set.
     timer: Option<Instant>,
 }
 
 impl ReadRouter {
-    /// Chooses the replicas that `get` queries first, and sets the hedge timer if it keeps others in reserve.
-    ///
-    /// `is_local_usable` tells whether this node's replica would give a reply that counts. If `reads_all` is
-    /// `true`, no replica is kept in reserve.
-    pub(crate) fn route(
+    /// Sorts the usable `owners` of `partition` into `self.candidates`, best first. Returns `true` if one of them has
+    /// probably missed writes.
+    fn rank(
         &mut self,
-        cx: &mut StepContext,
-        cluster: &ClusterState,
+        local: &ShardContext<'_>,
         partition: PartitionId,
-        get: &mut GetFsm,
-        is_local_usable: bool,
-        mut reads_all: bool,
-        deadline: Instant,
-    ) -> ReadRoute {
-        let (now, local_id) = (cx.now.monotonic, cx.local_id());
+        owners: impl Iterator<Item = NodeId>,
+    ) -> bool {
+        let ShardContext { cx, cluster, store } = local;
+        let (now, local_id, mut needs_repair) = (cx.now.monotonic, cx.local_id(), false);
         let zone = |node: NodeId| cluster.map.layout().member(node).map(|member| &member.zone);
         let local_zone = zone(local_id);
         self.candidates.clear();
-        for node in get.participants().filter(|node| get.is_owner(*node)) {
+        for node in owners {
             let (is_usable, distance) = match node == local_id {
-                true => (is_local_usable, 0),
+                true => (store.check_eligible(partition).is_ok() && !store.is_overloaded(cx), 0),
                 false => (
                     cluster.peers.is_eligible_for(node, partition, now),
                     1 + u64::from(zone(node) != local_zone),
@@ -150,30 +182,113 @@ impl ReadRouter {
             };
             if is_usable {
                 let observed = self.nodes.get(&node).copied().unwrap_or_default();
-                reads_all |= now < observed.repair_until;
+                needs_repair |= now < observed.repair_until;
                 let steps = observed.latency.map_or(0, |(mean, _)| mean / LATENCY_STEP_US);
-                let rank = (observed.is_avoided, steps + distance);
-                self.candidates.push(Candidate { node, rank, hedge_delay: observed.hedge_delay() });
+                self.candidates.push(Candidate {
+                    node,
+                    rank: (observed.is_avoided, steps + distance),
+                    hedge_delay: observed.hedge_delay(),
+                    is_near: observed.fastest_us.is_some_and(|fastest| fastest < cx.limits.near_owner_us),
+                });
             }
         }
         self.candidates.sort_by_key(|candidate| candidate.rank);
+        needs_repair
+    }
+
+    /// Counts a get toward the hedging budget and the next sample. Returns `true` if it is a sample.
+    const fn count_get(&mut self) -> bool {
+        self.hedge_debt = self.hedge_debt.saturating_sub(1);
         self.gets_since_sample = (self.gets_since_sample + 1) % SAMPLE_INTERVAL;
-        if !reads_all && self.gets_since_sample != 0 {
+        self.gets_since_sample == 0
+    }
+
+    /// Chooses the replicas that `get` queries first, and sets the hedge timer if it keeps others in reserve.
+    ///
+    /// If `reads_all` is `true`, no replica is kept in reserve.
+    pub(crate) fn route(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        partition: PartitionId,
+        get: &mut GetFsm,
+        reads_all: bool,
+        deadline: Instant,
+    ) -> ReadRoute {
+        let (now, local_id) = (local.cx.now.monotonic, local.cx.local_id());
+        let needs_repair = self.rank(local, partition, get.participants().filter(|node| get.is_owner(*node)));
+        if !(self.count_get() || reads_all || needs_repair) {
             get.query_quorum_of(self.candidates.iter().map(|candidate| candidate.node));
         }
         let is_queried = |candidate: &&Candidate| get.participants().any(|node| node == candidate.node);
         let queried = || self.candidates.iter().filter(is_queried);
         // The local replica provides its values without a transfer.
-        let local = queried().find(|candidate| candidate.node == local_id && !candidate.rank.0);
-        let value_source = local.or_else(|| queried().next()).map(|candidate| candidate.node);
-        let delay = queried().map(|candidate| candidate.hedge_delay).max().unwrap_or(0);
-        // The replicas in reserve need time to reply before the deadline.
-        let hedge_at = now + delay.min(deadline.since(now) / 2);
+        let own = queried().find(|candidate| candidate.node == local_id && !candidate.rank.0);
+        let value_source = own.or_else(|| queried().next()).map(|candidate| candidate.node);
+        let hedge =
+            Hedge::new(now, queried().map(|candidate| candidate.hedge_delay).max().unwrap_or(0), deadline);
         if get.has_reserves() {
-            cx.stats.gets_from_quorum += 1;
-            cx.timers.set_if_earlier(&mut self.timer, Some(hedge_at), Timer::Hedge);
+            local.cx.stats.gets_from_quorum += 1;
+            local.cx.timers.set_if_earlier(&mut self.timer, Some(hedge.due_at), Timer::Hedge);
         }
-        ReadRoute { value_source, sent_at: now, hedge_at }
+        ReadRoute { value_source, sent_at: now, hedge }
+    }
+
+    /// Decides whether the local replica serves `get`. If so, sets the hedge timer, and returns the owner that must
+    /// confirm the result, if `quorum` needs one.
+    pub(crate) fn route_locally(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        get: &CheckedGet,
+        quorum: &ReplicaSet,
+    ) -> Option<(Option<NodeId>, Hedge)> {
+        let local_id = local.cx.local_id();
+        if self.penalty > MAX_PENALTY {
+            self.penalty -= 1;
+            return None;
+        }
+        if quorum.required > 2
+            || !quorum.owners.contains(&local_id)
+            || self.gets_since_sample + 1 == SAMPLE_INTERVAL
+            || self.rank(local, get.hashed_key.partition, quorum.owners.iter().copied())
+        {
+            return None;
+        }
+        let suitable = || self.candidates.iter().filter(|candidate| candidate.is_near && !candidate.rank.0);
+        let own = suitable().find(|candidate| candidate.node == local_id)?;
+        // Among equals, always choose the same peer, so that gets share requests. Each node prefers another one.
+        let order = |candidate: &&Candidate| (candidate.rank, candidate.node.0.wrapping_sub(local_id.0));
+        let peer = match quorum.required {
+            2 => Some(suitable().filter(|candidate| candidate.node != local_id).min_by_key(order)?),
+            _ => None,
+        };
+        // The get may have to wait for an earlier request to the peer. That matters only if replies are slow.
+        let latency = peer.and_then(|peer| self.nodes.get(&peer.node)?.latency).map_or(0, |(mean, _)| mean);
+        let delay = own.hedge_delay.max(peer.map_or(0, |peer| peer.hedge_delay + latency));
+        let (peer, hedge) =
+            (peer.map(|peer| peer.node), Hedge::new(local.cx.now.monotonic, delay, get.deadline));
+        self.count_get();
+        local.cx.timers.set_if_earlier(&mut self.timer, Some(hedge.due_at), Timer::Hedge);
+        Some((peer, hedge))
+    }
+
+    pub(crate) const fn on_local_get_served(&mut self) {
+        self.penalty = self.penalty.saturating_sub(CONFIRMED_REWARD);
+    }
+
+    pub(crate) fn on_local_get_unconfirmed(&mut self) {
+        self.penalty = self.penalty.min(MAX_PENALTY) + UNCONFIRMED_PENALTY;
+    }
+
+    /// Records the latency of a complete reply to a request for digests.
+    pub(crate) fn on_digests(&mut self, from: NodeId, sent_at: Instant, now: Instant) {
+        let observed = self.nodes.entry(from).or_default();
+        observed.is_avoided = false;
+        observed.record_latency(sent_at, now);
+    }
+
+    /// Makes gets prefer other owners until `node` replies again.
+    pub(crate) fn avoid(&mut self, node: NodeId) {
+        self.nodes.entry(node).or_default().is_avoided = true;
     }
 
     /// Records the latency of a reply to `get`, and whether it counts toward the quorum.
@@ -197,38 +312,46 @@ impl ReadRouter {
         }
     }
 
-    /// Handles [`Timer::Hedge`], given all gets in flight, and returns the IDs of those that must query their
-    /// reserves now. Later gets avoid the nodes that these are waiting for.
-    pub(crate) fn on_timer<'a, I>(
+    /// Records that [`Timer::Hedge`] has fired. The caller must then call [`Self::should_hedge`] for each get that can hedge.
+    pub(crate) const fn on_timer(&mut self) {
+        self.timer = None;
+    }
+
+    /// Returns `true` if a get must query further replicas now, and otherwise sets the timer for it. If the get is late,
+    /// later gets avoid the nodes in `pending`.
+    pub(crate) fn should_hedge(
         &mut self,
         cx: &mut StepContext,
-        gets: impl Iterator<Item = (I, &'a ReadRoute, &'a GetFsm)>,
-    ) -> Vec<I> {
-        self.timer = None;
-        let mut due = Vec::new();
-        for (id, route, get) in gets.filter(|(_, _, get)| get.has_reserves()) {
-            if route.hedge_at <= cx.now.monotonic {
-                get.pending_since_start()
-                    .for_each(|node| self.nodes.entry(node).or_default().is_avoided = true);
-                due.push(id);
-            } else {
-                cx.timers.set_if_earlier(&mut self.timer, Some(route.hedge_at), Timer::Hedge);
+        hedge: Hedge,
+        pending: impl Iterator<Item = NodeId>,
+    ) -> bool {
+        let (now, mut next) = (cx.now.monotonic, hedge.due_at);
+        if now >= hedge.due_at {
+            pending.for_each(|node| self.avoid(node));
+            let has_budget = self.hedge_debt + GETS_PER_HEDGE <= MAX_HEDGE_BURST * GETS_PER_HEDGE;
+            if has_budget || now >= hedge.forced_at {
+                self.hedge_debt += if has_budget { GETS_PER_HEDGE } else { 0 };
+                cx.stats.gets_hedged += 1;
+                return true;
             }
+            next = hedge.forced_at.min(now + HEDGE_RETRY_US);
         }
-        cx.stats.gets_hedged += due.len() as u64;
-        due
+        cx.timers.set_if_earlier(&mut self.timer, Some(next), Timer::Hedge);
+        false
     }
 
     /// Makes later gets avoid the value source of `get` if it has not replied by the end of the wait for a value.
     pub(crate) fn on_value_timeout(&mut self, route: &ReadRoute, get: &GetFsm) {
         if let Some(source) = get.pending_since_start().find(|node| Some(*node) == route.value_source) {
-            self.nodes.entry(source).or_default().is_avoided = true;
+            self.avoid(source);
         }
     }
 
     /// Sends the gets of `node`'s keys to all owners for a while, because it may have missed writes.
     pub(crate) fn on_stale_replica(&mut self, cx: &StepContext, node: NodeId) {
-        self.nodes.entry(node).or_default().repair_until = cx.deadline_after(cx.limits.read_repair_window_ms);
+        let observed = self.nodes.entry(node).or_default();
+        (observed.repair_until, observed.fastest_us) =
+            (cx.deadline_after(cx.limits.read_repair_window_ms), None);
     }
 }
 

@@ -368,7 +368,7 @@ impl Coordinator {
                         self.answer_proposal(local, id, *answer);
                         self.answer_waiters(local, key, rank);
                     }
-                    _ => local.store.load_for_put(local.cx, &proposal.hashed_key, id),
+                    _ => local.store.load_for_request(local.cx, &proposal.hashed_key, id),
                 };
             }
             ProposalEvent::ScriptsFinished(result) => {
@@ -376,7 +376,7 @@ impl Coordinator {
                     return debug_panic!("the operation runs no scripts");
                 };
                 *outcome = Some(Box::new(result));
-                return local.store.load_for_put(local.cx, &proposal.hashed_key, id);
+                return local.store.load_for_request(local.cx, &proposal.hashed_key, id);
             }
             ProposalEvent::Loaded(Err(LoadFailed)) => {
                 return self.fail_proposal(local, id, Some(PutError::Disk));

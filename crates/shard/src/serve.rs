@@ -7,15 +7,16 @@ use gramme_api::{HashedKey, Namespace, ScanBound, digest_of};
 use gramme_object::{DecodeError, IncomingObject, Key, Object, ReplyObject, limits};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_step::{
-    CompareScan, DurabilityLevel, LoadFailed, ObjectSnapshot, RangeReadScan, ReadWaiter, ReplyTo, RequestId,
-    ScanPage, ScanRange, ScanWaiter, SpaceUse, Superseded, WriteOptions, WriteWaiter,
+    CompareScan, DurabilityLevel, Effect, Input, LoadFailed, ObjectSnapshot, RangeReadScan, ReadWaiter,
+    ReplyTo, RequestId, ScanPage, ScanRange, ScanWaiter, SpaceUse, Superseded, WriteOptions, WriteWaiter,
+    shard_for,
 };
 use gramme_vclock::Actor;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
     CompareRange, CompareRangeReply, DrainReply, Durability, Hint, HintReply, KeyRange, Priority,
-    RangeDigest, RangeRows, Read, ReadReply, ReadReplyExtras, Repair, ReplicaStatus, ReplyHeader,
-    RequestHeader, RetireActors, RetireActorsReply, Write, WriteReply,
+    RangeDigest, RangeRows, Read, ReadDigests, ReadDigestsReply, ReadReply, ReadReplyExtras, Repair,
+    ReplicaStatus, ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Write, WriteReply,
 };
 
 use crate::shard_context::{
@@ -53,6 +54,30 @@ impl ShardContext<'_> {
             }
             (Err(status), _) => self.fail_read(reply_to, &hashed_key, status),
         }
+    }
+
+    /// Reports the Merkle leaf digests that a coordinator requests from this shard, and passes the rest of the request
+    /// on to the next shard.
+    pub fn on_read_digests(&mut self, from: NodeId, id: RequestId, request: ReadDigests) {
+        let ReadDigests { layout, offset, mut hashes } = request;
+        let (first, last) = self.cx.shard_range.range();
+        let is_same_layout = layout == self.cluster.map.layout().id();
+        let own = hashes.iter().take_while(|hash| (first..=last).contains(hash));
+        let digests: Vec<_> = own
+            .map(|hash| self.store.eligible_leaf_digest(KeyHash(*hash)).filter(|_| is_same_layout))
+            .collect();
+        if digests.len() < hashes.len() {
+            let (offset, hashes) =
+                (offset.saturating_add(digests.len() as u32), hashes.split_off(digests.len()));
+            let message = PeerMessage::ReadDigests(ReadDigests { layout, offset, hashes });
+            let shard = shard_for(self.cx.shard_range.depth, id, &message);
+            self.cx.out.push(Effect::ForwardToShard {
+                shard,
+                input: Box::new(Input::Message { from, id, message }),
+            });
+        }
+        let reply = PeerMessage::ReadDigestsReply(ReadDigestsReply { offset, digests });
+        self.cx.respond(ReplyTo { node: from, id }, reply);
     }
 
     /// Handles a coordinator's write. A fallback stores it as a hint.

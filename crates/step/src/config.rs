@@ -78,6 +78,9 @@ pub struct Limits {
     pub large_value_bytes: u32,
     /// The time for which gets go to all owners after one of them came up or missed a write, in milliseconds.
     pub read_repair_window_ms: u32,
+    /// The round-trip time below which an owner may confirm local gets, in microseconds. A get that it does not confirm
+    /// needs a second round trip.
+    pub near_owner_us: u64,
     /// The size in bytes beyond which no elements can be added to a CRDT hash or set.
     pub collection_bytes: usize,
     /// The size in bytes from which a write to a collection stores a patch instead of a whole version.
@@ -117,6 +120,7 @@ impl Limits {
         hint_bytes: 1 << 30,
         large_value_bytes: 8_192,
         read_repair_window_ms: 10_000,
+        near_owner_us: 3_000,
         collection_bytes: gramme_object::limits::DEFAULT_MAX_VALUE_BYTES,
         patch_base_bytes: 4 << 10,
         gc_interval_ms: 10_000,

@@ -18,6 +18,7 @@ use smallvec::SmallVec;
 
 use crate::ids::{BatchSeq, RequestId};
 use crate::io::{LoadFailed, ScanPage, ScanRange};
+use crate::step_context::StepContext;
 
 /// The durability that a batch must reach before it is acknowledged or becomes visible to reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,6 +47,11 @@ impl CachedObject {
     /// Returns the object's digest, as added to its Merkle leaf or to its target's hint totals.
     pub(crate) fn digest(&self, key: &Key) -> Digest {
         self.digest.unwrap_or_else(|| digest_of(key, &self.object))
+    }
+
+    /// Returns `true` if this state is not durable yet, so that a crash could undo it.
+    pub fn is_staged(&self, cx: &StepContext) -> bool {
+        self.staged.is_some_and(|(sequence, level)| !cx.commits.is_durable(sequence, level))
     }
 
     /// Returns the digest and size of the key's row, or an empty summary if there is no row.
@@ -290,7 +296,7 @@ pub enum KeyOp {
     ReadHint(u64),
     /// Merge an incoming object, and notify the writer once the result has the requested durability.
     Merge { incoming: Box<IncomingObject>, write_options: WriteOptions },
-    /// Loads the key's object and reports that it is ready, so that the put that this node coordinates can
+    /// Loads the key's object and reports that it is ready, so that the request that this node coordinates can
     /// proceed.
     Coordinate(RequestId),
     /// Promise a proposer's ballot, and return the version of a strict key or store `write`.

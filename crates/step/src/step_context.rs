@@ -97,8 +97,12 @@ pub fn shard_for(bits: u8, id: RequestId, message: &PeerMessage) -> usize {
     if bits == 0 {
         return 0;
     }
+    let of_hash = |hash: &u64| shard_of(PartitionId::from_hash(KeyHash(*hash), bits), bits);
     if let PeerMessage::Watch(watched) | PeerMessage::Changed(watched) = message {
-        return shard_of(PartitionId::from_hash(KeyHash(watched.hash), bits), bits);
+        return of_hash(&watched.hash);
+    }
+    if let PeerMessage::ReadDigests(request) = message {
+        return request.hashes.first().map_or(0, of_hash);
     }
     match message.request_header() {
         Some(header) => shard_of(header.partition, bits),

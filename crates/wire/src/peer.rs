@@ -66,6 +66,25 @@ messages! {
         pub projection: Option<Projection>,
     }
 
+    /// A request for the digests of the Merkle leaves that contain some keys, with which a coordinator confirms that its
+    /// own replica is current.
+    pub struct ReadDigests {
+        /// The ID of the sender's layout. A recipient with another layout reports no digests.
+        pub layout: LayoutId,
+        /// The number of hashes of the original request that other shards of the recipient have answered.
+        pub offset: u32,
+        /// The hashes of the keys, in ascending order.
+        pub hashes: Vec<u64>,
+    }
+
+    /// One shard's reply to [`ReadDigests`].
+    pub struct ReadDigestsReply {
+        /// The index of the first hash that this reply answers.
+        pub offset: u32,
+        /// The digest of each leaf, or `None` unless the sender's replica counts toward quorums.
+        pub digests: Vec<Option<u128>>,
+    }
+
     /// The start, direction and limit of a range query within a key group.
     pub struct KeyRange {
         /// The key after which the range starts, in iteration order.
@@ -471,6 +490,8 @@ message_enum! {
         CountSubscribers(CountSubscribers) = 37,
         CountSubscribersReply(CountSubscribersReply) = 38,
         Coordination(Box<Coordination>) = 39,
+        ReadDigests(ReadDigests) = 42,
+        ReadDigestsReply(ReadDigestsReply) = 43,
     }
 }
 
@@ -490,6 +511,8 @@ impl PeerMessage {
             | Self::RetireActors(RetireActors { header, .. })
             | Self::Drain(Drain { header, .. }) => Some(header),
             Self::Heartbeat(_)
+            | Self::ReadDigests(_)
+            | Self::ReadDigestsReply(_)
             | Self::ReadReply(_)
             | Self::WriteReply(_)
             | Self::ForwardReply(_)
@@ -537,6 +560,8 @@ impl PeerMessage {
             | Self::RetireActorsReply(RetireActorsReply { header, .. })
             | Self::DrainReply(DrainReply { header, .. }) => Some(header),
             Self::Heartbeat(_)
+            | Self::ReadDigests(_)
+            | Self::ReadDigestsReply(_)
             | Self::Read(_)
             | Self::Write(_)
             | Self::Repair(_)
@@ -577,6 +602,8 @@ impl PeerMessage {
         match self {
             Self::Publish(_) | Self::CountSubscribers(_) | Self::CountSubscribersReply(_) => true,
             Self::Heartbeat(_)
+            | Self::ReadDigests(_)
+            | Self::ReadDigestsReply(_)
             | Self::Read(_)
             | Self::ReadReply(_)
             | Self::Write(_)
@@ -639,6 +666,8 @@ impl PeerMessage {
             | Self::Drain(_)
             | Self::DrainReply(_) => Priority::Background,
             Self::Heartbeat(_)
+            | Self::ReadDigests(_)
+            | Self::ReadDigestsReply(_)
             | Self::Read(_)
             | Self::ReadReply(_)
             | Self::Write(_)
@@ -670,6 +699,7 @@ impl PeerMessage {
     pub const fn is_reply(&self) -> bool {
         match self {
             Self::ReadReply(_)
+            | Self::ReadDigestsReply(_)
             | Self::WriteReply(_)
             | Self::ForwardReply(_)
             | Self::StrictReply(_)
@@ -686,6 +716,7 @@ impl PeerMessage {
             | Self::DrainReply(_) => true,
             Self::Heartbeat(_)
             | Self::Read(_)
+            | Self::ReadDigests(_)
             | Self::Write(_)
             | Self::Repair(_)
             | Self::Forward(_)

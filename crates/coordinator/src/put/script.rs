@@ -124,7 +124,7 @@ impl Coordinator {
             if let Some(hashed_key) =
                 self.puts.get(id).map(|put| &put.hashed_key).or_else(|| self.proposals.key_of(id))
             {
-                local.store.load_for_put(local.cx, hashed_key, id);
+                local.store.load_for_request(local.cx, hashed_key, id);
             }
         }
     }

@@ -62,6 +62,8 @@ fn size(message: &PeerMessage) -> usize {
         PeerMessage::Heartbeat(_)
         | PeerMessage::Read(_)
         | PeerMessage::ReadReply(_)
+        | PeerMessage::ReadDigests(_)
+        | PeerMessage::ReadDigestsReply(_)
         | PeerMessage::WriteReply(_)
         | PeerMessage::ForwardReply(_)
         | PeerMessage::Properties(_)

@@ -89,6 +89,8 @@ pub(crate) const LIMITS: Limits = Limits {
     hint_bytes: 10_000,
     large_value_bytes: 8_192,
     read_repair_window_ms: 10_000,
+    // Most tests script the replies to ordinary reads.
+    near_owner_us: 0,
     gc_interval_ms: 10_000,
 };
 

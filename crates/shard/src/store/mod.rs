@@ -34,7 +34,7 @@ use gramme_base::{debug_panic, planted};
 use gramme_merkle::Leaf;
 use gramme_object::Object;
 use gramme_quorum::ActorEpoch;
-use gramme_ring::{Layout, NodeId, PartitionId};
+use gramme_ring::{KeyHash, Layout, NodeId, PartitionId};
 use gramme_step::{
     BatchSeq, CachedObject, CommitWaiter, Completion, DurabilityLevel, Effect, KeyOp, LoadFailed,
     ObjectSnapshot, ReadWaiter, RequestId, ScanPage, ScanRange, ScanWaiter, StepContext, WriteOptions,
@@ -201,6 +201,14 @@ impl ShardStore {
         self.readable(partition).map(|readable| readable.leaf(number))
     }
 
+    /// Returns the digest of the Merkle leaf that contains `hash`, including staged writes, if this node owns the leaf
+    /// and its replica counts toward quorums.
+    pub fn eligible_leaf_digest(&self, hash: KeyHash) -> Option<u128> {
+        let owned = self.owned(PartitionId::from_hash(hash, self.depth))?;
+        let number = gramme_merkle::leaf_of(hash.0 << self.depth, self.leaf_bits);
+        owned.check_eligible().is_ok().then(|| owned.leaf(number).sum)
+    }
+
     /// Returns the totals of the hints held for each target node.
     pub const fn hint_backlogs(&self) -> &BTreeMap<NodeId, HintBacklog> {
         self.hints.hint_backlogs()
@@ -230,9 +238,8 @@ impl ShardStore {
     }
 
     /// Returns `true` if a key's newest state is not durable yet, so that a crash could undo it.
-    pub(crate) fn is_staged(&self, cx: &StepContext, hashed_key: &HashedKey) -> bool {
-        let staged = self.cache.cached(hashed_key).and_then(|cached| cached.staged);
-        staged.is_some_and(|(sequence, level)| !cx.commits.is_durable(sequence, level))
+    pub fn is_staged(&self, cx: &StepContext, hashed_key: &HashedKey) -> bool {
+        self.cache.cached(hashed_key).is_some_and(|cached| cached.is_staged(cx))
     }
 
     // Events.
@@ -345,9 +352,9 @@ impl ShardStore {
         }
     }
 
-    /// Loads the key of a put that this node coordinates.
-    pub fn load_for_put(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, put: RequestId) {
-        self.submit(cx, hashed_key, KeyOp::Coordinate(put));
+    /// Loads the key of a request that this node coordinates.
+    pub fn load_for_request(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, request: RequestId) {
+        self.submit(cx, hashed_key, KeyOp::Coordinate(request));
     }
 
     /// Starts a scan of the next page of `rows` after the key `after`.
