@@ -119,6 +119,8 @@ bugs! {
     ConfirmEarly,
     /// local gets: return a staged write before it is durable
     ConfirmStaged,
+    /// withhold a differing row from a peer that lacks one of its versions
+    WithholdDiffering,
     /// return an older state than the session has already seen
     IgnoreSession,
     /// become quorum-eligible after data loss before the full sync completes

@@ -162,7 +162,7 @@ impl Coordinator {
     }
 
     /// Passes the digests in a peer's reply to their gets, and sends the next request once all have arrived.
-    pub fn on_read_digests_reply(
+    pub fn on_digests_reply(
         &mut self,
         local: &mut ShardContext<'_>,
         from: NodeId,

@@ -281,9 +281,7 @@ impl Shard {
             PeerMessage::Read(read) => local.on_read(from, id, read),
             PeerMessage::ReadReply(reply) => coordinator.on_read_reply(local, from, id, reply),
             PeerMessage::ReadDigests(request) => local.on_read_digests(from, id, request),
-            PeerMessage::ReadDigestsReply(reply) => {
-                coordinator.on_read_digests_reply(local, from, id, &reply)
-            }
+            PeerMessage::ReadDigestsReply(reply) => coordinator.on_digests_reply(local, from, id, &reply),
             PeerMessage::Watch(watched) => local.store.register_watch(local.cx, from, KeyHash(watched.hash)),
             PeerMessage::Changed(watched) => coordinator.on_changed(local, KeyHash(watched.hash)),
             PeerMessage::Write(write) => local.on_write(from, id, write),

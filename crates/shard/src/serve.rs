@@ -1,9 +1,10 @@
 //! Serves the requests that this node receives as a replica, including those from its own coordinator.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use gramme_api::{HashedKey, Namespace, ScanBound, digest_of};
+use gramme_base::planted;
 use gramme_object::{DecodeError, IncomingObject, Key, Object, ReplyObject, limits};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_step::{
@@ -14,9 +15,9 @@ use gramme_step::{
 use gramme_vclock::Actor;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    CompareRange, CompareRangeReply, DrainReply, Durability, Hint, HintReply, KeyRange, Priority,
-    RangeDigest, RangeRows, Read, ReadDigests, ReadDigestsReply, ReadReply, ReadReplyExtras, Repair,
-    ReplicaStatus, ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Write, WriteReply,
+    CompareRange, CompareRangeReply, ComparedKey, DrainReply, Durability, Hint, HintReply, KeyRange,
+    Priority, RangeDigest, RangeRows, Read, ReadDigests, ReadDigestsReply, ReadReply, ReadReplyExtras,
+    Repair, ReplicaStatus, ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Write, WriteReply,
 };
 
 use crate::shard_context::{
@@ -28,6 +29,8 @@ use crate::store::to_range_digest;
 pub const MAX_PARTITIONS_PER_REQUEST: usize = 16;
 /// The maximum total size of the objects in one reply, in bytes. A single object may exceed it.
 pub const MAX_REPLY_BYTES: usize = 1 << 20;
+/// The most rows that one comparison reads. The requester merges them in one step, which delays its clients.
+const MAX_COMPARED_ROWS: usize = 512;
 /// The maximum number of a partition's actors that one request between replicas may retire.
 pub const MAX_ACTORS_PER_ROUND: usize = 256;
 
@@ -443,7 +446,10 @@ impl ShardContext<'_> {
                 Ok(())
             }
         });
+        // Rows that do not fit in the reply would be read again for the next request.
+        let limit = MAX_REPLY_BYTES / self.store.mean_row_bytes(partition).max(1);
         let scan = CompareScan {
+            limit: limit.clamp(1, MAX_COMPARED_ROWS),
             reply_to: ReplyTo { node: from, id },
             partition,
             last: ScanBound { hash: last, key: last_key },
@@ -466,12 +472,7 @@ impl ShardContext<'_> {
                 self.respond_compare_range(scan, ReplicaStatus::NotOwner, ComparisonResult::default());
             }
             Ok(page) => {
-                let mut comparison = self.compare(scan, &page);
-                let theirs: BTreeSet<&Key> = scan.keys.iter().map(|(key, _)| key).collect();
-                comparison.objects.retain(|(key, stored)| {
-                    let hashed_key = self.cluster.map.hash_key(key.clone());
-                    theirs.contains(key) || !self.collect_if_dead(scan.reply_to.node, &hashed_key, stored)
-                });
+                let comparison = self.compare(scan, &page);
                 self.respond_compare_range(scan, ReplicaStatus::DoneSynced, comparison);
             }
             Err(LoadFailed) => {
@@ -480,20 +481,34 @@ impl ShardContext<'_> {
         }
     }
 
-    pub(crate) fn compare(&self, scan: &CompareScan, page: &ScanPage) -> ComparisonResult {
-        let theirs: BTreeMap<&Key, u128> = scan.keys.iter().map(|(key, digest)| (key, *digest)).collect();
+    fn compare(&mut self, scan: &CompareScan, page: &ScanPage) -> ComparisonResult {
+        let mut theirs: BTreeMap<&Key, &ComparedKey> = scan.keys.iter().map(|row| (&row.key, row)).collect();
         let is_owned = self.store.owns(scan.partition);
         let mut is_corrupt = is_owned && self.store.check_eligible(scan.partition).is_err();
         let mut through = through(page, scan.last.hash).min(scan.last.clone());
-        let (mut ours, mut objects, mut bytes, mut last) = (BTreeMap::new(), Vec::new(), 0, None);
+        let (mut objects, mut bytes, mut last) = (Vec::new(), 0, None);
         for (hashed_key, stored) in
             page.rows.iter().take_while(|(hashed_key, _)| scan.last.covers(hashed_key))
         {
-            let digest = digest(hashed_key, stored);
-            is_corrupt |= digest.is_err();
-            let Ok(Some(digest)) = digest else { continue };
-            ours.insert(&hashed_key.key, digest);
-            if theirs.get(&hashed_key.key) == Some(&digest) {
+            let (key, object) = (&hashed_key.key, Object::decode(stored));
+            is_corrupt |= object.is_err();
+            let Some(object) = object.ok().filter(|object| !object.versions().is_empty()) else { continue };
+            let is_needed = match theirs.get(key) {
+                None => !self.collect_if_dead(scan.reply_to.node, hashed_key, stored),
+                Some(row) if row.digest == digest_of(key, &object).0 => {
+                    theirs.remove(key);
+                    false
+                }
+                // The peer sends its newer row, and the reply names any of its versions that were superseded here.
+                // Strict keys are ordered by their ballots instead.
+                Some(row) => {
+                    !is_owned
+                        || key.is_strict()
+                        || !object.versions().dots().all(|dot| row.context.covers(dot))
+                            && !planted!(WithholdDiffering)
+                }
+            };
+            if !is_needed {
                 continue;
             }
             if let Some(last) = last.filter(|_| bytes + stored.len() > MAX_REPLY_BYTES) {
@@ -503,15 +518,11 @@ impl ShardContext<'_> {
             }
             last = Some(hashed_key);
             bytes += stored.len();
-            objects.push((hashed_key.key.clone(), stored.clone()));
+            objects.push((key.clone(), stored.clone()));
         }
         // A former owner only sends data and never requests any.
-        let is_missing = |(key, digest): &(&Key, u128)| {
-            is_owned
-                && ours.get(key) != Some(digest)
-                && through.covers(&self.cluster.map.hash_key((*key).clone()))
-        };
-        let missing_keys = theirs.into_iter().filter(is_missing).map(|(key, _)| key.clone()).collect();
+        let is_missing = |key: &Key| is_owned && through.covers(&self.cluster.map.hash_key(key.clone()));
+        let missing_keys = theirs.into_keys().filter(|key| is_missing(key)).cloned().collect();
         ComparisonResult { objects, missing_keys, through, is_corrupt }
     }
 
@@ -538,11 +549,11 @@ impl ShardContext<'_> {
 /// The result of an anti-entropy comparison with a peer's keys: the objects to send, the keys to request, and
 /// how far the comparison reached.
 #[derive(Default)]
-pub(crate) struct ComparisonResult {
-    pub(crate) objects: Vec<(Key, Bytes)>,
+struct ComparisonResult {
+    objects: Vec<(Key, Bytes)>,
     missing_keys: Vec<Key>,
-    pub(crate) through: ScanBound,
-    pub(crate) is_corrupt: bool,
+    through: ScanBound,
+    is_corrupt: bool,
 }
 
 /// Returns the digest of a stored row's versions, or `None` if it has no versions.

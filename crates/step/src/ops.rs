@@ -11,8 +11,8 @@ use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_vclock::Dot;
 use gramme_wire::peer::{
-    KeyRange, ListKeys, ListedRow, Priority, Progress, RangeRows, ReadExtras, ReadReplyExtras, ReplicaStatus,
-    RequestHeader, RootsReply, StrictReply,
+    ComparedKey, KeyRange, ListKeys, ListedRow, Priority, Progress, RangeRows, ReadExtras, ReadReplyExtras,
+    ReplicaStatus, RequestHeader, RootsReply, StrictReply,
 };
 use smallvec::SmallVec;
 
@@ -189,7 +189,7 @@ pub enum WriteWaiter {
 
 /// The maximum number of rows that a replica reads for one page of a key listing.
 pub const PAGE_ROWS: usize = 1_000;
-/// The number of rows per page for scans other than key listings and range reads.
+/// The number of rows per page for scans other than key listings, range reads and a peer's comparisons.
 pub(crate) const SCAN_BATCH_ROWS: usize = 128;
 
 /// The requester that is waiting for a page of scanned rows.
@@ -249,8 +249,9 @@ pub struct CompareScan {
     pub reply_to: ReplyTo,
     pub partition: PartitionId,
     pub last: ScanBound,
-    /// The peer's keys, each with the digest of its versions.
-    pub keys: Vec<(Key, u128)>,
+    pub keys: Vec<ComparedKey>,
+    /// The maximum number of rows to read.
+    pub limit: usize,
 }
 
 /// The options for a write: the waiter to notify, the required durability and the priority.
@@ -360,6 +361,7 @@ impl ScanWaiter {
         match self {
             Self::ListKeys(scan) => scan.rows_left as usize,
             Self::RangeRead(scan) => scan.key_range.limit as usize,
+            Self::CompareRange(scan) => scan.limit,
             _ => SCAN_BATCH_ROWS,
         }
     }

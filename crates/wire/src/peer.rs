@@ -21,8 +21,8 @@ pub use change::{
 };
 pub use coordination::{Claim, Coordination, CoordinationState, CoordinationVersion, Phase};
 pub use exchange::{
-    CompareRange, CompareRangeReply, Leaves, LeavesReply, PartitionLeaves, PartitionSeenSet, RetireActors,
-    RetireActorsReply, Roots, RootsReply,
+    CompareRange, CompareRangeReply, ComparedKey, Leaves, LeavesReply, PartitionLeaves, PartitionSeenSet,
+    RetireActors, RetireActorsReply, Roots, RootsReply,
 };
 pub use header::{
     DiskPressure, Durability, LogPosition, Priority, RangeDigest, ReplicaStatus, ReplyHeader, RequestHeader,

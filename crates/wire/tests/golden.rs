@@ -23,13 +23,14 @@ use gramme_wire::client::{
 };
 use gramme_wire::join::{Join, JoinError, JoinReply};
 use gramme_wire::peer::{
-    CompareRange, CompareRangeReply, DiskPressure, Drain, DrainReply, DuplicateIdentity, Durability, Forward,
-    ForwardReply, GetLayout, GetProgress, Gossip, HandoffWatermark, Health, Heartbeat, Hint, HintReply,
-    LayoutDeltas, Leaves, LeavesReply, ListKeys, ListKeysReply, ListedRow, LogPosition, NewLayout,
-    PartitionLeaves, PartitionSeenSet, PaxosMessage, Progress, Properties, PropertiesReply,
-    PropertiesVersion, Put, PutOutput, RangeDigest, Read, ReadExtras, ReadReply, ReadReplyExtras, Repair,
-    ReplicaStatus, ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Roots, RootsReply,
-    SignedPosition, StrictReply, StrictRequest, Timeline, Unsupported, WatchedHash, Write, WriteReply,
+    CompareRange, CompareRangeReply, ComparedKey, DiskPressure, Drain, DrainReply, DuplicateIdentity,
+    Durability, Forward, ForwardReply, GetLayout, GetProgress, Gossip, HandoffWatermark, Health, Heartbeat,
+    Hint, HintReply, LayoutDeltas, Leaves, LeavesReply, ListKeys, ListKeysReply, ListedRow, LogPosition,
+    NewLayout, PartitionLeaves, PartitionSeenSet, PaxosMessage, Progress, Properties, PropertiesReply,
+    PropertiesVersion, Put, PutOutput, RangeDigest, Read, ReadDigests, ReadDigestsReply, ReadExtras,
+    ReadReply, ReadReplyExtras, Repair, ReplicaStatus, ReplyHeader, RequestHeader, RetireActors,
+    RetireActorsReply, Roots, RootsReply, SignedPosition, StrictReply, StrictRequest, Timeline, Unsupported,
+    WatchedHash, Write, WriteReply,
 };
 use gramme_wire::{ClientMessage, JoinMessage, PeerMessage, WireError};
 use proptest::prelude::*;
@@ -376,13 +377,15 @@ fn peer_messages() -> Vec<PeerMessage> {
                 leaves: vec![(63, sum())],
             }],
         }),
+        PeerMessage::ReadDigests(ReadDigests { layout: LayoutId::new(1, 2), offset: 3, hashes: vec![4, 5] }),
+        PeerMessage::ReadDigestsReply(ReadDigestsReply { offset: 3, digests: vec![Some(6), None] }),
         PeerMessage::CompareRange(CompareRange {
             after: Some(key()),
             last_key: Some(key()),
             header: header(),
             first: 1,
             last: 2,
-            keys: vec![(key(), 3)],
+            keys: vec![ComparedKey { key: key(), digest: 3, context: context() }],
         }),
         PeerMessage::CompareRangeReply(CompareRangeReply {
             last_key: Some(key()),

@@ -119,12 +119,12 @@ impl FullSync {
         }
     }
 
-    /// Records that the full sync has compared one Merkle leaf with the peer. The full sync fails unless
+    /// Records that the full sync has compared `count` Merkle leaves with the peer. The full sync fails unless
     /// `is_complete` confirms that all received objects were merged.
-    pub(super) const fn on_leaf(&mut self, is_complete: bool) {
+    pub(super) const fn on_compared(&mut self, count: usize, is_complete: bool) {
         self.progress = match self.progress {
             SyncProgress::LeavesLeft(leaves) if is_complete => {
-                SyncProgress::LeavesLeft(leaves.saturating_sub(1))
+                SyncProgress::LeavesLeft(leaves.saturating_sub(count))
             }
             _ => SyncProgress::Failed,
         };

@@ -1,29 +1,43 @@
-//! Compares a differing Merkle leaf with a peer, one page of rows at a time.
+//! Compares adjacent differing Merkle leaves with a peer, one page of rows at a time.
 //!
 //! This node sends its keys with the digests of their versions. The peer replies with the objects that this
 //! node lacks, and lists the keys that it lacks itself. The comparison continues once all of them are merged
 //! on both sides.
+//!
+//! If this node has few rows of a partition, all leaves differ and it has almost no keys to send. One comparison
+//! then copies the whole partition in key order, with a full reply for each round trip.
+
+use std::ops::Range;
 
 use bytes::Bytes;
-use gramme_api::{HashedKey, ScanBound};
+use gramme_api::{HashedKey, ScanBound, digest_of};
 use gramme_object::{IncomingObject, Key, Object};
 use gramme_quorum::ReplicaPosition;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, repair_durability, request_header};
 use gramme_step::{Instant, RequestId, ScanRange, ScanWaiter, SpaceUse, WriteOptions, WriteWaiter};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{CompareRangeReply, Priority, Repair};
+use gramme_wire::peer::{CompareRangeReply, ComparedKey, Priority, Repair};
 
 /// The timeout for anti-entropy responses, in microseconds.
 pub(super) const RESPONSE_TIMEOUT_US: u64 = 10_000_000;
 
-/// An in-progress comparison of one Merkle leaf with a peer.
+/// Adjacent Merkle leaves that differ from a peer's.
+#[derive(Clone, Debug)]
+pub(super) struct LeafRange {
+    pub(super) partition: PartitionId,
+    pub(super) leaves: Range<u32>,
+    /// Whether the local and remote digests are all the same as in the previous anti-entropy exchange. If so, the
+    /// difference cannot be repaired and must not trigger an early exchange.
+    pub(super) is_unchanged: bool,
+}
+
+/// An in-progress comparison of adjacent Merkle leaves with a peer.
 #[derive(Debug)]
 pub(super) struct LeafComparison {
     peer: NodeId,
-    pub(super) partition: PartitionId,
-    /// The first key hash in the Merkle leaf that has not been compared with the peer yet. The leaf ends at
-    /// `last`.
+    pub(super) range: LeafRange,
+    /// The first key hash that has not been compared with the peer yet. The last leaf ends at `last`.
     pub(super) next: u64,
     pub(super) last: u64,
     /// The last key compared with the peer among the keys with the hash at which the Merkle leaf comparison
@@ -35,6 +49,8 @@ pub(super) struct LeafComparison {
     received: Vec<(Key, Bytes)>,
     pub(super) keys: u64,
     pub(super) bytes: u64,
+    /// The total size of the objects that the peer has sent.
+    pub(super) received_bytes: u64,
     /// The key position up to which the current page of a Merkle leaf's rows was compared with the peer.
     pub(super) through: ScanBound,
     /// The number of rows of a Merkle leaf comparison that are still being merged, locally or on the peer.
@@ -42,37 +58,30 @@ pub(super) struct LeafComparison {
     /// Whether nothing in this Merkle leaf was missed so far: no merge failed, no rows were skipped or
     /// unreadable, and the peer was quorum-eligible.
     pub(super) is_complete: bool,
-    /// Whether a Merkle leaf's local and remote digests are both the same as in the previous anti-entropy
-    /// exchange. If so, the difference cannot be repaired and must not trigger an early exchange.
-    pub(super) is_unchanged: bool,
     /// The time at which a Merkle leaf comparison times out, or `None` while its next page is waiting for the
     /// rate limit.
     pub(super) deadline: Option<Instant>,
 }
 
 impl LeafComparison {
-    /// Starts comparing the keys of a differing Merkle leaf with `peer`. Returns the comparison and its ID.
-    pub(super) fn start(
-        local: &mut ShardContext<'_>,
-        peer: NodeId,
-        (partition, leaf): (PartitionId, u32),
-        is_unchanged: bool,
-    ) -> (u64, Self) {
-        let (next, last) = local.cluster.map.leaf_range(partition, leaf);
+    /// Starts comparing the keys in `range` with `peer`. Returns the comparison and its ID.
+    pub(super) fn start(local: &mut ShardContext<'_>, peer: NodeId, range: LeafRange) -> (u64, Self) {
+        let hashes = |leaf| local.cluster.map.leaf_range(range.partition, leaf);
+        let (next, last) = (hashes(range.leaves.start).0, hashes(range.leaves.end - 1).1);
         let mut comparison = Self {
             peer,
-            partition,
+            range,
             next,
             last,
             rows: Vec::new(),
             received: Vec::new(),
             keys: 0,
             bytes: 0,
+            received_bytes: 0,
             after: None,
             through: ScanBound::default(),
             merging: 0,
             is_complete: true,
-            is_unchanged,
             deadline: None,
         };
         let comparison_id = local.cx.next_id();
@@ -83,13 +92,28 @@ impl LeafComparison {
     /// Starts reading the next page of local rows for a Merkle leaf comparison.
     pub(super) fn read(&mut self, local: &mut ShardContext<'_>, comparison_id: u64) {
         self.deadline = Some(local.cx.now.monotonic + RESPONSE_TIMEOUT_US);
-        let rows = ScanRange::Range { partition: self.partition, first: self.next, last: self.last };
+        let rows = ScanRange::Range { partition: self.range.partition, first: self.next, last: self.last };
         local.store.scan(
             local.cx,
             rows,
             self.after.clone().map(|key| local.cluster.map.hash_key(key)),
             ScanWaiter::Leaf(comparison_id, self.peer),
         );
+    }
+
+    /// Ends the comparison because a page is unreadable, and returns the leaves that must be compared one by one to
+    /// find out which of them is.
+    pub(super) fn skip(&mut self, local: &ShardContext<'_>) -> Vec<LeafRange> {
+        self.through = ScanBound::end_of(self.last);
+        let LeafRange { partition, leaves, .. } = self.range.clone();
+        let is_pending = |leaf: &u32| local.cluster.map.leaf_range(partition, *leaf).1 >= self.next;
+        let pending: Vec<_> = leaves.filter(is_pending).collect();
+        if pending.len() == 1 {
+            self.is_complete = false;
+            return Vec::new();
+        }
+        self.range.leaves.end -= pending.len() as u32;
+        pending.into_iter().map(|leaf| LeafRange { leaves: leaf..leaf + 1, ..self.range.clone() }).collect()
     }
 
     /// Records the peer's reply in a Merkle leaf comparison, and queues the objects in it to be merged
@@ -99,7 +123,9 @@ impl LeafComparison {
         // The peer may hold acknowledged writes that it cannot read and that this node lacks.
         self.is_complete &= !reply.is_corrupt;
         self.received = reply.objects.iter().rev().cloned().collect();
-        self.bytes += self.received.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
+        let bytes = self.received.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
+        self.bytes += bytes;
+        self.received_bytes += bytes;
     }
 
     /// Merges as many of the rows that a peer sent in a Merkle leaf comparison as there is local write
@@ -148,7 +174,7 @@ impl LeafComparison {
         can_wait: bool,
     ) -> bool {
         let hashed_key = local.cluster.map.hash_key(key.clone());
-        let decoded = Object::decode(stored).ok().filter(|_| hashed_key.partition == self.partition);
+        let decoded = Object::decode(stored).ok().filter(|_| hashed_key.partition == self.range.partition);
         let Some(object) = decoded else {
             self.is_complete = false;
             return true;
@@ -168,6 +194,13 @@ impl LeafComparison {
         store.merge(cx, &hashed_key, incoming, write_options);
         true
     }
+}
+
+/// Summarizes a local row for a peer. Returns `None` if it has no versions or cannot be decoded.
+pub(super) fn compared_key((hashed_key, stored): &(HashedKey, Bytes)) -> Option<ComparedKey> {
+    let object = Object::decode(stored).ok().filter(|object| !object.versions().is_empty())?;
+    let key = hashed_key.key.clone();
+    Some(ComparedKey { digest: digest_of(&key, &object).0, context: object.context().clone(), key })
 }
 
 /// Returns `true` if merging the encoded object `ours` into `theirs` changes nothing.

@@ -13,10 +13,14 @@
 //! share a byte rate limit, which covers the digests and rows that are compared as well as the rows that are
 //! transferred. The responding peer keeps no state (`shard/src/serve.rs`). Rows are read only
 //! after all staged writes are written, because a staged write may be about to be acknowledged.
+//!
+//! Recovery and partition transfers use the same exchanges. `order.rs` decides which partitions come first, and keeps
+//! concurrent exchanges from sending the same rows.
 
 mod full_sync;
 mod hot_leaves;
 mod leaf;
+mod order;
 mod peer;
 mod recovery;
 mod reports;
@@ -25,9 +29,8 @@ mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
 use gramme_admission::TokenBucket;
-use gramme_api::{HashedKey, RecoveringPartition, ScanBound, leaf_bits};
+use gramme_api::{RecoveringPartition, ScanBound, leaf_bits};
 use gramme_base::debug_panic;
 use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
@@ -35,22 +38,21 @@ use gramme_object::Object;
 use gramme_quorum::ReplicaError;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{
-    MAX_PARTITIONS_PER_REQUEST, ShardContext, digest, request_header, through, to_replica_error,
-};
+use gramme_shard::{ShardContext, request_header, through, to_replica_error};
 use gramme_step::{
     Instant, LoadFailed, ReplyTo, RequestId, ScanPage, StepContext, Throttled, Timer, WriteWaiter,
 };
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    CompareRange, CompareRangeReply, Drain, Leaves, LeavesReply, PartitionLeaves, RangeDigest, ReplicaStatus,
+    CompareRange, CompareRangeReply, Drain, LeavesReply, PartitionLeaves, RangeDigest, ReplicaStatus,
     RetireActorsReply, Roots, RootsReply, WriteReply,
 };
 
 use full_sync::FullSync;
 use hot_leaves::ordinary_leaf_keys;
-use leaf::{LeafComparison, RESPONSE_TIMEOUT_US, send_repair};
-use peer::{Exchange, MAX_CONCURRENT_LEAVES, PeerSchedule};
+use leaf::{LeafComparison, RESPONSE_TIMEOUT_US, compared_key, send_repair};
+use order::Order;
+use peer::{Exchange, MAX_COMPARISONS, PeerSchedule};
 use recovery::RecoveryProgress;
 use retirement::ActorRetirement;
 use transfer::{PartitionTransfers, is_new_owner};
@@ -118,7 +120,8 @@ impl AntiEntropy {
     pub fn exchange_progress(&self, peer: NodeId, now: Instant) -> Option<gramme_api::ExchangeProgress> {
         let Exchange { partitions, leaves, keys, started_at, .. } =
             self.peers.get(&peer)?.exchange.as_ref()?;
-        let (partitions, leaves) = (partitions.len() as u64, leaves.len() as u64);
+        let (partitions, leaves) =
+            (partitions.len() as u64, leaves.iter().map(|range| range.leaves.len() as u64).sum());
         Some(gramme_api::ExchangeProgress {
             partitions,
             leaves,
@@ -328,11 +331,16 @@ impl AntiEntropy {
             exchange.full_syncs.contains_key(id) || transfers.is_compared(local, from, *id)
         };
         let compared: Vec<_> = differing.into_iter().filter(is_compared).collect();
+        let Order { partitions, awaited, has_skipped } =
+            Order::new(local, from, compared, reply, &self.recovery, transfers);
         // An exchange that ends here never waits for the rate limit, so its debt could starve the others.
-        if !compared.is_empty() {
+        if !partitions.is_empty() {
             charge(&mut self.token_bucket, local.cx, bytes);
         }
-        exchange.partitions.extend(compared);
+        (exchange.partitions, exchange.awaited) = (partitions.into(), awaited);
+        if has_skipped {
+            peer.keep_stale(local.cx.now.monotonic);
+        }
         peer.full_sync_cursor = last.or(peer.full_sync_cursor);
         self.finish_full_syncs(local, from);
         self.drive(local);
@@ -374,10 +382,12 @@ impl AntiEntropy {
             };
             sync.iter_mut().for_each(|sync| sync.on_leaves(leaves.len()));
             for (leaf, ours, theirs) in leaves {
-                if exchange.digests.len() < MAX_RECORDED_DIGESTS {
+                let is_recorded = exchange.digests.len() < MAX_RECORDED_DIGESTS;
+                if is_recorded {
                     exchange.digests.insert((*partition, leaf), (ours, theirs));
                 }
-                exchange.leaves.push_back((*partition, leaf));
+                let previous = peer.previous_digests.get(&(*partition, leaf));
+                exchange.push_leaf(*partition, leaf, is_recorded && previous == Some(&(ours, theirs)));
             }
         }
         self.finish_full_syncs(local, from);
@@ -388,25 +398,24 @@ impl AntiEntropy {
     /// completed anti-entropy exchanges.
     fn drive(&mut self, local: &mut ShardContext<'_>) {
         self.token_bucket.refill(local.cx.now.monotonic.0);
-        for (&id, peer) in &mut self.peers {
+        let running = self.peers.iter().filter(|(_, peer)| peer.exchange.is_some());
+        for id in running.map(|(id, _)| *id).collect::<Vec<_>>() {
+            let active = self.active_partitions_except(id);
+            let Some(peer) = self.peers.get_mut(&id) else { continue };
             let Some(exchange) = &mut peer.exchange else { continue };
             let waiting = exchange
                 .comparisons
                 .iter_mut()
                 .filter(|(_, comparison)| comparison.deadline.is_none() && self.token_bucket.has_tokens());
             waiting.for_each(|(number, comparison)| comparison.read(local, *number));
-            while exchange.comparisons.len() < MAX_CONCURRENT_LEAVES
+            while exchange.comparisons.len() < MAX_COMPARISONS
                 && self.token_bucket.has_tokens()
-                && let Some(leaf) = exchange.leaves.pop_front()
+                && let Some(range) = exchange.leaves.pop_front()
             {
-                let digests = exchange.digests.get(&leaf);
-                let is_unchanged = digests.is_some() && digests == peer.previous_digests.get(&leaf);
-                exchange.comparisons.extend([LeafComparison::start(local, id, leaf, is_unchanged)]);
+                exchange.comparisons.extend([LeafComparison::start(local, id, range)]);
             }
             if exchange.needs_leaves() && self.token_bucket.has_tokens() {
-                let batch_len = exchange.partitions.len().min(MAX_PARTITIONS_PER_REQUEST);
-                let partitions = exchange.partitions.drain(..batch_len).collect();
-                exchange.send_request(local.cx, id, PeerMessage::Leaves(Leaves { partitions }));
+                exchange.request_leaves(local.cx, id, &active);
             }
             if exchange.is_complete() {
                 local.cx.stats.anti_entropy_exchanges += 1;
@@ -414,6 +423,19 @@ impl AntiEntropy {
             }
         }
         self.set_timer(local.cx);
+    }
+
+    /// Returns the partitions that other exchanges are comparing, if the exchange with `peer` has to avoid them.
+    fn active_partitions_except(&self, peer: NodeId) -> BTreeSet<PartitionId> {
+        let own = self.peers.get(&peer).and_then(|peer| peer.exchange.as_ref());
+        if own.is_none_or(|own| own.awaited.is_empty() || own.partitions.is_empty()) {
+            return BTreeSet::new();
+        }
+        let others = self.peers.iter().filter(|(id, _)| **id != peer);
+        others
+            .filter_map(|(_, other)| other.exchange.as_ref())
+            .flat_map(Exchange::active_partitions)
+            .collect()
     }
 
     /// Finishes the completed full partition syncs from a peer, and reports them to data loss recovery,
@@ -453,14 +475,11 @@ impl AntiEntropy {
         let bytes = page.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
         local.cx.stats.anti_entropy_compared_bytes += bytes;
         comparison.rows = page.rows;
-        let key = |(hashed_key, stored): &(HashedKey, Bytes)| {
-            Some((hashed_key.key.clone(), digest(hashed_key, stored).ok()??))
-        };
-        let keys = comparison.rows.iter().filter_map(key).collect();
+        let keys = comparison.rows.iter().filter_map(compared_key).collect();
         let id = local.cx.next_request_id();
         requests.insert(id, (number, None));
         let range = CompareRange {
-            header: request_header(local.cluster, comparison.partition),
+            header: request_header(local.cluster, comparison.range.partition),
             first: comparison.next,
             last,
             after: comparison.after.clone(),
@@ -488,13 +507,13 @@ impl AntiEntropy {
         let Some(comparison) = comparisons.get_mut(&number) else {
             return debug_panic!("a request has outlived its comparison");
         };
-        local.observe_epoch(from, comparison.partition, reply.header.epoch);
+        local.observe_epoch(from, comparison.range.partition, reply.header.epoch);
         full_syncs
-            .get_mut(&comparison.partition)
+            .get_mut(&comparison.range.partition)
             .into_iter()
             .for_each(|sync| sync.on_disk_id(reply.header.disk_id));
         if reply.header.status == ReplicaStatus::DiskError {
-            let partition = comparison.partition;
+            let partition = comparison.range.partition;
             self.transfers.record_read_error(local.cx.now.monotonic, from, partition);
             return self.skip(local, from, number);
         }
@@ -533,7 +552,7 @@ impl AntiEntropy {
             debug_panic!("a request has outlived its comparison");
             return true;
         };
-        local.observe_epoch(from, comparison.partition, reply.header.epoch);
+        local.observe_epoch(from, comparison.range.partition, reply.header.epoch);
         let (is_accepted, is_final) = match to_replica_error(reply.header.status) {
             // The peer stored the object, whether or not its replica is quorum-eligible.
             None | Some(ReplicaError::Recovering | ReplicaError::Unverified) => (true, true),
@@ -547,10 +566,7 @@ impl AntiEntropy {
             reply.object.is_empty() || comparison.merge(local, number, &hashed_key.key, &reply.object, false);
         comparison.bytes += reply.object.len() as u64;
         if !is_final {
-            self.peers
-                .get_mut(&from)
-                .into_iter()
-                .for_each(|peer| peer.on_repair_rejected(local.cx.now.monotonic));
+            self.peers.get_mut(&from).into_iter().for_each(|peer| peer.keep_stale(local.cx.now.monotonic));
         }
         // The peer's version of a strict key replaces the local one, but only if that merge succeeds.
         let is_replaced = hashed_key.key.is_strict() && !reply.object.is_empty();
@@ -584,9 +600,13 @@ impl AntiEntropy {
     /// Skips a Merkle leaf in an anti-entropy exchange because this node or the peer cannot read some of its
     /// rows. The exchange continues with the other leaves.
     fn skip(&mut self, local: &mut ShardContext<'_>, peer: NodeId, number: u64) {
-        let comparison = self.exchange_with(peer).and_then(|exchange| exchange.comparisons.get_mut(&number));
-        let Some(comparison) = comparison else { return debug_panic!("the comparison has ended") };
-        (comparison.through, comparison.is_complete) = (ScanBound::end_of(comparison.last), false);
+        let Some(Exchange { comparisons, leaves, .. }) = self.exchange_with(peer) else {
+            return debug_panic!("the exchange has ended");
+        };
+        let Some(comparison) = comparisons.get_mut(&number) else {
+            return debug_panic!("the comparison has ended");
+        };
+        leaves.extend(comparison.skip(local));
         self.advance(local, peer, number);
     }
 
@@ -610,17 +630,20 @@ impl AntiEntropy {
             (comparison.next, comparison.after, comparison.deadline) = (next.0, next.1, None);
             return self.drive(local);
         }
-        let Some(LeafComparison { partition, keys, is_complete, is_unchanged, .. }) =
+        let Some(LeafComparison { range, keys, received_bytes, is_complete, .. }) =
             exchange.comparisons.remove(&number)
         else {
             return debug_panic!("the comparison has ended");
         };
-        local.cx.stats.anti_entropy_leaves_compared += 1;
-        if !is_unchanged {
+        local.cx.stats.anti_entropy_leaves_compared += range.leaves.len() as u64;
+        if !range.is_unchanged {
+            // A partition that cannot be repaired must not end every exchange before the others get their turn.
+            exchange.received_bytes += if is_complete { received_bytes } else { 0 };
             exchange.keys += keys;
             local.cx.stats.anti_entropy_keys_repaired += keys;
         }
-        exchange.full_syncs.get_mut(&partition).into_iter().for_each(|sync| sync.on_leaf(is_complete));
+        let sync = exchange.full_syncs.get_mut(&range.partition);
+        sync.into_iter().for_each(|sync| sync.on_compared(range.leaves.len(), is_complete));
         self.finish_full_syncs(local, peer);
         self.drive(local);
     }

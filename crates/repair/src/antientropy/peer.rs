@@ -3,20 +3,20 @@
 //! An exchange that repaired something is soon followed by another. After an exchange without repairs, the
 //! interval doubles up to a limit, because frequent comparisons are wasteful when the replicas agree.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use gramme_admission::TokenBucket;
 use gramme_api::HashedKey;
 use gramme_base::debug_panic;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{ShardContext, ShardStore};
+use gramme_shard::{MAX_PARTITIONS_PER_REQUEST, ShardContext, ShardStore};
 use gramme_step::{Instant, RequestId, StepContext};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{PartitionSeenSet, RangeDigest};
+use gramme_wire::peer::{Leaves, PartitionSeenSet, RangeDigest};
 
 use super::full_sync::{CompletedSync, FullSync};
 use super::hot_leaves::HotLeaves;
-use super::leaf::{LeafComparison, RESPONSE_TIMEOUT_US};
+use super::leaf::{LeafComparison, LeafRange, RESPONSE_TIMEOUT_US};
 use super::reports::ReportPoll;
 
 /// The interval until the next anti-entropy exchange after one that repaired something, in microseconds.
@@ -27,8 +27,10 @@ const URGENT_DELAY_US: u64 = 200_000;
 /// The maximum interval between anti-entropy exchanges with a peer, in microseconds.
 const MAX_BACKOFF_US: u64 = 60_000_000;
 
-/// The maximum number of Merkle leaves that one anti-entropy exchange compares concurrently.
-pub(super) const MAX_CONCURRENT_LEAVES: usize = 4;
+/// The maximum number of ranges of Merkle leaves that one anti-entropy exchange compares concurrently.
+pub(super) const MAX_COMPARISONS: usize = 4;
+/// The number of received bytes after which an exchange leaves the remaining awaited partitions to the next one.
+const MAX_RECEIVED_BYTES: u64 = 16 << 20;
 
 /// The local and remote digests of each differing Merkle leaf.
 pub(super) type LeafDigests = BTreeMap<(PartitionId, u32), (RangeDigest, RangeDigest)>;
@@ -67,9 +69,13 @@ pub(super) struct Exchange {
     /// The partitions that differ from the peer's in this anti-entropy exchange and whose Merkle leaves have
     /// not been compared yet.
     pub(super) partitions: VecDeque<PartitionId>,
+    /// The differing partitions whose recovery or transfer is waiting for this peer's data. They come first.
+    pub(super) awaited: BTreeSet<PartitionId>,
+    /// The partitions in the latest request for Merkle leaves.
+    pub(super) requested: Vec<PartitionId>,
     /// The Merkle leaves that differ from the peer's in this anti-entropy exchange and whose keys have not
     /// been compared yet.
-    pub(super) leaves: VecDeque<(PartitionId, u32)>,
+    pub(super) leaves: VecDeque<LeafRange>,
     /// The in-flight request for Merkle roots or leaves, and its deadline.
     pub(super) pending_request: Option<(RequestId, Instant)>,
     /// The in-progress leaf comparisons, by ID.
@@ -81,6 +87,10 @@ pub(super) struct Exchange {
     pub(super) digests: LeafDigests,
     /// The number of keys that this anti-entropy exchange has repaired.
     pub(super) keys: u64,
+    /// The total size of the objects from the peer in the completed comparisons.
+    pub(super) received_bytes: u64,
+    /// Whether the exchange has left some partitions to the next one.
+    pub(super) is_partial: bool,
 }
 
 impl PeerSchedule {
@@ -123,10 +133,10 @@ impl PeerSchedule {
         }
     }
 
-    /// Records that the peer is still missing data because it rejected a repair.
+    /// Records that the peer is still missing data, because it rejected a repair or fetches the data itself.
     ///
-    /// No early exchange is scheduled, because its repairs may be rejected too.
-    pub(super) const fn on_repair_rejected(&mut self, now: Instant) {
+    /// No early exchange is scheduled, because that would not repair it either.
+    pub(super) const fn keep_stale(&mut self, now: Instant) {
         self.stale_since = Some(now);
     }
 
@@ -161,10 +171,15 @@ impl PeerSchedule {
     /// Finishes a completed anti-entropy exchange and schedules the next one, backing off if nothing was
     /// repaired.
     pub(super) fn finish(&mut self, now: Instant, store: &mut ShardStore) {
-        let Some(Exchange { keys, started_at, .. }) = self.stop(store) else {
+        let Some(Exchange { keys, started_at, received_bytes, is_partial, .. }) = self.stop(store) else {
             return debug_panic!("no exchange is running");
         };
         self.has_failed = false;
+        if is_partial {
+            let delay = if received_bytes >= MAX_RECEIVED_BYTES { 0 } else { URGENT_DELAY_US };
+            (self.is_needed, self.backoff, self.next_exchange_at) = (true, MIN_BACKOFF_US, now + delay);
+            return;
+        }
         self.stale_since = self.stale_since.filter(|since| *since >= started_at);
         if keys == 0 {
             return self.backoff(now);
@@ -247,7 +262,7 @@ impl PeerSchedule {
     /// Returns the time of the next scheduled anti-entropy work or timeout for this peer.
     pub(super) fn next_timer(&self, token_bucket: &TokenBucket) -> Option<Instant> {
         let Some(exchange) = &self.exchange else { return Some(self.next_exchange_at) };
-        let has_work = !exchange.leaves.is_empty() && exchange.comparisons.len() < MAX_CONCURRENT_LEAVES
+        let has_work = !exchange.leaves.is_empty() && exchange.comparisons.len() < MAX_COMPARISONS
             || exchange.needs_leaves()
             || exchange.comparisons.values().any(|comparison| comparison.deadline.is_none());
         exchange.deadline().into_iter().chain(has_work.then(|| Instant(token_bucket.ready_at()))).min()
@@ -264,6 +279,56 @@ impl Exchange {
     /// Returns `true` if the next step is to request the Merkle leaves of more partitions.
     pub(super) fn needs_leaves(&self) -> bool {
         self.pending_request.is_none() && self.leaves.is_empty() && !self.partitions.is_empty()
+    }
+
+    /// Returns the partitions whose rows the exchange is comparing or is about to compare.
+    pub(super) fn active_partitions(&self) -> impl Iterator<Item = PartitionId> {
+        let requested = self.requested.iter().copied().filter(|_| self.pending_request.is_some());
+        let ranges = self.leaves.iter().chain(self.comparisons.values().map(|comparison| &comparison.range));
+        requested.chain(ranges.map(|range| range.partition))
+    }
+
+    /// Requests the Merkle leaves of the next partitions. Leaves an awaited partition to the next exchange if it is in
+    /// `active`, because its rows would be received twice.
+    ///
+    /// A partition that one peer has sent still needs a full sync from the others, which can succeed only in an exchange
+    /// that starts afterwards. An exchange therefore copies only a limited amount.
+    pub(super) fn request_leaves(
+        &mut self,
+        cx: &mut StepContext,
+        peer: NodeId,
+        active: &BTreeSet<PartitionId>,
+    ) {
+        self.requested.clear();
+        while self.requested.len() < MAX_PARTITIONS_PER_REQUEST
+            && let Some(partition) = self.partitions.pop_front()
+        {
+            let is_awaited = self.awaited.contains(&partition);
+            if is_awaited && self.received_bytes >= MAX_RECEIVED_BYTES {
+                self.is_partial = true;
+                self.partitions.clear();
+            } else if is_awaited && active.contains(&partition) {
+                self.is_partial = true;
+            } else {
+                self.requested.push(partition);
+            }
+        }
+        if !self.requested.is_empty() {
+            self.send_request(cx, peer, PeerMessage::Leaves(Leaves { partitions: self.requested.clone() }));
+        }
+    }
+
+    /// Queues a differing Merkle leaf for comparison, together with the previous one if they are adjacent.
+    pub(super) fn push_leaf(&mut self, partition: PartitionId, leaf: u32, is_unchanged: bool) {
+        match self.leaves.back_mut() {
+            Some(last)
+                if (last.partition, last.leaves.end, last.is_unchanged)
+                    == (partition, leaf, is_unchanged) =>
+            {
+                last.leaves.end += 1;
+            }
+            _ => self.leaves.push_back(LeafRange { partition, leaves: leaf..leaf + 1, is_unchanged }),
+        }
     }
 
     /// Sends a request for Merkle roots or leaves, and records it as pending.

@@ -44,7 +44,7 @@ impl RecoveryProgress {
     /// Records completed full syncs of partitions from a peer as progress toward recovery from data loss.
     /// Only those from quorum-eligible replicas count toward recovery.
     pub(super) fn on_full_sync(&mut self, local: &mut ShardContext<'_>, completed: &[CompletedSync]) {
-        if local.cx.stats.partitions_recovering == 0 {
+        if local.cx.stats.partitions_recovering == 0 || completed.is_empty() {
             return;
         }
         for completed in completed.iter().filter(|completed| completed.is_eligible) {
@@ -53,21 +53,25 @@ impl RecoveryProgress {
         self.finish_recovery(local);
     }
 
+    /// Returns `true` unless `partition` has had a full sync from `peer`. It counts only if it started after all hints were
+    /// delivered, or if some have still not been.
+    pub(super) fn lacks_sync(&self, local: &ShardContext<'_>, partition: PartitionId, peer: NodeId) -> bool {
+        self.synced_at.get(&(partition, peer)).is_none_or(|started_at| {
+            let drained_at = local.cluster.hints_drained_since(local.cx.local_id(), partition);
+            drained_at.is_some_and(|drained_at| *started_at < drained_at)
+        })
+    }
+
     /// Returns each recovering partition with the nodes that may still have its missing data.
     pub(super) fn recovering_partitions(&self, local: &ShardContext<'_>) -> Vec<RecoveringPartition> {
         let ShardContext { cx, cluster, store } = local;
         let to_status = |partition| {
-            let drained_at = cluster.hints_drained_since(cx.local_id(), partition);
-            let is_compared = |peer: &NodeId| {
-                let started_at = self.synced_at.get(&(partition, *peer));
-                started_at
-                    .is_some_and(|started_at| drained_at.is_none_or(|drained_at| *started_at >= drained_at))
-            };
             let layout = cluster.map.layout();
             let others = layout
                 .other_owners(partition, cx.local_id())
                 .filter(|peer| !is_new_owner(layout, partition, *peer));
-            let not_compared: BTreeSet<NodeId> = others.filter(|peer| !is_compared(peer)).collect();
+            let not_compared: BTreeSet<NodeId> =
+                others.filter(|peer| self.lacks_sync(local, partition, *peer)).collect();
             RecoveringPartition {
                 partition,
                 keys: store.key_count(partition),

@@ -85,7 +85,7 @@ impl Harness {
             PeerMessage::CompareRange(range) => {
                 let at = peer.unreadable.as_ref().map(|key| PARTITIONER.hash(key.as_bytes()).0);
                 let is_read = at.is_none_or(|at| !(range.first..=range.last).contains(&at));
-                let keys = range.keys.iter().map(|(key, _)| key.clone());
+                let keys = range.keys.iter().map(|row| row.key.clone());
                 PeerMessage::CompareRangeReply(CompareRangeReply {
                     last_key: None,
                     header: header(if is_read {
@@ -200,7 +200,7 @@ fn exchange_compares_all_leaves_with_bounded_concurrency() {
     let leaves = vec![PartitionLeaves {
         partition,
         disk_id: 0,
-        leaves: (0..20).map(|leaf| (leaf, DIFFERENT_DIGEST)).collect(),
+        leaves: (0..20).map(|nth| (2 * nth, DIFFERENT_DIGEST)).collect(),
     }];
     harness.sent.clear();
     harness.step(Input::Message { from: B, id, message: PeerMessage::LeavesReply(LeavesReply { leaves }) });

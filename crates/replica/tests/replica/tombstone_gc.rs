@@ -246,7 +246,7 @@ fn harness_with_superseded_version(by: &Object, disk_pressure: DiskPressure) -> 
                 PeerMessage::LeavesReply(LeavesReply { leaves })
             }
             PeerMessage::CompareRange(range) => {
-                let missing_keys = range.keys.iter().map(|(key, _)| key.clone()).collect();
+                let missing_keys = range.keys.iter().map(|row| row.key.clone()).collect();
                 let (header, objects, through) = (header(status), Vec::new(), range.last);
                 let is_corrupt = false;
                 PeerMessage::CompareRangeReply(CompareRangeReply {

@@ -186,6 +186,11 @@ impl ShardStore {
         Some(PartitionLeaves { partition, disk_id: readable.disk_id(), leaves: readable.leaves() })
     }
 
+    /// Returns the average size of a readable partition's rows in bytes, or 0 if it has none.
+    pub(crate) fn mean_row_bytes(&self, partition: PartitionId) -> usize {
+        self.readable(partition).map_or(0, Partition::mean_row_bytes) as usize
+    }
+
     /// Returns the index of a key's Merkle leaf within its partition.
     pub fn leaf_of(&self, hashed_key: &HashedKey) -> u32 {
         hashed_key.leaf(self.leaf_bits)

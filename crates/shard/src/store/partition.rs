@@ -279,8 +279,11 @@ impl Partition {
 
     /// Returns the estimated cost of reading all rows of a Merkle leaf, in units of small rows.
     pub(super) fn scan_cost(&self, number: u32) -> u64 {
-        let average_bytes = self.bytes.max(0).cast_unsigned() / self.total.count.max(1);
-        self.leaf(number).count.saturating_mul(row_cost(average_bytes))
+        self.leaf(number).count.saturating_mul(row_cost(self.mean_row_bytes()))
+    }
+
+    pub(super) fn mean_row_bytes(&self) -> u64 {
+        self.bytes.max(0).cast_unsigned() / self.total.count.max(1)
     }
 
     /// Returns the number of batches that have changed the partition.

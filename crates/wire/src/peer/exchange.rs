@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use gramme_object::Key;
 use gramme_ring::{PartitionId, change::LayoutId};
-use gramme_vclock::{Actor, SeenSet};
+use gramme_vclock::{Actor, Context, SeenSet};
 
 use super::header::{RangeDigest, ReplyHeader, RequestHeader};
 use super::strict::PartitionBallots;
@@ -79,14 +79,22 @@ messages! {
         pub after: Option<Key>,
         /// If set, keys with the hash `last` are compared only up to this key.
         pub last_key: Option<Key>,
-        /// The sender's keys, with the digests of their clocks.
-        pub keys: Vec<(Key, u128)>,
+        pub keys: Vec<ComparedKey>,
+    }
+
+    /// The sender's state of one key in a [`CompareRange`].
+    pub struct ComparedKey {
+        pub key: Key,
+        /// The digest of the key's live versions.
+        pub digest: u128,
+        /// The key's context. The sender needs no version that it covers.
+        pub context: Context,
     }
 
     /// The reply to [`CompareRange`].
     pub struct CompareRangeReply {
         pub header: ReplyHeader,
-        /// The objects that the requester lacks or has in a different state.
+        /// The objects with versions that the requester lacks.
         pub objects: Vec<(Key, Bytes)>,
         /// The keys for which the replica lacks versions.
         pub missing_keys: Vec<Key>,

@@ -1,0 +1,62 @@
+//! Decides in which order an exchange compares the partitions that differ.
+//!
+//! A partition is *awaited* if its recovery or transfer needs the peer's data. Awaited partitions come first, starting
+//! with those that have the fewest usable replicas. Among these, one that is almost complete precedes one that must be
+//! copied. The rest follow in ring order, so that their rows reach the storage engine sorted. Only the receiver starts
+//! such comparisons, with one peer at a time (`Exchange::request_leaves`).
+//!
+//! After an outage, several nodes repair the same replica at once, and none knows of the others' exchanges. Each
+//! therefore takes the other partitions in its own random order. Digests are requested just before they are needed, so
+//! a row is sent twice only if two exchanges reach it at the same time.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gramme_ring::{NodeId, PartitionId};
+use gramme_shard::ShardContext;
+use gramme_wire::peer::RootsReply;
+
+use super::recovery::RecoveryProgress;
+use super::transfer::PartitionTransfers;
+
+/// The partitions that an exchange compares.
+pub(super) struct Order {
+    pub(super) partitions: Vec<PartitionId>,
+    pub(super) awaited: BTreeSet<PartitionId>,
+    /// Whether a partition was left out, because the peer is recovering it and fetches the rows itself.
+    pub(super) has_skipped: bool,
+}
+
+impl Order {
+    /// Orders the `differing` partitions, given the Merkle roots in the peer's `reply`.
+    pub(super) fn new(
+        local: &mut ShardContext<'_>,
+        peer: NodeId,
+        differing: Vec<PartitionId>,
+        reply: &RootsReply,
+        recovery: &RecoveryProgress,
+        transfers: &PartitionTransfers,
+    ) -> Self {
+        let recovering =
+            local.store.recovering_partitions().filter(|id| recovery.lacks_sync(local, *id, peer));
+        let pending: BTreeSet<_> = recovering.chain(transfers.pending_from(local, peer)).collect();
+        let (mut partitions, mut others): (Vec<_>, Vec<_>) =
+            differing.into_iter().partition(|id| pending.contains(id));
+        let awaited = partitions.iter().copied().collect();
+
+        let key_counts: BTreeMap<_, _> = reply.roots.iter().map(|(id, root)| (*id, root.count)).collect();
+        let theirs = |id: PartitionId| key_counts.get(&id).copied().unwrap_or(0);
+        partitions.sort_by_cached_key(|&id| {
+            let is_usable =
+                |node: &NodeId| local.cluster.peers.is_eligible_for(*node, id, local.cx.now.monotonic);
+            let replicas = local.cluster.map.read_owners(id).filter(is_usable).count();
+            (replicas, 2 * local.store.key_count(id) < theirs(id), id)
+        });
+
+        let (ineligible, count): (BTreeSet<_>, _) = (reply.ineligible.iter().collect(), others.len());
+        others.retain(|id| !ineligible.contains(id) || theirs(*id) >= local.store.key_count(*id));
+        let has_skipped = others.len() < count;
+        others.sort_by_cached_key(|_| local.cx.random());
+        partitions.append(&mut others);
+        Self { partitions, awaited, has_skipped }
+    }
+}
