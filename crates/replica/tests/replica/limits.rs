@@ -271,6 +271,44 @@ fn overwriting_one_key_does_not_evict_others_from_cache() {
     assert!(found.object.has_value());
 }
 
+/// Repairs twice as many bytes as the cache holds.
+#[test]
+fn repairs_do_not_evict_keys_of_clients() {
+    let mut harness = start_harness(3, StoredState::default(), Limits { cache_bytes: 1 << 20, ..LIMITS });
+    harness.verify_startup();
+    harness.put(1, client_put("x"));
+    harness.commit_all();
+    for counter in 1..=20 {
+        let sibling = Sibling {
+            timestamp: Timestamp::from_millis(WALL_CLOCK_US / 1_000),
+            write_id: counter,
+            expires_at_ms: None,
+            content: Some(Content::from_body(&[7; 100_000])),
+            origin: None,
+            strict: None,
+        };
+        let repair = Repair {
+            header: harness.header(),
+            key: Key::new("default", "b", format!("repaired{counter}")).expect("valid parts"),
+            position: ReplicaPosition::default(),
+            object: Object::from_write(&Context::new(), Dot::new(Actor(2), counter), sibling).encode().into(),
+        };
+        harness.step(Input::Message {
+            from: B,
+            id: RequestId(counter),
+            message: PeerMessage::Repair(repair),
+        });
+        harness.commit_all();
+    }
+    assert_eq!(harness.objects.len(), 21);
+    // Clear the disk, so that only the cache can serve the read.
+    harness.objects.clear();
+    harness.replies.clear();
+    harness.get(200);
+    let Response::Get(Ok(found)) = harness.take_response() else { panic!("not read") };
+    assert!(found.object.has_value());
+}
+
 /// The key and byte counts used by status and metrics match the stored objects.
 #[test]
 fn stats_count_keys_and_object_bytes() {
