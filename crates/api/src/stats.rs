@@ -136,6 +136,10 @@ gramme_base::stats! {
             partitions_corrupt,
             /// Object reads that failed because the row could not be read or decoded.
             storage_read_errors,
+            /// Reads and writes for clients that found their key in the object cache.
+            object_cache_hits,
+            /// Reads and writes for clients that did not find their key in the object cache.
+            object_cache_misses,
             /// Times that this node detected that it had lost data, for example after a disk replacement or a rollback.
             data_loss_events,
             /// Time during which the rate limit for background work was below half of its maximum.
@@ -154,6 +158,8 @@ gramme_base::stats! {
             keys,
             /// Size of the objects stored on this node, excluding hints.
             object_bytes,
+            /// Estimated memory of the object cache.
+            object_cache_bytes,
             /// Partitions that may lack acknowledged writes and do not count toward quorums until they have recovered.
             partitions_recovering,
             /// Partitions for which the rollback check after a restart has not finished.

@@ -157,6 +157,29 @@ impl Object {
         if withheld.is_empty() { Ok(object) } else { Err(DecodeError::Malformed) }
     }
 
+    /// Returns a copy of the object whose values share the memory of `encoded`, which must be its encoding.
+    ///
+    /// The result is that of [`Self::decode`], but the cost does not depend on the size of the values.
+    ///
+    /// # Panics
+    /// May panic if `encoded` is not the encoding of this object.
+    #[must_use]
+    pub fn sharing(&self, encoded: &Bytes) -> Self {
+        let mut live = self.siblings().to_vec();
+        let mut end = 2 + self.context().encoded_len() + 4;
+        for (_, sibling) in &mut live {
+            let start = end
+                + SIBLING_HEADER_BYTES
+                + sibling.expires_at_ms.map_or(0, |_| 8)
+                + sibling.origin.as_deref().map_or(0, Context::encoded_len)
+                + sibling.strict.as_ref().map_or(0, |_| 32);
+            end = start + encoded_content(sibling).len();
+            sibling.content =
+                sibling.content.as_ref().map(|content| content.moved_to(encoded.slice(start..end)));
+        }
+        Self::from_versions(VersionSet::from_parts(self.context().clone(), live))
+    }
+
     /// Decodes an object that may lack its bases, and returns it with their dots.
     pub(crate) fn decode_withholding(bytes: &Bytes) -> Result<(Self, Vec<Dot>), DecodeError> {
         let (body, checksum) = bytes.split_last_chunk::<4>().ok_or(DecodeError::Malformed)?;

@@ -90,6 +90,12 @@ impl Key {
         Ok(Self { encoded })
     }
 
+    /// Returns a copy that does not keep the buffer alive from which this key was decoded.
+    #[must_use]
+    pub fn detached(&self) -> Self {
+        Self { encoded: Bytes::copy_from_slice(&self.encoded) }
+    }
+
     /// Returns the encoded key as it is stored.
     #[must_use]
     pub const fn as_bytes(&self) -> &Bytes {

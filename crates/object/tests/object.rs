@@ -116,6 +116,23 @@ fn encode_allocates_exact_capacity() {
     }
 }
 
+#[test]
+fn sharing_moves_values_into_encoding() {
+    let mut origin = Context::new();
+    origin.insert(Dot::new(Actor(8), 3));
+    let touch = Sibling { origin: Some(Box::new(origin)), expires_at_ms: Some(5), ..sibling(1, "touched") };
+    let mut mixed = two_siblings();
+    mixed.versions_mut().put(&Context::new(), Dot::new(Actor(0), 1), touch);
+    for object in [Object::default(), two_siblings(), expiring(), mixed] {
+        let encoded = Bytes::from(object.encode());
+        let shared = object.sharing(&encoded);
+        assert_eq!(shared, object);
+        for content in shared.siblings().iter().filter_map(|(_, sibling)| sibling.content.as_ref()) {
+            assert!(encoded.as_ptr_range().contains(&content.as_bytes().as_ptr()));
+        }
+    }
+}
+
 /// Pins the input of Merkle digests. A change makes equal replicas on different releases appear to differ.
 #[test]
 fn clock_bytes_contain_only_live_dots() {

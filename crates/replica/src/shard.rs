@@ -155,7 +155,7 @@ impl Shard {
     }
 
     pub(crate) fn end_step(&mut self) {
-        self.store.end_step(&self.cx);
+        self.store.end_step(&mut self.cx);
         if let Some(at) = self.cx.timers.take_next_wakeup() {
             self.cx.out.push(Effect::SetTimer(at));
         }

@@ -69,7 +69,7 @@ pub struct Limits {
     /// The maximum number of pending row reads plus requests that are waiting for a write batch to become
     /// durable.
     pub pending_reads: usize,
-    /// The maximum total size of idle objects in the object cache, in bytes.
+    /// The maximum memory of the working set in the object cache, in bytes.
     pub cache_bytes: u64,
     /// The maximum total size of the hints held for each target node, in bytes.
     pub hint_bytes: u64,

@@ -301,12 +301,18 @@ fn repairs_do_not_evict_keys_of_clients() {
         harness.commit_all();
     }
     assert_eq!(harness.objects.len(), 21);
+    let before = harness.replica.stats();
+    assert!(
+        (1..10_000).contains(&before.object_cache_bytes) && before.object_cache_misses == 1,
+        "{before:?}"
+    );
     // Clear the disk, so that only the cache can serve the read.
     harness.objects.clear();
     harness.replies.clear();
     harness.get(200);
     let Response::Get(Ok(found)) = harness.take_response() else { panic!("not read") };
     assert!(found.object.has_value());
+    assert!(harness.replica.stats().object_cache_hits > before.object_cache_hits);
 }
 
 /// The key and byte counts used by status and metrics match the stored objects.

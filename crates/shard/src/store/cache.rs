@@ -8,24 +8,107 @@
 //! Each key with pending work therefore has a cache entry. The first operation loads the object while later
 //! operations queue. Each then runs on the entry's object, which is the newest staged state. A write stages a
 //! batch and is acknowledged once that batch is durable. A read takes a snapshot of the current state and
-//! responds once the last batch in the snapshot is durable. Idle entries stay cached. The oldest are evicted
-//! first, unless they have been used since they became idle.
+//! responds once the last batch in the snapshot is durable.
+//!
+//! An entry without pending work stays only if it is in the *working set*, which a key joins when a foreground
+//! operation uses it. Repairs, transfers and garbage collection therefore evict nothing. The working set has a
+//! limit in bytes. Its oldest entries are evicted first, unless they have been used since their last turn.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
+use std::hash::BuildHasher;
+use std::sync::Arc;
 
+use bytes::Bytes;
 use foldhash::fast::FixedState;
 use gramme_api::{HashedKey, Namespace};
 use gramme_base::debug_panic;
 use gramme_step::{BatchSeq, CachedObject, Instant, KeyOp};
 
+/// The number of hash tables. A table moves all its entries when it grows, which would stall the worker if it
+/// had millions.
+const TABLES: usize = 1_024;
+/// The estimated memory of an entry without its key and versions: its allocations, and its share of a hash table
+/// and of the eviction queue.
+const ENTRY_OVERHEAD_BYTES: usize = 640;
+/// The estimated memory of a decoded version without its value.
+const VERSION_OVERHEAD_BYTES: usize = 128;
+/// The number of used entries that one step may skip, in addition to one for each entry that it evicts. Without a
+/// limit, one step could visit the whole working set.
+const MAX_SKIPPED_ENTRIES: usize = 64;
+/// The size from which an encoding is copied only if it may be part of a larger buffer.
+const LARGE_OBJECT_BYTES: usize = 16 << 10;
+
 #[derive(Debug)]
 enum CacheEntry {
     Loading { first: KeyOp, others: Vec<KeyOp> },
-    Loaded { cached: CachedObject, idle: Option<u64>, is_used: bool },
+    Loaded(LoadedEntry),
 }
 
+#[derive(Debug)]
+struct LoadedEntry {
+    cached: CachedObject,
+    /// The entry's place in the working set, if it has one. It is kept while a write is staged.
+    slot: Option<Slot>,
+    /// Whether a foreground operation has used the entry since it was loaded or last entered the eviction queue.
+    is_used: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Slot {
+    /// The position in the eviction queue.
+    turn: u64,
+    /// The memory that the entry used when it last had no staged write.
+    bytes: u64,
+}
+
+/// The entries are boxed because most of a table's buckets can be empty.
 #[allow(clippy::disallowed_types, reason = "never iterated, so its order is not observable")]
-type Entries = std::collections::HashMap<HashedKey, CacheEntry, FixedState>;
+type Table = std::collections::HashMap<HashedKey, Box<CacheEntry>, FixedState>;
+
+/// A hash map that grows and shrinks in small steps.
+#[derive(Debug)]
+struct Entries {
+    hasher: FixedState,
+    tables: Vec<Table>,
+}
+
+impl Entries {
+    fn new(seed: u64) -> Self {
+        let tables = (0..TABLES).map(|_| Table::with_hasher(FixedState::with_seed(seed))).collect();
+        Self { hasher: FixedState::with_seed(seed), tables }
+    }
+
+    fn table_of(&self, hashed_key: &HashedKey) -> usize {
+        // The tables use the lowest and the highest bits of the same hash.
+        (self.hasher.hash_one(hashed_key) >> 32) as usize % TABLES
+    }
+
+    fn get(&self, hashed_key: &HashedKey) -> Option<&CacheEntry> {
+        self.tables[self.table_of(hashed_key)].get(hashed_key).map(Box::as_ref)
+    }
+
+    fn get_mut(&mut self, hashed_key: &HashedKey) -> Option<&mut CacheEntry> {
+        let table = self.table_of(hashed_key);
+        self.tables[table].get_mut(hashed_key).map(Box::as_mut)
+    }
+
+    fn insert(&mut self, hashed_key: HashedKey, entry: Box<CacheEntry>) {
+        let table = self.table_of(&hashed_key);
+        let replaced = self.tables[table].insert(hashed_key, entry);
+        debug_assert!(replaced.is_none(), "the key already had an entry");
+    }
+
+    fn remove(&mut self, hashed_key: &HashedKey) -> Option<Box<CacheEntry>> {
+        let table = self.table_of(hashed_key);
+        let table = &mut self.tables[table];
+        let entry = table.remove(hashed_key);
+        // Nothing accounts for the empty buckets that remain when large objects replace many small ones.
+        if table.capacity() > 8 * (table.len() + 2) {
+            table.shrink_to(2 * table.len());
+        }
+        entry
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct ObjectCache {
@@ -38,27 +121,35 @@ pub(super) struct ObjectCache {
     queued_writes: usize,
     queued_bytes: u64,
     next_load: u64,
-    /// The object cache's idle entries, oldest first, each with the sequence number assigned when it became
-    /// idle.
-    idle: VecDeque<(u64, HashedKey)>,
-    next_idle: u64,
-    idle_bytes: u64,
+    /// The keys that were loaded or became durable in this step.
+    unsettled: Vec<HashedKey>,
+    /// The eviction queue, which has each key of the working set once, by its [`Slot::turn`].
+    working_set: BTreeMap<u64, HashedKey>,
+    next_turn: u64,
+    /// The sum of the working set's [`Slot::bytes`].
+    bytes: u64,
 }
 
 impl ObjectCache {
     /// Creates an empty cache. `seed` must be secret, or an attacker could choose keys whose hashes collide.
     pub(super) fn new(seed: u64) -> Self {
         Self {
-            entries: Entries::with_hasher(FixedState::with_seed(seed)),
+            entries: Entries::new(seed),
             loads: BTreeMap::new(),
             queued: 0,
             queued_writes: 0,
             queued_bytes: 0,
             next_load: 0,
-            idle: VecDeque::new(),
-            next_idle: 0,
-            idle_bytes: 0,
+            unsettled: Vec::new(),
+            working_set: BTreeMap::new(),
+            next_turn: 0,
+            bytes: 0,
         }
+    }
+
+    /// Returns the estimated memory of the working set, in bytes.
+    pub(super) const fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// Returns the number of operations that are waiting for a row to be loaded.
@@ -83,8 +174,8 @@ impl ObjectCache {
         hashed_key: &HashedKey,
         operation: KeyOp,
     ) -> Result<KeyOp, Option<u64>> {
-        if let Some(CacheEntry::Loaded { is_used, .. }) = self.entries.get_mut(hashed_key) {
-            *is_used = true;
+        if let Some(CacheEntry::Loaded(entry)) = self.entries.get_mut(hashed_key) {
+            entry.is_used |= operation.is_foreground();
             return Ok(operation);
         }
         self.queued += 1;
@@ -97,7 +188,7 @@ impl ObjectCache {
             }
             _ => {
                 let entry = CacheEntry::Loading { first: operation, others: Vec::new() };
-                self.entries.insert(hashed_key.clone(), entry);
+                self.entries.insert(hashed_key.clone(), Box::new(entry));
                 self.next_load += 1;
                 self.loads.insert(self.next_load, (hashed_key.clone(), now));
                 Err(Some(self.next_load))
@@ -109,7 +200,7 @@ impl ObjectCache {
     /// start time and the queued operations.
     pub(super) fn finish_load(&mut self, load: u64) -> Option<(HashedKey, Instant, KeyOp, Vec<KeyOp>)> {
         let (hashed_key, started_at) = self.loads.remove(&load)?;
-        match self.entries.remove(&hashed_key) {
+        match self.entries.remove(&hashed_key).map(|entry| *entry) {
             Some(CacheEntry::Loading { first, others }) => {
                 self.queued -= 1 + others.len();
                 let bytes = || std::iter::once(&first).chain(&others).map(KeyOp::bytes);
@@ -126,7 +217,7 @@ impl ObjectCache {
 
     /// Returns `true` if the key is neither cached nor being loaded.
     pub(super) fn is_absent(&self, hashed_key: &HashedKey) -> bool {
-        !self.entries.contains_key(hashed_key)
+        self.entries.get(hashed_key).is_none()
     }
 
     /// Returns `true` if a hinted-handoff row is being read from disk, in which case a hint may be about to
@@ -137,110 +228,193 @@ impl ObjectCache {
 
     pub(super) fn cached(&self, hashed_key: &HashedKey) -> Option<&CachedObject> {
         match self.entries.get(hashed_key) {
-            Some(CacheEntry::Loaded { cached, .. }) => Some(cached),
+            Some(CacheEntry::Loaded(entry)) => Some(&entry.cached),
             _ => None,
         }
     }
 
-    /// Sets a key's state in the object cache, and makes the entry evictable unless it holds a write that is
-    /// not yet durable. A staged state cannot be evicted until [`Self::mark_idle`] is called.
-    pub(super) fn set(&mut self, hashed_key: &HashedKey, cached: CachedObject) {
-        let is_staged = cached.staged.is_some();
+    /// Adds the stored state of a key that has no entry. `is_used` is set if it was read for a foreground operation.
+    pub(super) fn insert(&mut self, hashed_key: &HashedKey, cached: CachedObject, is_used: bool) {
+        let entry = LoadedEntry { cached, slot: None, is_used };
+        self.entries.insert(hashed_key.clone(), Box::new(CacheEntry::Loaded(entry)));
+        self.unsettled.push(hashed_key.clone());
+    }
+
+    /// Replaces a key's state with a staged one, which cannot be evicted until [`Self::mark_durable`] is called.
+    pub(super) fn stage(&mut self, hashed_key: &HashedKey, cached: CachedObject) {
+        debug_assert!(cached.staged.is_some());
         match self.entries.get_mut(hashed_key) {
-            Some(entry) => {
-                if let CacheEntry::Loaded { cached: old, idle: Some(_), .. } = entry {
-                    self.idle_bytes -= old.stored.len() as u64;
-                }
-                *entry = CacheEntry::Loaded { cached, idle: None, is_used: true };
+            Some(CacheEntry::Loaded(entry)) => {
+                // Keys that expire would otherwise fill the cache with their removed rows.
+                entry.is_used &= !cached.stored.is_empty();
+                entry.cached = cached;
             }
-            None => {
-                let entry = CacheEntry::Loaded { cached, idle: None, is_used: false };
-                self.entries.insert(hashed_key.clone(), entry);
-            }
-        }
-        if !is_staged {
-            self.mark_idle(hashed_key, BatchSeq(0));
+            _ => self.insert(hashed_key, cached, false),
         }
     }
 
-    /// Makes a key's object cache entry evictable once write batch `sequence` is durable, unless a later
-    /// write to the key is still pending.
-    pub(super) fn mark_idle(&mut self, hashed_key: &HashedKey, sequence: BatchSeq) {
-        let Some(CacheEntry::Loaded { cached, idle, is_used }) = self.entries.get_mut(hashed_key) else {
-            return;
-        };
-        if cached.staged.is_some_and(|(staged, _)| staged > sequence) || idle.is_some() {
-            return;
+    /// Makes a key's entry evictable once write batch `sequence` is durable, unless a later write to the key is
+    /// still pending.
+    pub(super) fn mark_durable(&mut self, hashed_key: HashedKey, sequence: BatchSeq) {
+        if let Some(CacheEntry::Loaded(entry)) = self.entries.get_mut(&hashed_key)
+            && entry.cached.staged.take_if(|(staged, _)| *staged <= sequence).is_some()
+        {
+            self.unsettled.push(hashed_key);
         }
-        self.next_idle += 1;
-        cached.staged = None;
-        (*idle, *is_used) = (Some(self.next_idle), false);
-        self.idle_bytes += cached.stored.len() as u64;
-        self.idle.push_back((self.next_idle, hashed_key.clone()));
     }
 
-    /// Evicts the oldest unused entries from the object cache until its evictable entries fit in `max_bytes`,
-    /// by both size and per-entry overhead.
+    /// Removes the entries that are neither staged nor in the working set, and shrinks that to `max_bytes`.
     ///
     /// This is called at the end of a step, so an object that is loaded during a step stays cached for the
     /// rest of it.
     pub(super) fn evict(&mut self, max_bytes: u64) {
-        self.check_invariants();
-        while self.idle_bytes > max_bytes || self.idle.len() as u64 > max_bytes / ENTRY_OVERHEAD_BYTES {
-            let Some((number, hashed_key)) = self.idle.pop_front() else {
-                return debug_panic!("idle bytes remain without idle entries");
+        let mut unsettled = std::mem::take(&mut self.unsettled);
+        unsettled.drain(..).for_each(|hashed_key| self.settle(&hashed_key, max_bytes));
+        self.unsettled = unsettled;
+        let mut skips_left = MAX_SKIPPED_ENTRIES;
+        while self.bytes > max_bytes
+            && let Some((_, hashed_key)) = self.working_set.pop_first()
+        {
+            let Some(CacheEntry::Loaded(LoadedEntry { cached, slot: place @ Some(_), is_used })) =
+                self.entries.get_mut(&hashed_key)
+            else {
+                return debug_panic!("a key of the working set has no slot");
             };
-            let Some(CacheEntry::Loaded { cached, idle, is_used }) = self.entries.get_mut(&hashed_key) else {
-                continue;
-            };
-            if *idle != Some(number) {
+            let bytes = place.take().map_or(0, |slot| slot.bytes);
+            if skips_left > 0 && std::mem::take(is_used) {
+                skips_left -= 1;
+                self.next_turn += 1;
+                *place = Some(Slot { turn: self.next_turn, bytes });
+                self.working_set.insert(self.next_turn, hashed_key);
                 continue;
             }
-            if std::mem::take(is_used) && max_bytes > 0 {
-                self.next_idle += 1;
-                *idle = Some(self.next_idle);
-                self.idle.push_back((self.next_idle, hashed_key));
-                continue;
+            skips_left += 1;
+            self.bytes -= bytes;
+            if cached.staged.is_none() {
+                self.entries.remove(&hashed_key);
             }
-            self.idle_bytes -= cached.stored.len() as u64;
-            self.entries.remove(&hashed_key);
         }
+        self.check_invariants();
+    }
+
+    /// Keeps an entry that has no staged write in the working set, or removes it.
+    fn settle(&mut self, hashed_key: &HashedKey, max_bytes: u64) {
+        let Some(CacheEntry::Loaded(entry)) = self.entries.get_mut(hashed_key) else { return };
+        if entry.cached.staged.is_some() {
+            return;
+        }
+        let bytes = memory_of(hashed_key, &entry.cached);
+        let is_wanted = entry.is_used || (entry.slot.is_some() && !entry.cached.stored.is_empty());
+        if !is_wanted || bytes > max_bytes {
+            if let Some(slot) = entry.slot {
+                self.bytes -= slot.bytes;
+                self.working_set.remove(&slot.turn);
+            }
+            self.entries.remove(hashed_key);
+            return;
+        }
+        detach(&mut entry.cached);
+        self.bytes += bytes;
+        if let Some(slot) = &mut entry.slot {
+            self.bytes -= std::mem::replace(&mut slot.bytes, bytes);
+            return;
+        }
+        self.next_turn += 1;
+        (entry.slot, entry.is_used) = (Some(Slot { turn: self.next_turn, bytes }), false);
+        // The key may also be part of a message.
+        let detached = HashedKey { key: hashed_key.key.detached(), ..*hashed_key };
+        if let Some(entry) = self.entries.remove(hashed_key) {
+            self.entries.insert(detached.clone(), entry);
+        }
+        self.working_set.insert(self.next_turn, detached);
     }
 
     fn check_invariants(&self) {
         debug_assert!(self.loads.len() <= self.queued, "a load has no waiting operation");
         debug_assert!(self.queued_writes <= self.queued);
         debug_assert!(self.queued_writes > 0 || self.queued_bytes == 0);
-        debug_assert!(
-            !self.idle.is_empty() || self.idle_bytes == 0,
-            "{} idle bytes without idle entries",
-            self.idle_bytes
-        );
+        debug_assert_eq!(self.working_set.is_empty(), self.bytes == 0);
     }
 }
 
-/// The approximate size of a small object's cache entry, excluding the encoded object.
-const ENTRY_OVERHEAD_BYTES: u64 = 512;
+/// Estimates the memory of an entry after [`detach`], in bytes.
+fn memory_of(hashed_key: &HashedKey, cached: &CachedObject) -> u64 {
+    let buffers = hashed_key.key.as_bytes().len() + cached.stored.len();
+    let decoded =
+        cached.object.context().encoded_len() + cached.object.siblings().len() * VERSION_OVERHEAD_BYTES;
+    // The allocator rounds sizes up.
+    (ENTRY_OVERHEAD_BYTES + buffers + buffers / 8 + decoded) as u64
+}
+
+/// Moves an object's encoding and values into one buffer that holds nothing else.
+///
+/// A value that was received keeps its whole message in memory, and one that was encoded here exists twice.
+fn detach(cached: &mut CachedObject) {
+    let encoding = cached.stored.as_ptr_range();
+    let mut values = cached.object.siblings().iter().filter_map(|(_, sibling)| sibling.content.as_ref());
+    // If the values are elsewhere, the object was not decoded from these bytes, but encoded into a new buffer.
+    let has_own_buffer = cached.stored.len() >= LARGE_OBJECT_BYTES
+        && values.next().is_some_and(|value| !encoding.contains(&value.as_bytes().as_ptr()));
+    if !has_own_buffer {
+        cached.stored = Bytes::copy_from_slice(&cached.stored);
+    }
+    cached.object = Arc::new(cached.object.sharing(&cached.stored));
+}
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use gramme_object::{IncomingObject, Key, Object};
+    use gramme_object::{Content, IncomingObject, Key, Object, Sibling, Timestamp};
     use gramme_ring::{KeyHash, PartitionId};
     use gramme_step::{DurabilityLevel, RequestId, WriteOptions, WriteWaiter};
+    use gramme_vclock::{Actor, Context, Dot};
 
     use super::*;
 
     fn hashed_key(number: u64) -> HashedKey {
-        let key = Key::new("default", "b", number.to_string()).expect("valid parts");
+        let key = Key::new("default", "b", format!("{number:06}")).expect("valid parts");
         let partition = PartitionId { prefix: 0, depth: 0 };
         HashedKey { namespace: Namespace::Data, partition, hash: KeyHash(number), key }
     }
 
     fn cached(bytes: usize) -> CachedObject {
-        let stored = vec![0; bytes].into();
-        CachedObject { object: Arc::new(Object::new()), stored, digest: None, staged: None }
+        let sibling = Sibling {
+            timestamp: Timestamp::from_millis(1),
+            write_id: 1,
+            expires_at_ms: None,
+            content: Some(Content::from_body(&vec![7; bytes])),
+            origin: None,
+            strict: None,
+        };
+        CachedObject::from_object(Object::from_write(&Context::new(), Dot::new(Actor(1), 1), sibling))
+    }
+
+    fn staged(cached: CachedObject, sequence: u64) -> CachedObject {
+        CachedObject { staged: Some((BatchSeq(sequence), DurabilityLevel::Synced)), ..cached }
+    }
+
+    /// Returns the memory of `count` entries with values of 1,000 bytes.
+    fn room_for(count: u64) -> u64 {
+        count * memory_of(&hashed_key(0), &cached(1_000))
+    }
+
+    /// Returns a cache whose working set has the keys below `count`.
+    fn filled(count: u64) -> ObjectCache {
+        let mut cache = ObjectCache::new(1);
+        (0..count).for_each(|number| cache.insert(&hashed_key(number), cached(1_000), true));
+        cache.evict(room_for(count));
+        cache
+    }
+
+    fn use_key(cache: &mut ObjectCache, number: u64) {
+        let operation = KeyOp::Coordinate(RequestId(0));
+        assert!(
+            cache.get_or_queue(Instant(0), &hashed_key(number), operation).is_ok(),
+            "{number} is not cached"
+        );
+    }
+
+    fn entry_count(cache: &ObjectCache) -> usize {
+        cache.entries.tables.iter().map(Table::len).sum()
     }
 
     #[test]
@@ -282,35 +456,102 @@ mod tests {
         assert_eq!(cache.queued_writes(), (1, 5));
     }
 
-    /// The cache stays at its byte limit however many objects pass through, and retains frequently used
-    /// objects.
     #[test]
-    fn cache_keeps_recent_objects_within_byte_limit() {
-        const MAX_BYTES: u64 = 100_000;
-        let mut cache = ObjectCache::new(1);
-        for number in 0..1_000 {
-            cache.set(&hashed_key(number), cached(1_000));
-            assert!(
-                cache.get_or_queue(Instant(0), &hashed_key(0), KeyOp::Coordinate(RequestId(0))).is_ok(),
-                "key 0 is used constantly and must stay cached"
-            );
-            cache.evict(MAX_BYTES);
+    fn cache_keeps_used_objects_within_byte_limit() {
+        let mut cache = filled(1);
+        for number in 1..1_000 {
+            cache.insert(&hashed_key(number), cached(1_000), true);
+            use_key(&mut cache, 0);
+            cache.evict(room_for(100));
         }
-        let retained = (0..1_000).filter(|number| cache.cached(&hashed_key(*number)).is_some()).count();
-        assert_eq!(retained as u64, MAX_BYTES / 1_000);
-        assert_eq!(cache.idle_bytes, MAX_BYTES);
-        // A staged object is never evicted and does not count toward the limit for idle entries.
-        cache.set(
-            &hashed_key(7),
-            CachedObject { staged: Some((BatchSeq(9), DurabilityLevel::Synced)), ..cached(50_000) },
-        );
+        assert_eq!((entry_count(&cache), cache.bytes()), (100, room_for(100)));
+    }
+
+    #[test]
+    fn staged_object_is_never_evicted() {
+        let mut cache = filled(10);
+        cache.stage(&hashed_key(7), staged(cached(50_000), 9));
         cache.evict(0);
-        assert_eq!((cache.entries.len(), cache.idle_bytes), (1, 0));
-        cache.mark_idle(&hashed_key(7), BatchSeq(8));
+        assert_eq!((entry_count(&cache), cache.bytes()), (1, 0));
+        cache.mark_durable(hashed_key(7), BatchSeq(8));
         cache.evict(0);
-        assert_eq!(cache.entries.len(), 1, "a later batch is still in flight");
-        cache.mark_idle(&hashed_key(7), BatchSeq(9));
+        assert_eq!(entry_count(&cache), 1, "a later batch is still in flight");
+        cache.mark_durable(hashed_key(7), BatchSeq(9));
         cache.evict(0);
-        assert_eq!((cache.entries.len(), cache.idle_bytes), (0, 0));
+        assert_eq!((entry_count(&cache), cache.bytes()), (0, 0));
+    }
+
+    #[test]
+    fn overwrites_reuse_slot_and_removal_frees_it() {
+        let mut cache = filled(2);
+        let mut write = |cached, sequence| {
+            use_key(&mut cache, 1);
+            cache.stage(&hashed_key(1), staged(cached, sequence));
+            cache.mark_durable(hashed_key(1), BatchSeq(sequence));
+            cache.evict(room_for(100));
+            (cache.working_set.len(), cache.bytes())
+        };
+        for sequence in 1..10 {
+            assert!(write(cached(9_000), 2 * sequence).1 > room_for(2) + 8_000);
+            assert_eq!(write(cached(1_000), 2 * sequence + 1), (2, room_for(2)));
+        }
+        assert_eq!(write(CachedObject::from_object(Object::new()), 20), (1, room_for(1)));
+    }
+
+    #[test]
+    fn background_entries_leave_once_durable() {
+        let mut cache = filled(10);
+        for number in 10..100 {
+            cache.insert(&hashed_key(number), cached(1_000), false);
+            assert!(cache.get_or_queue(Instant(0), &hashed_key(number), KeyOp::Gc(None)).is_ok());
+            cache.stage(&hashed_key(number), staged(cached(1_000), number));
+            cache.evict(room_for(10));
+            assert_eq!(entry_count(&cache), 11);
+            cache.mark_durable(hashed_key(number), BatchSeq(number));
+            cache.evict(room_for(10));
+        }
+        assert_eq!(entry_count(&cache), 10);
+        (0..10).for_each(|number| use_key(&mut cache, number));
+    }
+
+    #[test]
+    fn eviction_skips_bounded_number_of_used_entries() {
+        let mut cache = filled(1_000);
+        (0..1_000).for_each(|number| use_key(&mut cache, number));
+        cache.evict(room_for(999));
+        assert_eq!((entry_count(&cache), cache.next_turn), (999, 1_000 + MAX_SKIPPED_ENTRIES as u64));
+    }
+
+    #[test]
+    fn tables_share_entries_evenly_and_shrink() {
+        let mut cache = filled(20 * TABLES as u64);
+        assert!(cache.entries.tables.iter().all(|table| table.len() < 100));
+        cache.evict(0);
+        assert!(cache.entries.tables.iter().all(|table| table.capacity() <= 16));
+    }
+
+    #[test]
+    fn working_set_does_not_retain_message() {
+        for bytes in [10, LARGE_OBJECT_BYTES] {
+            let (name, encoded) = (hashed_key(1), cached(bytes).stored);
+            let message = Bytes::from([&name.key.as_bytes()[..], &encoded[..]].concat());
+            let key_bytes = name.key.as_bytes().len();
+            let key = Key::from_bytes(message.slice(..key_bytes)).expect("a key");
+            let received = crate::store::decode_cached(message.slice(key_bytes..)).expect("an object");
+            let mut cache = ObjectCache::new(1);
+            cache.insert(&HashedKey { key, ..name }, received, true);
+            cache.evict(u64::MAX);
+            assert!(message.is_unique());
+            assert_eq!(cache.cached(&hashed_key(1)).expect("an entry").stored, encoded);
+        }
+    }
+
+    #[test]
+    fn large_object_keeps_own_encoding_as_only_copy() {
+        let mut object = cached(LARGE_OBJECT_BYTES);
+        let encoding = object.stored.as_ptr_range();
+        detach(&mut object);
+        let value = object.object.siblings()[0].1.content.as_ref().expect("a value");
+        assert!(object.stored.as_ptr_range() == encoding && encoding.contains(&value.as_bytes().as_ptr()));
     }
 }

@@ -68,7 +68,7 @@ impl ShardStore {
         let sequence = cx.commit(changes, level, Priority::Background);
         let (object, stored) = (Arc::new(Object::new()), Bytes::new());
         let cached = CachedObject { object, stored, digest: None, staged: Some((sequence, level)) };
-        self.cache.set(hashed_key, cached);
+        self.cache.stage(hashed_key, cached);
         cx.commits.wait(sequence, level, CommitWaiter::CacheEntry(hashed_key.clone(), sequence));
     }
 

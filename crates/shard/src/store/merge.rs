@@ -340,7 +340,7 @@ impl ShardStore {
         let sequence = cx.commit(changes, visible_level, priority);
         let cached =
             CachedObject { object, stored, digest: Some(digest), staged: Some((sequence, visible_level)) };
-        self.cache.set(hashed_key, cached);
+        self.cache.stage(hashed_key, cached);
         if planted!(WakeAtStage) {
             self.watched.notify(cx, hashed_key.hash);
         }

@@ -255,13 +255,14 @@ impl ShardStore {
             return debug_panic!("a load finished twice");
         };
         let hashed_key = self.with_current_partition(hashed_key);
-        if std::iter::once(&first).chain(&others).any(KeyOp::is_foreground) {
+        let is_foreground = std::iter::once(&first).chain(&others).any(KeyOp::is_foreground);
+        if is_foreground {
             cx.throttle.record_latency(cx.now.monotonic.since(started_at));
         }
         let operations = std::iter::once(first).chain(others);
         match result.and_then(|stored| decode_cached(stored.unwrap_or_default())) {
             Ok(cached) => {
-                self.cache.set(&hashed_key, cached);
+                self.cache.insert(&hashed_key, cached, is_foreground);
                 operations.for_each(|operation| self.execute(cx, &hashed_key, operation));
             }
             Err(LoadFailed) => {
@@ -292,12 +293,12 @@ impl ShardStore {
                     cx.notify_superseded(writer, status, superseded);
                 }
                 CommitWaiter::CacheEntry(hashed_key, sequence) => {
-                    self.cache.mark_idle(&hashed_key, sequence);
                     // A scan of a key group does not wait for staged batches. If staging notified the watches, one
                     // that started just afterwards would miss the change.
                     if !planted!(WakeAtStage) {
                         self.watched.notify(cx, hashed_key.hash);
                     }
+                    self.cache.mark_durable(hashed_key, sequence);
                 }
                 CommitWaiter::Scan(scan, rows, after, limit) => {
                     cx.out.push(Effect::Scan { scan, rows, after, limit });
@@ -308,8 +309,9 @@ impl ShardStore {
 
     /// Evicts unused objects that exceed the object cache's limit, after the shard has finished handling an
     /// input.
-    pub fn end_step(&mut self, cx: &StepContext) {
+    pub fn end_step(&mut self, cx: &mut StepContext) {
         self.cache.evict(cx.limits.cache_bytes);
+        cx.stats.object_cache_bytes = self.cache.bytes();
         let count_all = || {
             self.readable_partitions()
                 .filter_map(|id| self.readable(id))
@@ -427,7 +429,11 @@ impl ShardStore {
     /// Runs an operation on a key's object, immediately if the object is cached and otherwise once it is
     /// loaded.
     fn submit(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, operation: KeyOp) {
-        match self.cache.get_or_queue(cx.now.monotonic, hashed_key, operation) {
+        let is_foreground = operation.is_foreground();
+        let lookup = self.cache.get_or_queue(cx.now.monotonic, hashed_key, operation);
+        cx.stats.object_cache_hits += u64::from(is_foreground && lookup.is_ok());
+        cx.stats.object_cache_misses += u64::from(is_foreground && lookup.is_err());
+        match lookup {
             Ok(operation) if hashed_key.partition.depth != self.depth => {
                 self.execute(cx, &self.with_current_partition(hashed_key.clone()), operation);
             }

@@ -80,7 +80,7 @@ impl ShardStore {
         if self.cache.is_absent(hashed_key) {
             let cached =
                 CachedObject { object: object.into(), stored: stored.clone(), digest: None, staged: None };
-            self.cache.set(hashed_key, cached);
+            self.cache.insert(hashed_key, cached, false);
         }
     }
 }
