@@ -12,6 +12,7 @@ pub mod files;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod joining;
+pub mod memory;
 pub mod network_partition;
 pub mod ports;
 pub mod removal;

@@ -1,61 +1,20 @@
-//! Detects the available memory and divides it among the node's large buffers.
+//! Divides the available memory among the node's large buffers.
 //!
 //! A node in a small container that sized its buffers for the host's memory would be killed under load. Each
 //! limit therefore grows linearly from its value on the smallest node to a size that suffices for the largest
-//! machines. All limits can be reached at the same time, so a test checks their sum.
-
-use std::fs;
-use std::path::Path;
+//! machines, and the caches take a share of the rest. All limits can be reached at the same time, so a test checks
+//! their sum.
 
 use gramme_config::config::{Config, MIN_MEMORY_MIB};
 use gramme_config::exit::{USAGE, exit_error};
+use gramme_config::memory::available;
+use gramme_connections::registry::CONNECTION_BYTES;
 use gramme_step::Limits;
 
-/// The amount of memory assumed if the system does not report it.
-const DEFAULT_MEMORY_BYTES: u64 = 4 << 30;
 const MIB: u64 = 1 << 20;
 const MIN_MEMORY_BYTES: u64 = MIN_MEMORY_MIB as u64 * MIB;
 /// The amount of memory at which the limits reach their full size.
 const FULL_MEMORY_BYTES: u64 = 4 << 30;
-
-/// Returns the machine's memory or the process's cgroup limit, whichever is smaller, in bytes.
-fn available() -> u64 {
-    let machine = fs::read_to_string("/proc/meminfo")
-        .ok()
-        .and_then(|text| total(&text))
-        .unwrap_or(DEFAULT_MEMORY_BYTES);
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    cgroup_limits(&groups).into_iter().fold(machine, u64::min)
-}
-
-fn total(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    Some(line.trim().trim_end_matches(" kB").parse::<u64>().ok()? << 10)
-}
-
-/// Returns the memory limits of the process's cgroups (v1 or v2) and all their ancestors.
-fn cgroup_limits(groups: &str) -> Vec<u64> {
-    let mut limits = Vec::new();
-    for group in groups.lines() {
-        let mut parts = group.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
-        let (root, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
-            names if names.split(',').any(|names| names == "memory") => {
-                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
-            }
-            _ => continue,
-        };
-        // In a container, the cgroup path may refer to the host's hierarchy, while the container's own files
-        // are at the root.
-        let root = Path::new(root);
-        let own = root.join(path.trim_start_matches('/'));
-        let around = own.ancestors().take_while(|above| above.starts_with(root));
-        let read = |above: &Path| fs::read_to_string(above.join(file)).ok()?.trim().parse::<u64>().ok();
-        limits.extend(around.filter_map(read));
-    }
-    limits
-}
 
 /// The memory limits of the node's large buffers, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,7 +57,7 @@ impl MemoryBudget {
     /// Divides the configured or the detected memory, whichever is smaller. Fails if it is too small for `max_value_bytes`.
     pub(crate) fn from_config(config: &Config) -> anyhow::Result<Self> {
         let bytes = available().min(config.max_memory_mib.map_or(u64::MAX, |mib| mib as u64 * MIB));
-        let (budget, mib) = (Self::from_available(bytes), bytes / MIB);
+        let (budget, mib) = (Self::from_available(bytes, config.max_connections), bytes / MIB);
         if bytes < MIN_MEMORY_BYTES {
             tracing::warn!("the node may run out of memory with {mib} MiB; give it {MIN_MEMORY_MIB} MiB");
         }
@@ -113,22 +72,28 @@ impl MemoryBudget {
         Ok(budget)
     }
 
-    fn from_available(available: u64) -> Self {
+    fn from_available(available: u64, max_connections: usize) -> Self {
         let extra = available.clamp(MIN_MEMORY_BYTES, FULL_MEMORY_BYTES) - MIN_MEMORY_BYTES;
         let scale = |min: u64, max: u64| min + (max - min) * extra / (FULL_MEMORY_BYTES - MIN_MEMORY_BYTES);
+        let surplus = available.saturating_sub(FULL_MEMORY_BYTES);
+        // This keeps growing, so that a large machine can have a higher `max_connections`.
+        let connection_share = scale(16, 1_024) * MIB + surplus / 4;
+        let connections = connection_share.min(max_connections as u64 * CONNECTION_BYTES as u64);
+        let cache_share = scale(2, 32) * MIB + surplus / 4 + (connection_share - connections);
         Self {
             client_requests: scale(16, 256) * MIB,
             buffer: scale(8, 128) * MIB,
             // With a smaller minimum, the largest objects would always be rejected.
             in_flight: scale(64, 256) * MIB,
             staged: scale(4, 64) * MIB,
-            cached: scale(1, 16) * MIB,
-            engine_cache: scale(4, 64) * MIB,
-            // This keeps growing, so that a large machine can have a higher `max_connections`.
-            connections: scale(16, 1_024) * MIB + available.saturating_sub(FULL_MEMORY_BYTES) / 4,
+            // The operating system needs memory to cache the engine's files.
+            cached: cache_share.min(available / 4),
+            // A miss here usually costs only a read from the operating system's cache.
+            engine_cache: scale(4, 64) * MIB + surplus / 32,
+            connections,
             native_clients: scale(4, 256) * MIB,
-            // This also keeps growing, so that a large machine has full-size queues for more peers.
-            peers: scale(16, 384) * MIB + available.saturating_sub(FULL_MEMORY_BYTES) / 4,
+            // This keeps growing, so that a large machine has full-size queues for more peers.
+            peers: scale(16, 384) * MIB + surplus / 4,
             watches: scale(2, 64) * MIB,
             deferred: scale(2, 64) * MIB,
             pubsub: scale(8, 128) * MIB,
@@ -163,26 +128,43 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn available_memory_is_detected() {
-        assert_eq!(total("MemTotal:       24582532 kB\nMemFree: 1 kB\n"), Some(24_582_532 << 10));
-        assert!((128 * MIB..1 << 50).contains(&available()));
-        assert!(cgroup_limits("12:cpuset:/\n0::/no/such/group\nnonsense").len() <= 1);
-    }
+    const DEFAULT_CONNECTIONS: usize = 10_000;
 
     #[test]
     fn large_machine_has_default_limits() {
-        let large = MemoryBudget::from_available(24 << 30);
-        assert_eq!(large.replica_limits(), Limits::DEFAULT);
+        let large = MemoryBudget::from_available(24 << 30, 1_000_000);
+        assert_eq!(large.replica_limits(), Limits { cache_bytes: large.cached, ..Limits::DEFAULT });
         assert_eq!((large.client_requests, large.buffer, large.connections), (256 * MIB, 128 * MIB, 6 << 30));
         assert!(large.max_value_bytes() >= MAX_VALUE_BYTES as u64);
+    }
+
+    /// These are the sizes in `docs/capacity-planning.md`.
+    #[test]
+    fn caches_grow_with_memory() {
+        let caches = [256, 512, 4 << 10, 8 << 10, 24 << 10].map(|mib| {
+            let budget = MemoryBudget::from_available(mib * MIB, DEFAULT_CONNECTIONS);
+            (budget.cached / MIB, budget.engine_cache / MIB)
+        });
+        assert_eq!(caches, [(2, 4), (4, 8), (431, 64), (2_048, 192), (6_144, 704)]);
+    }
+
+    #[test]
+    fn share_of_small_machine_allows_configured_values() {
+        for value_bytes in [1, (2 << 20) + 1, 5_000_000, MAX_VALUE_BYTES] {
+            let mib = gramme_config::memory::share_mib(0, 3, value_bytes) as u64;
+            let budget = MemoryBudget::from_available(mib * MIB, DEFAULT_CONNECTIONS);
+            assert!(budget.max_value_bytes() >= value_bytes as u64);
+        }
     }
 
     #[test]
     fn sum_of_limits_fits_in_available_memory() {
         const IDLE_PROCESS_BYTES: u64 = 32 * MIB;
-        for available in (MIN_MEMORY_BYTES..=32 << 30).step_by(MIB as usize) {
-            let budget = MemoryBudget::from_available(available);
+        let sizes = (MIN_MEMORY_BYTES..=32 << 30).step_by(MIB as usize).chain([256 << 30, 16 << 40]);
+        for (available, max_connections) in
+            sizes.flat_map(|size| [1, DEFAULT_CONNECTIONS, 1_000_000].map(|count| (size, count)))
+        {
+            let budget = MemoryBudget::from_available(available, max_connections);
             let MemoryBudget {
                 client_requests,
                 buffer,
@@ -203,13 +185,13 @@ mod tests {
             } = budget;
             let max_value = budget.max_value_bytes();
             let parts = [
-                IDLE_PROCESS_BYTES + in_flight + engine_cache + connections + watches + deferred,
+                IDLE_PROCESS_BYTES + in_flight + cached + engine_cache + connections + watches + deferred,
                 // One request can continue outside the pool.
                 client_requests + client_requests / 2,
                 // A checkpoint holds a second copy.
                 2 * buffer,
                 // Each shard gets twice its even share.
-                2 * (staged + cached),
+                2 * staged,
                 // Both directions, the frames that wait to be handled, and the reads that wait to start.
                 2 * native_clients + native_clients / 2 + native_clients / 8,
                 // The send queues, and the frames that wait to be handled.

@@ -94,14 +94,15 @@ impl Limits {
     /// Returns one shard's share of the node's limits, if there are 2^`bits` shards.
     ///
     /// If there are several shards, each gets twice its even share, because keys and requests may be
-    /// distributed unevenly.
+    /// distributed unevenly. The cache is divided evenly, because every shard fills its share.
     pub(crate) const fn per_shard(self, bits: u8) -> Self {
+        let cache_bytes = self.cache_bytes >> bits;
         let bits = bits.saturating_sub(1);
         Self {
             staged_bytes: self.staged_bytes >> bits,
             staged_batches: self.staged_batches >> bits,
             pending_reads: self.pending_reads >> bits,
-            cache_bytes: self.cache_bytes >> bits,
+            cache_bytes,
             hint_bytes: self.hint_bytes >> bits,
             ..self
         }

@@ -33,7 +33,7 @@ use gramme_config::exit::{USAGE, exit_error};
 use gramme_config::files::{create_private_dir, write_private};
 use gramme_config::network_partition::{self, DEV_PARENT_ENV};
 use gramme_config::ring_file::{RingFile, check_supported};
-use gramme_config::{certificates, ports};
+use gramme_config::{certificates, memory, ports};
 
 use crate::cli::{DevArgs, DevCommand, Endpoint};
 use crate::commands::buckets::BUILTIN_TYPES;
@@ -277,6 +277,10 @@ impl NodeProcess {
         let nodes = node_directories(directory.parent().unwrap_or(directory))?.len().max(1);
         let worker_threads =
             worker_threads.map_or_else(|| (usize::from(config.worker_threads) / nodes).max(1), usize::from);
+        // By default, every node would plan with the whole machine's memory.
+        let memory_mib = config
+            .max_memory_mib
+            .unwrap_or_else(|| memory::share_mib(memory::available(), nodes, config.max_value_bytes));
         let binary = std::env::current_exe()?;
         let command = vec![
             binary.display().to_string(),
@@ -297,6 +301,7 @@ impl NodeProcess {
             .env(DEV_PARENT_ENV, std::process::id().to_string())
             .env(network_partition::PATH_ENV, directory.with_file_name(network_partition::FILE_NAME))
             .env("GRAMME_WORKER_THREADS", worker_threads.to_string())
+            .env("GRAMME_MAX_MEMORY_MIB", memory_mib.to_string())
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
