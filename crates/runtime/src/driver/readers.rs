@@ -1,11 +1,16 @@
 //! A thread pool for blocking disk reads.
 //!
 //! Worker threads must not block, because they also respond to pings.
+//!
+//! Waking a reader and then the worker costs about as much as reading a row from the page cache, so a reader takes
+//! several point reads at once. Reads that wait for the disk must run in parallel instead, so the size of a batch
+//! depends on how fast the latest reads were.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
 use gramme_api::{HashedKey, Namespace};
 use gramme_object::Key;
@@ -18,12 +23,46 @@ use super::disk::{row_key, storage_namespace};
 
 /// The number of disk reader threads. With several threads, one slow read does not delay other reads.
 const READER_THREADS: usize = 4;
+/// The maximum number of point reads in one batch.
+const MAX_BATCH_READS: usize = 16;
+/// The time from which a point read is assumed to have waited for the disk.
+const SLOW_READ: Duration = Duration::from_micros(100);
+/// The number of consecutive fast reads that make a batch one read larger.
+const FAST_READS_PER_STEP: usize = 4;
 
 /// A point read or range scan for a reader thread to execute.
 #[derive(Debug)]
 pub(super) enum ReadJob {
     Load { load: u64, hashed_key: HashedKey },
     Scan { scan: u64, rows: ScanRange, after: Option<HashedKey>, limit: usize },
+}
+
+/// Reads that one reader thread executes in order.
+#[derive(Debug)]
+struct ReadBatch {
+    jobs: Vec<ReadJob>,
+    results: Arc<ReadResults>,
+}
+
+/// Chooses the number of point reads per batch.
+#[derive(Debug, Default)]
+struct BatchSizer {
+    /// The number of point reads since the last slow one.
+    fast_reads: AtomicUsize,
+}
+
+impl BatchSizer {
+    fn size(&self) -> usize {
+        (1 + self.fast_reads.load(Ordering::Relaxed) / FAST_READS_PER_STEP).min(MAX_BATCH_READS)
+    }
+
+    fn record(&self, elapsed: Duration) {
+        if elapsed >= SLOW_READ {
+            self.fast_reads.store(0, Ordering::Relaxed);
+        } else if self.size() < MAX_BATCH_READS {
+            self.fast_reads.fetch_add(1, Ordering::Relaxed);
+        }
+    }
 }
 
 /// The results of completed disk reads that a worker has not collected yet.
@@ -45,7 +84,8 @@ pub(super) struct ReaderPool {
 pub(super) struct ReadHandle {
     store: Arc<Store>,
     /// The job queue of the reader pool, or `None` if reads run on the caller's thread.
-    jobs: Option<Sender<(ReadJob, Arc<ReadResults>)>>,
+    jobs: Option<Sender<ReadBatch>>,
+    sizer: Arc<BatchSizer>,
     results: Arc<ReadResults>,
 }
 
@@ -60,14 +100,15 @@ impl ReaderPool {
         inline: bool,
     ) -> std::io::Result<(Self, Vec<ReadHandle>)> {
         let mut readers = Self { threads: Vec::new(), stopping: Arc::new(AtomicBool::new(false)) };
-        let (jobs, queue) = mpsc::channel::<(ReadJob, Arc<ReadResults>)>();
+        let (jobs, queue) = mpsc::channel::<ReadBatch>();
+        let sizer = Arc::new(BatchSizer::default());
         let queue = Arc::new(Mutex::new(queue));
         for number in (0..READER_THREADS).filter(|_| !inline) {
             let (store, queue) = (Arc::clone(store), Arc::clone(&queue));
-            let stopping = Arc::clone(&readers.stopping);
+            let (stopping, sizer) = (Arc::clone(&readers.stopping), Arc::clone(&sizer));
             let work = move || {
-                while let Some((job, results)) = next(&queue).filter(|_| !stopping.load(Ordering::Relaxed)) {
-                    results.push(read_catching_panics(&store, job));
+                while let Some(batch) = next(&queue).filter(|_| !stopping.load(Ordering::Relaxed)) {
+                    batch.run(&store, &sizer);
                 }
             };
             readers.threads.push(std::thread::Builder::new().name(format!("reader-{number}")).spawn(work)?);
@@ -76,6 +117,7 @@ impl ReaderPool {
         let reads = |_| ReadHandle {
             store: Arc::clone(store),
             jobs: jobs.clone(),
+            sizer: Arc::clone(&sizer),
             results: Arc::new(ReadResults::default()),
         };
         Ok((readers, (0..shard_count).map(reads).collect()))
@@ -94,11 +136,24 @@ impl ReaderPool {
 }
 
 impl ReadHandle {
+    /// Submits a read that does not share its thread with others, such as a scan.
     pub(super) fn read(&self, job: ReadJob) {
+        self.submit(vec![job]);
+    }
+
+    /// Submits all of `loads` in batches, and leaves it empty.
+    pub(super) fn read_all(&self, loads: &mut Vec<ReadJob>) {
+        let mut loads = loads.drain(..);
+        while loads.len() > 0 {
+            self.submit(loads.by_ref().take(self.sizer.size()).collect());
+        }
+    }
+
+    fn submit(&self, jobs: Vec<ReadJob>) {
         match &self.jobs {
             // The readers outlive the workers, so sending cannot fail.
-            Some(jobs) => drop(jobs.send((job, Arc::clone(&self.results)))),
-            None => self.results.push(read(&self.store, job)),
+            Some(queue) => drop(queue.send(ReadBatch { jobs, results: Arc::clone(&self.results) })),
+            None => self.results.extend(jobs.into_iter().map(|job| read(&self.store, job)).collect()),
         }
     }
 
@@ -113,9 +168,23 @@ impl ReadHandle {
     }
 }
 
+impl ReadBatch {
+    fn run(self, store: &Store, sizer: &BatchSizer) {
+        let run = |job: ReadJob| {
+            let started_at = matches!(job, ReadJob::Load { .. }).then(Instant::now);
+            let input = read_catching_panics(store, job);
+            if let Some(started_at) = started_at {
+                sizer.record(started_at.elapsed());
+            }
+            input
+        };
+        self.results.extend(self.jobs.into_iter().map(run).collect());
+    }
+}
+
 impl ReadResults {
-    fn push(&self, input: Input) {
-        self.inputs.lock().unwrap_or_else(PoisonError::into_inner).push(input);
+    fn extend(&self, inputs: Vec<Input>) {
+        self.inputs.lock().unwrap_or_else(PoisonError::into_inner).extend(inputs);
         self.ready.notify_one();
     }
 }
@@ -187,4 +256,48 @@ fn scan_page(
         rows: rows.collect::<Result<_, String>>()?,
         next: page.next.map(to_hashed_key).transpose()?,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use gramme_ring::PartitionId;
+    use gramme_storage::{EngineKind, Hooks, Options};
+
+    use super::*;
+
+    #[test]
+    fn loads_are_batched_only_while_reads_are_fast() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (path, options) = (directory.path().join("data"), Options::new(Some(EngineKind::Memory), 4));
+        Store::create(&path, [1; 16], &options).expect("a new store");
+        let store = Store::open(&path, options, Hooks::on_commit(|_| {})).expect("an intact store").store;
+        let (jobs, queue) = mpsc::channel();
+        let handle = ReadHandle {
+            store: store.into(),
+            jobs: Some(jobs),
+            sizer: Arc::default(),
+            results: Arc::default(),
+        };
+        let hashed_key = HashedKey {
+            namespace: Namespace::Data,
+            partition: PartitionId { prefix: 0, depth: 0 },
+            hash: KeyHash(1),
+            key: Key::new("default", "b", "k").expect("valid parts"),
+        };
+        let batch_sizes = |count: u64| {
+            let mut loads: Vec<_> =
+                (0..count).map(|load| ReadJob::Load { load, hashed_key: hashed_key.clone() }).collect();
+            handle.read_all(&mut loads);
+            let run = |batch: ReadBatch| {
+                batch.run(&handle.store, &BatchSizer::default());
+                handle.take().len()
+            };
+            queue.try_iter().map(run).collect::<Vec<_>>()
+        };
+        (0..1_000).for_each(|_| handle.sizer.record(Duration::ZERO));
+        assert!(batch_sizes(0).is_empty());
+        assert_eq!(batch_sizes(40), [MAX_BATCH_READS, MAX_BATCH_READS, 8]);
+        handle.sizer.record(SLOW_READ);
+        assert_eq!(batch_sizes(3), [1, 1, 1]);
+    }
 }

@@ -173,6 +173,8 @@ pub(super) struct Worker {
     outboxes: Vec<Vec<WorkerMessage>>,
     inputs: VecDeque<Input>,
     effects: Vec<Effect>,
+    /// The point reads of the shard that is being stepped, which are submitted together after its last input.
+    loads: Vec<ReadJob>,
     pause_detector: PauseDetector,
     watchdog: Watchdog,
     /// The received client requests that are not dispatched yet, where reads and writes wait briefly for
@@ -211,6 +213,7 @@ impl Worker {
             io_states,
             inputs: VecDeque::new(),
             effects: Vec::new(),
+            loads: Vec::new(),
             pause_detector: PauseDetector::new(Instant::now()),
             watchdog: Watchdog::default(),
             deferred_requests: Vec::new(),
@@ -401,6 +404,7 @@ impl Worker {
             self.watchdog.after_step(label, &guard, &self.shared);
         }
         self.effects = effects;
+        self.reads[shard].read_all(&mut self.loads);
         if shard != self.index && io_state.timer != timer {
             self.send_to(shard, WorkerMessage::TimerChanged);
         }
@@ -446,6 +450,7 @@ impl Worker {
             }
         }
         self.disk.flush();
+        self.reads[self.index].read_all(&mut self.loads);
         self.inputs.extend(inputs);
     }
 
@@ -470,7 +475,7 @@ impl Worker {
             }
             Effect::Load { load, hashed_key } => match self.disk.load_buffered(&hashed_key) {
                 Some(row) => inputs.push_back(Input::Loaded { load, result: Ok(row) }),
-                None => self.reads[shard].read(ReadJob::Load { load, hashed_key }),
+                None => self.loads.push(ReadJob::Load { load, hashed_key }),
             },
             Effect::Scan { scan, rows: range, after, limit } => {
                 self.reads[shard].read(ReadJob::Scan { scan, rows: range, after, limit });
