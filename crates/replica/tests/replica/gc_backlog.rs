@@ -6,8 +6,8 @@ use gramme_admission::ThrottleConfig;
 use gramme_api::LWW_TYPE;
 use gramme_object::{Content, GROUPED_TYPE, Key, Object, REDIS_TYPE, Sibling, Timestamp};
 use gramme_quorum::ReplicaPosition;
-use gramme_ring::{NodeId, PartitionId};
-use gramme_step::{Input, RequestId};
+use gramme_ring::{Member, NodeId, PartitionId, PlanRequest, plan};
+use gramme_step::{Config, Input, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{DiskPressure, PartitionSeenSet, RangeDigest, Repair, RequestHeader, RootsReply};
@@ -143,4 +143,30 @@ fn backlog_of_outage_is_reported_and_then_collected() {
         let stats = harness.replica.stats();
         assert_eq!((stats.keys, stats.gc_keys_pending, stats.gc_lag_us), (0, 0, 0), "restarts: {restarts}");
     }
+}
+
+/// With 256 partitions, about 13 share each slot for purges, and each has about four of the keys.
+#[test]
+fn partitions_of_one_slot_are_swept_in_turn() {
+    const KEYS: u64 = 1_000;
+    let members = [LOCAL_ID, B, C].map(Member::new);
+    let layout = plan(&PlanRequest::new(&members, 3, 8)).expect("a plan").layout;
+    let config = Config { layout, scrub_interval_us: 86_400 * SECOND, ..config(3, LIMITS) };
+    let mut harness = start_with_config(config, StoredState::default());
+    harness.verify_startup();
+    harness.connect();
+    let mut writer = Writer::default();
+    writer.drive(&mut harness, 5 * SECOND, &[B, C]);
+    for number in 0..KEYS {
+        let key = Key::new("default", "b", format!("k{number}")).expect("valid parts");
+        writer.write(&mut harness, key, true);
+    }
+    let (end, mut expired) = (harness.now + 30 * SECOND, 0);
+    while harness.now < end {
+        // This runs only the next timer.
+        writer.drive(&mut harness, 1, &[]);
+        let before = std::mem::replace(&mut expired, harness.replica.stats().values_expired);
+        assert!(expired - before <= 30, "{} values were purged at once", expired - before);
+    }
+    assert_eq!(expired, KEYS);
 }
