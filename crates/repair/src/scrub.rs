@@ -6,7 +6,7 @@
 //! tombstone or context every owner has seen. Three separate scans would read the same rows, so one scan does
 //! all three jobs. A *pass* reads whole partitions, at startup and then periodically, within the background
 //! rate limit. A *sweep* reads only the Merkle leaves in which garbage is due, and does not verify digests.
-//! Sweeps must keep up with writes, so they neither wait for a pass nor for the rate limit
+//! Sweeps must keep up with writes, so they follow their own schedule, and wait neither for a pass nor for the rate limit
 //! (`shard/src/store/gc_schedule.rs`).
 //!
 //! # Corruption
@@ -230,7 +230,7 @@ impl Scrub {
     }
 
     /// Opens the cursors that are due, and starts reading their next pages of rows as far as the limits allow.
-    fn drive(&mut self, local: &mut ShardContext<'_>) {
+    pub fn drive(&mut self, local: &mut ShardContext<'_>) {
         if local.store.is_overloaded(local.cx) || local.store.is_full(local.cx, Priority::Background) {
             return;
         }
@@ -242,13 +242,20 @@ impl Scrub {
             self.open(cursor);
         }
         while self.sweep_count() < MAX_SWEEPS
-            && let Some((partition, first, last)) = local.take_sweep()
+            && let Some((partition, first, last)) = local.take_sweep(self.sweep_count())
         {
             self.open(ScrubCursor {
                 is_sweep: true,
                 sum: None,
                 ..ScrubCursor::new(local, partition, first, last)
             });
+        }
+        // While a sweep is in progress, each of its pages leads here again.
+        if self.sweep_count() == 0
+            && let Some(at) = local.store.next_sweep_at()
+        {
+            debug_assert!(at > local.cx.now.monotonic, "a sweep is due but has not started");
+            local.cx.timers.set(at, Timer::Sweep);
         }
         for (id, cursor) in &mut self.cursors {
             if cursor.requested_at_change.is_none() && (cursor.is_sweep || has_tokens) {

@@ -552,6 +552,7 @@ impl Shard {
                 coordinator.refill_rewrites(local);
                 scrub.on_timer(local);
             }
+            Timer::Sweep => scrub.drive(local),
             Timer::AntiEntropy => anti_entropy.on_timer(local),
             Timer::Handoff => handoff.on_timer(local),
             Timer::Hedge => coordinator.on_hedge_timer(local),

@@ -22,6 +22,8 @@ pub enum Timer {
     /// A timer that runs tombstone garbage collection, the retirement of unused actors, and the background
     /// integrity scrub.
     Gc,
+    /// Start the next queued scan for tombstones and expired values.
+    Sweep,
     /// Check the progress of partition transfers.
     Transfer,
     /// Retry the Paxos proposal for the next layout.
@@ -82,6 +84,7 @@ impl Timer {
             | Self::AntiEntropy
             | Self::Throttle
             | Self::Gc
+            | Self::Sweep
             | Self::Transfer
             | Self::Paxos
             | Self::Plan
@@ -109,6 +112,7 @@ impl Timer {
             | Self::AntiEntropy
             | Self::Throttle
             | Self::Gc
+            | Self::Sweep
             | Self::Transfer
             | Self::Paxos
             | Self::Plan

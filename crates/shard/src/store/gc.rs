@@ -27,6 +27,9 @@ use super::Partition;
 use super::by_partition::ByPartition;
 use super::gc_schedule::{Blocked, GcSchedule};
 
+/// The delay of the queue that allows one more concurrent sweep, in microseconds.
+const LAG_PER_SWEEP_US: u64 = 50_000;
+
 /// Another owner's report for tombstone GC: the writes it has seen, and the time
 /// before which it had received all writes.
 #[derive(Debug)]
@@ -63,7 +66,7 @@ pub(super) struct PartitionGc {
 #[derive(Debug, Default)]
 pub(super) struct TombstoneGc {
     pub(super) partitions: ByPartition<PartitionGc>,
-    /// The partitions that have leaves to sweep, each with the time at which it was queued.
+    /// The partitions that have leaves to sweep, each with the time at which its sweeps should start.
     pub(super) queue: VecDeque<(PartitionId, Instant)>,
 }
 
@@ -87,6 +90,11 @@ impl TombstoneGc {
             let others = others.into_iter().map(|node| (node, None)).collect();
             self.partitions.insert(partition, PartitionGc { others, ..before });
         }
+    }
+
+    /// Returns the time from which another sweep may start while `running` are in progress, if any is queued.
+    pub(super) fn next_sweep_at(&self, running: usize) -> Option<Instant> {
+        self.queue.front().map(|&(_, start)| start + running as u64 * LAG_PER_SWEEP_US)
     }
 
     /// Returns the partitions whose schedule matches `predicate`, each with its other owners.
@@ -257,4 +265,18 @@ pub(super) fn has_garbage(object: &Object, others: usize) -> bool {
     let is_long = object.context().len() > versions.len() + others + 1;
     let has_tombstone = || versions.values().any(gramme_object::Sibling::is_tombstone);
     if versions.is_empty() { !object.context().is_empty() } else { is_long || has_tombstone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_late_sweeps_run_concurrently() {
+        let mut gc = TombstoneGc::default();
+        assert_eq!(gc.next_sweep_at(0), None);
+        gc.queue.push_back((PartitionId { prefix: 0, depth: 3 }, Instant(7)));
+        assert_eq!(gc.next_sweep_at(0), Some(Instant(7)));
+        assert_eq!(gc.next_sweep_at(3), Some(Instant(7 + 3 * LAG_PER_SWEEP_US)));
+    }
 }

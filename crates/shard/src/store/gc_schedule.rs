@@ -13,6 +13,12 @@
 //! delay is long enough for all owners to receive the reports that make collection safe. Safety never depends
 //! on these times (`gc.rs`).
 //!
+//! # Sweeps are spread over time
+//!
+//! Slots are whole seconds, so many partitions share one. Each starts at its own offset within that second, which is
+//! also the same on all owners. One sweep runs at a time while they are on schedule, so requests never queue behind a
+//! burst. Late sweeps run without pauses, and several at a time, so the schedule does not limit their rate.
+//!
 //! # Writes pay for sweeps
 //!
 //! The load that creates garbage also lowers the background rate limit, so sweeps are not throttled. Instead,
@@ -65,12 +71,21 @@ const MAX_GAP_ROWS: u64 = 32;
 /// partition.
 const MAX_SWEEP_ROWS: u64 = 512;
 
+/// The resolution of the start times of sweeps, in milliseconds. It bounds the number of timers.
+const START_STEP_MS: u64 = 10;
+
 const NEVER: u64 = u64::MAX;
 
 /// Returns the first slot of `partition` after `millis`, for slots that are `interval_ms` apart.
 pub(super) fn slot_after(partition: PartitionId, millis: u64, interval_ms: u64) -> u64 {
     let phase = u64::from(partition.prefix) * 1_000 % interval_ms;
     (millis.saturating_sub(phase) / interval_ms + 1).saturating_mul(interval_ms).saturating_add(phase)
+}
+
+/// Returns how long after `millis` the sweeps of `partition` start, if its slot is in the same second, in milliseconds.
+pub(super) fn start_delay_ms(partition: PartitionId, millis: u64) -> u64 {
+    let offset_ms = (u64::from(partition.prefix) * 1_000) >> partition.depth;
+    (offset_ms - offset_ms % START_STEP_MS).saturating_sub(millis % 1_000)
 }
 
 /// Returns the time at which all owners garbage-collect a key that last changed at `changed_ms`.
@@ -388,5 +403,14 @@ mod tests {
         assert_eq!(schedule.take_due(0, 0, cost), Some((1, 20)));
         assert_eq!(schedule.take_due(21, 0, cost), Some((40, 40)));
         assert_eq!(schedule.take_due(0, 0, cost), None);
+    }
+
+    #[test]
+    fn owners_start_sweep_at_same_time() {
+        let partition = PartitionId { prefix: 768, depth: 10 };
+        assert_eq!(
+            [5_000, 5_003, 5_900].map(|now| now + start_delay_ms(partition, now)),
+            [5_750, 5_750, 5_900]
+        );
     }
 }

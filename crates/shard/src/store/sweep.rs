@@ -9,13 +9,13 @@ use gramme_base::planted;
 use gramme_cluster::ClusterState;
 use gramme_object::Object;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_step::{CachedObject, KeyOp, StepContext};
+use gramme_step::{CachedObject, Instant, KeyOp, StepContext};
 use gramme_wire::peer::DiskPressure;
 
 use super::ShardStore;
 use super::delete::after_purge;
 use super::gc::{PartitionGc, has_garbage, is_single_expired_value, last_change};
-use super::gc_schedule::{Blocked, RemainingRows, gc_due, purge_due, row_cost, slot_after};
+use super::gc_schedule::{Blocked, RemainingRows, gc_due, purge_due, row_cost, slot_after, start_delay_ms};
 use super::strict::needs_rewrite;
 use crate::ShardContext;
 
@@ -75,6 +75,11 @@ impl ShardStore {
         self.schedule_leaf(partition, leaf, cx.now.wall_clock_us / 1_000 + RETRY_DELAY_MS, 0);
     }
 
+    /// Returns the time at which the next queued sweep starts, if none is in progress then.
+    pub fn next_sweep_at(&self) -> Option<Instant> {
+        self.gc.next_sweep_at(0)
+    }
+
     /// Caches a key's newest state, as read by a scan, so that the next operation need not load it.
     fn cache_scanned(&mut self, hashed_key: &HashedKey, object: Object, stored: &Bytes) {
         if self.cache.is_absent(hashed_key) {
@@ -125,7 +130,7 @@ impl ShardContext<'_> {
                 state.unblock(owned, now, || cluster.stable_before(local_id, id), purge_before);
                 if state.next_leaf.is_none() && state.schedule.is_due(now) {
                     state.next_leaf = Some(0);
-                    gc.queue.push_back((id, cx.now.monotonic));
+                    gc.queue.push_back((id, cx.now.monotonic + start_delay_ms(id, now) * 1_000));
                 }
             }
             pending += state.schedule.pending();
@@ -162,12 +167,15 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Returns the next partition and range of Merkle leaves to scan for garbage.
+    /// Returns the next partition and range of Merkle leaves to scan for garbage, if it is time for another sweep
+    /// besides the `running` ones.
     ///
     /// The caller must pass each leaf to [`Self::on_leaf_scanned`] or [`ShardStore::retry_sweep`].
-    pub fn take_sweep(&mut self) -> Option<(PartitionId, u32, u32)> {
+    pub fn take_sweep(&mut self, running: usize) -> Option<(PartitionId, u32, u32)> {
         let now = self.cluster.clock.now_ms(self.cx.now);
-        while let Some(&(id, _)) = self.store.gc.queue.front() {
+        while let Some(&(id, _)) = self.store.gc.queue.front()
+            && self.store.gc.next_sweep_at(running).is_some_and(|at| at <= self.cx.now.monotonic)
+        {
             // Nothing can be purged until the owners' clocks are known.
             let has_clocks = self.store.owns(id) && self.slowest_clock(id).is_some();
             let ShardStore { gc, partitions, .. } = &mut *self.store;
