@@ -140,6 +140,23 @@ fn watch_reads_periodically_and_responds_when_time_is_up() {
 }
 
 #[test]
+fn periodic_reads_start_together() {
+    for started_at in [1_234, 123_456] {
+        let mut harness = harness(3);
+        harness.connect();
+        harness.now = started_at;
+        start(&mut harness, WATCH.0, GetOptions { r: Quorum::Count(1), ..GetOptions::default() }, 60_000);
+        reply_absent(&mut harness);
+        while reads(&harness) < 2 {
+            harness.now = harness.timer.max(harness.now + 1);
+            harness.step(Input::Timer);
+        }
+        assert!((8_500_000..=9_500_000).contains(&(harness.now - started_at)), "{}", harness.now);
+        assert_eq!(harness.now % 250_000, 0);
+    }
+}
+
+#[test]
 fn watch_reads_again_when_owner_goes_down() {
     let mut harness = watching(1, 60_000);
     reply_absent(&mut harness);
