@@ -35,8 +35,11 @@ const MIN_INTERVAL_US: u64 = 20_000;
 /// The maximum time between the starts of two reads, in microseconds. It leaves half a second for the read itself,
 /// so that a change arrives within ten seconds.
 const MAX_INTERVAL_US: u64 = 9_500_000;
-/// The maximum amount by which a periodic read starts early, in microseconds.
-const JITTER_US: u64 = 1_000_000;
+/// The maximum random amount by which a periodic read starts early, in microseconds.
+const JITTER_US: u64 = 750_000;
+/// The interval to which the start of a periodic read is rounded down, in microseconds. Reads that start together
+/// share wake-ups and packets.
+const GRID_US: u64 = 250_000;
 /// The maximum delay after a read that failed because of overload, in microseconds.
 const MAX_BACKOFF_US: u64 = 1_000_000;
 /// The maximum duration of a read, in milliseconds. A longer timeout is spread over several reads, so that a lost
@@ -316,6 +319,7 @@ impl Group {
             return (ended, self.not_before);
         }
         let periodic = self.read_at + (MAX_INTERVAL_US - local.cx.random() % JITTER_US);
+        let periodic = Instant(periodic.0 - periodic.0 % GRID_US);
         let expiry = next_expiry(local, response);
         (ended, expiry.map_or(periodic, |expiry| expiry.clamp(self.not_before, periodic)))
     }
