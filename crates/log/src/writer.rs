@@ -16,7 +16,9 @@ pub(crate) const HEADER_BYTES: usize = 8 + 8 + 16 + 8 + 4;
 /// The number of zero bytes by which the open log segment file is extended at a time, so that syncs need not
 /// update its length.
 const PREALLOCATE_BYTES: usize = 1 << 20;
-static ZEROS: [u8; PREALLOCATE_BYTES] = [0; PREALLOCATE_BYTES];
+/// The size of one write of zeros. Appends and syncs are slower in a range that one large write has filled.
+const PIECE_BYTES: usize = 16 << 10;
+static ZEROS: [u8; PIECE_BYTES] = [0; PIECE_BYTES];
 
 /// A position in the log. The derived order is the order in which bytes are appended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,7 +91,11 @@ impl LogWriter {
     fn preallocate(&mut self, frames: usize, end: u64) {
         if self.reserved < end + frames as u64 && frames < PREALLOCATE_BYTES / 4 {
             // Frames may still fit if the zeros do not. After a failure, do not retry until the next segment.
-            let is_written = self.file.as_ref().is_some_and(|file| file.write_all_at(&ZEROS, end).is_ok());
+            let mut offsets = (end..end + PREALLOCATE_BYTES as u64).step_by(PIECE_BYTES);
+            let is_written = self
+                .file
+                .as_ref()
+                .is_some_and(|file| offsets.all(|at| file.write_all_at(&ZEROS, at).is_ok()));
             self.reserved = if is_written { end + PREALLOCATE_BYTES as u64 } else { u64::MAX };
         }
     }
@@ -217,5 +223,14 @@ mod tests {
         assert_eq!(length(&log), HEADER_BYTES as u64);
         log.append(&vec![1; PREALLOCATE_BYTES / 4], 100).expect("append");
         assert_eq!(length(&log), log.open_bytes());
+    }
+
+    #[test]
+    fn preallocation_keeps_frames_and_adds_only_zeros() {
+        let directory = tempfile::tempdir().expect("create temporary directory");
+        let mut log = LogWriter::create(directory.path(), [1; 16], 1, 0).expect("create log");
+        log.append(&[1; 100], 1).expect("append");
+        let bytes = fs::read(segment_path(directory.path(), 1)).expect("read segment");
+        assert!(bytes[HEADER_BYTES..] == [vec![1; 100], vec![0; PREALLOCATE_BYTES]].concat());
     }
 }

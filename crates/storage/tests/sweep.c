@@ -95,10 +95,22 @@ ssize_t pread64(int fd, void *to, size_t n, off64_t at)
 	return number ? -1 : REAL(pread64)(fd, to, n, at);
 }
 
+/* The log is filled with zeros in many pieces. A fault in any piece but the first has the same effect, so two count. */
+static int is_later_piece(const char *from, size_t n, off64_t at)
+{
+	static _Thread_local off64_t end;
+	static _Thread_local int pieces;
+	int is_zeros = n > 0 && from[0] == 0 && memcmp(from, from + 1, n - 1) == 0;
+
+	pieces = !is_zeros ? 0 : at == end ? pieces + 1 : 1;
+	end = at + (off64_t)n;
+	return pieces > 2;
+}
+
 /* A write that fails may have stored some of its bytes. */
 ssize_t pwrite64(int fd, const void *from, size_t n, off64_t at)
 {
-	int failed = fails("pwrite", ALLOCATES, fd, "") != 0, error = errno;
+	int failed = !is_later_piece(from, n, at) && fails("pwrite", ALLOCATES, fd, "") != 0, error = errno;
 	ssize_t written = REAL(pwrite64)(fd, from, failed ? n / 2 : n, at);
 
 	if (!failed)
