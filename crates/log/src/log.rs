@@ -249,9 +249,8 @@ fn write_snapshot(writer: &mut LogWriter, snapshot: Batch) -> Result<(), AppendE
     write(writer, &[snapshot])?;
     // Delete and sync one segment at a time, so that a power loss cannot leave a gap.
     let mut numbers = writer.first_segment_number() + 1..=needed;
-    let dropped = numbers.try_for_each(|at| {
-        writer.delete_segments_before(at).and_then(|()| sync_directory(&writer.directory))
-    });
+    let dropped = numbers
+        .try_for_each(|at| writer.delete_segments_before(at).and_then(|_| sync_directory(&writer.directory)));
     dropped.map_err(|_| AppendError::Poisoned)
 }
 

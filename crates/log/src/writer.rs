@@ -19,6 +19,8 @@ const PREALLOCATE_BYTES: usize = 1 << 20;
 /// The size of one write of zeros. Appends and syncs are slower in a range that one large write has filled.
 const PIECE_BYTES: usize = 16 << 10;
 static ZEROS: [u8; PIECE_BYTES] = [0; PIECE_BYTES];
+/// The maximum number of deleted segments that are kept open, which bounds the use of file descriptors.
+const MAX_DELETED_HANDLES: usize = 8;
 
 /// A position in the log. The derived order is the order in which bytes are appended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -168,15 +170,23 @@ impl LogWriter {
     }
 
     /// Deletes the log segment files numbered below `number`, except the one that is open for appending.
-    pub fn delete_segments_before(&mut self, number: u64) -> io::Result<()> {
+    ///
+    /// Freeing the space of a file is the slow part, and waits until the returned handles are dropped. The caller can
+    /// leave that to another thread.
+    pub fn delete_segments_before(&mut self, number: u64) -> io::Result<Vec<File>> {
+        let mut handles = Vec::new();
         while let Some(oldest) = self.segments.front().filter(|oldest| oldest.number < number) {
             if self.segments.len() == 1 {
                 break;
             }
-            fs::remove_file(segment_path(&self.directory, oldest.number))?;
+            let path = segment_path(&self.directory, oldest.number);
+            if handles.len() < MAX_DELETED_HANDLES {
+                handles.extend(File::open(&path).ok());
+            }
+            fs::remove_file(path)?;
             self.segments.pop_front();
         }
-        Ok(())
+        Ok(handles)
     }
 }
 
@@ -232,5 +242,16 @@ mod tests {
         log.append(&[1; 100], 1).expect("append");
         let bytes = fs::read(segment_path(directory.path(), 1)).expect("read segment");
         assert!(bytes[HEADER_BYTES..] == [vec![1; 100], vec![0; PREALLOCATE_BYTES]].concat());
+    }
+
+    #[test]
+    fn deleted_segments_are_freed_by_caller() {
+        let directory = tempfile::tempdir().expect("create temporary directory");
+        let mut log = LogWriter::create(directory.path(), [1; 16], 1, 0).expect("create log");
+        (0..=MAX_DELETED_HANDLES).for_each(|_| log.rotate().expect("rotate"));
+        let handles = log.delete_segments_before(u64::MAX).expect("delete");
+        assert_eq!(handles.len(), MAX_DELETED_HANDLES);
+        assert_eq!(fs::read_dir(directory.path()).expect("list segments").count(), 1);
+        assert_eq!(log.total_bytes(), HEADER_BYTES as u64);
     }
 }

@@ -395,10 +395,12 @@ impl Checkpointer {
                 Manifest { store_id, sequence, replay_from: log_end, engine, totals: totals.clone() },
                 copied,
             )?;
-            self.call_committer(|reply| CommitterCommand::DeleteSegmentsBefore {
+            let deleted = self.call_committer(|reply| CommitterCommand::DeleteSegmentsBefore {
                 segment: log_end.segment,
                 reply,
             })?;
+            // Freeing the files is slow, and would stall commits on the committer's thread.
+            drop(deleted);
         }
         Ok(())
     }

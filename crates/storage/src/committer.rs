@@ -11,6 +11,7 @@
 //! lost and reads continue. Writes that cannot be accepted are rejected before they reach the committer.
 
 use std::collections::VecDeque;
+use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
@@ -72,10 +73,11 @@ pub(crate) enum CommitterCommand {
     /// Starts a new log segment, so that the next checkpoint can delete all earlier batches, then replies.
     /// Handled ahead of queued batches.
     Rotate(Sender<()>),
-    /// Deletes the log segments before `segment`, then replies. Handled ahead of queued batches.
+    /// Deletes the log segments before `segment`, and replies with handles that free their space when they are
+    /// dropped. Handled ahead of queued batches.
     DeleteSegmentsBefore {
         segment: u64,
-        reply: Sender<()>,
+        reply: Sender<Vec<File>>,
     },
     Stop,
 }
@@ -278,12 +280,17 @@ impl Committer {
                 let _ = reply.send(());
             }
             CommitterCommand::DeleteSegmentsBefore { segment, reply } => {
-                if let Err(error) = self.log.delete_segments_before(segment) {
+                let mut handles = self.log.delete_segments_before(segment).unwrap_or_else(|error| {
                     // The segment stays until the next checkpoint, which wastes disk space but loses no data.
                     tracing::warn!(%error, "cannot delete an old log segment");
+                    Vec::new()
+                });
+                // The space policy would briefly count the segments neither as log nor as free, and reject writes.
+                if self.shared.policy.is_short(&self.shared.sizes()) {
+                    handles.clear();
                 }
                 self.shared.replay_bytes.store(self.log.total_bytes(), Ordering::Relaxed);
-                let _ = reply.send(());
+                let _ = reply.send(handles);
             }
             CommitterCommand::Submit { .. } | CommitterCommand::Barrier(_) | CommitterCommand::Stop => {}
         }
