@@ -135,7 +135,7 @@ impl Checkpointer {
         // If the store was opened without scanning the rows, the key filters have not been built yet.
         self.build_filters();
         loop {
-            let interval = self.shared.options.checkpoint_interval;
+            let interval = self.shared.checkpoint_limits().interval;
             let is_working = self.defrag.is_some() || self.filter_builder.is_some();
             let wait = match &self.obsolete {
                 _ if is_working && !self.shared.has_failed() => Duration::ZERO,

@@ -6,6 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use gramme_base::ClusterVersion;
 use gramme_engine::{EngineKind, EngineSizes};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// The size and the time after which one checkpoint starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct CheckpointLimits {
+    pub(crate) bytes: u64,
+    pub(crate) interval: Duration,
+}
 
 /// Configuration options for a store. All options except `leaf_bits` can change when the store is reopened.
 #[derive(Clone, Copy, Debug)]
@@ -43,6 +51,10 @@ pub struct Options {
     pub table_bytes: u64,
     /// The maximum time between checkpoints, if there are changes to write.
     pub checkpoint_interval: Duration,
+    /// Whether to vary `checkpoint_bytes` by up to a quarter, and to shorten `checkpoint_interval` by up to a quarter,
+    /// differently for each store and checkpoint. Replicas receive the same writes, and would otherwise all be slow at
+    /// the same time.
+    pub has_checkpoint_jitter: bool,
     /// The size at which the log starts a new segment.
     pub segment_bytes: u64,
     /// The disk space to keep free in addition to what a checkpoint needs.
@@ -73,6 +85,7 @@ impl Options {
             cache_bytes: 64 << 20,
             table_bytes: 64 << 20,
             checkpoint_interval: Duration::from_secs(60),
+            has_checkpoint_jitter: false,
             segment_bytes: 32 << 20,
             min_free_bytes: 64 << 20,
             defrag_slack_bytes: 32 << 20,
@@ -91,6 +104,19 @@ impl Options {
         size.map_or(self, |size| self.fit_to_size(size))
     }
 
+    /// Returns the limits for the checkpoint of a store that follows `completed` others.
+    pub(crate) fn checkpoint_limits(&self, store_id: &[u8; 16], completed: u64) -> CheckpointLimits {
+        let (bytes, interval) = (self.checkpoint_bytes, self.checkpoint_interval);
+        if !self.has_checkpoint_jitter {
+            return CheckpointLimits { bytes, interval };
+        }
+        let fraction = (xxh3_64_with_seed(store_id, completed) % 1_024) as f64 / 1_024.0;
+        CheckpointLimits {
+            bytes: (bytes as f64 * (0.75 + fraction / 2.0)) as u64,
+            interval: interval.saturating_sub((interval / 4).mul_f64(fraction)),
+        }
+    }
+
     pub(crate) const fn engine_sizes(&self) -> EngineSizes {
         EngineSizes { cache_bytes: self.cache_bytes, table_bytes: self.table_bytes }
     }
@@ -105,5 +131,32 @@ impl Options {
             defrag_slack_bytes: self.defrag_slack_bytes.min(size / 16),
             ..self
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replicas_rarely_checkpoint_together() {
+        let fixed = Options::new(None, 0);
+        assert_eq!(fixed.checkpoint_limits(&[1; 16], 0), fixed.checkpoint_limits(&[2; 16], 1));
+        let options = Options { has_checkpoint_jitter: true, ..fixed };
+        // The bytes that each of two replicas has received at its checkpoints.
+        let [ours, theirs] = [[1; 16], [2; 16]].map(|store_id| {
+            let (mut total, mut totals) = (0, Vec::new());
+            for completed in 0..200 {
+                let CheckpointLimits { bytes, interval } = options.checkpoint_limits(&store_id, completed);
+                assert!(bytes.abs_diff(fixed.checkpoint_bytes) <= fixed.checkpoint_bytes / 4);
+                assert!((45..=60).contains(&interval.as_secs()));
+                total += bytes;
+                totals.push(total);
+            }
+            totals
+        });
+        let together =
+            ours.iter().filter(|at| theirs.iter().any(|other| other.abs_diff(**at) < 1 << 20)).count();
+        assert!(together < 40, "{together} of 200");
     }
 }

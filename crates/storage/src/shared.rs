@@ -12,7 +12,7 @@ use crate::corruption_marker::CorruptionMarker;
 use crate::directory::Directory;
 use crate::error::CommitError;
 use crate::events::{CommitEvent, Hooks};
-use crate::options::Options;
+use crate::options::{CheckpointLimits, Options};
 use crate::space::{Sizes, SpacePolicy};
 use crate::stats::{Counters, add};
 
@@ -196,12 +196,17 @@ impl Shared {
         self.directory.resize_reserve(|current| self.policy.reserve(&self.sizes(), current, full));
     }
 
+    /// Returns the limits at which the next checkpoint starts.
+    pub(crate) fn checkpoint_limits(&self) -> CheckpointLimits {
+        self.options.checkpoint_limits(&self.store_id, self.counters.checkpoints.load(Ordering::Relaxed))
+    }
+
     /// Returns `true` if the buffer or the log has grown enough for a checkpoint. Overwrites grow the log but
     /// not the buffer. Rows that are logged as references barely grow either, but replay rebuilds each of them.
     pub(crate) fn is_checkpoint_due(&self) -> bool {
         const LOG_GROWTH_FACTOR: u64 = 4;
         const REBUILT_BYTES_FACTOR: u64 = 128;
-        let (threshold, buffer) = (self.options.checkpoint_bytes, self.buffer());
+        let (threshold, buffer) = (self.checkpoint_limits().bytes, self.buffer());
         let is_large = buffer.active_bytes() > threshold || buffer.bytes() > self.options.buffer_bytes;
         let left = self.replay_bytes_left.load(Ordering::Relaxed);
         is_large

@@ -173,6 +173,7 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
         validate_object: is_intact,
         buffer_bytes,
         checkpoint_bytes,
+        has_checkpoint_jitter: true,
         cache_bytes: budget.engine_cache,
         ..options
     };
