@@ -20,7 +20,7 @@ use gramme_ring::PartitionId;
 
 use crate::batch::RowKey;
 use crate::buffer::{Memtable, PartitionState, Snapshot};
-use crate::committer::CommitterCommand;
+use crate::committer::{CommitterCommand, INGEST_PROGRESS};
 use crate::defrag::{self, Defrag, DefragPolicy, ObsoleteEngine};
 use crate::directory::with_copy;
 use crate::error::CommitError;
@@ -467,6 +467,9 @@ impl Checkpointer {
         let mut bytes = 0;
         let mut started_at = Instant::now();
         let ingests_runs = self.shared.engine().verifies_checksums();
+        if ingests_runs {
+            self.shared.buffer().set_checkpoint_progress(INGEST_PROGRESS);
+        }
         // Do not lock the buffer for each row. This thread has a low priority, and if it is preempted while it
         // holds the lock, all reads and commits wait.
         let chunked = self.shared.buffer().filters.chunked();

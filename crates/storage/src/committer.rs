@@ -47,6 +47,10 @@ const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// [`crate::buffer::Buffer::checkpoint_lag`].
 const THROTTLE_LAG_THRESHOLD: f64 = 0.25;
 
+/// The progress that is assumed throughout a checkpoint that the engine ingests in one call. If a checkpoint starts at a
+/// quarter of the buffer, writes are then throttled only once the next one is due.
+pub(crate) const INGEST_PROGRESS: f64 = 0.25;
+
 /// Returns how long to delay a commit log write of `bytes` bytes, given how far checkpoints lag behind
 /// incoming writes.
 ///
@@ -478,6 +482,20 @@ mod tests {
             }
             let steady_rate = by_second[30..].iter().copied().fold(f64::MAX, f64::min);
             assert!(lag < 1.0 && steady_rate > 0.8 * rate, "{rate}: lag {lag}, {by_second:?}");
+        }
+    }
+
+    #[test]
+    fn ingest_throttles_writes_only_once_next_checkpoint_is_due() {
+        let (options, mut buffer) = (crate::options::Options::new(None, 0), crate::buffer::Buffer::default());
+        buffer.freeze(gramme_log::raw::Position::default());
+        buffer.set_checkpoint_progress(INGEST_PROGRESS);
+        let value = bytes::Bytes::from(vec![0; 1 << 20]);
+        for number in 0..40_u8 {
+            let op = crate::batch::BatchOp::Meta { name: vec![number].into(), value: value.clone() };
+            buffer.apply(number.into(), WriteBatch::new(vec![op]));
+            let delay = throttle_delay(buffer.checkpoint_lag(options.buffer_bytes / 2), value.len());
+            assert_eq!(delay.is_zero(), buffer.active_bytes() <= options.checkpoint_bytes);
         }
     }
 }
