@@ -565,7 +565,7 @@ impl Checkpointer {
                 if rows::is_chunked(value.len()) {
                     self.shared.buffer().filters.insert_chunked(name.filter_hash());
                 }
-                rows::put_data(&key, *digest, value, id, ops);
+                rows::put_data(key, *digest, value, id, ops);
                 value.len()
             }
         }

@@ -175,14 +175,16 @@ fn checksum(key: &[u8], value: &[u8]) -> u32 {
 }
 
 /// Adds the operations that store an object, in chunks if it is large. `id` must not have been used for this row before.
-pub(crate) fn put_data(name: &[u8], digest: Digest, value: &[u8], id: u64, ops: &mut Vec<EngineOp>) {
-    let mut header = Vec::with_capacity(17 + value.len().min(INLINE_BYTES));
+pub(crate) fn put_data(name: Vec<u8>, digest: Digest, value: &[u8], id: u64, ops: &mut Vec<EngineOp>) {
+    let mut header = Vec::with_capacity(4 + 17 + if is_chunked(value.len()) { 12 } else { value.len() });
+    // The checksum is filled in last, so that the object is copied only once.
+    header.put_u32_le(0);
     header.put_u128_le(digest.0);
     if value.len() <= INLINE_BYTES {
         header.put_u8(INLINE);
         header.extend_from_slice(value);
     } else {
-        let hash = hash_of(name).unwrap_or(0);
+        let hash = hash_of(&name).unwrap_or(0);
         header.put_u8(CHUNKED);
         header.put_u32_le(value.len() as u32);
         header.put_u64_le(id);
@@ -192,8 +194,9 @@ pub(crate) fn put_data(name: &[u8], digest: Digest, value: &[u8], id: u64, ops: 
             ops.push(EngineOp::Put(key, checksummed));
         }
     }
-    let checksummed = append_checksum(name, &header);
-    ops.push(EngineOp::Put(name.to_vec(), checksummed));
+    let sum = checksum(&name, &header[4..]);
+    header[..4].copy_from_slice(&sum.to_le_bytes());
+    ops.push(EngineOp::Put(name, header));
 }
 
 /// Adds the operations that remove the chunks of a stored object, if it has any.
