@@ -241,7 +241,7 @@ mod tests {
         let mut log = LogWriter::create(directory.path(), [1; 16], 1, 0).expect("create log");
         log.append(&[1; 100], 1).expect("append");
         let bytes = fs::read(segment_path(directory.path(), 1)).expect("read segment");
-        assert!(bytes[HEADER_BYTES..] == [vec![1; 100], vec![0; PREALLOCATE_BYTES]].concat());
+        assert!(bytes[HEADER_BYTES..] == [vec![1_u8; 100], vec![0; PREALLOCATE_BYTES]].concat());
     }
 
     #[test]

@@ -145,7 +145,7 @@ mod tests {
         let options = Options { has_checkpoint_jitter: true, ..fixed };
         // The bytes that each of two replicas has received at its checkpoints.
         let [ours, theirs] = [[1; 16], [2; 16]].map(|store_id| {
-            let (mut total, mut totals) = (0, Vec::new());
+            let (mut total, mut totals) = (0_u64, Vec::new());
             for completed in 0..200 {
                 let CheckpointLimits { bytes, interval } = options.checkpoint_limits(&store_id, completed);
                 assert!(bytes.abs_diff(fixed.checkpoint_bytes) <= fixed.checkpoint_bytes / 4);
