@@ -172,6 +172,70 @@ mod tests {
         assert_eq!(throttle.update_rate(0), 800);
     }
 
+    /// A disk with one queue, whose latency grows with the share of its bandwidth that background work uses.
+    #[derive(Clone, Copy)]
+    struct Disk {
+        unloaded_us: u64,
+        mib_per_sec: u64,
+    }
+
+    const FAST: Disk = Disk { unloaded_us: 1_000, mib_per_sec: 500 };
+    const SLOW: Disk = Disk { unloaded_us: 40_000, mib_per_sec: 120 };
+    /// A disk that responds quickly until background work saturates it.
+    const NARROW: Disk = Disk { unloaded_us: 4_000, mib_per_sec: 30 };
+
+    struct Outcome {
+        mean_mib_per_sec: u64,
+        /// The latency that four of five periods do not exceed.
+        usual_us: u64,
+    }
+
+    /// Runs background work at the rate limit for five minutes. The latency varies by up to a fifth.
+    fn run_on(throttle: &mut AdaptiveThrottle, disk: Disk) -> Outcome {
+        let (mut bytes, mut latencies) = (0, Vec::new());
+        for noise in [100, 120, 85, 110, 80, 95, 115].into_iter().cycle().take(300) {
+            let busy_percent = (throttle.rate() * 100 / (disk.mib_per_sec << 20)).min(98);
+            let micros = disk.unloaded_us * noise / (100 - busy_percent);
+            bytes += throttle.rate();
+            latencies.push(micros);
+            run_period(throttle, micros);
+        }
+        latencies.sort_unstable();
+        Outcome { mean_mib_per_sec: (bytes / 300) >> 20, usual_us: latencies[240] }
+    }
+
+    #[test]
+    fn slow_disk_does_not_starve_background_work() {
+        for unloaded_us in [17_000, 20_000, 40_000, 100_000] {
+            let mut throttle = AdaptiveThrottle::new(ThrottleConfig::DEFAULT);
+            let Outcome { mean_mib_per_sec, usual_us } = run_on(&mut throttle, Disk { unloaded_us, ..SLOW });
+            assert!(mean_mib_per_sec >= 16, "{mean_mib_per_sec} MiB/s at {unloaded_us} us");
+            assert!(usual_us <= 2 * unloaded_us, "{usual_us} us instead of {unloaded_us} us");
+        }
+    }
+
+    #[test]
+    fn rate_follows_disk_that_changes_speed() {
+        let mut throttle = AdaptiveThrottle::new(ThrottleConfig::DEFAULT);
+        assert_eq!(run_on(&mut throttle, FAST).mean_mib_per_sec, 64);
+        assert!(run_on(&mut throttle, SLOW).mean_mib_per_sec >= 16);
+        // The latency that was acceptable on the slow disk is now caused by background work.
+        run_on(&mut throttle, NARROW);
+        let Outcome { mean_mib_per_sec, usual_us } = run_on(&mut throttle, NARROW);
+        assert!(usual_us <= ThrottleConfig::DEFAULT.target_p99, "{usual_us} us");
+        assert!((10..30).contains(&mean_mib_per_sec), "{mean_mib_per_sec} MiB/s");
+        assert!(run_on(&mut throttle, FAST).mean_mib_per_sec >= 60);
+    }
+
+    #[test]
+    fn long_stall_keeps_minimum_rate_and_does_not_raise_target() {
+        let mut throttle = AdaptiveThrottle::new(CONFIG);
+        let rates: Vec<_> = (1..100).map(|seconds| throttle.update_rate(seconds * 1_000_000)).collect();
+        assert!(rates[2..].iter().all(|rate| *rate == CONFIG.min_rate), "{rates:?}");
+        while run_period(&mut throttle, 100) < CONFIG.max_rate {}
+        assert_eq!(run_period(&mut throttle, 1_200), CONFIG.max_rate / 2);
+    }
+
     #[test]
     fn extreme_inputs_keep_rate_positive_without_overflow() {
         for config in [
