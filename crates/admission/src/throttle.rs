@@ -2,8 +2,12 @@
 //!
 //! A fixed rate harms clients on a slow disk and wastes hours on an idle node. The rate is therefore adjusted
 //! in each period, as in section 6.5 of the Dynamo paper. If the 99th percentile latency exceeds the target,
-//! the rate is halved. If latency is low, the rate grows by a fixed step. If the node is nearly idle, the
-//! rate doubles. It never falls to zero, because a lack of repairs would also harm clients.
+//! the rate is halved. If latency is low, the rate grows in steps. If the node is nearly idle, the rate
+//! doubles. It never falls to zero, because a lack of repairs would also harm clients.
+//!
+//! A slow disk misses the target even without background work. The latency that remains near the minimum rate
+//! is the *baseline*, and the target is raised to twice the baseline. A baseline expires, because the disk or
+//! the load may have changed. If the disk is still slow, the rate then falls, and it is measured again.
 
 use hdrhistogram::Histogram;
 
@@ -14,6 +18,14 @@ const IDLE_THRESHOLD_OPS: u64 = 32;
 const MAX_LATENCY_US: u64 = 60_000_000;
 /// The number of additive increases that take the rate limit for background work from zero to its maximum.
 const INCREASE_STEPS: u64 = 8;
+/// The number of periods whose median latency is the baseline. The first ones may still be affected by earlier
+/// background work.
+const BASELINE_SAMPLES: usize = 5;
+/// The number of periods after which a baseline expires.
+const BASELINE_PERIODS: u32 = 60;
+/// The highest multiple of the configured target that is tolerated on a slow disk. A disk with a higher latency
+/// is stalled or overloaded.
+const MAX_TARGET_FACTOR: u64 = 16;
 
 /// The rate bounds and foreground latency target of the throttle for background work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,10 +44,36 @@ impl ThrottleConfig {
     pub const DEFAULT: Self = Self { min_rate: 1 << 20, max_rate: 64 << 20, target_p99: 20_000 };
 }
 
+/// The foreground latency with almost no background work.
+#[derive(Debug, Default)]
+struct Baseline {
+    /// The latencies of the recent periods near the minimum rate.
+    samples: Vec<u64>,
+    micros: u64,
+    periods_left: u32,
+}
+
+impl Baseline {
+    fn record(&mut self, micros: u64) {
+        self.samples.push(micros);
+        if self.samples.len() == BASELINE_SAMPLES {
+            self.samples.sort_unstable();
+            (self.micros, self.periods_left) = (self.samples[BASELINE_SAMPLES / 2], BASELINE_PERIODS);
+            self.samples.clear();
+        }
+    }
+
+    /// Ends a period, and returns the baseline unless it has expired.
+    fn end_period(&mut self) -> Option<u64> {
+        self.periods_left = self.periods_left.checked_sub(1)?;
+        Some(self.micros)
+    }
+}
+
 /// A controller that adjusts the rate limit for background work based on foreground latency.
 ///
-/// All operations are O(1), except for [`AdaptiveThrottle::update_rate`], which reads a few thousand
-/// counters.
+/// All operations are O(1), except for [`AdaptiveThrottle::update_rate`] and
+/// [`AdaptiveThrottle::take_latencies`], which read a few thousand counters.
 ///
 /// ```
 /// use gramme_admission::{ThrottleConfig, AdaptiveThrottle};
@@ -53,6 +91,7 @@ pub struct AdaptiveThrottle {
     rate: u64,
     latencies: Histogram<u32>,
     p99: u64,
+    baseline: Baseline,
 }
 
 impl AdaptiveThrottle {
@@ -68,12 +107,23 @@ impl AdaptiveThrottle {
         // Two significant digits and one minute are valid bounds.
         let latencies =
             Histogram::new_with_max(MAX_LATENCY_US, 2).unwrap_or_else(|_| unreachable!("valid bounds"));
-        Self { config, rate: config.max_rate, latencies, p99: 0 }
+        Self { config, rate: config.max_rate, latencies, p99: 0, baseline: Baseline::default() }
     }
 
     /// Records the latency of a foreground operation in microseconds.
     pub fn record_latency(&mut self, micros: u64) {
         self.latencies.saturating_record(micros);
+    }
+
+    /// Moves the latencies of the current period from `other`, which measures the same disk, to this throttle.
+    pub fn take_latencies(&mut self, other: &mut Self) {
+        self.latencies.add(&other.latencies).unwrap_or_else(|_| unreachable!("the bounds are equal"));
+        other.latencies.reset();
+    }
+
+    /// Adopts the rate of the throttle that takes this one's latencies.
+    pub const fn follow(&mut self, leader: &Self) {
+        self.rate = leader.rate;
     }
 
     /// Ends the current latency measurement period, typically one second, and returns the adjusted rate limit
@@ -86,16 +136,29 @@ impl AdaptiveThrottle {
         let p99 = if self.latencies.is_empty() { 0 } else { self.latencies.value_at_quantile(0.99) };
         self.p99 = p99.max(oldest_pending_us);
         self.latencies.reset();
-        let ThrottleConfig { min_rate, max_rate, target_p99 } = self.config;
+        let ThrottleConfig { min_rate, max_rate, .. } = self.config;
+        let (target, doubled) = (self.update_target(), self.rate.saturating_mul(2));
         self.rate = match self.p99 {
-            p99 if p99 > target_p99 => self.rate / 2,
-            // Keep the rate when latency is close to the target, because another increase might overshoot.
-            p99 if p99 > target_p99 / 4 * 3 => self.rate,
-            _ if is_idle => self.rate.saturating_mul(2),
-            _ => self.rate.saturating_add(max_rate.div_ceil(INCREASE_STEPS)),
+            p99 if p99 > target => self.rate / 2,
+            // Close to the target, a full step might overshoot.
+            p99 if p99 > target / 4 * 3 => self.rate.saturating_add(self.rate / 16),
+            _ if is_idle => doubled,
+            _ => self.rate.saturating_add(max_rate.div_ceil(INCREASE_STEPS)).min(doubled),
         }
         .clamp(min_rate, max_rate);
         self.rate
+    }
+
+    /// Updates the baseline with the period that has just ended, and returns the latency target.
+    fn update_target(&mut self) -> u64 {
+        let ThrottleConfig { min_rate, target_p99, .. } = self.config;
+        let max_target = target_p99.saturating_mul(MAX_TARGET_FACTOR);
+        if self.rate > min_rate.saturating_mul(4) {
+            self.baseline.samples.clear();
+        } else if self.rate <= min_rate.saturating_mul(2) && self.p99 <= max_target {
+            self.baseline.record(self.p99);
+        }
+        self.baseline.end_period().unwrap_or(0).saturating_mul(2).clamp(target_p99, max_target)
     }
 
     /// Returns the current rate limit in bytes per second.
@@ -132,11 +195,24 @@ mod tests {
     #[test]
     fn rate_decreases_multiplicatively_and_increases_additively() {
         let mut throttle = AdaptiveThrottle::new(CONFIG);
-        let decreasing: Vec<_> = (0..5).map(|_| run_period(&mut throttle, 1_200)).collect();
-        assert_eq!(decreasing, [400, 200, 100, 100, 100]);
-        assert_eq!(run_period(&mut throttle, 900), 100, "close to the target");
+        let decreasing: Vec<_> = (0..4).map(|_| run_period(&mut throttle, 1_200)).collect();
+        assert_eq!(decreasing, [400, 200, 100, 100]);
         let increasing: Vec<_> = (0..8).map(|_| run_period(&mut throttle, 500)).collect();
         assert_eq!(increasing, [200, 300, 400, 500, 600, 700, 800, 800]);
+        assert_eq!(run_period(&mut throttle, 1_200), 400);
+        assert_eq!(run_period(&mut throttle, 900), 425, "close to the target");
+    }
+
+    #[test]
+    fn shards_share_one_rate() {
+        let [mut leader, mut other] = [CONFIG; 2].map(AdaptiveThrottle::new);
+        (0..200).for_each(|_| other.record_latency(5_000));
+        for expected in [400, 800] {
+            leader.take_latencies(&mut other);
+            leader.update_rate(0);
+            other.follow(&leader);
+            assert_eq!(other.rate(), expected);
+        }
     }
 
     #[test]
@@ -161,7 +237,7 @@ mod tests {
         }
         assert_eq!((throttle.rate(), throttle.p99() > CONFIG.target_p99), (CONFIG.min_rate, true));
         (0..200).for_each(|_| throttle.record_latency(CONFIG.target_p99 - 10));
-        assert_eq!(throttle.update_rate(0), CONFIG.min_rate, "a latency at the target is not rounded up");
+        assert!(throttle.update_rate(0) > CONFIG.min_rate, "a latency at the target is not rounded up");
         assert!(throttle.p99() <= CONFIG.target_p99);
     }
 

@@ -476,6 +476,11 @@ impl Throttled for Scrub {
         self.pass.is_some() || self.cursors.len() > self.sweep_count()
     }
 
+    /// A pass starts with every run, which is also when a node recovers or receives partitions.
+    fn weight(&self) -> u64 {
+        1
+    }
+
     fn set_rate(&mut self, cx: &mut StepContext, bytes_per_second: u64) {
         self.token_bucket.set_rate(cx.now.monotonic.0, bytes_per_second);
     }

@@ -84,10 +84,7 @@ impl GlobalStep<'_> {
             is_paused: cluster.peers.transfer_pause.1,
             leaves: 1 << leaf_bits(layout),
             recovering: self.totals().recovering,
-            background: (
-                self.shards().map(|shard| shard.cx.throttle.rate()).min().unwrap_or_default(),
-                self.shard.cx.throttle.config().max_rate,
-            ),
+            background: (cx.throttle.rate(), cx.throttle.config().max_rate),
             scrub: scrubs.reduce(ScrubProgress::merge),
             gc_pending: sum(|shard| shard.cx.stats.gc_keys_pending),
             gc_lag_us: self.shards().map(|shard| shard.cx.stats.gc_lag_us).max().unwrap_or_default(),

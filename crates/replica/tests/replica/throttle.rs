@@ -245,7 +245,8 @@ fn slow_gets(harness: &mut Harness, rounds: u64) {
 #[test]
 fn exchange_resumes_soon_after_rate_is_raised() {
     const MIN_BYTES_PER_SECOND: u64 = 100;
-    let throttle = ThrottleConfig { min_rate: MIN_BYTES_PER_SECOND, max_rate: 1_000_000, target_p99: 20_000 };
+    // The gets miss this target by so much that the disk counts as overloaded.
+    let throttle = ThrottleConfig { min_rate: MIN_BYTES_PER_SECOND, max_rate: 1_000_000, target_p99: 2_000 };
     let mut harness = harness_with_throttle(3, throttle);
     slow_gets(&mut harness, 20);
     assert_eq!(harness.replica.stats().background_rate_limit_bytes_per_second, MIN_BYTES_PER_SECOND);
