@@ -108,6 +108,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
     checks.extend(mixed_versions(status));
     checks.extend(pending_upgrade(status));
     checks.extend(transfers(status));
+    checks.extend(status.nodes.iter().filter_map(receiving_data));
     checks.extend(unassigned_nodes(status));
     checks.extend(blocked_gc(status));
     checks.extend(throttled_background_work(status));
@@ -468,6 +469,12 @@ fn pending_upgrade(status: &StatusResponse) -> Option<HealthCheck> {
     ))
 }
 
+/// Reports the rate and the remaining time of a member's recovery and inbound transfers.
+fn receiving_data(node: &MemberStatus) -> Option<HealthCheck> {
+    let message = format!("{} is receiving {}.", node.id, node.receiving.as_ref()?);
+    Some(HealthCheck::new(CheckCode::ReceivingData, message))
+}
+
 /// Reports partition transfers that are in progress or paused.
 fn transfers(status: &StatusResponse) -> Option<HealthCheck> {
     let moving = status.partitions_transferring;
@@ -633,6 +640,22 @@ mod tests {
 
     fn codes(status: &StatusResponse) -> Vec<CheckCode> {
         status.checks.iter().map(|check| check.code).collect()
+    }
+
+    #[test]
+    fn receiving_member_is_shown_with_rate_and_remaining_time() {
+        for (bytes_per_second, remaining_bytes, remaining_s, expected) in [
+            (20_000_000, Some(2_500_000_000), Some(125), "20 MB/s; about 2500 MB and 2m 5s remaining."),
+            (0, Some(50_000), None, "0 bytes/s; about 50 KB remaining."),
+            (0, Some(0), None, "0 bytes/s; the remaining time is unknown."),
+        ] {
+            let mut status = three_nodes();
+            status.nodes[1].receiving =
+                Some(crate::status::ReceivingStatus { bytes_per_second, remaining_bytes, remaining_s });
+            evaluate(&mut status, true);
+            assert_eq!(codes(&status), [CheckCode::ReceivingData]);
+            assert!(status.checks[0].message.ends_with(expected), "{:?}", status.checks);
+        }
     }
 
     #[test]

@@ -111,6 +111,7 @@ check_codes! {
     UpgradePending => Info,
     TransfersInProgress => Info,
     TransfersPaused => Info,
+    ReceivingData => Info,
     NodeUnassigned => Info,
     UnassignedNodeDown => Info,
     GcBlocked => Info,

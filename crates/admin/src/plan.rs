@@ -184,7 +184,7 @@ fn node_table(view: &PlanResponse, names: &NodeNames) -> Table {
     table
 }
 
-fn format_size(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     match bytes {
         0..10_000 => format!("{bytes} bytes"),
         10_000..10_000_000 => format!("{} KB", bytes / 1_000),

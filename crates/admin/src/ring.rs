@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::status::NodeState;
+use crate::status::{NodeState, ReceivingStatus};
 
 /// The response to `GET /admin/ring`: the current cluster layout, with its members, replication factor and
 /// partition counts.
@@ -54,11 +54,20 @@ pub struct PauseRequest {
     pub paused: bool,
 }
 
+/// The body of `PUT /admin/transfers/limit`, which sets every node's rate limit for background work.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LimitRequest {
+    pub mib_per_sec: u32,
+}
+
 /// The response to `GET` and `POST /admin/transfers`: the progress of partition transfers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct TransfersResponse {
     pub layout: LayoutVersion,
     pub paused: bool,
+    /// The rate limit for background work on every node, or `None` if each node's own setting applies.
+    pub limit_mib_per_sec: Option<u32>,
     /// The number of partitions that are being copied to new owners.
     pub write_both_read_old: usize,
     /// The number of partitions that have been copied and are switching to their new owners.
@@ -85,4 +94,6 @@ pub struct NodeTransfers {
     pub inbound_complete: usize,
     /// Whether the node stores data that it must still hand off to other nodes.
     pub pending_handoff: bool,
+    /// The progress of the node's recovery and inbound transfers, if it has any and has reported.
+    pub receiving: Option<ReceivingStatus>,
 }

@@ -6,10 +6,13 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::time::Duration;
 
+use gramme_config::time::format_duration;
 use serde::{Deserialize, Serialize};
 
 use crate::health_check::HealthCheck;
+use crate::plan::format_size;
 
 /// The state of the cluster, as seen by the node that responds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -176,6 +179,8 @@ pub struct MemberStatus {
     pub tls_certificate_expires_in_s: Option<u64>,
     pub hints: HintStatus,
     pub exchange: Option<ExchangeStatus>,
+    /// The progress of the member's recovery and inbound transfers, if it has any and has reported.
+    pub receiving: Option<ReceivingStatus>,
 }
 
 impl MemberStatus {
@@ -252,6 +257,29 @@ pub enum PendingRepair {
 pub struct BackgroundRate {
     pub bytes_per_second: u64,
     pub max_bytes_per_second: u64,
+}
+
+/// The progress of a node that is recovering, or to which partitions are being transferred.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ReceivingStatus {
+    /// The growth of the node's data in the last ten seconds, which includes the writes of clients.
+    pub bytes_per_second: u64,
+    /// An estimate of the missing data, or `None` if no other node has reported its size.
+    pub remaining_bytes: Option<u64>,
+    /// An estimate of the remaining time, or `None` if the node makes no measurable progress or is paused.
+    pub remaining_s: Option<u64>,
+}
+
+impl fmt::Display for ReceivingStatus {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}/s; ", format_size(self.bytes_per_second))?;
+        let size = self.remaining_bytes.filter(|bytes| *bytes > 0).map(format_size);
+        match (size, self.remaining_s.map(Duration::from_secs).map(format_duration)) {
+            (Some(size), Some(time)) => write!(formatter, "about {size} and {time} remaining"),
+            (Some(size), None) => write!(formatter, "about {size} remaining"),
+            (None, _) => write!(formatter, "the remaining time is unknown"),
+        }
+    }
 }
 
 /// The progress of a running scrub, in partitions.
@@ -332,7 +360,15 @@ mod tests {
         assert_eq!(optional_fields(""), ["scrub", "secret_expires_in_s"]);
         assert_eq!(
             optional_fields("/nodes/0"),
-            ["bytes", "disk_free_bytes", "exchange", "keys", "last_seen_ago_ms", "supported_version"]
+            [
+                "bytes",
+                "disk_free_bytes",
+                "exchange",
+                "keys",
+                "last_seen_ago_ms",
+                "receiving",
+                "supported_version"
+            ]
         );
     }
 

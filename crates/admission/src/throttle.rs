@@ -88,6 +88,8 @@ impl Baseline {
 #[derive(Debug)]
 pub struct AdaptiveThrottle {
     config: ThrottleConfig,
+    /// The configured maximum, or the one that replaces it.
+    max_rate: u64,
     rate: u64,
     latencies: Histogram<u32>,
     p99: u64,
@@ -107,7 +109,21 @@ impl AdaptiveThrottle {
         // Two significant digits and one minute are valid bounds.
         let latencies =
             Histogram::new_with_max(MAX_LATENCY_US, 2).unwrap_or_else(|_| unreachable!("valid bounds"));
-        Self { config, rate: config.max_rate, latencies, p99: 0, baseline: Baseline::default() }
+        Self {
+            config,
+            max_rate: config.max_rate,
+            rate: config.max_rate,
+            latencies,
+            p99: 0,
+            baseline: Baseline::default(),
+        }
+    }
+
+    /// Replaces the configured maximum rate, or restores it if `max_rate` is `None`.
+    pub fn set_max_rate(&mut self, max_rate: Option<u64>) {
+        let max_rate = max_rate.unwrap_or(self.config.max_rate).max(1);
+        self.rate = if self.rate == self.max_rate { max_rate } else { self.rate.min(max_rate) };
+        self.max_rate = max_rate;
     }
 
     /// Records the latency of a foreground operation in microseconds.
@@ -136,7 +152,7 @@ impl AdaptiveThrottle {
         let p99 = if self.latencies.is_empty() { 0 } else { self.latencies.value_at_quantile(0.99) };
         self.p99 = p99.max(oldest_pending_us);
         self.latencies.reset();
-        let ThrottleConfig { min_rate, max_rate, .. } = self.config;
+        let (min_rate, max_rate) = (self.config.min_rate.min(self.max_rate), self.max_rate);
         let (target, doubled) = (self.update_target(), self.rate.saturating_mul(2));
         self.rate = match self.p99 {
             p99 if p99 > target => self.rate / 2,
@@ -174,10 +190,10 @@ impl AdaptiveThrottle {
         self.p99
     }
 
-    /// Returns the configured rate bounds and latency target.
+    /// Returns the highest rate limit in bytes per second.
     #[must_use]
-    pub const fn config(&self) -> ThrottleConfig {
-        self.config
+    pub const fn max_rate(&self) -> u64 {
+        self.max_rate
     }
 }
 

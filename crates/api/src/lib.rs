@@ -15,8 +15,9 @@ pub use hashed_key::{
     origin_partition, ring_slice, shard_of,
 };
 pub use properties::{
-    BucketDurability, BucketProperties, CoordinatorScope, DEFAULT_TYPE, LWW_TYPE, PropertiesChange,
-    PropertiesError, PropertiesPatch, PropertyValue, Scope, USERS,
+    BACKGROUND, BucketDurability, BucketProperties, CoordinatorScope, DEFAULT_TYPE, LWW_TYPE,
+    MAX_BACKGROUND_MIB_PER_SEC, PropertiesChange, PropertiesError, PropertiesPatch, PropertyValue, Scope,
+    USERS,
 };
 pub use request::{
     ClientGet, ClientListKeys, ClientPut, ClientRequest, ClientWatch, ClusterStatus, Cursor, DataLossReport,

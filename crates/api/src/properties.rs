@@ -15,6 +15,10 @@ pub use gramme_object::DEFAULT_TYPE;
 
 /// The reserved bucket type under which user accounts are stored. It has no buckets.
 pub const USERS: &str = "users";
+/// The reserved bucket type under which the cluster's rate limit for background work is stored. It has no buckets.
+pub const BACKGROUND: &str = "background";
+/// The highest rate limit for background work that an operator can set, in MiB per second.
+pub const MAX_BACKGROUND_MIB_PER_SEC: u32 = 1 << 14;
 /// The name of the built-in bucket type that resolves conflicts by last-writer-wins.
 pub const LWW_TYPE: &str = "lww";
 
@@ -303,13 +307,17 @@ fn read<T: PropertyType>(value: &PropertyValue) -> Result<T, String> {
     T::from_value(value).ok_or_else(|| format!("expected {}", T::EXPECTED))
 }
 
-/// A change to a user account, or to the property overrides of a bucket or bucket type.
+/// A change to a user account, to the rate limit for background work, or to the property overrides of a bucket
+/// or bucket type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PropertiesChange {
     /// Sets the given properties and leaves the remaining ones unchanged.
     Set(PropertiesPatch),
     /// Removes all overrides so that the defaults apply again.
     Reset,
+    /// Sets every node's highest rate for background work, in MiB per second. With `None`, each node uses its
+    /// configured limit. The scope is [`Scope::background`].
+    BackgroundLimit(Option<u32>),
     /// Adds, replaces or removes a user.
     User {
         /// The new account, or `None` to remove it.
@@ -348,6 +356,14 @@ pub struct Scope {
     pub bucket_type: String,
     /// The bucket name, or `None` for the bucket type itself.
     pub bucket: Option<Bytes>,
+}
+
+impl Scope {
+    /// Returns the scope of the cluster's rate limit for background work.
+    #[must_use]
+    pub fn background() -> Self {
+        Self { bucket_type: BACKGROUND.to_owned(), bucket: None }
+    }
 }
 
 gramme_base::structs! { Scope { bucket_type: String, bucket: Option<Bytes> } }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use gramme_admin::ring_change::{Change, DEFAULT_WEIGHT};
+use gramme_api::MAX_BACKGROUND_MIB_PER_SEC;
 use gramme_config::bootstrap::DEFAULT_PARTITIONS;
 
 pub(crate) use crate::endpoint::Endpoint;
@@ -107,7 +108,7 @@ pub(crate) enum Command {
     ///
     /// Staged changes have no effect until you run `gramme plan commit`. Review them with `gramme plan show`.
     Plan(PlanArgs),
-    /// Show, pause, resume or cancel partition transfers
+    /// Show, limit, pause, resume or cancel partition transfers
     Transfers(TransfersArgs),
     /// Back up a running cluster to a directory
     ///
@@ -375,9 +376,28 @@ pub(crate) struct TransfersArgs {
     /// Resume copying to new owners
     #[arg(long, conflicts_with_all = ["watch", "cancel", "pause"])]
     pub(crate) resume: bool,
+    /// Set every node's rate limit for transfers, recovery and other background work, in MiB per second. With
+    /// `default`, each node uses its own `background_max_mib_per_sec` again
+    #[arg(long, value_name = "MIB_PER_SEC", value_parser = parse_rate_limit, conflicts_with = "cancel")]
+    pub(crate) limit: Option<RateLimit>,
     /// Print the response as JSON
     #[arg(long, conflicts_with_all = ["watch", "cancel"])]
     pub(crate) json: bool,
+}
+
+/// The value of `gramme transfers --limit`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum RateLimit {
+    Default,
+    MibPerSec(u32),
+}
+
+fn parse_rate_limit(text: &str) -> Result<RateLimit, String> {
+    match text.parse() {
+        Ok(limit @ 1..=MAX_BACKGROUND_MIB_PER_SEC) => Ok(RateLimit::MibPerSec(limit)),
+        _ if text == "default" => Ok(RateLimit::Default),
+        _ => Err(format!("expected MiB per second from 1 to {MAX_BACKGROUND_MIB_PER_SEC}, or `default`")),
+    }
 }
 
 #[derive(Debug, Args)]

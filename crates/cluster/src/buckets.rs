@@ -11,15 +11,15 @@
 //!
 //! ```text
 //! u8 required cluster version | scope: type, optional bucket | u64 version | u64 tiebreaker | the optional properties,
-//! or the optional account of a user
+//! or the optional account of a user, or the optional rate limit for background work
 //! ```
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use gramme_api::{
-    BucketProperties, DEFAULT_TYPE, LWW_TYPE, PropertiesChange, PropertiesError, PropertiesPatch, Scope,
-    StrictKeys, USERS, User, Users,
+    BACKGROUND, BucketProperties, DEFAULT_TYPE, LWW_TYPE, MAX_BACKGROUND_MIB_PER_SEC, PropertiesChange,
+    PropertiesError, PropertiesPatch, Scope, StrictKeys, USERS, User, Users,
 };
 use gramme_base::{ClusterVersion, Codec, DecodeError};
 use gramme_object::{GROUPED_TYPE, Key, REDIS_TYPE, STRICT_TYPE};
@@ -43,6 +43,8 @@ enum Content {
     Properties(PropertiesPatch),
     /// A user account, or `None` if the user was removed.
     User(Option<User>),
+    /// The rate limit for background work in MiB per second, or `None` if each node's own setting applies.
+    BackgroundLimit(Option<u32>),
 }
 
 impl Codec for MetadataRecord {
@@ -55,6 +57,7 @@ impl Codec for MetadataRecord {
         match &self.content {
             Content::Properties(patch) => patch.encode_to(out),
             Content::User(user) => user.encode_to(out),
+            Content::BackgroundLimit(limit) => limit.encode_to(out),
         }
     }
 
@@ -63,6 +66,7 @@ impl Codec for MetadataRecord {
             (Scope::decode_from(input)?, u64::decode_from(input)?, u64::decode_from(input)?);
         let content = match &*scope.bucket_type {
             USERS => Content::User(Codec::decode_from(input)?),
+            BACKGROUND => Content::BackgroundLimit(Codec::decode_from(input)?),
             _ => Content::Properties(Codec::decode_from(input)?),
         };
         Ok(Self { scope, version, tiebreaker, content })
@@ -72,6 +76,7 @@ impl Codec for MetadataRecord {
         match &self.content {
             Content::Properties(patch) => patch.required_version(),
             Content::User(user) => user.required_version(),
+            Content::BackgroundLimit(limit) => limit.required_version(),
         }
     }
 }
@@ -91,7 +96,7 @@ impl MetadataRecord {
         u64::from_le_bytes(first)
     }
 
-    /// Returns the property overrides, or `None` for a user record.
+    /// Returns the property overrides, or `None` for any other record.
     const fn patch(&self) -> Option<&PropertiesPatch> {
         if let Content::Properties(patch) = &self.content { Some(patch) } else { None }
     }
@@ -120,6 +125,7 @@ pub struct Buckets {
     types: BTreeMap<String, BucketType>,
     /// The user records, by username.
     users: BTreeMap<Bytes, MetadataRecord>,
+    background: Option<MetadataRecord>,
     /// The `strict_keys` properties of the records in `types`.
     strict_keys: StrictKeys,
     digest: u64,
@@ -140,7 +146,13 @@ impl Buckets {
                 BucketProperties { allow_mult, sloppy: name != STRICT_TYPE, ..BucketProperties::default() };
             (name.to_owned(), BucketType { initial, record: None, buckets: BTreeMap::new() })
         });
-        Self { types: types.into(), users: BTreeMap::new(), strict_keys: StrictKeys::default(), digest: 0 }
+        Self {
+            types: types.into(),
+            users: BTreeMap::new(),
+            background: None,
+            strict_keys: StrictKeys::default(),
+            digest: 0,
+        }
     }
 
     /// Loads bucket properties and users from the stored metadata records.
@@ -189,6 +201,11 @@ impl Buckets {
             && self.strict_keys.of_bucket(key.bucket()).is_some_and(|patterns| patterns.matches(key.key()))
     }
 
+    /// Returns the rate limit for background work that an operator has set for all nodes, in MiB per second.
+    pub fn background_limit(&self) -> Option<u32> {
+        if let Content::BackgroundLimit(limit) = self.background.as_ref()?.content { limit } else { None }
+    }
+
     /// Returns the patterns of all Redis databases, or `None` if this node has not received the records yet.
     pub(crate) fn strict_keys(&self) -> Option<&StrictKeys> {
         self.record(&Self::users_marker().scope).map(|_| &self.strict_keys)
@@ -219,6 +236,9 @@ impl Buckets {
         if scope.bucket_type == USERS {
             return self.users.get(scope.bucket.as_ref()?);
         }
+        if scope.bucket_type == BACKGROUND {
+            return self.background.as_ref();
+        }
         let type_entry = self.types.get(&scope.bucket_type)?;
         match &scope.bucket {
             Some(bucket) => type_entry.buckets.get(bucket),
@@ -232,6 +252,7 @@ impl Buckets {
         type_entries
             .flat_map(|type_entry| type_entry.record.iter().chain(type_entry.buckets.values()))
             .chain(self.users.values())
+            .chain(&self.background)
     }
 
     /// Returns the property overrides of every bucket and bucket type.
@@ -290,6 +311,7 @@ impl Buckets {
             (Some(type_entry), Some(bucket)) => type_entry.buckets.insert(bucket, record),
             (Some(type_entry), None) => type_entry.record.replace(record),
             (None, Some(user)) if record.scope.bucket_type == USERS => self.users.insert(user, record),
+            (None, None) if record.scope.bucket_type == BACKGROUND => self.background.replace(record),
             // The bucket type comes from a newer release, so no request on this node uses it.
             (None, _) => return,
         };
@@ -320,6 +342,14 @@ impl Buckets {
                 }))
             }
             PropertiesChange::User { user: None, .. } if is_user => Content::User(None),
+            PropertiesChange::BackgroundLimit(limit) if *scope == Scope::background() => {
+                if limit.is_some_and(|limit| !(1..=MAX_BACKGROUND_MIB_PER_SEC).contains(&limit)) {
+                    return Err(PropertiesError::Invalid(format!(
+                        "the limit must be from 1 to {MAX_BACKGROUND_MIB_PER_SEC} MiB per second; nothing was changed"
+                    )));
+                }
+                Content::BackgroundLimit(*limit)
+            }
             PropertiesChange::Set(patch) if self.types.contains_key(&scope.bucket_type) => {
                 patch.validate(replicas)?;
                 if scope.bucket_type == REDIS_TYPE && patch.allow_mult == Some(true) {
@@ -366,7 +396,10 @@ pub(crate) fn version_step(scope: &Scope, change: &PropertiesChange) -> u64 {
         {
             1 << 16
         }
-        PropertiesChange::User { .. } | PropertiesChange::Set(_) | PropertiesChange::Reset => 1,
+        PropertiesChange::User { .. }
+        | PropertiesChange::BackgroundLimit(_)
+        | PropertiesChange::Set(_)
+        | PropertiesChange::Reset => 1,
     }
 }
 

@@ -13,7 +13,7 @@ use gramme_admin::health;
 use gramme_admin::recovery::{RecoveryGroup, RecoveryStatus};
 use gramme_admin::status::{
     BackgroundRate, DiskPressure, ExchangeStatus, HintStatus, LargeCollection, LargeGroup, MemberStatus,
-    NodeState, PendingRepair, ScrubStatus, StatusResponse, UnassignedNode,
+    NodeState, PendingRepair, ReceivingStatus, ScrubStatus, StatusResponse, UnassignedNode,
 };
 use gramme_api::{
     ClientRequest, ClusterStatus, Login, NodeStatus, RecoveringPartition, Response as NodeResponse,
@@ -277,12 +277,21 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus, handle: &Handle) -> Me
             delivered: node.handoff.map(|(hints, _)| hints),
             elapsed_ms: node.handoff.map(|(_, micros)| millis(micros)),
         },
+        receiving: node.receiving.as_ref().map(receiving_status),
         exchange: node.exchange.map(|exchange| ExchangeStatus {
             partitions: exchange.partitions,
             leaves: exchange.leaves,
             keys: exchange.keys,
             elapsed_ms: millis(exchange.elapsed_us),
         }),
+    }
+}
+
+pub(crate) const fn receiving_status(receiving: &peer::Receiving) -> ReceivingStatus {
+    ReceivingStatus {
+        bytes_per_second: receiving.bytes_per_second,
+        remaining_bytes: receiving.remaining_bytes,
+        remaining_s: receiving.remaining_secs,
     }
 }
 

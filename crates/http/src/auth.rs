@@ -239,6 +239,8 @@ mod tests {
             (Method::POST, "/admin/backup/objects"),
             (Method::GET, "/admin/users"),
             (Method::POST, "/admin/transfers"),
+            (Method::PUT, "/admin/transfers/limit"),
+            (Method::DELETE, "/admin/transfers/limit"),
             (Method::POST, "/admin/accept-data-loss"),
             (Method::POST, "/admin/plan/commit"),
         ] {

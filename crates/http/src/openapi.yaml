@@ -314,6 +314,20 @@ paths:
           application/json: { schema: { type: object, required: [paused], properties: { paused: { type: boolean } } } }
       responses: *transfers
     delete: { operationId: cancelTransfers, tags: [cluster], summary: Cancel unfinished transfers and return their partitions to the old owners, responses: *plan }
+  /admin/transfers/limit:
+    put:
+      operationId: setTransferLimit
+      tags: [cluster]
+      summary: Set every node's rate limit for transfers, recovery and other background work
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: { type: object, required: [mib_per_sec], properties: { mib_per_sec: { type: integer, minimum: 1, maximum: 16384 } } }
+      responses: &transferLimit
+        "204": { description: Every node has stored the change }
+        default: { $ref: "#/components/responses/error" }
+    delete: { operationId: resetTransferLimit, tags: [cluster], summary: Return every node to its configured rate limit, responses: *transferLimit }
   /admin/users:
     get:
       operationId: listUsers
@@ -619,6 +633,7 @@ components:
             - upgrade-pending
             - transfers-in-progress
             - transfers-paused
+            - receiving-data
             - node-unassigned
             - unassigned-node-down
             - gc-blocked
@@ -647,6 +662,14 @@ components:
         pending_repair: { enum: [checking, unreadable, needs-space, needs-restart, failed, null] }
         repair_shortfall_bytes: { type: integer }
         zone: { type: string }
+        receiving: { $ref: "#/components/schemas/Receiving" }
+    Receiving:
+      type: [object, "null"]
+      description: The progress of a node's recovery and inbound transfers, or null if it has none or did not respond
+      properties:
+        bytes_per_second: { type: integer }
+        remaining_bytes: { type: [integer, "null"], description: An estimate of the missing data }
+        remaining_s: { type: [integer, "null"], description: "An estimate in seconds, or null without progress or while paused" }
     Ring:
       type: object
       required: [generation, version, n, partitions, partitions_transferring, members, unassigned_nodes, removed]
@@ -718,7 +741,13 @@ components:
         write_both_read_old: { type: integer }
         write_both_read_new: { type: integer }
         paused: { type: boolean }
-        nodes: { type: array, items: { type: object, required: [id, state, inbound, inbound_complete, pending_handoff] } }
+        limit_mib_per_sec: { type: [integer, "null"], description: "The rate limit of every node, or null if each uses its configured limit" }
+        nodes:
+          type: array
+          items:
+            type: object
+            required: [id, state, inbound, inbound_complete, pending_handoff]
+            properties: { receiving: { $ref: "#/components/schemas/Receiving" } }
     Users:
       type: object
       required: [auth_enabled, users]

@@ -64,6 +64,8 @@ pub(crate) enum Resource {
     /// The HTTP endpoint that shows the progress of partition transfers between nodes, and that pauses or
     /// cancels them.
     Transfers,
+    /// The HTTP endpoint that changes the rate limit for background work on all nodes.
+    TransferLimit,
     /// The HTTP endpoint that lists the cluster's members and the partitions that they own.
     Ring,
     /// The HTTP endpoint for raw rows, for backups.
@@ -93,12 +95,13 @@ const PAGES: [(&str, Page); 10] = [
     ("/readyz", Page::Readyz),
 ];
 
-const ADMIN_PATHS: [(&str, Resource); 11] = [
+const ADMIN_PATHS: [(&str, Resource); 12] = [
     ("/admin/accept-data-loss", Resource::AcceptDataLoss),
     ("/admin/plan", Resource::Plan),
     ("/admin/plan/commit", Resource::Commit),
     ("/admin/plan/unsafe-recover", Resource::UnsafeRecover),
     ("/admin/transfers", Resource::Transfers),
+    ("/admin/transfers/limit", Resource::TransferLimit),
     ("/admin/ring", Resource::Ring),
     ("/admin/backup/objects", Resource::Rows),
     ("/admin/backup/digests", Resource::Leaves),

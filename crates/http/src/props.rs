@@ -95,7 +95,8 @@ pub(crate) async fn delete(handle: &Handle, scope: Scope, parts: &Parts) -> Resu
     change(handle, scope, parts, PropertiesChange::Reset).await
 }
 
-async fn change(
+/// Applies a change on all nodes.
+pub(crate) async fn change(
     handle: &Handle,
     scope: Scope,
     parts: &Parts,

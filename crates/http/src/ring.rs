@@ -7,12 +7,13 @@ use gramme_admin::plan::{
     BeforeAfter, DataLossResponse, FORCE_REMOVE_PREFIX, PlanResponse, PlannedNode, UnsafeRecoverRequest,
 };
 use gramme_admin::ring::{
-    LayoutVersion, NodeAddresses, NodeTransfers, PauseRequest, RingMember, RingResponse, TransfersResponse,
+    LayoutVersion, LimitRequest, NodeAddresses, NodeTransfers, PauseRequest, RingMember, RingResponse,
+    TransfersResponse,
 };
 use gramme_admin::ring_change::{Change, Changes};
 use gramme_api::{
-    ClientRequest, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, Response as NodeResponse,
-    TransferNode, TransfersView,
+    ClientRequest, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, PropertiesChange,
+    Response as NodeResponse, Scope, TransferNode, TransfersView,
 };
 use gramme_config::config::AUDIT_TARGET;
 use gramme_ring::{Layout, Member, NodeId};
@@ -21,9 +22,10 @@ use gramme_transport::Role;
 use hyper::http::StatusCode;
 use hyper::http::request::Parts;
 
-use crate::admin::{id_strings, json_response, node_state};
+use crate::admin::{id_strings, json_response, node_state, receiving_status};
 use crate::body::PendingBody;
 use crate::error::HttpError;
+use crate::props;
 
 /// The maximum body size of an HTTP request that changes the cluster layout or pauses partition transfers, in
 /// bytes.
@@ -166,6 +168,22 @@ pub(crate) async fn pause_transfers(
     transfers(handle, ClientRequest::PauseTransfers(paused)).await
 }
 
+pub(crate) async fn put_limit(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+    let LimitRequest { mib_per_sec } = parse(handle, parts, body).await?;
+    set_limit(handle, parts, Some(mib_per_sec)).await
+}
+
+/// Sets every node's rate limit for background work. With `None`, each node returns to its configured limit.
+pub(crate) async fn set_limit(
+    handle: &Handle,
+    parts: &Parts,
+    mib_per_sec: Option<u32>,
+) -> Result<Response, HttpError> {
+    let limit = mib_per_sec.map_or_else(|| "default".to_owned(), |limit| format!("{limit} MiB/s"));
+    tracing::info!(target: AUDIT_TARGET, user = %handle.client_id, limit, "audit: background rate limit requested");
+    props::change(handle, Scope::background(), parts, PropertiesChange::BackgroundLimit(mib_per_sec)).await
+}
+
 pub(crate) async fn transfers(handle: &Handle, request: ClientRequest) -> Result<Response, HttpError> {
     let is_write = matches!(request, ClientRequest::PauseTransfers(_));
     match handle.request(request).await {
@@ -254,10 +272,12 @@ fn render_transfers(view: &TransfersView) -> TransfersResponse {
         inbound: node.inbound,
         inbound_complete: node.complete,
         pending_handoff: node.has_pending_handoff,
+        receiving: node.receiving.as_ref().map(receiving_status),
     };
     TransfersResponse {
         layout: LayoutVersion { generation: view.layout.generation, version: view.layout.version },
         paused: view.is_paused,
+        limit_mib_per_sec: view.limit_mib_per_sec,
         write_both_read_old: view.write_both_read_old,
         write_both_read_new: view.write_both_read_new,
         under_replicated: view.is_under_replicated,

@@ -437,6 +437,9 @@ impl GlobalStep<'_> {
         match timer {
             Timer::Heartbeat => self.on_heartbeat_timer(),
             Timer::Throttle => {
+                transfers.growth.record(shard.cx.now.monotonic, cluster.totals.bytes);
+                let limit = cluster.buckets.background_limit();
+                shard.cx.throttle.set_max_rate(limit.map(|mib_per_sec| u64::from(mib_per_sec) << 20));
                 let other_shards = self.other_shards.iter_mut().map(|other| other.throttled_tasks());
                 gramme_step::adapt(
                     &mut std::iter::once(shard.throttled_tasks()).chain(other_shards).collect::<Vec<_>>(),

@@ -60,5 +60,5 @@ pub fn adapt(shards: &mut [ThrottledTasks<'_>]) {
     cx.stats.disk_latency_p99_us = cx.throttle.p99();
     cx.stats.background_rate_limit_bytes_per_second = rate;
     // A single slow second, as at startup, only halves the rate and is not counted.
-    cx.stats.background_throttled_seconds += u64::from(rate < cx.throttle.config().max_rate / 2);
+    cx.stats.background_throttled_seconds += u64::from(rate < cx.throttle.max_rate() / 2);
 }

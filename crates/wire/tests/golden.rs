@@ -440,6 +440,11 @@ fn peer_messages() -> Vec<PeerMessage> {
                 large_collections: vec![gramme_wire::peer::CollectionSize { key: key(), bytes: 3, limit: 4 }],
                 disk_free_bytes: 5,
                 pending_repair: Some(gramme_wire::peer::PendingRepair::NeedsSpace(6)),
+                receiving: Some(gramme_wire::peer::Receiving {
+                    bytes_per_second: 7,
+                    remaining_bytes: Some(63),
+                    remaining_secs: Some(9),
+                }),
             },
         }),
         PeerMessage::Drain(Drain { header: header() }),

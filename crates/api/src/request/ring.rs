@@ -277,6 +277,8 @@ pub struct TransfersView {
     pub is_under_replicated: bool,
     /// Whether an operator has paused partition transfers.
     pub is_paused: bool,
+    /// The rate limit for background work that an operator has set for all nodes.
+    pub limit_mib_per_sec: Option<u32>,
     pub nodes: Vec<TransferNode>,
 }
 
@@ -298,6 +300,8 @@ pub struct TransferNode {
     pub complete: usize,
     /// Whether the member still holds hints or partitions that it must hand off to other nodes.
     pub has_pending_handoff: bool,
+    /// The progress of the member's recovery and inbound transfers, if it has any and has reported.
+    pub receiving: Option<gramme_wire::peer::Receiving>,
 }
 
 /// The expected data loss from force-removing permanently lost members.

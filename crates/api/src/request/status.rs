@@ -8,7 +8,7 @@ use gramme_gossip::MemberState;
 use gramme_merkle::Leaf;
 use gramme_quorum::Quorum;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_wire::peer::{DiskPressure, PendingRepair};
+use gramme_wire::peer::{DiskPressure, PendingRepair, Receiving};
 
 /// The status of the cluster as seen by one node.
 #[derive(Clone, Debug, PartialEq)]
@@ -149,6 +149,8 @@ pub struct NodeStatus {
     pub handoff: Option<(u64, u64)>,
     /// The progress of the running anti-entropy exchange with the member, if any.
     pub exchange: Option<ExchangeProgress>,
+    /// The progress of the member's recovery and inbound transfers, if it has any and has reported.
+    pub receiving: Option<Receiving>,
 }
 
 /// The progress of one scrub of a node's partitions.

@@ -9,13 +9,12 @@ use gramme_admin::names::NodeNames;
 use gramme_admin::plan::{
     DataLossResponse, FORCE_REMOVE_WARNING, PlanResponse, UnsafeRecoverRequest, render, render_data_loss,
 };
-use gramme_admin::ring::{NodeTransfers, PauseRequest, TransfersResponse};
+use gramme_admin::ring::{LimitRequest, NodeTransfers, PauseRequest, TransfersResponse};
 use gramme_admin::ring_change::{Change, Changes};
 use gramme_admin::status::{MemberStatus, NodeState};
 use gramme_config::exit::map_message;
-use gramme_config::time::format_duration;
 
-use crate::cli::{PlanArgs, PlanCommand, TransfersArgs};
+use crate::cli::{PlanArgs, PlanCommand, RateLimit, TransfersArgs};
 use crate::commands::get::write_stdout;
 use crate::http_client::{HttpClient, HttpRequest, parse_json};
 use crate::names;
@@ -164,31 +163,28 @@ pub(crate) fn transfers(args: &TransfersArgs) -> anyhow::Result<()> {
             b"canceled; partitions that were still being copied return to their previous owners\n",
         );
     }
+    if let Some(limit) = args.limit {
+        let (method, body) = match limit {
+            RateLimit::Default => ("DELETE", Vec::new()),
+            RateLimit::MibPerSec(mib_per_sec) => ("PUT", serde_json::to_vec(&LimitRequest { mib_per_sec })?),
+        };
+        let response =
+            client.send(&HttpRequest { method, ..HttpRequest::json("/admin/transfers/limit", body) })?;
+        ensure!(response.status == 204, response.error());
+    }
     if args.pause || args.resume {
         let body = serde_json::to_vec(&PauseRequest { paused: args.pause })?;
         let response = client.send(&HttpRequest::json("/admin/transfers", body))?;
         ensure!(response.status == 200, response.error());
     }
     let names = names::fetch(&client)?;
-    let started_at = Instant::now();
-    let mut first: Option<usize> = None;
     loop {
         let body = client.admin("GET", "/admin/transfers")?;
         if args.json {
             return write_stdout(&body);
         }
         let view: TransfersResponse = parse_json(&body)?;
-        let remaining = remaining_replicas(&view);
-        let initial = *first.get_or_insert(remaining);
-        let mut output = render_transfers(&view, &names);
-        if args.watch && remaining > 0 && remaining < initial {
-            let seconds = started_at.elapsed().as_secs_f64();
-            let rate = (initial - remaining) as f64 / seconds;
-            output += &format!(
-                "{rate:.1} replicas/s; about {} remaining\n",
-                format_duration(Duration::from_secs_f64(remaining as f64 / rate))
-            );
-        }
+        let mut output = render_transfers(&view, &names) + &render_rates(&view, &names);
         if args.watch && std::io::stdout().is_terminal() {
             output = format!("\x1b[H\x1b[2J{output}");
         }
@@ -200,9 +196,15 @@ pub(crate) fn transfers(args: &TransfersArgs) -> anyhow::Result<()> {
     }
 }
 
-/// Returns the number of partition replicas that have not been transferred yet.
-fn remaining_replicas(view: &TransfersResponse) -> usize {
-    view.nodes.iter().map(|node| node.inbound - node.inbound_complete).sum()
+/// Formats the rate and the remaining time of each node that is receiving data, and the operator's rate limit.
+fn render_rates(view: &TransfersResponse, names: &NodeNames) -> String {
+    let rates = view.nodes.iter().filter_map(|node| {
+        Some(format!("{} is receiving {}\n", names.replace_ids(&node.id), node.receiving.as_ref()?))
+    });
+    let limit = view.limit_mib_per_sec.map(|limit| {
+        format!("the limit is {limit} MiB/s per node (`gramme transfers --limit default` resets it)\n")
+    });
+    rates.chain(limit).collect()
 }
 
 /// Returns `true` if no transfer or handoff is pending. Ignores nodes that are down, which may never return.
@@ -315,6 +317,7 @@ mod tests {
             inbound: 4,
             inbound_complete: 1,
             pending_handoff: false,
+            receiving: None,
         };
         let unresponsive = NodeTransfers {
             id: "b".to_owned(),
@@ -327,6 +330,7 @@ mod tests {
         let view = TransfersResponse {
             layout: LayoutVersion { generation: 0, version: 4 },
             paused: false,
+            limit_mib_per_sec: None,
             write_both_read_old: 6,
             write_both_read_new: 0,
             under_replicated: false,
@@ -338,9 +342,19 @@ mod tests {
             output.contains("6 partitions are copying") && output.contains("has not reported yet"),
             "{output}"
         );
-        assert_eq!((remaining_replicas(&view), is_stable(&view)), (5, false));
+        assert!(!is_stable(&view));
         let stable = TransfersResponse { write_both_read_old: 0, nodes: Vec::new(), ..view };
         assert_eq!(render_transfers(&stable, &names), "layout version 4: no transfers in progress\n");
+    }
+
+    #[test]
+    fn limit_is_number_in_range_or_default() {
+        let parse = |value: &str| Cli::try_parse_from(["gramme", "transfers", "--limit", value]);
+        assert!(["1", "16384", "default"].into_iter().all(|value| parse(value).is_ok()));
+        for value in ["0", "16385", "1.5", "200MB", ""] {
+            let error = parse(value).expect_err("the value is invalid").to_string();
+            assert!(error.contains("from 1 to 16384, or `default`"), "{error}");
+        }
     }
 
     #[test]

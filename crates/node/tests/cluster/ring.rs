@@ -42,6 +42,18 @@ fn grow_and_shrink(cluster: &mut TestCluster, load: &Load) -> anyhow::Result<()>
     pause_transfers(&cluster.http(0), true)?;
     add_node(cluster)?;
     assert_transfers_paused(cluster)?;
+    let output = cluster.run(&["transfers", "--limit", "200"])?;
+    ensure!(output.contains("the limit is 200 MiB/s"), "{output}");
+    cluster.http(1).wait_for_status(
+        "the new node uses the limit and reports no remaining time",
+        |status| {
+            let mut receiving = status.nodes.iter().filter_map(|node| node.receiving.as_ref());
+            status.background.max_bytes_per_second == 200 << 20
+                && receiving.next().is_some_and(|receiving| receiving.remaining_s.is_none())
+        },
+    )?;
+    let output = cluster.run(&["transfers", "--limit", "default"])?;
+    ensure!(!output.contains("the limit is"), "{output}");
     pause_transfers(&cluster.http(0), false)?;
     finish_change(cluster, load)?;
     add_node(cluster)?;

@@ -188,6 +188,7 @@ pub(crate) fn progress(local: &ShardContext<'_>, anti_entropy: &AntiEntropy) -> 
         is_unresponsive,
         disk_used_percent,
         pending_repair,
+        receiving: None,
     };
     Progress {
         layout: fenced,

@@ -8,6 +8,7 @@
 //! | `deferred` | Holds requests that arrive before their layout |
 //! | `transfers` | Advances partitions through the transfer stages |
 //! | `cleanup` | Drains and deletes the partitions that this node no longer owns |
+//! | `receiving` | Estimates the rate and the remaining time of recovery and transfers |
 //! | `status_poll` | Polls all members for their progress on behalf of clients |
 //! | `unsafe_recovery` | Forces a layout without a majority |
 //! | `upgrade` | Keeps the cluster version at or below what the members support |
@@ -20,6 +21,7 @@ pub(crate) mod cleanup;
 pub(crate) mod consensus;
 pub(crate) mod deferred;
 pub(crate) mod plan;
+pub(crate) mod receiving;
 pub(crate) mod status_poll;
 pub(crate) mod transfers;
 pub(crate) mod unsafe_recovery;

@@ -20,6 +20,7 @@ use gramme_wire::peer::{GetProgress, Progress};
 
 use crate::global::GlobalStep;
 use crate::rebalance::plan;
+use crate::rebalance::receiving::GrowthMeter;
 use crate::rebalance::status_poll::{StatusPoll, request_progress};
 
 /// The interval between polls of transfer progress, in microseconds.
@@ -32,6 +33,7 @@ const TURN_DURATION_US: u64 = 2_000_000;
 pub(crate) struct Transfers {
     tracker: TransferTracker,
     pub(crate) status_poll: StatusPoll,
+    pub(crate) growth: GrowthMeter,
     /// The peers waiting for this node's partition transfer progress, each with the number of shards whose
     /// in-flight puts must finish first.
     progress_waiters: BTreeMap<NodeId, (RequestId, usize)>,
@@ -166,6 +168,7 @@ impl Transfers {
                 matches!(entry, Assignment::WriteBothReadNew { .. })
                     || report.is_some_and(|report| report.complete.contains(partition))
             };
+            let polled = self.status_poll.health(id, cluster.peers.times(id).0, cx.now.monotonic);
             TransferNode {
                 id,
                 state: if id == cx.local_id() { MemberState::Alive } else { cluster.peers.state(id) },
@@ -175,10 +178,12 @@ impl Transfers {
                 inbound: inbound.len(),
                 complete: inbound.iter().filter(is_complete).count(),
                 has_pending_handoff: report.is_some_and(|report| report.has_pending_handoff),
+                receiving: polled.and_then(|(_, health)| health.receiving.clone()),
             }
         };
         TransfersView {
             is_paused: cluster.peers.transfer_pause.1,
+            limit_mib_per_sec: cluster.buckets.background_limit(),
             is_under_replicated: layout.is_under_replicated(),
             layout: layout.id(),
             write_both_read_old: count(|entry| matches!(entry, Assignment::WriteBothReadOld { .. })),
@@ -233,7 +238,10 @@ impl GlobalStep<'_> {
             one
         };
         // The host status comes from shard 0.
-        all.into_iter().reduce(merge).unwrap_or_else(|| unreachable!("a node has at least one shard"))
+        let mut progress =
+            all.into_iter().reduce(merge).unwrap_or_else(|| unreachable!("a node has at least one shard"));
+        progress.health.receiving = self.receiving(&progress.complete);
+        progress
     }
 }
 

@@ -5,7 +5,7 @@ use gramme_gossip::MemberState;
 use gramme_quorum::Quorum;
 use gramme_step::{ClientRequestId, Input, RequestId};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Health, Hint, Progress, RootsReply};
+use gramme_wire::peer::{Health, Heartbeat, Hint, Progress, RootsReply};
 
 use crate::harness::*;
 use crate::hints::version;
@@ -21,6 +21,7 @@ const fn progress() -> Progress {
         disk_used_percent: 50,
         disk_free_bytes: 1 << 30,
         large_collections: Vec::new(),
+        receiving: None,
     };
     Progress {
         layout: LayoutId::new(1, 1),
@@ -69,6 +70,25 @@ pub(crate) fn run_exchanges(harness: &mut Harness) {
 }
 
 #[test]
+fn recovering_node_estimates_missing_data_from_heartbeats() {
+    let mut healthy = harness(3);
+    healthy.connect();
+    assert_eq!(status(&mut healthy, Some(progress())).nodes[0].receiving, None);
+
+    let mut harness = with_lost_disk(3);
+    harness.commit_all();
+    harness.connect();
+    // C is recovering too, so its size is no measure.
+    for (from, bytes, is_quorum_eligible) in [(B, 1 << 30, true), (C, 1 << 20, false)] {
+        let heartbeat = Box::new(Heartbeat { bytes, is_quorum_eligible, ..default_heartbeat() });
+        harness.step(Input::Message { from, id: RequestId(1), message: PeerMessage::Heartbeat(heartbeat) });
+    }
+    let receiving = status(&mut harness, Some(progress())).nodes[0].receiving.clone().expect("a recovery");
+    assert_eq!((receiving.bytes_per_second, receiving.remaining_secs), (0, None));
+    assert_eq!(receiving.remaining_bytes, Some(1 << 30));
+}
+
+#[test]
 fn cluster_is_healthy_only_if_any_node_can_be_lost() {
     let mut harness = harness(3);
     harness.connect();
@@ -87,6 +107,7 @@ fn cluster_is_healthy_only_if_any_node_can_be_lost() {
         disk_used_percent: 50,
         disk_free_bytes: 1 << 30,
         large_collections: Vec::new(),
+        receiving: None,
     };
     assert!(!status(&mut harness, Some(Progress { health: behind, ..progress() })).is_healthy());
 

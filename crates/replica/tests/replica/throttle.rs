@@ -1,7 +1,7 @@
 //! Tests for throttling background work and for rejecting requests early when the disk stalls.
 
 use gramme_admission::ThrottleConfig;
-use gramme_api::{ClientPut, Response};
+use gramme_api::{ClientPut, ClientRequest, PropertiesChange, PropertiesError, Response, Scope};
 use gramme_object::{Content, Expiry, Key, Object, Sibling, Timestamp};
 use gramme_quorum::PutError;
 use gramme_step::{ClientRequestId, Input, RequestId};
@@ -56,6 +56,33 @@ fn background_rate_follows_foreground_latency() {
     assert_eq!(rate_after_period(&mut harness), min, "the rate never drops below the minimum");
     puts(&mut harness, 50, target_p99 / 4);
     assert!(rate_after_period(&mut harness) > min);
+}
+
+fn set_limit(harness: &mut Harness, mib_per_sec: Option<u32>) {
+    let change = PropertiesChange::BackgroundLimit(mib_per_sec);
+    let request = ClientRequest::SetProperties { scope: Scope::background(), change, timeout_ms: 1_000 };
+    harness.step(Input::Client { request_id: ClientRequestId(1), request });
+    harness.commit_all();
+}
+
+#[test]
+fn operator_limit_reaches_peer_and_survives_restart() {
+    let (mut origin, mut peer) = (harness(3), harness(3));
+    set_limit(&mut origin, Some(0));
+    assert!(matches!(origin.take_response(), Response::SetProperties(Err(PropertiesError::Invalid(_)))));
+    for (limit, rate) in
+        [(Some(200), 200 << 20), (Some(1), 1 << 20), (None, ThrottleConfig::DEFAULT.max_rate)]
+    {
+        set_limit(&mut origin, limit);
+        let (id, message) = origin.take_records_to(B).pop().expect("a record");
+        peer.step(Input::Message { from: C, id, message });
+        peer.commit_all();
+        let mut restarted = start_harness(3, peer.disk.clone(), LIMITS);
+        restarted.commit_all();
+        for node in [&mut origin, &mut peer, &mut restarted] {
+            assert_eq!(rate_after_period(node), rate);
+        }
+    }
 }
 
 /// While the local disk stalls, new puts are forwarded or rejected as overloaded. A duplicate of a pending

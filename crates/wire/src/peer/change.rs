@@ -97,6 +97,18 @@ messages! {
         pub disk_free_bytes: u64,
         /// What the repair of the sender's store is waiting for, if it needs one.
         pub pending_repair: Option<PendingRepair>,
+        /// The sender's progress, if it is recovering or partitions are being transferred to it.
+        pub receiving: Option<Receiving>,
+    }
+
+    /// The progress of a node that receives partitions from other owners.
+    pub struct Receiving {
+        /// The recent growth of the node's data.
+        pub bytes_per_second: u64,
+        /// An estimate of the missing data, or `None` if no other node has reported its size.
+        pub remaining_bytes: Option<u64>,
+        /// An estimate of the remaining time, or `None` if the node makes no measurable progress.
+        pub remaining_secs: Option<u64>,
     }
 
     /// The size of a hash, set or sorted set.
