@@ -184,7 +184,7 @@ gramme_base::stats! {
             supported_cluster_version,
             /// Current rate limit for hinted handoff, anti-entropy and scrubs combined.
             background_rate_limit_bytes_per_second,
-            /// 99th percentile of foreground disk latency on the slowest shard in the last second, or 0 if there was no I/O.
+            /// 99th percentile of foreground disk latency in the last second, or 0 if there was no I/O.
             disk_latency_p99_us,
             /// Size of the write batches that are waiting for the commit log.
             commitlog_pending_bytes,

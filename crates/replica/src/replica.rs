@@ -178,10 +178,9 @@ impl Replica {
         let per_shard: Vec<Stats> = (0..self.shards.len()).map(|shard| self.shard(shard).cx.stats).collect();
         let mut all = Stats::default();
         per_shard.iter().for_each(|stats| all.add(stats));
-        let slowest = per_shard.iter().map(|stats| stats.disk_latency_p99_us).max();
         let scrubs = per_shard.iter().map(|stats| stats.scrubs).min().unwrap_or_default();
         let gc_lag_us = per_shard.iter().map(|stats| stats.gc_lag_us).max().unwrap_or_default();
-        Stats { scrubs, gc_lag_us, disk_latency_p99_us: slowest.unwrap_or_default(), ..all }
+        Stats { scrubs, gc_lag_us, ..all }
     }
 
     /// Returns the number of milliseconds to add to this node's clock to get the cluster's time. This is 0
