@@ -14,7 +14,7 @@ use xtask::run::markdown;
 
 use super::common::{Sample, median, ratio, take_turns};
 use super::load::{ClosedLoop, Connections};
-use super::servers::{Cluster, Program};
+use super::servers::{Cluster, Kind, Program};
 
 const LARGE: usize = 10_000;
 const SIZES: [usize; 2] = [10, LARGE];
@@ -72,7 +72,7 @@ pub(super) fn run(programs: &[Program<'_>], rounds: usize) -> anyhow::Result<()>
     contention(&clusters)?;
     drop(clusters);
 
-    let builds = programs.iter().filter(|program| program.is_gramme);
+    let builds = programs.iter().filter(|program| program.kind == Kind::Gramme);
     let clusters = builds.map(|program| start(program, 5)).collect::<anyhow::Result<Vec<_>>>()?;
     super::common::wait_for_quorum_reads();
     compare_sizes("reads at a non-owner, five nodes", &clusters, &READS[..POINT_READS], false, rounds)

@@ -9,12 +9,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use clap::Args;
 use gramme_testkit::TestCluster;
+use gramme_testkit::processes::cpu_time;
 use gramme_testkit::redis::concurrently;
 use serde_json::Value;
 use xtask::run::build;
 
 /// The time for which a load runs before the next one takes its turn.
 const SLICE: Duration = Duration::from_millis(300);
+/// Servers are idle if they use less than [`IDLE_CPU_TIME`] in this time.
+const IDLE_WINDOW: Duration = Duration::from_secs(3);
+const IDLE_CPU_TIME: Duration = Duration::from_millis(250);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Command-line options that select which rows of the throughput table to measure, and for how long.
 #[derive(Debug, Args)]
@@ -89,6 +94,25 @@ pub(super) fn thread_cpu_times(processes: &[u32]) -> anyhow::Result<BTreeMap<(u3
         }
     }
     Ok(all)
+}
+
+/// Returns the CPU time that `processes` have used together.
+pub(super) fn total_cpu_time(processes: &[u32]) -> anyhow::Result<Duration> {
+    processes.iter().copied().map(cpu_time).sum()
+}
+
+/// Waits until `processes` have finished their background work, such as compactions. Only warns on a timeout.
+pub(super) fn wait_until_idle(processes: &[u32]) -> anyhow::Result<()> {
+    let started_at = Instant::now();
+    while started_at.elapsed() < IDLE_TIMEOUT {
+        let before = total_cpu_time(processes)?;
+        std::thread::sleep(IDLE_WINDOW);
+        if total_cpu_time(processes)? < before + IDLE_CPU_TIME {
+            return Ok(());
+        }
+    }
+    eprintln!("warning: the servers are still busy after {IDLE_TIMEOUT:?} without requests");
+    Ok(())
 }
 
 pub(super) fn median(mut samples: Vec<f64>) -> f64 {

@@ -3,7 +3,9 @@
 //! It shares the machine with the servers, and is built without optimization. It therefore sends encoded requests,
 //! only finds the end of each reply, and sleeps in `poll` between events.
 
+use std::borrow::Borrow;
 use std::collections::VecDeque;
+use std::fmt::Write as _;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -15,10 +17,24 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::common::Sample;
 use super::servers::Cluster;
 
+/// The time for which an open loop sleeps if no reply arrives. A shorter one would cost too much CPU time.
+const MIN_SLEEP: Duration = Duration::from_millis(1);
+
 /// One or more encoded commands that are sent together.
 pub(super) struct Request {
     pub(super) encoded: String,
     pub(super) replies: usize,
+}
+
+impl Request {
+    /// Encodes one command.
+    pub(super) fn new(words: &[&str]) -> Self {
+        let mut encoded = format!("*{}\r\n", words.len());
+        for word in words {
+            let _ = write!(encoded, "${}\r\n{word}\r\n", word.len());
+        }
+        Self { encoded, replies: 1 }
+    }
 }
 
 /// The outcome of a request.
@@ -123,6 +139,65 @@ impl Connections {
         }
         Ok(completions)
     }
+
+    /// Sends a request whenever a connection is idle, and returns the latencies. Fails if a reply is an error.
+    ///
+    /// `next` returns the request with the given number, or `None` if there are no more.
+    pub(super) fn run_closed_loop<R: Borrow<Request>>(
+        &mut self,
+        next: impl Fn(usize) -> Option<R>,
+    ) -> anyhow::Result<Vec<Duration>> {
+        let (mut sent, mut latencies) = (0, Vec::new());
+        loop {
+            while self.has_idle() {
+                let Some(request) = next(sent) else { break };
+                self.send(request.borrow(), Instant::now())?;
+                sent += 1;
+            }
+            if self.busy.is_empty() {
+                return Ok(latencies);
+            }
+            for completion in self.receive(WAIT_TIMEOUT)? {
+                if let Some(error) = completion.error {
+                    bail!("a request failed: {error}");
+                }
+                latencies.push(completion.latency);
+            }
+        }
+    }
+
+    /// Sends `rate` requests per second, each when it is due or as soon as a connection is idle.
+    ///
+    /// `next` returns the request with the given number, or `None` if there are no more.
+    pub(super) fn run_open_loop(
+        &mut self,
+        rate: u32,
+        started_at: Instant,
+        next: impl Fn(u32) -> Option<Request>,
+    ) -> anyhow::Result<Vec<Completion>> {
+        let due_at = |number: u32| started_at + Duration::from_secs(1) / rate * number;
+        let (mut sent, mut completions) = (0, Vec::new());
+        loop {
+            while self.has_idle() && due_at(sent) <= Instant::now() {
+                match next(sent) {
+                    Some(request) => self.send(&request, due_at(sent))?,
+                    None if self.busy.is_empty() => return Ok(completions),
+                    None => break,
+                }
+                sent += 1;
+            }
+            let timeout = if self.has_idle() { MIN_SLEEP } else { Duration::from_secs(1) };
+            completions.extend(self.receive(timeout)?);
+        }
+    }
+}
+
+/// Returns the median, 99th and 99.9th percentile and the maximum of one or more latencies, in milliseconds.
+pub(super) fn quantiles<'a>(completions: impl Iterator<Item = &'a Completion>) -> [f64; 4] {
+    let mut micros: Vec<u64> = completions.map(|done| done.latency.as_micros() as u64).collect();
+    let last = micros.len() - 1;
+    [500, 990, 999, 1_000]
+        .map(|per_mille: usize| *micros.select_nth_unstable(last * per_mille / 1_000).1 as f64 / 1e3)
 }
 
 /// Clients that cycle through a list of requests, and each wait for a reply before they send the next.
@@ -159,22 +234,11 @@ impl ClosedLoop {
     /// Sends requests while `should_send` returns `true` for the number sent, and waits for all replies. Fails if a
     /// reply is an error.
     fn run_while(&mut self, should_send: impl Fn(usize) -> bool) -> anyhow::Result<Vec<Duration>> {
-        let (first, mut latencies) = (self.sent, Vec::new());
-        loop {
-            while self.connections.has_idle() && should_send(self.sent - first) {
-                self.connections.send(&self.requests[self.sent % self.requests.len()], Instant::now())?;
-                self.sent += 1;
-            }
-            if latencies.len() == self.sent - first {
-                return Ok(latencies);
-            }
-            for completion in self.connections.receive(WAIT_TIMEOUT)? {
-                if let Some(error) = completion.error {
-                    bail!("a request failed: {error}");
-                }
-                latencies.push(completion.latency);
-            }
-        }
+        let (first, requests) = (self.sent, &self.requests);
+        let next = |sent: usize| should_send(sent).then(|| &requests[(first + sent) % requests.len()]);
+        let latencies = self.connections.run_closed_loop(next)?;
+        self.sent += latencies.len();
+        Ok(latencies)
     }
 }
 

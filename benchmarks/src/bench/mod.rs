@@ -5,11 +5,13 @@ mod atomic;
 mod collections;
 pub(crate) mod common;
 mod compare;
+mod dataset;
 mod engines;
 mod failover;
 mod groups;
 mod instructions;
 mod load;
+mod mixed;
 mod nodes;
 mod pipelines;
 mod pubsub;
@@ -111,6 +113,17 @@ enum BenchCommand {
         #[arg(long, default_value = "15")]
         rounds: NonZeroUsize,
     },
+    /// Measure the CPU time of half GET and half SET on random keys of 1 kB, on one node
+    Mixed {
+        #[command(flatten)]
+        comparison: Comparison,
+        /// Number of keys
+        #[arg(long, default_value = "200000")]
+        keys: NonZeroUsize,
+        /// Number of slices for each server
+        #[arg(long, default_value = "60")]
+        rounds: NonZeroUsize,
+    },
     /// Compare the cost of commands on collections of 10 and 10,000 members
     Collections {
         #[command(flatten)]
@@ -204,6 +217,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         }
         Some(BenchCommand::Requests { comparison, rounds }) => {
             requests::run(&comparison.programs(&gramme()?), rounds.get())
+        }
+        Some(BenchCommand::Mixed { comparison, keys, rounds }) => {
+            mixed::run(&comparison.programs(&gramme()?), keys.get(), rounds.get())
         }
         Some(BenchCommand::Collections { comparison, rounds }) => {
             collections::run(&comparison.programs(&gramme()?), rounds.get())

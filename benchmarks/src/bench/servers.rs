@@ -1,6 +1,6 @@
-//! The servers that a benchmark compares: this build of Gramme, another build, and Redis or Valkey.
+//! The servers that a benchmark compares: this build of Gramme, another build, Redis or Valkey, and Kvrocks.
 
-use std::fmt::Write;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -15,6 +15,7 @@ use super::load::Request;
 
 /// Waits until the connection's writes are on the disks of the primary and one replica, as with W = 2.
 const WAIT_FOR_TWO_DISKS: &str = "*4\r\n$7\r\nWAITAOF\r\n$1\r\n1\r\n$1\r\n1\r\n$1\r\n0\r\n";
+const MAX_WORKER_THREADS: usize = 8;
 
 /// Command-line options that select the servers to measure beside this build.
 #[derive(Debug, Args)]
@@ -22,9 +23,22 @@ pub(super) struct Comparison {
     /// Also measure this `gramme` binary
     #[arg(long, value_name = "PROGRAM")]
     against: Option<PathBuf>,
-    /// Also measure this `valkey-server`, with two replicas and WAITAOF
+    /// Also measure this `valkey-server`, which syncs each write and waits for a replica if it has any
     #[arg(long, value_name = "PROGRAM")]
     valkey: Option<PathBuf>,
+    /// Also measure this `kvrocks`, which syncs each write but does not wait for its replicas
+    #[arg(long, value_name = "PROGRAM")]
+    kvrocks: Option<PathBuf>,
+    /// Set `max_memory_mib` on each Gramme node, and give Kvrocks a block cache of half this size
+    #[arg(long, value_name = "MIB")]
+    max_memory_mib: Option<usize>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Kind {
+    Gramme,
+    Valkey,
+    Kvrocks,
 }
 
 /// A server program, and its name in tables.
@@ -32,19 +46,22 @@ pub(super) struct Comparison {
 pub(super) struct Program<'a> {
     pub(super) name: &'static str,
     path: &'a Path,
-    pub(super) is_gramme: bool,
+    pub(super) kind: Kind,
+    max_memory_mib: Option<usize>,
 }
 
 impl Comparison {
     /// Returns the programs to measure. The first is `gramme`.
     pub(super) fn programs<'a>(&'a self, gramme: &'a Path) -> Vec<Program<'a>> {
         let all = [
-            ("this build", Some(gramme), true),
-            ("other build", self.against.as_deref(), true),
-            ("Valkey", self.valkey.as_deref(), false),
+            ("this build", Some(gramme), Kind::Gramme),
+            ("other build", self.against.as_deref(), Kind::Gramme),
+            ("Valkey", self.valkey.as_deref(), Kind::Valkey),
+            ("Kvrocks", self.kvrocks.as_deref(), Kind::Kvrocks),
         ];
+        let max_memory_mib = self.max_memory_mib;
         all.into_iter()
-            .filter_map(|(name, path, is_gramme)| Some(Program { name, path: path?, is_gramme }))
+            .filter_map(|(name, path, kind)| Some(Program { name, path: path?, kind, max_memory_mib }))
             .collect()
     }
 }
@@ -52,19 +69,42 @@ impl Comparison {
 impl Program<'_> {
     /// Starts a new cluster of `nodes` processes, and waits until it accepts writes.
     pub(super) fn start(&self, nodes: usize) -> anyhow::Result<Cluster> {
-        let processes = if self.is_gramme {
-            let dev = TestCluster::dev(self.path, nodes)?;
-            dev.wait_until_ready()?;
-            Processes::Gramme(Box::new(dev))
-        } else {
-            let servers = RedisServers::start(text(self.path)?, nodes - 1, "always")?;
-            let servers = servers.with_context(|| format!("cannot run {}", self.path.display()))?;
-            // A replica reports no sync until it has written its first append-only file.
-            let first_write = format!("SET ready 1\nWAITAOF 1 {} 0", nodes - 1);
-            RawClient::connect(&servers.address)?.expect(&first_write, "+OK|*2|")?;
-            Processes::Valkey(servers)
+        let processes = match self.kind {
+            Kind::Gramme => {
+                let dev = match self.max_memory_mib {
+                    None => TestCluster::dev(self.path, nodes)?,
+                    Some(_) => start_configured(self.path, nodes, self.max_memory_mib)?,
+                };
+                dev.wait_until_ready()?;
+                Processes::Gramme(Box::new(dev))
+            }
+            Kind::Valkey => {
+                let servers = RedisServers::start(text(self.path)?, nodes - 1, "always")?;
+                let servers = servers.with_context(|| format!("cannot run {}", self.path.display()))?;
+                // A replica reports no sync until it has written its first append-only file.
+                let first_write = format!("SET ready 1\nWAITAOF 1 {} 0", nodes - 1);
+                RawClient::connect(&servers.address)?.expect(&first_write, "+OK|*2|")?;
+                Processes::Valkey(servers)
+            }
+            Kind::Kvrocks => {
+                Processes::Kvrocks(RedisServers::start_kvrocks(self.path, nodes - 1, self.max_memory_mib)?)
+            }
         };
         Ok(Cluster { name: self.name, processes })
+    }
+}
+
+/// Starts nodes that divide the cores among them, as in `gramme dev`, which does not take settings.
+pub(super) fn start_configured(
+    gramme: &Path,
+    nodes: usize,
+    max_memory_mib: Option<usize>,
+) -> anyhow::Result<TestCluster> {
+    let threads = (std::thread::available_parallelism()?.get() / nodes).clamp(1, MAX_WORKER_THREADS);
+    let builder = TestCluster::builder(nodes).binary(gramme).plaintext().setting("worker_threads", threads);
+    match max_memory_mib {
+        Some(mib) => builder.setting("max_memory_mib", mib).start(),
+        None => builder.start(),
     }
 }
 
@@ -77,14 +117,15 @@ pub(super) struct Cluster {
 enum Processes {
     Gramme(Box<TestCluster>),
     Valkey(RedisServers),
+    Kvrocks(RedisServers),
 }
 
 impl Cluster {
-    /// Returns the nodes, or `None` for Valkey.
+    /// Returns the nodes, or `None` for other servers.
     pub(super) fn gramme(&self) -> Option<&TestCluster> {
         match &self.processes {
             Processes::Gramme(dev) => Some(&**dev),
-            Processes::Valkey(_) => None,
+            Processes::Valkey(_) | Processes::Kvrocks(_) => None,
         }
     }
 
@@ -92,32 +133,29 @@ impl Cluster {
     pub(super) fn addresses(&self) -> Vec<&str> {
         match &self.processes {
             Processes::Gramme(dev) => (0..dev.nodes()).map(|at| dev.redis(at).address.as_str()).collect(),
-            Processes::Valkey(servers) => vec![servers.address.as_str()],
+            Processes::Valkey(servers) | Processes::Kvrocks(servers) => vec![servers.address.as_str()],
         }
     }
 
     pub(super) fn process_ids(&self) -> Vec<u32> {
         match &self.processes {
             Processes::Gramme(dev) => (0..dev.nodes()).map(|at| dev.node_pid(at)).collect(),
-            Processes::Valkey(servers) => servers.processes(),
+            Processes::Valkey(servers) | Processes::Kvrocks(servers) => servers.processes(),
         }
     }
 
-    /// Encodes a command. The request for a write completes when the write is on two disks.
+    /// Encodes a command. If Valkey has replicas, the request for a write completes when the write is on two disks.
     pub(super) fn request(&self, words: &[&str], is_write: bool) -> Request {
-        let mut encoded = format!("*{}\r\n", words.len());
-        for word in words {
-            let _ = write!(encoded, "${}\r\n{word}\r\n", word.len());
+        let mut request = Request::new(words);
+        if is_write && matches!(&self.processes, Processes::Valkey(servers) if servers.all.len() > 1) {
+            request.encoded += WAIT_FOR_TWO_DISKS;
+            request.replies += 1;
         }
-        let must_wait = is_write && self.gramme().is_none();
-        if must_wait {
-            encoded += WAIT_FOR_TWO_DISKS;
-        }
-        Request { encoded, replies: 1 + usize::from(must_wait) }
+        request
     }
 }
 
-/// A running Redis or Valkey primary and its replicas.
+/// A running Redis, Valkey or Kvrocks primary and its replicas.
 pub(super) struct RedisServers {
     all: Vec<(ChildGuard, tempfile::TempDir)>,
     /// The primary's IP address and port.
@@ -148,6 +186,30 @@ impl RedisServers {
             info().is_ok_and(|info| info.matches("state=online").count() == replicas)
         })?;
         Ok(Some(Self { all, address }))
+    }
+
+    fn start_kvrocks(program: &Path, replicas: usize, max_memory_mib: Option<usize>) -> anyhow::Result<Self> {
+        let (first, mut all) = (free_port()?, Vec::new());
+        let cache = max_memory_mib.map(|mib| format!("rocksdb.block_cache_size {}\n", mib / 2));
+        let shared = format!("bind 127.0.0.1\nrocksdb.write_options.sync yes\n{}", cache.unwrap_or_default());
+        for at in 0..=replicas {
+            let role = match at {
+                0 => format!("port {first}"),
+                _ => format!("port {}\nslaveof 127.0.0.1 {first}", free_port()?),
+            };
+            let directory = tempfile::tempdir()?;
+            let config = directory.path().join("kvrocks.conf");
+            fs::write(&config, format!("{shared}dir {}\n{role}\n", directory.path().display()))?;
+            let server = Command::new(program).arg("-c").arg(&config).stdout(Stdio::null()).spawn();
+            let server = server.with_context(|| format!("cannot run {}", program.display()))?;
+            all.push((ChildGuard(server), directory));
+        }
+        let address = format!("127.0.0.1:{first}");
+        let info = || RawClient::connect(&address)?.query("SET ready 1\nINFO replication");
+        wait_for("Kvrocks and its replicas are online", || {
+            info().is_ok_and(|info| info.starts_with("+OK") && info.matches(",offset=").count() == replicas)
+        })?;
+        Ok(Self { all, address })
     }
 
     pub(super) fn processes(&self) -> Vec<u32> {

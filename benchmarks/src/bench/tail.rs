@@ -14,22 +14,18 @@ use gramme_testkit::TestCluster;
 use gramme_testkit::processes::rss_bytes;
 use xtask::run::markdown;
 
-use super::common::median;
-use super::load::{Completion, Connections, Request, random_letters};
+use super::common::{median, wait_until_idle};
+use super::dataset::{self, key, random_value};
+use super::load::{Completion, Connections, Request, quantiles};
 use super::servers::{Cluster, Program};
 
 const REQUESTS_PER_SECOND: u32 = 4_000;
 const CONNECTIONS: usize = 240;
-const VALUE_BYTES: usize = 1_000;
 /// The number of keys that never expire. Their values fill a node's write buffer several times.
-const KEYS: u32 = 200_000;
+const KEYS: usize = 200_000;
 /// One in this many writes creates a key that expires.
 const WRITES_PER_EXPIRING_KEY: u32 = 10;
 const TTL_SECONDS: &str = "10";
-/// The number of different offsets at which a value starts in the random text.
-const VALUE_OFFSETS: usize = 1 << 18;
-/// The minimum time for which the generator sleeps if no reply arrives. A shorter one would cost too much CPU time.
-const MIN_SLEEP: Duration = Duration::from_millis(1);
 /// The length of the intervals into which a long run is divided, in seconds.
 const WINDOW_SECONDS: u32 = 30;
 
@@ -44,11 +40,10 @@ struct Run {
 }
 
 pub(super) fn run(programs: &[Program<'_>], rounds: usize, seconds: u32) -> anyhow::Result<()> {
-    let text = random_letters(VALUE_OFFSETS + VALUE_BYTES);
     let mut runs: Vec<Vec<Run>> = programs.iter().map(|_| Vec::new()).collect();
     for round in 1..=rounds {
         for (program, runs) in programs.iter().zip(&mut runs) {
-            let run = measure(&program.start(3)?, &text, seconds)?;
+            let run = measure(&program.start(3)?, seconds)?;
             eprintln!(
                 "round {round}, {}: p99.9 {:.1} ms, steal {:.1} %",
                 program.name, run.latencies[2], run.steal_percent
@@ -86,8 +81,11 @@ pub(super) fn run(programs: &[Program<'_>], rounds: usize, seconds: u32) -> anyh
     Ok(())
 }
 
-/// Runs the load once. If it lasts for more than one window, also prints a table of the windows.
-fn measure(cluster: &Cluster, text: &str, seconds: u32) -> anyhow::Result<Run> {
+/// Writes all keys, and runs the load once. If it lasts for more than one window, also prints a table of the windows.
+fn measure(cluster: &Cluster, seconds: u32) -> anyhow::Result<Run> {
+    let total = seconds.checked_mul(REQUESTS_PER_SECOND).context("--seconds is too large")?;
+    dataset::write(&cluster.addresses(), 0..KEYS, dataset::value)?;
+    wait_until_idle(&cluster.process_ids())?;
     let mut connections = Connections::open(&cluster.addresses(), CONNECTIONS)?;
     let windows = seconds.div_ceil(WINDOW_SECONDS);
     let first = Snapshot::take(cluster)?;
@@ -95,7 +93,8 @@ fn measure(cluster: &Cluster, text: &str, seconds: u32) -> anyhow::Result<Run> {
     let (completions, between) = std::thread::scope(|scope| {
         let (running, stopped) = mpsc::channel::<()>();
         let observer = scope.spawn(move || observe(cluster, started_at, windows, &stopped));
-        let completions = generate(cluster, &mut connections, text, started_at, seconds);
+        let next = |number: u32| (number < total).then(|| request(cluster, number));
+        let completions = connections.run_open_loop(REQUESTS_PER_SECOND, started_at, next);
         drop(running);
         anyhow::Ok((completions?, observer.join().map_err(|_| anyhow!("the observer panicked"))??))
     })?;
@@ -119,52 +118,17 @@ fn measure(cluster: &Cluster, text: &str, seconds: u32) -> anyhow::Result<Run> {
     Ok(run)
 }
 
-/// Sends each request when it is due, or as soon as a connection is idle.
-fn generate(
-    cluster: &Cluster,
-    connections: &mut Connections,
-    text: &str,
-    started_at: Instant,
-    seconds: u32,
-) -> anyhow::Result<Vec<Completion>> {
-    let total = seconds.checked_mul(REQUESTS_PER_SECOND).context("--seconds is too large")?;
-    let due_at = |number: u32| started_at + Duration::from_secs(1) / REQUESTS_PER_SECOND * number;
-    let (mut sent, mut completions) = (0, Vec::with_capacity(total as usize));
-    while completions.len() < total as usize {
-        while sent < total && connections.has_idle() && due_at(sent) <= Instant::now() {
-            connections.send(&request(cluster, text, sent), due_at(sent))?;
-            sent += 1;
-        }
-        let timeout = match sent < total && connections.has_idle() {
-            true => MIN_SLEEP,
-            false => Duration::from_secs(1),
-        };
-        completions.extend(connections.receive(timeout)?);
-    }
-    Ok(completions)
-}
-
-/// Returns the request with the given number. Writes cycle through the keys, and reads choose among those written.
-fn request(cluster: &Cluster, text: &str, number: u32) -> Request {
-    let writes = number / 2;
-    let lasting_writes = writes - writes / WRITES_PER_EXPIRING_KEY;
+/// Returns the request with the given number. Writes cycle through the keys, and reads choose one at random.
+fn request(cluster: &Cluster, number: u32) -> Request {
     if !number.is_multiple_of(2) {
-        let key = format!("key{}", rand::random_range(0..lasting_writes.clamp(1, KEYS)));
-        return cluster.request(&["GET", &key], false);
+        return cluster.request(&["GET", &key(rand::random_range(0..KEYS))], false);
     }
-    let value = &text[rand::random_range(0..VALUE_OFFSETS)..][..VALUE_BYTES];
+    let (writes, value) = (number / 2, random_value());
+    let lasting_writes = (writes - writes / WRITES_PER_EXPIRING_KEY) as usize;
     match (writes + 1).is_multiple_of(WRITES_PER_EXPIRING_KEY) {
         true => cluster.request(&["SET", &format!("expiring{writes}"), value, "EX", TTL_SECONDS], true),
-        false => cluster.request(&["SET", &format!("key{}", lasting_writes % KEYS), value], true),
+        false => cluster.request(&["SET", &key(lasting_writes % KEYS), value], true),
     }
-}
-
-/// Returns the median, 99th and 99.9th percentile and the maximum of one or more latencies, in milliseconds.
-fn quantiles<'a>(completions: impl Iterator<Item = &'a Completion>) -> [f64; 4] {
-    let mut micros: Vec<u64> = completions.map(|done| done.latency.as_micros() as u64).collect();
-    let last = micros.len() - 1;
-    [500, 990, 999, 1_000]
-        .map(|per_mille: usize| *micros.select_nth_unstable(last * per_mille / 1_000).1 as f64 / 1e3)
 }
 
 /// Takes a snapshot at each boundary between two windows, until the sender of `stopped` is dropped.

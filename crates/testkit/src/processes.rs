@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context;
 use rustix::process::{Pid, Signal, kill_process};
@@ -10,6 +11,8 @@ use crate::wait_for;
 
 /// The number of lines from the end of a node's log to include in error messages.
 const LOG_TAIL_LINES: usize = 30;
+/// The unit of the CPU times in `/proc/PID/stat`.
+const CLOCK_TICK: Duration = Duration::from_millis(10);
 
 /// Sends a signal to a process.
 pub fn send(pid: u32, signal: Signal) -> anyhow::Result<()> {
@@ -33,6 +36,14 @@ pub fn freeze(pid: u32) -> anyhow::Result<()> {
 fn task_state(directory: &Path) -> Option<char> {
     let stat = std::fs::read_to_string(directory.join("stat")).ok()?;
     stat.rsplit_once(')')?.1.trim_start().chars().next()
+}
+
+/// Returns the CPU time that a process has used, including that of threads that have exited.
+pub fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let (_, fields) = stat.rsplit_once(')').context("the process status has no name")?;
+    let user_and_system = fields.split_whitespace().skip(11).take(2);
+    Ok(CLOCK_TICK * user_and_system.map(str::parse::<u32>).sum::<Result<u32, _>>()?)
 }
 
 /// Returns the resident memory of a process, in bytes.
