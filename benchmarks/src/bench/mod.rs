@@ -156,7 +156,7 @@ enum BenchCommand {
     },
     /// Measure the delay of watches, and the CPU usage of 10,000 idle watches
     Watch {
-        /// Also compare puts that nobody watches with this `gramme` binary
+        /// Also compare idle watches and puts that nobody watches with this `gramme` binary
         #[arg(long, value_name = "PROGRAM")]
         against: Option<PathBuf>,
     },
