@@ -1,88 +1,21 @@
-//! Measures how node recovery and overload affect clients.
+//! Measures how overload affects clients.
 //!
-//! The recovery benchmark fills a cluster, wipes one node's disk, and applies load while that node recovers
-//! its data. It reports client latency and the cost of recovery. The overload benchmark offers three times
-//! the cluster's capacity and then 0.7 times, to measure how soon the cluster completes all requests again.
+//! The benchmark offers three times the cluster's capacity and then 0.7 times, to measure how soon the cluster
+//! completes all requests again.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use comfy_table::Table;
-use gramme_testkit::programs::text;
-use gramme_testkit::{TestCluster, wait_for};
+use gramme_testkit::TestCluster;
 use serde_json::Value;
-use xtask::run::{markdown, succeeds};
+use xtask::run::markdown;
 
 const NODES: usize = 3;
-/// The concurrency of the load during recovery. This load is well below the cluster's capacity.
-const REPAIR_LOAD_IN_FLIGHT: &str = "64";
-const REPAIR_LOAD_RATE: &str = "1500";
 /// The maximum number of requests in flight during the overload benchmark.
 const OVERLOAD_IN_FLIGHT: &str = "2048";
 
-pub(super) fn run(gramme: &Path, keys: u64) -> anyhow::Result<()> {
-    repair(gramme, keys)?;
-    overload(gramme)
-}
-
-fn repair(gramme: &Path, keys: u64) -> anyhow::Result<()> {
-    eprintln!("recovery");
-    let mut dev = TestCluster::dev(gramme, NODES)?;
-    dev.wait_until_ready()?;
-    // Keep a copy of the node's store while it is empty.
-    let (data, empty_store) = (dev.node_dir(2).join("data"), dev.node_dir(2).join("kept"));
-    dev.stop(2, rustix::process::Signal::TERM)?;
-    ensure!(succeeds("cp", &["-r", "-p", &text(&data), &text(&empty_store)]), "cannot copy the empty store");
-    dev.restart(2)?;
-    dev.wait_until_ready()?;
-    let keys = keys.to_string();
-    let insert = ["--workload", "insert", "--once", "--value-size", "1000"];
-    bench(gramme, &dev, &[&insert[..], &["--keys", &keys]].concat())?;
-    let load = [
-        "--workload",
-        "insert",
-        "--concurrency",
-        REPAIR_LOAD_IN_FLIGHT,
-        "--rate",
-        REPAIR_LOAD_RATE,
-        "--duration",
-        "8s",
-    ];
-    let healthy = bench(gramme, &dev, &load)?;
-    dev.kill(2)?;
-    std::fs::remove_dir_all(&data)?;
-    std::fs::rename(&empty_store, &data)?;
-    dev.restart(2)?;
-    wait_for("the node detects its data loss", || {
-        recovering_partitions(&dev).is_some_and(|partitions| partitions > 0)
-    })?;
-    let (before, started_at) = (metric_totals(&dev)?, Instant::now());
-    let mut during = Vec::new();
-    while recovering_partitions(&dev) != Some(0) {
-        ensure!(started_at.elapsed() < Duration::from_secs(300), "the node did not finish recovery");
-        during.push(bench(gramme, &dev, &load)?);
-    }
-    let (after, elapsed) = (metric_totals(&dev)?, started_at.elapsed());
-    let after_all = bench(gramme, &dev, &load)?;
-    let puts = compare("puts at 1,500/s", &healthy, "during recovery", &during, &after_all);
-    println!(
-        "\nrecovery: {:.0} s; {} keys repaired, {:.1} MiB compared and sent; {:.1} s of CPU time \
-         across all nodes, about {:.1} s of it for the puts; background work was throttled for {} s",
-        elapsed.as_secs_f64(),
-        after.repaired - before.repaired,
-        (after.bytes - before.bytes) / MetricTotals::MIB,
-        after.cpu - before.cpu,
-        puts,
-        after.throttled - before.throttled,
-    );
-    println!("steps that blocked a worker thread for more than 5 ms of CPU time: {}", stalls(&dev)?);
-    Ok(())
-}
-
-fn overload(gramme: &Path) -> anyhow::Result<()> {
-    eprintln!("overload");
+pub(super) fn run(gramme: &Path) -> anyhow::Result<()> {
     let dev = TestCluster::dev(gramme, NODES)?;
     dev.wait_until_ready()?;
     let insert = ["--workload", "insert"];
@@ -121,7 +54,7 @@ fn overload(gramme: &Path) -> anyhow::Result<()> {
 }
 
 /// Runs `gramme bench` and returns its JSON output.
-pub(super) fn bench(gramme: &Path, dev: &TestCluster, args: &[&str]) -> anyhow::Result<Value> {
+fn bench(gramme: &Path, dev: &TestCluster, args: &[&str]) -> anyhow::Result<Value> {
     let output = Command::new(gramme)
         .args(["bench", "--json", "--cluster"])
         .arg(dev.cluster_json())
@@ -132,67 +65,8 @@ pub(super) fn bench(gramme: &Path, dev: &TestCluster, args: &[&str]) -> anyhow::
     Ok(serde_json::from_slice(&output.stdout)?)
 }
 
-/// Prints a table of put latencies before, during and after an event such as a recovery.
-///
-/// Returns the estimated CPU time, in seconds, that the puts used during the event.
-pub(super) fn compare(title: &str, before: &Value, name: &str, during: &[Value], after: &Value) -> f64 {
-    let mut table = markdown([title, "succeeded", "failed", "p50 ms", "p99 ms"]);
-    row(&mut table, "before", before);
-    during.iter().for_each(|result| row(&mut table, name, result));
-    row(&mut table, "after", after);
-    println!("{}", table.trim_fmt());
-    let puts: u64 = during.iter().filter_map(|result| result["operations"].as_u64()).sum();
-    puts as f64 * before["server_cpu_us_per_operation"].as_f64().unwrap_or_default() / 1e6
-}
-
-fn row(table: &mut Table, name: &str, result: &Value) {
-    let (succeeded, failed) = (result["operations"].to_string(), result["errors"].to_string());
-    table.add_row([name.to_owned(), succeeded, failed, millis(result, "p50_us"), millis(result, "p99_us")]);
-}
-
 fn millis(result: &Value, name: &str) -> String {
     format!("{:.2}", result[name].as_f64().unwrap_or_default() / 1_000.0)
-}
-
-fn recovering_partitions(dev: &TestCluster) -> Option<u64> {
-    dev.http(2).get("/admin/status").ok()?.json().ok()?["partitions_recovering"].as_u64()
-}
-
-/// CPU and anti-entropy metrics, summed over all nodes.
-#[derive(Default)]
-pub(super) struct MetricTotals {
-    pub(super) cpu: f64,
-    pub(super) bytes: f64,
-    repaired: f64,
-    throttled: f64,
-}
-
-impl MetricTotals {
-    pub(super) const MIB: f64 = 1_048_576.0;
-}
-
-pub(super) fn metric_totals(dev: &TestCluster) -> anyhow::Result<MetricTotals> {
-    let mut totals = MetricTotals::default();
-    for at in 0..dev.nodes() {
-        let http = dev.http(at);
-        totals.cpu += http.metric("process_cpu_seconds_total")?;
-        totals.bytes += http.metric("gramme_anti_entropy_transferred_bytes_total")?;
-        totals.repaired += http.metric("gramme_anti_entropy_keys_repaired_total")?;
-        totals.throttled += http.metric("gramme_background_throttled_seconds_total")?;
-    }
-    Ok(totals)
-}
-
-fn stalls(dev: &TestCluster) -> anyhow::Result<String> {
-    let mut stalls = Vec::new();
-    for at in 0..NODES {
-        let metrics = dev.http(at).metrics()?;
-        let lines =
-            metrics.lines().filter_map(|line| line.strip_prefix("gramme_event_loop_stalls_total{cause="));
-        let own = lines.filter(|line| !line.contains("waiting in "));
-        stalls.extend(own.map(|line| line.replace(['}', '"'], "")));
-    }
-    Ok(if stalls.is_empty() { "none".to_owned() } else { stalls.join(", ") })
 }
 
 fn hints(dev: &TestCluster) -> anyhow::Result<u64> {

@@ -2,7 +2,6 @@
 //!
 //! One request is in flight, so that each needs its own quorum read or replicated write.
 
-use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -12,7 +11,7 @@ use gramme_testkit::redis::{RawClient, concurrently};
 use serde_json::Value;
 use xtask::run::markdown;
 
-use super::common::{Sample, median, ratio, take_turns};
+use super::common::{Sample, loopback_bytes, median, ratio, take_turns};
 use super::load::{ClosedLoop, Connections};
 use super::servers::{Cluster, Kind, Program};
 
@@ -110,7 +109,7 @@ fn substitute(words: &str, member: usize) -> String {
 }
 
 /// Returns a key's coordinator, and the nodes in order of preference, each with the versions that it stores.
-fn explain(dev: &TestCluster, key: &str) -> anyhow::Result<Value> {
+pub(super) fn explain(dev: &TestCluster, key: &str) -> anyhow::Result<Value> {
     dev.http(0).get(&format!("/admin/explain/types/redis/0/{key}"))?.assert_status(200)?.json()
 }
 
@@ -265,12 +264,4 @@ fn contend(dev: &TestCluster, database: u8) -> anyhow::Result<(usize, usize, u64
     })?;
     let (writes, reads) = counts.split_at(dev.nodes());
     Ok((writes.iter().sum(), reads.iter().sum(), loopback_bytes()?.saturating_sub(before)))
-}
-
-/// Returns the bytes that all processes have sent over the loopback interface, including packet headers.
-fn loopback_bytes() -> anyhow::Result<u64> {
-    let interfaces = fs::read_to_string("/proc/net/dev")?;
-    let counters = interfaces.lines().find_map(|line| line.trim_start().strip_prefix("lo:"));
-    let bytes = counters.and_then(|counters| counters.split_whitespace().next());
-    Ok(bytes.context("/proc/net/dev has no loopback interface")?.parse()?)
 }

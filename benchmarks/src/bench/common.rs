@@ -115,6 +115,14 @@ pub(super) fn wait_until_idle(processes: &[u32]) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns the bytes that all processes have sent over the loopback interface, including packet headers.
+pub(super) fn loopback_bytes() -> anyhow::Result<u64> {
+    let interfaces = fs::read_to_string("/proc/net/dev")?;
+    let counters = interfaces.lines().find_map(|line| line.trim_start().strip_prefix("lo:"));
+    let bytes = counters.and_then(|counters| counters.split_whitespace().next());
+    Ok(bytes.context("/proc/net/dev has no loopback interface")?.parse()?)
+}
+
 pub(super) fn median(mut samples: Vec<f64>) -> f64 {
     samples.sort_by(f64::total_cmp);
     samples[samples.len() / 2]

@@ -12,10 +12,10 @@ mod groups;
 mod instructions;
 mod load;
 mod mixed;
+mod movement;
 mod nodes;
 mod pipelines;
 mod pubsub;
-mod rebalance;
 mod redis;
 mod requests;
 mod servers;
@@ -61,18 +61,10 @@ enum BenchCommand {
     /// Measure the reads and traffic of an anti-entropy exchange between two replicas, and the cost of the
     /// Merkle tree
     Antientropy,
-    /// Measure how node recovery and a threefold overload affect clients
-    Admission {
-        /// Number of keys to recover
-        #[arg(long, default_value_t = 50_000)]
-        keys: u64,
-    },
-    /// Measure the cost of adding a node, and of a large ring
-    Rebalance {
-        /// Number of keys in the cluster
-        #[arg(long, default_value_t = 50_000)]
-        keys: u64,
-    },
+    /// Measure how a threefold overload affects clients
+    Admission,
+    /// Measure the repair after an outage, the recovery of a lost disk, adding a node, and a restart
+    Movement(movement::Options),
     /// Measure the startup time and idle CPU usage of large clusters on this machine
     Nodes {
         /// Cluster sizes to measure, in sequence
@@ -203,8 +195,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Some(BenchCommand::Path { test_build }) => instructions::run(*test_build),
         Some(BenchCommand::Gossip) => example("gramme-gossip", "measure"),
         Some(BenchCommand::Antientropy) => example("gramme-replica", "repair_cost"),
-        Some(BenchCommand::Admission { keys }) => admission::run(&gramme()?, *keys),
-        Some(BenchCommand::Rebalance { keys }) => rebalance::run(&gramme()?, *keys),
+        Some(BenchCommand::Admission) => admission::run(&gramme()?),
+        Some(BenchCommand::Movement(options)) => movement::run(&gramme()?, options),
         Some(BenchCommand::Nodes { nodes }) => nodes::run(&gramme()?, nodes),
         Some(BenchCommand::Workers { worker_threads, nodes, rounds }) => {
             shards::run(&gramme()?, worker_threads, *nodes, *rounds)

@@ -56,6 +56,11 @@ pub fn peak_rss_bytes(pid: u32) -> anyhow::Result<u64> {
     Ok(status_kib(pid, "VmHWM:")? << 10)
 }
 
+/// Lowers the value of [`peak_rss_bytes`] to the current resident memory.
+pub fn reset_peak_rss(pid: u32) -> anyhow::Result<()> {
+    Ok(std::fs::write(format!("/proc/{pid}/clear_refs"), "5")?)
+}
+
 fn status_kib(pid: u32, label: &str) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let used = status.lines().find_map(|line| line.strip_prefix(label));
