@@ -157,12 +157,10 @@ impl Object {
         if withheld.is_empty() { Ok(object) } else { Err(DecodeError::Malformed) }
     }
 
-    /// Returns a copy of the object whose values share the memory of `encoded`, which must be its encoding.
+    /// Returns a copy of the object whose values share the memory of `encoded`, its encoding.
     ///
-    /// The result is that of [`Self::decode`], but the cost does not depend on the size of the values.
-    ///
-    /// # Panics
-    /// May panic if `encoded` is not the encoding of this object.
+    /// This is cheaper than [`Self::decode`], which validates the values. A value that is not where the current format
+    /// puts it keeps its own memory.
     #[must_use]
     pub fn sharing(&self, encoded: &Bytes) -> Self {
         let mut live = self.siblings().to_vec();
@@ -174,8 +172,9 @@ impl Object {
                 + sibling.origin.as_deref().map_or(0, Context::encoded_len)
                 + sibling.strict.as_ref().map_or(0, |_| 32);
             end = start + encoded_content(sibling).len();
-            sibling.content =
-                sibling.content.as_ref().map(|content| content.moved_to(encoded.slice(start..end)));
+            if let Some(content) = sibling.content.as_mut().filter(|_| end <= encoded.len()) {
+                content.share(encoded.slice(start..end));
+            }
         }
         Self::from_versions(VersionSet::from_parts(self.context().clone(), live))
     }

@@ -173,10 +173,11 @@ impl Content {
         Ok(Self { body_offset: body_offset as u32, is_crdt: false, encoded })
     }
 
-    /// Returns the same content in the memory of `encoded`, which must hold the same bytes.
-    pub(crate) fn moved_to(&self, encoded: Bytes) -> Self {
-        debug_assert!(encoded == self.encoded, "the bytes are not this content");
-        Self { encoded, body_offset: self.body_offset, is_crdt: self.is_crdt }
+    /// Uses the memory of `encoded` instead of its own, if both hold the same bytes.
+    pub(crate) fn share(&mut self, encoded: Bytes) {
+        if encoded == self.encoded {
+            self.encoded = encoded;
+        }
     }
 
     pub(crate) fn marked_as_crdt(self) -> Self {

@@ -126,7 +126,7 @@ fn sharing_moves_values_into_encoding() {
     for object in [Object::default(), two_siblings(), expiring(), mixed] {
         let encoded = Bytes::from(object.encode());
         let shared = object.sharing(&encoded);
-        assert_eq!(shared, object);
+        assert_eq!((&shared, &object.sharing(&encoded.slice(9..))), (&object, &object));
         for content in shared.siblings().iter().filter_map(|(_, sibling)| sibling.content.as_ref()) {
             assert!(encoded.as_ptr_range().contains(&content.as_bytes().as_ptr()));
         }

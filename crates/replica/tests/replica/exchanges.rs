@@ -21,7 +21,7 @@ const MINUTE: u64 = 60_000_000;
 /// A digest that matches no local Merkle leaf.
 const DIFFERENT_DIGEST: RangeDigest = RangeDigest { count: 9, sum: 1 };
 
-fn large(actor: u64, bytes: usize) -> (Dot, Bytes) {
+pub(crate) fn large(actor: u64, bytes: usize) -> (Dot, Bytes) {
     let dot = Dot::new(Actor(actor), 1);
     let content = Some(Content::from_body(&vec![7; bytes]));
     let sibling = Sibling {
@@ -215,6 +215,24 @@ fn exchange_compares_all_leaves_with_bounded_concurrency() {
         compared += 1;
     }
     assert_eq!((compared, harness.replica.stats().anti_entropy_leaves_compared), (20, 20));
+}
+
+#[test]
+fn adjacent_leaves_are_compared_together_unless_one_is_unreadable() {
+    let mut harness = harness(3);
+    let partition = harness.partition();
+    let names = (0..).map(|n| Key::new("default", "b", format!("x{n}")).expect("valid parts"));
+    let in_leaf = |leaf| {
+        names.clone().find(|key| (harness.partition_of(key), leaf_of(key, partition)) == (partition, leaf))
+    };
+    let keys: Vec<_> = (0..3).filter_map(in_leaf).collect();
+    keys.iter().zip(9..).for_each(|(key, actor)| harness.receive_write(key, large(actor, 1)));
+    let mut peer = FakePeer { reports_missing: true, keys: keys.clone(), ..FakePeer::default() };
+    let log = harness.exchange_for(&peer, 3 * SECOND);
+    assert_eq!((log.ranges, &log.repaired), (1, &keys));
+    peer.unreadable = Some(keys[1].clone());
+    let log = harness.exchange_for(&peer, 3 * SECOND);
+    assert_eq!((log.ranges, log.repaired), (4, vec![keys[0].clone(), keys[2].clone()]));
 }
 
 /// A repair that the replica rejects is retried with increasing backoff.

@@ -124,3 +124,19 @@ fn bucket_can_read_from_all_owners() {
     harness.set_properties(&key(), PropertiesPatch { read_all: Some(true), ..PropertiesPatch::default() });
     assert_eq!(run_get(&mut harness), [C, B]);
 }
+
+#[test]
+fn hedges_stay_within_budget_until_half_of_timeout() {
+    const MAX_HEDGE_BURST: u64 = 256;
+    let mut harness = steady();
+    // In this overload, every reply is late.
+    for _ in 0..4_000 {
+        let mut reads = start_get(&mut harness);
+        harness.now += 400_000;
+        harness.step(Input::Timer);
+        reads.extend(take_reads(&mut harness));
+        finish(&mut harness, &reads);
+    }
+    let hedged = harness.replica.stats().gets_hedged;
+    assert!(hedged <= MAX_HEDGE_BURST + 4_000 / 20, "{hedged}");
+}

@@ -1,5 +1,6 @@
 //! Integration tests that drive a single replica one input at a time and control when its commits complete.
 
+mod bulk_copy;
 mod contexts;
 mod eligibility;
 mod excerpts;
@@ -15,6 +16,7 @@ mod hints;
 mod layouts;
 mod limits;
 mod listing;
+mod local_gets;
 mod next_version;
 mod patches;
 mod peers;

@@ -1,0 +1,158 @@
+//! Tests of the order in which a recovering node copies partitions, and that no value is sent in vain.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use gramme_api::digest_of;
+use gramme_object::{Key, Object};
+use gramme_ring::change::LayoutId;
+use gramme_ring::{Member, PartitionId, PlanRequest, plan};
+use gramme_step::{Config, Input, Limits, RequestId, StoredState};
+use gramme_vclock::{Actor, Context, Dot, SeenSet};
+use gramme_wire::PeerMessage;
+use gramme_wire::peer::{
+    CompareRange, CompareRangeReply, ComparedKey, Heartbeat, LeavesReply, PartitionLeaves, RangeDigest,
+    ReplicaStatus, RootsReply,
+};
+
+use crate::exchanges::large;
+use crate::harness::*;
+use crate::peers::*;
+use crate::recovery::recovering_harness;
+
+/// The only row of one partition on both peers.
+struct Row {
+    key: Key,
+    stored: Bytes,
+    digest: RangeDigest,
+}
+
+/// Returns a row of a million bytes for each partition.
+fn rows_for(harness: &Harness) -> BTreeMap<PartitionId, Row> {
+    let (mut rows, partitions) = (BTreeMap::new(), harness.replica.layout().partitions().count());
+    for number in 0.. {
+        let key = Key::new("default", "b", format!("k{number}")).expect("valid parts");
+        rows.entry(harness.partition_of(&key)).or_insert_with(|| {
+            let stored = large(number, 1_000_000).1;
+            let sum = digest_of(&key, &Object::decode(&stored).expect("an object")).0;
+            Row { key, stored, digest: RangeDigest { count: 1, sum } }
+        });
+        if rows.len() == partitions {
+            break;
+        }
+    }
+    rows
+}
+
+/// Returns the reply of a peer that stores `rows`.
+fn reply_with(rows: &BTreeMap<PartitionId, Row>, message: &PeerMessage) -> Option<PeerMessage> {
+    Some(match message {
+        PeerMessage::Roots(request) => {
+            let PeerMessage::RootsReply(same) = same_roots_reply(request, &SeenSet::new()) else {
+                return None;
+            };
+            let roots = rows.iter().map(|(partition, row)| (*partition, row.digest)).collect();
+            PeerMessage::RootsReply(RootsReply { is_same: false, roots, ..same })
+        }
+        PeerMessage::Leaves(request) => {
+            let leaves = request.partitions.iter().map(|&partition| {
+                let Row { key, digest, .. } = &rows[&partition];
+                PartitionLeaves { partition, disk_id: 0, leaves: vec![(leaf_of(key, partition), *digest)] }
+            });
+            PeerMessage::LeavesReply(LeavesReply { leaves: leaves.collect() })
+        }
+        PeerMessage::CompareRange(range) => {
+            let Row { key, stored, .. } = &rows[&range.header.partition];
+            let mut header = header(ReplicaStatus::DoneSynced);
+            header.disk_id = 0;
+            PeerMessage::CompareRangeReply(CompareRangeReply {
+                header,
+                objects: range.keys.is_empty().then(|| (key.clone(), stored.clone())).into_iter().collect(),
+                missing_keys: Vec::new(),
+                through: range.last,
+                last_key: None,
+                is_corrupt: false,
+            })
+        }
+        _ => return None,
+    })
+}
+
+#[test]
+fn recovery_receives_each_row_once_and_ends_in_steps() {
+    const PARTITIONS: u64 = 256;
+    let members = [LOCAL_ID, B, C].map(Member::new);
+    let layout = plan(&PlanRequest::new(&members, 3, 8)).expect("a plan").layout;
+    let limits = Limits { staged_bytes: 64 << 20, ..LIMITS };
+    let mut harness = start_with_config(Config { layout, ..config(3, limits) }, StoredState::default());
+    harness.verify_startup();
+    harness.connect();
+    harness.lose_owned_data();
+    let (rows, mut usable_at_half) = (rows_for(&harness), None);
+    harness.drive(60 * SECOND, |harness, _, message| {
+        let stats = harness.replica.stats();
+        if stats.keys >= PARTITIONS / 2 {
+            usable_at_half.get_or_insert(PARTITIONS - stats.partitions_recovering);
+        }
+        reply_with(&rows, message)
+    });
+    let (stats, bytes) = (harness.replica.stats(), rows.values().map(|row| row.stored.len() as u64).sum());
+    assert_eq!((stats.keys, stats.partitions_recovering), (PARTITIONS, 0));
+    assert_eq!(stats.anti_entropy_transferred_bytes, bytes);
+    assert!(usable_at_half >= Some(PARTITIONS / 8), "{usable_at_half:?}");
+}
+
+/// Lets B report `keys` keys in each partition, and returns the partitions whose leaves the node then requests.
+fn compared_partitions(harness: &mut Harness, keys: u64, ineligible: Vec<PartitionId>) -> Vec<PartitionId> {
+    let requests = harness.collect_roots_requests(3 * SECOND);
+    let (_, id) = requests.into_iter().find(|(to, _)| *to == B).expect("an exchange");
+    let digest = RangeDigest { count: keys, sum: 1 };
+    let roots = harness.replica.layout().partitions().map(|partition| (partition, digest)).collect();
+    let reply =
+        RootsReply { is_same: false, roots, ineligible, seen: Vec::new(), fenced: LayoutId::new(1, 1) };
+    harness.step(Input::Message { from: B, id, message: PeerMessage::RootsReply(reply) });
+    let Some((.., PeerMessage::Leaves(request))) = harness.sent.pop() else { panic!("no comparison") };
+    request.partitions
+}
+
+#[test]
+fn partition_with_fewest_replicas_is_copied_first() {
+    let mut harness = recovering_harness();
+    let mut expected: Vec<_> = harness.replica.layout().partitions().collect();
+    expected[..6].rotate_right(1);
+    let heartbeat =
+        Heartbeat { is_quorum_eligible: false, ineligible: vec![expected[0]], ..default_heartbeat() };
+    harness.step(Input::Message {
+        from: C,
+        id: RequestId(1),
+        message: PeerMessage::Heartbeat(heartbeat.into()),
+    });
+    assert_eq!(compared_partitions(&mut harness, 9, Vec::new()), expected);
+}
+
+#[test]
+fn routine_exchange_shuffles_partitions_and_skips_recovering_ones() {
+    let mut harness = harness(3);
+    harness.connect();
+    put_row(&mut harness, &key(), &value(Dot::new(Actor(9), 1)), RequestId(1));
+    let partition = harness.partition();
+    let compared = compared_partitions(&mut harness, 0, vec![partition]);
+    assert!(compared.len() == 7 && !compared.contains(&partition) && !compared.is_sorted(), "{compared:?}");
+}
+
+#[test]
+fn row_is_sent_only_if_peer_lacks_version() {
+    let (mut harness, dot) = (harness(3), Dot::new(Actor(9), 1));
+    put_row(&mut harness, &key(), &value(dot), RequestId(1));
+    for (covered, objects) in [(dot, 0), (Dot::new(Actor(8), 1), 1)] {
+        let (hash, mut context) = (PARTITIONER.hash(key().as_bytes()).0, Context::new());
+        context.insert(covered);
+        let (header, keys) = (harness.header(), vec![ComparedKey { key: key(), digest: 1, context }]);
+        let range = CompareRange { header, first: hash, last: hash, after: None, last_key: None, keys };
+        harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::CompareRange(range) });
+        let Some((.., PeerMessage::CompareRangeReply(reply))) = harness.sent.pop() else {
+            panic!("no reply")
+        };
+        assert_eq!((reply.objects.len(), reply.missing_keys), (objects, vec![key()]));
+    }
+}

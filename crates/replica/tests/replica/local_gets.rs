@@ -1,0 +1,202 @@
+//! Tests of gets that the local replica serves, and that another owner confirms.
+
+use gramme_api::{GetResult, Response};
+use gramme_object::{Object, ReplyObject};
+use gramme_quorum::Quorum;
+use gramme_ring::NodeId;
+use gramme_ring::change::LayoutId;
+use gramme_step::{ClientRequestId, Input, Limits, RequestId, StoredState};
+use gramme_vclock::{Actor, Dot};
+use gramme_wire::PeerMessage;
+use gramme_wire::peer::{ReadDigests, ReadDigestsReply, ReadReply, ReplicaStatus};
+
+use crate::harness::*;
+use crate::peers::*;
+
+const NEAR_OWNER_US: u64 = Limits::DEFAULT.near_owner_us;
+
+fn stored() -> Object {
+    value(Dot::new(Actor(9), 1))
+}
+
+/// Returns an owner that stores the key, and has measured a round trip of `latency_us` to both peers.
+fn owner(latency_us: u64) -> Harness {
+    let limits = Limits { near_owner_us: NEAR_OWNER_US, read_repair_window_ms: 0, ..LIMITS };
+    let mut harness = start_harness(3, StoredState::default(), limits);
+    harness.verify_startup();
+    harness.connect();
+    put_row(&mut harness, &key(), &stored(), RequestId(1));
+    get_with(&mut harness, Quorum::All);
+    harness.now += latency_us;
+    answer_reads(&mut harness);
+    harness.take_response();
+    harness
+}
+
+fn get_with(harness: &mut Harness, r: Quorum) {
+    harness.step(Input::Client { request_id: ClientRequestId(1), request: get_request_with_r(key(), r) });
+}
+
+fn get(harness: &mut Harness) {
+    get_with(harness, Quorum::Majority);
+}
+
+/// Answers the ordinary reads that the node has sent, and returns their recipients.
+fn answer_reads(harness: &mut Harness) -> Vec<NodeId> {
+    let reads: Vec<_> = harness.sent.extract_if(.., |(.., message)| message.name() == "Read").collect();
+    for &(from, id, _) in &reads {
+        let object = ReplyObject::new(stored().into(), stored().encode().into());
+        let reply = ReadReply::new(header(ReplicaStatus::DoneSynced), object, None);
+        harness.step(Input::Message { from, id, message: PeerMessage::ReadReply(reply) });
+    }
+    reads.into_iter().map(|(to, ..)| to).collect()
+}
+
+/// Removes the only request for digests that the node has sent. Returns its ID and its number of keys.
+fn take_request(harness: &mut Harness) -> (RequestId, usize) {
+    let requests: Vec<_> =
+        harness.sent.extract_if(.., |(.., message)| message.name() == "ReadDigests").collect();
+    let [(B, id, PeerMessage::ReadDigests(request))] = &requests[..] else { panic!("{requests:?}") };
+    (*id, request.hashes.len())
+}
+
+fn reply(harness: &mut Harness, id: RequestId, offset: u32, digests: Vec<Option<u128>>) {
+    let message = PeerMessage::ReadDigestsReply(ReadDigestsReply { offset, digests });
+    harness.step(Input::Message { from: B, id, message });
+}
+
+/// Returns the digest that the node reports for the key's leaf to a peer with the layout `layout`.
+fn reported_digest(harness: &mut Harness, layout: LayoutId) -> Option<u128> {
+    let hashes = vec![PARTITIONER.hash(key().as_bytes()).0];
+    let message = PeerMessage::ReadDigests(ReadDigests { layout, offset: 0, hashes });
+    harness.step(Input::Message { from: C, id: RequestId(2), message });
+    let Some((.., PeerMessage::ReadDigestsReply(reply))) = harness.sent.pop() else { panic!("no reply") };
+    reply.digests[0]
+}
+
+fn own_digest(harness: &mut Harness) -> Option<u128> {
+    reported_digest(harness, harness.replica.layout().id())
+}
+
+fn found(harness: &mut Harness) -> GetResult {
+    let Response::Get(Ok(found)) = harness.take_response() else { panic!("the get failed") };
+    assert!(found.object.has_value());
+    found
+}
+
+#[test]
+fn equal_digest_confirms_get() {
+    let mut harness = owner(0);
+    get(&mut harness);
+    let ((id, _), digest) = (take_request(&mut harness), own_digest(&mut harness));
+    assert!(harness.replies.is_empty() && answer_reads(&mut harness).is_empty());
+    reply(&mut harness, id, 0, vec![digest]);
+    assert_eq!(found(&mut harness).owners, 2);
+    assert_eq!(harness.replica.requests_in_flight(), 0);
+}
+
+#[test]
+fn quorum_of_one_needs_no_peer() {
+    let mut harness = owner(0);
+    harness.sent.clear();
+    get_with(&mut harness, Quorum::One);
+    assert_eq!((found(&mut harness).owners, harness.sent.len()), (1, 0));
+    assert_eq!(harness.replica.stats().gets_served_locally, 1);
+}
+
+#[test]
+fn later_gets_share_next_round_trip() {
+    let mut harness = owner(0);
+    (0..4).for_each(|_| get(&mut harness));
+    let ((first, keys), digest) = (take_request(&mut harness), own_digest(&mut harness));
+    assert_eq!(keys, 1);
+    reply(&mut harness, first, 0, vec![digest]);
+    found(&mut harness);
+    reply(&mut harness, first, 0, vec![digest; 3]);
+    assert!(harness.replies.is_empty(), "a repeated reply confirms nothing");
+    let (second, keys) = take_request(&mut harness);
+    assert_eq!(keys, 3);
+    // Each of the peer's shards answers its own keys.
+    reply(&mut harness, second, 2, vec![digest]);
+    reply(&mut harness, second, 0, vec![digest; 2]);
+    assert_eq!((harness.replies.len(), harness.replica.requests_in_flight()), (3, 0));
+}
+
+#[test]
+fn other_or_missing_digest_starts_quorum_read() {
+    for digest in [Some(1), None] {
+        let mut harness = owner(0);
+        get(&mut harness);
+        let (id, _) = take_request(&mut harness);
+        reply(&mut harness, id, 0, vec![digest]);
+        assert!(harness.replies.is_empty());
+        assert_eq!(answer_reads(&mut harness).len(), 1);
+        found(&mut harness);
+    }
+}
+
+#[test]
+fn frozen_peer_is_hedged_and_avoided() {
+    let mut harness = owner(0);
+    (0..2).for_each(|_| get(&mut harness));
+    take_request(&mut harness);
+    harness.now += 5_000;
+    harness.step(Input::Timer);
+    assert_eq!(answer_reads(&mut harness), [C, C]);
+    assert_eq!(harness.replies.len(), 2);
+    harness.sent.clear();
+    get(&mut harness);
+    assert!(matches!(harness.sent[..], [(C, _, PeerMessage::ReadDigests(_))]), "{:?}", harness.sent);
+}
+
+#[test]
+fn confirmation_is_ignored_after_data_loss_or_new_layout() {
+    let change_layout = |harness: &mut Harness| {
+        let layout = harness.layout_with_rotated_owners(harness.partition());
+        harness.receive_layout(C, layout);
+    };
+    for event in [Harness::lose_data, change_layout] {
+        let mut harness = owner(0);
+        get(&mut harness);
+        let ((id, _), digest) = (take_request(&mut harness), own_digest(&mut harness));
+        event(&mut harness);
+        reply(&mut harness, id, 0, vec![digest]);
+        assert_eq!(harness.replica.stats().gets_served_locally, 0);
+    }
+}
+
+#[test]
+fn replica_reports_no_digest_if_ineligible_or_on_other_layout() {
+    let mut harness = owner(0);
+    assert!(own_digest(&mut harness).is_some());
+    let next = harness.replica.layout().id().next();
+    assert_eq!(reported_digest(&mut harness, next), None);
+    harness.lose_data();
+    assert_eq!(own_digest(&mut harness), None);
+}
+
+#[test]
+fn staged_key_or_distant_peer_needs_quorum_read() {
+    let mut staged = owner(0);
+    staged.value_from(C, Dot::new(Actor(8), 1));
+    for mut harness in [staged, owner(NEAR_OWNER_US)] {
+        harness.sent.clear();
+        get(&mut harness);
+        assert_eq!(harness.sent.iter().map(|(.., message)| message.name()).collect::<Vec<_>>(), ["Read"]);
+    }
+}
+
+#[test]
+fn diverged_replica_rarely_tries_local_path() {
+    let mut harness = owner(0);
+    for _ in 0..1_000 {
+        get(&mut harness);
+        if harness.sent.iter().any(|(.., message)| message.name() == "ReadDigests") {
+            let (id, _) = take_request(&mut harness);
+            reply(&mut harness, id, 0, vec![Some(1)]);
+        }
+        answer_reads(&mut harness);
+        found(&mut harness);
+    }
+    assert!((50..100).contains(&harness.replica.stats().gets_unconfirmed));
+}
