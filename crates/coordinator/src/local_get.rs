@@ -9,8 +9,8 @@
 //! arrived, because a write may have been acknowledged in between. Only one request per peer is in flight, so the
 //! batches grow with the load.
 //!
-//! Anything unusual turns the get into an ordinary one (`get.rs`): different digests, a staged write, a read error, a
-//! late reply, or a change of the layout or of the local replica's eligibility.
+//! Anything unusual turns the get into an ordinary one (`get.rs`): different digests, a staged write, a purged CRDT
+//! value, a read error, a late reply, or a change of the layout or of the local replica's eligibility.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use gramme_base::{debug_panic, planted};
 use gramme_object::Object;
 use gramme_ring::NodeId;
 use gramme_shard::ShardContext;
-use gramme_step::{ClientRequestId, Instant, LoadFailed, RequestId};
+use gramme_step::{ClientRequestId, LoadFailed, RequestId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ReadDigests, ReadDigestsReply};
 
@@ -64,7 +64,6 @@ struct LocalGet {
 #[derive(Debug)]
 struct RoundTrip {
     id: RequestId,
-    sent_at: Instant,
     /// The get that needs each of the requested digests, until that digest arrives.
     gets: Vec<Option<RequestId>>,
 }
@@ -131,7 +130,7 @@ impl Coordinator {
         queue.waiting.sort_unstable();
         let (hashes, gets) = queue.waiting.drain(..).map(|(hash, id)| (hash, Some(id))).unzip();
         let (id, layout) = (local.cx.next_request_id(), local.cluster.map.layout().id());
-        queue.in_flight = Some(RoundTrip { id, sent_at: local.cx.now.monotonic, gets });
+        queue.in_flight = Some(RoundTrip { id, gets });
         let request = ReadDigests { layout, offset: 0, hashes };
         local.cx.send(peer, id, REQUEST_TTL_US, PeerMessage::ReadDigests(request));
     }
@@ -150,6 +149,7 @@ impl Coordinator {
         let hashed_key = &local_get.get.hashed_key;
         let cached = result.ok().and_then(|()| store.cached(hashed_key)).filter(|cached| {
             (!cached.is_staged(cx) || planted!(ConfirmStaged))
+                && !cached.object.is_restorable(&hashed_key.key)
                 && local_get.memory.try_grow(cached.stored.len(), cx.limits.in_flight_bytes)
         });
         let Some((cached, leaf_digest)) = cached.zip(store.eligible_leaf_digest(hashed_key.hash)) else {
@@ -186,7 +186,6 @@ impl Coordinator {
             self.local_gets.queues.entry(from).or_default().in_flight = Some(round_trip);
             return;
         }
-        self.read_router.on_digests(from, round_trip.sent_at, local.cx.now.monotonic);
         self.request_digests(local, from);
     }
 

@@ -264,8 +264,12 @@ impl ReadRouter {
         // The get may have to wait for an earlier request to the peer. That matters only if replies are slow.
         let latency = peer.and_then(|peer| self.nodes.get(&peer.node)?.latency).map_or(0, |(mean, _)| mean);
         let delay = own.hedge_delay.max(peer.map_or(0, |peer| peer.hedge_delay + latency));
-        let (peer, hedge) =
+        let (peer, mut hedge) =
             (peer.map(|peer| peer.node), Hedge::new(local.cx.now.monotonic, delay, get.deadline));
+        if self.candidates.len() <= usize::from(quorum.required) {
+            // A new start would only ask the same owners again.
+            hedge.forced_at = get.deadline;
+        }
         self.count_get();
         local.cx.timers.set_if_earlier(&mut self.timer, Some(hedge.due_at), Timer::Hedge);
         Some((peer, hedge))
@@ -279,14 +283,8 @@ impl ReadRouter {
         self.penalty = self.penalty.min(MAX_PENALTY) + UNCONFIRMED_PENALTY;
     }
 
-    /// Records the latency of a complete reply to a request for digests.
-    pub(crate) fn on_digests(&mut self, from: NodeId, sent_at: Instant, now: Instant) {
-        let observed = self.nodes.entry(from).or_default();
-        observed.is_avoided = false;
-        observed.record_latency(sent_at, now);
-    }
-
-    /// Makes gets prefer other owners until `node` replies again.
+    /// Makes gets prefer other owners until `node` replies to a read again. Digests do not count, because a node with a
+    /// hung disk still has them in memory.
     pub(crate) fn avoid(&mut self, node: NodeId) {
         self.nodes.entry(node).or_default().is_avoided = true;
     }

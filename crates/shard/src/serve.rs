@@ -446,10 +446,10 @@ impl ShardContext<'_> {
                 Ok(())
             }
         });
-        // Rows that do not fit in the reply would be read again for the next request.
+        // Rows that do not fit in the reply are read again for the next request, as are the peer's uncompared rows.
         let limit = MAX_REPLY_BYTES / self.store.mean_row_bytes(partition).max(1);
         let scan = CompareScan {
-            limit: limit.clamp(1, MAX_COMPARED_ROWS),
+            limit: limit.max(keys.len()).clamp(1, MAX_COMPARED_ROWS),
             reply_to: ReplyTo { node: from, id },
             partition,
             last: ScanBound { hash: last, key: last_key },

@@ -121,6 +121,13 @@ impl Object {
         }
     }
 
+    /// Returns `true` if a merge can restore a purged value, even with a replica that has the same versions and therefore the
+    /// same digest. Only CRDT merges do.
+    #[must_use]
+    pub fn is_restorable(&self, key: &Key) -> bool {
+        self.siblings().iter().any(|(_, sibling)| sibling.is_purged()) && key.is_crdt()
+    }
+
     /// Returns the first time after `after` at which a key's expired data may be dropped or
     /// garbage-collected, in Unix milliseconds.
     #[must_use]

@@ -16,6 +16,7 @@ use gramme_quorum::ReplicaPosition;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, repair_durability, request_header};
 use gramme_step::{Instant, RequestId, ScanRange, ScanWaiter, SpaceUse, WriteOptions, WriteWaiter};
+use gramme_vclock::Context;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{CompareRangeReply, ComparedKey, Priority, Repair};
 
@@ -200,7 +201,8 @@ impl LeafComparison {
 pub(super) fn compared_key((hashed_key, stored): &(HashedKey, Bytes)) -> Option<ComparedKey> {
     let object = Object::decode(stored).ok().filter(|object| !object.versions().is_empty())?;
     let key = hashed_key.key.clone();
-    Some(ComparedKey { digest: digest_of(&key, &object).0, context: object.context().clone(), key })
+    let context = if object.is_restorable(&key) { Context::new() } else { object.context().clone() };
+    Some(ComparedKey { digest: digest_of(&key, &object).0, context, key })
 }
 
 /// Returns `true` if merging the encoded object `ours` into `theirs` changes nothing.

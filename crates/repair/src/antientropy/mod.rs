@@ -339,7 +339,7 @@ impl AntiEntropy {
         }
         (exchange.partitions, exchange.awaited) = (partitions.into(), awaited);
         if has_skipped {
-            peer.keep_stale(local.cx.now.monotonic);
+            peer.mark_stale(local.cx.now.monotonic);
         }
         peer.full_sync_cursor = last.or(peer.full_sync_cursor);
         self.finish_full_syncs(local, from);
@@ -377,7 +377,7 @@ impl AntiEntropy {
                 is_in_sync && sync.is_none(),
                 local.cx.now.monotonic,
             ) else {
-                exchange.partitions.push_back(*partition);
+                exchange.partitions.push_front(*partition);
                 continue;
             };
             sync.iter_mut().for_each(|sync| sync.on_leaves(leaves.len()));
@@ -566,7 +566,10 @@ impl AntiEntropy {
             reply.object.is_empty() || comparison.merge(local, number, &hashed_key.key, &reply.object, false);
         comparison.bytes += reply.object.len() as u64;
         if !is_final {
-            self.peers.get_mut(&from).into_iter().for_each(|peer| peer.keep_stale(local.cx.now.monotonic));
+            self.peers
+                .get_mut(&from)
+                .into_iter()
+                .for_each(|peer| peer.on_repair_rejected(local.cx.now.monotonic));
         }
         // The peer's version of a strict key replaces the local one, but only if that merge succeeds.
         let is_replaced = hashed_key.key.is_strict() && !reply.object.is_empty();

@@ -133,10 +133,10 @@ impl PeerSchedule {
         }
     }
 
-    /// Records that the peer is still missing data, because it rejected a repair or fetches the data itself.
+    /// Records that the peer is still missing data because it rejected a repair.
     ///
-    /// No early exchange is scheduled, because that would not repair it either.
-    pub(super) const fn keep_stale(&mut self, now: Instant) {
+    /// No early exchange is scheduled, because its repairs may be rejected too.
+    pub(super) const fn on_repair_rejected(&mut self, now: Instant) {
         self.stale_since = Some(now);
     }
 

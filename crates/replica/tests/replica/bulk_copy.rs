@@ -104,7 +104,7 @@ fn recovery_receives_each_row_once_and_ends_in_steps() {
 
 /// Lets B report `keys` keys in each partition, and returns the partitions whose leaves the node then requests.
 fn compared_partitions(harness: &mut Harness, keys: u64, ineligible: Vec<PartitionId>) -> Vec<PartitionId> {
-    let requests = harness.collect_roots_requests(3 * SECOND);
+    let requests = harness.collect_roots_requests(SECOND);
     let (_, id) = requests.into_iter().find(|(to, _)| *to == B).expect("an exchange");
     let digest = RangeDigest { count: keys, sum: 1 };
     let roots = harness.replica.layout().partitions().map(|partition| (partition, digest)).collect();

@@ -228,10 +228,10 @@ fn adjacent_leaves_are_compared_together_unless_one_is_unreadable() {
     let keys: Vec<_> = (0..3).filter_map(in_leaf).collect();
     keys.iter().zip(9..).for_each(|(key, actor)| harness.receive_write(key, large(actor, 1)));
     let mut peer = FakePeer { reports_missing: true, keys: keys.clone(), ..FakePeer::default() };
-    let log = harness.exchange_for(&peer, 3 * SECOND);
+    let log = harness.exchange_for(&peer, 2 * SECOND);
     assert_eq!((log.ranges, &log.repaired), (1, &keys));
     peer.unreadable = Some(keys[1].clone());
-    let log = harness.exchange_for(&peer, 3 * SECOND);
+    let log = harness.exchange_for(&peer, 2 * SECOND);
     assert_eq!((log.ranges, log.repaired), (4, vec![keys[0].clone(), keys[2].clone()]));
 }
 

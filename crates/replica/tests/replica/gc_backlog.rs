@@ -165,6 +165,9 @@ fn partitions_of_one_slot_are_swept_in_turn() {
     while harness.now < end {
         // This runs only the next timer.
         writer.drive(&mut harness, 1, &[]);
+        while !harness.pending.is_empty() {
+            harness.commit_all();
+        }
         let before = std::mem::replace(&mut expired, harness.replica.stats().values_expired);
         assert!(expired - before <= 30, "{} values were purged at once", expired - before);
     }

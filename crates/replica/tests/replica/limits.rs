@@ -287,9 +287,13 @@ fn repairs_do_not_evict_keys_of_clients() {
             origin: None,
             strict: None,
         };
+        let key = Key::new("default", "b", format!("repaired{counter}")).expect("valid parts");
         let repair = Repair {
-            header: harness.header(),
-            key: Key::new("default", "b", format!("repaired{counter}")).expect("valid parts"),
+            header: gramme_wire::peer::RequestHeader {
+                partition: harness.partition_of(&key),
+                ..harness.header()
+            },
+            key,
             position: ReplicaPosition::default(),
             object: Object::from_write(&Context::new(), Dot::new(Actor(2), counter), sibling).encode().into(),
         };

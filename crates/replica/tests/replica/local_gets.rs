@@ -1,14 +1,14 @@
 //! Tests of gets that the local replica serves, and that another owner confirms.
 
 use gramme_api::{GetResult, Response};
-use gramme_object::{Object, ReplyObject};
+use gramme_object::{Object, ReplyObject, Sibling};
 use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
 use gramme_ring::change::LayoutId;
 use gramme_step::{ClientRequestId, Input, Limits, RequestId, StoredState};
-use gramme_vclock::{Actor, Dot};
+use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{ReadDigests, ReadDigestsReply, ReadReply, ReplicaStatus};
+use gramme_wire::peer::{ReadDigests, ReadDigestsReply, ReadReply, Repair, ReplicaStatus, RequestHeader};
 
 use crate::harness::*;
 use crate::peers::*;
@@ -184,6 +184,40 @@ fn staged_key_or_distant_peer_needs_quorum_read() {
         get(&mut harness);
         assert_eq!(harness.sent.iter().map(|(.., message)| message.name()).collect::<Vec<_>>(), ["Read"]);
     }
+}
+
+/// The other owner may still have the value, under the same digest.
+#[test]
+fn purged_crdt_value_needs_quorum_read() {
+    let (mut harness, mut purged) = (owner(0), Object::new());
+    let expired = Sibling { content: None, expires_at_ms: Some(1), ..stored().siblings()[0].1.clone() };
+    purged.versions_mut().put(&Context::new(), Dot::new(Actor(8), 1), expired);
+    let header = RequestHeader { partition: harness.partition_of(&crdt_key()), ..harness.header() };
+    let repair =
+        Repair { header, key: crdt_key(), position: Default::default(), object: purged.encode().into() };
+    harness.step(Input::Message { from: B, id: RequestId(3), message: PeerMessage::Repair(repair) });
+    harness.commit_all();
+    let request = get_request_with_r(crdt_key(), Quorum::Majority);
+    harness.step(Input::Client { request_id: ClientRequestId(1), request });
+    assert_eq!(harness.replica.stats().gets_unconfirmed, 1);
+}
+
+#[test]
+fn digests_do_not_end_avoidance_of_peer_with_hung_disk() {
+    let mut harness = owner(0);
+    get(&mut harness);
+    let (id, _) = take_request(&mut harness);
+    reply(&mut harness, id, 0, vec![None]);
+    let Some((hung, ..)) = harness.sent.pop() else { panic!("no read") };
+    harness.now += 4_900;
+    get(&mut harness);
+    let ((id, _), digest) = (take_request(&mut harness), own_digest(&mut harness));
+    harness.now += 100;
+    harness.step(Input::Timer);
+    reply(&mut harness, id, 0, vec![digest]);
+    harness.sent.clear();
+    get(&mut harness);
+    assert!(hung == B && matches!(harness.sent[..], [(C, ..)]), "{hung} {:?}", harness.sent);
 }
 
 #[test]

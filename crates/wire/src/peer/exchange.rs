@@ -87,7 +87,7 @@ messages! {
         pub key: Key,
         /// The digest of the key's live versions.
         pub digest: u128,
-        /// The key's context. The sender needs no version that it covers.
+        /// The versions that the sender does not need, because it has them or has superseded them.
         pub context: Context,
     }
 
