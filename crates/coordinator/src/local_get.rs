@@ -20,7 +20,7 @@ use gramme_base::{debug_panic, planted};
 use gramme_object::Object;
 use gramme_ring::NodeId;
 use gramme_shard::ShardContext;
-use gramme_step::{ClientRequestId, LoadFailed, RequestId};
+use gramme_step::{ClientRequestId, Effect, LoadFailed, RequestId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ReadDigests, ReadDigestsReply};
 
@@ -111,8 +111,11 @@ impl Coordinator {
         let id = local.cx.next_request_id();
         local.store.load_for_request(local.cx, &get.hashed_key, id);
         if let Some(peer) = peer {
-            self.local_gets.queues.entry(peer).or_default().waiting.push((get.hashed_key.hash.0, id));
-            self.request_digests(local, peer);
+            let queue = self.local_gets.queues.entry(peer).or_default();
+            if queue.in_flight.is_none() && queue.waiting.is_empty() {
+                local.cx.out.push(Effect::Flush);
+            }
+            queue.waiting.push((get.hashed_key.hash.0, id));
         }
         let (confirmation, memory) =
             (peer.map_or(Confirmation::NotNeeded, Confirmation::Awaited), self.memory.acquire(0));
@@ -120,19 +123,20 @@ impl Coordinator {
         self.local_gets.gets.insert(id, Box::new(local_get));
     }
 
-    /// Requests the digests for the gets that are waiting for `peer`, unless an earlier request is in flight.
-    fn request_digests(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
-        let queue = self.local_gets.queues.get_mut(&peer);
-        let Some(queue) = queue.filter(|queue| queue.in_flight.is_none() && !queue.waiting.is_empty()) else {
-            return;
-        };
-        // Each of the peer's shards then answers one part of the list.
-        queue.waiting.sort_unstable();
-        let (hashes, gets) = queue.waiting.drain(..).map(|(hash, id)| (hash, Some(id))).unzip();
-        let (id, layout) = (local.cx.next_request_id(), local.cluster.map.layout().id());
-        queue.in_flight = Some(RoundTrip { id, gets });
-        let request = ReadDigests { layout, offset: 0, hashes };
-        local.cx.send(peer, id, REQUEST_TTL_US, PeerMessage::ReadDigests(request));
+    /// Requests the digests for the waiting gets from each peer that has no request in flight.
+    pub fn request_digests(&mut self, local: &mut ShardContext<'_>) {
+        let queues = self.local_gets.queues.iter_mut();
+        for (peer, queue) in
+            queues.filter(|(_, queue)| queue.in_flight.is_none() && !queue.waiting.is_empty())
+        {
+            // Each of the peer's shards then answers one part of the list.
+            queue.waiting.sort_unstable();
+            let (hashes, gets) = queue.waiting.drain(..).map(|(hash, id)| (hash, Some(id))).unzip();
+            let (id, layout) = (local.cx.next_request_id(), local.cluster.map.layout().id());
+            queue.in_flight = Some(RoundTrip { id, gets });
+            let request = ReadDigests { layout, offset: 0, hashes };
+            local.cx.send(*peer, id, REQUEST_TTL_US, PeerMessage::ReadDigests(request));
+        }
     }
 
     /// Takes the snapshot of a local get whose key has been loaded.
@@ -186,7 +190,7 @@ impl Coordinator {
             self.local_gets.queues.entry(from).or_default().in_flight = Some(round_trip);
             return;
         }
-        self.request_digests(local, from);
+        self.request_digests(local);
     }
 
     fn on_digest(&mut self, local: &mut ShardContext<'_>, id: RequestId, digest: Option<u128>) {
@@ -288,8 +292,6 @@ impl Coordinator {
                 .take_if(|round_trip| !round_trip.gets.iter().flatten().any(|id| gets.contains_key(id)));
             queue.waiting.retain(|(_, id)| gets.contains_key(id));
         }
-        for peer in queues.keys().copied().collect::<Vec<_>>() {
-            self.request_digests(local, peer);
-        }
+        self.request_digests(local);
     }
 }

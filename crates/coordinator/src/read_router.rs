@@ -36,6 +36,9 @@ const LATENCY_STEP_US: u64 = 1_000;
 /// One in this many gets goes to all owners. It is prime, so that a client that cycles through its keys is
 /// unlikely to have the same ones sampled each time.
 const SAMPLE_INTERVAL: u32 = 31;
+/// The minimum time between two samples of the gets that the local replica could serve, in microseconds. A sample costs
+/// as much as many of those.
+const MIN_LOCAL_SAMPLE_GAP_US: u64 = 20_000;
 /// The number of gets that pay for one hedge.
 const GETS_PER_HEDGE: u32 = 20;
 /// The number of hedges that the budget can save up, which covers the gets in flight when an owner hangs.
@@ -150,6 +153,8 @@ pub(crate) struct ReadRouter {
     /// The candidates of the latest get, kept to reuse the allocation.
     candidates: Vec<Candidate>,
     gets_since_sample: u32,
+    /// The earliest time at which a get leaves the local path to be a sample.
+    next_local_sample: Instant,
     /// The number of gets that must still pay for earlier hedges.
     hedge_debt: u32,
     /// A measure of how many recent local gets were not confirmed. See [`MAX_PENALTY`].
@@ -241,16 +246,20 @@ impl ReadRouter {
         get: &CheckedGet,
         quorum: &ReplicaSet,
     ) -> Option<(Option<NodeId>, Hedge)> {
-        let local_id = local.cx.local_id();
+        let (now, local_id) = (local.cx.now.monotonic, local.cx.local_id());
         if self.penalty > MAX_PENALTY {
             self.penalty -= 1;
             return None;
         }
         if quorum.required > 2
             || !quorum.owners.contains(&local_id)
-            || self.gets_since_sample + 1 == SAMPLE_INTERVAL
             || self.rank(local, get.hashed_key.partition, quorum.owners.iter().copied())
         {
+            return None;
+        }
+        let is_sample = self.gets_since_sample + 1 == SAMPLE_INTERVAL;
+        if is_sample && now >= self.next_local_sample {
+            self.next_local_sample = now + MIN_LOCAL_SAMPLE_GAP_US;
             return None;
         }
         let suitable = || self.candidates.iter().filter(|candidate| candidate.is_near && !candidate.rank.0);
@@ -264,8 +273,7 @@ impl ReadRouter {
         // The get may have to wait for an earlier request to the peer. That matters only if replies are slow.
         let latency = peer.and_then(|peer| self.nodes.get(&peer.node)?.latency).map_or(0, |(mean, _)| mean);
         let delay = own.hedge_delay.max(peer.map_or(0, |peer| peer.hedge_delay + latency));
-        let (peer, mut hedge) =
-            (peer.map(|peer| peer.node), Hedge::new(local.cx.now.monotonic, delay, get.deadline));
+        let (peer, mut hedge) = (peer.map(|peer| peer.node), Hedge::new(now, delay, get.deadline));
         if self.candidates.len() <= usize::from(quorum.required) {
             // A new start would only ask the same owners again.
             hedge.forced_at = get.deadline;

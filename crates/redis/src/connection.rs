@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
+use futures_util::FutureExt;
 use gramme_api::Role;
 use gramme_connections::registry::{CONNECTION_BYTES, ConnectionPermit, Credential};
 use gramme_connections::reservation::Reservation;
@@ -450,6 +451,13 @@ impl Connection {
 
     /// Writes the encoded replies to the client, and keeps buffering input while the write is blocked.
     async fn send(&mut self, stream: &mut Box<dyn Stream>, mut out: &[u8]) -> io::Result<()> {
+        // Replies almost always fit in the socket's buffer, and then need no timeouts.
+        if let Some(written) = stream.write_buf(&mut out).now_or_never() {
+            self.connection_permit.activity().record_io(written?);
+            if out.is_empty() && stream.flush().now_or_never().transpose()?.is_some() {
+                return Ok(());
+            }
+        }
         let ((mut reader, mut writer), mut may_read) =
             (tokio::io::split(stream), !self.session.is_unauthenticated());
         let activity = Arc::clone(self.connection_permit.activity());

@@ -249,6 +249,7 @@ impl GlobalStep<'_> {
             | Input::Committed { .. }
             | Input::ScriptsFinished(_)
             | Input::CancelWatch(_)
+            | Input::Flush
             | Input::CommitFailed
             | Input::Timer => debug_panic!("shard input reached a global step"),
         }

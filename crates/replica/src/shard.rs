@@ -83,6 +83,9 @@ impl Shard {
                 let local = &mut ShardContext { cx, cluster, store: &mut self.store };
                 self.coordinator.cancel_watch(local, request_id);
             }
+            Input::Flush => {
+                self.coordinator.request_digests(&mut ShardContext { cx, cluster, store: &mut self.store });
+            }
             Input::Message { from, id, message } => self.on_message(cluster, from, id, message),
             Input::Undelivered { to, id, busy } => {
                 self.on_failed(

@@ -44,6 +44,8 @@ pub enum Input {
     },
     /// The client of a watch no longer waits for it. The watch ends early, with a response that may be an error.
     CancelWatch(ClientRequestId),
+    /// The inputs that were ready at the time of [`Effect::Flush`] have been handled.
+    Flush,
     /// A message from another node.
     Message {
         /// The sender, as authenticated by its certificate.
@@ -244,6 +246,8 @@ pub enum Effect {
     /// Check the whole store for corruption and restart, because rows of this partition are missing and the
     /// store has not detected it.
     Corruption(PartitionId),
+    /// Deliver [`Input::Flush`] to this shard after the inputs that are ready now, so that their work can share a message.
+    Flush,
     /// Deliver [`Input::Timer`] at this monotonic time. Replaces any previously requested time.
     SetTimer(Instant),
     /// Exit the process, because this node was removed and the cluster now rejects it.

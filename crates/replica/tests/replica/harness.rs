@@ -55,6 +55,8 @@ pub(crate) struct Harness {
     pub(crate) replies: Vec<(ClientRequestId, Response)>,
     pub(crate) syncs: Vec<bool>,
     pub(crate) timer: u64,
+    /// Whether the replica is waiting for [`Input::Flush`].
+    pub(crate) is_flush_due: bool,
     /// The partitions that the replica has reported as corrupt.
     pub(crate) corrupt_partitions: Vec<PartitionId>,
     /// Keys whose loads block until `complete_loads` is called.
@@ -215,6 +217,7 @@ pub(crate) fn start_with_config(config: Config, recovered: StoredState) -> Harne
         sent: Vec::new(),
         replies: Vec::new(),
         syncs: Vec::new(),
+        is_flush_due: false,
         timer: 0,
         corrupt_partitions: Vec::new(),
         blocked_keys: Vec::new(),
@@ -348,7 +351,9 @@ impl Harness {
         });
     }
 
-    pub(crate) fn apply_effects(&mut self, effects: Vec<Effect>) {
+    pub(crate) fn apply_effects(&mut self, mut effects: Vec<Effect>) {
+        // Other effects step the replica again, and the timers of those later steps must prevail.
+        effects.sort_by_key(|effect| !matches!(effect, Effect::SetTimer(_)));
         let mut informed = Vec::new();
         for effect in effects {
             match effect {
@@ -381,6 +386,7 @@ impl Harness {
                     self.syncs.push(sync);
                 }
                 Effect::ForwardToShard { .. } => panic!("there is only one shard"),
+                Effect::Flush => self.is_flush_due = true,
                 Effect::SetTimer(at) => self.timer = at.0,
                 Effect::Corruption(partition) => self.corrupt_partitions.push(partition),
                 Effect::Fatal(why) => panic!("{why}"),

@@ -3,9 +3,9 @@
 use gramme_api::{GetResult, Response};
 use gramme_object::{Object, ReplyObject, Sibling};
 use gramme_quorum::Quorum;
-use gramme_ring::NodeId;
 use gramme_ring::change::LayoutId;
-use gramme_step::{ClientRequestId, Input, Limits, RequestId, StoredState};
+use gramme_ring::{Layout, Member, NodeId};
+use gramme_step::{ClientRequestId, Config, Input, Limits, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ReadDigests, ReadDigestsReply, ReadReply, Repair, ReplicaStatus, RequestHeader};
@@ -22,7 +22,9 @@ fn stored() -> Object {
 /// Returns an owner that stores the key, and has measured a round trip of `latency_us` to both peers.
 fn owner(latency_us: u64) -> Harness {
     let limits = Limits { near_owner_us: NEAR_OWNER_US, read_repair_window_ms: 0, ..LIMITS };
-    let mut harness = start_harness(3, StoredState::default(), limits);
+    let layout = Layout::new(1, 3, 3, [LOCAL_ID, B, C].map(Member::new).to_vec(), &[0, 1, 2].repeat(8));
+    let config = Config { layout: layout.expect("a valid layout"), ..config(3, limits) };
+    let mut harness = start_with_config(config, StoredState::default());
     harness.verify_startup();
     harness.connect();
     put_row(&mut harness, &key(), &stored(), RequestId(1));
@@ -39,6 +41,13 @@ fn get_with(harness: &mut Harness, r: Quorum) {
 
 fn get(harness: &mut Harness) {
     get_with(harness, Quorum::Majority);
+    flush(harness);
+}
+
+fn flush(harness: &mut Harness) {
+    if std::mem::take(&mut harness.is_flush_due) {
+        harness.step(Input::Flush);
+    }
 }
 
 /// Answers the ordinary reads that the node has sent, and returns their recipients.
@@ -107,11 +116,12 @@ fn quorum_of_one_needs_no_peer() {
 #[test]
 fn later_gets_share_next_round_trip() {
     let mut harness = owner(0);
+    get_with(&mut harness, Quorum::Majority);
     (0..4).for_each(|_| get(&mut harness));
     let ((first, keys), digest) = (take_request(&mut harness), own_digest(&mut harness));
-    assert_eq!(keys, 1);
-    reply(&mut harness, first, 0, vec![digest]);
-    found(&mut harness);
+    assert_eq!(keys, 2, "gets that arrive together share a request");
+    reply(&mut harness, first, 0, vec![digest; 2]);
+    assert_eq!(harness.replies.drain(..).count(), 2);
     reply(&mut harness, first, 0, vec![digest; 3]);
     assert!(harness.replies.is_empty(), "a repeated reply confirms nothing");
     let (second, keys) = take_request(&mut harness);
@@ -208,7 +218,7 @@ fn digests_do_not_end_avoidance_of_peer_with_hung_disk() {
     get(&mut harness);
     let (id, _) = take_request(&mut harness);
     reply(&mut harness, id, 0, vec![None]);
-    let Some((hung, ..)) = harness.sent.pop() else { panic!("no read") };
+    assert!(matches!(harness.sent.pop(), Some((B, _, PeerMessage::Read(_)))));
     harness.now += 4_900;
     get(&mut harness);
     let ((id, _), digest) = (take_request(&mut harness), own_digest(&mut harness));
@@ -217,7 +227,7 @@ fn digests_do_not_end_avoidance_of_peer_with_hung_disk() {
     reply(&mut harness, id, 0, vec![digest]);
     harness.sent.clear();
     get(&mut harness);
-    assert!(hung == B && matches!(harness.sent[..], [(C, ..)]), "{hung} {:?}", harness.sent);
+    assert!(matches!(harness.sent[..], [(C, ..)]), "{:?}", harness.sent);
 }
 
 #[test]

@@ -56,6 +56,7 @@ impl StepLabel {
             Input::DiskPressure(_) | Input::HostStatus(_) => ("host status", ""),
             Input::Stop => ("stop", ""),
             Input::Timer => ("timer", ""),
+            Input::Flush => ("flush", ""),
             Input::ShardEvent(_) => ("shard event", ""),
         };
         Self { kind, message }

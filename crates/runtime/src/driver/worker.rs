@@ -490,6 +490,7 @@ impl Worker {
                 self.disk.commit(shard, changes, version, sync);
             }
             Effect::ForwardToShard { shard, input } => self.dispatch(shard, WorkerMessage::Input(*input)),
+            Effect::Flush => inputs.push_back(Input::Flush),
             Effect::SetTimer(at) => io_state.timer = Some(at.0),
             Effect::Corruption(partition) => self.disk.report_corruption(partition),
             Effect::Fatal(reason) => self.control_events.push_back(ControlEvent::Fatal(reason)),

@@ -416,6 +416,10 @@ impl Cluster {
                         self.schedule(0, Event::Local { node, run_id, shard, input });
                     }
                 }
+                Effect::Flush => {
+                    let (after, input) = (self.random.shards.random_range(0..50), Box::new(Input::Flush));
+                    self.schedule(after, Event::Local { node, run_id, shard, input });
+                }
                 Effect::SetTimer(at) => {
                     let at = at.0.max(self.now);
                     self.nodes[node].timers[shard] = Some(at);
