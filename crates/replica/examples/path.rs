@@ -188,7 +188,7 @@ impl Cluster {
                 | Effect::StrictKeys(_)
                 | Effect::Users(_) => {}
                 Effect::ForwardToShard { .. } => panic!("there is only one shard"),
-                Effect::Flush => panic!("no get needs a confirmation"),
+                Effect::Flush => self.inputs.push_back((at, Input::Flush)),
                 Effect::Fatal(why) => panic!("{why}"),
                 Effect::Corruption(_) | Effect::Removed { .. } | Effect::TooOld(_) | Effect::SplitBrain => {
                     panic!("the layout never changes")

@@ -14,8 +14,7 @@
 //! operation uses it. Repairs, transfers and garbage collection therefore evict nothing. The working set has a
 //! limit in bytes. Its oldest entries are evicted first, unless they have been used since their last turn.
 
-use std::collections::BTreeMap;
-use std::hash::BuildHasher;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -35,6 +34,9 @@ const VERSION_OVERHEAD_BYTES: usize = 128;
 /// The number of used entries that one step may skip, in addition to one for each entry that it evicts. Without a
 /// limit, one step could visit the whole working set.
 const MAX_SKIPPED_ENTRIES: usize = 64;
+/// The number of recently changed entries that may still share their memory with a message. A key that is written
+/// constantly is then not copied for each write.
+const MAX_ATTACHED_ENTRIES: usize = 16;
 /// The size from which an encoding is copied only if it may be part of a larger buffer.
 const LARGE_OBJECT_BYTES: usize = 16 << 10;
 
@@ -51,6 +53,8 @@ struct LoadedEntry {
     slot: Option<Slot>,
     /// Whether a foreground operation has used the entry since it was loaded or last entered the eviction queue.
     is_used: bool,
+    /// Whether the key is in [`ObjectCache::attached`].
+    is_attached: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -68,38 +72,37 @@ type Table = std::collections::HashMap<HashedKey, Box<CacheEntry>, FixedState>;
 /// A hash map that grows and shrinks in small steps.
 #[derive(Debug)]
 struct Entries {
-    hasher: FixedState,
     tables: Vec<Table>,
 }
 
 impl Entries {
     fn new(seed: u64) -> Self {
         let tables = (0..TABLES).map(|_| Table::with_hasher(FixedState::with_seed(seed))).collect();
-        Self { hasher: FixedState::with_seed(seed), tables }
+        Self { tables }
     }
 
-    fn table_of(&self, hashed_key: &HashedKey) -> usize {
-        // The tables use the lowest and the highest bits of the same hash.
-        (self.hasher.hash_one(hashed_key) >> 32) as usize % TABLES
+    const fn table_of(hashed_key: &HashedKey) -> usize {
+        // The highest bits of the hash select the shard.
+        hashed_key.hash.0 as usize % TABLES
     }
 
     fn get(&self, hashed_key: &HashedKey) -> Option<&CacheEntry> {
-        self.tables[self.table_of(hashed_key)].get(hashed_key).map(Box::as_ref)
+        self.tables[Self::table_of(hashed_key)].get(hashed_key).map(Box::as_ref)
     }
 
     fn get_mut(&mut self, hashed_key: &HashedKey) -> Option<&mut CacheEntry> {
-        let table = self.table_of(hashed_key);
+        let table = Self::table_of(hashed_key);
         self.tables[table].get_mut(hashed_key).map(Box::as_mut)
     }
 
     fn insert(&mut self, hashed_key: HashedKey, entry: Box<CacheEntry>) {
-        let table = self.table_of(&hashed_key);
+        let table = Self::table_of(&hashed_key);
         let replaced = self.tables[table].insert(hashed_key, entry);
         debug_assert!(replaced.is_none(), "the key already had an entry");
     }
 
     fn remove(&mut self, hashed_key: &HashedKey) -> Option<Box<CacheEntry>> {
-        let table = self.table_of(hashed_key);
+        let table = Self::table_of(hashed_key);
         let table = &mut self.tables[table];
         let entry = table.remove(hashed_key);
         // Nothing accounts for the empty buckets that remain when large objects replace many small ones.
@@ -123,6 +126,8 @@ pub(super) struct ObjectCache {
     next_load: u64,
     /// The keys that were loaded or became durable in this step.
     unsettled: Vec<HashedKey>,
+    /// The keys whose entries still need [`detach`], oldest first.
+    attached: VecDeque<HashedKey>,
     /// The eviction queue, which has each key of the working set once, by its [`Slot::turn`].
     working_set: BTreeMap<u64, HashedKey>,
     next_turn: u64,
@@ -141,6 +146,7 @@ impl ObjectCache {
             queued_bytes: 0,
             next_load: 0,
             unsettled: Vec::new(),
+            attached: VecDeque::new(),
             working_set: BTreeMap::new(),
             next_turn: 0,
             bytes: 0,
@@ -235,7 +241,7 @@ impl ObjectCache {
 
     /// Adds the stored state of a key that has no entry. `is_used` is set if it was read for a foreground operation.
     pub(super) fn insert(&mut self, hashed_key: &HashedKey, cached: CachedObject, is_used: bool) {
-        let entry = LoadedEntry { cached, slot: None, is_used };
+        let entry = LoadedEntry { cached, slot: None, is_used, is_attached: false };
         self.entries.insert(hashed_key.clone(), Box::new(CacheEntry::Loaded(entry)));
         self.unsettled.push(hashed_key.clone());
     }
@@ -271,11 +277,22 @@ impl ObjectCache {
         let mut unsettled = std::mem::take(&mut self.unsettled);
         unsettled.drain(..).for_each(|hashed_key| self.settle(&hashed_key, max_bytes));
         self.unsettled = unsettled;
+        while self.attached.len() > MAX_ATTACHED_ENTRIES
+            && let Some(hashed_key) = self.attached.pop_front()
+        {
+            // A staged entry joins the queue again once it is durable.
+            if let Some(CacheEntry::Loaded(entry)) = self.entries.get_mut(&hashed_key)
+                && std::mem::take(&mut entry.is_attached)
+                && entry.cached.staged.is_none()
+            {
+                detach(&mut entry.cached);
+            }
+        }
         let mut skips_left = MAX_SKIPPED_ENTRIES;
         while self.bytes > max_bytes
             && let Some((_, hashed_key)) = self.working_set.pop_first()
         {
-            let Some(CacheEntry::Loaded(LoadedEntry { cached, slot: place @ Some(_), is_used })) =
+            let Some(CacheEntry::Loaded(LoadedEntry { cached, slot: place @ Some(_), is_used, .. })) =
                 self.entries.get_mut(&hashed_key)
             else {
                 return debug_panic!("a key of the working set has no slot");
@@ -313,7 +330,9 @@ impl ObjectCache {
             self.entries.remove(hashed_key);
             return;
         }
-        detach(&mut entry.cached);
+        if !std::mem::replace(&mut entry.is_attached, true) {
+            self.attached.push_back(hashed_key.clone());
+        }
         self.bytes += bytes;
         if let Some(slot) = &mut entry.slot {
             self.bytes -= std::mem::replace(&mut slot.bytes, bytes);
@@ -530,6 +549,13 @@ mod tests {
         assert!(cache.entries.tables.iter().all(|table| table.capacity() <= 16));
     }
 
+    fn use_other_keys(cache: &mut ObjectCache) {
+        (2..)
+            .take(MAX_ATTACHED_ENTRIES)
+            .for_each(|number| cache.insert(&hashed_key(number), cached(10), true));
+        cache.evict(u64::MAX);
+    }
+
     #[test]
     fn working_set_does_not_retain_message() {
         for bytes in [10, LARGE_OBJECT_BYTES] {
@@ -540,7 +566,7 @@ mod tests {
             let received = crate::store::decode_cached(message.slice(key_bytes..)).expect("an object");
             let mut cache = ObjectCache::new(1);
             cache.insert(&HashedKey { key, ..name }, received, true);
-            cache.evict(u64::MAX);
+            use_other_keys(&mut cache);
             assert!(message.is_unique());
             assert_eq!(cache.cached(&hashed_key(1)).expect("an entry").stored, encoded);
         }

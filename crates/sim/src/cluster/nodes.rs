@@ -417,8 +417,7 @@ impl Cluster {
                     }
                 }
                 Effect::Flush => {
-                    let (after, input) = (self.random.shards.random_range(0..50), Box::new(Input::Flush));
-                    self.schedule(after, Event::Local { node, run_id, shard, input });
+                    self.schedule(20, Event::Local { node, run_id, shard, input: Input::Flush.into() });
                 }
                 Effect::SetTimer(at) => {
                     let at = at.0.max(self.now);
@@ -427,10 +426,7 @@ impl Cluster {
                 }
                 // Another worker thread handles the input after a delay.
                 Effect::ForwardToShard { shard, input } => {
-                    // Occasionally a worker thread is descheduled for a long time.
-                    let rng = &mut self.random.shards;
-                    let stall = if rng.random_range(0..200) == 0 { 100 } else { 1 };
-                    let after = rng.random_range(0..stall * MAX_CROSS_SHARD_DELAY_US);
+                    let after = self.cross_shard_delay();
                     self.schedule(after, Event::Local { node, run_id, shard, input });
                 }
                 Effect::Addresses { .. } | Effect::StrictKeys(_) | Effect::Users(_) => {}
@@ -440,11 +436,9 @@ impl Cluster {
                 }
                 Effect::TooOld(error) => self.on_too_old(node, error),
                 Effect::SplitBrain if self.split_brain_node.is_some() => {}
-                Effect::SplitBrain => {
-                    self.record_violation(RuntimeViolation::Protocol(
-                        "unexpected split brain: two layouts have diverged".to_owned(),
-                    ));
-                }
+                Effect::SplitBrain => self.record_violation(RuntimeViolation::Protocol(
+                    "unexpected split brain: two layouts have diverged".to_owned(),
+                )),
                 Effect::Corruption(partition) => {
                     self.record_violation(RuntimeViolation::Protocol(format!(
                         "node {node} reported corruption in {partition}, which is intact"
@@ -591,6 +585,13 @@ impl Cluster {
                 self.queue.push(first, Event::Arrive(packet));
             }
         }
+    }
+
+    fn cross_shard_delay(&mut self) -> u64 {
+        // Occasionally a worker thread is descheduled for a long time.
+        let rng = &mut self.random.shards;
+        let stall = if rng.random_range(0..200) == 0 { 100 } else { 1 };
+        rng.random_range(0..stall * MAX_CROSS_SHARD_DELAY_US)
     }
 
     fn record_repair_message(&mut self, message: &PeerMessage) {
