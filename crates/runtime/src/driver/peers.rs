@@ -275,8 +275,11 @@ impl Peer {
     /// Makes the preferred of two connections to one process the active one, and drains the other.
     fn keep_preferred(&mut self, is_initiator: bool) {
         let Some(DuplicateConnection { candidate: mut other, .. }) = self.duplicate.take() else { return };
-        let rank = |connection: &Connection| (expiries(connection), connection.is_outbound() == is_initiator);
-        if rank(&other.connection) >= rank(&self.active.connection) {
+        // An older connection that has resumed after an outage may still be backing off in one direction.
+        let rank = |connection: &Connection| {
+            (expiries(connection), connection.is_outbound() == is_initiator, connection.id())
+        };
+        if rank(&other.connection) > rank(&self.active.connection) {
             std::mem::swap(&mut self.active, &mut other);
         }
         self.draining.push((other.connection, Instant::now() + DRAIN_TIMEOUT));
