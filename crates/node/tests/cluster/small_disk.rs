@@ -152,8 +152,12 @@ fn overwrites_continue_after_filling(node: &Node) -> anyhow::Result<()> {
 }
 
 fn log_is_deleted_to_free_space(node: &Node) -> anyhow::Result<()> {
-    // Overwrites of one key grow only the log, and these are too few to cause a checkpoint.
-    (0..140).try_for_each(|_| node.put(0))?;
+    // Overwrites of one key grow only the log. On this disk, a checkpoint starts when it has grown by 12 to 20 MiB.
+    (0..120).try_for_each(|_| node.put(0))?;
+    ensure!(
+        node.cluster.http(0).metric("gramme_checkpoints_total")? == 0.0,
+        "a checkpoint has deleted the log"
+    );
     node.fill("first", LOW_FREE_BYTES)?;
     wait_for("the node deletes its log and accepts new values", || {
         node.free_bytes().is_ok_and(|free| free > LOW_FREE_BYTES + (4 << 20)) && node.put(1).is_ok()
