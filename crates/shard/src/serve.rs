@@ -500,10 +500,8 @@ impl ShardContext<'_> {
                     false
                 }
                 // The peer sends its newer row, and the reply names any of its versions that were superseded here.
-                // Strict keys are ordered by their ballots instead.
                 Some(row) => {
                     !is_owned
-                        || key.is_strict()
                         || !object.versions().dots().all(|dot| row.context.covers(dot))
                             && !planted!(WithholdDiffering)
                 }

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use gramme_admission::ThrottleConfig;
 use gramme_api::digest_of;
 use gramme_object::{Key, Object};
 use gramme_ring::change::LayoutId;
 use gramme_ring::{Member, PartitionId, PlanRequest, plan};
 use gramme_step::{Config, Input, Limits, RequestId, StoredState};
-use gramme_vclock::{Actor, Context, Dot, SeenSet};
+use gramme_vclock::{Actor, Dot, SeenSet};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
     CompareRange, CompareRangeReply, ComparedKey, Heartbeat, LeavesReply, PartitionLeaves, RangeDigest,
@@ -78,16 +79,36 @@ fn reply_with(rows: &BTreeMap<PartitionId, Row>, message: &PeerMessage) -> Optio
     })
 }
 
-#[test]
-fn recovery_receives_each_row_once_and_ends_in_steps() {
-    const PARTITIONS: u64 = 256;
+/// Returns a node that has lost all of its 256 partitions.
+fn without_data(background: ThrottleConfig) -> Harness {
     let members = [LOCAL_ID, B, C].map(Member::new);
     let layout = plan(&PlanRequest::new(&members, 3, 8)).expect("a plan").layout;
     let limits = Limits { staged_bytes: 64 << 20, ..LIMITS };
-    let mut harness = start_with_config(Config { layout, ..config(3, limits) }, StoredState::default());
+    let mut harness =
+        start_with_config(Config { layout, background, ..config(3, limits) }, StoredState::default());
     harness.verify_startup();
     harness.connect();
     harness.lose_owned_data();
+    harness
+}
+
+#[test]
+fn recovery_keeps_low_rate_limit_from_start() {
+    let mut harness = without_data(ThrottleConfig { max_rate: 1 << 20, ..ThrottleConfig::DEFAULT });
+    let rows = rows_for(&harness);
+    for second in 1..20 {
+        harness.drive(SECOND, |_, _, message| reply_with(&rows, message));
+        // The bucket holds one second's worth, and one reply from each peer can exceed it.
+        let bytes = harness.replica.stats().anti_entropy_transferred_bytes;
+        assert!(bytes <= harness.now * (1 << 20) / SECOND + (3 << 20), "{bytes} bytes in second {second}");
+    }
+    assert!(harness.replica.stats().keys >= 10);
+}
+
+#[test]
+fn recovery_receives_each_row_once_and_ends_in_steps() {
+    const PARTITIONS: u64 = 256;
+    let mut harness = without_data(ThrottleConfig::DEFAULT);
     let (rows, mut usable_at_half) = (rows_for(&harness), None);
     harness.drive(60 * SECOND, |harness, _, message| {
         let stats = harness.replica.stats();
@@ -140,19 +161,22 @@ fn routine_exchange_shuffles_partitions_and_skips_recovering_ones() {
     assert!(compared.len() == 7 && !compared.contains(&partition) && !compared.is_sorted(), "{compared:?}");
 }
 
+/// Lets B compare a different row of `key`, whose context covers `dot`.
+pub(crate) fn compare_with(harness: &mut Harness, key: &Key, dot: Dot) -> CompareRangeReply {
+    let (hash, context) = (PARTITIONER.hash(key.as_bytes()).0, [dot].into_iter().collect());
+    let (header, keys) = (harness.header(), vec![ComparedKey { key: key.clone(), digest: 1, context }]);
+    let range = CompareRange { header, first: hash, last: hash, after: None, last_key: None, keys };
+    harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::CompareRange(range) });
+    let Some((.., PeerMessage::CompareRangeReply(reply))) = harness.sent.pop() else { panic!("no reply") };
+    reply
+}
+
 #[test]
 fn row_is_sent_only_if_peer_lacks_version() {
     let (mut harness, dot) = (harness(3), Dot::new(Actor(9), 1));
     put_row(&mut harness, &key(), &value(dot), RequestId(1));
     for (covered, objects) in [(dot, 0), (Dot::new(Actor(8), 1), 1)] {
-        let (hash, mut context) = (PARTITIONER.hash(key().as_bytes()).0, Context::new());
-        context.insert(covered);
-        let (header, keys) = (harness.header(), vec![ComparedKey { key: key(), digest: 1, context }]);
-        let range = CompareRange { header, first: hash, last: hash, after: None, last_key: None, keys };
-        harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::CompareRange(range) });
-        let Some((.., PeerMessage::CompareRangeReply(reply))) = harness.sent.pop() else {
-            panic!("no reply")
-        };
+        let reply = compare_with(&mut harness, &key(), covered);
         assert_eq!((reply.objects.len(), reply.missing_keys), (objects, vec![key()]));
     }
 }

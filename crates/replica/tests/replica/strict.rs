@@ -388,6 +388,15 @@ fn repaired_version_raises_promise() {
 }
 
 #[test]
+fn anti_entropy_withholds_version_that_peer_has_replaced() {
+    let (mut owner, version) = (Owner::new(), counter(5, 100));
+    assert!(owner.repair(&owner.key.clone(), &version));
+    let dot = version.rank().expect("a strict version").dot();
+    let reply = crate::bulk_copy::compare_with(&mut owner.node, &owner.key, dot);
+    assert_eq!((reply.objects.len(), reply.missing_keys), (0, vec![owner.key]));
+}
+
+#[test]
 fn proposer_builds_on_version_that_arrived_during_read() {
     let mut owner = Owner::with_promise();
     owner.start_increment();

@@ -158,6 +158,7 @@ impl ShardStore {
             cx.stats.superseded_versions_rejected += 1;
             return Ok(false);
         }
+        debug_assert!(!old.object.context().covers(rank.dot()), "anti-entropy would withhold this version");
         if priority == Priority::Foreground && cx.commits.is_over_hard_limit(&cx.limits) {
             return Err(ReplicaStatus::Overloaded);
         }
