@@ -29,6 +29,12 @@ impl TokenBucket {
         self.tokens = self.tokens.min(self.capacity());
     }
 
+    /// Returns the refill rate in bytes per second.
+    #[must_use]
+    pub const fn rate(&self) -> u64 {
+        self.bytes_per_sec
+    }
+
     const fn capacity(&self) -> i64 {
         (self.bytes_per_sec * MICROS_PER_UNIT).cast_signed()
     }

@@ -38,8 +38,8 @@ const MAX_CONCURRENT_DELIVERIES: usize = 32;
 /// The timeout of a hint delivery, in microseconds.
 const DELIVERY_TIMEOUT_US: u64 = 10_000_000;
 /// The rate limit for all hinted handoff deliveries until the background throttle sets one, in bytes per
-/// second.
-const INITIAL_BYTES_PER_SECOND: u64 = 16 << 20;
+/// second. It is the lowest that an operator can choose.
+const INITIAL_BYTES_PER_SECOND: u64 = 1 << 20;
 
 /// The hinted handoff state of one shard, which delivers stored hints to their owners.
 #[derive(Debug)]

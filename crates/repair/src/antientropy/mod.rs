@@ -52,13 +52,14 @@ use full_sync::FullSync;
 use hot_leaves::ordinary_leaf_keys;
 use leaf::{LeafComparison, RESPONSE_TIMEOUT_US, compared_key, send_repair};
 use order::Order;
-use peer::{Exchange, MAX_COMPARISONS, PeerSchedule};
+use peer::{Exchange, PeerSchedule};
 use recovery::RecoveryProgress;
 use retirement::ActorRetirement;
 use transfer::{PartitionTransfers, is_new_owner};
 
-/// The rate limit for all anti-entropy exchanges until the background throttle sets one, in bytes per second.
-const INITIAL_BYTES_PER_SECOND: u64 = 16 << 20;
+/// The rate limit for all anti-entropy exchanges until the background throttle sets one, in bytes per second. It is the
+/// lowest that an operator can choose.
+const INITIAL_BYTES_PER_SECOND: u64 = 1 << 20;
 /// The minimum interval between exchanges triggered by replica recovery or tombstone GC, in microseconds.
 const MIN_TRIGGER_INTERVAL_US: u64 = 5_000_000;
 /// The maximum number of differing Merkle leaves whose digests an anti-entropy exchange records, to detect
@@ -408,7 +409,7 @@ impl AntiEntropy {
                 .iter_mut()
                 .filter(|(_, comparison)| comparison.deadline.is_none() && self.token_bucket.has_tokens());
             waiting.for_each(|(number, comparison)| comparison.read(local, *number));
-            while exchange.comparisons.len() < MAX_COMPARISONS
+            while exchange.may_compare_more(&self.token_bucket)
                 && self.token_bucket.has_tokens()
                 && let Some(range) = exchange.leaves.pop_front()
             {

@@ -9,7 +9,7 @@ use gramme_admission::TokenBucket;
 use gramme_api::HashedKey;
 use gramme_base::debug_panic;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{MAX_PARTITIONS_PER_REQUEST, ShardContext, ShardStore};
+use gramme_shard::{MAX_PARTITIONS_PER_REQUEST, MAX_REPLY_BYTES, ShardContext, ShardStore};
 use gramme_step::{Instant, RequestId, StepContext};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Leaves, PartitionSeenSet, RangeDigest};
@@ -28,7 +28,7 @@ const URGENT_DELAY_US: u64 = 200_000;
 const MAX_BACKOFF_US: u64 = 60_000_000;
 
 /// The maximum number of ranges of Merkle leaves that one anti-entropy exchange compares concurrently.
-pub(super) const MAX_COMPARISONS: usize = 4;
+const MAX_COMPARISONS: u64 = 4;
 /// The number of received bytes after which an exchange leaves the remaining awaited partitions to the next one.
 const MAX_RECEIVED_BYTES: u64 = 16 << 20;
 
@@ -262,7 +262,7 @@ impl PeerSchedule {
     /// Returns the time of the next scheduled anti-entropy work or timeout for this peer.
     pub(super) fn next_timer(&self, token_bucket: &TokenBucket) -> Option<Instant> {
         let Some(exchange) = &self.exchange else { return Some(self.next_exchange_at) };
-        let has_work = !exchange.leaves.is_empty() && exchange.comparisons.len() < MAX_COMPARISONS
+        let has_work = !exchange.leaves.is_empty() && exchange.may_compare_more(token_bucket)
             || exchange.needs_leaves()
             || exchange.comparisons.values().any(|comparison| comparison.deadline.is_none());
         exchange.deadline().into_iter().chain(has_work.then(|| Instant(token_bucket.ready_at()))).min()
@@ -281,11 +281,20 @@ impl Exchange {
         self.pending_request.is_none() && self.leaves.is_empty() && !self.partitions.is_empty()
     }
 
-    /// Returns the partitions whose rows the exchange is comparing or is about to compare.
+    /// Returns `true` if another comparison may start. A reply counts toward the rate limit only when it arrives, so the
+    /// replies in flight must not exceed a second's worth.
+    pub(super) fn may_compare_more(&self, token_bucket: &TokenBucket) -> bool {
+        let affordable = token_bucket.rate() / MAX_REPLY_BYTES as u64;
+        (self.comparisons.len() as u64) < affordable.clamp(1, MAX_COMPARISONS)
+    }
+
+    /// Returns the awaited partitions whose rows the exchange is comparing or is about to compare.
     pub(super) fn active_partitions(&self) -> impl Iterator<Item = PartitionId> {
         let requested = self.requested.iter().copied().filter(|_| self.pending_request.is_some());
         let ranges = self.leaves.iter().chain(self.comparisons.values().map(|comparison| &comparison.range));
-        requested.chain(ranges.map(|range| range.partition))
+        requested
+            .chain(ranges.map(|range| range.partition))
+            .filter(|partition| self.awaited.contains(partition))
     }
 
     /// Requests the Merkle leaves of the next partitions. Leaves an awaited partition to the next exchange if it is in
