@@ -262,7 +262,7 @@ pub struct BackgroundRate {
 /// The progress of a node that is recovering, or to which partitions are being transferred.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReceivingStatus {
-    /// The growth of the node's data in the last ten seconds, which includes the writes of clients.
+    /// The rate at which the missing data has shrunk in the last ten seconds.
     pub bytes_per_second: u64,
     /// An estimate of the missing data, or `None` if no other node has reported its size.
     pub remaining_bytes: Option<u64>,

@@ -103,7 +103,7 @@ messages! {
 
     /// The progress of a node that receives partitions from other owners.
     pub struct Receiving {
-        /// The recent growth of the node's data.
+        /// The recent rate at which the missing data shrinks.
         pub bytes_per_second: u64,
         /// An estimate of the missing data, or `None` if no other node has reported its size.
         pub remaining_bytes: Option<u64>,
