@@ -378,7 +378,8 @@ pub(crate) struct TransfersArgs {
     pub(crate) resume: bool,
     /// Set every node's rate limit for transfers, recovery and other background work, in MiB per second. With
     /// `default`, each node uses its own `background_max_mib_per_sec` again
-    #[arg(long, value_name = "MIB_PER_SEC", value_parser = parse_rate_limit, conflicts_with = "cancel")]
+    #[arg(long, value_name = "MIB_PER_SEC", value_parser = parse_rate_limit)]
+    #[arg(conflicts_with_all = ["cancel", "pause", "resume"])]
     pub(crate) limit: Option<RateLimit>,
     /// Print the response as JSON
     #[arg(long, conflicts_with_all = ["watch", "cancel"])]
@@ -577,5 +578,13 @@ mod tests {
     #[test]
     fn cli_definition_is_valid() {
         super::Cli::command().debug_assert();
+    }
+
+    /// A failure of the first change would leave the second undone.
+    #[test]
+    fn transfers_makes_one_change_at_a_time() {
+        let parsed =
+            super::Cli::command().try_get_matches_from(["gramme", "transfers", "--limit", "7", "--pause"]);
+        assert_eq!(parsed.unwrap_err().kind(), clap::error::ErrorKind::ArgumentConflict);
     }
 }
