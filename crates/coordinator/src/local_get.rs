@@ -173,6 +173,7 @@ impl Coordinator {
         id: RequestId,
         reply: &ReadDigestsReply,
     ) {
+        self.read_router.on_digests_reply(local.cx.now.monotonic, from);
         let Some(queue) = self.local_gets.queues.get_mut(&from) else { return };
         let Some(mut round_trip) = queue.in_flight.take_if(|round_trip| round_trip.id == id) else { return };
         let mut waiting = if planted!(ConfirmEarly) { queue.waiting.clone() } else { Vec::new() };

@@ -12,7 +12,7 @@
 //! one hedge timer instead. It is never canceled, and under load it fires once per hedge delay.
 //!
 //! In an overload all replies are late, and hedging every get would add to the load. Hedges therefore have a budget, as in
-//! "The Tail at Scale" (Dean and Barroso, 2013).
+//! "The Tail at Scale" (Dean and Barroso, 2013). It does not apply to an owner that sends nothing while others reply.
 
 use std::collections::BTreeMap;
 
@@ -60,6 +60,8 @@ struct Observed {
     latency: Option<(u64, u64)>,
     /// The lowest latency since the node last came up, which reflects its distance and not its load.
     fastest_us: Option<u64>,
+    /// The time of the latest reply to a read or to a request for digests.
+    replied_at: Instant,
     /// The time at which a late reply last raised the hedge delay.
     raised_at: Instant,
     /// Whether the node has missed a hedge delay or failed a read since its last successful reply.
@@ -109,6 +111,7 @@ struct Candidate {
 /// The times at which a get queries further replicas.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Hedge {
+    started_at: Instant,
     /// The time after which the replies of the replicas that were queried first are late.
     pub(crate) due_at: Instant,
     /// The time from which the budget does not apply, because the other replicas must reply before the deadline.
@@ -118,7 +121,7 @@ pub(crate) struct Hedge {
 impl Hedge {
     fn new(now: Instant, delay_us: u64, deadline: Instant) -> Self {
         let forced_at = now + deadline.since(now) / 2;
-        Self { due_at: forced_at.min(now + delay_us), forced_at }
+        Self { started_at: now, due_at: forced_at.min(now + delay_us), forced_at }
     }
 }
 
@@ -127,7 +130,6 @@ impl Hedge {
 pub(crate) struct ReadRoute {
     /// The owner that must send its values regardless of their size, or `None` if no owner is suitable.
     pub(crate) value_source: Option<NodeId>,
-    sent_at: Instant,
     pub(crate) hedge: Hedge,
 }
 
@@ -235,7 +237,7 @@ impl ReadRouter {
             local.cx.stats.gets_from_quorum += 1;
             local.cx.timers.set_if_earlier(&mut self.timer, Some(hedge.due_at), Timer::Hedge);
         }
-        ReadRoute { value_source, sent_at: now, hedge }
+        ReadRoute { value_source, hedge }
     }
 
     /// Decides whether the local replica serves `get`. If so, sets the hedge timer, and returns the owner that must
@@ -310,12 +312,24 @@ impl ReadRouter {
     ) {
         if get.pending_since_start().any(|node| node == from) {
             let observed = self.nodes.entry(from).or_default();
-            observed.is_avoided = !counts;
+            (observed.is_avoided, observed.replied_at) = (!counts, now);
             // A rejection is fast, but says nothing about the time that a read takes.
             if counts {
-                observed.record_latency(route.sent_at, now);
+                observed.record_latency(route.hedge.started_at, now);
             }
         }
+    }
+
+    pub(crate) fn on_digests_reply(&mut self, now: Instant, from: NodeId) {
+        self.nodes.entry(from).or_default().replied_at = now;
+    }
+
+    /// Returns `true` if `peer` has sent no reply since the get started, although another peer has replied since the get
+    /// became late. An overloaded peer would still reply to earlier requests.
+    fn is_hung(&self, local_id: NodeId, peer: NodeId, hedge: Hedge) -> bool {
+        let mut peers = self.nodes.iter().filter(|(node, _)| **node != local_id);
+        peers.clone().any(|(node, observed)| *node == peer && observed.replied_at <= hedge.started_at)
+            && peers.any(|(_, observed)| observed.replied_at >= hedge.due_at)
     }
 
     /// Records that [`Timer::Hedge`] has fired. The caller must then call [`Self::should_hedge`] for each get that can hedge.
@@ -333,9 +347,13 @@ impl ReadRouter {
     ) -> bool {
         let (now, mut next) = (cx.now.monotonic, hedge.due_at);
         if now >= hedge.due_at {
-            pending.for_each(|node| self.avoid(node));
+            let mut is_forced = now >= hedge.forced_at;
+            for node in pending {
+                self.avoid(node);
+                is_forced |= self.is_hung(cx.local_id(), node, hedge);
+            }
             let has_budget = self.hedge_debt + GETS_PER_HEDGE <= MAX_HEDGE_BURST * GETS_PER_HEDGE;
-            if has_budget || now >= hedge.forced_at {
+            if has_budget || is_forced {
                 self.hedge_debt += if has_budget { GETS_PER_HEDGE } else { 0 };
                 cx.stats.gets_hedged += 1;
                 return true;

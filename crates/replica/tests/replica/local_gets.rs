@@ -160,6 +160,19 @@ fn frozen_peer_is_hedged_and_avoided() {
 }
 
 #[test]
+fn frozen_peer_delays_no_get_of_large_burst() {
+    let mut harness = owner(0);
+    (0..1_000).for_each(|_| get(&mut harness));
+    for delay_us in [5_000, 50_000] {
+        harness.now += delay_us;
+        harness.step(Input::Timer);
+        harness.sent.retain(|(to, ..)| *to != B);
+        answer_reads(&mut harness);
+    }
+    assert_eq!(harness.replies.len(), 1_000);
+}
+
+#[test]
 fn confirmation_is_ignored_after_data_loss_or_new_layout() {
     let change_layout = |harness: &mut Harness| {
         let layout = harness.layout_with_rotated_owners(harness.partition());
