@@ -452,8 +452,9 @@ impl Connection {
     /// Writes the encoded replies to the client, and keeps buffering input while the write is blocked.
     async fn send(&mut self, stream: &mut Box<dyn Stream>, mut out: &[u8]) -> io::Result<()> {
         // Replies almost always fit in the socket's buffer, and then need no timeouts.
-        if let Some(written) = stream.write_buf(&mut out).now_or_never() {
-            self.connection_permit.activity().record_io(written?);
+        if let Some(written) = stream.write(out).now_or_never().transpose()? {
+            self.connection_permit.activity().record_io(written);
+            out.advance(written);
             if out.is_empty() && stream.flush().now_or_never().transpose()?.is_some() {
                 return Ok(());
             }

@@ -171,13 +171,7 @@ impl<'a> Executor<'a> {
             }
             let permits = self.server.permits.acquire_up_to(self.handle.client_id.clone(), count).await;
             let (wave, later) = rest.split_at_mut(permits.amount() as usize);
-            let (executor, started_at) = (&*self, Instant::now());
-            let requests = wave.iter_mut().map(|batch| async move {
-                let outcome = executor.send(batch).await;
-                batch.duration = started_at.elapsed();
-                outcome
-            });
-            let outcomes = join_all(requests.collect::<Vec<_>>()).await;
+            let outcomes = self.send_concurrently(wave).await;
             // Other connections must be able to run while this one waits for memory.
             drop((permits, script_permits));
             self.memory.shrink_to_fit();
@@ -210,6 +204,23 @@ impl<'a> Executor<'a> {
             });
         }
         is_complete
+    }
+
+    /// Sends the gets and puts of batches on different keys, and records their durations.
+    async fn send_concurrently(&self, batches: &mut [KeyBatch<'_>]) -> Vec<Result<Progress, RequestError>> {
+        let started_at = Instant::now();
+        // Most clients do not pipeline, and `join_all` would copy the large future to the heap.
+        if let [batch] = batches {
+            let outcome = self.send(batch).await;
+            batch.duration = started_at.elapsed();
+            return vec![outcome];
+        }
+        join_all(batches.iter_mut().map(|batch| async move {
+            let outcome = self.send(batch).await;
+            batch.duration = started_at.elapsed();
+            outcome
+        }))
+        .await
     }
 
     /// Runs each Redis command of a single-key batch as a separate put, after the combined put exceeded a

@@ -7,9 +7,11 @@
 //! cores are used. Process-wide events go to the main worker (`main_worker.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use gramme_api::{ClientRequest, Response};
 use gramme_connections::PauseDetector;
 use gramme_object::MutationError;
@@ -19,7 +21,7 @@ use gramme_step::{BatchSeq, ClientRequestId, Effect, Input, Now};
 use gramme_transport::{Connection, ConnectionEvent, ConnectionId, RecvPermit};
 use gramme_wire::PeerMessage;
 use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
 
 use super::disk::Disk;
 use super::handle::Shared;
@@ -125,11 +127,13 @@ pub(super) struct Sources {
     /// A reusable buffer for received connection events.
     events: Vec<ConnectionEvent>,
     messages: Vec<WorkerMessage>,
+    /// The shard's timer. It stays registered between iterations, because its deadline rarely changes.
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl Sources {
     pub(super) const fn new(connection_events: mpsc::Receiver<ConnectionEvent>, inbox: Inbox) -> Self {
-        Self { connection_events, inbox, events: Vec::new(), messages: Vec::new() }
+        Self { connection_events, inbox, events: Vec::new(), messages: Vec::new(), timer: None }
     }
 }
 
@@ -240,14 +244,17 @@ impl Worker {
     /// Waits until an event source is ready, and receives a batch of events from that source.
     pub(super) async fn poll_sources(
         &mut self,
-        Sources { connection_events, inbox, events, messages }: &mut Sources,
+        Sources { connection_events, inbox, events, messages, timer }: &mut Sources,
     ) {
         debug_assert!(
             self.inputs.is_empty() && self.control_events.is_empty(),
             "a worker must not sleep with pending work"
         );
         let due = lock(&self.io_states[self.index]).timer;
-        let due = due.map_or(Duration::from_secs(86_400), Duration::from_micros);
+        let due = due.map(|due| self.started_at + Duration::from_micros(due));
+        if timer.as_ref().map(|timer| timer.deadline()) != due {
+            *timer = due.map(|due| Box::pin(tokio::time::sleep_until(due)));
+        }
         tokio::select! {
             _ = connection_events.recv_many(events, RECV_BATCH_SIZE) => {}
             _ = inbox.messages.recv_many(messages, RECV_BATCH_SIZE) => {}
@@ -255,7 +262,7 @@ impl Worker {
             () = self.disk.changed(self.index) => {}
             () = self.reads[self.index].ready() => self.inputs.extend(self.reads[self.index].take()),
             _ = inbox.requests.recv_many(&mut self.deferred_requests, RECV_BATCH_SIZE) => {}
-            () = tokio::time::sleep_until(self.started_at + due) => {
+            Some(()) = OptionFuture::from(timer.as_mut()) => {
                 lock(&self.io_states[self.index]).timer = None;
                 self.inputs.push_back(Input::Timer);
             }
