@@ -242,6 +242,9 @@ impl GlobalStep<'_> {
             Input::PeerDown(peer) => self.on_peer_down(peer),
             Input::DiskPressure(room) => self.for_each_shard(|_, shard| shard.cx.set_disk_pressure(room)),
             Input::HostStatus(machine) => self.for_each_shard(|_, shard| shard.cx.host = machine),
+            Input::SpareMemory { bytes } => self.for_each_shard(|_, shard| {
+                shard.cx.spare_memory_bytes = bytes >> shard.cx.shard_range.depth;
+            }),
             Input::Stop => self.cluster.coordination.stop(),
             Input::Undelivered { .. }
             | Input::Loaded { .. }
@@ -438,13 +441,13 @@ impl GlobalStep<'_> {
         match timer {
             Timer::Heartbeat => self.on_heartbeat_timer(),
             Timer::Throttle => {
-                transfers.growth.record(shard.cx.now.monotonic, cluster.totals.bytes);
                 let limit = cluster.buckets.background_limit();
                 shard.cx.throttle.set_max_rate(limit.map(|mib_per_sec| u64::from(mib_per_sec) << 20));
                 let other_shards = self.other_shards.iter_mut().map(|other| other.throttled_tasks());
                 gramme_step::adapt(
                     &mut std::iter::once(shard.throttled_tasks()).chain(other_shards).collect::<Vec<_>>(),
                 );
+                self.record_growth();
             }
             Timer::VerifyDeadline => self.on_verify_deadline(),
             Timer::Gossip => cluster.gossip(&mut shard.cx, GossipInput::Timer),

@@ -119,6 +119,7 @@ impl Shard {
             | Input::PeerDown(_)
             | Input::DiskPressure(_)
             | Input::HostStatus(_)
+            | Input::SpareMemory { .. }
             | Input::Stop
             | Input::ShardEvent(_) => cx.defer_to_global(input),
         }

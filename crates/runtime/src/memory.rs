@@ -104,6 +104,14 @@ impl MemoryBudget {
         }
     }
 
+    /// Returns the memory that the object cache may borrow while `open` HTTP and Redis connections exist.
+    ///
+    /// The cache takes a moment to shrink, so it gets only half of what they leave.
+    pub(crate) const fn spare_bytes(&self, open: u64) -> u64 {
+        // Rounded down, because each change is an input of the state machine.
+        self.connections.saturating_sub(open * CONNECTION_BYTES as u64) / 2 / MIB * MIB
+    }
+
     /// Returns the largest possible value size. One request may use half of `client_requests`, and must fit four values.
     const fn max_value_bytes(&self) -> u64 {
         self.client_requests / 8
@@ -141,11 +149,16 @@ mod tests {
     /// These are the sizes in `docs/capacity-planning.md`.
     #[test]
     fn caches_grow_with_memory() {
-        let caches = [256, 512, 4 << 10, 8 << 10, 24 << 10].map(|mib| {
+        let caches = [512, 2 << 10, 4 << 10, 8 << 10, 24 << 10].map(|mib| {
             let budget = MemoryBudget::from_available(mib * MIB, DEFAULT_CONNECTIONS);
-            (budget.cached / MIB, budget.engine_cache / MIB)
+            ((budget.cached + budget.spare_bytes(0)) / MIB, budget.engine_cache / MIB)
         });
-        assert_eq!(caches, [(2, 4), (4, 8), (431, 64), (2_048, 192), (6_144, 704)]);
+        assert_eq!(caches, [(45, 8), (259, 32), (743, 64), (2_360, 192), (6_456, 704)]);
+        assert_eq!(
+            MemoryBudget::from_available(4 << 30, DEFAULT_CONNECTIONS)
+                .spare_bytes(DEFAULT_CONNECTIONS as u64),
+            0
+        );
     }
 
     #[test]

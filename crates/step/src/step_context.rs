@@ -61,6 +61,8 @@ pub struct StepContext {
     /// The current level of free disk space.
     pub disk_pressure: DiskPressure,
     pub host: HostStatus,
+    /// This shard's share of the latest [`Input::SpareMemory`].
+    pub spare_memory_bytes: u64,
     /// The size of the rows that recovering partitions have stored since the disk pressure was last normal.
     recovery_bytes: u64,
     /// The latest hybrid logical clock timestamp that this shard issued or observed.
@@ -149,6 +151,7 @@ impl StepContext {
             disk_pressure: DiskPressure::Normal,
             recovery_bytes: 0,
             host: HostStatus::default(),
+            spare_memory_bytes: 0,
             timestamp: Timestamp::default(),
             oldest_unsynced_at: None,
             open_requests: 0,

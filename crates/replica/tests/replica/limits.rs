@@ -271,6 +271,18 @@ fn overwriting_one_key_does_not_evict_others_from_cache() {
     assert!(found.object.has_value());
 }
 
+#[test]
+fn cache_borrows_and_returns_spare_memory() {
+    let mut harness = start_harness(3, StoredState::default(), Limits { cache_bytes: 0, ..LIMITS });
+    harness.verify_startup();
+    harness.step(Input::SpareMemory { bytes: 1 << 20 });
+    harness.put(1, client_put("x"));
+    harness.commit_all();
+    assert!(harness.replica.stats().object_cache_bytes > 0);
+    harness.step(Input::SpareMemory { bytes: 0 });
+    assert_eq!(harness.replica.stats().object_cache_bytes, 0);
+}
+
 /// Repairs twice as many bytes as the cache holds.
 #[test]
 fn repairs_do_not_evict_keys_of_clients() {

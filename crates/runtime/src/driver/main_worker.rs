@@ -77,6 +77,7 @@ pub(super) struct MainWorker {
     pub(super) too_old: Option<NodeTooOld>,
     pub(super) disk_pressure: DiskPressure,
     pub(super) host_status: HostStatus,
+    pub(super) spare_memory_bytes: u64,
     /// Whether some partitions were recovering at the last check, tracked so that only changes are logged.
     pub(super) is_recovering: bool,
     pub(super) has_clock_skew: bool,
@@ -196,7 +197,7 @@ impl MainWorker {
             .then_some(ExitReason::ReopenStore(ReopenReason::Corrupt))
     }
 
-    /// Passes changes of the disk pressure and the host status to the state machine.
+    /// Passes changes of the disk pressure, the host status and the spare memory to the state machine.
     fn report_host_changes(&mut self) {
         let disk_pressure = self.worker.disk.disk_pressure();
         if std::mem::replace(&mut self.disk_pressure, disk_pressure) != disk_pressure {
@@ -224,6 +225,15 @@ impl MainWorker {
         };
         if std::mem::replace(&mut self.host_status, host_status) != host_status {
             self.worker.push_global_input(Input::HostStatus(host_status));
+        }
+        let open = self.worker.shared.open_connections.snapshot();
+        let spare_bytes = self
+            .worker
+            .shared
+            .budget
+            .spare_bytes(open[Interface::Http as usize] + open[Interface::Redis as usize]);
+        if std::mem::replace(&mut self.spare_memory_bytes, spare_bytes) != spare_bytes {
+            self.worker.push_global_input(Input::SpareMemory { bytes: spare_bytes });
         }
     }
 

@@ -322,6 +322,7 @@ impl MainWorker {
             too_old: None,
             disk_pressure: DiskPressure::Normal,
             host_status: HostStatus::default(),
+            spare_memory_bytes: 0,
             is_recovering: false,
             has_clock_skew: false,
             stop_workers: watch::Sender::new(false),

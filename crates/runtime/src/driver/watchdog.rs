@@ -53,7 +53,7 @@ impl StepLabel {
             Input::Scanned { .. } => ("scanned", ""),
             Input::ScriptsFinished(_) => ("scripts-finished", ""),
             Input::Committed { .. } | Input::CommitFailed => ("committed", ""),
-            Input::DiskPressure(_) | Input::HostStatus(_) => ("host status", ""),
+            Input::DiskPressure(_) | Input::HostStatus(_) | Input::SpareMemory { .. } => ("host status", ""),
             Input::Stop => ("stop", ""),
             Input::Timer => ("timer", ""),
             Input::Flush => ("flush", ""),

@@ -12,7 +12,9 @@
 //!
 //! An entry without pending work stays only if it is in the *working set*, which a key joins when a foreground
 //! operation uses it. Repairs, transfers and garbage collection therefore evict nothing. The working set has a
-//! limit in bytes. Its oldest entries are evicted first, unless they have been used since their last turn.
+//! limit in bytes, and its eviction policy is S3-FIFO (Yang et al., SOSP 2023). A new entry is on probation, and is
+//! protected only if its key is used again. A client that reads every key once therefore evicts only a tenth of the
+//! working set.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,6 +24,7 @@ use foldhash::fast::FixedState;
 use gramme_api::{HashedKey, Namespace};
 use gramme_base::debug_panic;
 use gramme_step::{BatchSeq, CachedObject, Instant, KeyOp};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// The number of hash tables. A table moves all its entries when it grows, which would stall the worker if it
 /// had millions.
@@ -39,6 +42,10 @@ const MAX_SKIPPED_ENTRIES: usize = 64;
 const MAX_ATTACHED_ENTRIES: usize = 16;
 /// The size from which an encoding is copied only if it may be part of a larger buffer.
 const LARGE_OBJECT_BYTES: usize = 16 << 10;
+/// The size from which an encoding fills so much of the allocator's pages that moving it would free nothing.
+const MAX_MOVED_BYTES: usize = 64 << 10;
+/// The inverse of the share of the working set that is reserved for entries on probation.
+const PROBATION_DIVISOR: u64 = 10;
 
 #[derive(Debug)]
 enum CacheEntry {
@@ -58,11 +65,58 @@ struct LoadedEntry {
 }
 
 #[derive(Clone, Copy, Debug)]
+enum Tier {
+    Probation,
+    Protected,
+}
+
+#[derive(Clone, Copy, Debug)]
 struct Slot {
-    /// The position in the eviction queue.
+    tier: Tier,
+    /// The position in the tier's eviction queue.
     turn: u64,
     /// The memory that the entry used when it last had no staged write.
     bytes: u64,
+}
+
+/// The eviction queue of one [`Tier`].
+#[derive(Debug, Default)]
+struct Queue {
+    /// The keys, by their [`Slot::turn`].
+    keys: BTreeMap<u64, HashedKey>,
+    /// The sum of their [`Slot::bytes`].
+    bytes: u64,
+}
+
+/// Remembers about as many of the keys that left probation unused as the working set has. Without them, a key whose uses
+/// are further apart than the probation lasts would never be protected.
+#[derive(Debug, Default)]
+struct Ghosts {
+    fingerprints: Vec<u32>,
+}
+
+impl Ghosts {
+    /// Returns the key's place and fingerprint, or `None` if the table is empty.
+    fn locate(&self, hashed_key: &HashedKey) -> Option<(usize, u32)> {
+        let count = std::num::NonZeroU64::new(self.fingerprints.len() as u64)?;
+        // All keys of a key group have the same `KeyHash`.
+        let hash = xxh3_64(hashed_key.key.as_bytes());
+        Some(((hash % count) as usize, (hash >> 32) as u32 | 1))
+    }
+
+    fn contains(&self, hashed_key: &HashedKey) -> bool {
+        self.locate(hashed_key).is_some_and(|(place, fingerprint)| self.fingerprints[place] == fingerprint)
+    }
+
+    /// Adds a key in the place of an earlier one. `entries` is the number of keys in the working set.
+    fn insert(&mut self, hashed_key: &HashedKey, entries: usize) {
+        if !(entries / 2..=2 * entries).contains(&self.fingerprints.len()) {
+            self.fingerprints = vec![0; entries];
+        }
+        if let Some((place, fingerprint)) = self.locate(hashed_key) {
+            self.fingerprints[place] = fingerprint;
+        }
+    }
 }
 
 /// The entries are boxed because most of a table's buckets can be empty.
@@ -128,11 +182,10 @@ pub(super) struct ObjectCache {
     unsettled: Vec<HashedKey>,
     /// The keys whose entries still need [`detach`], oldest first.
     attached: VecDeque<HashedKey>,
-    /// The eviction queue, which has each key of the working set once, by its [`Slot::turn`].
-    working_set: BTreeMap<u64, HashedKey>,
+    /// The queue of each [`Tier`]. Together, they have each key of the working set once.
+    queues: [Queue; 2],
+    ghosts: Ghosts,
     next_turn: u64,
-    /// The sum of the working set's [`Slot::bytes`].
-    bytes: u64,
 }
 
 impl ObjectCache {
@@ -147,15 +200,19 @@ impl ObjectCache {
             next_load: 0,
             unsettled: Vec::new(),
             attached: VecDeque::new(),
-            working_set: BTreeMap::new(),
+            queues: Default::default(),
+            ghosts: Ghosts::default(),
             next_turn: 0,
-            bytes: 0,
         }
     }
 
     /// Returns the estimated memory of the working set, in bytes.
     pub(super) const fn bytes(&self) -> u64 {
-        self.bytes
+        self.queues[0].bytes + self.queues[1].bytes
+    }
+
+    fn working_set_len(&self) -> usize {
+        self.queues.iter().map(|queue| queue.keys.len()).sum()
     }
 
     /// Returns the number of operations that are waiting for a row to be loaded.
@@ -288,30 +345,61 @@ impl ObjectCache {
                 detach(&mut entry.cached);
             }
         }
+        self.shrink_to(max_bytes);
+        self.check_invariants();
+    }
+
+    /// Evicts the oldest entries. Those that have been used since their last turn are protected for another one instead.
+    fn shrink_to(&mut self, max_bytes: u64) {
         let mut skips_left = MAX_SKIPPED_ENTRIES;
-        while self.bytes > max_bytes
-            && let Some((_, hashed_key)) = self.working_set.pop_first()
-        {
-            let Some(CacheEntry::Loaded(LoadedEntry { cached, slot: place @ Some(_), is_used, .. })) =
-                self.entries.get_mut(&hashed_key)
-            else {
+        while self.bytes() > max_bytes {
+            let [probation, protected] = &mut self.queues;
+            let queue = if probation.bytes > max_bytes / PROBATION_DIVISOR { probation } else { protected };
+            let Some((_, hashed_key)) = queue.keys.pop_first() else {
+                return debug_panic!("an empty queue has a size");
+            };
+            let Some(CacheEntry::Loaded(entry)) = self.entries.get_mut(&hashed_key) else {
+                return debug_panic!("a key of the working set has no entry");
+            };
+            let Some(slot) = entry.slot.take() else {
                 return debug_panic!("a key of the working set has no slot");
             };
-            let bytes = place.take().map_or(0, |slot| slot.bytes);
-            if skips_left > 0 && std::mem::take(is_used) {
+            queue.bytes -= slot.bytes;
+            let is_staged = entry.cached.staged.is_some();
+            if skips_left > 0 && entry.is_used {
                 skips_left -= 1;
-                self.next_turn += 1;
-                *place = Some(Slot { turn: self.next_turn, bytes });
-                self.working_set.insert(self.next_turn, hashed_key);
+                // An entry that outlives its neighbors would keep the allocator from reusing their page for other sizes.
+                if !is_staged && entry.cached.stored.len() < MAX_MOVED_BYTES {
+                    detach(&mut entry.cached);
+                }
+                self.enqueue(&hashed_key, Tier::Protected, slot.bytes);
                 continue;
             }
             skips_left += 1;
-            self.bytes -= bytes;
-            if cached.staged.is_none() {
+            if !is_staged {
                 self.entries.remove(&hashed_key);
             }
+            if let Tier::Probation = slot.tier {
+                self.ghosts.insert(&hashed_key, self.working_set_len());
+            }
         }
-        self.check_invariants();
+    }
+
+    /// Adds an entry that has no slot to the end of a queue. Moves it and its key, which may be part of a message, to new
+    /// allocations.
+    fn enqueue(&mut self, hashed_key: &HashedKey, tier: Tier, bytes: u64) {
+        let Some(CacheEntry::Loaded(entry)) = self.entries.remove(hashed_key).map(|entry| *entry) else {
+            return debug_panic!("the key is not loaded");
+        };
+        debug_assert!(entry.slot.is_none());
+        self.next_turn += 1;
+        let entry =
+            LoadedEntry { slot: Some(Slot { tier, turn: self.next_turn, bytes }), is_used: false, ..entry };
+        let (detached, queue) =
+            (HashedKey { key: hashed_key.key.detached(), ..*hashed_key }, &mut self.queues[tier as usize]);
+        self.entries.insert(detached.clone(), Box::new(CacheEntry::Loaded(entry)));
+        queue.keys.insert(self.next_turn, detached);
+        queue.bytes += bytes;
     }
 
     /// Keeps an entry that has no staged write in the working set, or removes it.
@@ -324,8 +412,9 @@ impl ObjectCache {
         let is_wanted = entry.is_used || (entry.slot.is_some() && !entry.cached.stored.is_empty());
         if !is_wanted || bytes > max_bytes {
             if let Some(slot) = entry.slot {
-                self.bytes -= slot.bytes;
-                self.working_set.remove(&slot.turn);
+                let queue = &mut self.queues[slot.tier as usize];
+                queue.bytes -= slot.bytes;
+                queue.keys.remove(&slot.turn);
             }
             self.entries.remove(hashed_key);
             return;
@@ -333,26 +422,20 @@ impl ObjectCache {
         if !std::mem::replace(&mut entry.is_attached, true) {
             self.attached.push_back(hashed_key.clone());
         }
-        self.bytes += bytes;
         if let Some(slot) = &mut entry.slot {
-            self.bytes -= std::mem::replace(&mut slot.bytes, bytes);
+            let queue = &mut self.queues[slot.tier as usize];
+            queue.bytes = queue.bytes + bytes - std::mem::replace(&mut slot.bytes, bytes);
             return;
         }
-        self.next_turn += 1;
-        (entry.slot, entry.is_used) = (Some(Slot { turn: self.next_turn, bytes }), false);
-        // The key may also be part of a message.
-        let detached = HashedKey { key: hashed_key.key.detached(), ..*hashed_key };
-        if let Some(entry) = self.entries.remove(hashed_key) {
-            self.entries.insert(detached.clone(), entry);
-        }
-        self.working_set.insert(self.next_turn, detached);
+        let tier = if self.ghosts.contains(hashed_key) { Tier::Protected } else { Tier::Probation };
+        self.enqueue(hashed_key, tier, bytes);
     }
 
     fn check_invariants(&self) {
         debug_assert!(self.loads.len() <= self.queued, "a load has no waiting operation");
         debug_assert!(self.queued_writes <= self.queued);
         debug_assert!(self.queued_writes > 0 || self.queued_bytes == 0);
-        debug_assert_eq!(self.working_set.is_empty(), self.bytes == 0);
+        debug_assert!(self.queues.iter().all(|queue| queue.keys.is_empty() == (queue.bytes == 0)));
     }
 }
 
@@ -486,6 +569,46 @@ mod tests {
         assert_eq!((entry_count(&cache), cache.bytes()), (100, room_for(100)));
     }
 
+    /// Reads `keys` with room for 1,000 entries, and returns the number of misses.
+    fn read(cache: &mut ObjectCache, keys: std::ops::Range<u64>) -> usize {
+        let misses = keys.filter(|number| {
+            let is_miss = cache.is_absent(&hashed_key(*number));
+            match is_miss {
+                true => cache.insert(&hashed_key(*number), cached(1_000), true),
+                false => use_key(cache, *number),
+            }
+            cache.evict(room_for(1_000));
+            is_miss
+        });
+        misses.count()
+    }
+
+    #[test]
+    fn reading_every_key_once_keeps_working_set() {
+        let mut cache = filled(500);
+        read(&mut cache, 0..500);
+        read(&mut cache, 500..5_000);
+        let misses = read(&mut cache, 0..500);
+        assert!(misses < 10, "{misses}");
+    }
+
+    #[test]
+    fn new_working_set_replaces_old_one() {
+        let mut cache = filled(1_000);
+        read(&mut cache, 0..1_000);
+        let misses: Vec<_> = (0..6).map(|_| read(&mut cache, 1_000..1_500)).collect();
+        assert_eq!(misses.last(), Some(&0), "{misses:?}");
+    }
+
+    #[test]
+    fn entry_that_outlives_neighbors_leaves_its_allocation() {
+        let mut cache = filled(1_000);
+        let before = cache.cached(&hashed_key(0)).expect("an entry").stored.clone();
+        read(&mut cache, 0..1);
+        read(&mut cache, 1_000..1_001);
+        assert!(before.is_unique() && !cache.is_absent(&hashed_key(0)));
+    }
+
     #[test]
     fn staged_object_is_never_evicted() {
         let mut cache = filled(10);
@@ -508,7 +631,7 @@ mod tests {
             cache.stage(&hashed_key(1), staged(cached, sequence));
             cache.mark_durable(hashed_key(1), BatchSeq(sequence));
             cache.evict(room_for(100));
-            (cache.working_set.len(), cache.bytes())
+            (cache.working_set_len(), cache.bytes())
         };
         for sequence in 1..10 {
             assert!(write(cached(9_000), 2 * sequence).1 > room_for(2) + 8_000);

@@ -310,7 +310,7 @@ impl ShardStore {
     /// Evicts unused objects that exceed the object cache's limit, after the shard has finished handling an
     /// input.
     pub fn end_step(&mut self, cx: &mut StepContext) {
-        self.cache.evict(cx.limits.cache_bytes);
+        self.cache.evict(cx.limits.cache_bytes.saturating_add(cx.spare_memory_bytes));
         cx.stats.object_cache_bytes = self.cache.bytes();
         let count_all = || {
             self.readable_partitions()
