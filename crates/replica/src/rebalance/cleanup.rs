@@ -148,8 +148,8 @@ impl PartitionCleanup {
         // If the read failed, the next pass repeats it.
         let Ok(page) = result else { return };
         pass.found_rows |= !page.rows.is_empty();
-        for (hashed_key, _) in &page.rows {
-            store.drop_row(cx, hashed_key);
+        for (hashed_key, stored) in &page.rows {
+            store.drop_row(cx, hashed_key, stored);
         }
         // An empty page is not necessarily the last one: its rows may have been deleted since.
         let is_last = page.next.is_none() || planted!(StopAtGap) && page.rows.is_empty();

@@ -21,8 +21,10 @@
 //! seen-set. State that can only be derived by reading rows is rebuilt. In-flight requests look up the new
 //! partitions of their keys.
 
+use bytes::Bytes;
 use gramme_api::{HashedKey, is_within};
 use gramme_base::{debug_panic, planted};
+use gramme_object::Object;
 use gramme_ring::{Layout, NodeId, PartitionId};
 use gramme_step::{
     BatchOp, CachedObject, DurabilityLevel, NewDots, RowSummary, ScanRange, ScanWaiter, StepContext,
@@ -192,8 +194,11 @@ impl ShardStore {
         self.scan(cx, ScanRange::Range { partition, first, last }, after, ScanWaiter::Dropping(partition));
     }
 
-    /// Deletes a row of a partition that is being dropped.
-    pub fn drop_row(&mut self, cx: &mut StepContext, hashed_key: &HashedKey) {
+    /// Deletes a scanned row of a partition that is being dropped, and so has not been written since.
+    pub fn drop_row(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, stored: &Bytes) {
+        if let Ok(object) = Object::decode(stored) {
+            self.cache_scanned(hashed_key, object, stored);
+        }
         self.submit(cx, hashed_key, super::KeyOp::Drop);
     }
 
