@@ -1,6 +1,7 @@
 //! Measures the cost of moving data between nodes, relative to writing it through clients.
 //!
-//! Traffic is counted at the loopback interface, so the result does not depend on how a build moves the data.
+//! Traffic is counted at the loopback interface, so the result does not depend on how a build moves the data. Clients send a
+//! light load during each step, and its cost is subtracted.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -29,7 +30,7 @@ const SAMPLED_KEYS: usize = 200;
 const LOAD_RATE: u32 = 500;
 const LOAD_CONNECTIONS: usize = 64;
 /// The duration of the load without any data movement.
-const BASELINE_DURATION: Duration = Duration::from_secs(10);
+const BASELINE_DURATION: Duration = Duration::from_secs(20);
 /// Status requests count toward the CPU time and the traffic, so they must be rare.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const STEP_TIMEOUT: Duration = Duration::from_secs(2 * 3_600);
@@ -39,9 +40,6 @@ pub(super) struct Options {
     /// Size of the values on each of the three nodes
     #[arg(long, default_value_t = 1.5)]
     gigabytes: f64,
-    /// Measure the clients' p99 under a light load, instead of the CPU time and the traffic
-    #[arg(long)]
-    load: bool,
     /// Set `max_memory_mib` on each node
     #[arg(long, value_name = "MIB")]
     max_memory_mib: Option<usize>,
@@ -66,15 +64,13 @@ fn measure(gramme: &Path, options: &Options) -> anyhow::Result<()> {
     let written = Step::measure(&mut cluster, data, false, |cluster| {
         dataset::write(&addresses(cluster, REPLICAS), 0..keys, dataset::value)
     })?;
-    let report = Report::start(options.load, written.cpu_seconds / gigabytes(keys));
+    let baseline = Step::measure(&mut cluster, data, true, |_| {
+        std::thread::sleep(BASELINE_DURATION);
+        Ok(())
+    })?;
+    let report = Report::start(written.cpu_seconds / gigabytes(keys), &baseline);
     report.row("write through clients", keys, &written);
-    if options.load {
-        let sleep = |_: &mut TestCluster| {
-            std::thread::sleep(BASELINE_DURATION);
-            Ok(())
-        };
-        report.row("no movement", 0, &Step::measure(&mut cluster, data, true, sleep)?);
-    }
+    report.row("no movement", 0, &baseline);
 
     let changed = keys / KEYS_PER_OVERWRITE;
     let data = Data { keys: keys + changed, overwritten: changed };
@@ -83,13 +79,13 @@ fn measure(gramme: &Path, options: &Options) -> anyhow::Result<()> {
         dataset::write(&addresses(&cluster, FAILING), range, |number| data.value(number))?;
     }
     wait_until_idle(&running(&cluster))?;
-    let repaired = Step::measure(&mut cluster, data, options.load, |cluster| cluster.restart(FAILING))?;
+    let repaired = Step::measure(&mut cluster, data, true, |cluster| cluster.restart(FAILING))?;
     report.row("repair after an outage", 2 * changed, &repaired);
 
     fail(&mut cluster)?;
     std::fs::remove_dir_all(cluster.node_dir(FAILING).join("data"))?;
     let mut milestones = [0.0; 2];
-    let recovered = Step::measure(&mut cluster, data, options.load, |cluster| {
+    let recovered = Step::measure(&mut cluster, data, true, |cluster| {
         recover(cluster).map(|seconds| milestones = seconds)
     })?;
     let [first, half] = milestones;
@@ -97,13 +93,13 @@ fn measure(gramme: &Path, options: &Options) -> anyhow::Result<()> {
     report.row(&name, data.keys, &recovered);
 
     // The restart precedes the fourth node, so that the node still has all the data.
-    let restarted = Step::measure(&mut cluster, data, options.load, |cluster| {
+    let restarted = Step::measure(&mut cluster, data, true, |cluster| {
         cluster.stop(FAILING, Signal::TERM)?;
         cluster.restart(FAILING)
     })?;
     report.row("restart", data.keys, &restarted);
 
-    let added = Step::measure(&mut cluster, data, options.load, |cluster| {
+    let added = Step::measure(&mut cluster, data, true, |cluster| {
         let change = cluster.join_node()?;
         cluster.http(0).change_layout(&[change])
     })?;
@@ -158,6 +154,8 @@ struct Step {
     /// The CPU time of all nodes until they were idle again, which includes compactions.
     cpu_seconds: f64,
     sent_bytes: u64,
+    /// The size of the objects that anti-entropy has sent.
+    object_bytes: f64,
     /// The highest resident memory of any node.
     peak_rss_bytes: u64,
     /// The requests of the light load, if there was one.
@@ -174,7 +172,7 @@ impl Step {
     ) -> anyhow::Result<Self> {
         let connections = has_load.then(|| Connections::open(&addresses(cluster, FAILING), LOAD_CONNECTIONS));
         let connections = connections.transpose()?;
-        let mut cpu_before = BTreeMap::new();
+        let (mut cpu_before, objects_before) = (BTreeMap::new(), object_bytes(cluster)?);
         for process in running(cluster) {
             reset_peak_rss(process)?;
             cpu_before.insert(process, cpu_time(process)?);
@@ -196,7 +194,11 @@ impl Step {
         let processes = running(cluster);
         wait_until_idle(&processes)?;
         let sent_bytes = loopback_bytes()?.saturating_sub(sent_before);
-        let mut step = Self { seconds, cpu_seconds: 0.0, sent_bytes, peak_rss_bytes: 0, completions };
+        let increase =
+            |(process, bytes): (u32, f64)| bytes - objects_before.get(&process).copied().unwrap_or_default();
+        let object_bytes = object_bytes(cluster)?.into_iter().map(increase).sum();
+        let mut step =
+            Self { seconds, cpu_seconds: 0.0, sent_bytes, object_bytes, peak_rss_bytes: 0, completions };
         for process in processes {
             let before = cpu_before.get(&process).copied().unwrap_or_default();
             step.cpu_seconds += cpu_time(process)?.saturating_sub(before).as_secs_f64();
@@ -208,45 +210,48 @@ impl Step {
 }
 
 /// A Markdown table that is printed row by row, because a step can take many minutes.
-enum Report {
-    Cost {
-        write_cpu_per_gigabyte: f64,
-    },
-    /// The load's own CPU time and traffic would distort the cost.
-    Latency,
+struct Report<'a> {
+    write_cpu_per_gigabyte: f64,
+    /// The cost of the light load by itself.
+    baseline: &'a Step,
 }
 
-impl Report {
-    fn start(has_load: bool, write_cpu_per_gigabyte: f64) -> Self {
-        let (report, columns) = match has_load {
-            true => (Self::Latency, "p99 ms | max ms | failed"),
-            false => (Self::Cost { write_cpu_per_gigabyte }, "CPU s/GB | relative to writing | sent / data"),
-        };
-        println!("| step | GB | seconds | {columns} | peak MB |\n|{}", "---|".repeat(7));
-        report
+impl<'a> Report<'a> {
+    fn start(write_cpu_per_gigabyte: f64, baseline: &'a Step) -> Self {
+        let columns =
+            "CPU s/GB | relative to writing | objects / data | sent / data | p99 ms | failed | peak MB";
+        println!("| step | GB | seconds | {columns} |\n|{}", "---|".repeat(10));
+        Self { write_cpu_per_gigabyte, baseline }
     }
 
     /// Prints a step that concerned one replica of `keys` keys.
     fn row(&self, name: &str, keys: usize, step: &Step) {
-        let size = gigabytes(keys);
-        let cells = match self {
-            Self::Cost { write_cpu_per_gigabyte } => {
-                let (cpu, sent) = (step.cpu_seconds / size, step.sent_bytes as f64 / 1e9 / size);
-                format!("{cpu:.1} | {:.2} | {sent:.2}", cpu / write_cpu_per_gigabyte)
-            }
-            Self::Latency if step.completions.is_empty() => "- | - | -".to_owned(),
-            Self::Latency => {
-                let [_, p99, _, max] = quantiles(step.completions.iter());
-                let failed = step.completions.iter().filter(|done| done.error.is_some()).count();
-                format!("{p99:.1} | {max:.1} | {failed}")
+        let (size, baseline) = (gigabytes(keys), self.baseline);
+        let load = step.completions.len() as f64 / baseline.completions.len() as f64;
+        let cpu = (step.cpu_seconds - load * baseline.cpu_seconds).max(0.0) / size;
+        let sent = (step.sent_bytes as f64 - load * baseline.sent_bytes as f64).max(0.0) / 1e9 / size;
+        let (relative, objects) = (cpu / self.write_cpu_per_gigabyte, step.object_bytes / 1e9 / size);
+        let cost = match keys {
+            0 => "- | - | - | -".to_owned(),
+            _ => format!("{cpu:.1} | {relative:.2} | {objects:.2} | {sent:.2}"),
+        };
+        let latency = match step.completions.is_empty() {
+            true => "- | -".to_owned(),
+            false => {
+                let [_, p99, ..] = quantiles(step.completions.iter());
+                format!("{p99:.1} | {}", step.completions.iter().filter(|done| done.error.is_some()).count())
             }
         };
-        println!(
-            "| {name} | {size:.2} | {:.1} | {cells} | {} |",
-            step.seconds,
-            step.peak_rss_bytes / 1_000_000
-        );
+        let (seconds, peak) = (step.seconds, step.peak_rss_bytes / 1_000_000);
+        println!("| {name} | {size:.2} | {seconds:.1} | {cost} | {latency} | {peak} |");
     }
+}
+
+/// Returns the size of the objects that each running node has exchanged for anti-entropy, by process ID.
+fn object_bytes(cluster: &TestCluster) -> anyhow::Result<BTreeMap<u32, f64>> {
+    let bytes = |at: usize| cluster.http(at).metric("gramme_anti_entropy_transferred_bytes_total");
+    let running = (0..cluster.nodes()).filter(|at| !cluster.has_exited(*at));
+    running.map(|at| Ok((cluster.node_pid(at), bytes(at)?))).collect()
 }
 
 /// Kills a node, and waits until the others have noticed.
