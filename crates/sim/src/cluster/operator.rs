@@ -142,7 +142,8 @@ impl Cluster {
                 Some(Response::Status(status)) => {
                     self.follow_status_advice(node, &status);
                     if self.now > accept_loss_at {
-                        self.accept_loss(&status);
+                        self.accept_shared_loss(&status);
+                        self.accept_losses();
                     }
                     last = Some(status);
                 }
@@ -180,7 +181,7 @@ impl Cluster {
     ///
     /// Such nodes have all lost data and wait for each other. This happens if a disk is replaced while a
     /// second disk has undetected corruption.
-    fn accept_loss(&mut self, status: &ClusterStatus) {
+    fn accept_shared_loss(&mut self, status: &ClusterStatus) {
         let ineligible = || status.nodes.iter().filter(|node| !node.is_quorum_eligible);
         let largest = ineligible().max_by_key(|node| node.keys).filter(|_| ineligible().count() > 1);
         if let Some(largest) = largest {
