@@ -19,7 +19,8 @@ const SLICE: Duration = Duration::from_millis(300);
 /// Servers are idle if they use less than [`IDLE_CPU_TIME`] in this time.
 const IDLE_WINDOW: Duration = Duration::from_secs(3);
 const IDLE_CPU_TIME: Duration = Duration::from_millis(250);
-const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Compactions are paced, and continue for many minutes after gigabytes were written.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Command-line options that select which rows of the throughput table to measure, and for how long.
 #[derive(Debug, Args)]
