@@ -16,7 +16,7 @@ use std::{fmt, io};
 use bytes::Bytes;
 use fjall::compaction::Leveled;
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, LsmError, SeqNo};
-use gramme_log::raw::{create_private_dir, sync_directory};
+use gramme_log::raw::{create_private_dir, free_gradually, private_options, sync_directory};
 use lsm_tree::Table;
 
 use super::fjall_files::{self, Replacements, TableList};
@@ -28,6 +28,8 @@ use super::{Engine, EngineError, EngineOp, EngineSizes, Fault, Supervisor, Usage
 const MAX_PENDING_TABLES: usize = 250;
 /// The estimated maximum number of tables in one compaction below the first two levels.
 const MAX_DEEP_COMPACTION_TABLES: u64 = 32;
+/// The number of tables at which they start to grow. All of them should fit in the cache of open files.
+const PREFERRED_TABLES: u64 = 640;
 
 pub(crate) struct FjallEngine {
     directory: PathBuf,
@@ -173,6 +175,19 @@ impl FjallEngine {
     fn take_turn(&self) -> Result<Turn, EngineError> {
         catch_panic("write", || self.writers.take_turn())
     }
+
+    /// Returns the size at which a compaction starts another table.
+    ///
+    /// Four writes are merged into a first level of four tables. If those were much larger than a write, each row would be
+    /// rewritten many times before it leaves that level.
+    fn target_table_bytes(&self, rows: &Keyspace) -> u64 {
+        let version = rows.tree.current_version();
+        let sizes =
+            || version.iter_tables().skip(version.l0().table_count()).map(|table| table.metadata.file_size);
+        // fjall skips a compaction of more than 50 times the target, so tables must shrink gradually, or writes would stall.
+        let lowest = (sizes().max().unwrap_or(0) / 2).max(sizes().sum::<u64>() / PREFERRED_TABLES);
+        self.sizes.write_bytes.max(lowest).min(self.sizes.table_bytes)
+    }
 }
 
 impl Engine for FjallEngine {
@@ -259,20 +274,27 @@ impl Engine for FjallEngine {
 
     fn compact(&self, supervisor: &Supervisor) -> Result<bool, EngineError> {
         self.write("compact", || {
+            let mut replaced = Vec::new();
             let compacted = self.with_rows("compact", |rows| {
                 self.writers.start_compaction(Pacer::new(rows, Some(supervisor)))?;
-                let before = rows.tree.current_version().id();
+                let before = rows.tree.current_version();
+                let strategy = Leveled::default().with_table_target_size(self.target_table_bytes(rows));
                 // Readers keep their tables alive and use no snapshots, so no old version of a row is needed.
-                rows.tree.compact(
-                    Arc::new(Leveled::default().with_table_target_size(self.sizes.table_bytes)),
-                    SeqNo::MAX,
-                )?;
-                Ok(rows.tree.current_version().id() != before)
+                rows.tree.compact(Arc::new(strategy), SeqNo::MAX)?;
+                let after = rows.tree.current_version();
+                if after.id() != before.id() {
+                    let kept: BTreeSet<u64> = after.iter_tables().map(Table::id).collect();
+                    replaced
+                        .extend(before.iter_tables().filter(|table| !kept.contains(&table.id())).cloned());
+                }
+                Ok(after.id() != before.id())
             });
-            match self.writers.end_compaction() {
+            let compacted = match self.writers.end_compaction() {
                 Some(turn) if !matches!(compacted, Ok(false)) => self.end_turn(turn, compacted),
                 _ => compacted,
-            }
+            };
+            replaced.into_iter().for_each(delete_table);
+            compacted
         })
     }
 
@@ -306,6 +328,14 @@ impl Engine for FjallEngine {
     fn is_persistent(&self) -> bool {
         true
     }
+}
+
+/// Deletes a table that a compaction has replaced. If a reader still uses it, that reader deletes it.
+fn delete_table(table: Table) {
+    let (file, directory) = (private_options().open(&*table.path), table.path.with_file_name(""));
+    drop(table);
+    // After an error, closing the file frees the rest.
+    let _ = file.and_then(|file| free_gradually(&directory, &file));
 }
 
 /// Writes sorted operations as a new run of level 0.
@@ -373,14 +403,56 @@ pub(super) fn catch_panic<T>(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::TableRepair;
-    use crate::fjall_files::ROWS_TREE;
+    use std::collections::BTreeMap;
 
-    const SIZES: EngineSizes = EngineSizes { cache_bytes: 0, table_bytes: 1 << 20 };
+    use super::*;
+    use crate::fjall_files::ROWS_TREE;
+    use crate::{Allowance, TableRepair};
+
+    const SIZES: EngineSizes = EngineSizes { cache_bytes: 0, table_bytes: 1 << 20, write_bytes: 1 << 20 };
 
     fn put(engine: &FjallEngine, key: &str) {
         engine.apply(vec![EngineOp::Put(key.into(), key.into())]).expect("a write");
+    }
+
+    const WRITE_BYTES: u64 = 16 << 10;
+
+    /// Applies `writes` of scattered keys, and compacts after each. Returns the size of all tables that were created.
+    fn load(directory: &Path, write_bytes: u64, writes: std::ops::Range<u64>) -> u64 {
+        let sizes = EngineSizes { cache_bytes: 0, table_bytes: 64 * WRITE_BYTES, write_bytes };
+        let engine = FjallEngine::open(&directory.join("engine"), sizes).expect("an engine");
+        let supervisor: Supervisor = Arc::new(|_| Allowance { bytes: u64::MAX, is_urgent: true });
+        let hash = |number: u64| xxhash_rust::xxh3::xxh3_64(&number.to_be_bytes()).to_be_bytes();
+        let row =
+            |at: u64| EngineOp::Put(hash(at).into(), (at * 128..at * 128 + 128).flat_map(hash).collect());
+        let mut tables = BTreeMap::new();
+        for write in writes {
+            engine.apply((write * 16..write * 16 + 16).map(row).collect()).expect("a write");
+            let mut has_changed = true;
+            while has_changed {
+                let version =
+                    engine.with_rows("read", |rows| Ok(rows.tree.current_version())).expect("tables");
+                tables.extend(version.iter_tables().map(|table| (table.id(), table.metadata.file_size)));
+                has_changed = engine.compact(&supervisor).expect("a compaction");
+            }
+            let pending = engine.usage().expect("a size").pending_tables;
+            assert!(pending <= 20, "{pending} tables wait after write {write}");
+        }
+        tables.values().sum()
+    }
+
+    #[test]
+    fn small_writes_are_not_merged_into_large_level() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let rewrites = load(directory.path(), WRITE_BYTES, 0..200) / (200 * WRITE_BYTES);
+        assert!(rewrites < 12, "each row was written {rewrites} times");
+    }
+
+    #[test]
+    fn compactions_continue_after_writes_have_become_smaller() {
+        let directory = tempfile::tempdir().expect("a directory");
+        load(directory.path(), 16 * WRITE_BYTES, 0..140);
+        load(directory.path(), 1, 140..170);
     }
 
     #[test]

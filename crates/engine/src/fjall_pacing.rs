@@ -2,7 +2,7 @@
 //!
 //! fjall syncs a table only when it is complete. The disk then receives up to 64 MiB at once, and the commit log's next
 //! sync waits behind all of it. A [`Pacer`] therefore syncs a table in small steps while it is written, like RocksDB's
-//! `bytes_per_sync`. A compaction also sleeps between steps, unless it is falling behind.
+//! `bytes_per_sync`. A compaction also sleeps between steps, unless its supervisor says otherwise.
 //!
 //! A checkpoint and a compaction run concurrently, but take turns to change the table list, so that a failed change is
 //! examined before the next one starts. fjall has no option for any of this. It is therefore built on a compaction filter

@@ -272,7 +272,7 @@ fn recreate_names(database: &Path) -> io::Result<()> {
     let (empty, names) = (database.join("empty"), database.join(NAMES_TREE));
     remove_directory(&empty)?;
     drop(
-        FjallEngine::open(&empty, EngineSizes { cache_bytes: 0, table_bytes: 0 })
+        FjallEngine::open(&empty, EngineSizes { cache_bytes: 0, table_bytes: 0, write_bytes: 0 })
             .map_err(io::Error::other)?,
     );
     remove_directory(&names)?;

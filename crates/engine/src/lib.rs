@@ -94,8 +94,10 @@ impl EngineError {
 #[derive(Clone, Copy, Debug)]
 pub struct EngineSizes {
     pub cache_bytes: u64,
-    /// The size at which a compaction of an LSM tree starts another table.
+    /// The largest size at which a compaction of an LSM tree starts another table.
     pub table_bytes: u64,
+    /// The size of one [`Engine::apply`] under load. An LSM tree sizes its first levels accordingly.
+    pub write_bytes: u64,
 }
 
 /// The disk space that an LSM tree uses and needs. All zero for other engines.

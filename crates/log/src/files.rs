@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
@@ -87,6 +87,22 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
 /// Syncs a directory, which makes its entries durable.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
+}
+
+/// Frees the space of a file that was deleted from `directory`, in small steps. `file` must be open for writing.
+///
+/// Closing the file would free all of it at once. On a file system that discards freed blocks, the syncs of other files
+/// would then wait for tens of milliseconds. Does nothing to a file that still has a name, such as a hard link.
+pub fn free_gradually(directory: &Path, file: &File) -> io::Result<()> {
+    const STEP_BYTES: u64 = 4 << 20;
+    let metadata = file.metadata()?;
+    if metadata.nlink() > 0 || metadata.len() <= STEP_BYTES {
+        return Ok(());
+    }
+    // Otherwise a power loss could bring back a part of the file.
+    sync_directory(directory)?;
+    let mut lengths = (1..metadata.len().div_ceil(STEP_BYTES)).rev().map(|steps| steps * STEP_BYTES);
+    lengths.try_for_each(|length| file.set_len(length).and_then(|()| file.sync_all()))
 }
 
 /// Removes a directory and its contents, if it exists.

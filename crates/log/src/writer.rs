@@ -172,7 +172,7 @@ impl LogWriter {
     /// Deletes the log segment files numbered below `number`, except the one that is open for appending.
     ///
     /// Freeing the space of a file is the slow part, and waits until the returned handles are dropped. The caller can
-    /// leave that to another thread.
+    /// leave that to another thread, and to [`free_gradually`](crate::raw::free_gradually).
     pub fn delete_segments_before(&mut self, number: u64) -> io::Result<Vec<File>> {
         let mut handles = Vec::new();
         while let Some(oldest) = self.segments.front().filter(|oldest| oldest.number < number) {
@@ -181,7 +181,7 @@ impl LogWriter {
             }
             let path = segment_path(&self.directory, oldest.number);
             if handles.len() < MAX_DELETED_HANDLES {
-                handles.extend(File::open(&path).ok());
+                handles.extend(private_options().open(&path).ok());
             }
             fs::remove_file(path)?;
             self.segments.pop_front();
@@ -242,6 +242,23 @@ mod tests {
         log.append(&[1; 100], 1).expect("append");
         let bytes = fs::read(segment_path(directory.path(), 1)).expect("read segment");
         assert!(bytes[HEADER_BYTES..] == [vec![1_u8; 100], vec![0; PREALLOCATE_BYTES]].concat());
+    }
+
+    #[test]
+    fn deleted_segment_is_freed_gradually_unless_it_has_another_name() {
+        let directory = tempfile::tempdir().expect("create temporary directory");
+        let mut log = LogWriter::create(directory.path(), [1; 16], 1, 0).expect("create log");
+        for sequence in 1..=2 {
+            log.append(&vec![1; 9 << 20], sequence).expect("append");
+            log.rotate().expect("rotate");
+        }
+        fs::hard_link(segment_path(directory.path(), 1), directory.path().join("snapshot")).expect("link");
+        let remaining_mib = |file: File| {
+            crate::files::free_gradually(directory.path(), &file).expect("free");
+            file.metadata().expect("read file metadata").len() >> 20
+        };
+        let handles = log.delete_segments_before(u64::MAX).expect("delete");
+        assert_eq!(handles.into_iter().map(remaining_mib).collect::<Vec<_>>(), [9, 4]);
     }
 
     #[test]

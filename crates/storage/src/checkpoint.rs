@@ -15,7 +15,7 @@ use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use gramme_engine::{EngineError, EngineOp, Fault, disk_bytes};
-use gramme_log::raw::{persist_temp, write_temp};
+use gramme_log::raw::{free_gradually, persist_temp, write_temp};
 use gramme_ring::PartitionId;
 
 use crate::batch::RowKey;
@@ -400,7 +400,10 @@ impl Checkpointer {
                 reply,
             })?;
             // Freeing the files is slow, and would stall commits on the committer's thread.
-            drop(deleted);
+            for file in deleted {
+                // After an error, closing the file frees the rest.
+                let _ = free_gradually(&self.shared.directory.log(), &file);
+            }
         }
         Ok(())
     }

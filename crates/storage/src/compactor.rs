@@ -3,14 +3,14 @@
 //! Neither job is needed to store or read a row. If one fails, the store therefore keeps running, and the job is retried.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use gramme_engine::{Allowance, EngineError, Fault, Supervisor};
 
 use crate::shared::{SPACE_CHECK_INTERVAL, Shared};
 use crate::space::{Sizes, SpacePolicy};
-use crate::stats::add;
+use crate::stats::{add, read};
 
 /// The ratio of the pause after a failed job to the time that it took.
 const BACKOFF_FACTOR: u32 = 10;
@@ -48,13 +48,17 @@ struct Pass {
 
 impl Compactor {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        let supervised = Arc::clone(&shared);
+        let (supervised, last_operations) = (Arc::clone(&shared), AtomicU64::new(0));
         let supervisor = Arc::new(move |unfinished| {
             supervised.space().unfinished = unfinished;
-            match supervised.is_stopping.load(Ordering::Acquire) {
-                true => Allowance { bytes: 0, is_urgent: true },
-                false => supervised.policy.allowance(&supervised.sizes()),
+            if supervised.is_stopping.load(Ordering::Acquire) {
+                return Allowance { bytes: 0, is_urgent: true };
             }
+            // Pauses leave the disk to commits and reads. Without those, they would only prolong a backlog.
+            let operations = read(&supervised.counters.batches) + read(&supervised.counters.engine_reads);
+            let is_idle = last_operations.swap(operations, Ordering::Relaxed) == operations;
+            let allowance = supervised.policy.allowance(&supervised.sizes());
+            Allowance { is_urgent: allowance.is_urgent || is_idle, ..allowance }
         });
         let retry_at = Instant::now();
         Self {
@@ -270,6 +274,17 @@ mod tests {
         let pressure = compactor.shared.policy.pressure(&compactor.shared.sizes());
         compactor.reclaim();
         pressure != DiskPressure::Full
+    }
+
+    #[test]
+    fn compaction_pauses_only_after_commits_or_reads() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let Compactor { shared, supervisor, .. } = compactor(&directory, None);
+        shared.space().engine = Usage::default();
+        for counter in [&shared.counters.batches, &shared.counters.engine_reads] {
+            add(counter, 1);
+            assert_eq!([(); 2].map(|()| supervisor(0).is_urgent), [false, true]);
+        }
     }
 
     #[test]

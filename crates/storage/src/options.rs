@@ -47,7 +47,7 @@ pub struct Options {
     pub buffer_bytes: u64,
     /// The size of the engine's cache in bytes.
     pub cache_bytes: u64,
-    /// The size of fjall's tables, which is the free space that reclaiming garbage and repairing a table need.
+    /// The largest size of fjall's tables, which is the free space that reclaiming garbage and repairing a table need.
     pub table_bytes: u64,
     /// The maximum time between checkpoints, if there are changes to write.
     pub checkpoint_interval: Duration,
@@ -118,7 +118,11 @@ impl Options {
     }
 
     pub(crate) const fn engine_sizes(&self) -> EngineSizes {
-        EngineSizes { cache_bytes: self.cache_bytes, table_bytes: self.table_bytes }
+        EngineSizes {
+            cache_bytes: self.cache_bytes,
+            table_bytes: self.table_bytes,
+            write_bytes: self.checkpoint_bytes,
+        }
     }
 
     pub(crate) fn fit_to_size(self, size: u64) -> Self {

@@ -53,6 +53,8 @@ pub(crate) struct Counters {
     pub(crate) checkpoints: AtomicU64,
     pub(crate) checkpoint_rows: AtomicU64,
     pub(crate) engine_bytes: AtomicU64,
+    /// The reads of single keys that the buffer and the filter could not answer.
+    pub(crate) engine_reads: AtomicU64,
     pub(crate) defrags: AtomicU64,
     pub(crate) compactions: AtomicU64,
     pub(crate) reclaims: AtomicU64,

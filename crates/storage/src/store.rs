@@ -330,6 +330,7 @@ impl Store {
         if let Some(buffered) = self.get_buffered(name) {
             return Ok(buffered);
         }
+        add(&self.shared.counters.engine_reads, 1);
         let (engine, key) = (self.shared.engine(), name.engine_key());
         let engine = engine.as_ref();
         let Some(header) = engine.get(&key)? else {
