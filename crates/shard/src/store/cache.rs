@@ -37,6 +37,8 @@ const VERSION_OVERHEAD_BYTES: usize = 128;
 /// The number of used entries that one step may skip, in addition to one for each entry that it evicts. Without a
 /// limit, one step could visit the whole working set.
 const MAX_SKIPPED_ENTRIES: usize = 64;
+/// The most by which one step shrinks the working set after its limit was lowered. More would stall the worker.
+const MAX_SHRINK_BYTES: u64 = 16 << 20;
 /// The number of recently changed entries that may still share their memory with a message. A key that is written
 /// constantly is then not copied for each write.
 const MAX_ATTACHED_ENTRIES: usize = 16;
@@ -326,11 +328,12 @@ impl ObjectCache {
         }
     }
 
-    /// Removes the entries that are neither staged nor in the working set, and shrinks that to `max_bytes`.
+    /// Removes the entries that are neither staged nor in the working set, and shrinks that toward `max_bytes`.
     ///
     /// This is called at the end of a step, so an object that is loaded during a step stays cached for the
     /// rest of it.
     pub(super) fn evict(&mut self, max_bytes: u64) {
+        let max_bytes = max_bytes.max(self.bytes().saturating_sub(MAX_SHRINK_BYTES));
         let mut unsettled = std::mem::take(&mut self.unsettled);
         unsettled.drain(..).for_each(|hashed_key| self.settle(&hashed_key, max_bytes));
         self.unsettled = unsettled;
@@ -665,10 +668,12 @@ mod tests {
     }
 
     #[test]
-    fn tables_share_entries_evenly_and_shrink() {
+    fn tables_share_entries_evenly_and_shrink_in_steps() {
         let mut cache = filled(20 * TABLES as u64);
         assert!(cache.entries.tables.iter().all(|table| table.len() < 100));
         cache.evict(0);
+        assert!(cache.bytes() + MAX_SHRINK_BYTES + room_for(1) > room_for(20 * TABLES as u64), "a long step");
+        (0..2).for_each(|_| cache.evict(0));
         assert!(cache.entries.tables.iter().all(|table| table.capacity() <= 16));
     }
 
