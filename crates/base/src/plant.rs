@@ -315,6 +315,8 @@ impl Bug {
             Self::WakeAtStage
                 | Self::IgnoreWakeDuringRead
                 | Self::PatchWithoutBase
+                | Self::ConfirmEarly
+                | Self::ConfirmStaged
                 | Self::StrictOwnPromiseLate
                 | Self::StrictNoGuard
                 | Self::StrictUnsyncedPromise

@@ -114,7 +114,7 @@ fn quorum_of_one_needs_no_peer() {
 }
 
 #[test]
-fn later_gets_share_next_round_trip() {
+pub(crate) fn later_gets_share_next_round_trip() {
     let mut harness = owner(0);
     get_with(&mut harness, Quorum::Majority);
     (0..4).for_each(|_| get(&mut harness));
@@ -199,7 +199,7 @@ fn replica_reports_no_digest_if_ineligible_or_on_other_layout() {
 }
 
 #[test]
-fn staged_key_or_distant_peer_needs_quorum_read() {
+pub(crate) fn staged_key_or_distant_peer_needs_quorum_read() {
     let mut staged = owner(0);
     staged.value_from(C, Dot::new(Actor(8), 1));
     for mut harness in [staged, owner(NEAR_OWNER_US)] {
