@@ -209,12 +209,6 @@ impl<'a> Executor<'a> {
     /// Sends the gets and puts of batches on different keys, and records their durations.
     async fn send_concurrently(&self, batches: &mut [KeyBatch<'_>]) -> Vec<Result<Progress, RequestError>> {
         let started_at = Instant::now();
-        // Most clients do not pipeline, and `join_all` would copy the large future to the heap.
-        if let [batch] = batches {
-            let outcome = self.send(batch).await;
-            batch.duration = started_at.elapsed();
-            return vec![outcome];
-        }
         join_all(batches.iter_mut().map(|batch| async move {
             let outcome = self.send(batch).await;
             batch.duration = started_at.elapsed();
