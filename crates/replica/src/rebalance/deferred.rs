@@ -58,7 +58,11 @@ fn size(message: &PeerMessage) -> usize {
         PeerMessage::Hint(hint) => hint.object.len(),
         PeerMessage::Strict(request) => request.write.as_ref().map_or(0, bytes::Bytes::len),
         PeerMessage::Forward(forward) => forward.put.mutation.size(),
-        PeerMessage::CompareRange(range) => range.keys.iter().map(|row| row.key.as_bytes().len()).sum(),
+        PeerMessage::CompareRange(range) => range
+            .keys
+            .iter()
+            .map(|row| size_of_val(row) + row.key.as_bytes().len() + row.context.encoded_len())
+            .sum(),
         PeerMessage::Heartbeat(_)
         | PeerMessage::Read(_)
         | PeerMessage::ReadReply(_)
