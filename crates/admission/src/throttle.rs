@@ -2,9 +2,8 @@
 //!
 //! A fixed rate harms clients on a slow disk and wastes hours on an idle node. The rate is therefore adjusted
 //! in each period, as in section 6.5 of the Dynamo paper. If the 99th percentile latency exceeds the target,
-//! the rate is halved. Below the target, the rate grows in steps. Far below it, or if the node is nearly idle, the
-//! rate doubles, so that occasional stalls of the disk do not keep it low. It never falls to zero, because a lack of
-//! repairs would also harm clients.
+//! the rate is halved. If latency is low, the rate grows in steps. If the node is nearly idle, the rate
+//! doubles. It never falls to zero, because a lack of repairs would also harm clients.
 //!
 //! A slow disk misses the target even without background work. The latency that remains near the minimum rate
 //! is the *baseline*, and the target is raised to twice the baseline. A baseline expires, because the disk or
@@ -82,7 +81,7 @@ impl Baseline {
 /// assert_eq!(throttle.rate(), 800);
 /// (0..100).for_each(|_| throttle.record_latency(5_000));
 /// assert_eq!(throttle.update_rate(0), 400);
-/// (0..100).for_each(|_| throttle.record_latency(500));
+/// (0..100).for_each(|_| throttle.record_latency(100));
 /// assert_eq!(throttle.update_rate(0), 500);
 /// assert_eq!(throttle.update_rate(0), 800, "the node is idle");
 /// ```
@@ -161,7 +160,7 @@ impl AdaptiveThrottle {
             p99 if p99 > target => self.rate / 2,
             // Close to the target, a full step might overshoot.
             p99 if p99 > target / 4 * 3 => self.rate.saturating_add(self.rate / 16),
-            p99 if is_idle || p99 < target / 3 => self.rate.saturating_mul(2),
+            _ if is_idle => self.rate.saturating_mul(2),
             _ => self.rate.saturating_add(step),
         }
         .clamp(min_rate, max_rate);
@@ -220,14 +219,6 @@ mod tests {
         assert_eq!(increasing, [200, 300, 400, 500, 600, 700, 800, 800]);
         assert_eq!(run_period(&mut throttle, 1_200), 400);
         assert_eq!(run_period(&mut throttle, 900), 425, "close to the target");
-    }
-
-    #[test]
-    fn occasional_stalls_do_not_starve_background_work() {
-        let mut throttle = AdaptiveThrottle::new(ThrottleConfig::DEFAULT);
-        for micros in [300_000, 4_000].repeat(30) {
-            assert!(run_period(&mut throttle, micros) >= ThrottleConfig::DEFAULT.max_rate / 2);
-        }
     }
 
     #[test]
