@@ -5,7 +5,7 @@
 const MICROS_PER_UNIT: u64 = 1_000_000;
 
 /// A token bucket that limits the byte rate of background work. All operations are O(1).
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct TokenBucket {
     bytes_per_sec: u64,
     /// The token balance in millionths of a byte. Negative while the bucket is in debt.

@@ -30,7 +30,7 @@ pub const MAX_PARTITIONS_PER_REQUEST: usize = 16;
 /// The maximum total size of the objects in one reply, in bytes. A single object may exceed it.
 pub const MAX_REPLY_BYTES: usize = 1 << 20;
 /// The most rows that one comparison reads. The requester merges them in one step, which delays its clients.
-const MAX_COMPARED_ROWS: usize = 512;
+const MAX_COMPARED_ROWS: usize = 256;
 /// The maximum number of a partition's actors that one request between replicas may retire.
 pub const MAX_ACTORS_PER_ROUND: usize = 256;
 

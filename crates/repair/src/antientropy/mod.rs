@@ -404,17 +404,7 @@ impl AntiEntropy {
             let active = self.active_partitions_except(id);
             let Some(peer) = self.peers.get_mut(&id) else { continue };
             let Some(exchange) = &mut peer.exchange else { continue };
-            let waiting = exchange
-                .comparisons
-                .iter_mut()
-                .filter(|(_, comparison)| comparison.deadline.is_none() && self.token_bucket.has_tokens());
-            waiting.for_each(|(number, comparison)| comparison.read(local, *number));
-            while exchange.may_compare_more(&self.token_bucket)
-                && self.token_bucket.has_tokens()
-                && let Some(range) = exchange.leaves.pop_front()
-            {
-                exchange.comparisons.extend([LeafComparison::start(local, id, range)]);
-            }
+            exchange.start_pages(local, id, &self.token_bucket);
             if exchange.needs_leaves() && self.token_bucket.has_tokens() {
                 exchange.request_leaves(local.cx, id, &active);
             }

@@ -28,7 +28,7 @@ const URGENT_DELAY_US: u64 = 200_000;
 const MAX_BACKOFF_US: u64 = 60_000_000;
 
 /// The maximum number of ranges of Merkle leaves that one anti-entropy exchange compares concurrently.
-const MAX_COMPARISONS: u64 = 4;
+const MAX_COMPARISONS: usize = 4;
 /// The number of received bytes after which an exchange leaves the remaining awaited partitions to the next one.
 const MAX_RECEIVED_BYTES: u64 = 16 << 20;
 
@@ -262,10 +262,10 @@ impl PeerSchedule {
     /// Returns the time of the next scheduled anti-entropy work or timeout for this peer.
     pub(super) fn next_timer(&self, token_bucket: &TokenBucket) -> Option<Instant> {
         let Some(exchange) = &self.exchange else { return Some(self.next_exchange_at) };
-        let has_work = !exchange.leaves.is_empty() && exchange.may_compare_more(token_bucket)
-            || exchange.needs_leaves()
-            || exchange.comparisons.values().any(|comparison| comparison.deadline.is_none());
-        exchange.deadline().into_iter().chain(has_work.then(|| Instant(token_bucket.ready_at()))).min()
+        let page_at =
+            exchange.has_page_to_start().then(|| Instant(exchange.unreserved(token_bucket).ready_at()));
+        let leaves_at = exchange.needs_leaves().then(|| Instant(token_bucket.ready_at()));
+        [exchange.deadline(), page_at, leaves_at].into_iter().flatten().min()
     }
 }
 
@@ -281,11 +281,37 @@ impl Exchange {
         self.pending_request.is_none() && self.leaves.is_empty() && !self.partitions.is_empty()
     }
 
-    /// Returns `true` if another comparison may start. A reply counts toward the rate limit only when it arrives, so the
-    /// replies in flight must not exceed a second's worth.
-    pub(super) fn may_compare_more(&self, token_bucket: &TokenBucket) -> bool {
-        let affordable = token_bucket.rate() / MAX_REPLY_BYTES as u64;
-        (self.comparisons.len() as u64) < affordable.clamp(1, MAX_COMPARISONS)
+    /// Returns what remains of the rate limit if each page in progress gets a full reply.
+    ///
+    /// A reply counts toward the limit only when it arrives. Without this reservation, all waiting comparisons would
+    /// continue at the same moment, and their replies would delay clients even at a low rate.
+    fn unreserved(&self, token_bucket: &TokenBucket) -> TokenBucket {
+        let pages = self.comparisons.values().filter(|comparison| comparison.deadline.is_some()).count();
+        let mut unreserved = token_bucket.clone();
+        unreserved.consume((pages * MAX_REPLY_BYTES) as u64);
+        unreserved
+    }
+
+    fn has_page_to_start(&self) -> bool {
+        self.comparisons.values().any(|comparison| comparison.deadline.is_none())
+            || !self.leaves.is_empty() && self.comparisons.len() < MAX_COMPARISONS
+    }
+
+    /// Continues waiting comparisons and then starts new ones, as far as the rate and concurrency limits allow.
+    pub(super) fn start_pages(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        peer: NodeId,
+        token_bucket: &TokenBucket,
+    ) {
+        while self.has_page_to_start() && self.unreserved(token_bucket).has_tokens() {
+            match self.comparisons.iter_mut().find(|(_, comparison)| comparison.deadline.is_none()) {
+                Some((number, comparison)) => comparison.read(local, *number),
+                None => self
+                    .comparisons
+                    .extend(self.leaves.pop_front().map(|range| LeafComparison::start(local, peer, range))),
+            }
+        }
     }
 
     /// Returns the awaited partitions whose rows the exchange is comparing or is about to compare.

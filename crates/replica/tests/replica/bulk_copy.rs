@@ -106,6 +106,22 @@ fn recovery_keeps_low_rate_limit_from_start() {
 }
 
 #[test]
+fn recovery_at_rate_limit_requests_no_bursts() {
+    let mut harness = without_data(ThrottleConfig { max_rate: 8 << 20, ..ThrottleConfig::DEFAULT });
+    let (rows, mut copies_at) = (rows_for(&harness), BTreeMap::<u64, usize>::new());
+    harness.drive(20 * SECOND, |harness, _, message| {
+        let is_copy = matches!(message, PeerMessage::CompareRange(range) if range.keys.is_empty());
+        // By then, the tokens that the bucket had at the start are used up.
+        if is_copy && harness.replica.stats().keys > 32 {
+            *copies_at.entry(harness.now).or_default() += 1;
+        }
+        reply_with(&rows, message)
+    });
+    assert!(copies_at.values().sum::<usize>() > 64, "{copies_at:?}");
+    assert!(copies_at.values().all(|copies| *copies <= 2), "{copies_at:?}");
+}
+
+#[test]
 fn recovery_receives_each_row_once_and_ends_in_steps() {
     const PARTITIONS: u64 = 256;
     let mut harness = without_data(ThrottleConfig::DEFAULT);
