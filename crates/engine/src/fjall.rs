@@ -29,7 +29,9 @@ const MAX_PENDING_TABLES: usize = 250;
 /// The estimated maximum number of tables in one compaction below the first two levels.
 const MAX_DEEP_COMPACTION_TABLES: u64 = 32;
 /// The number of tables at which they start to grow. All of them should fit in the cache of open files.
-const PREFERRED_TABLES: u64 = 640;
+const PREFERRED_TABLES: u64 = 512;
+/// The number of level-0 tables that are merged into the first level, which is also the size of that level in tables.
+const FIRST_LEVEL_TABLES: u8 = 4;
 
 pub(crate) struct FjallEngine {
     directory: PathBuf,
@@ -176,17 +178,30 @@ impl FjallEngine {
         catch_panic("write", || self.writers.take_turn())
     }
 
-    /// Returns the size at which a compaction starts another table.
+    /// Returns the compaction strategy that suits the current size of the tree.
     ///
-    /// Four writes are merged into a first level of four tables. If those were much larger than a write, each row would be
-    /// rewritten many times before it leaves that level.
-    fn target_table_bytes(&self, rows: &Keyspace) -> u64 {
+    /// Tables have the size of a write until there are too many. If the first level were much larger than the writes that
+    /// are merged into it, each row would be rewritten many times before it leaves that level.
+    ///
+    /// The levels grow by equal factors up to the actual size of the last one. With a fixed factor, the level above it could
+    /// be as large, and overwritten rows would double the size of the tree (Dong et al., CIDR 2017).
+    fn strategy(&self, rows: &Keyspace) -> Leveled {
         let version = rows.tree.current_version();
         let sizes =
             || version.iter_tables().skip(version.l0().table_count()).map(|table| table.metadata.file_size);
         // fjall skips a compaction of more than 50 times the target, so tables must shrink gradually, or writes would stall.
         let lowest = (sizes().max().unwrap_or(0) / 2).max(sizes().sum::<u64>() / PREFERRED_TABLES);
-        self.sizes.write_bytes.max(lowest).min(self.sizes.table_bytes)
+        let table_bytes = self.sizes.write_bytes.max(lowest).min(self.sizes.table_bytes);
+        let levels: Vec<u64> =
+            version.iter_levels().skip(1).map(|level| level.size()).skip_while(|size| *size == 0).collect();
+        let growth =
+            levels.last().copied().unwrap_or(0) as f32 / (u64::from(FIRST_LEVEL_TABLES) * table_bytes) as f32;
+        // fjall adds a level once all levels exceed their targets. The margin delays that until the factor is at its limit.
+        let factor = (1.05 * growth.powf(1.0 / (levels.len().max(2) - 1) as f32)).clamp(2.0, 10.0);
+        Leveled::default()
+            .with_l0_threshold(FIRST_LEVEL_TABLES)
+            .with_table_target_size(table_bytes)
+            .with_level_ratio_policy(vec![factor])
     }
 }
 
@@ -278,9 +293,8 @@ impl Engine for FjallEngine {
             let compacted = self.with_rows("compact", |rows| {
                 self.writers.start_compaction(Pacer::new(rows, Some(supervisor)))?;
                 let before = rows.tree.current_version();
-                let strategy = Leveled::default().with_table_target_size(self.target_table_bytes(rows));
                 // Readers keep their tables alive and use no snapshots, so no old version of a row is needed.
-                rows.tree.compact(Arc::new(strategy), SeqNo::MAX)?;
+                rows.tree.compact(Arc::new(self.strategy(rows)), SeqNo::MAX)?;
                 let after = rows.tree.current_version();
                 if after.id() != before.id() {
                     let kept: BTreeSet<u64> = after.iter_tables().map(Table::id).collect();
@@ -319,8 +333,9 @@ impl Engine for FjallEngine {
         supervisor: &Supervisor,
     ) -> Result<(), EngineError> {
         self.write("reclaim space", || {
-            let replacements =
-                self.with_rows("reclaim space", |rows| drop_garbage(rows, queue, min_gain, supervisor))?;
+            let replacements = self.with_rows("reclaim space", |rows| {
+                drop_garbage(rows, queue, min_gain, self.sizes.table_bytes, supervisor)
+            })?;
             self.replace_tables(self.take_turn()?, &replacements)
         })
     }
@@ -417,11 +432,14 @@ mod tests {
 
     const WRITE_BYTES: u64 = 16 << 10;
 
+    fn unlimited() -> Supervisor {
+        Arc::new(|_| Allowance { bytes: u64::MAX, is_urgent: true })
+    }
+
     /// Applies `writes` of scattered keys, and compacts after each. Returns the size of all tables that were created.
     fn load(directory: &Path, write_bytes: u64, writes: std::ops::Range<u64>) -> u64 {
         let sizes = EngineSizes { cache_bytes: 0, table_bytes: 64 * WRITE_BYTES, write_bytes };
         let engine = FjallEngine::open(&directory.join("engine"), sizes).expect("an engine");
-        let supervisor: Supervisor = Arc::new(|_| Allowance { bytes: u64::MAX, is_urgent: true });
         let hash = |number: u64| xxhash_rust::xxh3::xxh3_64(&number.to_be_bytes()).to_be_bytes();
         let row =
             |at: u64| EngineOp::Put(hash(at).into(), (at * 128..at * 128 + 128).flat_map(hash).collect());
@@ -433,7 +451,7 @@ mod tests {
                 let version =
                     engine.with_rows("read", |rows| Ok(rows.tree.current_version())).expect("tables");
                 tables.extend(version.iter_tables().map(|table| (table.id(), table.metadata.file_size)));
-                has_changed = engine.compact(&supervisor).expect("a compaction");
+                has_changed = engine.compact(&unlimited()).expect("a compaction");
             }
             let pending = engine.usage().expect("a size").pending_tables;
             assert!(pending <= 20, "{pending} tables wait after write {write}");
@@ -446,6 +464,25 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let rewrites = load(directory.path(), WRITE_BYTES, 0..200) / (200 * WRITE_BYTES);
         assert!(rewrites < 12, "each row was written {rewrites} times");
+    }
+
+    #[test]
+    fn overwritten_rows_do_not_double_size_of_tree() {
+        let directory = tempfile::tempdir().expect("a directory");
+        (0..3).for_each(|_| _ = load(directory.path(), WRITE_BYTES, 0..48));
+        let engine = FjallEngine::open(&directory.path().join("engine"), SIZES).expect("an engine");
+        let percent = 100 * engine.usage().expect("a size").bytes / (48 * WRITE_BYTES);
+        assert!(percent < 165, "the tables have {percent} % of the size of the rows");
+    }
+
+    #[test]
+    fn pass_over_small_tables_reopens_tree_rarely() {
+        let directory = tempfile::tempdir().expect("a directory");
+        load(directory.path(), WRITE_BYTES, 0..32);
+        let engine = FjallEngine::open(&directory.path().join("engine"), SIZES).expect("an engine");
+        let mut queue = Vec::new();
+        engine.reclaim(&mut queue, 0.1, &unlimited()).expect("a step");
+        assert_eq!(queue, []);
     }
 
     #[test]

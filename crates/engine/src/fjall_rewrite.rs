@@ -27,9 +27,11 @@ use super::fjall_files::{
 use super::fjall_pacing::Pacer;
 use super::{EngineError, EngineSizes, Fault, Supervisor};
 
-/// The maximum number of tables that one step of [`drop_garbage`] reads. Compactions wait for the step, and reads wait
-/// while the tree is reopened after it.
-const TABLES_PER_STEP: usize = 8;
+/// The amount that one step of [`drop_garbage`] reads, in tables of the largest size. Compactions wait for the step, and
+/// reads wait while the tree is reopened after it.
+const FULL_TABLES_PER_STEP: u64 = 8;
+/// The maximum number of smaller tables in one step. Each needs an open file.
+const MAX_TABLES_PER_STEP: usize = 64;
 /// The number of tables that [`merge_runs`] combines.
 const TABLES_PER_MERGE: RangeInclusive<usize> = 4..=16;
 /// The type of an index block in its header.
@@ -40,6 +42,7 @@ pub(super) fn drop_garbage(
     rows: &Keyspace,
     queue: &mut Vec<u64>,
     min_gain: f64,
+    full_table_bytes: u64,
     supervisor: &Supervisor,
 ) -> fjall::Result<Replacements> {
     // Where tables overlap, the newer one comes first.
@@ -48,12 +51,16 @@ pub(super) fn drop_garbage(
         queue.extend(tables.iter().map(Table::id));
     }
     let (mut replacements, mut pacer) = (Replacements::new(), Pacer::new(rows, Some(supervisor)));
-    let mut room = supervisor(0).bytes;
-    for _ in 0..TABLES_PER_STEP {
+    let (mut room, mut read_bytes) = (supervisor(0).bytes, 0);
+    for _ in 0..MAX_TABLES_PER_STEP {
+        if read_bytes >= FULL_TABLES_PER_STEP * full_table_bytes {
+            break;
+        }
         let Some(at) = queue.pop().and_then(|id| tables.iter().position(|table| table.id() == id)) else {
             continue;
         };
         let table = &tables[at];
+        read_bytes += table.metadata.file_size;
         let overlaps =
             |other: &&Table| other.metadata.key_range.overlaps_with_key_range(&table.metadata.key_range);
         let [newer, older] =
