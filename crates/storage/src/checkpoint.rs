@@ -8,6 +8,7 @@
 //! The space policy (`space.rs`) decides whether a checkpoint runs. One that runs out of space anyway is repeated later.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
@@ -344,7 +345,14 @@ impl Checkpointer {
             return;
         };
         match self.write(&snapshot, throttled) {
-            Ok(()) => self.finish(&snapshot, stored),
+            Ok(deleted_segments) => {
+                self.finish(&snapshot, stored);
+                // Freeing the files is slow, and would stall commits on the committer's thread.
+                for file in deleted_segments {
+                    // After an error, closing the file frees the rest.
+                    let _ = free_gradually(&self.shared.directory.log(), &file);
+                }
+            }
             Err(error) if error.is_lack_of_space() => {
                 if !is_repeated {
                     tracing::warn!(%error, "checkpoint postponed until disk space is freed; all data is in the log");
@@ -375,8 +383,9 @@ impl Checkpointer {
         self.call_committer(CommitterCommand::Freeze)
     }
 
-    /// Writes a snapshot to the engine and the manifest, and deletes the log before it.
-    fn write(&mut self, snapshot: &Snapshot, throttled: bool) -> Result<(), CheckpointError> {
+    /// Writes a snapshot to the engine and the manifest, and deletes the log before it. Returns the deleted segments,
+    /// which use space until they are closed.
+    fn write(&mut self, snapshot: &Snapshot, throttled: bool) -> Result<Vec<File>, CheckpointError> {
         let &Snapshot { ref frozen, sequence, log_end, ref totals, ref partitions } = snapshot;
         self.flush_to_engine(frozen, partitions, sequence, throttled)?;
         let run = std::mem::take(&mut self.run);
@@ -395,17 +404,12 @@ impl Checkpointer {
                 Manifest { store_id, sequence, replay_from: log_end, engine, totals: totals.clone() },
                 copied,
             )?;
-            let deleted = self.call_committer(|reply| CommitterCommand::DeleteSegmentsBefore {
+            return self.call_committer(|reply| CommitterCommand::DeleteSegmentsBefore {
                 segment: log_end.segment,
                 reply,
-            })?;
-            // Freeing the files is slow, and would stall commits on the committer's thread.
-            for file in deleted {
-                // After an error, closing the file frees the rest.
-                let _ = free_gradually(&self.shared.directory.log(), &file);
-            }
+            });
         }
-        Ok(())
+        Ok(Vec::new())
     }
 
     /// Completes a checkpoint that was written when the objects had the total size `stored`.

@@ -1,7 +1,7 @@
 //! The committer thread, which implements group commit: it appends all queued batches to the log and syncs
 //! them together.
 //!
-//! While checkpoints lag behind, each group of batches is delayed, and the delay grows with the lag. This
+//! While checkpoints or compactions lag behind, each group of batches is delayed, and the delay grows with the lag. This
 //! slows clients to the engine's throughput without stalling them. If the buffer fills up anyway, the
 //! committer waits for the checkpoint. Checkpoints also send requests to the committer, so it keeps serving
 //! those requests while it waits, ahead of any batch. Only barriers and the stop request stay ordered with
@@ -61,6 +61,15 @@ fn throttle_delay(lag: f64, bytes: usize) -> Duration {
     Duration::from_secs_f64(0.067 * ((6.2 * over).exp() - 1.0) * bytes as f64 / 1e6)
 }
 
+/// Returns how long to delay a commit log write of `bytes` bytes, given a
+/// [compaction lag](crate::space::SpacePolicy::compaction_lag).
+///
+/// Without this, writes would run at full speed until they stop for the rest of a compaction, which takes seconds. The
+/// latency would also give background work no warning. The delay allows about 12 MB/s at the highest lag.
+fn compaction_delay(lag: f64, bytes: usize) -> Duration {
+    Duration::from_secs_f64(0.08 * lag * bytes as f64 / 1e6)
+}
+
 /// A command for the committer thread, which writes and syncs batches to the commit log.
 #[derive(Debug)]
 pub(crate) enum CommitterCommand {
@@ -106,6 +115,8 @@ pub(crate) struct Committer {
     /// The time at which the space policy last allowed a commit.
     disk_checked_at: Option<Instant>,
     bytes_since_disk_check: u64,
+    /// The lag of compactions at the last disk check.
+    compaction_lag: f64,
 }
 
 /// A group of write batches that share one log write and one sync.
@@ -137,6 +148,7 @@ impl Committer {
             frames: Vec::new(),
             disk_checked_at: None,
             bytes_since_disk_check: 0,
+            compaction_lag: 0.0,
         }
     }
 
@@ -178,8 +190,8 @@ impl Committer {
         }
     }
 
-    /// Blocks the commit log writer for any delay caused by lagging checkpoints, and while the write buffer
-    /// or the disk is full.
+    /// Blocks the commit log writer for any delay caused by lagging checkpoints or compactions, and while the write
+    /// buffer or the disk is full.
     ///
     /// Throttling keeps writes from getting far ahead of the checkpoint. Does not block if a barrier is
     /// pending, because the checkpointer is then waiting for the committer.
@@ -187,7 +199,9 @@ impl Committer {
         let started_at = Instant::now();
         while !self.shared.has_failed() && !self.has_pending_barrier() {
             let lag = self.shared.buffer().checkpoint_lag(self.shared.options.buffer_bytes / 2);
-            let mut delay = throttle_delay(lag, self.frames.len()).saturating_sub(started_at.elapsed());
+            let mut delay = throttle_delay(lag, self.frames.len())
+                .max(compaction_delay(self.compaction_lag, self.frames.len()))
+                .saturating_sub(started_at.elapsed());
             if self.shared.is_log_full.load(Ordering::Acquire) {
                 delay = STALL_POLL_INTERVAL.saturating_sub(started_at.elapsed());
             } else if self.is_buffer_full() || !self.has_space() {
@@ -421,8 +435,9 @@ impl Committer {
         if self.bytes_since_disk_check + bytes >= DISK_CHECK_INTERVAL_BYTES
             || self.disk_checked_at.is_none_or(|checked_at| checked_at.elapsed() >= DISK_CHECK_INTERVAL)
         {
-            let may_commit =
-                self.shared.policy.may_commit(&self.shared.sizes(), bytes.max(DISK_CHECK_INTERVAL_BYTES));
+            let (policy, sizes) = (self.shared.policy, self.shared.sizes());
+            let may_commit = policy.may_commit(&sizes, bytes.max(DISK_CHECK_INTERVAL_BYTES));
+            self.compaction_lag = policy.compaction_lag(&sizes);
             (self.disk_checked_at, self.bytes_since_disk_check) = (may_commit.then(Instant::now), 0);
         }
         self.disk_checked_at.is_some()
@@ -483,6 +498,23 @@ mod tests {
             let steady_rate = by_second[30..].iter().copied().fold(f64::MAX, f64::min);
             assert!(lag < 1.0 && steady_rate > 0.8 * rate, "{rate}: lag {lag}, {by_second:?}");
         }
+    }
+
+    #[test]
+    fn writes_slow_down_before_checkpoints_wait_for_compaction() {
+        use crate::space::{STALL_TABLES, Sizes, SpacePolicy};
+        let policy = SpacePolicy::new(&crate::options::Options::new(None, 0));
+        let millis_per_megabyte = |pending_tables, is_compaction_paused| {
+            let engine = gramme_engine::Usage { pending_tables, ..Default::default() };
+            let sizes =
+                Sizes { free: SpacePolicy::UNLIMITED, engine, is_compaction_paused, ..Sizes::default() };
+            compaction_delay(policy.compaction_lag(&sizes), 1_000_000).as_millis()
+        };
+        assert_eq!(
+            [4, 12, 16, STALL_TABLES, 200].map(|tables| millis_per_megabyte(tables, false)),
+            [0, 0, 40, 80, 80]
+        );
+        assert_eq!(millis_per_megabyte(STALL_TABLES, true), 0, "a delay would not help");
     }
 
     #[test]

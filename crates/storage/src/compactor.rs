@@ -2,8 +2,8 @@
 //!
 //! Neither job is needed to store or read a row. If one fails, the store therefore keeps running, and the job is retried.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use gramme_engine::{Allowance, EngineError, Fault, Supervisor};
@@ -16,6 +16,8 @@ use crate::stats::{add, read};
 const BACKOFF_FACTOR: u32 = 10;
 /// The pause after a compaction has run out of space, unless the sizes show that it has a better chance.
 const NO_SPACE_BACKOFF: Duration = Duration::from_secs(600);
+/// The time without commits and reads after which compactions no longer pause.
+const IDLE_TIME: Duration = Duration::from_secs(1);
 
 pub(crate) struct Compactor {
     shared: Arc<Shared>,
@@ -46,9 +48,25 @@ struct Pass {
     has_failed: bool,
 }
 
+/// The number of commits and reads, and the time at which it was first seen.
+struct Activity {
+    operations: u64,
+    at: Instant,
+}
+
+impl Activity {
+    fn is_idle(&mut self, operations: u64, now: Instant) -> bool {
+        if operations != self.operations {
+            *self = Self { operations, at: now };
+        }
+        now - self.at >= IDLE_TIME
+    }
+}
+
 impl Compactor {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        let (supervised, last_operations) = (Arc::clone(&shared), AtomicU64::new(0));
+        let (supervised, activity) =
+            (Arc::clone(&shared), Mutex::new(Activity { operations: 0, at: Instant::now() }));
         let supervisor = Arc::new(move |unfinished| {
             supervised.space().unfinished = unfinished;
             if supervised.is_stopping.load(Ordering::Acquire) {
@@ -56,7 +74,8 @@ impl Compactor {
             }
             // Pauses leave the disk to commits and reads. Without those, they would only prolong a backlog.
             let operations = read(&supervised.counters.batches) + read(&supervised.counters.engine_reads);
-            let is_idle = last_operations.swap(operations, Ordering::Relaxed) == operations;
+            let is_idle =
+                activity.lock().unwrap_or_else(PoisonError::into_inner).is_idle(operations, Instant::now());
             let allowance = supervised.policy.allowance(&supervised.sizes());
             Allowance { is_urgent: allowance.is_urgent || is_idle, ..allowance }
         });
@@ -277,14 +296,15 @@ mod tests {
     }
 
     #[test]
-    fn compaction_pauses_only_after_commits_or_reads() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let Compactor { shared, supervisor, .. } = compactor(&directory, None);
-        shared.space().engine = Usage::default();
-        for counter in [&shared.counters.batches, &shared.counters.engine_reads] {
-            add(counter, 1);
-            assert_eq!([(); 2].map(|()| supervisor(0).is_urgent), [false, true]);
-        }
+    fn store_is_idle_after_second_without_operations() {
+        let start = Instant::now();
+        let mut activity = Activity { operations: 0, at: start };
+        let is_idle =
+            |(operations, millis)| activity.is_idle(operations, start + Duration::from_millis(millis));
+        assert_eq!(
+            [(0, 900), (0, 1_000), (1, 1_100), (1, 2_000), (1, 2_100)].map(is_idle),
+            [false, true, false, false, true]
+        );
     }
 
     #[test]

@@ -18,6 +18,8 @@ use crate::options::Options;
 const COMPACT_AT_TABLES: u64 = 4;
 /// The number of level-0 tables above which compactions run without pauses.
 const URGENT_TABLES: u64 = 8;
+/// The number of level-0 tables above which commits are delayed.
+const SLOW_TABLES: u64 = 12;
 /// The number of level-0 tables above which checkpoints wait for a compaction, or run only if they must.
 pub(crate) const STALL_TABLES: u64 = 20;
 /// The number of level-0 tables at which checkpoints stop. The second half of them is left for deletes.
@@ -172,6 +174,12 @@ impl SpacePolicy {
             >= sizes.engine.compaction_bytes + sizes.checkpoint;
         // The estimate can be far too high, and a compaction that exceeds its allowance is only wasted work.
         !sizes.is_compaction_paused && (fits || sizes.engine.pending_tables > STALL_TABLES)
+    }
+
+    /// Returns how far compactions lag behind, from 0 to 1, at which checkpoints are about to wait for them.
+    pub(crate) fn compaction_lag(&self, sizes: &Sizes) -> f64 {
+        let tables = if self.may_compact(sizes) { sizes.engine.pending_tables } else { 0 };
+        (tables.clamp(SLOW_TABLES, STALL_TABLES) - SLOW_TABLES) as f64 / (STALL_TABLES - SLOW_TABLES) as f64
     }
 
     /// Returns `true` if a compaction that ran out of space with the sizes `then` is worth another attempt.
