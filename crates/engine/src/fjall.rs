@@ -192,6 +192,7 @@ impl FjallEngine {
         // fjall skips a compaction of more than 50 times the target, so tables must shrink gradually, or writes would stall.
         let lowest = (sizes().max().unwrap_or(0) / 2).max(sizes().sum::<u64>() / PREFERRED_TABLES);
         let table_bytes = self.sizes.write_bytes.max(lowest).min(self.sizes.table_bytes);
+        #[expect(clippy::redundant_closure_for_method_calls, reason = "the type of a level is private")]
         let levels: Vec<u64> =
             version.iter_levels().skip(1).map(|level| level.size()).skip_while(|size| *size == 0).collect();
         let growth =
