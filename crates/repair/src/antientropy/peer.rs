@@ -262,8 +262,9 @@ impl PeerSchedule {
     /// Returns the time of the next scheduled anti-entropy work or timeout for this peer.
     pub(super) fn next_timer(&self, token_bucket: &TokenBucket) -> Option<Instant> {
         let Some(exchange) = &self.exchange else { return Some(self.next_exchange_at) };
-        let page_at =
-            exchange.has_page_to_start().then(|| Instant(exchange.unreserved(token_bucket).ready_at()));
+        // If the pages in progress reserve all that the bucket can hold, only the end of one of them helps.
+        let can_start = exchange.has_page_to_start() && exchange.reserved_bytes() < token_bucket.rate();
+        let page_at = can_start.then(|| Instant(exchange.unreserved(token_bucket).ready_at()));
         let leaves_at = exchange.needs_leaves().then(|| Instant(token_bucket.ready_at()));
         [exchange.deadline(), page_at, leaves_at].into_iter().flatten().min()
     }
@@ -281,14 +282,18 @@ impl Exchange {
         self.pending_request.is_none() && self.leaves.is_empty() && !self.partitions.is_empty()
     }
 
-    /// Returns what remains of the rate limit if each page in progress gets a full reply.
+    /// Returns the size of a full reply for each page in progress.
     ///
     /// A reply counts toward the limit only when it arrives. Without this reservation, all waiting comparisons would
     /// continue at the same moment, and their replies would delay clients even at a low rate.
-    fn unreserved(&self, token_bucket: &TokenBucket) -> TokenBucket {
+    fn reserved_bytes(&self) -> u64 {
         let pages = self.comparisons.values().filter(|comparison| comparison.deadline.is_some()).count();
+        (pages * MAX_REPLY_BYTES) as u64
+    }
+
+    fn unreserved(&self, token_bucket: &TokenBucket) -> TokenBucket {
         let mut unreserved = token_bucket.clone();
-        unreserved.consume((pages * MAX_REPLY_BYTES) as u64);
+        unreserved.consume(self.reserved_bytes());
         unreserved
     }
 

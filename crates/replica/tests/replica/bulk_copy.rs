@@ -121,6 +121,23 @@ fn recovery_at_rate_limit_requests_no_bursts() {
     assert!(copies_at.values().all(|copies| *copies <= 2), "{copies_at:?}");
 }
 
+/// At this rate, one page in progress reserves all that the token bucket can hold.
+#[test]
+fn unanswered_page_causes_no_busy_timer() {
+    let mut harness = without_data(ThrottleConfig { max_rate: 1 << 20, ..ThrottleConfig::DEFAULT });
+    let (rows, end) = (rows_for(&harness), harness.now + 8 * SECOND);
+    for _ in 0..5_000 {
+        harness.drive(1, |_, _, message| match message {
+            PeerMessage::CompareRange(_) => None,
+            _ => reply_with(&rows, message),
+        });
+        if harness.now >= end {
+            return;
+        }
+    }
+    panic!("5,000 timers have fired by {} us", harness.now);
+}
+
 #[test]
 fn recovery_receives_each_row_once_and_ends_in_steps() {
     const PARTITIONS: u64 = 256;
