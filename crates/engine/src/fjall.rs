@@ -479,7 +479,7 @@ mod tests {
     #[test]
     fn pass_over_small_tables_reopens_tree_rarely() {
         let directory = tempfile::tempdir().expect("a directory");
-        load(directory.path(), WRITE_BYTES, 0..32);
+        load(directory.path(), WRITE_BYTES, 0..24);
         let engine = FjallEngine::open(&directory.path().join("engine"), SIZES).expect("an engine");
         let mut queue = Vec::new();
         engine.reclaim(&mut queue, 0.1, &unlimited()).expect("a step");

@@ -31,7 +31,7 @@ use super::{EngineError, EngineSizes, Fault, Supervisor};
 /// reads wait while the tree is reopened after it.
 const FULL_TABLES_PER_STEP: u64 = 8;
 /// The maximum number of smaller tables in one step. Each needs an open file.
-const MAX_TABLES_PER_STEP: usize = 64;
+const MAX_TABLES_PER_STEP: usize = 32;
 /// The number of tables that [`merge_runs`] combines.
 const TABLES_PER_MERGE: RangeInclusive<usize> = 4..=16;
 /// The type of an index block in its header.

@@ -176,7 +176,8 @@ impl SpacePolicy {
         !sizes.is_compaction_paused && (fits || sizes.engine.pending_tables > STALL_TABLES)
     }
 
-    /// Returns how far compactions lag behind, from 0 to 1, at which checkpoints are about to wait for them.
+    /// Returns how far compactions lag behind, from 0 to 1, at which checkpoints are about to wait for them. While space
+    /// is short, they wait earlier.
     pub(crate) fn compaction_lag(&self, sizes: &Sizes) -> f64 {
         let tables = if self.may_compact(sizes) { sizes.engine.pending_tables } else { 0 };
         (tables.clamp(SLOW_TABLES, STALL_TABLES) - SLOW_TABLES) as f64 / (STALL_TABLES - SLOW_TABLES) as f64
