@@ -34,7 +34,7 @@ pub use rollback::{RollbackCheck, RollbackDetector, VERIFY_TIMEOUT_US};
 /// The assumed maximum time from a write's timestamp to its arrival at a fallback node, in milliseconds.
 ///
 /// This covers the request duration and clock skew.
-const MAX_WRITE_DELAY_MS: u64 = 30_000;
+pub const MAX_WRITE_DELAY_MS: u64 = 30_000;
 
 /// Statistics summed over all shards of a node.
 #[derive(Clone, Copy, Debug, Default)]

@@ -53,6 +53,10 @@ pub struct Peers {
     pub transfer_pause: (u64, bool),
     /// This node's hinted handoff progress, as reported in its latest heartbeats.
     pub watermark: HandoffWatermark,
+    /// The latest time at which this node held no partition as a former owner.
+    former_partitions_drained_at: Option<Instant>,
+    /// The latest time such that this node has delivered all hints and former partitions that it held then.
+    handed_off_until: Option<Instant>,
     /// The members whose lost Paxos votes were waived when this node forced a layout in an unsafe recovery,
     /// with their boot times and data loss counts.
     waived: BTreeMap<NodeId, (u64, u64)>,
@@ -259,16 +263,29 @@ impl Peers {
     /// Updates the watermark that tells peers up to what time this node has delivered its hints, given that
     /// it holds hints only for `targets`.
     ///
-    /// Hints for all other nodes have been delivered up to `until_ms` (Unix time in milliseconds).
-    pub fn update_watermark(&mut self, targets: &BTreeSet<NodeId>, now: Instant, until_ms: u64) {
+    /// Hints for all other nodes have been delivered up to `until_ms` (Unix time in milliseconds). That is `None` if this
+    /// node holds partitions as a former owner, whose data may be of any age.
+    pub fn update_watermark(&mut self, targets: &BTreeSet<NodeId>, now: Instant, until_ms: Option<u64>) {
         for (_, peer) in self.peers.iter_mut().filter(|(node, _)| !targets.contains(node)) {
             peer.delivered = Some(now);
         }
+        self.former_partitions_drained_at = until_ms.map(|_| now).or(self.former_partitions_drained_at);
+        let delivered = targets.iter().map(|target| self.peers.get(target).and_then(|peer| peer.delivered));
+        self.handed_off_until = delivered.fold(self.former_partitions_drained_at, Option::min);
+        let until_ms = until_ms.unwrap_or(0);
         let exception = |target: &NodeId| {
             let delivered = self.peers.get(target).and_then(|peer| peer.delivered);
             (*target, delivered.map_or(0, |at| until_ms.saturating_sub(now.since(at).div_ceil(1_000))))
         };
         self.watermark = HandoffWatermark { until_ms, exceptions: targets.iter().map(exception).collect() };
+    }
+
+    /// Returns a time on some wall clock such that this node has delivered all writes that it held then for other nodes, or 0
+    /// if there is none. That clock has shown at least `wall_clock_us` (Unix microseconds) at the local time `at`.
+    ///
+    /// The result does not depend on clocks that agree, so a backup can rely on it without a margin.
+    pub fn handoff_confirmed_us(&self, wall_clock_us: u64, at: Instant) -> u64 {
+        self.handed_off_until.map_or(0, |until| wall_clock_us.saturating_sub(at.since(until)))
     }
 
     /// Discards the peers' reports that they hold no hints. After a local data loss, they must report again.

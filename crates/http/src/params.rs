@@ -206,6 +206,7 @@ mod tests {
             dw,
             sloppy,
             start_by_ms: None,
+            backdate_to_ms: None,
             may_share_token: false,
             test_next: false,
         };

@@ -45,6 +45,12 @@ pub struct PutOptions {
     /// A sender that waits until then before it reports an unknown outcome ensures that the write cannot be
     /// ordered after later writes by the same client.
     pub start_by_ms: Option<u64>,
+    /// The time at which the value was first written, in Unix milliseconds, if this write restores it.
+    ///
+    /// The new version then gets the earliest timestamp that lets it supersede the versions that the coordinator has read.
+    /// It therefore loses to every concurrent write. Strict keys ignore this option.
+    #[doc(hidden)]
+    pub backdate_to_ms: Option<u64>,
     /// Whether a write of a strict key may be stored as one version with the writes of other clients. The returned
     /// fencing token and context then describe the state after all of them, and must not be used.
     pub may_share_token: bool,
@@ -60,7 +66,7 @@ gramme_base::structs! {
     }
     PutOptions {
         w: Quorum, pw: Quorum, dw: Quorum, timeout_ms: u32, return_body: bool, sloppy: Option<bool>,
-        zones: u8, start_by_ms: Option<u64>, may_share_token: bool;
+        zones: u8, start_by_ms: Option<u64>, backdate_to_ms: Option<u64>, may_share_token: bool;
         test_next: bool => TEST_NEXT,
     }
 }
@@ -87,6 +93,7 @@ impl Default for PutOptions {
             sloppy: None,
             zones: 0,
             start_by_ms: None,
+            backdate_to_ms: None,
             may_share_token: false,
             test_next: false,
         }

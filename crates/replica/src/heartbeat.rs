@@ -50,10 +50,9 @@ impl GlobalStep<'_> {
         self.update_gauges();
         self.propagate_eligibility();
         let (targets, now) = (self.hint_targets(), self.shard.cx.now);
-        // Data that a former owner has not drained yet may be of any age.
         let has_former_partitions =
             self.shards().any(|shard| shard.store.former_partitions().next().is_some());
-        let delivered_until_ms = if has_former_partitions { 0 } else { self.cluster.clock.range(now).0 };
+        let delivered_until_ms = (!has_former_partitions).then(|| self.cluster.clock.range(now).0);
         self.cluster.peers.update_watermark(&targets, now.monotonic, delivered_until_ms);
         self.broadcast_heartbeat();
         let members = self.cluster.map.members().len() as u64;
@@ -128,6 +127,9 @@ impl GlobalStep<'_> {
             ineligible,
             hint_targets: cluster.peers.hint_targets_before_restart(to, targets.into_iter()),
             handoff_watermark: cluster.peers.watermark.clone(),
+            handoff_confirmed_us: theirs
+                .zip(cluster.peers.times(to).1)
+                .map_or(0, |(theirs, at)| cluster.peers.handoff_confirmed_us(theirs.wall_clock_us, at)),
             transfer_pause: cluster.peers.transfer_pause,
             lost_acceptor_state: store.has_lost_acceptor_state(),
             has_not_voted: !consensus.has_voted(cluster.map.layout()),

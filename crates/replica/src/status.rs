@@ -131,6 +131,7 @@ impl GlobalStep<'_> {
             disk_pressure: heartbeat.map_or(DiskPressure::Full, |heartbeat| heartbeat.disk_pressure),
             has_reported: health.is_some(),
             has_pending_handoff: health.is_some_and(|(has_pending_handoff, _)| *has_pending_handoff),
+            handoff_confirmed_us: heartbeat.map_or(0, |heartbeat| heartbeat.handoff_confirmed_us),
             needs_anti_entropy: health.is_some_and(|(_, health)| health.needs_anti_entropy),
             sees_split_brain: health.is_some_and(|(_, health)| health.sees_split_brain),
             host: health.map_or_else(HostStatus::default, |(_, health)| HostStatus {
@@ -159,6 +160,7 @@ impl GlobalStep<'_> {
         NodeStatus {
             state_age_us: now.0,
             heartbeat_age_us: Some(0),
+            handoff_confirmed_us: cluster.peers.handoff_confirmed_us(cx.now.wall_clock_us, now),
             supported_version: Some(cx.config.supported_version),
             keys: totals.keys,
             bytes: totals.bytes,

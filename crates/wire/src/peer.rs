@@ -289,6 +289,9 @@ messages! {
         pub hint_targets: Vec<NodeId>,
         /// The sender's progress in delivering hints.
         pub handoff_watermark: HandoffWatermark,
+        /// A time on the recipient's wall clock, in Unix microseconds. The sender has delivered to their owners all
+        /// writes that it held at that time, as hints or as a former owner. 0 if unknown.
+        pub handoff_confirmed_us: u64,
         /// The time at which an operator last paused or resumed partition transfers, and whether they are
         /// paused. The latest timestamp wins.
         pub transfer_pause: (u64, bool),

@@ -128,6 +128,7 @@ const fn put_options() -> PutOptions {
         sloppy: None,
         zones: 2,
         start_by_ms: Some(7),
+        backdate_to_ms: Some(6),
         test_next: false,
     }
 }
@@ -254,6 +255,7 @@ fn peer_messages() -> Vec<PeerMessage> {
             lost_acceptor_state: true,
             has_not_voted: false,
             waives_lost_votes: true,
+            handoff_confirmed_us: 19,
         })),
         PeerMessage::Read(Read {
             header: header(),

@@ -124,6 +124,9 @@ pub struct NodeStatus {
     pub has_reported: bool,
     /// Whether the member holds hints or partitions that it must hand off to other nodes.
     pub has_pending_handoff: bool,
+    /// A time on the queried node's wall clock, in Unix microseconds. The member has delivered to their owners all writes
+    /// that it held at that time.
+    pub handoff_confirmed_us: u64,
     /// Whether the member has not completed anti-entropy with all its peers since one of them was down or
     /// lost data.
     pub needs_anti_entropy: bool,

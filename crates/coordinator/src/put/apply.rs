@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use gramme_api::HashedKey;
 use gramme_base::{debug_panic, planted};
-use gramme_cluster::ClusterState;
+use gramme_cluster::{ClusterState, MAX_WRITE_DELAY_MS};
 use gramme_gossip::MemberState;
 use gramme_object::{
     CommandContext, CommandOutcome, CrdtOutcome, CrdtWrite, Freshness, Mutation, MutationError,
@@ -140,17 +140,15 @@ pub(super) fn apply_mutation(
     }
     let time = cluster.clock.time(cx.now);
     cx.observe_timestamp(object.newest_timestamp(), time.now);
-    let new_version = NewVersion {
-        dot: store.next_dot(cx, partition),
-        stamp: cx.next_timestamp(Timestamp::from_micros(cluster.clock.now_us(cx.now))),
-        random: cx.random(),
-    };
+    let (dot, now) = (store.next_dot(cx, partition), Timestamp::from_micros(cluster.clock.now_us(cx.now)));
+    let mut new_version = NewVersion { dot, stamp: cx.next_timestamp(now), random: cx.random() };
+    if let Some(written_at_ms) = params.options.backdate_to_ms {
+        new_version.stamp = backdate(local, partition, &object, written_at_ms, new_version.stamp);
+    }
     let Draft { mutation, freshness, .. } = draft;
     let applied = if let Some(scripts) = scripts {
-        match stored.can_commit(&scripts.outcome, new_version.dot.actor, scripts.had_versions)
-            || planted!(NoScriptLock)
-        {
-            true => Ok(object.commit(scripts.outcome, new_version.dot).into()),
+        match stored.can_commit(&scripts.outcome, dot.actor, scripts.had_versions) || planted!(NoScriptLock) {
+            true => Ok(object.commit(scripts.outcome, dot).into()),
             false => Ok(Applied::Outdated),
         }
     } else if hashed_key.key.is_crdt() {
@@ -181,6 +179,27 @@ pub(super) fn apply_mutation(
     applied
 }
 
+/// Returns the time before which this node has received every write to `partition`, in Unix milliseconds.
+fn received_before_ms(local: &ShardContext<'_>, partition: PartitionId) -> u64 {
+    local.cluster.stable_before(local.cx.local_id(), partition).min(local.store.stable_before(partition))
+}
+
+/// Returns the timestamp of a restored value, which precedes those of all writes that `object` lacks.
+///
+/// It must follow the delete that the restore undoes, even if that is collected here and still stored on another owner. The
+/// value's original time is used only if it is too old to follow a write that is in flight.
+fn backdate(
+    local: &ShardContext<'_>,
+    partition: PartitionId,
+    object: &Object,
+    written_at_ms: u64,
+    now: Timestamp,
+) -> Timestamp {
+    let original_ms = written_at_ms.min(now.millis().saturating_sub(MAX_WRITE_DELAY_MS));
+    let earliest = Timestamp::from_millis(original_ms.max(received_before_ms(local, partition)));
+    earliest.max(object.newest_timestamp().next()).min(now)
+}
+
 /// Returns the context in which CRDT commands run on `object`, which `copies` owners are known to store.
 fn command_context(
     local: &ShardContext<'_>,
@@ -192,9 +211,7 @@ fn command_context(
     time: TimeBounds,
     new_version: NewVersion,
 ) -> CommandContext {
-    let (ShardContext { cx, cluster, store }, partition) = (local, hashed_key.partition);
-    let stable_before_ms =
-        || cluster.stable_before(cx.local_id(), partition).min(store.stable_before(partition));
+    let (ShardContext { cx, cluster, .. }, partition) = (local, hashed_key.partition);
     let w = params.options.w.resolve(cluster.map.replication_factor(), params.properties.w);
     CommandContext {
         time,
@@ -202,7 +219,7 @@ fn command_context(
         node: cx.local_id().0,
         freshness,
         is_replicated: w.is_ok_and(|w| w <= copies.max(1)),
-        stable_before_ms: if object.versions().is_empty() { stable_before_ms() } else { 0 },
+        stable_before_ms: if object.versions().is_empty() { received_before_ms(local, partition) } else { 0 },
         ttl: params.properties.policy().ttl,
         max_collection_bytes: cx.limits.collection_bytes,
         max_string_bytes: cx.limits.string_bytes,

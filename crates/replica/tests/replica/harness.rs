@@ -741,6 +741,7 @@ pub(crate) fn default_heartbeat() -> Heartbeat {
         lost_acceptor_state: false,
         has_not_voted: true,
         waives_lost_votes: false,
+        handoff_confirmed_us: 0,
     }
 }
 
