@@ -19,7 +19,7 @@ const LAYERS: [&[&str]; 15] = [
     &["api", "transport"],
     &["step", "client", "config", "pubsub", "connections"],
     &["cluster", "admin", "migrate"],
-    &["shard"],
+    &["shard", "backup"],
     &["coordinator", "repair", "cli"],
     &["replica"],
     &["runtime", "sim"],

@@ -10,21 +10,88 @@ use crate::users::PutUserRequest;
 /// The response to `GET /admin/backup/users`: the name of each user, and the request body that restores it.
 pub type SavedUsers = BTreeMap<String, PutUserRequest>;
 
-/// The response to `GET /admin/backup/digests`: the digests of a partition's non-empty Merkle leaves.
+/// The response to `GET /admin/backup/start`, which waits until the owners have all writes that were acknowledged before the
+/// request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct DigestsResponse {
-    /// The index and digest of each non-empty Merkle leaf. The digest is `None` if the owners disagree.
-    pub leaves: Vec<(u32, Option<String>)>,
+pub struct StartResponse {
+    /// The time at which the node received the request, in Unix milliseconds.
+    pub started_at_ms: u64,
+    /// The IDs of the members that have not confirmed the delivery of those writes, although they are reachable.
+    pub undelivered: Vec<String>,
+    /// The IDs of the members that have not confirmed it, and are unreachable.
+    pub unreachable: Vec<String>,
+    /// The secret with which a backup encrypts its indexes.
+    pub index_key: [u8; 32],
 }
 
-/// The response to a restore request (`POST /admin/backup/objects`): the numbers of values written and
-/// skipped, and the rejected keys.
+/// The response to `GET /admin/backup/digests`: the non-empty Merkle leaves of a partition, in ascending order.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct DigestsResponse {
+    pub leaves: Vec<Leaf>,
+}
+
+/// A Merkle leaf that has keys on at least one owner.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Leaf {
+    /// The index of the leaf within its partition.
+    pub index: u32,
+    /// `None` if the owners disagree.
+    pub digest: Option<LeafDigest>,
+}
+
+/// The number of keys in a Merkle leaf, and the wrapping sum of their digests.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct LeafDigest {
+    pub count: u64,
+    pub sum: u128,
+}
+
+/// What a restore does with a key that has another value than in the backup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum Existing {
+    /// Leave the key as it is
+    #[default]
+    Skip,
+    /// Replace its value
+    Replace,
+    /// Add the value as a sibling. Skips keys in buckets without siblings
+    KeepBoth,
+}
+
+impl Existing {
+    /// Returns the value of the option `--existing` and of the query parameter `existing`.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Skip => "skip",
+            Self::Replace => "replace",
+            Self::KeepBoth => "keep-both",
+        }
+    }
+}
+
+/// What a restore has done with a key, or would do in a dry run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    /// The key had no value, and was written.
+    Restored,
+    Replaced,
+    /// The backup's values were added as siblings.
+    Merged,
+    /// The key has another value, and was not written.
+    Skipped,
+    /// The key already has the backup's value.
+    Unchanged,
+    /// The backup's value has expired.
+    Expired,
+}
+
+/// The response to a restore request (`POST /admin/backup/objects`).
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RestoreResponse {
-    /// The number of values that the restore request wrote.
-    pub written: u64,
-    /// The number of values that a restore skipped because they already existed or were superseded.
-    pub skipped: u64,
+    /// The number of keys with each outcome.
+    pub keys: BTreeMap<Outcome, u64>,
     pub rejected: Vec<RejectedKey>,
 }
 
@@ -37,7 +104,7 @@ pub struct RejectedKey {
 
 /// The `PUT` request that restores the properties of one bucket or bucket type.
 ///
-/// `GET /admin/backup/properties` returns a list of these requests. Backup manifests store the same list, so the field names
+/// `GET /admin/backup/properties` returns a list of these requests. Backups store the same list, so the field names
 /// are part of the backup format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SavedProperties {

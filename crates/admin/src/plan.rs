@@ -184,7 +184,9 @@ fn node_table(view: &PlanResponse, names: &NodeNames) -> Table {
     table
 }
 
-pub(crate) fn format_size(bytes: u64) -> String {
+/// Formats a size with a decimal unit.
+#[must_use]
+pub fn format_size(bytes: u64) -> String {
     match bytes {
         0..10_000 => format!("{bytes} bytes"),
         10_000..10_000_000 => format!("{} KB", bytes / 1_000),

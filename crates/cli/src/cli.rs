@@ -1,5 +1,6 @@
 //! Command-line arguments and their help texts.
 
+mod backup;
 mod keys;
 mod time;
 
@@ -12,6 +13,7 @@ use gramme_api::MAX_BACKGROUND_MIB_PER_SEC;
 use gramme_config::bootstrap::DEFAULT_PARTITIONS;
 
 pub(crate) use crate::endpoint::Endpoint;
+pub(crate) use backup::*;
 pub(crate) use keys::*;
 pub(crate) use time::parse_duration;
 
@@ -110,22 +112,23 @@ pub(crate) enum Command {
     Plan(PlanArgs),
     /// Show, limit, pause, resume or cancel partition transfers
     Transfers(TransfersArgs),
-    /// Back up a running cluster to a directory
+    /// Back up a running cluster to a directory or to S3, or list or verify backups
     ///
-    /// The backup contains every write acknowledged before it started, the bucket properties and the users. It
-    /// needs the role backup or admin, and is not encrypted. A later backup to the same directory copies only the changes.
-    /// Exits with 5 if the backup finished but some nodes did not respond.
+    /// Adds a backup to LOCATION, and stores only the keys that have changed since the previous one. The backup contains every
+    /// write acknowledged before it started, the bucket properties and the users. Exits with 5 if it is incomplete, for example
+    /// because a node did not respond. Needs the role backup or admin, but --list and --verify do not contact the cluster.
     Backup(BackupArgs),
-    /// Restore a backup into a running cluster of any size
+    /// Restore a backup, or some of its keys, into a running cluster of any size
     ///
-    /// Skips values that already exist or are superseded, so you can safely repeat this command.
+    /// Brings back deleted keys. By default, it changes no key that has a value, no properties and no users, and you can
+    /// repeat it. If the cluster has data, select keys or add --all. Needs the role admin.
     Restore(RestoreArgs),
     /// Print all values as JSON Lines, or copy the Redis databases to a Redis server
     ///
     /// Each line has the fields `type`, `bucket`, `key`, `value` (or `collection` for a hash or set),
     /// `content_type`, `headers`, `expires` and `modified`. Data that is not UTF-8 is in `bucket_base64`,
-    /// `key_base64` or `value_base64`. Siblings are consecutive lines with the same key. Exits with 5 if some
-    /// nodes did not respond.
+    /// `key_base64` or `value_base64`. Siblings are consecutive lines with the same key. Exits with 5 if
+    /// acknowledged writes may be missing. Needs the role backup or admin.
     Export(ExportArgs),
     /// Write values from JSON Lines in the format of `gramme export`, or copy the keys of a Redis server
     ///

@@ -37,6 +37,9 @@ const MAX_RESPONSE_BYTES: u64 = limits::MAX_VALUE_BYTES as u64 * 100;
 const OUTCOME_UNKNOWN_CODES: [&str; 4] =
     ["already-committed", "commit-outcome-unknown", "layout-changed", "properties-unacknowledged"];
 
+/// The end of the query of a request that changes nothing, although it is not a `GET`.
+pub(crate) const DRY_RUN: &str = "&dry_run=true";
+
 /// Set once this process has changed the cluster or a node's files, or may have.
 static MAY_HAVE_WRITTEN: AtomicBool = AtomicBool::new(false);
 
@@ -171,7 +174,7 @@ impl HttpRequest<'_> {
     }
 
     fn is_write(&self) -> bool {
-        self.method != "GET"
+        self.method != "GET" && !self.path.ends_with(DRY_RUN)
     }
 }
 

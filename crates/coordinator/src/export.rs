@@ -19,7 +19,7 @@ use bytes::Bytes;
 use gramme_api::{ExportPage, LeafDigests, Response, ScanBound};
 use gramme_base::debug_panic;
 use gramme_gossip::MemberState;
-use gramme_object::Key;
+use gramme_object::{Key, Object};
 use gramme_quorum::{GetError, QuorumNotMet, ReplicaError};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, digest, request_header, to_replica_error};
@@ -314,6 +314,8 @@ impl PendingExport {
         for ((hash, key), mut replicas) in found {
             let digest = replicas[0].0;
             let is_same = digest.is_some() && replicas.iter().all(|(other, _)| *other == digest);
+            // The digest is the same if an owner has purged a value whose expiry a concurrent write has extended.
+            let is_same = is_same && !replicas.iter().any(|(_, object)| is_restorable(&key, object));
             match replicas.pop().filter(|_| is_same && replicas.len() + 1 == count) {
                 Some((_, object)) => page.rows.push((hash, key, object)),
                 None => page.divergent.push((hash, key)),
@@ -321,6 +323,12 @@ impl PendingExport {
         }
         page
     }
+}
+
+/// Returns `true` if merging the row with that of another owner may bring back a value.
+fn is_restorable(key: &Key, row: &Bytes) -> bool {
+    key.is_crdt()
+        && Object::decode(row).is_ok_and(|object| object.siblings().len() > 1 && object.is_restorable(key))
 }
 
 fn error_response(kind: ExportKind, error: GetError) -> Response {

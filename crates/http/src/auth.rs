@@ -160,7 +160,13 @@ fn required_permission<'a>(resource: &'a Resource, method: &Method) -> Permissio
         Resource::Admin(Page::Metrics | Page::Stats | Page::Status) if is_read => {
             Permission::Cluster(Role::Monitor)
         }
-        Resource::Rows | Resource::Leaves | Resource::AllProperties | Resource::SavedUsers if is_read => {
+        Resource::BackupStart
+        | Resource::Rows
+        | Resource::Leaves
+        | Resource::AllProperties
+        | Resource::SavedUsers
+            if is_read =>
+        {
             Permission::Cluster(Role::Backup)
         }
         Resource::Admin(_)
@@ -228,7 +234,7 @@ mod tests {
             ("Cluster(Read)", "/ /admin/ring /admin/plan /admin/transfers"),
             (
                 "Cluster(Backup)",
-                "/admin/backup/objects /admin/backup/digests /admin/backup/properties /admin/backup/users",
+                "/admin/backup/start /admin/backup/objects /admin/backup/digests /admin/backup/properties /admin/backup/users",
             ),
         ] {
             targets.split(' ').for_each(|target| assert_eq!(required(Method::GET, target), role, "{target}"));

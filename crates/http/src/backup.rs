@@ -1,13 +1,19 @@
 //! Reads and writes raw rows, for backups, exports and imports.
 
-mod requests;
+mod export;
+mod restore;
+
+use std::time::Duration;
 
 use axum_core::body::Body;
 use axum_core::response::Response;
-use gramme_admin::backup::{DigestsResponse, RejectedKey, RestoreResponse, SavedProperties};
+use gramme_admin::backup::{
+    DigestsResponse, Existing, Leaf, LeafDigest, RejectedKey, RestoreResponse, SavedProperties, StartResponse,
+};
 use gramme_admin::rows::{LAST_HASH_HEADER, MISSING_REPLICAS_HEADER, NEXT_AFTER_HEADER, Row};
 use gramme_admin::sanitize::encode_segment;
-use gramme_api::{ClientRequest, PropertiesPatch, Response as NodeResponse, Scope};
+use gramme_api::{ClientRequest, NodeStatus, PropertiesPatch, Response as NodeResponse, Scope};
+use gramme_gossip::MemberState;
 use gramme_object::{Key, limits};
 use gramme_ring::{MAX_DEPTH, NodeId, PartitionId};
 use gramme_runtime::driver::Handle;
@@ -24,10 +30,32 @@ use crate::{memory, props};
 /// The maximum body size of a restore request, large enough for one row of the maximum size.
 const MAX_BODY_BYTES: usize = limits::MAX_STORED_OBJECT_BYTES as usize + (1 << 20);
 
+/// The interval at which the start of a backup checks the members' heartbeats.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns the value of the query parameter `wanted`, which needs no percent-decoding.
+fn param<'a>(uri: &'a Uri, wanted: &str) -> Option<&'a str> {
+    let mut pairs = uri.query()?.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs.find(|(name, _)| *name == wanted).map(|(_, value)| value)
+}
+
+/// Parses the query parameter `wanted` as one of `choices`. The first one is the default.
+fn choice_param<T: Copy>(uri: &Uri, wanted: &str, choices: &[(&str, T)]) -> Result<T, HttpError> {
+    let value = param(uri, wanted);
+    let found = choices.iter().find(|(name, _)| value.is_none_or(|value| value == *name));
+    found.map(|(_, choice)| *choice).ok_or_else(|| {
+        let names: Vec<_> = choices.iter().map(|(name, _)| *name).collect();
+        HttpError::bad_request("bad-parameter", format!("{wanted}: expected {}", names.join(" or ")))
+    })
+}
+
+fn bool_param(uri: &Uri, wanted: &str) -> Result<bool, HttpError> {
+    choice_param(uri, wanted, &[("false", false), ("true", true)])
+}
+
 /// Parses the hexadecimal query parameter `wanted`, if present.
 fn hex_param(uri: &Uri, wanted: &str) -> Result<Option<u64>, HttpError> {
-    let mut pairs = uri.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
-    let Some((_, value)) = pairs.find(|(name, _)| *name == wanted) else { return Ok(None) };
+    let Some(value) = param(uri, wanted) else { return Ok(None) };
     let bad = |_| {
         HttpError::bad_request(
             "bad-parameter",
@@ -53,18 +81,40 @@ fn partition(uri: &Uri) -> Result<PartitionId, HttpError> {
     Ok(PartitionId { prefix: prefix as u32, depth: partition_count.trailing_zeros() as u8 })
 }
 
-/// Returns `true` if a backup request has `partial=true`, which accepts data from one owner of a partition
-/// instead of a quorum.
-fn is_partial(uri: &Uri) -> bool {
-    uri.query().unwrap_or_default().split('&').any(|pair| pair == "partial=true")
+/// Responds once every member has delivered the writes that it holds for their owners, a member is unreachable, or the
+/// request's timeout has passed.
+///
+/// A backup reads only the owners, but fallbacks and former owners may have the only copies of an acknowledged write.
+pub(crate) async fn start(handle: &Handle, parts: &Parts) -> Result<Response, HttpError> {
+    let timeout = Duration::from_millis(Params::parse(&parts.uri)?.get.timeout_ms.into());
+    let (started_at, deadline) = (handle.shared.clock.unix_time(), tokio::time::Instant::now() + timeout);
+    loop {
+        let Some(NodeResponse::Status(status)) = handle.request(ClientRequest::Status).await else {
+            return Err(HttpError::shutting_down(false));
+        };
+        let is_pending = |node: &&NodeStatus| u128::from(node.handoff_confirmed_us) < started_at.as_micros();
+        let (undelivered, unreachable): (Vec<_>, Vec<_>) =
+            status.nodes.iter().filter(is_pending).partition(|node| node.state == MemberState::Alive);
+        if undelivered.is_empty() || !unreachable.is_empty() || tokio::time::Instant::now() >= deadline {
+            let ids = |nodes: Vec<&NodeStatus>| nodes.iter().map(|node| node.id.to_string()).collect();
+            return Ok(json_response(&StartResponse {
+                started_at_ms: started_at.as_millis() as u64,
+                undelivered: ids(undelivered),
+                unreachable: ids(unreachable),
+                index_key: blake3::derive_key("gramme 2026 backup index", &handle.shared.ring.placement_key),
+            }));
+        }
+        tokio::time::sleep(START_POLL_INTERVAL).await;
+    }
 }
 
 /// Handles a backup's HTTP request for the digests of the leaves of a partition's Merkle tree.
 pub(crate) async fn leaves(handle: &Handle, parts: &Parts) -> Result<Response, HttpError> {
-    let timeout = Params::parse(&parts.uri)?.get.timeout_ms;
-    let found = requests::leaves(handle, partition(&parts.uri)?, is_partial(&parts.uri), timeout).await?;
-    let sum = |sum: RangeDigest| format!("{:x}-{:x}", sum.count, sum.sum);
-    let leaves = found.leaves.into_iter().map(|(number, agreed)| (number, agreed.map(sum)));
+    let (timeout, is_partial) =
+        (Params::parse(&parts.uri)?.get.timeout_ms, bool_param(&parts.uri, "partial")?);
+    let found = export::leaves(handle, partition(&parts.uri)?, is_partial, timeout).await?;
+    let digest = |RangeDigest { count, sum }| LeafDigest { count, sum };
+    let leaves = found.leaves.into_iter().map(|(index, agreed)| Leaf { index, digest: agreed.map(digest) });
     let mut response = json_response(&DigestsResponse { leaves: leaves.collect() });
     response.headers_mut().insert(MISSING_REPLICAS_HEADER, names(&found.missing));
     Ok(response)
@@ -75,16 +125,16 @@ pub(crate) async fn rows(handle: &Handle, parts: &Parts) -> Result<Response, Htt
     let Params { get: read_options, after, .. } = Params::parse(&parts.uri)?;
     let after = after.map(|after| Key::from_bytes(after.into())).transpose()?;
     let (first, last) = (hex_param(&parts.uri, "first")?, hex_param(&parts.uri, "last")?);
-    let (partition, is_partial) = (partition(&parts.uri)?, is_partial(&parts.uri));
+    let (partition, is_partial) = (partition(&parts.uri)?, bool_param(&parts.uri, "partial")?);
     let (after, read_options) = (&after, &read_options);
     let read = || async move {
         let range = (first, after.clone(), last);
-        let mut exported = requests::export_rows(handle, partition, range, is_partial, read_options).await?;
+        let mut exported = export::export_rows(handle, partition, range, is_partial, read_options).await?;
         let mut body = Vec::new();
         std::mem::take(&mut exported.rows).iter().for_each(|row| row.write_to(&mut body));
         Ok::<_, HttpError>((body, exported))
     };
-    let size = |(body, _): &(Vec<u8>, requests::ExportedRows)| body.len();
+    let size = |(body, _): &(Vec<u8>, export::ExportedRows)| body.len();
     let ((body, exported), permit) = memory::read_reserved(handle, read, size).await?;
     let mut response = memory::attach(Response::new(Body::from(body)), permit).await;
     response.headers_mut().insert(LAST_HASH_HEADER, header_value(&format!("{:x}", exported.through.hash)));
@@ -107,22 +157,29 @@ fn header_value(text: &str) -> HeaderValue {
 
 /// Restores the backup rows in the request body into the cluster.
 pub(crate) async fn restore(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
-    let read_options = Params::parse(&parts.uri)?.get;
+    let choices =
+        [Existing::Skip, Existing::Replace, Existing::KeepBoth].map(|choice| (choice.name(), choice));
+    let options = restore::Options {
+        existing: choice_param(&parts.uri, "existing", &choices)?,
+        is_dry_run: bool_param(&parts.uri, "dry_run")?,
+        read: Params::parse(&parts.uri)?.get,
+    };
     let (body, _permit) =
         PendingBody::new(&parts.headers, body).read(handle, MAX_BODY_BYTES, Vec::new()).await?;
     let rows = Row::read_all(&body).map_err(|error| HttpError::bad_request("bad-body", error.to_string()))?;
-    let now = handle.shared.clock.unix_time();
-    let restored = requests::restore(handle, rows, &read_options, now.as_millis() as u64).await?;
-    let mut rejected = Vec::new();
-    for (key, failed) in restored.failed {
-        let error = HttpError::from(failed);
-        if error.is_transient() {
-            // The client retries the whole batch. Values that were already written are then skipped.
-            return Err(error.with_may_be_stored());
+    let mut response = RestoreResponse::default();
+    for (key, result) in restore::restore(handle, rows, &options).await? {
+        match result.map_err(HttpError::from) {
+            Ok(outcome) => *response.keys.entry(outcome).or_default() += 1,
+            // The client retries the whole batch. Keys that were already written are then unchanged.
+            Err(error) if error.is_transient() && options.is_dry_run => return Err(error),
+            Err(error) if error.is_transient() => return Err(error.with_may_be_stored()),
+            Err(error) => response
+                .rejected
+                .push(RejectedKey { key: key.to_string(), reason: error.message().to_owned() }),
         }
-        rejected.push(RejectedKey { key: key.to_string(), reason: error.message().to_owned() });
     }
-    Ok(json_response(&RestoreResponse { written: restored.written, skipped: restored.skipped, rejected }))
+    Ok(json_response(&response))
 }
 
 /// Responds with the property overrides of all buckets and bucket types, each with the path and body that

@@ -181,10 +181,11 @@ async fn route_others(
         (Resource::Rows, Method::GET) => backup::rows(handle, &parts).await,
         (Resource::Rows, Method::POST) => backup::restore(handle, &parts, body).await,
         (Resource::Rows, _) => Err(HttpError::method("GET, POST")),
+        (Resource::BackupStart, Method::GET) => backup::start(handle, &parts).await,
         (Resource::Leaves, Method::GET) => backup::leaves(handle, &parts).await,
         (Resource::AllProperties, Method::GET) => backup::properties(handle).await,
         (Resource::SavedUsers, Method::GET) => users::export(context),
-        (Resource::Leaves | Resource::AllProperties | Resource::SavedUsers, _) => {
+        (Resource::BackupStart | Resource::Leaves | Resource::AllProperties | Resource::SavedUsers, _) => {
             Err(HttpError::method("GET"))
         }
         (Resource::Users, Method::GET | Method::HEAD) => users::list(context),

@@ -383,6 +383,14 @@ paths:
           description: The name of each user and the request body that restores it
           content: { application/json: { schema: { type: object, additionalProperties: { $ref: "#/components/schemas/NewUser" } } } }
         default: { $ref: "#/components/responses/error" }
+  /admin/backup/start:
+    get:
+      operationId: startBackup
+      tags: [cluster]
+      summary: "Wait until the owners have all acknowledged writes, for backups"
+      responses:
+        "200": { description: "The start time, and the members that still hold writes for others", content: { application/json: { schema: { type: object } } } }
+        default: { $ref: "#/components/responses/error" }
   /admin/backup/digests:
     get:
       operationId: getBackupDigests
@@ -418,9 +426,12 @@ paths:
       operationId: restoreObjects
       tags: [cluster]
       summary: Restore rows from a backup
+      parameters:
+        - { name: existing, in: query, description: What to do with a key that has another value, schema: { enum: [skip, replace, keep-both] } }
+        - { name: dry_run, in: query, description: Whether to count the keys without writing them, schema: { type: boolean } }
       requestBody: { required: true, content: { application/octet-stream: *bytes } }
       responses:
-        "200": { description: "The numbers of written and skipped values, and the rejected keys", content: { application/json: { schema: { type: object } } } }
+        "200": { description: "The number of keys with each outcome, and the rejected keys", content: { application/json: { schema: { type: object } } } }
         default: { $ref: "#/components/responses/error" }
 
   /admin/auth/challenge/{nonce}:

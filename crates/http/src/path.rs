@@ -68,6 +68,8 @@ pub(crate) enum Resource {
     TransferLimit,
     /// The HTTP endpoint that lists the cluster's members and the partitions that they own.
     Ring,
+    /// The HTTP endpoint that waits until the owners have all acknowledged writes, for backups.
+    BackupStart,
     /// The HTTP endpoint for raw rows, for backups.
     Rows,
     /// The HTTP endpoint for the digests of the leaves of a partition's Merkle tree, for backups.
@@ -95,7 +97,7 @@ const PAGES: [(&str, Page); 10] = [
     ("/readyz", Page::Readyz),
 ];
 
-const ADMIN_PATHS: [(&str, Resource); 12] = [
+const ADMIN_PATHS: [(&str, Resource); 13] = [
     ("/admin/accept-data-loss", Resource::AcceptDataLoss),
     ("/admin/plan", Resource::Plan),
     ("/admin/plan/commit", Resource::Commit),
@@ -103,6 +105,7 @@ const ADMIN_PATHS: [(&str, Resource); 12] = [
     ("/admin/transfers", Resource::Transfers),
     ("/admin/transfers/limit", Resource::TransferLimit),
     ("/admin/ring", Resource::Ring),
+    ("/admin/backup/start", Resource::BackupStart),
     ("/admin/backup/objects", Resource::Rows),
     ("/admin/backup/digests", Resource::Leaves),
     ("/admin/backup/properties", Resource::AllProperties),

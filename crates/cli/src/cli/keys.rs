@@ -196,31 +196,6 @@ pub(crate) struct ExplainArgs {
     pub(crate) json: bool,
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct BackupArgs {
-    /// An empty directory, or an earlier backup of this cluster, which is updated
-    pub(crate) dir: PathBuf,
-    /// Back up all readable data even if some keys have no quorum. DIR must not contain a backup
-    #[arg(long)]
-    pub(crate) partial: bool,
-    #[command(flatten)]
-    pub(crate) endpoint: Endpoint,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct RestoreArgs {
-    /// The directory of the backup
-    pub(crate) dir: PathBuf,
-    /// Verify that all backup files are intact without restoring anything
-    #[arg(long)]
-    pub(crate) dry_run: bool,
-    /// Also add the backup's users that the cluster lacks, including removed ones. With --dry-run, list the backup's users
-    #[arg(long)]
-    pub(crate) users: bool,
-    #[command(flatten)]
-    pub(crate) endpoint: Endpoint,
-}
-
 /// The IDs of the options in `MigrationArgs`. clap ignores their `requires` if the URL conflicts with another argument.
 const MIGRATION_OPTIONS: [&str; 6] =
     ["dry_run", "allow_writes", "skip_server_checks", "databases", "redis_cacert", "via"];
@@ -248,6 +223,9 @@ pub(crate) struct ImportArgs {
     /// The file to read, or - for standard input
     #[arg(default_value = "-", conflicts_with_all = MIGRATION_OPTIONS)]
     pub(crate) file: PathBuf,
+    /// What to do with a key in FILE that has another value in the cluster
+    #[arg(long, value_enum, default_value_t, conflicts_with = "redis_url")]
+    pub(crate) existing: gramme_admin::backup::Existing,
     /// Copy from the Redis server at this redis:// or rediss:// URL, and replace keys with the same names. Set
     /// GRAMME_REDIS_PASSWORD to authenticate
     #[arg(id = "redis_url", long = "from", value_name = "URL", conflicts_with = "file")]

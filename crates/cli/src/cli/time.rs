@@ -20,6 +20,15 @@ pub(crate) fn parse_timeout(text: &str) -> Result<u32, String> {
     millis.ok_or_else(|| "expected a duration from 1ms to 10m".to_owned())
 }
 
+/// Parses a time, or a duration before now, and returns Unix milliseconds.
+pub(crate) fn parse_past_time(text: &str) -> Result<u64, String> {
+    let ago = || SystemTime::now().checked_sub(humantime::parse_duration(text).ok()?);
+    let time = humantime::parse_rfc3339(text).ok().or_else(ago);
+    let since_epoch = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+    let expected = "expected a time in UTC such as 2030-01-31T12:00:00Z, or a duration such as 2h";
+    since_epoch.map(|since| since.as_millis() as u64).ok_or_else(|| expected.to_owned())
+}
+
 /// Parses an expiry into the format of the `X-Gramme-Expires` header.
 pub(crate) fn parse_expiry(text: &str) -> Result<String, String> {
     if let Ok(duration) = parse_duration(text) {

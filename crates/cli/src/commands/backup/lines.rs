@@ -8,7 +8,6 @@
 //! whose name ends in `_base64`. `import` needs a bucket, a key and a value in each line; a value that is not a string is
 //! stored as JSON.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::time::{Duration, SystemTime};
@@ -19,19 +18,19 @@ use base64::engine::general_purpose::STANDARD;
 use gramme_admin::collection::Collection;
 use gramme_admin::rows::Row;
 use gramme_admin::sanitize::escape_json;
-use gramme_config::exit::{USAGE, exit_error};
+use gramme_config::exit::{UNHEALTHY, USAGE, exit_error};
 use gramme_config::time::unix_time;
-use gramme_object::{
-    ConflictResolution, Content, Key, Object, Sibling, TimeBounds, Timestamp, VisibleSibling,
-};
+use gramme_object::{Content, Key, Object, Sibling, Timestamp, VisibleSibling};
 use gramme_vclock::{Actor, Context as CausalContext, Dot};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::restore::{Batch, Target, check_rejected};
+use super::restore::{Batch, Target};
 use super::source::Source;
 use crate::cli::{ExportArgs, ImportArgs};
 
+/// How long an export waits for hinted handoff and partition transfers.
+const MAX_HANDOFF_WAIT: Duration = Duration::from_secs(60);
 const CONTENT_TYPE: &str = "content-type";
 const BINARY: &str = "application/octet-stream";
 const JSON: &str = "application/json";
@@ -175,38 +174,23 @@ impl Line {
 }
 
 pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<()> {
-    let source = Source::new(&args.endpoint, true)?;
+    let source = Source::start(&args.endpoint, true, MAX_HANDOFF_WAIT)?;
     let mut out = std::io::stdout().lock();
     let is_wanted = |key: &Key| {
         args.bucket
             .as_ref()
             .is_none_or(|bucket| key.bucket() == bucket.as_bytes() && key.bucket_type() == args.bucket_type)
     };
-    let (now, mut count) = (unix_time().as_millis() as u64, 0);
-    let mut buckets: BTreeMap<(String, Vec<u8>), bool> = BTreeMap::new();
+    let mut count = 0;
     for partition in 0..source.partitions {
-        if source.leaves_if_any(partition)?.is_none() {
+        if source.leaves(partition)?.is_empty() {
             continue;
         }
-        source.rows(partition, None, |row| {
+        source.rows(partition, source.partition_hashes(partition), |row| {
             if !is_wanted(&row.key) {
                 return Ok(());
             }
-            let bucket = (row.key.bucket_type().to_owned(), row.key.bucket().to_vec());
-            let keeps_siblings = match buckets.get(&bucket) {
-                Some(known) => *known,
-                None => {
-                    let found = source.keeps_siblings(&bucket.0, &bucket.1)?;
-                    buckets.insert(bucket, found);
-                    found
-                }
-            };
-            let object = Object::decode(&row.object)?;
-            // Without siblings, only the last write is visible. If that write is a delete, nothing is
-            // exported.
-            let object = object
-                .visible(ConflictResolution::for_key(&row.key, keeps_siblings), TimeBounds::exact(now))
-                .unwrap_or_default();
+            let object = source.visible(&row.key, Object::decode(&row.object)?)?;
             for line in object.siblings().filter_map(|sibling| Line::from_sibling(&row.key, sibling)) {
                 out.write_all(escape_json(&serde_json::to_string(&line)?).as_bytes())?;
                 out.write_all(b"\n")?;
@@ -218,7 +202,10 @@ pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<()> {
     if count == 0 {
         eprintln!("gramme: nothing to export");
     }
-    source.check_all_responded()
+    match source.gaps() {
+        gaps if gaps.is_empty() => Ok(()),
+        gaps => Err(exit_error(UNHEALTHY, format!("the export may lack acknowledged writes: {gaps}"))),
+    }
 }
 
 pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
@@ -229,7 +216,7 @@ pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
                 exit_error(USAGE, format!("cannot read {}: {error}", args.file.display()))
             })?)),
         };
-    let (target, mut batch) = (Target::new(&args.endpoint)?, Batch::default());
+    let (target, mut batch) = (Target::new(&args.endpoint, args.existing, false)?, Batch::default());
     let now = unix_time().as_millis() as u64;
     let mut last: Option<(Key, Object)> = None;
     for (number, text) in input.lines().enumerate() {
@@ -243,7 +230,7 @@ pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
             Ok(parsed) => parsed,
             Err(error) => {
                 eprintln!("gramme: line {}: {error:#}", number + 1);
-                batch.rejected += 1;
+                batch.totals.rejected += 1;
                 continue;
             }
         };
@@ -261,11 +248,8 @@ pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
         target.add(&mut batch, &to_row(key, object))?;
     }
     target.send(&mut batch)?;
-    let Batch { written, skipped, rejected, .. } = batch;
-    crate::commands::get::write_stdout(
-        format!("{written} values written, {skipped} skipped as already present or superseded\n").as_bytes(),
-    )?;
-    check_rejected(rejected)
+    batch.totals.print(args.existing, false)?;
+    batch.totals.check()
 }
 
 fn to_row(key: Key, object: Object) -> Row {

@@ -3,161 +3,178 @@
 //! Copying the nodes' data directories would copy every key N times, each at a different moment, and the
 //! result could only be restored to a cluster with the same layout.
 //!
-//! Instead, a backup contains each key once, with the versions merged from all owners, in one file per
-//! partition. A later run compares Merkle leaf digests and reads only the changed leaves. It writes new files
-//! next to the old ones and then replaces the manifest, so the directory always holds one complete backup.
+//! Instead, a backup contains each key once, as a read from all owners would return it. It reads only the Merkle leaves that
+//! differ from the previous backup, and stores only the rows that differ. [`gramme_backup`] describes the files.
 
+mod history;
 pub(crate) mod lines;
-mod manifest;
+mod properties;
 pub(crate) mod restore;
-mod segment;
 mod source;
 mod users;
 
-use std::fs::File;
-use std::path::Path;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use anyhow::{Context, bail};
-use gramme_config::files::create_private_dir;
+use anyhow::Context;
+use gramme_admin::backup::{Leaf, LeafDigest};
+use gramme_admin::plan::format_size;
+use gramme_admin::rows::Row;
+use gramme_api::digest_of;
+use gramme_backup::{Base, IndexKey, Lane, LaneOutput, Location, Manifest, Settings, Writer, remove_expired};
+use gramme_config::exit::{UNHEALTHY, exit_error};
+use gramme_object::{ConflictResolution, Object, Sibling, VisibleObject};
+use gramme_vclock::{Actor, Context as CausalContext, Dot};
 use indicatif::{ProgressBar, ProgressStyle};
-use rustix::fs::FlockOperation;
 
 use crate::cli::BackupArgs;
-use crate::commands::dev::lock;
 use crate::commands::get::write_stdout;
-use manifest::Manifest;
-use segment::PartitionBackupResult;
+use crate::logging::print_stderr;
 use source::Source;
 
-const MAX_CONCURRENT_PARTITIONS: usize = 4;
-
 pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
-    let started_at = Instant::now();
-    create_private_dir(&args.dir)?;
-    let _lock = lock(&args.dir.join("LOCK"), FlockOperation::NonBlockingLockExclusive)
-        .with_context(|| format!("another backup is writing to {}", args.dir.display()))?;
-    let mut source = Source::new(&args.endpoint, args.partial)?;
-    let previous = Manifest::read(&args.dir)?;
-    let is_other_cluster = |previous: &&Manifest| previous.cluster_id != source.cluster_id;
-    if let Some(previous) = previous.as_ref().filter(is_other_cluster) {
-        let (directory, cluster) = (args.dir.display(), &previous.cluster);
-        bail!("{directory} contains a backup of another cluster, '{cluster}'; choose another directory");
+    if args.list {
+        return history::list(&Location::open(&args.location)?, args.json);
     }
-    if args.partial && previous.is_some() {
-        let directory = args.dir.display();
-        bail!(
-            "{directory} contains a backup that may be more complete; choose another directory for a \
-             partial backup"
+    if args.verify {
+        return history::verify(
+            &Location::open(&args.location)?,
+            args.name.as_ref(),
+            args.identity.as_deref(),
         );
     }
-    let mut copied = copy_all(&source, &args.dir, previous.as_ref());
-    if copied.is_err() && source.is_split() {
-        eprintln!("gramme: partitions were split during the backup; restarting");
-        source = Source::new(&args.endpoint, args.partial)?;
-        copied = copy_all(&source, &args.dir, previous.as_ref());
+    let began = Instant::now();
+    let mut source = Source::start(&args.endpoint, args.partial, args.max_wait)?;
+    let location = Location::create(&args.location)?;
+    let mut taken = take(args, &source, &location);
+    if taken.is_err() && source.is_split() {
+        print_stderr("gramme: partitions were split during the backup; restarting");
+        source = Source::start(&args.endpoint, args.partial, args.max_wait)?;
+        taken = take(args, &source, &location);
     }
-    let (manifest, changed, bytes) = copied.context(
-        "backup failed; any previous backup in this directory is unchanged (to copy all readable data, \
-         use `--partial` with another directory)",
-    )?;
-    sync_files(&args.dir).context("cannot sync the backup to disk")?;
-    manifest.write(&args.dir)?;
-    manifest.remove_unreferenced_files(&args.dir)?;
-    let keys: u64 = manifest.segments.iter().map(|segment| segment.keys).sum();
-    let seconds = started_at.elapsed().as_secs_f64();
-    write_stdout(
-        format!("{keys} keys; {changed} partitions changed, {bytes} bytes copied in {seconds:.1} s\n")
-            .as_bytes(),
-    )?;
-    source.check_all_responded()
-}
-
-/// Makes all files in `directory` durable.
-#[cfg(target_os = "linux")]
-fn sync_files(directory: &Path) -> std::io::Result<()> {
-    // One `syncfs` call replaces an fsync for each of about a thousand files.
-    Ok(rustix::fs::syncfs(File::open(directory)?)?)
-}
-
-/// Makes all files in `directory` durable.
-#[cfg(not(target_os = "linux"))]
-fn sync_files(directory: &Path) -> std::io::Result<()> {
-    for entry in directory.read_dir()? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            sync_files(&entry.path())?;
-        } else {
-            // On macOS, this only sends the data to the drive. The `sync_all` below flushes the drive's cache.
-            rustix::fs::fsync(File::open(entry.path())?)?;
-        }
+    let manifest = taken.context("the backup failed; earlier backups are unchanged")?;
+    let Manifest { name, keys, gaps, .. } = &manifest;
+    let (bytes, added) = (format_size(manifest.bytes), format_size(manifest.added_bytes));
+    let (read, seconds) = (format_size(source.bytes_read()), began.elapsed().as_secs_f64());
+    let summary = format!("{name}: {keys} keys, {bytes}; read {read} and added {added} in {seconds:.1} s\n");
+    write_stdout(summary.as_bytes())?;
+    if !gaps.is_empty() {
+        let message = format!(
+            "this backup is incomplete, and may lack acknowledged writes: {gaps}. Run `gramme status`, and take \
+             another backup when the cluster is healthy"
+        );
+        return Err(exit_error(UNHEALTHY, message));
     }
-    File::open(directory)?.sync_all()
-}
-
-/// Copies all partitions that changed since the previous backup to the backup directory. Returns the
-/// manifest, the number of changed partitions and the bytes read.
-fn copy_all(
-    source: &Source,
-    directory: &Path,
-    previous: Option<&Manifest>,
-) -> anyhow::Result<(Manifest, usize, u64)> {
-    let mut manifest = Manifest::new(source, previous)?;
-    let number = manifest.run;
-    // After a split, the files of the previous backup no longer match the partitions.
-    let previous = previous.filter(|previous| previous.partitions == source.partitions);
-    let copied = in_parallel(source.partitions, |partition| {
-        let previous = previous.and_then(|previous| previous.segment(partition));
-        segment::copy(source, directory, partition, number, previous)
-    })?;
-    let (mut changed, mut bytes) = (0, 0);
-    for PartitionBackupResult { segment, bytes_read } in copied {
-        changed += usize::from(bytes_read > 0);
-        bytes += bytes_read;
-        manifest.segments.extend(segment);
+    if let Err(error) = source.record_backup() {
+        print_stderr(&format!(
+            "gramme: the backup is complete, but the cluster may not know its time: {error:#}"
+        ));
     }
-    // The cluster may have been upgraded during the copy.
-    manifest.cluster_version = source.cluster_version()?;
-    Ok((manifest, changed, bytes))
+    if let Some(keep) = args.keep {
+        let removed = remove_expired(&location, &manifest, keep)
+            .context("the backup is complete, but removing expired backups failed")?;
+        removed.iter().try_for_each(|name| write_stdout(format!("removed {name}\n").as_bytes()))?;
+    }
+    Ok(())
 }
 
-/// Runs `work` for each partition, a few at a time, with a progress bar. Stops at the first error.
-fn in_parallel<T: Send>(
-    count: u32,
-    work: impl Fn(u32) -> anyhow::Result<T> + Sync,
-) -> anyhow::Result<Vec<T>> {
-    let style = ProgressStyle::with_template("{bar:40} {pos} of {len} partitions, {eta} left")?;
-    // The bar is hidden when standard error is not a terminal.
-    let bar = ProgressBar::new(u64::from(count)).with_style(style);
-    let (next, done) = (AtomicUsize::new(0), Mutex::new(Ok(Vec::new())));
-    let worker = || {
-        loop {
-            let partition = next.fetch_add(1, Ordering::Relaxed);
-            if partition >= count as usize {
-                return;
-            }
-            let result = work(partition as u32);
-            bar.inc(1);
-            let mut done = done.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-            match (&mut *done, result) {
-                (Ok(all), Ok(one)) => all.push((partition, one)),
-                (Ok(_), Err(error)) => {
-                    *done = Err(error);
-                    next.store(count as usize, Ordering::Relaxed);
-                }
-                (Err(_), _) => return,
-            }
-        }
-    };
-    std::thread::scope(|scope| {
-        for _ in 0..MAX_CONCURRENT_PARTITIONS {
-            scope.spawn(worker);
-        }
+/// Copies the cluster to a new backup in `location`.
+fn take(args: &BackupArgs, source: &Source, location: &Location) -> anyhow::Result<Manifest> {
+    let (recipients, base) = (args.recipient.clone(), if args.full { Base::None } else { Base::Newest });
+    let (cluster, index_key) = (source.cluster.clone(), IndexKey(source.index_key));
+    let writer = Writer::begin(location, cluster, source.started_at_ms, recipients, index_key, base)?;
+    let settings = Settings { properties: source.properties()?, users: source.users()? };
+    let (bar, has_failed) = (progress_bar(source.partitions.into(), "partitions")?, AtomicBool::new(false));
+    let lanes = in_parallel(writer.lanes(), |lane| {
+        copy_lane(source, lane, &bar, &has_failed).inspect_err(|_| has_failed.store(true, Ordering::Relaxed))
     });
     bar.finish_and_clear();
-    let mut done = done.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner)?;
-    done.sort_by_key(|(partition, _)| *partition);
-    Ok(done.into_iter().map(|(_, one)| one).collect())
+    let lanes = lanes.into_iter().filter_map(Result::transpose).collect::<anyhow::Result<_>>()?;
+    // The cluster may have been upgraded during the copy.
+    let cluster_version = source.cluster_version()?;
+    writer.commit(lanes, &settings, source.gaps(), cluster_version, source.now_ms())
+}
+
+/// Copies the partitions of a lane. Returns `None` if it has stopped early because another lane has failed.
+fn copy_lane(
+    source: &Source,
+    mut lane: Lane<'_>,
+    bar: &ProgressBar,
+    has_failed: &AtomicBool,
+) -> anyhow::Result<Option<LaneOutput>> {
+    let hashes = lane.hashes();
+    for partition in source.partition_of(*hashes.start())..=source.partition_of(*hashes.end()) {
+        if has_failed.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        let mut leaves = source.leaves(partition)?;
+        // With very few partitions, one spans several lanes.
+        leaves.retain(|leaf| hashes.contains(source.leaf_hashes(partition, leaf).start()));
+        copy_leaves(source, &mut lane, partition, &leaves)?;
+        bar.inc(1);
+    }
+    lane.finish().map(Some)
+}
+
+/// Keeps the unchanged `leaves` of a partition, and reads each sequence of changed ones from the cluster.
+fn copy_leaves(source: &Source, lane: &mut Lane<'_>, partition: u32, leaves: &[Leaf]) -> anyhow::Result<()> {
+    let span = |leaves: &[Leaf]| -> Option<RangeInclusive<u64>> {
+        let [first, last] = [leaves.first()?, leaves.last()?].map(|leaf| source.leaf_hashes(partition, leaf));
+        Some(*first.start()..=*last.end())
+    };
+    let Some(all) = span(leaves) else { return Ok(()) };
+    lane.advance(all);
+    let is_kept = |leaf: &Leaf| {
+        let keep =
+            |LeafDigest { count, sum }| lane.keep_leaf(source.leaf_hashes(partition, leaf), count, sum);
+        leaf.digest.is_some_and(keep)
+    };
+    let changed: Vec<_> = leaves.split(is_kept).filter_map(span).collect();
+    for hashes in changed {
+        source.rows(partition, hashes, |row| {
+            let (mut object, resolution) =
+                (Object::decode(&row.object)?, source.conflict_resolution(&row.key)?);
+            // The digest must change if the hidden versions become visible, because `allow_mult` is set.
+            if resolution == ConflictResolution::LastWriteWins {
+                object = object.resolve_lww(source.now_ms());
+            }
+            let digest = digest_of(&row.key, &object).0;
+            match values_only(&source.visible(&row.key, object)?) {
+                Some(object) => lane.add(&Row { object: object.encode().into(), ..row }, digest),
+                None => Ok(()),
+            }
+        })?;
+    }
+    Ok(())
+}
+
+/// Returns the values of a key without their random IDs, which a restore does not use and which cannot be compressed.
+fn values_only(visible: &VisibleObject) -> Option<Object> {
+    let values = visible.siblings().filter(|sibling| !sibling.is_tombstone());
+    let versions = (1..).zip(values).map(|(number, value)| {
+        let (timestamp, expires_at_ms, content) =
+            (value.timestamp, value.expires_at_ms, value.content.cloned());
+        let sibling = Sibling { timestamp, write_id: 0, expires_at_ms, content, origin: None, strict: None };
+        Object::from_write(&CausalContext::new(), Dot::new(Actor(number), 1), sibling)
+    });
+    versions.reduce(|mut all, version| {
+        all.merge(&version);
+        all
+    })
+}
+
+/// Returns a progress bar, which is hidden unless standard error is a terminal.
+fn progress_bar(length: u64, unit: &str) -> anyhow::Result<ProgressBar> {
+    let style = ProgressStyle::with_template(&format!("{{bar:40}} {{pos}} of {{len}} {unit}, {{eta}} left"))?;
+    Ok(ProgressBar::new(length).with_style(style))
+}
+
+/// Runs `work` for each item on a thread of its own, and returns the results in the same order.
+fn in_parallel<T: Send, R: Send>(items: impl IntoIterator<Item = T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
+        let results = threads.into_iter().map(std::thread::ScopedJoinHandle::join);
+        results.map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
+    })
 }

@@ -1,51 +1,115 @@
-//! `gramme restore`: writes the values of a backup to a cluster, which can have a different layout.
+//! `gramme restore`: writes the selected keys of a backup to a cluster, which can have a different layout.
 
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
-use gramme_admin::backup::{RejectedKey, RestoreResponse};
+use anyhow::ensure;
+use gramme_admin::backup::{Existing, Outcome, RejectedKey, RestoreResponse, SavedProperties};
 use gramme_admin::rows::Row;
+use gramme_backup::{Location, Manifest, Pack, Reader};
+use gramme_config::exit::{NOT_FOUND, REJECTED, exit_error};
 
-use super::manifest::{Manifest, Segment};
-use super::source::{MAX_ATTEMPTS, with_retries};
-use super::{in_parallel, segment, users};
-use crate::cli::{Endpoint, RestoreArgs};
+use super::source::{MAX_ATTEMPTS, successful, with_retries};
+use super::{history, in_parallel, progress_bar, properties, users};
+use crate::cli::{Endpoint, RestoreArgs, Selection};
 use crate::commands::get::write_stdout;
-use crate::http_client::{HttpClient, HttpRequest, parse_json};
-use crate::logging;
+use crate::http_client::{DRY_RUN, HttpClient, HttpRequest, parse_json};
+use crate::logging::print_stderr;
 
 const BATCH_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_BATCH_ROWS: usize = 500;
 const MAX_BATCH_BYTES: usize = 1 << 20;
+const MAX_CONCURRENT_PACKS: usize = 4;
 
 /// The destination cluster of a restore or import, which receives rows in batches.
 pub(super) struct Target {
     client: HttpClient,
+    path: String,
 }
 
-/// The rows buffered for the next restore request, and the running totals of earlier requests.
+/// The rows buffered for the next restore request, and the totals of earlier requests.
 #[derive(Default)]
 pub(super) struct Batch {
     rows: usize,
     body: Vec<u8>,
-    pub(super) written: u64,
-    pub(super) skipped: u64,
-    /// The number of keys or input lines that the restore or import rejected.
-    pub(super) rejected: u64,
+    pub(super) totals: Totals,
 }
 
-/// Fails if the restore or import rejected any keys. Called after all other keys have been written.
-pub(super) fn check_rejected(rejected: u64) -> anyhow::Result<()> {
-    ensure!(
-        rejected == 0,
-        "{rejected} keys were rejected for the reasons above; all other keys were written"
-    );
-    Ok(())
+/// The number of keys with each result.
+#[derive(Default)]
+pub(super) struct Totals {
+    outcomes: BTreeMap<Outcome, u64>,
+    /// The keys or input lines that were rejected.
+    pub(super) rejected: u64,
+    /// The keys of the backup, selected or not, whose files could not be read.
+    unreadable: u64,
+}
+
+impl Totals {
+    fn add(&mut self, other: Self) {
+        other
+            .outcomes
+            .into_iter()
+            .for_each(|(outcome, keys)| *self.outcomes.entry(outcome).or_default() += keys);
+        self.rejected += other.rejected;
+        self.unreadable += other.unreadable;
+    }
+
+    /// Prints the totals, and what to do about skipped keys.
+    pub(super) fn print(&self, existing: Existing, is_dry_run: bool) -> anyhow::Result<()> {
+        write_stdout(format!("{}{self}\n", if is_dry_run { "dry run: " } else { "" }).as_bytes())?;
+        if existing == Existing::KeepBoth && self.outcomes.contains_key(&Outcome::Skipped) {
+            print_stderr(
+                "gramme: keys in buckets without siblings cannot keep both values; see --existing replace",
+            );
+        }
+        Ok(())
+    }
+
+    /// Fails if some keys were not written. Called after all other keys have been.
+    pub(super) fn check(&self) -> anyhow::Result<()> {
+        let Self { rejected, unreadable, .. } = self;
+        ensure!(
+            *unreadable == 0,
+            "the files with {unreadable} keys could not be read for the reasons above; all other keys were processed. \
+             Run this command again, or restore an earlier backup to fill in the missing keys"
+        );
+        ensure!(
+            *rejected == 0,
+            "{rejected} keys were rejected for the reasons above; all other keys were processed"
+        );
+        Ok(())
+    }
+}
+
+impl fmt::Display for Totals {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} keys written", self.outcomes.get(&Outcome::Restored).unwrap_or(&0))?;
+        for (outcome, keys) in &self.outcomes {
+            match outcome {
+                Outcome::Restored => {}
+                Outcome::Replaced => write!(f, ", {keys} replaced")?,
+                Outcome::Merged => write!(f, ", {keys} given siblings")?,
+                Outcome::Skipped => write!(f, ", {keys} skipped because they have another value")?,
+                Outcome::Unchanged => write!(f, ", {keys} unchanged")?,
+                Outcome::Expired => write!(f, ", {keys} expired")?,
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Target {
-    pub(super) fn new(endpoint: &Endpoint) -> anyhow::Result<Self> {
-        Ok(Self { client: HttpClient::new(endpoint, BATCH_TIMEOUT)? })
+    pub(super) fn new(endpoint: &Endpoint, existing: Existing, is_dry_run: bool) -> anyhow::Result<Self> {
+        let (timeout, dry_run) = (BATCH_TIMEOUT.as_millis() / 2, if is_dry_run { DRY_RUN } else { "" });
+        let path = format!("/admin/backup/objects?timeout={timeout}&existing={}", existing.name());
+        let target =
+            Self { client: HttpClient::new(endpoint, BATCH_TIMEOUT)?, path: format!("{path}{dry_run}") };
+        // An empty dry run reports a wrong address or a missing permission before any input is read.
+        successful(target.client.send(&request(format!("{path}{DRY_RUN}"), Vec::new()))?)?;
+        Ok(target)
     }
 
     pub(super) fn add(&self, batch: &mut Batch, row: &Row) -> anyhow::Result<()> {
@@ -59,113 +123,162 @@ impl Target {
     }
 
     pub(super) fn send(&self, batch: &mut Batch) -> anyhow::Result<()> {
-        if batch.rows == 0 {
+        if std::mem::take(&mut batch.rows) == 0 {
             return Ok(());
         }
-        let path = format!("/admin/backup/objects?timeout={}", BATCH_TIMEOUT.as_millis() / 2);
-        let body = std::mem::take(&mut batch.body);
         // Retrying is safe because the node skips values that it already has.
-        let headers = vec![("content-type", "application/octet-stream".to_owned())];
-        let response =
-            with_retries(&self.client, MAX_ATTEMPTS, &HttpRequest { method: "POST", path, headers, body })?;
-        let result: RestoreResponse = parse_json(&response.body)?;
-        batch.written += result.written;
-        batch.skipped += result.skipped;
-        for RejectedKey { key, reason } in result.rejected {
-            logging::print_stderr(&format!("gramme: {key}: {reason}"));
-            batch.rejected += 1;
-        }
-        batch.rows = 0;
+        let request = request(self.path.clone(), std::mem::take(&mut batch.body));
+        let response = successful(with_retries(&self.client, MAX_ATTEMPTS, &request)?)?;
+        let RestoreResponse { keys, rejected } = parse_json(&response.body)?;
+        batch.totals.add(Totals { outcomes: keys, rejected: rejected.len() as u64, unreadable: 0 });
+        rejected
+            .iter()
+            .for_each(|RejectedKey { key, reason }| print_stderr(&format!("gramme: {key}: {reason}")));
         Ok(())
     }
 }
 
-pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
-    let manifest =
-        Manifest::read(&args.dir)?.with_context(|| format!("{} contains no backup", args.dir.display()))?;
-    let description = format!("of cluster '{}', started {}", manifest.cluster, manifest.started_at);
-    let segment_at = |at: u32| &manifest.segments[at as usize];
-    let count = manifest.segments.len() as u32;
-    if args.dry_run {
-        let keys: u64 = in_parallel(count, |at| check(args, segment_at(at)))?.into_iter().sum();
-        if args.users {
-            users::list(&manifest.users)?;
-        }
-        return write_stdout(format!("{keys} keys {description}: all files are intact\n").as_bytes());
+fn request(path: String, body: Vec<u8>) -> HttpRequest<'static> {
+    HttpRequest {
+        method: "POST",
+        path,
+        headers: vec![("content-type", "application/octet-stream".to_owned())],
+        body,
     }
-    let (target, mut has_failed) = (Target::new(&args.endpoint)?, false);
-    let (needed, current) = (manifest.cluster_version, target.client.status()?.cluster_version);
+}
+
+pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
+    let (location, identities) =
+        (Location::open(&args.location)?, history::identities(args.identity.as_deref())?);
+    let reader = Reader::open(&location, history::choose(&location, args)?, &identities)?;
+    let (manifest, settings) = (reader.manifest(), reader.settings()?);
+    let target = Target::new(&args.endpoint, args.existing, args.dry_run)?;
+    let differences = properties::differences(&target.client, &settings.properties, &args.selection)?;
+    check_cluster(args, &target.client, manifest, &differences)?;
+    if args.users && !args.dry_run {
+        users::check_access(&target.client, &settings.users)?;
+    }
+    let Manifest { name, cluster, gaps, .. } = manifest;
+    print_stderr(&format!(
+        "backup {name} of cluster '{}', finished {}",
+        cluster.name,
+        history::finished(manifest)
+    ));
+    if !gaps.is_empty() {
+        print_stderr(&format!("gramme: this backup is incomplete: {gaps}"));
+    }
+    let has_properties =
+        args.properties && !args.dry_run && properties::restore(&target.client, &differences)?;
+    let totals = if args.selection.no_keys {
+        Totals::default()
+    } else {
+        restore_keys(&reader, &target, &args.selection)?
+    };
+    totals.print(args.existing, args.dry_run)?;
+    for difference in differences.iter().map(properties::describe) {
+        match (args.properties, args.dry_run) {
+            (true, true) => {
+                write_stdout(format!("dry run: set the properties of {difference}\n").as_bytes())?;
+            }
+            (true, false) => {}
+            (false, _) => print_stderr(&format!("gramme: not restored without --properties: {difference}")),
+        }
+    }
+    // Users come last, so that applications cannot connect to a new cluster before it has their data.
+    match (args.users, args.dry_run) {
+        (true, true) => users::list(&settings.users)?,
+        (true, false) => users::restore(&target.client, &settings.users)?,
+        (false, _) if args.selection.is_everything() => {
+            users::report_missing(&target.client, &settings.users);
+        }
+        (false, _) => {}
+    }
+    totals.check()?;
+    ensure!(
+        has_properties || !args.properties || args.dry_run,
+        "some bucket properties were not restored; run this command again when all nodes are reachable"
+    );
+    if totals.outcomes.is_empty() && !args.selection.no_keys && !args.properties && !args.users {
+        let advice =
+            format!("run `gramme backup {location} --list`, and choose an earlier one with --name or --at");
+        return Err(exit_error(NOT_FOUND, format!("this backup has no such keys; {advice}")));
+    }
+    Ok(())
+}
+
+/// Fails if the cluster cannot take the backup, or if the restore needs an option that confirms the operator's intent.
+fn check_cluster(
+    args: &RestoreArgs,
+    client: &HttpClient,
+    manifest: &Manifest,
+    differences: &[SavedProperties],
+) -> anyhow::Result<()> {
+    let status = client.status()?;
+    let (needed, current) = (manifest.cluster_version, status.cluster_version);
     ensure!(
         needed <= current,
         "the backup needs cluster version {needed}, but the cluster has version {current}; nothing was restored. \
          Upgrade the nodes, and run `gramme plan upgrade` and `gramme plan commit`"
     );
-    if args.users {
-        users::check_access(&target.client, &manifest.users)?;
+    if args.dry_run || args.selection.all || !args.selection.is_everything() {
+        return Ok(());
     }
-    // Buckets come first, so that a Redis database never inherits `strict_keys` that it overrides.
-    let (buckets, types): (Vec<_>, Vec<_>) =
-        manifest.properties.iter().partition(|saved| saved.path.contains("/buckets/"));
-    for properties in buckets.into_iter().chain(types) {
-        let (path, body) = (properties.path.clone(), serde_json::to_vec(&properties.body)?);
-        let set = target.client.send(&HttpRequest { method: "PUT", path, body, ..HttpRequest::default() })?;
-        // Without the patterns, Redis clients would not see the restored strict keys.
-        ensure!(
-            set.status != 400 || !set.error().to_string().contains("strict_keys"),
-            "cannot restore {}: {}; no values were written",
-            properties.path,
-            set.error()
-        );
-        if set.status >= 300 {
-            // This fails if the cluster is too small for the properties or a node is down. Restore the data
-            // anyway.
-            logging::print_stderr(&format!(
-                "gramme: cannot set these properties: {}: {}",
-                serde_json::to_string(properties)?,
-                set.error()
-            ));
-            has_failed = true;
-            if set.status == 503 {
-                // The remaining properties would fail for the same reason.
+    let message = if status.nodes.iter().any(|node| node.keys != Some(0)) {
+        "the cluster has data, and a full restore brings back every key that was deleted since the backup, such as ended \
+         sessions. Nothing was restored. Select keys with --db, --type, --bucket, --prefix or --key, or add --all"
+    } else if !args.properties && differences.iter().any(properties::has_strict_keys) {
+        "the backup sets strict_keys, without which Redis clients cannot see its strict keys. Nothing was restored. Add \
+         --properties, or --all to restore only the keys"
+    } else {
+        return Ok(());
+    };
+    Err(exit_error(REJECTED, message))
+}
+
+/// Sends the selected keys of all packs to the cluster. Stops at the first error of the cluster.
+fn restore_keys(reader: &Reader<'_>, target: &Target, selection: &Selection) -> anyhow::Result<Totals> {
+    let (packs, next) = (reader.packs(), AtomicUsize::new(0));
+    let bar = progress_bar(reader.manifest().keys, "keys")?;
+    let results = in_parallel(0..MAX_CONCURRENT_PACKS, |_| {
+        let mut batch = Batch::default();
+        while let Some(pack) = packs.get(next.fetch_add(1, Ordering::Relaxed)) {
+            restore_pack(reader, pack, target, selection, &mut batch, &bar)
+                .inspect_err(|_| next.store(packs.len(), Ordering::Relaxed))?;
+        }
+        target.send(&mut batch).map(|()| batch.totals)
+    });
+    bar.finish_and_clear();
+    let mut totals = Totals::default();
+    for result in results {
+        totals.add(result.map_err(|error| {
+            error.context("the restore stopped early; run it again with the same selection or --all")
+        })?);
+    }
+    Ok(totals)
+}
+
+/// Adds the selected keys of a pack to `batch`. A damaged pack is reported, and does not prevent the others.
+fn restore_pack(
+    reader: &Reader<'_>,
+    pack: &Pack,
+    target: &Target,
+    selection: &Selection,
+    batch: &mut Batch,
+    bar: &indicatif::ProgressBar,
+) -> anyhow::Result<()> {
+    let mut remaining = pack.keys();
+    for row in reader.rows(pack) {
+        match row {
+            Ok(row) if selection.contains(&row.key) => target.add(batch, &row)?,
+            Ok(_) => {}
+            Err(error) => {
+                bar.suspend(|| print_stderr(&format!("gramme: {error:#}")));
                 break;
             }
         }
+        remaining -= 1;
+        bar.inc(1);
     }
-    let batches = in_parallel(count, |at| restore(args, &target, segment_at(at)))?;
-    let written: u64 = batches.iter().map(|batch| batch.written).sum();
-    let skipped: u64 = batches.iter().map(|batch| batch.skipped).sum();
-    write_stdout(
-        format!(
-            "{written} values written, {skipped} skipped as already present or superseded, from a \
-             backup {description}\n"
-        )
-        .as_bytes(),
-    )?;
-    // Users come last, so that applications cannot connect to a new cluster before it has their data.
-    if args.users {
-        users::restore(&target.client, &manifest.users)?;
-    } else {
-        users::report_missing(&target.client, &manifest.users);
-    }
-    check_rejected(batches.iter().map(|batch| batch.rejected).sum())?;
-    ensure!(
-        !has_failed,
-        "some bucket properties were not restored; run this command again when all nodes are reachable"
-    );
+    batch.totals.unreadable += remaining;
     Ok(())
-}
-
-/// Checks that every row in a partition's backup file is readable, and returns the key count.
-fn check(args: &RestoreArgs, segment: &Segment) -> anyhow::Result<u64> {
-    let mut rows = segment::open(&args.dir, segment)?.rows;
-    Ok(rows.try_fold(0, |count, row| row.map(|_| count + 1))?)
-}
-
-fn restore(args: &RestoreArgs, target: &Target, segment: &Segment) -> anyhow::Result<Batch> {
-    let mut batch = Batch::default();
-    for row in segment::open(&args.dir, segment)?.rows {
-        target.add(&mut batch, &row?)?;
-    }
-    target.send(&mut batch)?;
-    Ok(batch)
 }

@@ -1,0 +1,146 @@
+//! The arguments of `gramme backup` and `gramme restore`.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{ArgGroup, Args};
+use gramme_admin::backup::Existing;
+use gramme_api::{DEFAULT_TYPE, LWW_TYPE, REDIS_DATABASES};
+use gramme_backup::{Name, Recipient};
+use gramme_object::{GROUPED_TYPE, Key, REDIS_TYPE, STRICT_TYPE};
+
+use super::Endpoint;
+use super::time::{parse_duration, parse_past_time};
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("inspect").conflicts_with_all(["keep", "recipient", "full", "partial", "max_wait"])))]
+pub(crate) struct BackupArgs {
+    /// A directory, or s3://BUCKET/PATH with the credentials in the AWS_* variables
+    pub(crate) location: String,
+    /// After a complete backup, remove those that are not needed to go back this far, such as 30d (default: keep all)
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub(crate) keep: Option<Duration>,
+    /// Encrypt the backup to this public key from `age-keygen`. Repeat it for several keys
+    #[arg(long, value_name = "KEY")]
+    pub(crate) recipient: Vec<Recipient>,
+    /// Store all keys again, instead of only those that have changed
+    #[arg(long)]
+    pub(crate) full: bool,
+    /// Back up all readable data even if some keys have no quorum
+    #[arg(long)]
+    pub(crate) partial: bool,
+    /// How long to wait for hinted handoff and partition transfers before taking an incomplete backup
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "30m")]
+    pub(crate) max_wait: Duration,
+    /// List the backups in LOCATION instead of taking one
+    #[arg(long, group = "inspect")]
+    pub(crate) list: bool,
+    /// With --list, print JSON
+    #[arg(long, requires = "list", conflicts_with = "verify")]
+    pub(crate) json: bool,
+    /// Verify the checksums of the backups in LOCATION instead of taking one
+    #[arg(long, group = "inspect")]
+    pub(crate) verify: bool,
+    /// With --verify, verify only this backup
+    #[arg(long, requires = "verify", conflicts_with = "list")]
+    pub(crate) name: Option<Name>,
+    /// With --verify, also decrypt the backups with the private keys in this file
+    #[arg(long, value_name = "FILE", requires = "verify", conflicts_with = "list")]
+    pub(crate) identity: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) endpoint: Endpoint,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RestoreArgs {
+    /// A directory, or s3://BUCKET/PATH with the credentials in the AWS_* variables
+    pub(crate) location: String,
+    /// Restore the backup with this name (default: the newest)
+    #[arg(long)]
+    pub(crate) name: Option<Name>,
+    /// Restore the newest backup that had finished at this time, such as 2030-01-31T12:00:00Z, or this long ago, such as 2h
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time, conflicts_with = "name")]
+    pub(crate) at: Option<u64>,
+    /// Also consider backups that may lack acknowledged writes
+    #[arg(long)]
+    pub(crate) allow_incomplete: bool,
+    /// The file with the private key of an encrypted backup
+    #[arg(long, value_name = "FILE")]
+    pub(crate) identity: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) selection: Selection,
+    /// What to do with a key that has another value
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) existing: Existing,
+    /// Also set the properties that the selected buckets and bucket types had in the backup
+    #[arg(long)]
+    pub(crate) properties: bool,
+    /// Also add the backup's users that the cluster lacks, including removed ones. With --dry-run, list the backup's users
+    #[arg(long)]
+    pub(crate) users: bool,
+    /// Count the keys that would change, and change nothing
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) endpoint: Endpoint,
+}
+
+// The keys to restore, which must match all given options. A doc comment would replace the help text of the command.
+#[derive(Debug, Args)]
+pub(crate) struct Selection {
+    /// Restore only this Redis database, including its strict keys
+    #[arg(long, value_name = "NUMBER", value_parser = parse_database, conflicts_with_all = ["bucket_type", "bucket"])]
+    db: Option<String>,
+    /// Restore only buckets of this type (default: all types)
+    #[arg(long = "type", value_name = "TYPE", value_parser = [DEFAULT_TYPE, LWW_TYPE, GROUPED_TYPE, REDIS_TYPE, STRICT_TYPE])]
+    bucket_type: Option<String>,
+    /// Restore only the buckets with this name
+    #[arg(long)]
+    bucket: Option<OsString>,
+    /// Restore only the keys that start with this prefix
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    prefix: Option<String>,
+    /// Restore only this key. Repeat it for several keys
+    #[arg(long)]
+    key: Vec<OsString>,
+    /// Restore all keys, even if the cluster has data
+    #[arg(long, conflicts_with_all = ["db", "bucket_type", "bucket", "prefix", "key"])]
+    pub(crate) all: bool,
+    /// Restore no keys, but only what --properties and --users select
+    #[arg(long, conflicts_with_all = ["all", "prefix", "key"])]
+    pub(crate) no_keys: bool,
+}
+
+impl Selection {
+    /// Returns `true` if no option excludes any key.
+    pub(crate) fn is_everything(&self) -> bool {
+        let has_no_names = self.bucket().is_none() && self.prefix.is_none() && self.key.is_empty();
+        has_no_names && self.bucket_type.is_none() && !self.no_keys
+    }
+
+    pub(crate) fn has_type(&self, bucket_type: &str) -> bool {
+        match self.db {
+            Some(_) => [REDIS_TYPE, STRICT_TYPE].contains(&bucket_type),
+            None => self.bucket_type.as_ref().is_none_or(|only| only == bucket_type),
+        }
+    }
+
+    /// Returns the name of the only selected bucket, if there is one.
+    pub(crate) fn bucket(&self) -> Option<&[u8]> {
+        self.db.as_ref().map(String::as_bytes).or(self.bucket.as_deref().map(OsStrExt::as_bytes))
+    }
+
+    pub(crate) fn contains(&self, key: &Key) -> bool {
+        self.has_type(key.bucket_type())
+            && self.bucket().is_none_or(|only| only == key.bucket())
+            && self.prefix.as_ref().is_none_or(|prefix| key.key().starts_with(prefix.as_bytes()))
+            && (self.key.is_empty() || self.key.iter().any(|only| only.as_bytes() == key.key()))
+    }
+}
+
+/// Parses the number of a Redis database, which is also the name of its buckets.
+fn parse_database(text: &str) -> Result<String, &'static str> {
+    if REDIS_DATABASES.contains(&text) { Ok(text.to_owned()) } else { Err("expected a number from 0 to 15") }
+}
