@@ -3,7 +3,6 @@
 //! A test written here would only repeat our understanding of a format. The validators need several package
 //! managers, and new security advisories can make an unchanged commit fail, so `.ci/run` does not run them.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -62,11 +61,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         ("helm template, kubernetes-validate", check_manifests, None),
         ("docker-compose config", |_| check(&COMPOSE, &["--file", COMPOSE_FILE, "config", "--quiet"]), None),
         ("systemd-analyze verify, security", verify_unit, None),
-        (
-            "promtool check rules",
-            |_| check(&PROMTOOL, &["check", "rules", "xtask/package/alerts.yaml"]),
-            None,
-        ),
+        ("promtool check rules, test rules", check_alerts, None),
         ("promtool check metrics", check_metrics, None),
         ("actionlint", |_| check(&ACTIONLINT, &["-shellcheck", text(&SHELLCHECK.install()?)?]), None),
         ("shellcheck", check_scripts, None),
@@ -142,24 +137,21 @@ fn verify_unit(work: &Path) -> anyhow::Result<()> {
     check(&SYSTEMD_ANALYZE, &["security", "--offline=true", "--threshold=20", text(&unit)?])
 }
 
+fn check_alerts(_: &Path) -> anyhow::Result<()> {
+    let (rules, tests) = ("xtask/package/alerts.yaml", "xtask/package/alerts-test.yaml");
+    check(&PROMTOOL, &["check", "rules", rules])?;
+    let (source, tested) = (fs::read_to_string(root().join(rules))?, fs::read_to_string(root().join(tests))?);
+    for alert in source.lines().filter_map(|line| line.trim_start().strip_prefix("- alert: ")) {
+        ensure!(tested.contains(alert), "{tests} has no test for {alert}");
+    }
+    check(&PROMTOOL, &["test", "rules", tests])
+}
+
 fn check_metrics(work: &Path) -> anyhow::Result<()> {
     let mut promtool = PROMTOOL.command()?;
     let metrics = work.join("metrics.txt");
     run_on_demand("metrics", &[path_parameter("OUTPUT", &metrics)?])?;
-    fs::write(&metrics, to_prometheus_text(&fs::read_to_string(&metrics)?))?;
     capture(promtool.args(["check", "metrics"]).stdin(Stdio::from(fs::File::open(&metrics)?))).map(drop)
-}
-
-/// Converts OpenMetrics text to the older Prometheus format, which is the only one that promtool reads. In that
-/// format, the `HELP` and `TYPE` lines of a counter include the `_total` suffix of its samples.
-fn to_prometheus_text(metrics: &str) -> String {
-    let counters: BTreeSet<_> =
-        metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter")).collect();
-    let convert = |line: &str| match line.splitn(4, ' ').collect::<Vec<_>>()[..] {
-        ["#", kind, name, rest] if counters.contains(name) => format!("# {kind} {name}_total {rest}\n"),
-        _ => format!("{line}\n"),
-    };
-    metrics.lines().map(convert).collect()
 }
 
 fn check_scripts(_: &Path) -> anyhow::Result<()> {
@@ -195,17 +187,4 @@ fn build_book(work: &Path) -> anyhow::Result<()> {
     // mdBook only warns about faults that hide text, such as an unclosed HTML tag.
     ensure!(!log.contains("WARN") && !log.contains("ERROR"), "{log}");
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn conversion_renames_only_counter_metadata() {
-        let gauge = "# HELP a_size A size.\n# TYPE a_size gauge\na_size 2\n";
-        let converted =
-            to_prometheus_text(&format!("# HELP a A count.\n# TYPE a counter\na_total 1\n{gauge}"));
-        assert_eq!(converted, format!("# HELP a_total A count.\n# TYPE a_total counter\na_total 1\n{gauge}"));
-    }
 }

@@ -255,6 +255,14 @@ fn exit_codes_report_unreachable_nodes() -> anyhow::Result<()> {
     })?;
     // The read before the write fails, so nothing is written.
     shell.run(4, &["put", "late/k", "y", "--r", "all"])?;
+    let has_metric = |series: &str| cluster.http(1).metric(series).is_ok_and(|value| value > 0.0);
+    wait_for("the metrics report the node as down", || {
+        has_metric(r#"gramme_health_check{code="node-down",severity="error"}"#)
+    })?;
+    cluster.http(1).get("/buckets/late/keys/k?r=all&pr=all")?.assert_status(503)?;
+    ensure!(has_metric(
+        r#"gramme_request_duration_seconds_count{interface="http",operation="get",result="error"}"#
+    ));
     // The remaining nodes store these changes, although the requests fail.
     shell.run(6, &["put", "late/k", "y", "--w", "all"])?;
     shell.run(6, &["delete", "late/other", "--blind", "--w", "all"])?;

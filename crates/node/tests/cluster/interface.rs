@@ -531,8 +531,13 @@ fn probes_and_metrics_are_served() -> anyhow::Result<()> {
     ensure!(status["n"] == 3 && status["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3), "{status}");
     a.metric("process_cpu_seconds_total")?;
     a.metric(r#"gramme_request_duration_seconds_count{interface="http",operation="put",result="ok"}"#)?;
+    a.put("/buckets/b/keys/k", &[("if-none-match", "*")], b"x")?.assert_status(412)?;
+    a.metric(r#"gramme_request_duration_seconds_count{interface="http",operation="put",result="rejected"}"#)?;
     let metrics = a.metrics()?;
-    ensure!(metrics.ends_with("# EOF\n"), "{metrics}");
+    ensure!(metrics.contains("# TYPE gramme_puts_failed_total counter\n"), "{metrics}");
+    let accept = [("accept", "application/openmetrics-text;version=1.0.0,text/plain;q=0.5,*/*;q=0.1")];
+    let open = String::from_utf8(a.send("GET", "/metrics", &accept, b"")?.assert_status(200)?.body)?;
+    ensure!(open.contains("# TYPE gramme_puts_failed counter\n") && open.ends_with("# EOF\n"), "{open}");
     alerts_and_dashboard_use_exported_metrics(&metrics)?;
     a.get("/livez")?.assert_status(200)?;
     a.get("/readyz")?.assert_status(200)?;
