@@ -1,21 +1,84 @@
 # Prometheus alerts for the scrape job `gramme`. When one fires, run `gramme status` and see docs/troubleshooting.md.
+# If the job scrapes several clusters, give their targets the label `cluster`.
 groups:
-  - name: gramme
+  # Outages that the nodes may be unable to report.
+  - name: gramme-availability
     rules:
-      - alert: GrammeNodeDown
+      - alert: GrammeNoNodeReady
+        expr: |
+          (group by (cluster) (up{job="gramme"}) unless on (cluster) gramme_ready == 1)
+          or on () absent(up{job="gramme"})
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: No Gramme node is ready, or none can be scraped
+      # Each operation has its own ratio, so that many reads cannot hide failing writes.
+      - alert: GrammeRequestsFailing
+        expr: |
+          sum by (cluster, operation) (rate(gramme_request_duration_seconds_count{operation!="other",result="error"}[3m]))
+          / sum by (cluster, operation) (rate(gramme_request_duration_seconds_count{result!="retried"}[3m]))
+          > 0.05
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the {{ $labels.operation }} requests are failing"
+      - alert: GrammeScrapeFailing
         expr: up{job="gramme"} == 0
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} is unreachable"
-      - alert: GrammeKeysWithoutQuorum
-        expr: gramme_ready == 0
-        for: 1m
+          summary: "{{ $labels.instance }} cannot be scraped"
+
+  # The checks of `gramme status`. The nodes decide what is wrong, and these rules only decide how urgent it is.
+  - name: gramme-health
+    rules:
+      # An error is critical unless one of the next three rules covers it.
+      - alert: GrammeUnhealthy
+        expr: |
+          gramme_health_check{
+            severity="error",
+            code!~"identity-conflict|split-brain",
+            code!~"node-down|partitions-recovering|repair-pending|clock-skew|no-redundancy|rescue-mode",
+            code!="not-safe-to-stop"
+          } == 1
+        for: 2m
         labels:
           severity: critical
-        annotations:
-          summary: "{{ $labels.instance }} cannot serve some keys"
+        annotations: &check
+          summary: "`gramme status` on {{ $labels.instance }} reports {{ $labels.code }}"
+      # A node reports a conflict only briefly after each contact with the other side.
+      - alert: GrammeIdentityConflict
+        expr: max_over_time(gramme_health_check{code=~"identity-conflict|split-brain"}[10m]) == 1
+        labels:
+          severity: critical
+        annotations: *check
+      # The cluster serves requests despite these errors.
+      - alert: GrammeDegraded
+        expr: gramme_health_check{code=~"node-down|partitions-recovering|repair-pending|clock-skew|no-redundancy|rescue-mode"} == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations: *check
+      # This error is normal after a restart and while partitions move.
+      - alert: GrammeNotConverging
+        expr: gramme_health_check{code="not-safe-to-stop"} == 1
+        for: 6h
+        labels:
+          severity: warning
+        annotations: *check
+      - alert: GrammeHealthWarning
+        expr: gramme_health_check{severity="warning"} == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations: *check
+
+  # Developments that a single status cannot show.
+  - name: gramme-trends
+    rules:
       - alert: GrammeRecoveryStalled
         expr: gramme_partitions_recovering > 0 and delta(gramme_partitions_recovering[30m]) >= 0
         for: 30m
@@ -23,40 +86,13 @@ groups:
           severity: critical
         annotations:
           summary: "Replica recovery on {{ $labels.instance }} is not making progress"
-      - alert: GrammeIdentityConflict
-        expr: gramme_identity_conflict > 0
-        labels:
-          severity: critical
-        annotations:
-          summary: "{{ $labels.instance }} detected a duplicate node identity or a split brain"
-      - alert: GrammeClockSkew
-        expr: gramme_clock_skew_seconds > 0
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: "The clock of {{ $labels.instance }} is skewed"
-      - alert: GrammeCertificateExpiring
-        expr: gramme_certificate_expiry_timestamp_seconds > 0 and gramme_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+      - alert: GrammeDiskFullSoon
+        expr: predict_linear(gramme_disk_free_bytes[1d], 14 * 86400) < 0
         for: 1h
         labels:
           severity: warning
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires within 30 days"
-      - alert: GrammeDiskFull
-        expr: gramme_disk_full > 0
-        for: 1m
-        labels:
-          severity: critical
-        annotations:
-          summary: "{{ $labels.instance }} is out of disk space and rejects new values"
-      - alert: GrammeDiskFillingUp
-        expr: gramme_disk_free_bytes < 0.15 * gramme_disk_size_bytes or predict_linear(gramme_disk_free_bytes[1d], 14 * 86400) < 0
-        for: 1h
-        labels:
-          severity: warning
-        annotations:
-          summary: "The disk of {{ $labels.instance }} is over 85% full, or will be full within 14 days"
+          summary: "The disk of {{ $labels.instance }} will be full within 14 days"
       - alert: GrammeHintBacklogHigh
         expr: gramme_hints_pending_bytes > 5e8
         for: 10m
@@ -64,10 +100,3 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} stores more than 500 MB of undelivered hints"
-      - alert: GrammeGcFallingBehind
-        expr: gramme_gc_lag_seconds > 300 and gramme_members_down == 0
-        for: 15m
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $labels.instance }} removes deleted and expired keys too slowly"

@@ -1,4 +1,4 @@
-//! Evaluates the health checks that `gramme status` and the console display.
+//! Evaluates the health checks that `gramme status` and the console display, and that `/metrics` exports.
 //!
 //! A cluster is healthy if any one node can be stopped or lose its disk without losing acknowledged writes.
 //! Operators wait for this state before each step of a rolling restart, upgrade or disk replacement.

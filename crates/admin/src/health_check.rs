@@ -67,10 +67,11 @@ macro_rules! check_codes {
         }
 
         impl CheckCode {
-            #[cfg(test)]
-            const ALL: &[Self] = &[$(Self::$code),*];
+            /// The codes that a node can report.
+            pub const ALL: &[Self] = &[$(Self::$code),*];
 
-            const fn severity(self) -> Severity {
+            /// Returns the severity of the health checks with this code.
+            pub const fn severity(self) -> Severity {
                 match self {
                     $(Self::$code => Severity::$severity,)*
                     Self::Unknown => Severity::Error,
@@ -140,6 +141,16 @@ mod tests {
             let row = format!("| `{code}` | {} |", code.severity());
             assert!(page.contains(&row), "docs/troubleshooting.md needs a row that starts with {row}");
             assert!(openapi.contains(&format!("- {code}\n")), "openapi.yaml does not list {code}");
+        }
+    }
+
+    #[test]
+    fn alerts_name_only_existing_codes() {
+        let alerts = include_str!("../../../xtask/package/alerts.yaml");
+        let matchers = ["code=\"", "code!=\"", "code=~\"", "code!~\""];
+        let patterns = matchers.into_iter().flat_map(|matcher| alerts.split(matcher).skip(1));
+        for name in patterns.filter_map(|rest| rest.split('"').next()).flat_map(|names| names.split('|')) {
+            assert!(CheckCode::ALL.iter().any(|code| code.to_string() == name), "there is no check {name}");
         }
     }
 

@@ -24,7 +24,7 @@ use gramme_gossip::MemberState;
 use gramme_object::Key;
 use gramme_ring::NodeId;
 use gramme_runtime::driver::Handle;
-use gramme_runtime::metrics;
+use gramme_runtime::metrics::{self, Format, Health};
 use gramme_runtime::node_info::NodeInfo;
 use gramme_wire::peer;
 use hyper::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -56,22 +56,24 @@ pub(crate) async fn get(handle: &Handle, page: Page, headers: &HeaderMap) -> Res
             Ok(json_response(&stats))
         }
         Page::Status => Ok(json_response(&status(handle).await?)),
-        Page::Metrics => {
-            let rendered = metrics::render(&handle.shared);
-            let rendered = rendered.map_err(|_| {
-                HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, "metrics", "cannot render the metrics")
-            })?;
-            let wants_openmetrics = accept::weight(headers, "application", "openmetrics-text") > 0;
-            // Older Prometheus scrapers can also parse this text, except for the types of counters.
-            Ok(text(
-                if wants_openmetrics { metrics::CONTENT_TYPE } else { "text/plain; version=0.0.4" },
-                rendered,
-            ))
-        }
+        Page::Metrics => scrape(handle, headers).await,
         // This needs no shard, and runs on the main thread if it starts a plaintext connection.
         Page::Livez => Ok(text("text/plain; charset=utf-8", "OK\n".to_owned())),
         Page::Readyz => ready(handle),
     }
+}
+
+/// Responds with the metrics, including the health checks of a fresh status.
+async fn scrape(handle: &Handle, headers: &HeaderMap) -> Result<Response, HttpError> {
+    // The other metrics matter most when the node is stuck, so they do not depend on the status.
+    let health = status(handle).await.map_or(Health::Unresponsive, Health::from);
+    let prefers_openmetrics =
+        accept::weight(headers, "application", "openmetrics-text") > accept::weight(headers, "text", "plain");
+    let format = if prefers_openmetrics { Format::OpenMetrics } else { Format::Prometheus };
+    let rendered = metrics::render(&handle.shared, health, format).map_err(|_| {
+        HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, "metrics", "cannot render the metrics")
+    })?;
+    Ok(text(format.content_type(), rendered))
 }
 
 fn ready(handle: &Handle) -> Result<Response, HttpError> {

@@ -455,7 +455,7 @@ paths:
       tags: [node]
       summary: Get metrics for Prometheus
       responses:
-        "200": { description: The metrics in the OpenMetrics text format, content: { application/openmetrics-text: {}, text/plain: {} } }
+        "200": { description: The metrics in the Prometheus or OpenMetrics text format, content: { application/openmetrics-text: {}, text/plain: {} } }
         default: { $ref: "#/components/responses/error" }
   /stats:
     get:

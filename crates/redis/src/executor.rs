@@ -19,7 +19,7 @@ use gramme_object::{Command, Expiry, Key, Projection, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError, RetryClass};
 use gramme_resp::Reply;
 use gramme_runtime::driver::Handle;
-use gramme_runtime::metrics::Rejection;
+use gramme_runtime::metrics::{Operation, Rejection};
 use gramme_runtime::requests::{self, RequestError};
 
 use crate::diagnostics::SlowestRequest;
@@ -469,7 +469,10 @@ impl<'a> Executor<'a> {
             }
             match requests::write(self.handle, put).await {
                 Err(RequestError::Put(error)) if error.retry_class() == RetryClass::Overloaded => {
-                    let backoff = tries.next().ok_or(RequestError::Put(error))?;
+                    let Some(backoff) = tries.next() else {
+                        self.handle.shared.metrics.record_retries_exhausted(Operation::put);
+                        return Err(RequestError::Put(error));
+                    };
                     Box::pin(tokio::time::sleep(backoff)).await;
                 }
                 outcome => return outcome,
@@ -497,7 +500,10 @@ impl<'a> Executor<'a> {
             };
             match requests::read(self.handle, get).await {
                 Err(RequestError::Get(error)) if error.is_overload() => {
-                    let backoff = tries.next().ok_or(RequestError::Get(error))?;
+                    let Some(backoff) = tries.next() else {
+                        self.handle.shared.metrics.record_retries_exhausted(Operation::get);
+                        return Err(RequestError::Get(error));
+                    };
                     Box::pin(tokio::time::sleep(backoff)).await;
                 }
                 outcome => return outcome,

@@ -12,6 +12,7 @@
 use std::collections::VecDeque;
 use std::collections::btree_map::Entry;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use gramme_admission::{FairPool, Permit};
 use gramme_api::{ClientRequest, Response};
@@ -21,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::worker::{NativeCall, Worker, WorkerMessage};
-use crate::metrics::Rejection;
+use crate::metrics::{Interface, Operation, Rejection};
 
 /// The maximum size of a connection's window, in bytes.
 const WINDOW_BYTES: usize = 4 << 20;
@@ -146,6 +147,12 @@ impl Worker {
             ClientRequest::Range(_) => Response::Range(Err(GetError::Overloaded)),
             _ => Response::Get(Err(GetError::Overloaded)),
         };
+        self.shared.metrics.observe(
+            Interface::Native,
+            Operation::from_request(&request),
+            &response,
+            Duration::ZERO,
+        );
         self.respond_native(NativeCall::new(connection, arrival.id), response);
     }
 

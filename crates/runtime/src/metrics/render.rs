@@ -1,5 +1,6 @@
-//! Renders a node's metrics in the OpenMetrics text format and as JSON.
+//! Renders a node's metrics in the Prometheus and OpenMetrics text formats, and as JSON.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::Ordering;
 
@@ -13,11 +14,26 @@ use prometheus_client::registry::Registry;
 use serde_json::{Map, Value};
 
 use super::process::Process;
-use super::{Interface, Metrics, Rejection};
+use super::{Health, Interface, Metrics, Rejection};
 use crate::driver::Shared;
 
-/// The content type of [`render`]'s text.
-pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+/// A text format for metrics.
+#[derive(Clone, Copy, Debug)]
+pub enum Format {
+    OpenMetrics,
+    /// The older format, which every tool reads.
+    Prometheus,
+}
+
+impl Format {
+    /// Returns the HTTP content type of this format.
+    pub const fn content_type(self) -> &'static str {
+        match self {
+            Self::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
+            Self::Prometheus => "text/plain; version=0.0.4; charset=utf-8",
+        }
+    }
+}
 
 /// The suffix of fields that hold microseconds. They are exported in seconds.
 const MICROSECONDS_SUFFIX: &str = "_us";
@@ -25,9 +41,26 @@ const MICROSECONDS_SUFFIX: &str = "_us";
 /// The labels of `client_rejections`. `all_metrics` does not compile unless `ProcessStats` lists all of them.
 const REASONS: [&str; Rejection::NAMES.len()] = Rejection::NAMES;
 
-/// Returns all metrics in the OpenMetrics text format.
-pub fn render(shared: &Shared) -> Result<String, fmt::Error> {
-    encode_text(&shared.metrics, all_metrics(shared))
+/// Returns all metrics as text.
+pub fn render(shared: &Shared, health: Health, format: Format) -> Result<String, fmt::Error> {
+    let text = encode_text(&shared.metrics, all_metrics(shared), health)?;
+    Ok(match format {
+        Format::OpenMetrics => text,
+        Format::Prometheus => to_prometheus_text(&text),
+    })
+}
+
+/// Converts OpenMetrics text to the Prometheus format, in which the `HELP` and `TYPE` lines of a counter include the
+/// `_total` suffix of its samples.
+fn to_prometheus_text(metrics: &str) -> String {
+    let counters: BTreeSet<_> =
+        metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter")).collect();
+    let convert = |line: &str| match line.splitn(4, ' ').collect::<Vec<_>>()[..] {
+        ["#", "EOF" | "UNIT", ..] => String::new(),
+        ["#", kind, name, rest] if counters.contains(name) => format!("# {kind} {name}_total {rest}\n"),
+        _ => format!("{line}\n"),
+    };
+    metrics.lines().map(convert).collect()
 }
 
 /// Returns the counters and gauges that are declared with `stats!` as a JSON object.
@@ -108,12 +141,13 @@ fn encode_json(metrics: &[Metric]) -> Value {
     json
 }
 
-fn encode_text(requests: &Metrics, metrics: Vec<Metric>) -> Result<String, fmt::Error> {
+fn encode_text(requests: &Metrics, metrics: Vec<Metric>, health: Health) -> Result<String, fmt::Error> {
     let mut all = Registry::default();
     all.register_collector(Box::new(Process));
     let registry = all.sub_registry_with_prefix("gramme");
     requests.register(registry);
     registry.register_collector(Box::new(MetricsCollector(metrics)));
+    registry.register_collector(Box::new(health));
     let mut out = String::new();
     text::encode(&mut out, &all)?;
     Ok(out)
@@ -152,9 +186,9 @@ fn encode_value(metric: &Metric, encoder: MetricEncoder<'_>) -> fmt::Result {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
     use std::time::Duration;
 
+    use gramme_admin::health_check::CheckCode;
     use gramme_api::{Response, Stats};
 
     use super::*;
@@ -189,7 +223,8 @@ mod tests {
         requests.observe(Interface::Redis, Operation::other, &Response::Accepted, Duration::from_millis(1));
         requests.record_stall("timer".to_owned());
         requests.record_unsupported_command("eval".to_owned());
-        encode_text(&requests, sample_metrics()).expect("the metrics are encoded")
+        let health = Health::Known { reported: vec![CheckCode::NodeDown] };
+        encode_text(&requests, sample_metrics(), health).expect("the metrics are encoded")
     }
 
     /// A metric's description in the text format.
@@ -328,6 +363,32 @@ mod tests {
         ] {
             assert!(text.lines().any(|line| line == expected), "no {expected} in {text}");
         }
+    }
+
+    #[test]
+    fn every_health_check_has_series() {
+        let text = sample_text();
+        for &code in CheckCode::ALL {
+            let (severity, value) = (code.severity(), u8::from(code == CheckCode::NodeDown));
+            let expected = format!("gramme_health_check{{code=\"{code}\",severity=\"{severity}\"}} {value}");
+            assert!(text.lines().any(|line| line == expected), "no {expected} in {text}");
+        }
+    }
+
+    #[test]
+    fn unresponsive_node_exports_no_other_check() {
+        let text =
+            encode_text(&Metrics::default(), Vec::new(), Health::Unresponsive).expect("encoded metrics");
+        let checks: Vec<_> = text.lines().filter(|line| line.starts_with("gramme_health_check")).collect();
+        assert_eq!(checks, [r#"gramme_health_check{code="node-unresponsive",severity="error"} 1"#]);
+    }
+
+    #[test]
+    fn prometheus_format_renames_only_counter_metadata() {
+        let gauge = "# HELP a_size A size.\n# TYPE a_size gauge\na_size 2\n";
+        let converted =
+            to_prometheus_text(&format!("# HELP a A count.\n# TYPE a counter\na_total 1\n{gauge}# EOF\n"));
+        assert_eq!(converted, format!("# HELP a_total A count.\n# TYPE a_total counter\na_total 1\n{gauge}"));
     }
 
     #[test]

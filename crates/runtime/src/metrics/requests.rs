@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use gramme_api::{ClientRequest, Response};
+use gramme_object::MutationError;
+use gramme_quorum::{GetError, PutError, RetryClass};
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -51,12 +53,55 @@ impl Operation {
     }
 }
 
+/// The outcome of a client request, used as the `result` label. Alerts count only `error` as a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 #[allow(non_camel_case_types, reason = "the names are the labels' values")]
 #[repr(u8)]
 enum Result {
     ok,
+    /// The request is invalid, or its precondition is not met.
+    rejected,
+    /// The request met an overload, and the Redis interface repeats it without telling the client.
+    retried,
+    /// The cluster could not serve a valid request.
     error,
+}
+
+impl Result {
+    fn of(interface: Interface, response: &Response) -> Self {
+        let is_redis = interface == Interface::Redis;
+        let of_class = |class: RetryClass| {
+            if class == RetryClass::InvalidRequest { Self::rejected } else { Self::error }
+        };
+        let of_read =
+            |error: Option<&GetError>| error.map_or(Self::ok, |error| of_class(error.retry_class()));
+        let of_admin = |failed: bool| if failed { Self::error } else { Self::ok };
+        match response {
+            Response::Get(Err(error)) if is_redis && error.is_overload() => Self::retried,
+            Response::Put(Err(error)) if is_redis && error.retry_class() == RetryClass::Overloaded => {
+                Self::retried
+            }
+            Response::Put(Err(PutError::Rejected(MutationError::ClockSkew))) => Self::error,
+            Response::Put(Err(error)) => of_class(error.retry_class()),
+            Response::Get(result) => of_read(result.as_ref().err()),
+            Response::ListKeys(result) => of_read(result.as_ref().err()),
+            Response::Range(result) => of_read(result.as_ref().err()),
+            Response::Explain(result) => of_read(result.as_ref().err()),
+            Response::Leaves(result) => of_read(result.as_ref().err()),
+            Response::ExportRange(result) => of_read(result.as_ref().err()),
+            Response::Properties(result) => of_admin(result.is_err()),
+            Response::SetProperties(result) => of_admin(result.is_err()),
+            Response::Plan(result) => of_admin(result.is_err()),
+            Response::EstimateDataLoss(result) => of_admin(result.is_err()),
+            Response::Put(Ok(_))
+            | Response::Status(_)
+            | Response::RecoveryStatus(_)
+            | Response::Accepted
+            | Response::Ring { .. }
+            | Response::AllProperties(_)
+            | Response::Transfers(_) => Self::ok,
+        }
+    }
 }
 
 /// The labels under which a client request's duration is recorded in the latency metric. They are hashed for
@@ -136,6 +181,12 @@ impl Metrics {
         self.unsupported_commands.get_or_create(&CommandLabels { command }).inc();
     }
 
+    /// Counts a request as failed because the Redis interface has stopped retrying it.
+    pub fn record_retries_exhausted(&self, operation: Operation) {
+        let labels = Labels { interface: Interface::Redis, operation, result: Result::error };
+        self.latency.get_or_create(&labels).observe(0.0);
+    }
+
     /// Records a stall of a worker's event loop.
     pub(crate) fn record_stall(&self, cause: String) {
         self.stalls.get_or_create(&StallLabels { cause }).inc();
@@ -149,26 +200,26 @@ impl Metrics {
         response: &Response,
         latency: Duration,
     ) {
-        let failed = match response {
-            Response::Get(result) => result.is_err(),
-            Response::Put(result) => result.is_err(),
-            Response::ListKeys(result) => result.is_err(),
-            Response::Range(result) => result.is_err(),
-            Response::Properties(result) => result.is_err(),
-            Response::SetProperties(result) => result.is_err(),
-            Response::Explain(result) => result.is_err(),
-            Response::Plan(result) => result.is_err(),
-            Response::EstimateDataLoss(result) => result.is_err(),
-            Response::Leaves(result) => result.is_err(),
-            Response::ExportRange(result) => result.is_err(),
-            Response::Status(_)
-            | Response::RecoveryStatus(_)
-            | Response::Accepted
-            | Response::Ring { .. }
-            | Response::AllProperties(_)
-            | Response::Transfers(_) => false,
-        };
-        let result = if failed { Result::error } else { Result::ok };
+        let result = Result::of(interface, response);
         self.latency.get_or_create(&Labels { interface, operation, result }).observe(latency.as_secs_f64());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_failures_of_cluster_are_errors() {
+        for (interface, error, expected) in [
+            (Interface::Http, PutError::Rejected(MutationError::NotFound), Result::rejected),
+            (Interface::Redis, PutError::ReadOnly, Result::rejected),
+            (Interface::Redis, PutError::Overloaded, Result::retried),
+            (Interface::Http, PutError::Overloaded, Result::error),
+            (Interface::Redis, PutError::DiskFull, Result::error),
+            (Interface::Native, PutError::Rejected(MutationError::ClockSkew), Result::error),
+        ] {
+            assert_eq!(Result::of(interface, &Response::Put(Err(error))), expected);
+        }
     }
 }

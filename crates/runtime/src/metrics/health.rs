@@ -1,0 +1,47 @@
+//! Exports the health checks of `gramme status`, so that alerts need no thresholds of their own.
+//!
+//! Every code has a series, which is 0 while the check finds nothing. An alert therefore cannot miss a check that is
+//! added later, and a dashboard can tell a healthy node from a silent one.
+
+use std::fmt;
+
+use gramme_admin::health_check::CheckCode;
+use gramme_admin::status::StatusResponse;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::gauge::ConstGauge;
+
+/// The part of the cluster's status that is exported as metrics.
+#[derive(Debug)]
+pub enum Health {
+    /// The node has evaluated its health checks.
+    Known { reported: Vec<CheckCode> },
+    /// The node did not produce its status in time. Only `node-unresponsive` is exported.
+    Unresponsive,
+}
+
+impl From<StatusResponse> for Health {
+    fn from(status: StatusResponse) -> Self {
+        Self::Known { reported: status.checks.iter().map(|check| check.code).collect() }
+    }
+}
+
+impl Collector for Health {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        const UNRESPONSIVE: &[CheckCode] = &[CheckCode::NodeUnresponsive];
+        let (known, reported) = match self {
+            Self::Known { reported } => (CheckCode::ALL, reported.as_slice()),
+            Self::Unresponsive => (UNRESPONSIVE, UNRESPONSIVE),
+        };
+        let help = "1 if `gramme status` on this node reports the health check, otherwise 0.";
+        let mut family = encoder.encode_descriptor("health_check", help, None, MetricType::Gauge)?;
+        for code in known {
+            let (name, severity) = (code.to_string(), code.severity().to_string());
+            let labels = [("code", name.as_str()), ("severity", severity.as_str())];
+            let (labels, value) = (labels.as_slice(), i64::from(reported.contains(code)));
+            ConstGauge::new(value).encode(family.encode_family(&labels)?)?;
+        }
+        Ok(())
+    }
+}
