@@ -122,6 +122,18 @@ tests:
         eval_time: 3m
         exp_samples: [{ labels: '{alertname="GrammeIdentityConflict",severity="critical",code="identity-conflict"}', value: 1 }]
 
+  - name: backups have stopped
+    interval: 1m
+    input_series:
+      - *up
+      - *ready
+      - { series: 'gramme_health_check{code="backup-overdue",severity="warning",instance="n1"}', values: 1x20 }
+      - { series: 'gramme_health_check{code="backup-overdue",severity="warning",instance="n2"}', values: 1x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: [{ labels: '{alertname="GrammeBackupOverdue",severity="warning",code="backup-overdue"}', value: 1 }]
+
   - name: trends raise alerts
     interval: 1m
     input_series:

@@ -233,7 +233,10 @@ mod tests {
         ] {
             targets.split(' ').for_each(|target| assert_eq!(required(Method::GET, target), role, "{target}"));
         }
+        assert_eq!(required(Method::PUT, "/admin/backup/last"), "Cluster(Backup)");
         for (method, target) in [
+            (Method::DELETE, "/admin/backup/last"),
+            (Method::PUT, "/admin/backup/max-age"),
             (Method::PUT, "/buckets/b/props"),
             (Method::PUT, "/types/default/props"),
             (Method::POST, "/admin/backup/objects"),

@@ -236,7 +236,43 @@ fn endpoint_overrides_the_last_dev_cluster() -> anyhow::Result<()> {
     let by_environment = shell.run_with(&["status", "--json"], b"", &[("GRAMME_ENDPOINT", address)])?;
     let status: serde_json::Value = serde_json::from_slice(&by_environment.stdout)?;
     ensure!(status["node"] == id, "{status}");
-    Ok(())
+    overdue_backup_is_reported(&dev)
+}
+
+/// Checks the warning about an old backup, and follows each piece of its advice.
+fn overdue_backup_is_reported(dev: &TestCluster) -> anyhow::Result<()> {
+    let shell = Shell(dev);
+    let now_s = std::time::UNIX_EPOCH.elapsed()?.as_secs();
+    let record = |started_at_s: u64| {
+        let body = format!(r#"{{"started_at_ms": {}}}"#, started_at_s * 1_000);
+        dev.http(0).send("PUT", "/admin/backup/last", gramme_testkit::http::JSON, body.as_bytes())
+    };
+    let expect = |started_at_s: u64, is_overdue: bool| {
+        wait_for("another node exports the last backup", || {
+            let metric = |series: &str| dev.http(2).metric(series).ok();
+            let overdue = metric(r#"gramme_health_check{code="backup-overdue",severity="warning"}"#);
+            overdue == Some(f64::from(u8::from(is_overdue)))
+                && metric("gramme_last_backup_timestamp_seconds") == Some(started_at_s as f64)
+        })
+    };
+    expect(0, false)?;
+    record(now_s + 86_400)?.assert_status(400)?;
+    let old = now_s - 3 * 86_400;
+    record(old)?.assert_status(204)?;
+    record(old - 1)?.assert_status(204)?;
+    expect(old, true)?;
+    let status = String::from_utf8(shell.run_with(&["status"], b"", &[])?.stdout)?;
+    ensure!(
+        status.contains("WARNING backup-overdue") && status.contains("last complete backup: 20"),
+        "{status}"
+    );
+    shell.run(0, &["last-backup", "--max-age", "8d"])?;
+    expect(old, false)?;
+    shell.run(0, &["last-backup", "--max-age", "2d"])?;
+    expect(old, true)?;
+    let (forgotten, _) = shell.run(0, &["last-backup", "--forget"])?;
+    ensure!(forgotten.starts_with("last complete backup: none"), "{forgotten}");
+    expect(0, false)
 }
 
 #[test]
@@ -267,6 +303,12 @@ fn exit_codes_report_unreachable_nodes() -> anyhow::Result<()> {
     shell.run(6, &["put", "late/k", "y", "--w", "all"])?;
     shell.run(6, &["delete", "late/other", "--blind", "--w", "all"])?;
     shell.run(6, &["props", "other", "w=1"])?;
+    // A backup can be complete while a node is down.
+    let backup = br#"{"started_at_ms": 1}"#;
+    cluster
+        .http(1)
+        .send("PUT", "/admin/backup/last", gramme_testkit::http::JSON, backup)?
+        .assert_status(204)?;
     // An import that rejects a line reports a possible change only if it also wrote a line.
     shell.run_input(4, &["import"], b"invalid\n")?;
     shell.run_input(6, &["import"], b"invalid\n{\"bucket\":\"late\",\"key\":\"new\",\"value\":\"x\"}\n")?;
