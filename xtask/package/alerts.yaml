@@ -69,8 +69,15 @@ groups:
         labels:
           severity: warning
         annotations: *check
+      - alert: GrammeBackupOverdue
+        expr: max by (cluster, code) (gramme_health_check{code="backup-overdue"}) == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: The last complete backup is too old
       - alert: GrammeHealthWarning
-        expr: gramme_health_check{severity="warning"} == 1
+        expr: gramme_health_check{severity="warning",code!="backup-overdue"} == 1
         for: 15m
         labels:
           severity: warning

@@ -1,6 +1,7 @@
-//! JSON response bodies of `/admin/backup`.
+//! JSON request and response bodies of `/admin/backup`.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -9,6 +10,21 @@ use crate::users::PutUserRequest;
 
 /// The response to `GET /admin/backup/users`: the name of each user, and the request body that restores it.
 pub type SavedUsers = BTreeMap<String, PutUserRequest>;
+
+/// The body of `PUT /admin/backup/last`, which records a complete backup.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LastBackup {
+    /// The Unix time at which the backup started, in milliseconds, by a node's clock.
+    pub started_at_ms: u64,
+}
+
+/// The body of `PUT /admin/backup/max-age`, which sets the age from which the last backup is overdue.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackupMaxAge {
+    pub seconds: NonZeroU64,
+}
 
 /// The response to `GET /admin/backup/digests`: the digests of a partition's non-empty Merkle leaves.
 #[derive(Clone, Debug, Serialize, Deserialize)]

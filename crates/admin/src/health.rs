@@ -106,6 +106,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
         checks.insert(0, HealthCheck::new(CheckCode::NotSafeToStop, not_ready_message(status)));
     }
     checks.extend(expiring_soon(status));
+    checks.extend(overdue_backup(status));
     checks.extend(lagging_gc(status));
     checks.extend(large_collections(&status.large_collections));
     checks.extend(status.large_groups.iter().map(large_group));
@@ -181,6 +182,26 @@ fn expiring_soon(status: &StatusResponse) -> Vec<HealthCheck> {
         )
     }));
     checks
+}
+
+/// Reports that backups have stopped. A cluster that never had one is not expected to have any.
+fn overdue_backup(status: &StatusResponse) -> Option<HealthCheck> {
+    let message = match status.last_backup?.age_s {
+        Some(age_s) if age_s <= status.backup_max_age_s => return None,
+        Some(age_s) => format!(
+            "the last complete backup started {} ago, and the maximum age is {}. Check the job that runs `gramme \
+             backup`. If it runs less often, run `gramme last-backup --max-age DURATION`. If you no longer take \
+             backups, run `gramme last-backup --forget`.",
+            format_duration(Duration::from_secs(age_s)),
+            format_duration(Duration::from_secs(status.backup_max_age_s))
+        ),
+        None => {
+            "the last complete backup is dated in the future, so its age is unknown. Check the clocks of the \
+                 nodes, and take a backup."
+                .to_owned()
+        }
+    };
+    Some(HealthCheck::new(CheckCode::BackupOverdue, message))
 }
 
 fn format_days(seconds: u64) -> String {
@@ -684,6 +705,17 @@ mod tests {
         assert_eq!(codes(&status), [CheckCode::DiskLow, CheckCode::GcBlocked]);
         let cause = format!("disk space is freed on {}", status.nodes[2].name);
         assert!(format!("{:?}", status.checks[1]).contains(&cause), "{status:?}");
+    }
+
+    #[test]
+    fn old_or_future_backup_is_warning() {
+        let overdue = vec![CheckCode::BackupOverdue];
+        for (age_s, expected) in [(Some(60), vec![]), (Some(61), overdue.clone()), (None, overdue)] {
+            let last_backup = Some(crate::status::BackupStatus { started_at_ms: 1, age_s });
+            let mut status = StatusResponse { last_backup, backup_max_age_s: 60, ..three_nodes() };
+            evaluate(&mut status, true);
+            assert_eq!((codes(&status), status.healthy), (expected, true));
+        }
     }
 
     #[test]

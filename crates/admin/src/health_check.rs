@@ -106,6 +106,7 @@ check_codes! {
     SharedSecret => Warning,
     GcFallingBehind => Warning,
     LargeCollection => Warning,
+    BackupOverdue => Warning,
     LowReplicationFactor => Info,
     LargeKeyGroup => Info,
     DuplicateNodeName => Info,

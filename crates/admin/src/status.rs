@@ -6,9 +6,10 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use gramme_config::time::format_duration;
+use gramme_object::limits::MAX_EXPIRY_MS;
 use serde::{Deserialize, Serialize};
 
 use crate::health_check::HealthCheck;
@@ -67,6 +68,10 @@ pub struct StatusResponse {
     pub gc_blocked_by: Vec<String>,
     pub background: BackgroundRate,
     pub scrub: Option<ScrubStatus>,
+    /// The last complete backup, or `None` if there was none or it was forgotten.
+    pub last_backup: Option<BackupStatus>,
+    /// The age from which the last backup is overdue, in seconds.
+    pub backup_max_age_s: u64,
     /// The time until the earliest expiry of any user's secret, in seconds.
     pub secret_expires_in_s: Option<u64>,
     /// Whether several users have the same secret.
@@ -100,6 +105,20 @@ impl StatusResponse {
         // An unknown version sorts first.
         let lowest = self.nodes.iter().map(|node| node.supported_version).min().flatten();
         lowest.filter(|lowest| *lowest > self.cluster_version)
+    }
+
+    /// Describes the start time and the age of the last complete backup in one line.
+    pub fn describe_last_backup(&self) -> String {
+        let description = match self.last_backup {
+            None => "none".to_owned(),
+            Some(BackupStatus { age_s: None, .. }) => "dated in the future".to_owned(),
+            Some(BackupStatus { started_at_ms, age_s: Some(age_s) }) => {
+                let time = UNIX_EPOCH + Duration::from_millis(started_at_ms.min(MAX_EXPIRY_MS));
+                let age = format_duration(Duration::from_secs(age_s));
+                format!("{} ({age} ago)", humantime::format_rfc3339_seconds(time))
+            }
+        };
+        format!("last complete backup: {description}")
     }
 
     /// Formats a member's release, followed by its supported version while an upgrade is in progress.
@@ -284,6 +303,15 @@ impl fmt::Display for ReceivingStatus {
     }
 }
 
+/// The last complete backup of the cluster.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct BackupStatus {
+    /// The Unix time at which the backup started, in milliseconds.
+    pub started_at_ms: u64,
+    /// The time since the backup started, or `None` if a wrong clock has dated it in the future.
+    pub age_s: Option<u64>,
+}
+
 /// The progress of a running scrub, in partitions.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ScrubStatus {
@@ -359,7 +387,7 @@ mod tests {
 
     #[test]
     fn deserialization_fails_without_safety_fields() {
-        assert_eq!(optional_fields(""), ["scrub", "secret_expires_in_s"]);
+        assert_eq!(optional_fields(""), ["last_backup", "scrub", "secret_expires_in_s"]);
         assert_eq!(
             optional_fields("/nodes/0"),
             [

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod hashed_key;
+mod last_backup;
 mod properties;
 mod request;
 mod signing;
@@ -14,6 +15,7 @@ pub use hashed_key::{
     HashedKey, LEAF_BITS, MAX_SHARDS, Namespace, ScanBound, digest_of, is_within, leaf_bits, leaf_range,
     origin_partition, ring_slice, shard_of,
 };
+pub use last_backup::{BACKUP_MAX_AGE, DEFAULT_BACKUP_MAX_AGE_SECS, LAST_BACKUP, backup_age_secs};
 pub use properties::{
     BACKGROUND, BucketDurability, BucketProperties, CoordinatorScope, DEFAULT_TYPE, LWW_TYPE,
     MAX_BACKGROUND_MIB_PER_SEC, PropertiesChange, PropertiesError, PropertiesPatch, PropertyValue, Scope,

@@ -307,8 +307,8 @@ fn read<T: PropertyType>(value: &PropertyValue) -> Result<T, String> {
     T::from_value(value).ok_or_else(|| format!("expected {}", T::EXPECTED))
 }
 
-/// A change to a user account, to the rate limit for background work, or to the property overrides of a bucket
-/// or bucket type.
+/// A change to a user account, to a record about the whole cluster, or to the property overrides of a bucket or
+/// bucket type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PropertiesChange {
     /// Sets the given properties and leaves the remaining ones unchanged.
@@ -318,6 +318,13 @@ pub enum PropertiesChange {
     /// Sets every node's highest rate for background work, in MiB per second. With `None`, each node uses its
     /// configured limit. The scope is [`Scope::background`].
     BackgroundLimit(Option<u32>),
+    /// Records a complete backup, unless a later one is known. Both fields are Unix times. The scope is
+    /// [`Scope::last_backup`].
+    RecordBackup { started_at_ms: u64, now_ms: u64 },
+    /// Forgets the last backup. The scope is [`Scope::last_backup`].
+    ForgetBackup,
+    /// Sets the age in seconds from which the last backup is overdue. The scope is [`Scope::backup_max_age`].
+    BackupMaxAge(u64),
     /// Adds, replaces or removes a user.
     User {
         /// The new account, or `None` to remove it.

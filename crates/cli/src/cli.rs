@@ -120,6 +120,11 @@ pub(crate) enum Command {
     ///
     /// Skips values that already exist or are superseded, so you can safely repeat this command.
     Restore(RestoreArgs),
+    /// Show the time of the last complete backup, or control the warning about its age
+    ///
+    /// After the first complete backup, `gramme status` warns with `backup-overdue` when the last one is older than
+    /// the maximum age. The options apply to the whole cluster, and need the role admin.
+    LastBackup(LastBackupArgs),
     /// Print all values as JSON Lines, or copy the Redis databases to a Redis server
     ///
     /// Each line has the fields `type`, `bucket`, `key`, `value` (or `collection` for a hash or set),
@@ -560,6 +565,18 @@ pub(crate) struct StatusArgs {
     /// Print the status as JSON
     #[arg(long)]
     pub(crate) json: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LastBackupArgs {
+    #[command(flatten)]
+    pub(crate) endpoint: Endpoint,
+    /// Set the maximum age, such as 3h for hourly or 8d for weekly backups. It is 36h in a new cluster
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub(crate) max_age: Option<Duration>,
+    /// Forget the last backup, which turns the warning off until the next one. No backup is deleted
+    #[arg(long)]
+    pub(crate) forget: bool,
 }
 
 #[derive(Debug, Args)]

@@ -64,6 +64,7 @@ pub fn main(version: &'static str, run_node: fn(&NodeArgs) -> anyhow::Result<()>
         Command::Transfers(args) => commands::plan::transfers(&args),
         Command::Backup(args) => commands::backup::run(&args),
         Command::Restore(args) => commands::backup::restore::run(&args),
+        Command::LastBackup(args) => commands::last_backup::run(&args),
         Command::Export(args) => match &args.to {
             Some(url) => commands::migrate::run(Direction::Export, url, &args.migration, &args.endpoint),
             None => commands::backup::lines::export(&args),

@@ -11,15 +11,16 @@
 //!
 //! ```text
 //! u8 required cluster version | scope: type, optional bucket | u64 version | u64 tiebreaker | the optional properties,
-//! or the optional account of a user, or the optional rate limit for background work
+//! or the optional account of a user, or the value of a record about the whole cluster
 //! ```
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use gramme_api::{
-    BACKGROUND, BucketProperties, DEFAULT_TYPE, LWW_TYPE, MAX_BACKGROUND_MIB_PER_SEC, PropertiesChange,
-    PropertiesError, PropertiesPatch, Scope, StrictKeys, USERS, User, Users,
+    BACKGROUND, BACKUP_MAX_AGE, BucketProperties, DEFAULT_BACKUP_MAX_AGE_SECS, DEFAULT_TYPE, LAST_BACKUP,
+    LWW_TYPE, MAX_BACKGROUND_MIB_PER_SEC, PropertiesChange, PropertiesError, PropertiesPatch, Scope,
+    StrictKeys, USERS, User, Users, backup_age_secs,
 };
 use gramme_base::{ClusterVersion, Codec, DecodeError};
 use gramme_object::{GROUPED_TYPE, Key, REDIS_TYPE, STRICT_TYPE};
@@ -28,6 +29,9 @@ use gramme_wire::peer::PropertiesVersion;
 
 /// The on-disk record kind for bucket property overrides and user accounts.
 pub const PROPERTIES: RecordKind<MetadataRecord> = RecordKind::new("properties/");
+
+/// The reserved bucket types that hold one record about the whole cluster.
+const CLUSTER_TYPES: [&str; 3] = [BACKGROUND, LAST_BACKUP, BACKUP_MAX_AGE];
 
 /// A versioned record that holds the property overrides of one bucket or bucket type, or a user account.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,6 +49,10 @@ enum Content {
     User(Option<User>),
     /// The rate limit for background work in MiB per second, or `None` if each node's own setting applies.
     BackgroundLimit(Option<u32>),
+    /// The Unix time in milliseconds at which the last complete backup started, or `None` if it was forgotten.
+    LastBackup(Option<u64>),
+    /// The age in seconds from which the last backup is overdue.
+    BackupMaxAge(u64),
 }
 
 impl Codec for MetadataRecord {
@@ -58,6 +66,8 @@ impl Codec for MetadataRecord {
             Content::Properties(patch) => patch.encode_to(out),
             Content::User(user) => user.encode_to(out),
             Content::BackgroundLimit(limit) => limit.encode_to(out),
+            Content::LastBackup(time) => time.encode_to(out),
+            Content::BackupMaxAge(age) => age.encode_to(out),
         }
     }
 
@@ -67,6 +77,8 @@ impl Codec for MetadataRecord {
         let content = match &*scope.bucket_type {
             USERS => Content::User(Codec::decode_from(input)?),
             BACKGROUND => Content::BackgroundLimit(Codec::decode_from(input)?),
+            LAST_BACKUP => Content::LastBackup(Codec::decode_from(input)?),
+            BACKUP_MAX_AGE => Content::BackupMaxAge(Codec::decode_from(input)?),
             _ => Content::Properties(Codec::decode_from(input)?),
         };
         Ok(Self { scope, version, tiebreaker, content })
@@ -77,6 +89,8 @@ impl Codec for MetadataRecord {
             Content::Properties(patch) => patch.required_version(),
             Content::User(user) => user.required_version(),
             Content::BackgroundLimit(limit) => limit.required_version(),
+            Content::LastBackup(time) => time.required_version(),
+            Content::BackupMaxAge(age) => age.required_version(),
         }
     }
 }
@@ -105,6 +119,10 @@ impl MetadataRecord {
         if let Content::User(user) = &self.content { user.as_ref() } else { None }
     }
 
+    const fn last_backup_ms(&self) -> Option<u64> {
+        if let Content::LastBackup(time) = self.content { time } else { None }
+    }
+
     pub(crate) fn to_version(&self) -> PropertiesVersion {
         PropertiesVersion { scope: self.scope.to_bytes(), version: self.version, tiebreaker: self.tiebreaker }
     }
@@ -125,7 +143,8 @@ pub struct Buckets {
     types: BTreeMap<String, BucketType>,
     /// The user records, by username.
     users: BTreeMap<Bytes, MetadataRecord>,
-    background: Option<MetadataRecord>,
+    /// The records of the [`CLUSTER_TYPES`], by type.
+    cluster: BTreeMap<String, MetadataRecord>,
     /// The `strict_keys` properties of the records in `types`.
     strict_keys: StrictKeys,
     digest: u64,
@@ -149,7 +168,7 @@ impl Buckets {
         Self {
             types: types.into(),
             users: BTreeMap::new(),
-            background: None,
+            cluster: BTreeMap::new(),
             strict_keys: StrictKeys::default(),
             digest: 0,
         }
@@ -203,7 +222,20 @@ impl Buckets {
 
     /// Returns the rate limit for background work that an operator has set for all nodes, in MiB per second.
     pub fn background_limit(&self) -> Option<u32> {
-        if let Content::BackgroundLimit(limit) = self.background.as_ref()?.content { limit } else { None }
+        if let Content::BackgroundLimit(limit) = self.cluster.get(BACKGROUND)?.content { limit } else { None }
+    }
+
+    /// Returns the Unix time in milliseconds at which the last complete backup started.
+    pub fn last_backup_ms(&self) -> Option<u64> {
+        self.cluster.get(LAST_BACKUP)?.last_backup_ms()
+    }
+
+    /// Returns the age in seconds from which the last backup is overdue.
+    pub fn backup_max_age_secs(&self) -> u64 {
+        match self.cluster.get(BACKUP_MAX_AGE).map(|record| &record.content) {
+            Some(Content::BackupMaxAge(age)) => *age,
+            _ => DEFAULT_BACKUP_MAX_AGE_SECS,
+        }
     }
 
     /// Returns the patterns of all Redis databases, or `None` if this node has not received the records yet.
@@ -236,10 +268,9 @@ impl Buckets {
         if scope.bucket_type == USERS {
             return self.users.get(scope.bucket.as_ref()?);
         }
-        if scope.bucket_type == BACKGROUND {
-            return self.background.as_ref();
-        }
-        let type_entry = self.types.get(&scope.bucket_type)?;
+        let Some(type_entry) = self.types.get(&scope.bucket_type) else {
+            return self.cluster.get(&scope.bucket_type);
+        };
         match &scope.bucket {
             Some(bucket) => type_entry.buckets.get(bucket),
             None => type_entry.record.as_ref(),
@@ -252,7 +283,7 @@ impl Buckets {
         type_entries
             .flat_map(|type_entry| type_entry.record.iter().chain(type_entry.buckets.values()))
             .chain(self.users.values())
-            .chain(&self.background)
+            .chain(self.cluster.values())
     }
 
     /// Returns the property overrides of every bucket and bucket type.
@@ -311,7 +342,9 @@ impl Buckets {
             (Some(type_entry), Some(bucket)) => type_entry.buckets.insert(bucket, record),
             (Some(type_entry), None) => type_entry.record.replace(record),
             (None, Some(user)) if record.scope.bucket_type == USERS => self.users.insert(user, record),
-            (None, None) if record.scope.bucket_type == BACKGROUND => self.background.replace(record),
+            (None, None) if CLUSTER_TYPES.contains(&record.scope.bucket_type.as_str()) => {
+                self.cluster.insert(record.scope.bucket_type.clone(), record)
+            }
             // The bucket type comes from a newer release, so no request on this node uses it.
             (None, _) => return,
         };
@@ -350,6 +383,13 @@ impl Buckets {
                 }
                 Content::BackgroundLimit(*limit)
             }
+            PropertiesChange::RecordBackup { started_at_ms, now_ms } if *scope == Scope::last_backup() => {
+                Content::LastBackup(Some(later_backup(newest, *started_at_ms, *now_ms)?))
+            }
+            PropertiesChange::ForgetBackup if *scope == Scope::last_backup() => Content::LastBackup(None),
+            PropertiesChange::BackupMaxAge(age) if *scope == Scope::backup_max_age() => {
+                Content::BackupMaxAge(*age)
+            }
             PropertiesChange::Set(patch) if self.types.contains_key(&scope.bucket_type) => {
                 patch.validate(replicas)?;
                 if scope.bucket_type == REDIS_TYPE && patch.allow_mult == Some(true) {
@@ -380,8 +420,26 @@ impl Buckets {
             _ => return Err(PropertiesError::UnknownType(scope.bucket_type.clone())),
         };
         let version = newest.map_or(1, |record| record.version.saturating_add(version_step(scope, change)));
+        // The later backup must win even if its node has missed earlier records.
+        let version = if let Content::LastBackup(Some(time)) = content { version.max(time) } else { version };
         Ok(MetadataRecord { scope: scope.clone(), version, tiebreaker, content })
     }
+}
+
+/// Returns the later of a new backup's time and the one in `newest`, which does not count if it is in the future.
+fn later_backup(
+    newest: Option<&MetadataRecord>,
+    started_at_ms: u64,
+    now_ms: u64,
+) -> Result<u64, PropertiesError> {
+    let is_past = |time: &u64| backup_age_secs(*time, now_ms).is_some();
+    if !is_past(&started_at_ms) {
+        return Err(PropertiesError::Invalid(
+            "started_at_ms: the time is in the future; nothing was changed. Check the clocks of the nodes"
+                .to_owned(),
+        ));
+    }
+    Ok(newest.and_then(MetadataRecord::last_backup_ms).filter(is_past).unwrap_or(0).max(started_at_ms))
 }
 
 /// Returns the amount by which a change raises its record's version.
@@ -398,6 +456,9 @@ pub(crate) fn version_step(scope: &Scope, change: &PropertiesChange) -> u64 {
         }
         PropertiesChange::User { .. }
         | PropertiesChange::BackgroundLimit(_)
+        | PropertiesChange::RecordBackup { .. }
+        | PropertiesChange::ForgetBackup
+        | PropertiesChange::BackupMaxAge(_)
         | PropertiesChange::Set(_)
         | PropertiesChange::Reset => 1,
     }
@@ -549,6 +610,43 @@ mod tests {
         [2, 1].into_iter().for_each(|tiebreaker| other.apply(record(tiebreaker)));
         assert_eq!(one.digest(), other.digest());
         assert_eq!(one.get(DEFAULT_TYPE, b"b").map(|properties| properties.w), Some(Quorum::Count(2)));
+    }
+
+    fn backup(started_at_ms: u64, now_ms: u64) -> PropertiesChange {
+        PropertiesChange::RecordBackup { started_at_ms, now_ms }
+    }
+
+    #[test]
+    fn last_backup_moves_back_only_from_future() {
+        let (mut buckets, scope) = (Buckets::initial(), Scope::last_backup());
+        change(&mut buckets, &Scope::backup_max_age(), &PropertiesChange::BackupMaxAge(9));
+        for (next, expected) in [
+            (backup(2_000, 3_000), Some(2_000)),
+            (backup(1_000, 3_000), Some(2_000)),
+            (backup(1 << 50, 1 << 50), Some(1 << 50)),
+            (backup(4_000, 5_000), Some(4_000)),
+            (PropertiesChange::ForgetBackup, None),
+            (backup(6_000, 7_000), Some(6_000)),
+        ] {
+            change(&mut buckets, &scope, &next);
+            let rows = buckets.records().map(|record| match PROPERTIES.keyed_row(&record.scope, record) {
+                BatchOp::Meta { name, value } => (name, value),
+                _ => panic!("a small record"),
+            });
+            let restarted =
+                Buckets::from_meta(&rows.collect(), ClusterVersion::LATEST).expect("stored records decode");
+            assert_eq!((restarted.last_backup_ms(), restarted.backup_max_age_secs()), (expected, 9));
+        }
+        assert!(buckets.next_record(&scope, None, &backup(u64::MAX, 7_000), 1, 3).is_err());
+    }
+
+    #[test]
+    fn later_backup_wins_from_node_that_missed_records() {
+        let (mut buckets, scope) = (Buckets::initial(), Scope::last_backup());
+        [1_000, 2_000].into_iter().for_each(|time| change(&mut buckets, &scope, &backup(time, time)));
+        let record = Buckets::initial().next_record(&scope, None, &backup(3_000, 3_000), 1, 3);
+        buckets.apply(record.expect("a valid change"));
+        assert_eq!(buckets.last_backup_ms(), Some(3_000));
     }
 
     #[test]

@@ -12,11 +12,12 @@ use axum_core::response::Response;
 use gramme_admin::health;
 use gramme_admin::recovery::{RecoveryGroup, RecoveryStatus};
 use gramme_admin::status::{
-    BackgroundRate, DiskPressure, ExchangeStatus, HintStatus, LargeCollection, LargeGroup, MemberStatus,
-    NodeState, PendingRepair, ReceivingStatus, ScrubStatus, StatusResponse, UnassignedNode,
+    BackgroundRate, BackupStatus, DiskPressure, ExchangeStatus, HintStatus, LargeCollection, LargeGroup,
+    MemberStatus, NodeState, PendingRepair, ReceivingStatus, ScrubStatus, StatusResponse, UnassignedNode,
 };
 use gramme_api::{
     ClientRequest, ClusterStatus, Login, NodeStatus, RecoveringPartition, Response as NodeResponse,
+    backup_age_secs,
 };
 use gramme_config::time::unix_time;
 use gramme_connections::registry::Credential;
@@ -201,6 +202,8 @@ fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse {
             total: scrub.total,
             elapsed_ms: scrub.elapsed_us / 1_000,
         }),
+        last_backup: status.last_backup_ms.map(|started_at_ms| backup_status(started_at_ms, handle)),
+        backup_max_age_s: status.backup_max_age_secs,
         secret_expires_in_s: handle.shared.users().and_then(|users| users.next_expiry_secs()),
         shared_secret: handle
             .shared
@@ -213,6 +216,11 @@ fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse {
     };
     health::evaluate(&mut response, status.is_healthy());
     response
+}
+
+fn backup_status(started_at_ms: u64, handle: &Handle) -> BackupStatus {
+    let now_ms = handle.shared.clock.unix_time().as_millis() as u64;
+    BackupStatus { started_at_ms, age_s: backup_age_secs(started_at_ms, now_ms) }
 }
 
 /// Decodes the gossip metadata of `node`.

@@ -163,6 +163,7 @@ fn required_permission<'a>(resource: &'a Resource, method: &Method) -> Permissio
         Resource::Rows | Resource::Leaves | Resource::AllProperties | Resource::SavedUsers if is_read => {
             Permission::Cluster(Role::Backup)
         }
+        Resource::LastBackup if *method == Method::PUT => Permission::Cluster(Role::Backup),
         Resource::Admin(_)
         | Resource::TypeProperties(_)
         | Resource::Ring

@@ -17,6 +17,7 @@ mod explain;
 pub mod fuzz;
 mod give_up;
 mod item;
+mod last_backup;
 mod listing;
 mod memory;
 mod object;
@@ -187,6 +188,11 @@ async fn route_others(
         (Resource::Leaves | Resource::AllProperties | Resource::SavedUsers, _) => {
             Err(HttpError::method("GET"))
         }
+        (Resource::LastBackup, Method::PUT) => last_backup::put(handle, &parts, body).await,
+        (Resource::LastBackup, Method::DELETE) => last_backup::delete(handle, &parts).await,
+        (Resource::LastBackup, _) => Err(HttpError::method("PUT, DELETE")),
+        (Resource::BackupMaxAge, Method::PUT) => last_backup::put_max_age(handle, &parts, body).await,
+        (Resource::BackupMaxAge, _) => Err(HttpError::method("PUT")),
         (Resource::Users, Method::GET | Method::HEAD) => users::list(context),
         (Resource::Users, _) => Err(HttpError::method("GET, HEAD")),
         (Resource::User(name), Method::PUT) => users::put(context, handle, name, &parts, body).await,

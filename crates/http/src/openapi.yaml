@@ -383,6 +383,33 @@ paths:
           description: The name of each user and the request body that restores it
           content: { application/json: { schema: { type: object, additionalProperties: { $ref: "#/components/schemas/NewUser" } } } }
         default: { $ref: "#/components/responses/error" }
+  /admin/backup/last:
+    put:
+      operationId: recordBackup
+      tags: [cluster]
+      summary: Record the start time of a complete backup
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [started_at_ms]
+              properties: { started_at_ms: { type: integer, minimum: 0, description: Unix time in milliseconds } }
+      responses:
+        "204": { description: This node has stored this time or a later one }
+        default: { $ref: "#/components/responses/error" }
+    delete: { operationId: forgetBackup, tags: [cluster], summary: Forget the last backup, responses: *done }
+  /admin/backup/max-age:
+    put:
+      operationId: setBackupMaxAge
+      tags: [cluster]
+      summary: Set the age from which the last backup is overdue
+      requestBody:
+        required: true
+        content:
+          application/json: { schema: { type: object, required: [seconds], properties: { seconds: { type: integer, minimum: 1 } } } }
+      responses: *done
   /admin/backup/digests:
     get:
       operationId: getBackupDigests
@@ -593,6 +620,13 @@ components:
         partitions: { type: integer }
         layout_version: { type: integer }
         cluster_version: { type: integer, description: The version that selects the formats that nodes send and store }
+        last_backup:
+          type: [object, "null"]
+          description: The last complete backup
+          properties:
+            started_at_ms: { type: integer, description: Unix time in milliseconds }
+            age_s: { type: [integer, "null"], description: Null if the backup is dated in the future }
+        backup_max_age_s: { type: integer, description: The age from which the last backup is overdue }
         nodes: { type: array, items: { $ref: "#/components/schemas/Node" } }
     HealthCheck:
       type: object
@@ -627,6 +661,7 @@ components:
             - shared-secret
             - gc-falling-behind
             - large-collection
+            - backup-overdue
             - low-replication-factor
             - large-key-group
             - duplicate-node-name

@@ -76,6 +76,10 @@ pub(crate) enum Resource {
     AllProperties,
     /// The HTTP endpoint that returns all users with the hashes of their secrets, for backups.
     SavedUsers,
+    /// The HTTP endpoint that records or forgets the last complete backup.
+    LastBackup,
+    /// The HTTP endpoint that sets the age from which the last backup is overdue.
+    BackupMaxAge,
     Users,
     User(String),
     /// The challenge with which a local admin command verifies the node's identity. Holds the nonce.
@@ -95,7 +99,7 @@ const PAGES: [(&str, Page); 10] = [
     ("/readyz", Page::Readyz),
 ];
 
-const ADMIN_PATHS: [(&str, Resource); 12] = [
+const ADMIN_PATHS: [(&str, Resource); 14] = [
     ("/admin/accept-data-loss", Resource::AcceptDataLoss),
     ("/admin/plan", Resource::Plan),
     ("/admin/plan/commit", Resource::Commit),
@@ -107,6 +111,8 @@ const ADMIN_PATHS: [(&str, Resource); 12] = [
     ("/admin/backup/digests", Resource::Leaves),
     ("/admin/backup/properties", Resource::AllProperties),
     ("/admin/backup/users", Resource::SavedUsers),
+    ("/admin/backup/last", Resource::LastBackup),
+    ("/admin/backup/max-age", Resource::BackupMaxAge),
     ("/admin/users", Resource::Users),
 ];
 

@@ -50,7 +50,8 @@ fn change(change: Change) -> Result<PlanChange, HttpError> {
     })
 }
 
-async fn parse<T: serde::de::DeserializeOwned>(
+/// Reads and deserializes the JSON body of an admin request.
+pub(crate) async fn parse<T: serde::de::DeserializeOwned>(
     handle: &Handle,
     parts: &Parts,
     body: Body,

@@ -85,6 +85,8 @@ impl GlobalStep<'_> {
             leaves: 1 << leaf_bits(layout),
             recovering: self.totals().recovering,
             background: (cx.throttle.rate(), cx.throttle.max_rate()),
+            last_backup_ms: cluster.buckets.last_backup_ms(),
+            backup_max_age_secs: cluster.buckets.backup_max_age_secs(),
             scrub: scrubs.reduce(ScrubProgress::merge),
             gc_pending: sum(|shard| shard.cx.stats.gc_keys_pending),
             gc_lag_us: self.shards().map(|shard| shard.cx.stats.gc_lag_us).max().unwrap_or_default(),

@@ -45,6 +45,10 @@ pub struct ClusterStatus {
     pub recovering: u64,
     /// The current and maximum rate limit for background work, in bytes per second.
     pub background: (u64, u64),
+    /// The Unix time at which the last complete backup started, in milliseconds.
+    pub last_backup_ms: Option<u64>,
+    /// The age from which the last backup is overdue, in seconds.
+    pub backup_max_age_secs: u64,
     /// The progress of the running scrub, if any.
     pub scrub: Option<ScrubProgress>,
     /// The number of keys that can be garbage-collected once every owner has seen their deletion or update.

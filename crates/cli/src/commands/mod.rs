@@ -12,6 +12,7 @@ pub(crate) mod init;
 pub(crate) mod join;
 mod key_path;
 pub(crate) mod keys;
+pub(crate) mod last_backup;
 pub(crate) mod migrate;
 pub(crate) mod plan;
 pub(crate) mod put;

@@ -16,6 +16,15 @@ fn clients<const N: usize>(cluster: &TestCluster) -> anyhow::Result<[HttpClient;
     Ok(std::array::from_fn(|at| cluster.http(at).with_openapi(&openapi)))
 }
 
+fn backup_changes_are_served(a: &HttpClient) -> anyhow::Result<()> {
+    a.send("POST", "/admin/backup/objects", &[("content-type", "application/octet-stream")], b"")?
+        .assert_status(200)?;
+    a.send("PUT", "/admin/backup/last", JSON, br#"{"started_at_ms": 1}"#)?.assert_status(204)?;
+    a.send("PUT", "/admin/backup/max-age", JSON, br#"{"seconds": 3600}"#)?.assert_status(204)?;
+    a.get("/admin/status")?.assert_status(200)?;
+    a.send("DELETE", "/admin/backup/last", JSON, b"")?.assert_status(204).map(drop)
+}
+
 /// Sends a request for each operation in the specification, and checks its status code.
 #[test]
 fn every_documented_operation_is_served() -> anyhow::Result<()> {
@@ -73,9 +82,6 @@ fn every_documented_operation_is_served() -> anyhow::Result<()> {
         ("POST", "/admin/accept-data-loss", "", 200),
         ("GET", "/admin/users", "", 200),
         ("GET", "/admin/backup/users", "", 200),
-        ("PUT", "/admin/backup/last", r#"{"started_at_ms": 1}"#, 204),
-        ("DELETE", "/admin/backup/last", "", 204),
-        ("PUT", "/admin/backup/max-age", r#"{"seconds": 3600}"#, 204),
         ("PUT", "/admin/users/ada", r#"{"role": "admin"}"#, 403),
         ("DELETE", "/admin/users/ada", "", 403),
         ("GET", "/admin/auth/challenge/1", "", 200),
@@ -88,8 +94,7 @@ fn every_documented_operation_is_served() -> anyhow::Result<()> {
     for path in "/ /ping /livez /readyz /stats /metrics /admin/status /console.js /console.css".split(' ') {
         a.get(path)?.assert_status(200)?;
     }
-    a.send("POST", "/admin/backup/objects", &[("content-type", "application/octet-stream")], b"")?
-        .assert_status(200)?;
+    backup_changes_are_served(&a)?;
     let unused = openapi.unused();
     ensure!(unused.is_empty(), "described in /openapi.yaml, but not tested: {}", unused.join(", "));
     Ok(())

@@ -16,14 +16,21 @@ use prometheus_client::metrics::gauge::ConstGauge;
 #[derive(Debug)]
 pub enum Health {
     /// The node has evaluated its health checks.
-    Known { reported: Vec<CheckCode> },
+    Known {
+        reported: Vec<CheckCode>,
+        /// The Unix time in milliseconds at which the last complete backup started.
+        last_backup_ms: Option<u64>,
+    },
     /// The node did not produce its status in time. Only `node-unresponsive` is exported.
     Unresponsive,
 }
 
 impl From<StatusResponse> for Health {
     fn from(status: StatusResponse) -> Self {
-        Self::Known { reported: status.checks.iter().map(|check| check.code).collect() }
+        Self::Known {
+            reported: status.checks.iter().map(|check| check.code).collect(),
+            last_backup_ms: status.last_backup.map(|backup| backup.started_at_ms),
+        }
     }
 }
 
@@ -31,7 +38,17 @@ impl Collector for Health {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         const UNRESPONSIVE: &[CheckCode] = &[CheckCode::NodeUnresponsive];
         let (known, reported) = match self {
-            Self::Known { reported } => (CheckCode::ALL, reported.as_slice()),
+            Self::Known { reported, last_backup_ms } => {
+                let help = "Unix time at which the cluster's last complete backup started, or 0 if none is recorded.";
+                let gauge = encoder.encode_descriptor(
+                    "last_backup_timestamp_seconds",
+                    help,
+                    None,
+                    MetricType::Gauge,
+                )?;
+                ConstGauge::new(last_backup_ms.unwrap_or(0) as f64 / 1e3).encode(gauge)?;
+                (CheckCode::ALL, reported.as_slice())
+            }
             Self::Unresponsive => (UNRESPONSIVE, UNRESPONSIVE),
         };
         let help = "1 if `gramme status` on this node reports the health check, otherwise 0.";

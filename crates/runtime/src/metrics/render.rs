@@ -223,7 +223,7 @@ mod tests {
         requests.observe(Interface::Redis, Operation::other, &Response::Accepted, Duration::from_millis(1));
         requests.record_stall("timer".to_owned());
         requests.record_unsupported_command("eval".to_owned());
-        let health = Health::Known { reported: vec![CheckCode::NodeDown] };
+        let health = Health::Known { reported: vec![CheckCode::NodeDown], last_backup_ms: None };
         encode_text(&requests, sample_metrics(), health).expect("the metrics are encoded")
     }
 

@@ -1,0 +1,30 @@
+//! `gramme last-backup`: shows the last complete backup, and controls the warning about its age.
+
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use anyhow::ensure;
+use gramme_admin::backup::BackupMaxAge;
+use gramme_config::time::{ceil_secs, format_duration};
+
+use crate::cli::LastBackupArgs;
+use crate::commands::get::write_stdout;
+use crate::http_client::{HttpClient, HttpRequest};
+
+pub(crate) fn run(args: &LastBackupArgs) -> anyhow::Result<()> {
+    let client = HttpClient::new(&args.endpoint, Duration::from_secs(10))?;
+    let change = |method: &str, path: &str, body: Vec<u8>| -> anyhow::Result<()> {
+        let response = client.send(&HttpRequest { method, ..HttpRequest::json(path, body) })?;
+        ensure!(response.status == 204, response.error());
+        Ok(())
+    };
+    if let Some(seconds) = args.max_age.map(ceil_secs).and_then(NonZeroU64::new) {
+        change("PUT", "/admin/backup/max-age", serde_json::to_vec(&BackupMaxAge { seconds })?)?;
+    }
+    if args.forget {
+        change("DELETE", "/admin/backup/last", Vec::new())?;
+    }
+    let status = client.status()?;
+    let max_age = format_duration(Duration::from_secs(status.backup_max_age_s));
+    write_stdout(format!("{}\nmaximum age: {max_age}\n", status.describe_last_backup()).as_bytes())
+}
