@@ -33,7 +33,7 @@ const COMPOSE_FILE: &str = "xtask/package/compose.yaml";
 /// Two sets of chart values that together take both branches of every condition in the manifests.
 const CHART_VALUES: [&str; 2] = [
     "image=gramme:test",
-    "image=gramme:test,tls.secretName=tls,storage.class=fast,settings.GRAMME_LOG_LEVEL=debug",
+    "image=gramme:test,tls.secretName=tls,storage.class=fast,settings.GRAMME_LOG_LEVEL=debug,backup.location=s3://b/p",
 ];
 /// The oldest Kubernetes version that the chart supports, and the newest that the validator has a schema for.
 const KUBERNETES_VERSIONS: [&str; 2] = ["1.30", "1.37"];
@@ -60,7 +60,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         ("helm lint", lint_chart, None),
         ("helm template, kubernetes-validate", check_manifests, None),
         ("docker-compose config", |_| check(&COMPOSE, &["--file", COMPOSE_FILE, "config", "--quiet"]), None),
-        ("systemd-analyze verify, security", verify_unit, None),
+        ("systemd-analyze verify, security", verify_units, None),
         ("promtool check rules, test rules", check_alerts, None),
         ("promtool check metrics", check_metrics, None),
         ("actionlint", |_| check(&ACTIONLINT, &["-shellcheck", text(&SHELLCHECK.install()?)?]), None),
@@ -126,15 +126,20 @@ fn check_manifests(work: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn verify_unit(work: &Path) -> anyhow::Result<()> {
-    let unit = work.join("gramme.service");
-    // systemd requires the unit's program to exist.
-    let source = fs::read_to_string(root().join("xtask/package/gramme.service"))?;
-    fs::write(&unit, source.replace("/usr/bin/gramme", "/bin/true"))?;
-    // With `--recursive-errors`, warnings such as an unknown key also cause a failure.
-    check(&SYSTEMD_ANALYZE, &["verify", "--man=no", "--recursive-errors=no", text(&unit)?])?;
-    // The threshold is the highest acceptable exposure, from 0 to 100.
-    check(&SYSTEMD_ANALYZE, &["security", "--offline=true", "--threshold=20", text(&unit)?])
+fn verify_units(work: &Path) -> anyhow::Result<()> {
+    for name in ["gramme.service", "gramme-backup.service", "gramme-backup.timer"] {
+        let unit = work.join(name);
+        // systemd requires the unit's program to exist.
+        let source = fs::read_to_string(root().join("xtask/package").join(name))?;
+        fs::write(&unit, source.replace("/usr/bin/gramme", "/bin/true"))?;
+        // With `--recursive-errors`, warnings such as an unknown key also cause a failure.
+        check(&SYSTEMD_ANALYZE, &["verify", "--man=no", "--recursive-errors=no", text(&unit)?])?;
+        if name.ends_with(".service") {
+            // The threshold is the highest acceptable exposure, from 0 to 100.
+            check(&SYSTEMD_ANALYZE, &["security", "--offline=true", "--threshold=20", text(&unit)?])?;
+        }
+    }
+    Ok(())
 }
 
 fn check_alerts(_: &Path) -> anyhow::Result<()> {

@@ -16,3 +16,12 @@ tls:
   secretName: ""
 # Node settings as environment variables, such as GRAMME_LOG_LEVEL. See docs/configuration.md.
 settings: {}
+# Scheduled backups, which need a Secret and a ConfigMap named RELEASE-backup. See docs/containers.md.
+backup:
+  # s3://BUCKET/PATH. If empty, no backups are taken.
+  location: ""
+  schedule: "0 2 * * *"
+  # Options of `gramme backup`. Add --recipient to encrypt the backups.
+  options: [--keep, 30d]
+  resources:
+    requests: { cpu: 250m, memory: 256Mi }

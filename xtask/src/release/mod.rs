@@ -24,6 +24,9 @@ use crate::run::{build, output, root, text};
 
 const CHECKSUMS: &str = "SHA256SUMS";
 const LICENSES: [&str; 3] = ["LICENSE-APACHE", "LICENSE-MIT", NOTICES];
+/// The units in the archives for Linux, and the settings files that they read.
+const SYSTEMD_FILES: [&str; 5] =
+    ["gramme.service", "gramme.toml", "gramme-backup.service", "gramme-backup.timer", "backup.env"];
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -132,6 +135,9 @@ fn make(args: &Args, targets: &[Target], artifacts: &Path) -> anyhow::Result<()>
         let files = release.work.join(target.stem());
         copy(&docs, &files)?;
         copy(binary, &files.join("gramme"))?;
+        for name in SYSTEMD_FILES.into_iter().filter(|_| target.is_linux()) {
+            copy(&template(name), &files.join("systemd").join(name))?;
+        }
         pack(&artifacts.join(target.archive_name()), &release.work, &["--create", "--gzip", &target.stem()])?;
         if let Some(maintainer) = maintainer.as_deref().filter(|_| target.is_linux()) {
             deb::make(&release, *target, &files, maintainer)?;
