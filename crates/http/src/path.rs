@@ -78,6 +78,10 @@ pub(crate) enum Resource {
     AllProperties,
     /// The HTTP endpoint that returns all users with the hashes of their secrets, for backups.
     SavedUsers,
+    /// The HTTP endpoint that records or forgets the last complete backup.
+    LastBackup,
+    /// The HTTP endpoint that sets the age from which the last backup is overdue.
+    BackupMaxAge,
     Users,
     User(String),
     /// The challenge with which a local admin command verifies the node's identity. Holds the nonce.
@@ -97,7 +101,7 @@ const PAGES: [(&str, Page); 10] = [
     ("/readyz", Page::Readyz),
 ];
 
-const ADMIN_PATHS: [(&str, Resource); 13] = [
+const ADMIN_PATHS: &[(&str, Resource)] = &[
     ("/admin/accept-data-loss", Resource::AcceptDataLoss),
     ("/admin/plan", Resource::Plan),
     ("/admin/plan/commit", Resource::Commit),
@@ -110,6 +114,8 @@ const ADMIN_PATHS: [(&str, Resource); 13] = [
     ("/admin/backup/digests", Resource::Leaves),
     ("/admin/backup/properties", Resource::AllProperties),
     ("/admin/backup/users", Resource::SavedUsers),
+    ("/admin/backup/last", Resource::LastBackup),
+    ("/admin/backup/max-age", Resource::BackupMaxAge),
     ("/admin/users", Resource::Users),
 ];
 

@@ -16,6 +16,15 @@ fn clients<const N: usize>(cluster: &TestCluster) -> anyhow::Result<[HttpClient;
     Ok(std::array::from_fn(|at| cluster.http(at).with_openapi(&openapi)))
 }
 
+fn backup_changes_are_served(a: &HttpClient) -> anyhow::Result<()> {
+    a.send("POST", "/admin/backup/objects", &[("content-type", "application/octet-stream")], b"")?
+        .assert_status(200)?;
+    a.send("PUT", "/admin/backup/last", JSON, br#"{"started_at_ms": 1}"#)?.assert_status(204)?;
+    a.send("PUT", "/admin/backup/max-age", JSON, br#"{"seconds": 3600}"#)?.assert_status(204)?;
+    a.get("/admin/status")?.assert_status(200)?;
+    a.send("DELETE", "/admin/backup/last", JSON, b"")?.assert_status(204).map(drop)
+}
+
 /// Sends a request for each operation in the specification, and checks its status code.
 #[test]
 fn every_documented_operation_is_served() -> anyhow::Result<()> {
@@ -85,8 +94,7 @@ fn every_documented_operation_is_served() -> anyhow::Result<()> {
     for path in "/ /ping /livez /readyz /stats /metrics /admin/status /console.js /console.css".split(' ') {
         a.get(path)?.assert_status(200)?;
     }
-    a.send("POST", "/admin/backup/objects", &[("content-type", "application/octet-stream")], b"")?
-        .assert_status(200)?;
+    backup_changes_are_served(&a)?;
     let unused = openapi.unused();
     ensure!(unused.is_empty(), "described in /openapi.yaml, but not tested: {}", unused.join(", "));
     Ok(())
@@ -531,8 +539,13 @@ fn probes_and_metrics_are_served() -> anyhow::Result<()> {
     ensure!(status["n"] == 3 && status["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3), "{status}");
     a.metric("process_cpu_seconds_total")?;
     a.metric(r#"gramme_request_duration_seconds_count{interface="http",operation="put",result="ok"}"#)?;
+    a.put("/buckets/b/keys/k", &[("if-none-match", "*")], b"x")?.assert_status(412)?;
+    a.metric(r#"gramme_request_duration_seconds_count{interface="http",operation="put",result="rejected"}"#)?;
     let metrics = a.metrics()?;
-    ensure!(metrics.ends_with("# EOF\n"), "{metrics}");
+    ensure!(metrics.contains("# TYPE gramme_puts_failed_total counter\n"), "{metrics}");
+    let accept = [("accept", "application/openmetrics-text;version=1.0.0,text/plain;q=0.5,*/*;q=0.1")];
+    let open = String::from_utf8(a.send("GET", "/metrics", &accept, b"")?.assert_status(200)?.body)?;
+    ensure!(open.contains("# TYPE gramme_puts_failed counter\n") && open.ends_with("# EOF\n"), "{open}");
     alerts_and_dashboard_use_exported_metrics(&metrics)?;
     a.get("/livez")?.assert_status(200)?;
     a.get("/readyz")?.assert_status(200)?;
