@@ -246,6 +246,17 @@ fn key_encoding_is_unambiguous() {
 }
 
 #[test]
+fn only_metadata_headers_may_have_reserved_prefix() {
+    let is_stored = |name: &str| Content::new(&[(name.as_bytes(), b"v")], b"").is_ok();
+    for name in ["x-gramme-index-email", "X-Riak-Index-email_bin", "x-gramme-expires", "x-riak-metadata"] {
+        assert!(!is_stored(name), "{name}");
+    }
+    for name in ["x-gramme-meta-index", "X-Riak-Meta-Color", "x-grammes", "x"] {
+        assert!(is_stored(name), "{name}");
+    }
+}
+
+#[test]
 fn headers_are_returned_in_order() {
     let content =
         Content::new(&[(b"Content-Type", b"a"), (b"x", b"")], b"body").expect("headers are within the limit");

@@ -39,6 +39,19 @@ fn bad_requests_are_rejected() -> anyhow::Result<()> {
     a.send("PUT", path, &[], b"x")?.assert_error(400, "missing-content-type")?;
     a.put(path, &[("if-match", "unquoted")], b"x")?.assert_error(400, "bad-header")?;
     a.put(path, &[("if-none-match", "*, \"tag\"")], b"x")?.assert_error(400, "bad-header")?;
+    for (method, target, header, advice) in [
+        ("PUT", path, "x-riak-index-email_bin", "no secondary indexes"),
+        ("PUT", path, "x-gramme-expiry", "x-gramme-expires"),
+        ("GET", "/admin/status", "x-riak-unknown", "x-gramme-session"),
+    ] {
+        let headers = [("content-type", "text/plain"), (header, "1")];
+        let error = a.send(method, target, &headers, b"")?.assert_error(400, "bad-header")?.json()?;
+        let message = error["message"].as_str().unwrap_or_default();
+        ensure!(message.contains(header) && message.contains(advice), "{message}");
+    }
+    let tolerated =
+        ["x-riak-clientid", "x-riak-deleted", "x-gramme-deleted", "x-gramme-receipt", "x-gramme-tombstones"];
+    a.put("/buckets/b/keys/echo", &tolerated.map(|name| (name, "1")), b"x")?.assert_status(204)?;
     a.put(path, &[("x-riak-meta-large", &"x".repeat(17_000))], b"x")?.assert_error(400, "bad-header")?;
     for body in
         ["", "no json", r#"{"props":{"colour":1}}"#, r#"{"props":{"r":9}}"#, r#"{"props":{"n_val":2}}"#]

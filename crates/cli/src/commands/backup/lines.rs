@@ -327,6 +327,7 @@ mod tests {
             r#"{"bucket":"b","key":"k","value":"v","value_base64":"dg=="}"#,
             r#"{"bucket":"b","key":"k","value":"v","colour":1}"#,
             r#"{"bucket":"b","key":"k","value":"v","expires":"soon"}"#,
+            r#"{"bucket":"b","key":"k","value":"v","headers":{"x-riak-index-a_bin":"b"}}"#,
             "[]",
         ] {
             assert!(parse(invalid).is_err(), "{invalid}");
