@@ -521,6 +521,10 @@ impl Put<'_> {
     }
 
     /// Adds a header that is stored with the value, replacing any earlier header with the same name.
+    ///
+    /// Start the name with `x-gramme-meta-` to make the header visible to HTTP clients. Other names that start with
+    /// `x-gramme-` or `x-riak-` are reserved, except for the alias `x-riak-meta-`. With such a name, the write fails
+    /// with [`Error::InvalidHeaders`].
     pub fn header(mut self, name: &str, value: &str) -> Self {
         let name = to_bytes(name.to_ascii_lowercase());
         self.headers.retain(|(other, _)| *other != name);

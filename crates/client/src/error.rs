@@ -24,9 +24,9 @@ pub enum Error {
     /// The length of the bucket or key is invalid. Nothing was sent.
     #[error(transparent)]
     InvalidKey(#[from] KeyError),
-    /// The headers to be stored with the value are too long. Nothing was sent.
+    /// The headers to be stored with the value are too long, or one has a reserved name. Nothing was sent.
     #[error(transparent)]
-    HeadersTooLarge(#[from] ContentError),
+    InvalidHeaders(#[from] ContentError),
     /// No node could be reached. Nothing was sent.
     #[error("no node could be reached: {0}")]
     Unreachable(String),
@@ -76,7 +76,7 @@ impl Error {
             Self::OutcomeUnknown | Self::Protocol(_) => true,
             Self::Put(error) => error.retry_class() == RetryClass::Indeterminate,
             Self::InvalidKey(_)
-            | Self::HeadersTooLarge(_)
+            | Self::InvalidHeaders(_)
             | Self::Unreachable(_)
             | Self::TimedOut
             | Self::Get(_)

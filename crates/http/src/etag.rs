@@ -8,8 +8,8 @@ use hyper::http::{HeaderMap, HeaderName, HeaderValue, header};
 use crate::error::HttpError;
 use crate::params::decode_context;
 
-const IF_NOT_MODIFIED: HeaderName = HeaderName::from_static("x-gramme-if-not-modified");
-const RIAK_IF_NOT_MODIFIED: HeaderName = HeaderName::from_static("x-riak-if-not-modified");
+pub(crate) const IF_NOT_MODIFIED: HeaderName = HeaderName::from_static("x-gramme-if-not-modified");
+pub(crate) const RIAK_IF_NOT_MODIFIED: HeaderName = HeaderName::from_static("x-riak-if-not-modified");
 
 /// Wraps an entity tag in double quotes, as HTTP headers require.
 pub(crate) fn quoted(tag: &str) -> String {

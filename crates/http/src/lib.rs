@@ -16,6 +16,7 @@ mod explain;
 #[doc(hidden)]
 pub mod fuzz;
 mod give_up;
+mod headers;
 mod item;
 mod listing;
 mod memory;
@@ -76,6 +77,7 @@ async fn route(context: &RequestContext, request: Request) -> Result<Response, H
     let RequestContext { origin_check, .. } = context;
     let (parts, body) = request.into_parts();
     check_headers(&parts)?;
+    headers::reject_unknown(&parts.headers)?;
     origin_check.check(&parts, auth::has_no_users(context))?;
     if parts.method == Method::OPTIONS {
         // Some load balancers use `OPTIONS` as a health check.

@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use gramme_admin::collection::Collection;
 use gramme_api::PutResult;
+use gramme_object::headers::{META_PREFIX, RIAK_META_PREFIX};
 use gramme_object::{VisibleObject, VisibleSibling, object_etag, version_etag};
 use gramme_quorum::Receipt;
 use hyper::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -18,12 +19,10 @@ use crate::expires::{EXPIRES, http_date};
 use crate::item::Item;
 use crate::params::{CONTEXT, VCLOCK};
 
-const DELETED: &str = "x-gramme-deleted";
-const RIAK_DELETED: &str = "x-riak-deleted";
-const META: &str = "x-gramme-meta-";
-const RIAK_META: &str = "x-riak-meta-";
-const RECEIPT: HeaderName = HeaderName::from_static("x-gramme-receipt");
-const TOMBSTONES: HeaderName = HeaderName::from_static("x-gramme-tombstones");
+pub(crate) const DELETED: &str = "x-gramme-deleted";
+pub(crate) const RIAK_DELETED: &str = "x-riak-deleted";
+pub(crate) const RECEIPT: HeaderName = HeaderName::from_static("x-gramme-receipt");
+pub(crate) const TOMBSTONES: HeaderName = HeaderName::from_static("x-gramme-tombstones");
 /// The initial capacity of a response's header map.
 const INITIAL_HEADER_CAPACITY: usize = 12;
 
@@ -214,9 +213,9 @@ fn put_stored(headers: &mut HeaderMap, name: &[u8], value: &[u8]) {
     let Ok(value) = HeaderValue::from_bytes(value) else { return };
     // Native clients can store arbitrary headers. Return only these, because other names could be mistaken
     // for headers set by the server.
-    if let Some(rest) = name.strip_prefix(RIAK_META.as_bytes()) {
-        let names =
-            [RIAK_META, META].map(|prefix| HeaderName::from_bytes(&[prefix.as_bytes(), rest].concat()));
+    let prefixes = [RIAK_META_PREFIX, META_PREFIX];
+    if let Some(rest) = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix.as_bytes())) {
+        let names = prefixes.map(|prefix| HeaderName::from_bytes(&[prefix.as_bytes(), rest].concat()));
         names.into_iter().flatten().for_each(|name| drop(headers.insert(name, value.clone())));
     } else if name == b"content-type" {
         headers.insert(header::CONTENT_TYPE, value);
@@ -235,9 +234,12 @@ pub(crate) fn stored_headers(headers: &HeaderMap) -> Result<HeaderPairs, HttpErr
     let mut stored: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
     for (name, value) in headers {
         let name = name.as_str();
-        let stored_name = match name.strip_prefix(META) {
-            Some(rest) => format!("{RIAK_META}{rest}"),
-            None if name.starts_with(RIAK_META) || name == "content-type" || name == "content-encoding" => {
+        let stored_name = match name.strip_prefix(META_PREFIX) {
+            Some(rest) => format!("{RIAK_META_PREFIX}{rest}"),
+            None if name.starts_with(RIAK_META_PREFIX)
+                || name == "content-type"
+                || name == "content-encoding" =>
+            {
                 name.to_owned()
             }
             None => continue,

@@ -11,6 +11,7 @@ mod float;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
+pub mod headers;
 mod hyperloglog;
 mod key;
 pub mod limits;

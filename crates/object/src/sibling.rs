@@ -114,13 +114,16 @@ pub struct Content {
     is_crdt: bool,
 }
 
-/// Error returned if content is malformed or its headers are too large.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+/// Error returned if content is malformed or its headers cannot be stored.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ContentError {
     /// The headers exceed [`limits::MAX_HEADER_BYTES`].
     #[error("the headers total {0} bytes, but the limit is 16,384")]
     HeadersTooLarge(usize),
+    /// A header has a [reserved](crate::headers::is_reserved) name.
+    #[error("the header name {0} is reserved; start the names of your own headers with x-gramme-meta-")]
+    ReservedHeader(String),
     /// The bytes are not validly encoded content.
     #[error("malformed value or headers")]
     Malformed,
@@ -130,8 +133,12 @@ impl Content {
     /// Creates content from an ordered list of header names and values, and a body.
     ///
     /// # Errors
-    /// Returns [`ContentError::HeadersTooLarge`] if the headers exceed [`limits::MAX_HEADER_BYTES`].
+    /// Returns [`ContentError::HeadersTooLarge`] if the headers exceed [`limits::MAX_HEADER_BYTES`], and
+    /// [`ContentError::ReservedHeader`] if a name is reserved.
     pub fn new(headers: &[(&[u8], &[u8])], body: &[u8]) -> Result<Self, ContentError> {
+        if let Some((name, _)) = headers.iter().find(|(name, _)| crate::headers::is_reserved(name)) {
+            return Err(ContentError::ReservedHeader(String::from_utf8_lossy(name).into_owned()));
+        }
         let size: usize = headers.iter().map(|(name, value)| 4 + name.len() + value.len()).sum();
         if size > limits::MAX_HEADER_BYTES {
             return Err(ContentError::HeadersTooLarge(size));
