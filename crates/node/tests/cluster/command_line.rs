@@ -191,6 +191,14 @@ fn arguments_are_validated_and_applied() -> anyhow::Result<()> {
         stderr.contains("did you mean GRAMME_HTTP_ADDR?") && !stderr.contains("hidden-value"),
         "{stderr}"
     );
+    // Waiting cannot fix an untrusted certificate.
+    let untrusted = format!("https://{}", cluster.address(0));
+    for flag in ["--wait", "--watch"] {
+        let mut status = cluster.command();
+        let failed =
+            status.env_remove("GRAMME_CACERT").args(["status", flag, "--endpoint", &untrusted]).output()?;
+        ensure!(String::from_utf8_lossy(&failed.stderr).contains("invalid peer certificate"), "{failed:?}");
+    }
     shell.run(0, &["--help"])?;
     shell.run(0, &["--version"])?;
     ensure!(shell.run(0, &["completions", "bash"])?.0.contains("_gramme"), "expected a completion script");
