@@ -64,51 +64,77 @@ pub(crate) enum Command {
     ///
     /// If the key has siblings (concurrent versions) and you pass neither --sibling nor --output, lists the
     /// siblings and exits with 4. Exits with 1 if the key has no value.
+    ///
+    /// Needs the role read.
     Get(GetArgs),
     /// Write a value to a key
     ///
     /// Reads the key first and replaces the version that was read. If the key has siblings (concurrent
     /// versions), lists them, writes nothing and exits with 4. Use --context or --blind to skip the read.
+    ///
+    /// Needs the role write.
     Put(PutArgs),
     /// Change when a key expires without resending its value
     ///
     /// Exits with 4 if the key has siblings, which you must merge first, and with 1 if it has no value.
+    ///
+    /// Needs the role write.
     Touch(TouchArgs),
     /// Delete a key
     ///
     /// Reads the key first and deletes the version that was read. If the key has siblings (concurrent
     /// versions), lists them, deletes nothing and exits with 4. Use --context or --blind to skip the read.
+    ///
+    /// Needs the role write.
     Delete(DeleteArgs),
     /// List the keys of a bucket, one per line
     ///
     /// Reads a quorum of every partition, or fails; the result is unordered. If --prefix selects one
     /// key group, runs an ordered range query instead. Keys that are not printable text or contain `%` are
     /// percent-encoded.
+    ///
+    /// Needs the role read.
     Keys(KeysArgs),
     /// List the buckets that contain keys, one per line. This scans all data in the cluster
+    ///
+    /// Needs the role read, without a restriction to buckets.
     Buckets(BucketsArgs),
     /// Show or set the properties of a bucket, or the defaults of a bucket type
+    ///
+    /// Needs the role read to show them, and admin to set them.
     Props(PropsArgs),
     /// Show the health of the cluster and the state of each node
     ///
     /// Prints each health check as `SEVERITY code: message`. The cluster is healthy if any one node can be
     /// stopped or lose its disk without losing acknowledged writes. Exits with 5 if it is not; warnings do
     /// not count.
+    ///
+    /// Needs the role monitor or any other. --ready needs no secret.
     Status(StatusArgs),
     /// Show the versions of a key on each owner and fallback, without merging or repairing them
+    ///
+    /// Needs the role read.
     Explain(ExplainArgs),
     /// Make a node that lost data quorum-eligible without waiting for recovery
     ///
     /// Writes that only this node had are lost permanently. Select exactly one node with --endpoint or
     /// --config.
+    ///
+    /// Needs the role admin.
     AcceptDataLoss(AcceptDataLossArgs),
     /// Manage users and their secrets
+    ///
+    /// Needs the role admin.
     User(UserArgs),
     /// Stage, review and commit changes to the cluster's members and replication
     ///
     /// Staged changes have no effect until you run `gramme plan commit`. Review them with `gramme plan show`.
+    ///
+    /// `gramme plan show` needs the role read. All other commands need admin.
     Plan(PlanArgs),
     /// Show, limit, pause, resume or cancel partition transfers
+    ///
+    /// Needs the role read to show them, and admin to change them.
     Transfers(TransfersArgs),
     /// Back up a running cluster to a directory
     ///
@@ -126,14 +152,20 @@ pub(crate) enum Command {
     /// `content_type`, `headers`, `expires` and `modified`. Data that is not UTF-8 is in `bucket_base64`,
     /// `key_base64` or `value_base64`. Siblings are consecutive lines with the same key. Exits with 5 if some
     /// nodes did not respond.
+    ///
+    /// Needs the role backup or admin. With --to, read is enough.
     Export(ExportArgs),
     /// Write values from JSON Lines in the format of `gramme export`, or copy the keys of a Redis server
     ///
     /// Each line needs `bucket`, `key` and `value`. A value that is not a string is stored as JSON. If some
     /// lines are rejected, reports them, writes the rest and exits with 6. You can safely repeat this
     /// command.
+    ///
+    /// Needs the role admin. With --from, write is enough.
     Import(ImportArgs),
     /// Measure the throughput, latency and CPU time of a cluster started by `gramme dev`
+    ///
+    /// Needs the role admin.
     Bench(BenchArgs),
     /// Print the completion script for SHELL, for example `source <(gramme completions bash)`
     Completions {

@@ -10,7 +10,9 @@ use gramme_admin::error::ErrorBody;
 use gramme_admin::local_admin::{LocalAdminKey, local_admin_key, random_nonce};
 use gramme_admin::status::StatusResponse;
 use gramme_config::config::{Config, DEFAULT_CONFIG_FILE, env_configures_node, load};
-use gramme_config::exit::{NOT_FOUND, OUTCOME_UNKNOWN, REJECTED, UNREACHABLE, USAGE, exit_error};
+use gramme_config::exit::{
+    NOT_FOUND, OUTCOME_UNKNOWN, REJECTED, UNREACHABLE, USAGE, exit_error, unavailable_error,
+};
 use gramme_object::limits;
 use gramme_transport::SERVER_NAME;
 use serde::de::DeserializeOwned;
@@ -107,7 +109,11 @@ impl HttpResponse {
             404 => NOT_FOUND,
             _ => REJECTED,
         };
-        exit_error(exit, format!("{message} ({code}, HTTP {})", self.status))
+        let message = format!("{message} ({code}, HTTP {})", self.status);
+        match self.status {
+            408 | 429 | 500.. => unavailable_error(exit, message),
+            _ => exit_error(exit, message),
+        }
     }
 }
 
@@ -265,25 +271,21 @@ impl HttpClient {
     pub(crate) fn send(&self, request: &HttpRequest<'_>) -> anyhow::Result<HttpResponse> {
         // Without a leading slash, the path could change the host. Some paths are read from files.
         ensure!(request.path.starts_with('/'), "invalid request path '{}'", request.path);
-        let mut errors = Vec::new();
-        let describe = |address: &str, error: String| {
-            let hint = if error.to_lowercase().contains("expired") { RENEW_HINT } else { "" };
-            format!("{address}: {error}{hint}")
-        };
+        let mut failures: Vec<anyhow::Error> = Vec::new();
         let first = self.first_to_try();
         for at in (first..self.addresses.len()).chain(0..first) {
             let address = &self.addresses[at];
             if request.is_write()
                 && let Err(error) = self.check_connection(address)
             {
-                errors.push(describe(address, error.to_string()));
+                failures.push(anyhow::Error::new(error).context(address.clone()));
                 continue;
             }
             let authorization = match self.authorization(address, request) {
                 Ok(authorization) => authorization,
                 // Nothing was sent yet.
                 Err(error) => {
-                    errors.push(describe(address, error.to_string()));
+                    failures.push(error.context(address.clone()));
                     continue;
                 }
             };
@@ -305,7 +307,7 @@ impl HttpClient {
                 }
                 // Reads change nothing, so they can be retried at the next node after any error.
                 Err(error) if !request.is_write() || is_not_sent(&error) => {
-                    errors.push(describe(address, error.to_string()));
+                    failures.push(anyhow::Error::new(error).context(address.clone()));
                 }
                 Err(error) => {
                     record_change();
@@ -313,11 +315,29 @@ impl HttpClient {
                         "{address}: {error}; the request may have been executed, so check its outcome \
                          before you retry"
                     );
-                    return Err(exit_error(OUTCOME_UNKNOWN, message));
+                    return Err(unavailable_error(OUTCOME_UNKNOWN, message));
                 }
             }
         }
-        Err(exit_error(UNREACHABLE, format!("no node is reachable ({})", errors.join("; "))))
+        Err(self.unreachable_error(&failures))
+    }
+
+    /// Combines the failure of each node into one error, which is permanent if TLS has failed with all of them.
+    fn unreachable_error(&self, failures: &[anyhow::Error]) -> anyhow::Error {
+        let is_expired = |failure: &anyhow::Error| format!("{failure:#}").to_lowercase().contains("expired");
+        let describe = |failure| format!("{failure:#}{}", if is_expired(failure) { RENEW_HINT } else { "" });
+        let descriptions: Vec<String> = failures.iter().map(describe).collect();
+        let message = format!("no node is reachable ({})", descriptions.join("; "));
+        // Just after `gramme init`, the local node may still present the temporary certificate of a waiting node.
+        let is_permanent = |failure: &anyhow::Error| {
+            failure.downcast_ref().is_some_and(is_tls_failure)
+                && (!self.is_local_admin() || is_expired(failure))
+        };
+        if failures.iter().all(is_permanent) {
+            exit_error(UNREACHABLE, message)
+        } else {
+            unavailable_error(UNREACHABLE, message)
+        }
     }
 
     /// Starts building a request for `path` on the node at `address`.
@@ -486,6 +506,15 @@ fn address(input: &str) -> anyhow::Result<String> {
     Ok(address.to_owned())
 }
 
+/// Returns `true` if the server's certificate was rejected, or the server does not use TLS.
+fn is_tls_failure(error: &ureq::Error) -> bool {
+    match error {
+        // rustls reports the errors of a handshake in this form.
+        ureq::Error::Io(error) => error.kind() == std::io::ErrorKind::InvalidData,
+        _ => matches!(error, ureq::Error::Tls(_) | ureq::Error::Rustls(_)),
+    }
+}
+
 fn is_not_sent(error: &ureq::Error) -> bool {
     match error {
         ureq::Error::Io(error) => matches!(
@@ -590,6 +619,16 @@ mod tests {
     fn write_timeout_is_outcome_unknown() {
         let wait_for_close = |mut stream: &TcpStream| drop(stream.read_to_end(&mut Vec::new()));
         assert_eq!(exit_code_without_response("PUT", wait_for_close), OUTCOME_UNKNOWN);
+    }
+
+    #[test]
+    fn only_unavailable_node_is_retried() {
+        let is_retried = |status| exit::is_unavailable(&response(false, status, &json!({})).error());
+        assert_eq!([400, 401, 403, 404, 409].map(is_retried), [false; 5]);
+        assert_eq!([429, 502, 503].map(is_retried), [true; 3]);
+        let client =
+            HttpClient::new(&Endpoint::from_address("127.0.0.1:1"), Duration::ZERO).expect("a client");
+        assert!(client.status().is_err_and(|error| exit::is_unavailable(&error)));
     }
 
     #[test]

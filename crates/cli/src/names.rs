@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use gramme_admin::names::NodeNames;
 use gramme_admin::ring_change::Change;
+use gramme_config::exit::{self, NOT_FOUND};
 
 use crate::http_client::HttpClient;
 
@@ -26,7 +27,11 @@ pub(crate) fn resolve(names: &mut NodeNames, client: &HttpClient, change: &Chang
             anyhow::Ok(())
         });
         match found {
-            Err(_) if started_at.elapsed() < NAME_RESOLVE_TIMEOUT => std::thread::sleep(RETRY_INTERVAL),
+            Err(error)
+                if exit::code(&error, false) == NOT_FOUND && started_at.elapsed() < NAME_RESOLVE_TIMEOUT =>
+            {
+                std::thread::sleep(RETRY_INTERVAL)
+            }
             found => return found.map(|()| resolved),
         }
         *names = fetch(client)?;

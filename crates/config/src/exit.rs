@@ -25,18 +25,31 @@ pub const TOO_OLD: u8 = 7;
 pub struct ExitError {
     code: u8,
     message: String,
+    is_unavailable: bool,
 }
 
 /// Creates an error that makes the process exit with `code`.
 pub fn exit_error(code: u8, message: impl Into<String>) -> anyhow::Error {
-    ExitError { code, message: message.into() }.into()
+    ExitError { code, message: message.into(), is_unavailable: false }.into()
+}
+
+/// Creates an error that makes the process exit with `code`, and for which [`is_unavailable`] is `true`.
+pub fn unavailable_error(code: u8, message: impl Into<String>) -> anyhow::Error {
+    ExitError { code, message: message.into(), is_unavailable: true }.into()
+}
+
+/// Returns `true` if a request failed because nodes were unreachable, overloaded or not ready. It may have been executed.
+///
+/// A command may retry only these errors. All others are permanent, and must end the command at once.
+pub fn is_unavailable(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<ExitError>().is_some_and(|exit| exit.is_unavailable)
 }
 
 /// Transforms the message of an error that carries a process exit code, keeping the code. Other errors are
 /// returned unchanged.
 pub fn map_message(error: anyhow::Error, map: impl FnOnce(&str) -> String) -> anyhow::Error {
     match error.downcast::<ExitError>() {
-        Ok(ExitError { code, message }) => exit_error(code, map(&message)),
+        Ok(exit) => ExitError { message: map(&exit.message), ..exit }.into(),
         Err(error) => error,
     }
 }

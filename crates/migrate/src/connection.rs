@@ -47,11 +47,9 @@ impl<'a> Connection<'a> {
             return Ok(Vec::new());
         }
         let server = self.server;
-        let failure = |error: RedisError| match error.code() {
-            Some(code) if !TRANSIENT_CODES.contains(&code) => {
-                Failure::Fatal(anyhow!("{}: {error}", server.name))
-            }
-            _ => Failure::Transient(format!("{}: {error}", server.name)),
+        let failure = |error: RedisError| match is_transient(&error) {
+            true => Failure::Transient(format!("{}: {error}", server.name)),
+            false => Failure::Fatal(anyhow!("{}: {error}", server.name)),
         };
         // After an error, the connection may have unread replies. It is therefore put back only on success.
         let (mut connection, selected) = match self.open.take() {
@@ -91,6 +89,15 @@ impl<'a> Connection<'a> {
             Value::ServerError(error) => self.fail(error),
             _ => Failure::Fatal(anyhow!("{} sent a reply of an unexpected type", self.server.name)),
         }
+    }
+}
+
+/// Returns `true` if a retry can succeed after `error`.
+fn is_transient(error: &RedisError) -> bool {
+    match error.code() {
+        Some(code) => TRANSIENT_CODES.contains(&code),
+        // The `redis` crate reports a rejected certificate as an I/O error, and does not expose its cause.
+        None => !error.to_string().contains("invalid peer certificate"),
     }
 }
 

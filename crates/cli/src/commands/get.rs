@@ -8,7 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use comfy_table::{Table, presets};
 use gramme_admin::sanitize::is_control;
-use gramme_config::exit::{NOT_FOUND, REJECTED, exit_error};
+use gramme_config::exit::{NOT_FOUND, REJECTED, exit_error, is_unavailable};
 use serde::Serialize;
 use serde_json::json;
 
@@ -216,7 +216,7 @@ fn watch(args: &GetArgs) -> anyhow::Result<()> {
         let response = match response {
             Ok(response) if response.status == 304 => continue,
             Ok(response) => response,
-            Err(error) if has_started => {
+            Err(error) if has_started && is_unavailable(&error) => {
                 eprintln!("{error:#}; retrying");
                 client.prefer_next_node();
                 std::thread::sleep(WATCH_RETRY_DELAY);

@@ -12,11 +12,11 @@ use gramme_admin::plan::{
 use gramme_admin::ring::{LimitRequest, NodeTransfers, PauseRequest, TransfersResponse};
 use gramme_admin::ring_change::{Change, Changes};
 use gramme_admin::status::{MemberStatus, NodeState};
-use gramme_config::exit::map_message;
+use gramme_config::exit::{is_unavailable, map_message};
 
 use crate::cli::{PlanArgs, PlanCommand, RateLimit, TransfersArgs};
 use crate::commands::get::write_stdout;
-use crate::http_client::{HttpClient, HttpRequest, parse_json};
+use crate::http_client::{HttpClient, HttpRequest, HttpResponse, parse_json};
 use crate::names;
 
 /// The timeout for admin requests about layout changes and partition transfers. Committing a plan can take
@@ -114,6 +114,19 @@ fn post_with_retries(client: &HttpClient, path: &str, body: Vec<u8>) -> anyhow::
         }
         std::thread::sleep(Duration::from_millis(500));
     }
+}
+
+/// Returns `true` if a commit failed for a reason that can end without an operator's action.
+pub(crate) fn can_retry_commit(response: &HttpResponse) -> bool {
+    let conflicts = [
+        "already-committed",
+        "busy",
+        "cannot-vote",
+        "node-unreachable",
+        "plan-stale",
+        "transfers-in-progress",
+    ];
+    is_unavailable(&response.error()) || conflicts.iter().any(|code| response.has_error_code(code))
 }
 
 /// Returns `true` if a member has been down for too long for a retry to help.

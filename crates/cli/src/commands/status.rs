@@ -8,12 +8,12 @@ use console::style;
 use gramme_admin::health::{NOT_READY_PREFIX, WAIT_HINT};
 use gramme_admin::health_check::{CheckCode, Severity};
 use gramme_admin::status::StatusResponse;
-use gramme_config::exit::{UNHEALTHY, exit_error};
+use gramme_config::exit::{UNHEALTHY, exit_error, is_unavailable};
 use gramme_config::time::format_duration;
 
 use crate::cli::StatusArgs;
 use crate::commands::get::write_stdout;
-use crate::http_client::{HttpClient, HttpRequest, parse_json};
+use crate::http_client::{HttpClient, parse_json};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -35,12 +35,16 @@ pub(crate) fn run(args: &StatusArgs) -> anyhow::Result<()> {
     if status.healthy { Ok(()) } else { Err(exit_error(UNHEALTHY, "")) }
 }
 
-/// Prints the cluster status, or the error from fetching it, every second. Clears the screen first if the
-/// output is a terminal.
+/// Prints the cluster status, or the reason that it is unavailable, every second. Clears the screen first if
+/// the output is a terminal.
 fn watch(client: &HttpClient) -> anyhow::Result<()> {
     let clear = if std::io::stdout().is_terminal() { "\x1b[2J\x1b[H" } else { "" };
     loop {
-        let text = client.status().map_or_else(|error| format!("{error:#}\n"), |status| render(&status));
+        let text = match client.status() {
+            Ok(status) => render(&status),
+            Err(error) if is_unavailable(&error) => format!("{error:#}\n"),
+            Err(error) => return Err(error),
+        };
         write_stdout(format!("{clear}{text}\n").as_bytes())?;
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -50,18 +54,7 @@ fn watch(client: &HttpClient) -> anyhow::Result<()> {
 fn wait(client: &HttpClient) -> anyhow::Result<()> {
     let mut last_text = String::new();
     loop {
-        let status = match client.send(&HttpRequest {
-            method: "GET",
-            path: "/admin/status".to_owned(),
-            ..HttpRequest::default()
-        }) {
-            Ok(response) if response.status == 200 => parse_json::<StatusResponse>(&response.body),
-            // Waiting cannot fix an authentication failure.
-            Ok(response) if matches!(response.status, 401 | 403) => return Err(response.error()),
-            Ok(response) => Err(response.error()),
-            Err(error) => Err(error),
-        };
-        let text = match &status {
+        let text = match client.status() {
             Ok(status) if status.healthy => {
                 return write_stdout(format!("{}\n", style("HEALTHY: any one node can be stopped or lose its disk without losing acknowledged writes").green()).as_bytes());
             }
@@ -82,7 +75,8 @@ fn wait(client: &HttpClient) -> anyhow::Result<()> {
                 .unwrap_or_default()
                 .replace(WAIT_HINT, "")
                 .replace(NOT_READY_PREFIX, "waiting: "),
-            Err(error) => format!("{error:#}"),
+            Err(error) if is_unavailable(&error) => format!("{error:#}"),
+            Err(error) => return Err(error),
         };
         if text != last_text {
             write_stdout(format!("{text}\n").as_bytes())?;

@@ -196,7 +196,7 @@ fn change(client: &HttpClient, change: &Change) -> anyhow::Result<()> {
         let response = client.send(&HttpRequest::json("/admin/plan/commit", Vec::new()))?;
         let is_done = response.status == 200 || is_applied(client, change)?;
         // Another change was committed first, or the outcome is unknown. Stage the change again.
-        if !is_done && matches!(response.status, 409 | 503) && attempt < MAX_COMMIT_ATTEMPTS {
+        if !is_done && plan::can_retry_commit(&response) && attempt < MAX_COMMIT_ATTEMPTS {
             eprintln!("gramme: {}; retrying", response.error());
             client.admin("DELETE", "/admin/plan").ok();
             std::thread::sleep(POLL_INTERVAL);
