@@ -7,6 +7,7 @@ use gramme_testkit::processes::{freeze, send};
 use gramme_testkit::programs::{gramme, text};
 use gramme_testkit::{TestCluster, supervise, wait_for};
 use rustix::process::Signal;
+use serde_json::json;
 
 /// Runs commands with a cluster's credentials, in its scratch directory.
 struct Shell<'a>(&'a TestCluster);
@@ -221,6 +222,18 @@ fn arguments_are_validated_and_applied() -> anyhow::Result<()> {
     );
     shell.run(2, &["props", "props", "colour=1"])?;
     shell.run(2, &["put", "b/k", "@no-such-file"])?;
+    check_bench_uses_configured_ca(&cluster)
+}
+
+fn check_bench_uses_configured_ca(cluster: &TestCluster) -> anyhow::Result<()> {
+    let node =
+        json!({ "id": "", "http": cluster.address(0), "quic": [], "dir": "", "pid": 0, "command": [] });
+    let described = json!({ "cluster": "", "client": { "ca": "", "cert": "", "key": "" }, "nodes": [node] });
+    std::fs::write(cluster.state.path().join("bench.json"), described.to_string())?;
+    let bench =
+        "bench --cluster bench.json --interface http --workload insert --once --keys 2 --concurrency 1";
+    let (summary, _) = Shell(cluster).run(0, &bench.split(' ').collect::<Vec<_>>())?;
+    ensure!(summary.contains("2 operations, 0 errors"), "{summary}");
     Ok(())
 }
 
