@@ -32,6 +32,7 @@ pub(crate) struct Endpoint {
 
 impl Endpoint {
     /// Creates an endpoint for the node with this HTTP address.
+    #[cfg(test)]
     pub(crate) fn from_address(node: &str) -> Self {
         Self { nodes: vec![node.to_owned()], ..Self::default() }
     }

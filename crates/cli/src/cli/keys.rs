@@ -286,6 +286,9 @@ pub(crate) struct BenchArgs {
     /// The `cluster.json` file written by `gramme dev` (default: the cluster that was started last)
     #[arg(long)]
     pub(crate) cluster: Option<PathBuf>,
+    /// The CA certificate of the nodes' HTTP ports. Enables TLS
+    #[arg(long, value_name = "FILE", env = "GRAMME_CACERT")]
+    pub(crate) cacert: Option<PathBuf>,
     /// The protocol to use
     #[arg(long, value_enum, default_value_t = Interface::Native)]
     pub(crate) interface: Interface,

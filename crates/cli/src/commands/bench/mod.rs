@@ -10,7 +10,7 @@ mod keys;
 mod worker;
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 use self::errors::ErrorCounts;
 pub(crate) use self::find_rate::LatencySlo;
 use self::find_rate::search_rate;
-use self::worker::{LoadWorker, SharedConfig};
+use self::worker::{LoadWorker, SharedConfig, tls_connector};
 use crate::cli::{BenchArgs, Endpoint, Interface, Workload};
 use crate::cluster_file::ClusterFile;
 use crate::commands::get::write_stdout;
@@ -65,7 +65,7 @@ pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
         eprintln!("warning: this is a debug build, which is several times slower than a `--release` build");
     }
     let bucket = format!("bench-{}", args.durability);
-    set_durability(&cluster, &bucket, &args.durability)?;
+    set_durability(args, &cluster, &bucket)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let measure = |args: &BenchArgs| runtime.block_on(measure(args, &path, &cluster, bucket.clone()));
     let Some(slo) = &args.find_rate else { return report(args, &measure(args)?) };
@@ -129,10 +129,14 @@ impl RequestStats {
     }
 }
 
-fn set_durability(cluster: &ClusterFile, bucket: &str, durability: &str) -> anyhow::Result<()> {
+fn http_client(nodes: Vec<String>, cacert: Option<PathBuf>) -> anyhow::Result<HttpClient> {
+    HttpClient::new(&Endpoint { nodes, cacert, ..Endpoint::default() }, Duration::from_secs(5))
+}
+
+fn set_durability(args: &BenchArgs, cluster: &ClusterFile, bucket: &str) -> anyhow::Result<()> {
     let nodes = cluster.nodes.iter().map(|node| node.http.clone()).collect();
-    let client = HttpClient::new(&Endpoint { nodes, ..Endpoint::default() }, Duration::from_secs(5))?;
-    let body = json!({ "props": { "durability": durability } }).to_string().into_bytes();
+    let client = http_client(nodes, args.cacert.clone())?;
+    let body = json!({ "props": { "durability": args.durability } }).to_string().into_bytes();
     let path = format!("/buckets/{bucket}/props");
     let response = client.send(&HttpRequest { method: "PUT", path, headers: Vec::new(), body })?;
     if response.status == 204 { Ok(()) } else { Err(response.error()) }
@@ -153,7 +157,8 @@ async fn measure(
     let prefix = args.prefix.clone().unwrap_or_else(|| format!("{:016x}", rand::random::<u64>()));
     let prefix = Arc::from(prefix);
     let http_addresses = cluster.nodes.iter().map(|node| node.http.clone()).collect();
-    let common = SharedConfig { http_addresses, clients, bucket, prefix, value_size: args.value_size };
+    let tls = args.cacert.as_deref().map(tls_connector).transpose()?;
+    let common = SharedConfig { http_addresses, tls, clients, bucket, prefix, value_size: args.value_size };
     let mut workers = Vec::new();
     for number in 0..u64::from(args.concurrency) {
         workers.push(LoadWorker::connect(&common, number).await?);
@@ -189,7 +194,7 @@ async fn run_workers(
     cluster: &ClusterFile,
     workers: Vec<LoadWorker>,
 ) -> anyhow::Result<Measurement> {
-    let idle = cluster_cpu_time(cluster).await?;
+    let idle = cluster_cpu_time(args, cluster).await?;
     let start = Instant::now() + if args.once { Duration::ZERO } else { WARM_UP };
     let end = (!args.once).then(|| start + args.duration);
     let mut tasks = JoinSet::new();
@@ -199,14 +204,14 @@ async fn run_workers(
         tasks.spawn(drive(worker, args.workload, order, start, end, schedule));
     }
     tokio::time::sleep_until(start.into()).await;
-    let before = if args.once { idle } else { cluster_cpu_time(cluster).await? };
+    let before = if args.once { idle } else { cluster_cpu_time(args, cluster).await? };
     let (results, seconds, after) = if let Some(end) = end {
         tokio::time::sleep_until(end.into()).await;
-        let (seconds, after) = (start.elapsed(), cluster_cpu_time(cluster).await?);
+        let (seconds, after) = (start.elapsed(), cluster_cpu_time(args, cluster).await?);
         (tasks.join_all().await, seconds, after)
     } else {
         let results = tasks.join_all().await;
-        (results, start.elapsed(), cluster_cpu_time(cluster).await?)
+        (results, start.elapsed(), cluster_cpu_time(args, cluster).await?)
     };
     let mut all = RequestStats::new()?;
     results.into_iter().try_for_each(|worker| all.merge(worker?))?;
@@ -278,19 +283,19 @@ async fn drive(
 }
 
 /// Returns the total CPU time that all nodes have used so far.
-async fn cluster_cpu_time(cluster: &ClusterFile) -> anyhow::Result<Duration> {
+async fn cluster_cpu_time(args: &BenchArgs, cluster: &ClusterFile) -> anyhow::Result<Duration> {
     let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.http.clone()).collect();
     // These are blocking requests, which must not delay the workers.
-    let query = move || addresses.into_iter().map(node_cpu_secs).sum::<anyhow::Result<f64>>();
+    let cacert = args.cacert.clone();
+    let query =
+        move || addresses.iter().map(|http| node_cpu_secs(http, cacert.clone())).sum::<anyhow::Result<f64>>();
     let task = tokio::task::spawn_blocking(query);
     Ok(Duration::from_secs_f64(task.await??))
 }
 
 /// Reads the CPU time of one node, in seconds, from its `/metrics` endpoint.
-fn node_cpu_secs(http: String) -> anyhow::Result<f64> {
-    let client = HttpClient::new(&Endpoint::from_address(&http), Duration::from_secs(5))?;
-    let request = HttpRequest { method: "GET", path: "/metrics".to_owned(), ..HttpRequest::default() };
-    let metrics = String::from_utf8(client.send(&request)?.body)?;
+fn node_cpu_secs(http: &str, cacert: Option<PathBuf>) -> anyhow::Result<f64> {
+    let metrics = String::from_utf8(http_client(vec![http.to_owned()], cacert)?.admin("GET", "/metrics")?)?;
     let line = metrics.lines().find_map(|line| line.strip_prefix("process_cpu_seconds_total "));
     let seconds = line.with_context(|| format!("{http} does not report its CPU time"))?;
     Ok(seconds.trim().parse()?)

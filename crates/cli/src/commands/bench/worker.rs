@@ -1,6 +1,7 @@
 //! A benchmark worker, which sends one request at a time and waits for the response.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
@@ -10,7 +11,12 @@ use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1;
 use hyper::{Request, Response, header};
 use hyper_util::rt::TokioIo;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
 
 use super::errors::ResponseError;
 
@@ -37,6 +43,7 @@ enum SavedContext {
 /// The settings and clients that all workers of a benchmark share.
 pub(crate) struct SharedConfig {
     pub(crate) http_addresses: Vec<String>,
+    pub(crate) tls: Option<TlsConnector>,
     /// The benchmark's native-protocol clients, which its workers share. Empty if the benchmark uses HTTP.
     pub(crate) clients: Vec<Client>,
     pub(crate) bucket: String,
@@ -47,10 +54,12 @@ pub(crate) struct SharedConfig {
 impl LoadWorker {
     /// Creates the benchmark worker with the given number, which selects its client or node.
     pub(crate) async fn connect(shared: &SharedConfig, number: u64) -> anyhow::Result<Self> {
-        let SharedConfig { http_addresses, clients, bucket, prefix, value_size } = shared;
+        let SharedConfig { http_addresses, tls, clients, bucket, prefix, value_size } = shared;
         let bench_client = match clients.iter().cycle().nth(number as usize) {
             Some(client) => BenchClient::Native(client.clone()),
-            None => connect_http(&http_addresses[number as usize % http_addresses.len()]).await?,
+            None => {
+                connect_http(&http_addresses[number as usize % http_addresses.len()], tls.as_ref()).await?
+            }
         };
         let (bucket, prefix) = (bucket.clone(), Arc::clone(prefix));
         Ok(Self { client: bench_client, bucket, prefix, value_size: *value_size, contexts: BTreeMap::new() })
@@ -129,9 +138,31 @@ fn check_status(response: &Response<Bytes>, expected: u16) -> Result<(), Respons
     Err(ResponseError(body["error"].as_str().map_or_else(|| format!("http-{status}"), str::to_owned)))
 }
 
-async fn connect_http(address: &str) -> anyhow::Result<BenchClient> {
+/// Creates a TLS client that trusts the CA certificates in the file `cacert`.
+pub(super) fn tls_connector(cacert: &Path) -> anyhow::Result<TlsConnector> {
+    let mut roots = RootCertStore::empty();
+    for root in CertificateDer::pem_slice_iter(&std::fs::read(cacert)?) {
+        roots.add(root?)?;
+    }
+    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config =
+        builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
+    Ok(TlsConnector::from(Arc::new(config)))
+}
+
+async fn connect_http(address: &str, tls: Option<&TlsConnector>) -> anyhow::Result<BenchClient> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
+    let Some(tls) = tls else { return start_http(stream, address).await };
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    let name = ServerName::try_from(host.to_owned())?;
+    start_http(tls.connect(name, stream).await?, address).await
+}
+
+async fn start_http(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    address: &str,
+) -> anyhow::Result<BenchClient> {
     let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(async move {
         // If the connection fails, the requests on it fail too.
