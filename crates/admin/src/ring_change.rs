@@ -6,6 +6,8 @@
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
 
+use crate::ring::LayoutVersion;
+
 /// The default weight of a node.
 pub const DEFAULT_WEIGHT: u32 = 100;
 
@@ -13,7 +15,16 @@ const fn default_weight() -> u32 {
     DEFAULT_WEIGHT
 }
 
-/// The body of `POST /admin/plan`.
+/// The body of `POST /admin/plan/apply`, which commits changes without staging them.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ApplyRequest {
+    /// The layout from which the changes were derived. The request fails if it is no longer current.
+    pub layout: LayoutVersion,
+    pub changes: Vec<Change>,
+}
+
+/// The body of `POST /admin/plan` and `POST /admin/plan/preview`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Changes {

@@ -166,7 +166,9 @@ async fn route_others(
         (Resource::Plan, Method::DELETE) => ring::plan(handle, PlanCommand::Discard).await,
         (Resource::Plan, _) => Err(HttpError::method("GET, HEAD, POST, DELETE")),
         (Resource::Commit, Method::POST) => ring::plan(handle, PlanCommand::Commit).await,
-        (Resource::Commit, _) => Err(HttpError::method("POST")),
+        (Resource::Preview, Method::POST) => ring::preview(handle, &parts, body).await,
+        (Resource::Apply, Method::POST) => ring::apply(handle, &parts, body).await,
+        (Resource::Commit | Resource::Preview | Resource::Apply, _) => Err(HttpError::method("POST")),
         (Resource::UnsafeRecover, Method::POST) => ring::unsafe_recover(handle, &parts, body).await,
         (Resource::UnsafeRecover, _) => Err(HttpError::method("POST")),
         (Resource::Transfers, Method::GET | Method::HEAD) => {

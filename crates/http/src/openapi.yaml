@@ -258,7 +258,7 @@ paths:
       operationId: stageChanges
       tags: [cluster]
       summary: Stage layout changes
-      requestBody:
+      requestBody: &changes
         required: true
         content:
           application/json:
@@ -275,6 +275,28 @@ paths:
       summary: Commit the staged plan by a majority vote of the members
       # The JSON content type is required to prevent cross-site request forgery.
       requestBody: &nothing { required: true, content: { application/json: { schema: { type: object, maxProperties: 0 } } } }
+      responses: *plan
+  /admin/plan/preview:
+    post: { operationId: previewChanges, tags: [cluster], summary: Get the effects of layout changes without staging them, requestBody: *changes, responses: *plan }
+  /admin/plan/apply:
+    post:
+      operationId: applyChanges
+      tags: [cluster]
+      summary: Commit layout changes without staging them
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [layout, changes]
+              properties:
+                layout:
+                  type: object
+                  description: The layout from /admin/ring. The request fails if it is no longer current
+                  required: [generation, version]
+                  properties: { generation: { type: integer }, version: { type: integer } }
+                changes: { type: array, items: { $ref: "#/components/schemas/Change" } }
       responses: *plan
   /admin/plan/unsafe-recover:
     post:

@@ -59,6 +59,10 @@ pub(crate) enum Resource {
     Plan,
     /// The HTTP endpoint that commits the cluster layout changes that an operator has prepared.
     Commit,
+    /// The endpoint that shows the effects of layout changes without staging them.
+    Preview,
+    /// The endpoint that commits layout changes without staging them.
+    Apply,
     /// The endpoint that removes lost members without a majority vote.
     UnsafeRecover,
     /// The HTTP endpoint that shows the progress of partition transfers between nodes, and that pauses or
@@ -95,9 +99,11 @@ const PAGES: [(&str, Page); 10] = [
     ("/readyz", Page::Readyz),
 ];
 
-const ADMIN_PATHS: [(&str, Resource); 12] = [
+const ADMIN_PATHS: [(&str, Resource); 14] = [
     ("/admin/accept-data-loss", Resource::AcceptDataLoss),
     ("/admin/plan", Resource::Plan),
+    ("/admin/plan/preview", Resource::Preview),
+    ("/admin/plan/apply", Resource::Apply),
     ("/admin/plan/commit", Resource::Commit),
     ("/admin/plan/unsafe-recover", Resource::UnsafeRecover),
     ("/admin/transfers", Resource::Transfers),

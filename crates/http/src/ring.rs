@@ -10,12 +10,13 @@ use gramme_admin::ring::{
     LayoutVersion, LimitRequest, NodeAddresses, NodeTransfers, PauseRequest, RingMember, RingResponse,
     TransfersResponse,
 };
-use gramme_admin::ring_change::{Change, Changes};
+use gramme_admin::ring_change::{ApplyRequest, Change, Changes};
 use gramme_api::{
     ClientRequest, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, PropertiesChange,
     Response as NodeResponse, Scope, TransferNode, TransfersView,
 };
 use gramme_config::config::AUDIT_TARGET;
+use gramme_ring::change::LayoutId;
 use gramme_ring::{Layout, Member, NodeId};
 use gramme_runtime::driver::Handle;
 use gramme_transport::Role;
@@ -67,11 +68,29 @@ pub(crate) async fn stage(handle: &Handle, parts: &Parts, body: Body) -> Result<
     plan(handle, PlanCommand::Stage(changes)).await
 }
 
+/// Returns the effects of layout changes without staging them.
+pub(crate) async fn preview(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+    let Changes { changes } = parse(handle, parts, body).await?;
+    let changes = changes.into_iter().map(change).collect::<Result<_, _>>()?;
+    plan(handle, PlanCommand::Preview(changes)).await
+}
+
+/// Commits layout changes without staging them.
+pub(crate) async fn apply(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+    let ApplyRequest { layout, changes } = parse(handle, parts, body).await?;
+    if changes.is_empty() {
+        return Err(HttpError::bad_request("bad-body", "changes must not be empty"));
+    }
+    let layout = LayoutId { generation: layout.generation, version: layout.version };
+    let changes = changes.into_iter().map(change).collect::<Result<_, _>>()?;
+    plan(handle, PlanCommand::Apply { layout, changes }).await
+}
+
 pub(crate) async fn plan(handle: &Handle, command: PlanCommand) -> Result<Response, HttpError> {
     let action = match &command {
-        PlanCommand::Show => None,
+        PlanCommand::Show | PlanCommand::Preview(_) => None,
         PlanCommand::Stage(_) => Some("staged"),
-        PlanCommand::Commit => Some("committed"),
+        PlanCommand::Commit | PlanCommand::Apply { .. } => Some("committed"),
         PlanCommand::Discard => Some("discarded"),
         PlanCommand::Cancel => Some("transfers were canceled"),
         PlanCommand::UnsafeRecover(_) => Some("forced"),
@@ -92,6 +111,7 @@ pub(crate) async fn plan(handle: &Handle, command: PlanCommand) -> Result<Respon
 fn plan_error(error: &PlanError) -> HttpError {
     let (status, code) = match error {
         PlanError::Empty => (StatusCode::NOT_FOUND, "no-plan"),
+        PlanError::AlreadyStaged => (StatusCode::CONFLICT, "plan-staged"),
         PlanError::NotMember(_) => (StatusCode::BAD_REQUEST, "not-a-member"),
         PlanError::NotJoined(_) => (StatusCode::BAD_REQUEST, "node-not-joined"),
         PlanError::NodeUnreachable(_) | PlanError::VersionUnknown(_) => {

@@ -51,6 +51,12 @@ pub enum PlanCommand {
     Show,
     /// Commits the staged cluster layout changes by a majority vote of the members.
     Commit,
+    /// Returns the effects of layout changes without staging them. Ignores the staged plan.
+    Preview(Vec<PlanChange>),
+    /// Commits exactly these changes without staging them, if the current layout is still `layout`.
+    ///
+    /// Unlike staging and committing, this cannot include another operator's changes or leave a staged plan behind.
+    Apply { layout: LayoutId, changes: Vec<PlanChange> },
     /// Discards the staged cluster layout changes.
     ///
     /// If the outcome of an earlier commit is unknown, either prevents that commit or reports that it
@@ -117,6 +123,12 @@ pub enum PlanError {
     /// No cluster layout changes are staged on this node. Nothing was changed.
     #[error("nothing is staged on this node; stage a change first")]
     Empty,
+    /// Changes cannot be applied directly, because that would invalidate the staged plan. Nothing was changed.
+    #[error(
+        "other changes are staged on this node; nothing was changed. Review them with `gramme plan show`, and run \
+         `gramme plan commit` or `gramme plan abort` first"
+    )]
+    AlreadyStaged,
     /// A layout change names a node that is not a member, or that the staged changes already remove. Nothing
     /// was changed.
     #[error(

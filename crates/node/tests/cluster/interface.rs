@@ -59,11 +59,6 @@ fn every_documented_operation_is_served() -> anyhow::Result<()> {
         ("GET", "/admin/ring", "", 200),
         ("GET", &format!("/admin/backup/digests?{partition}"), "", 200),
         ("GET", &format!("/admin/backup/objects?{partition}"), "", 200),
-        ("POST", "/admin/plan", r#"{"changes": ["split"]}"#, 200),
-        ("GET", "/admin/plan", "", 200),
-        ("DELETE", "/admin/plan", "", 200),
-        ("POST", "/admin/plan/commit", "", 404),
-        ("POST", "/admin/plan/unsafe-recover", r#"{"lost": []}"#, 409),
         ("POST", "/admin/transfers", r#"{"paused": false}"#, 200),
         ("PUT", "/admin/transfers/limit", r#"{"mib_per_sec": 200}"#, 204),
         ("GET", "/admin/transfers", "", 200),
@@ -87,8 +82,28 @@ fn every_documented_operation_is_served() -> anyhow::Result<()> {
     }
     a.send("POST", "/admin/backup/objects", &[("content-type", "application/octet-stream")], b"")?
         .assert_status(200)?;
+    request_plan_operations(&a)?;
     let unused = openapi.unused();
     ensure!(unused.is_empty(), "described in /openapi.yaml, but not tested: {}", unused.join(", "));
+    Ok(())
+}
+
+fn request_plan_operations(node: &HttpClient) -> anyhow::Result<()> {
+    let split = r#"{"changes": ["split"]}"#;
+    let stale = r#"{"layout": {"generation": 0, "version": 0}, "changes": ["split"]}"#;
+    for (method, path, body, status) in [
+        ("POST", "/admin/plan", split, 200),
+        ("GET", "/admin/plan", "", 200),
+        ("DELETE", "/admin/plan", "", 200),
+        ("POST", "/admin/plan/preview", split, 200),
+        ("POST", "/admin/plan/apply", stale, 409),
+        ("POST", "/admin/plan/commit", "", 404),
+        ("POST", "/admin/plan/unsafe-recover", r#"{"lost": []}"#, 409),
+    ] {
+        node.send(method, path, JSON, body.as_bytes())?
+            .assert_status(status)
+            .with_context(|| format!("{method} {path}"))?;
+    }
     Ok(())
 }
 

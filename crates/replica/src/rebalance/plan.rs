@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gramme_api::{MAX_PLAN_CHANGES, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, Response};
 use gramme_base::Codec;
 use gramme_gossip::MemberState;
-use gramme_ring::change::{Assignment, LayoutDelta, MAX_SPLITS, PartitionChange, Roster};
+use gramme_ring::change::{Assignment, LayoutDelta, LayoutId, MAX_SPLITS, PartitionChange, Roster};
 use gramme_ring::{
     Layout, LayoutError, MAX_DEPTH, Member, NodeId, PartitionId, PlanError as PlacementError, PlanOutput,
     PlanRequest, plan,
@@ -77,6 +77,11 @@ impl PlanManager {
                 self.staged(local).map(|staged| staged.view.clone()).inspect(|_| self.staged = None)
             }
             PlanCommand::Commit => return self.commit(local, request_id, Self::prepare_commit),
+            PlanCommand::Preview(changes) => preview(local, changes).map(|plan| plan.view),
+            PlanCommand::Apply { layout, changes } => {
+                return self
+                    .commit(local, request_id, |plans, local| plans.prepare_apply(local, layout, changes));
+            }
             PlanCommand::Cancel => return self.commit(local, request_id, |_, local| prepare_cancel(local)),
             // Handled by the global step.
             PlanCommand::UnsafeRecover(_) => return None,
@@ -92,12 +97,8 @@ impl PlanManager {
         self.staged.take_if(|staged| staged.view.layout != local.cluster.map.layout().id());
         let before = self.staged.as_ref().map(|staged| &staged.view.changes[..]).unwrap_or_default();
         let all = merge_changes(before, changes);
-        if all.len() > MAX_PLAN_CHANGES {
-            return Err(PlanError::TooMany);
-        }
-        check_split(local, &all)?;
         // If the new changes are invalid, the staged plan stays unchanged.
-        let staged = staged(local, all)?;
+        let staged = checked(local, all)?;
         let view = staged.view.clone();
         self.staged = (!view.changes.is_empty()).then_some(staged);
         Ok(view)
@@ -117,27 +118,22 @@ impl PlanManager {
     }
 
     fn prepare_commit(&mut self, local: &ShardContext<'_>) -> Result<StagedPlan, PlanError> {
-        let staged = self.staged(local)?;
-        let changes = &staged.view.changes;
-        check_split(local, changes)?;
-        if let Some(error) = changes.iter().find_map(|change| validate_change(local, change)) {
-            return Err(error);
+        check_commit(local, self.staged(local)?.clone())
+    }
+
+    fn prepare_apply(
+        &mut self,
+        local: &ShardContext<'_>,
+        layout: LayoutId,
+        changes: Vec<PlanChange>,
+    ) -> Result<StagedPlan, PlanError> {
+        if self.staged(local).is_ok() {
+            return Err(PlanError::AlreadyStaged);
         }
-        upgrade::check_commit(local, changes, &staged.delta)?;
-        let transferring = local.cluster.map.layout().transferring().count();
-        if transferring > 0 && !only_force_removes(changes) {
-            return Err(PlanError::TransfersInProgress { transferring });
+        if layout != local.cluster.map.layout().id() {
+            return Err(PlanError::StalePlan);
         }
-        // If old owners are down, all remaining nodes may be old or new owners, which leaves no fallback.
-        let is_unreachable = |node: &&PlanNode| {
-            let state = local.cluster.peers.state(node.id);
-            node.id != local.cx.local_id()
-                && (state == MemberState::Down || node.after > node.before && state != MemberState::Alive)
-        };
-        match staged.view.nodes.iter().find(is_unreachable) {
-            Some(node) if !only_force_removes(changes) => Err(PlanError::NodeUnreachable(node.id)),
-            _ => Ok(staged.clone()),
-        }
+        check_commit(local, preview(local, changes)?)
     }
 
     /// Prepares an empty cluster layout change that, once decided, prevents an earlier undecided change from
@@ -231,6 +227,47 @@ impl PlanManager {
         if let Some(pending) = self.pending.take() {
             cx.reply(pending.request_id, Response::Plan(result));
         }
+    }
+}
+
+/// Computes a plan that consists only of `changes`.
+fn preview(local: &ShardContext<'_>, changes: Vec<PlanChange>) -> Result<StagedPlan, PlanError> {
+    match changes.iter().find_map(|change| validate_change(local, change)) {
+        Some(error) => Err(error),
+        None => checked(local, changes),
+    }
+}
+
+/// Computes the plan for `changes`, if they can be combined.
+fn checked(local: &ShardContext<'_>, changes: Vec<PlanChange>) -> Result<StagedPlan, PlanError> {
+    if changes.len() > MAX_PLAN_CHANGES {
+        return Err(PlanError::TooMany);
+    }
+    check_split(local, &changes)?;
+    staged(local, changes)
+}
+
+/// Returns `staged` if it can be committed now.
+fn check_commit(local: &ShardContext<'_>, staged: StagedPlan) -> Result<StagedPlan, PlanError> {
+    let changes = &staged.view.changes;
+    check_split(local, changes)?;
+    if let Some(error) = changes.iter().find_map(|change| validate_change(local, change)) {
+        return Err(error);
+    }
+    upgrade::check_commit(local, changes, &staged.delta)?;
+    let transferring = local.cluster.map.layout().transferring().count();
+    if transferring > 0 && !only_force_removes(changes) {
+        return Err(PlanError::TransfersInProgress { transferring });
+    }
+    // If old owners are down, all remaining nodes may be old or new owners, which leaves no fallback.
+    let is_unreachable = |node: &&PlanNode| {
+        let state = local.cluster.peers.state(node.id);
+        node.id != local.cx.local_id()
+            && (state == MemberState::Down || node.after > node.before && state != MemberState::Alive)
+    };
+    match staged.view.nodes.iter().find(is_unreachable) {
+        Some(node) if !only_force_removes(changes) => Err(PlanError::NodeUnreachable(node.id)),
+        _ => Ok(staged),
     }
 }
 

@@ -10,13 +10,40 @@ use gramme_wire::peer::{GetLayout, LayoutDeltas};
 use crate::harness::*;
 
 fn stage(harness: &mut Harness, change: PlanChange) -> Result<PlanView, PlanError> {
+    run(harness, PlanCommand::Stage(vec![change]))
+}
+
+fn run(harness: &mut Harness, command: PlanCommand) -> Result<PlanView, PlanError> {
     harness.replies.clear();
-    let request = ClientRequest::Plan(PlanCommand::Stage(vec![change]));
+    let request = ClientRequest::Plan(command);
     harness.step(Input::Client { request_id: ClientRequestId(1), request });
     match harness.take_response() {
         Response::Plan(result) => result,
         other => panic!("{other:?}"),
     }
+}
+
+#[test]
+fn preview_and_apply_do_not_touch_staged_plan() {
+    let mut harness = harness(3);
+    let staged = stage(&mut harness, PlanChange::Weight(B, 2)).expect("the plan is valid");
+    let changes = vec![PlanChange::Weight(C, 3)];
+    let preview = run(&mut harness, PlanCommand::Preview(changes.clone())).expect("the changes are valid");
+    assert_eq!(preview.changes, changes);
+    let apply = PlanCommand::Apply { layout: preview.layout, changes };
+    assert_eq!(run(&mut harness, apply), Err(PlanError::AlreadyStaged));
+    assert_eq!(run(&mut harness, PlanCommand::Show), Ok(staged));
+}
+
+#[test]
+fn apply_requires_current_layout() {
+    let mut harness = harness(3);
+    let changes = vec![PlanChange::Weight(C, 3)];
+    let mut layout =
+        run(&mut harness, PlanCommand::Preview(changes.clone())).expect("the changes are valid").layout;
+    layout.version += 1;
+    assert_eq!(run(&mut harness, PlanCommand::Apply { layout, changes }), Err(PlanError::StalePlan));
+    assert_eq!(run(&mut harness, PlanCommand::Show), Err(PlanError::Empty));
 }
 
 /// Only a node that has joined can be added, so that a typo cannot create a voting member that never
