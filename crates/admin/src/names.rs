@@ -36,8 +36,12 @@ impl NodeNames {
 
     /// Adds a native-protocol client to the node name lookup table, so that its ID is displayed as its name.
     pub fn add_client(&mut self, name: &str) {
-        let id = Role::Client(name.to_owned()).id().to_string();
-        self.0.push(NodeName { id, name: name.to_owned(), http: String::new() });
+        self.add(&Role::Client(name.to_owned()).id().to_string(), name);
+    }
+
+    /// Adds a name for `id`, without an HTTP address.
+    pub fn add(&mut self, id: &str, name: &str) {
+        self.0.push(NodeName { id: id.to_owned(), name: name.to_owned(), http: String::new() });
     }
 
     /// Resolves a name, HTTP address, ID or ID prefix to a node ID.
@@ -68,6 +72,11 @@ impl NodeNames {
                 Err(exit_error(USAGE, format!("'{input}' is ambiguous; matching nodes: {}", ids.join(", "))))
             }
         }
+    }
+
+    /// Returns the name of the node `id`, or `None` if it is unknown.
+    pub fn name(&self, id: &str) -> Option<&str> {
+        self.0.iter().find(|entry| entry.id == id && !entry.name.is_empty()).map(|entry| entry.name.as_str())
     }
 
     /// Replaces node IDs in `text` with node names, except for names that several nodes share.

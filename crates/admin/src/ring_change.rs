@@ -11,7 +11,8 @@ use crate::ring::LayoutVersion;
 /// The default weight of a node.
 pub const DEFAULT_WEIGHT: u32 = 100;
 
-const fn default_weight() -> u32 {
+/// Returns [`DEFAULT_WEIGHT`], for use in `#[serde(default)]`.
+pub const fn default_weight() -> u32 {
     DEFAULT_WEIGHT
 }
 

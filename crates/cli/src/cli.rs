@@ -339,6 +339,12 @@ pub(crate) struct PlanArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PlanCommand {
+    /// Bring the members, zones, weights and number of replicas to the state in a file
+    ///
+    /// Waits until all listed nodes have joined, commits the whole difference as one plan, and prints it. Members that
+    /// are not listed transfer their partitions and leave; no node is ever force-removed. You can safely repeat this
+    /// command. It fails if other changes are staged on the node.
+    Apply(ApplyArgs),
     /// Stage adding nodes that have joined, which assigns partitions to them
     Add {
         /// Each node's name, HTTP address, ID, or ID prefix of at least four digits
@@ -390,6 +396,19 @@ pub(crate) enum PlanCommand {
         #[arg(long)]
         accept_data_loss: bool,
     },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ApplyArgs {
+    /// A TOML file with `replicas = N` and a table `[members]` of entries such as `n1 = { zone = "a", weight = 100 }`,
+    /// or - for standard input
+    pub(crate) file: PathBuf,
+    /// Show the difference without changing anything
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// The maximum time to wait for nodes and for earlier transfers
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration)]
+    pub(crate) timeout: Duration,
 }
 
 #[derive(Debug, Args)]

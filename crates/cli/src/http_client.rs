@@ -38,6 +38,8 @@ const MAX_RESPONSE_BYTES: u64 = limits::MAX_VALUE_BYTES as u64 * 100;
 /// The error codes of administrative changes that may have taken effect. Writes of keys set `may_be_stored` instead.
 const OUTCOME_UNKNOWN_CODES: [&str; 4] =
     ["already-committed", "commit-outcome-unknown", "layout-changed", "properties-unacknowledged"];
+/// The path of the only `POST` request that never changes anything.
+pub(crate) const PREVIEW_PATH: &str = "/admin/plan/preview";
 
 /// Set once this process has changed the cluster or a node's files, or may have.
 static MAY_HAVE_WRITTEN: AtomicBool = AtomicBool::new(false);
@@ -177,7 +179,7 @@ impl HttpRequest<'_> {
     }
 
     fn is_write(&self) -> bool {
-        self.method != "GET"
+        self.method != "GET" && self.path != PREVIEW_PATH
     }
 }
 

@@ -1,6 +1,7 @@
 //! The commands of `gramme`, one file each.
 
 pub(crate) mod accept_data_loss;
+mod apply;
 pub(crate) mod backup;
 pub(crate) mod bench;
 pub(crate) mod buckets;

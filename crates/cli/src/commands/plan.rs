@@ -15,6 +15,7 @@ use gramme_admin::status::{MemberStatus, NodeState};
 use gramme_config::exit::{is_unavailable, map_message};
 
 use crate::cli::{PlanArgs, PlanCommand, RateLimit, TransfersArgs};
+use crate::commands::apply::{self, Outcome};
 use crate::commands::get::write_stdout;
 use crate::http_client::{HttpClient, HttpRequest, HttpResponse, parse_json};
 use crate::names;
@@ -28,7 +29,11 @@ const NEW_MEMBER_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) fn run(args: &PlanArgs) -> anyhow::Result<()> {
     let client = HttpClient::new(&args.endpoint, COMMIT_TIMEOUT)?;
-    let mut names = names::fetch(&client)?;
+    // `apply` fetches the names itself, because it waits for an unavailable node.
+    let mut names = match args.command {
+        PlanCommand::Apply(_) => NodeNames::default(),
+        _ => names::fetch(&client)?,
+    };
     if let PlanCommand::Change(Change::RevokeClient { client: client_name }) = &args.command {
         names.add_client(client_name);
     }
@@ -40,6 +45,14 @@ fn perform(args: &PlanArgs, client: &HttpClient, names: &mut NodeNames) -> anyho
         lost.iter().map(|node| names.resolve_id(node)).collect::<Result<Vec<_>, _>>()
     };
     let (view, output) = match &args.command {
+        PlanCommand::Apply(apply_args) => match apply::run(apply_args, client, names)? {
+            Outcome::Unchanged(_) if !args.json => return write_stdout(UNCHANGED_MESSAGE.as_bytes()),
+            Outcome::Unchanged(view) => (view, UNCHANGED_MESSAGE),
+            Outcome::Previewed(view) => {
+                (view, "\nnothing was changed; to commit this plan, omit --dry-run\n")
+            }
+            Outcome::Committed(view) => (view, COMMITTED_MESSAGE),
+        },
         PlanCommand::Add { .. }
         | PlanCommand::Remove { .. }
         | PlanCommand::ForceRemove { .. }
@@ -88,14 +101,17 @@ fn requested_changes(command: &PlanCommand) -> Vec<Change> {
             nodes.iter().cloned().map(|node| Change::ForceRemove { node }).collect()
         }
         PlanCommand::Change(change) => vec![change.clone()],
-        PlanCommand::Show | PlanCommand::Commit | PlanCommand::Abort | PlanCommand::UnsafeRecover { .. } => {
-            Vec::new()
-        }
+        PlanCommand::Apply(_)
+        | PlanCommand::Show
+        | PlanCommand::Commit
+        | PlanCommand::Abort
+        | PlanCommand::UnsafeRecover { .. } => Vec::new(),
     }
 }
 
 const STAGED_MESSAGE: &str = "\nnothing has changed yet; apply these changes with `gramme plan commit`, or discard them with \
      `gramme plan abort`\n";
+const UNCHANGED_MESSAGE: &str = "the cluster matches the file\n";
 const COMMITTED_MESSAGE: &str = "\ncommitted; follow the progress with `gramme transfers --watch`\n";
 
 /// Posts a layout change request, retrying while a node is unreachable but may have just started.

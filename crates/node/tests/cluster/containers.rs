@@ -61,13 +61,16 @@ fn test_cluster(first: &Container, second: &Container) -> anyhow::Result<()> {
     wait_for("the first node is ready", || first.run(&["status", "--ready"]).is_ok())
         .with_context(|| first.log())?;
     fs::write(second.root.clone() + "/join/token", first.run(&["token", "create", "--max-uses", "2"])?)?;
+    // The second node loses its data below, so the first one must keep a replica of every key.
+    fs::write(first.root.clone() + "/layout.toml", "replicas = 2\nmembers = { n1 = {}, n2 = {} }")?;
+    let apply = ["plan", "apply", "/layout.toml", "--timeout", "60s"];
+    first.run(&apply).with_context(|| second.log())?;
+    // The transfers are usually still in progress.
+    let repeated = first.run(&apply)?;
+    ensure!(repeated.contains("the cluster matches the file"), "{repeated}");
+    first.run(&["transfers", "--watch"])?;
     wait_for("the second node is ready", || second.run(&["status", "--ready"]).is_ok())
         .with_context(|| second.log())?;
-    first.run(&["plan", "add", "n2"])?;
-    // The second node loses its data below, so the first one must keep a replica of every key.
-    first.run(&["plan", "set-replicas", "2"])?;
-    first.run(&["plan", "commit"])?;
-    first.run(&["transfers", "--watch"])?;
     first.run(&["put", "fruit/apple", "red"])?;
     let apple = second.run(&["get", "fruit/apple"])?;
     ensure!(apple == "red", "{apple}");

@@ -25,12 +25,15 @@ fn production_guide_works() -> anyhow::Result<()> {
     supervise!();
     super::redis::require_redis_cli()?;
     let guide = fs::read_to_string(root().join("docs/production-guide.md"))?;
-    let config = code_blocks(&guide, "```toml\n").next().context("the guide has no configuration file")?;
+    let mut files = code_blocks(&guide, "```toml\n");
+    let config = files.next().context("the guide has no configuration file")?;
+    let layout = files.next().context("the guide has no layout file")?;
     let work_dir = log_directory()?;
     let mut servers = Vec::new();
     for name in ["n1", "n2", "n3"] {
         servers.push(Server::create(name, work_dir.path(), config)?);
     }
+    fs::write(work_dir.path().join("n1/layout.toml"), layout)?;
     let mut page = vec!["```console".to_owned()];
     for line in code_blocks(&guide, "```console\n").flat_map(str::lines) {
         page.extend(translate_line(line, &servers)?);

@@ -1,0 +1,234 @@
+//! The file of `gramme plan apply`, and its difference from the current layout.
+//!
+//! A removal is permanent, and a misspelled name looks like the removal of one node and the addition of another.
+//! There is therefore no difference until every name in the file matches exactly one node.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use anyhow::{anyhow, ensure};
+use gramme_admin::names::NodeNames;
+use gramme_admin::ring::RingResponse;
+use gramme_admin::ring_change::{Change, default_weight};
+use gramme_config::exit::{NOT_FOUND, REJECTED, USAGE, exit_error, unavailable_error};
+use serde::Deserialize;
+
+const MAX_FILE_BYTES: u64 = 1 << 20;
+
+/// The desired members and replication factor.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct LayoutFile {
+    replicas: u8,
+    /// The members by name or ID. TOML rejects a repeated key.
+    members: BTreeMap<String, Placement>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Placement {
+    #[serde(default)]
+    zone: String,
+    #[serde(default = "default_weight")]
+    weight: u32,
+}
+
+impl LayoutFile {
+    /// Reads the file at `path`, or standard input if the path is `-`.
+    pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
+        let read = || {
+            let input: Box<dyn Read> =
+                if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
+            let text = io::read_to_string(input.take(MAX_FILE_BYTES + 1))?;
+            ensure!(text.len() as u64 <= MAX_FILE_BYTES, "the file is larger than 1 MiB");
+            Self::parse(&text)
+        };
+        read()
+            .map_err(|error| exit_error(USAGE, format!("{}: {error:#}; nothing was changed", path.display())))
+    }
+
+    fn parse(text: &str) -> anyhow::Result<Self> {
+        let file: Self = toml::from_str(text).map_err(|error| {
+            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+            anyhow!("line {}: {}", before.split('\n').count(), error.message())
+        })?;
+        let owners = file.members.values().filter(|member| member.weight > 0).count();
+        ensure!(
+            (1..=owners).contains(&usize::from(file.replicas)),
+            "replicas must be from 1 to the number of members with a weight above 0, which is {owners}"
+        );
+        Ok(file)
+    }
+
+    /// Returns the changes that turn `ring` into the state in the file.
+    ///
+    /// Fails with an "unavailable" error while a listed node has not joined, or the name of a member is unknown.
+    pub(super) fn difference(&self, ring: &RingResponse, names: &NodeNames) -> anyhow::Result<Vec<Change>> {
+        let (mut ids, mut missing, mut changes) = (Vec::new(), Vec::new(), Vec::new());
+        for (name, placement) in &self.members {
+            let Some(id) = find_node(name, ring, names)? else {
+                missing.push(name.as_str());
+                continue;
+            };
+            if ids.contains(&id) {
+                return Err(exit_error(
+                    USAGE,
+                    format!("{id} is listed by name and by ID; nothing was changed"),
+                ));
+            }
+            ids.push(id);
+            changes.extend(placement.difference(id, ring));
+        }
+        let staying = ring.members.iter().filter(|member| !member.leaving).map(|member| member.id.as_str());
+        let unlisted: Vec<&str> = staying.filter(|id| !ids.contains(id)).collect();
+        if !missing.is_empty() {
+            return Err(missing_nodes_error(&missing.join(", "), &unlisted, names));
+        }
+        changes.extend(unlisted.into_iter().map(|id| Change::Remove { node: id.to_owned() }));
+        changes.extend((ring.n != self.replicas).then_some(Change::SetReplicas { n: self.replicas }));
+        Ok(changes)
+    }
+}
+
+impl Placement {
+    /// Returns the changes that make the node `id` a member with this placement.
+    fn difference(&self, id: &str, ring: &RingResponse) -> Vec<Change> {
+        let (node, zone, weight) = (id.to_owned(), self.zone.clone(), self.weight);
+        let Some(member) = ring.members.iter().find(|member| member.id == id) else {
+            return vec![Change::Add { node, zone, weight }];
+        };
+        let set_zone = (member.zone != zone).then(|| Change::SetZone { node: node.clone(), zone });
+        // Setting the weight also ends a removal.
+        let set_weight =
+            (member.weight != weight || member.leaving).then_some(Change::SetWeight { node, weight });
+        set_zone.into_iter().chain(set_weight).collect()
+    }
+}
+
+/// Returns the ID of the node with this exact name or ID, or `None` if no such node has joined.
+fn find_node<'a>(name: &str, ring: &'a RingResponse, names: &NodeNames) -> anyhow::Result<Option<&'a str>> {
+    let members = ring.members.iter().map(|member| member.id.as_str());
+    let all = members.chain(ring.unassigned_nodes.iter().map(|node| node.id.as_str()));
+    let mut ids: Vec<&str> = all.filter(|id| *id == name || names.name(id) == Some(name)).collect();
+    if ids.len() > 1 {
+        // A replacement can have the name of the node that is leaving.
+        ids.retain(|id| !ring.members.iter().any(|member| member.leaving && member.id == *id));
+    }
+    if ids.len() > 1 {
+        let message = format!(
+            "several nodes are named {name} ({}); nothing was changed. List the one that stays by its ID. If the \
+             other is permanently lost, remove it with `gramme plan force-remove`",
+            ids.join(", ")
+        );
+        return Err(exit_error(REJECTED, message));
+    }
+    Ok(ids.first().copied())
+}
+
+/// Returns the error for listed nodes that have not joined. It is permanent if a member would also be removed.
+fn missing_nodes_error(missing: &str, unlisted: &[&str], names: &NodeNames) -> anyhow::Error {
+    // A member whose name has not arrived yet may be one of the missing nodes.
+    let removed: Vec<&str> = unlisted.iter().filter_map(|id| names.name(id)).collect();
+    if removed.is_empty() {
+        return unavailable_error(NOT_FOUND, format!("{missing} must join the cluster and start"));
+    }
+    let message = format!(
+        "the file lists {missing}, which the cluster does not know, and would remove {}; nothing was changed. Check \
+         the spelling. To replace a node, join and start the new one first",
+        removed.join(", ")
+    );
+    exit_error(NOT_FOUND, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use gramme_admin::ring::{NodeAddresses, RingMember};
+    use gramme_config::exit::is_unavailable;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Compares a file with a cluster of the members a and b, the leaving member c, and the joined node d.
+    fn difference(text: &str, names_of_nodes: [&str; 4]) -> anyhow::Result<Value> {
+        let member = |id: &str| RingMember {
+            id: id.to_owned(),
+            zone: String::new(),
+            weight: 100,
+            addresses: None,
+            leaving: id == "c",
+            partitions: 0,
+        };
+        let ring = RingResponse {
+            generation: 1,
+            version: 1,
+            n: 1,
+            partitions: 64,
+            partitions_transferring: 0,
+            members: ["a", "b", "c"].map(member).into(),
+            unassigned_nodes: vec![NodeAddresses { id: "d".to_owned(), addresses: Vec::new() }],
+            removed: Vec::new(),
+        };
+        let mut names = NodeNames::default();
+        ["a", "b", "c", "d"].into_iter().zip(names_of_nodes).for_each(|(id, name)| names.add(id, name));
+        Ok(serde_json::to_value(LayoutFile::parse(text)?.difference(&ring, &names)?)?)
+    }
+
+    const NAMES: [&str; 4] = ["n1", "n2", "n3", "n4"];
+    const CURRENT: &str = "replicas = 1\n[members]\nn1 = {}\nn2 = {}\n";
+
+    #[test]
+    fn leaving_and_unassigned_nodes_are_no_difference() {
+        assert_eq!(difference(CURRENT, NAMES).expect("valid"), json!([]));
+        assert_eq!(difference(CURRENT, ["n1", "n2", "n2", "n4"]).expect("valid"), json!([]));
+    }
+
+    #[test]
+    fn difference_has_all_changes() {
+        let text = "replicas = 2\n[members]\nn1 = { zone = 'z', weight = 5 }\nn3 = {}\nn4 = { zone = 'y' }";
+        let expected = json!([
+            { "set_zone": { "node": "a", "zone": "z" } },
+            { "set_weight": { "node": "a", "weight": 5 } },
+            { "set_weight": { "node": "c", "weight": 100 } },
+            { "add": { "node": "d", "zone": "y", "weight": 100 } },
+            { "remove": { "node": "b" } },
+            { "set_replicas": { "n": 2 } },
+        ]);
+        assert_eq!(difference(text, NAMES).expect("valid"), expected);
+    }
+
+    #[test]
+    fn missing_node_is_awaited_unless_member_would_be_removed() {
+        let error = |text: &str, names| difference(text, names).expect_err("a node is missing");
+        assert!(is_unavailable(&error(&format!("{CURRENT}n5 = {{}}"), NAMES)));
+        assert!(is_unavailable(&error(CURRENT, ["n1", "", "n3", "n4"])));
+        let typo = error(&CURRENT.replace("n2", "m2"), NAMES);
+        assert!(!is_unavailable(&typo) && typo.to_string().contains("would remove n2"), "{typo}");
+    }
+
+    #[test]
+    fn shared_name_needs_id() {
+        let names = ["n1", "n2", "n3", "n2"];
+        assert!(difference(CURRENT, names).is_err_and(|error| error.to_string().contains("named n2 (b, d)")));
+        let expected =
+            json!([{ "add": { "node": "d", "zone": "", "weight": 100 } }, { "remove": { "node": "b" } }]);
+        assert_eq!(difference(&CURRENT.replace("n2", "d"), names).expect("valid"), expected);
+    }
+
+    #[test]
+    fn invalid_file_is_rejected() {
+        for (text, expected) in [
+            (String::new(), "missing field `replicas`"),
+            (CURRENT.replace("replicas", "replica"), "unknown field `replica`"),
+            (format!("{CURRENT}n3 = {{ zones = 'a' }}"), "line 5: unknown field `zones`"),
+            (format!("{CURRENT}n1 = {{}}"), "line 5: duplicate key"),
+            (format!("{CURRENT}a = {{}}"), "by name and by ID"),
+            (CURRENT.replace("= 1", "= 0"), "replicas must be"),
+            (CURRENT.replace("= 1", "= 3"), "replicas must be"),
+        ] {
+            let error = difference(&text, NAMES).expect_err("the file is invalid").to_string();
+            assert!(error.contains(expected), "{text}: {error}");
+        }
+    }
+}
