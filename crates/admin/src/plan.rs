@@ -235,6 +235,24 @@ mod tests {
     }
 
     #[test]
+    fn nodes_are_sorted_by_name() {
+        let node = |id: &str| PlannedNode {
+            id: id.to_owned(),
+            state: NodeState::Alive,
+            zone: String::new(),
+            weight: 100,
+            before: 0,
+            after: 0,
+        };
+        let mut names = NodeNames::default();
+        names.add("00", "n2");
+        names.add("ff", "n1");
+        let output =
+            render(&PlanResponse { nodes: vec![node("00"), node("ff")], ..PlanResponse::default() }, &names);
+        assert!(output.split_once("n1").is_some_and(|(_, rest)| rest.contains("n2")), "{output}");
+    }
+
+    #[test]
     fn upgrade_output_warns_that_it_prevents_downgrades() {
         let output = |after| {
             let view =

@@ -253,6 +253,12 @@ fn endpoint_overrides_the_last_dev_cluster() -> anyhow::Result<()> {
     let is_queried_node =
         |line: &str| line.contains("n2 ") && line.contains("(this node)") && line.contains(&id);
     ensure!(by_flag.starts_with("HEALTHY: ") && by_flag.lines().any(is_queried_node), "{by_flag}");
+    let has_size_unit = |line: &str| line.contains(" bytes ") || line.contains(" KB ");
+    ensure!(by_flag.lines().any(|line| is_queried_node(line) && has_size_unit(line)), "{by_flag}");
+    wait_for("the log names the peer", || {
+        let log = std::fs::read_to_string(dev.log(0)).unwrap_or_default();
+        log.lines().any(|line| line.contains(&id) && line.ends_with(" names=n2"))
+    })?;
     shell.run(0, &["status", "--ready"])?;
     let by_environment = shell.run_with(&["status", "--json"], b"", &[("GRAMME_ENDPOINT", address)])?;
     let status: serde_json::Value = serde_json::from_slice(&by_environment.stdout)?;
