@@ -171,7 +171,9 @@ fn node_table(view: &PlanResponse, names: &NodeNames) -> Table {
         "partitions",
         "planned",
     ]);
-    for node in &view.nodes {
+    let mut nodes: Vec<_> = view.nodes.iter().collect();
+    nodes.sort_by_key(|node| names.name(&node.id));
+    for node in nodes {
         table.add_row([
             names.replace_ids(&node.id),
             node.state.to_string(),
@@ -184,7 +186,8 @@ fn node_table(view: &PlanResponse, names: &NodeNames) -> Table {
     table
 }
 
-pub(crate) fn format_size(bytes: u64) -> String {
+/// Formats a number of bytes with a decimal unit, such as `20 MB`.
+pub fn format_size(bytes: u64) -> String {
     match bytes {
         0..10_000 => format!("{bytes} bytes"),
         10_000..10_000_000 => format!("{} KB", bytes / 1_000),

@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use gramme_admin::sanitize::sanitize;
 use gramme_config::config::{AUDIT_TARGET, LogFormat};
+use gramme_config::log_names;
 use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -137,6 +138,8 @@ impl Write for Queue {
 
 fn write_all(mut out: File, queue: &Receiver<Vec<u8>>, pending: &AtomicU64, dropped: &AtomicU64) {
     for line in queue {
+        let annotated = log_names::annotate(&String::from_utf8_lossy(&line));
+        let line = annotated.map_or(line, String::into_bytes);
         // The disk may be full or the reader gone. There is nowhere to report the error.
         let _ = out.write_all(&line);
         pending.fetch_sub(1, Ordering::AcqRel);

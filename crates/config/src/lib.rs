@@ -13,6 +13,7 @@ pub mod files;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod joining;
+pub mod log_names;
 pub mod memory;
 pub mod network_partition;
 pub mod ports;

@@ -31,10 +31,10 @@ pub(crate) fn run(args: &InitArgs) -> anyhow::Result<()> {
     let ring = initial_ring(&cluster, vec![(id, addresses)], layout);
     write_node_files(&config, &Identity::new(&ca, &issued), &ring)?;
     record_change();
-    let file = args.config.display();
+    let (name, file) = (&config.name, args.config.display());
     write_stdout(
         format!(
-            "created cluster '{cluster}' with one node, {id}. Each key has one replica\n\nstart the \
+            "created cluster '{cluster}' with one node, {name} ({id}). Each key has one replica\n\nstart the \
              node:      gramme node --config {file}\ncreate a join token: gramme token create --config \
              {file}\nwith three nodes:    gramme plan set-replicas 3\n"
         )

@@ -50,12 +50,12 @@ pub(crate) fn run(args: &JoinArgs) -> anyhow::Result<()> {
     let token = read_token(&args.token)?;
     let node = join(&config, &token)?;
     record_change();
-    let (cluster, file) = (&token.cluster, args.config.display());
+    let (cluster, name, file) = (&token.cluster, &config.name, args.config.display());
     write_stdout(
         format!(
-            "joined cluster '{cluster}' as {node}, which owns no partitions yet\n\nstart the node:    \
-             gramme node --config {file}\nassign partitions: gramme plan add {node}, then gramme plan \
-             commit\nor replace a node: gramme plan replace OLD {node}\n"
+            "joined cluster '{cluster}' as {name} ({node}), which owns no partitions yet\n\nstart the node:    \
+             gramme node --config {file}\nassign partitions: gramme plan apply FILE, or gramme plan add {name} \
+             and gramme plan commit\nor replace a node: gramme plan replace OLD {name}\n"
         )
         .as_bytes(),
     )

@@ -293,7 +293,9 @@ fn render_transfers(view: &TransfersResponse, names: &NodeNames) -> String {
     }
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(["node", "state", "received", "inbound", ""]);
-    for node in &view.nodes {
+    let mut nodes: Vec<_> = view.nodes.iter().collect();
+    nodes.sort_by_key(|node| names.name(&node.id));
+    for node in nodes {
         table.add_row([
             names.replace_ids(&node.id),
             node.state.to_string(),

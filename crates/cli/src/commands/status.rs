@@ -7,6 +7,7 @@ use comfy_table::{Table, presets};
 use console::style;
 use gramme_admin::health::{NOT_READY_PREFIX, WAIT_HINT};
 use gramme_admin::health_check::{CheckCode, Severity};
+use gramme_admin::plan::format_size;
 use gramme_admin::status::StatusResponse;
 use gramme_config::exit::{UNHEALTHY, exit_error, is_unavailable};
 use gramme_config::time::format_duration;
@@ -89,7 +90,7 @@ fn wait(client: &HttpClient) -> anyhow::Result<()> {
 fn render(status: &StatusResponse) -> String {
     let mut table = Table::new();
     let header =
-        ["node", "state", "duration", "keys", "bytes", "partitions", "coordinates", "http", "id", "version"];
+        ["node", "state", "duration", "keys", "size", "partitions", "coordinates", "http", "id", "version"];
     table.load_preset(presets::NOTHING).set_header(header);
     for node in &status.nodes {
         let mut state = node.state.to_string();
@@ -104,13 +105,13 @@ fn render(status: &StatusResponse) -> String {
         } else {
             format_duration(Duration::from_millis(node.state_age_ms))
         };
-        let metric = |value: Option<u64>| value.map_or_else(|| "?".to_owned(), |value| value.to_string());
+        let unknown = || "?".to_owned();
         table.add_row([
             node.name.clone(),
             state,
             state_age,
-            metric(node.keys),
-            metric(node.bytes),
+            node.keys.map_or_else(unknown, |keys| keys.to_string()),
+            node.bytes.map_or_else(unknown, format_size),
             node.partitions.to_string(),
             node.coordinator_percent(),
             node.http.clone(),

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use gramme_api::{ClientRequest, Response, StrictKeys};
 use gramme_base::ClusterVersion;
 use gramme_config::config::{AUDIT_TARGET, Config};
+use gramme_config::log_names;
 use gramme_connections::registry::{Activity, Connections, Credential};
 use gramme_connections::reservation::ClientMemory;
 use gramme_connections::{ClientId, PauseSignal, turns};
@@ -194,7 +195,11 @@ impl Shared {
     }
 
     pub(super) fn set_member_metadata(&self, metadata: BTreeMap<NodeId, Bytes>) {
-        *self.member_metadata.lock().unwrap_or_else(PoisonError::into_inner) = metadata;
+        let mut known = self.member_metadata.lock().unwrap_or_else(PoisonError::into_inner);
+        for (node, changed) in metadata.iter().filter(|(node, new)| known.get(*node) != Some(*new)) {
+            log_names::record(*node, &NodeInfo::from_metadata(changed.clone()).name);
+        }
+        *known = metadata;
     }
 
     /// Returns the name of a member, or `None` if this node has not received it.
