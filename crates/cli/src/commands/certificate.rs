@@ -38,7 +38,8 @@ pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
                 format!(
                     "created a new CA; the old CA is still trusted\n\n1. copy {ca} to all other nodes, \
                      and {key} to the nodes that had the old CA key\n2. give HTTPS clients the output \
-                     of `gramme certificate show-ca`, and issue new certificates to native clients\n3. \
+                     of `gramme certificate show-ca`, and issue new certificates to native clients. A \
+                     client that you forget fails only when it next reconnects\n3. \
                      run `gramme certificate renew` on every node, with `--token` on nodes without the \
                      CA key\n4. when all nodes have new certificates, run `gramme certificate \
                      rotate-ca --finish` on each\n"
@@ -80,8 +81,11 @@ fn show(config: &Config) -> anyhow::Result<()> {
 fn issue_client(config: &Config, name: &str, ttl: Duration, directory: &Path) -> anyhow::Result<()> {
     let ca = certificates::load_ca(config)?;
     let issued = ca.issue_client_for(name, ttl)?;
-    create_private_dir(directory)?;
-    write_private(&directory.join("ca.pem"), ca.certificate().as_bytes())?;
+    create_private_dir(directory)
+        .and_then(|()| write_private(&directory.join("ca.pem"), ca.certificate().as_bytes()))
+        .context(
+            "--dir must be a directory that this user can write to, such as one next to the node's files",
+        )?;
     write_private(&directory.join("client.pem"), issued.certificate.as_bytes())?;
     write_private(&directory.join("client.key"), issued.key.as_bytes())?;
     let at = directory.display();
