@@ -171,7 +171,9 @@ fn node_table(view: &PlanResponse, names: &NodeNames) -> Table {
         "partitions",
         "planned",
     ]);
-    for node in &view.nodes {
+    let mut nodes: Vec<_> = view.nodes.iter().collect();
+    nodes.sort_by_key(|node| names.name(&node.id));
+    for node in nodes {
         table.add_row([
             names.replace_ids(&node.id),
             node.state.to_string(),
@@ -184,8 +186,7 @@ fn node_table(view: &PlanResponse, names: &NodeNames) -> Table {
     table
 }
 
-/// Formats a size with a decimal unit.
-#[must_use]
+/// Formats a number of bytes with a decimal unit, such as `20 MB`.
 pub fn format_size(bytes: u64) -> String {
     match bytes {
         0..10_000 => format!("{bytes} bytes"),
@@ -234,6 +235,24 @@ mod tests {
         assert!(!output.contains(FORCE_REMOVE_WARNING), "{output}");
         view.changes.push(format!("{FORCE_REMOVE_PREFIX}a"));
         assert!(render(&view, &names).contains(FORCE_REMOVE_WARNING));
+    }
+
+    #[test]
+    fn nodes_are_sorted_by_name() {
+        let node = |id: &str| PlannedNode {
+            id: id.to_owned(),
+            state: NodeState::Alive,
+            zone: String::new(),
+            weight: 100,
+            before: 0,
+            after: 0,
+        };
+        let mut names = NodeNames::default();
+        names.add("00", "n2");
+        names.add("ff", "n1");
+        let output =
+            render(&PlanResponse { nodes: vec![node("00"), node("ff")], ..PlanResponse::default() }, &names);
+        assert!(output.split_once("n1").is_some_and(|(_, rest)| rest.contains("n2")), "{output}");
     }
 
     #[test]

@@ -16,6 +16,7 @@ mod explain;
 #[doc(hidden)]
 pub mod fuzz;
 mod give_up;
+mod headers;
 mod item;
 mod last_backup;
 mod listing;
@@ -77,6 +78,7 @@ async fn route(context: &RequestContext, request: Request) -> Result<Response, H
     let RequestContext { origin_check, .. } = context;
     let (parts, body) = request.into_parts();
     check_headers(&parts)?;
+    headers::reject_unknown(&parts.headers)?;
     origin_check.check(&parts, auth::has_no_users(context))?;
     if parts.method == Method::OPTIONS {
         // Some load balancers use `OPTIONS` as a health check.
@@ -165,7 +167,9 @@ async fn route_others(
         (Resource::Plan, Method::DELETE) => ring::plan(handle, PlanCommand::Discard).await,
         (Resource::Plan, _) => Err(HttpError::method("GET, HEAD, POST, DELETE")),
         (Resource::Commit, Method::POST) => ring::plan(handle, PlanCommand::Commit).await,
-        (Resource::Commit, _) => Err(HttpError::method("POST")),
+        (Resource::Preview, Method::POST) => ring::preview(handle, &parts, body).await,
+        (Resource::Apply, Method::POST) => ring::apply(handle, &parts, body).await,
+        (Resource::Commit | Resource::Preview | Resource::Apply, _) => Err(HttpError::method("POST")),
         (Resource::UnsafeRecover, Method::POST) => ring::unsafe_recover(handle, &parts, body).await,
         (Resource::UnsafeRecover, _) => Err(HttpError::method("POST")),
         (Resource::Transfers, Method::GET | Method::HEAD) => {

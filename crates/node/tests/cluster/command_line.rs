@@ -7,6 +7,7 @@ use gramme_testkit::processes::{freeze, send};
 use gramme_testkit::programs::{gramme, text};
 use gramme_testkit::{TestCluster, supervise, wait_for};
 use rustix::process::Signal;
+use serde_json::json;
 
 /// Runs commands with a cluster's credentials, in its scratch directory.
 struct Shell<'a>(&'a TestCluster);
@@ -191,6 +192,14 @@ fn arguments_are_validated_and_applied() -> anyhow::Result<()> {
         stderr.contains("did you mean GRAMME_HTTP_ADDR?") && !stderr.contains("hidden-value"),
         "{stderr}"
     );
+    // Waiting cannot fix an untrusted certificate.
+    let untrusted = format!("https://{}", cluster.address(0));
+    for flag in ["--wait", "--watch"] {
+        let mut status = cluster.command();
+        let failed =
+            status.env_remove("GRAMME_CACERT").args(["status", flag, "--endpoint", &untrusted]).output()?;
+        ensure!(String::from_utf8_lossy(&failed.stderr).contains("invalid peer certificate"), "{failed:?}");
+    }
     shell.run(0, &["--help"])?;
     shell.run(0, &["--version"])?;
     ensure!(shell.run(0, &["completions", "bash"])?.0.contains("_gramme"), "expected a completion script");
@@ -213,6 +222,18 @@ fn arguments_are_validated_and_applied() -> anyhow::Result<()> {
     );
     shell.run(2, &["props", "props", "colour=1"])?;
     shell.run(2, &["put", "b/k", "@no-such-file"])?;
+    check_bench_uses_configured_ca(&cluster)
+}
+
+fn check_bench_uses_configured_ca(cluster: &TestCluster) -> anyhow::Result<()> {
+    let node =
+        json!({ "id": "", "http": cluster.address(0), "quic": [], "dir": "", "pid": 0, "command": [] });
+    let described = json!({ "cluster": "", "client": { "ca": "", "cert": "", "key": "" }, "nodes": [node] });
+    std::fs::write(cluster.state.path().join("bench.json"), described.to_string())?;
+    let bench =
+        "bench --cluster bench.json --interface http --workload insert --once --keys 2 --concurrency 1";
+    let (summary, _) = Shell(cluster).run(0, &bench.split(' ').collect::<Vec<_>>())?;
+    ensure!(summary.contains("2 operations, 0 errors"), "{summary}");
     Ok(())
 }
 
@@ -232,6 +253,12 @@ fn endpoint_overrides_the_last_dev_cluster() -> anyhow::Result<()> {
     let is_queried_node =
         |line: &str| line.contains("n2 ") && line.contains("(this node)") && line.contains(&id);
     ensure!(by_flag.starts_with("HEALTHY: ") && by_flag.lines().any(is_queried_node), "{by_flag}");
+    let has_size_unit = |line: &str| line.contains(" bytes ") || line.contains(" KB ");
+    ensure!(by_flag.lines().any(|line| is_queried_node(line) && has_size_unit(line)), "{by_flag}");
+    wait_for("the log names the peer", || {
+        let log = std::fs::read_to_string(dev.log(0)).unwrap_or_default();
+        log.lines().any(|line| line.contains(&id) && line.ends_with(" names=n2"))
+    })?;
     shell.run(0, &["status", "--ready"])?;
     let by_environment = shell.run_with(&["status", "--json"], b"", &[("GRAMME_ENDPOINT", address)])?;
     let status: serde_json::Value = serde_json::from_slice(&by_environment.stdout)?;
