@@ -241,7 +241,7 @@ impl GlobalStep<'_> {
             }
             Input::PeerDown(peer) => self.on_peer_down(peer),
             Input::DiskPressure(room) => self.for_each_shard(|_, shard| shard.cx.set_disk_pressure(room)),
-            Input::HostStatus(machine) => self.for_each_shard(|_, shard| shard.cx.host = machine),
+            Input::HostStatus(machine) => self.for_each_shard(|_, shard| shard.cx.host = machine.clone()),
             Input::SpareMemory { bytes } => self.for_each_shard(|_, shard| {
                 shard.cx.spare_memory_bytes = bytes >> shard.cx.shard_range.depth;
             }),

@@ -138,6 +138,7 @@ impl GlobalStep<'_> {
                 disk_used_percent: health.disk_used_percent,
                 disk_free_bytes: health.disk_free_bytes,
                 pending_repair: health.pending_repair,
+                traffic: health.traffic.clone(),
             }),
             receiving: health.and_then(|(_, health)| health.receiving.clone()),
             large_groups: health.map(|(_, health)| health.large_groups.clone()).unwrap_or_default(),

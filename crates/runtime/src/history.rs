@@ -2,6 +2,8 @@
 //!
 //! It lets an operator investigate a problem that has already passed. For a longer history, scrape `/metrics`
 //! with a monitoring system.
+//!
+//! The latest interval is also part of the node's health report, so that any node can sum up the whole cluster.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,12 +11,14 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use gramme_api::Stats;
+use gramme_wire::peer::Traffic;
 
 /// The interval between samples of the node's request rates and disk latency. `MAX_SAMPLES` samples cover one
 /// hour.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_SAMPLES: usize = 360;
-/// The number of latency buckets for each doubling. A percentile is at most 19 % too high.
+/// The number of latency buckets for each doubling. A percentile is at most 19 % too high. It is part of the
+/// format of [`Traffic`].
 const BUCKETS_PER_DOUBLING: f64 = 4.0;
 /// The number of latency buckets, which cover 1 µs to about a minute.
 const BUCKETS: usize = 104;
@@ -22,7 +26,7 @@ const BUCKETS: usize = 104;
 /// The request rates and latencies of one sampling interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Sample {
-    /// The number of client reads per second that this node coordinated.
+    /// The number of client reads per second.
     pub reads: f64,
     pub writes: f64,
     pub failures: f64,
@@ -34,11 +38,41 @@ pub struct Sample {
     pub p99_ms: f64,
 }
 
+impl Sample {
+    /// Combines the requests of `nodes`. The disk latency is 0, and so are the others if there was no request.
+    pub fn of(nodes: &[&Traffic]) -> Self {
+        let rate = |count: fn(&Traffic) -> u64| {
+            let rates = nodes.iter().map(|node| count(node) as f64 * 1_000.0 / node.elapsed_ms.max(1) as f64);
+            rates.fold(0.0, |sum, rate| sum + rate)
+        };
+        let mut total = 0;
+        let cumulative: [u64; BUCKETS] = std::array::from_fn(|bucket| {
+            let counts = nodes.iter().filter_map(|node| node.latencies.get(bucket));
+            total += counts.map(|count| u64::from(*count)).sum::<u64>();
+            total
+        });
+        let percentile = |percent: u64| {
+            let bucket = cumulative.partition_point(|count| count * 100 < total * percent);
+            if total == 0 { 0.0 } else { (bucket as f64 / BUCKETS_PER_DOUBLING).exp2() / 1_000.0 }
+        };
+        Self {
+            reads: rate(|node| node.reads),
+            writes: rate(|node| node.writes),
+            failures: rate(|node| node.failures),
+            disk_ms: 0.0,
+            median_ms: percentile(50),
+            p99_ms: percentile(99),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 struct SampleBuffer {
     /// The time and raw counter values of the last sample in the metrics history.
     last: Option<(Instant, [u64; 3])>,
     samples: VecDeque<Sample>,
+    /// The requests behind the newest sample.
+    traffic: Option<Traffic>,
 }
 
 /// A thread-safe buffer of the metric samples from the last hour.
@@ -62,20 +96,6 @@ impl History {
         self.latencies[bucket.min(BUCKETS - 1)].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the given percentiles of the latencies since the last call, in milliseconds. They are 0 if there
-    /// was no request.
-    fn take_percentiles(&self, percentiles: [u64; 2]) -> [f64; 2] {
-        let mut total = 0;
-        let cumulative = self.latencies.each_ref().map(|count| {
-            total += u64::from(count.swap(0, Ordering::Relaxed));
-            total
-        });
-        percentiles.map(|percentile| {
-            let bucket = cumulative.partition_point(|count| count * 100 < total * percentile);
-            if total == 0 { 0.0 } else { (bucket as f64 / BUCKETS_PER_DOUBLING).exp2() / 1_000.0 }
-        })
-    }
-
     /// Adds a sample of the node's metrics to the history if `SAMPLE_INTERVAL` has elapsed since the previous
     /// one.
     pub fn record(&self, now: Instant, stats: &Stats) {
@@ -89,16 +109,22 @@ impl History {
         if elapsed < SAMPLE_INTERVAL {
             return;
         }
-        let rate = |index: usize| counts[index].saturating_sub(before[index]) as f64 / elapsed.as_secs_f64();
-        let disk_ms = stats.disk_latency_p99_us as f64 / 1_000.0;
-        let [median_ms, p99_ms] = self.take_percentiles([50, 99]);
+        let [reads, writes, failures] = [0, 1, 2].map(|index| counts[index].saturating_sub(before[index]));
+        let latencies = self.latencies.iter().map(|count| count.swap(0, Ordering::Relaxed)).collect();
+        let traffic = Traffic { elapsed_ms: elapsed.as_millis() as u64, reads, writes, failures, latencies };
         let sample =
-            Sample { reads: rate(0), writes: rate(1), failures: rate(2), disk_ms, median_ms, p99_ms };
+            Sample { disk_ms: stats.disk_latency_p99_us as f64 / 1_000.0, ..Sample::of(&[&traffic]) };
+        buffer.traffic = Some(traffic);
         buffer.last = Some((now, counts));
         buffer.samples.push_back(sample);
         if buffer.samples.len() > MAX_SAMPLES {
             buffer.samples.pop_front();
         }
+    }
+
+    /// Returns the requests of the latest interval, or `None` until the first one has ended.
+    pub(crate) fn traffic(&self) -> Option<Traffic> {
+        self.buffer.lock().unwrap_or_else(PoisonError::into_inner).traffic.clone()
     }
 
     /// Returns all samples in the node's metrics history, oldest first.
@@ -111,14 +137,33 @@ impl History {
 mod tests {
     use super::*;
 
+    /// Returns a history with one interval, in which `count` reads took `millis` each.
+    fn one_interval(started_at: Instant, count: u64, millis: u64) -> History {
+        let history = History::default();
+        history.record(started_at, &Stats::default());
+        (0..count).for_each(|_| history.observe(Duration::from_millis(millis)));
+        history.record(started_at + SAMPLE_INTERVAL, &Stats { gets_coordinated: count, ..Stats::default() });
+        history
+    }
+
     #[test]
     fn percentiles_cover_one_interval() {
-        let history = History::default();
-        (0..98).for_each(|_| history.observe(Duration::from_millis(1)));
-        (0..2).for_each(|_| history.observe(Duration::from_millis(200)));
-        let [median, p99] = history.take_percentiles([50, 99]);
-        assert!((1.0..1.19).contains(&median) && (200.0..238.0).contains(&p99), "{median} {p99}");
-        assert!(history.take_percentiles([50, 99]).iter().all(|millis| *millis == 0.0));
+        let started_at = Instant::now();
+        let history = one_interval(started_at, 10, 200);
+        history.record(started_at + SAMPLE_INTERVAL * 2, &Stats::default());
+        let samples = history.samples();
+        assert!((200.0..238.0).contains(&samples[0].p99_ms), "{samples:?}");
+        assert_eq!(samples[1], Sample::default());
+    }
+
+    #[test]
+    fn cluster_percentiles_weigh_each_request_equally() {
+        let traffic =
+            |count, millis| one_interval(Instant::now(), count, millis).traffic().expect("an interval");
+        let Sample { reads, median_ms, p99_ms, .. } = Sample::of(&[&traffic(980, 1), &traffic(20, 200)]);
+        assert_eq!(reads, 100.0);
+        assert!((1.0..1.19).contains(&median_ms) && (200.0..238.0).contains(&p99_ms), "{median_ms} {p99_ms}");
+        assert!(Sample::of(&[&traffic(995, 1), &traffic(5, 200)]).p99_ms < 1.19);
     }
 
     #[test]

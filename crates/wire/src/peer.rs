@@ -17,7 +17,7 @@ use gramme_vclock::{Context, Dot};
 
 pub use change::{
     CollectionSize, Drain, DrainReply, GetLayout, GetProgress, GroupSize, Health, LayoutDeltas, NewLayout,
-    PaxosMessage, PendingRepair, Progress, Receiving,
+    PaxosMessage, PendingRepair, Progress, Receiving, Traffic,
 };
 pub use coordination::{Claim, Coordination, CoordinationState, CoordinationVersion, Phase};
 pub use exchange::{

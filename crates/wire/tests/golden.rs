@@ -452,11 +452,16 @@ fn peer_messages() -> Vec<PeerMessage> {
                     remaining_bytes: Some(63),
                     remaining_secs: Some(9),
                 }),
+                traffic: Some(traffic()),
             },
         }),
         PeerMessage::Drain(Drain { header: header() }),
         PeerMessage::DrainReply(DrainReply { header: reply(ReplicaStatus::DoneSynced) }),
     ]
+}
+
+fn traffic() -> gramme_wire::peer::Traffic {
+    gramme_wire::peer::Traffic { elapsed_ms: 10, reads: 11, writes: 12, failures: 13, latencies: vec![14] }
 }
 
 fn publish(event: StreamEvent) -> PeerMessage {

@@ -8,7 +8,7 @@ use gramme_gossip::MemberState;
 use gramme_merkle::Leaf;
 use gramme_quorum::Quorum;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_wire::peer::{DiskPressure, PendingRepair, Receiving};
+use gramme_wire::peer::{DiskPressure, PendingRepair, Receiving, Traffic};
 
 /// The status of the cluster as seen by one node.
 #[derive(Clone, Debug, PartialEq)]
@@ -228,7 +228,7 @@ impl HintBacklog {
 }
 
 /// Process-level and machine-level health of a node, for status reports.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostStatus {
     /// Whether the node fails to respond to clients although its replica is running.
     pub is_unresponsive: bool,
@@ -238,6 +238,8 @@ pub struct HostStatus {
     pub disk_free_bytes: u64,
     /// What the repair of the store is waiting for, if it needs one.
     pub pending_repair: Option<PendingRepair>,
+    /// The node's latest client requests, or `None` if it has just started.
+    pub traffic: Option<Traffic>,
 }
 
 /// Encodes the summary of a node's undelivered hints in the following format:.

@@ -177,7 +177,8 @@ pub(crate) fn progress(local: &ShardContext<'_>, anti_entropy: &AntiEntropy) -> 
     };
     complete.retain(|partition| !ineligible(partition));
     let ineligible = store.totals().map(|(id, _)| id).filter(ineligible).collect();
-    let HostStatus { is_unresponsive, disk_used_percent, disk_free_bytes, pending_repair } = local.cx.host;
+    let HostStatus { is_unresponsive, disk_used_percent, disk_free_bytes, pending_repair, traffic } =
+        local.cx.host.clone();
     let needs_anti_entropy = anti_entropy.has_unsynced_peer(local.cx, cluster);
     let health = Health {
         large_groups: Vec::new(),
@@ -189,6 +190,7 @@ pub(crate) fn progress(local: &ShardContext<'_>, anti_entropy: &AntiEntropy) -> 
         disk_used_percent,
         pending_repair,
         receiving: None,
+        traffic,
     };
     Progress {
         layout: fenced,

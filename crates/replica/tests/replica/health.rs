@@ -24,6 +24,7 @@ const fn progress() -> Progress {
         disk_free_bytes: 1 << 30,
         large_collections: Vec::new(),
         receiving: None,
+        traffic: None,
     };
     Progress {
         layout: LayoutId::new(1, 1),
@@ -110,6 +111,7 @@ fn cluster_is_healthy_only_if_any_node_can_be_lost() {
         disk_free_bytes: 1 << 30,
         large_collections: Vec::new(),
         receiving: None,
+        traffic: None,
     };
     assert!(!status(&mut harness, Some(Progress { health: behind, ..progress() })).is_healthy());
 

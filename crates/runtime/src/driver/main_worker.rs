@@ -222,8 +222,10 @@ impl MainWorker {
             // Rounded down to whole MiB, because each change is an input of the state machine.
             disk_free_bytes: stats.disk_free_bytes >> 20 << 20,
             pending_repair: self.worker.shared.disk_monitor.update(&self.worker.disk),
+            traffic: self.worker.shared.history.traffic(),
         };
-        if std::mem::replace(&mut self.host_status, host_status) != host_status {
+        if self.host_status != host_status {
+            self.host_status = host_status.clone();
             self.worker.push_global_input(Input::HostStatus(host_status));
         }
         let open = self.worker.shared.open_connections.snapshot();

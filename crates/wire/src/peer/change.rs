@@ -99,6 +99,19 @@ messages! {
         pub pending_repair: Option<PendingRepair>,
         /// The sender's progress, if it is recovering or partitions are being transferred to it.
         pub receiving: Option<Receiving>,
+        /// The sender's latest client requests, or `None` if it has just started.
+        pub traffic: Option<Traffic>,
+    }
+
+    /// The client requests of one node in one sampling interval.
+    pub struct Traffic {
+        pub elapsed_ms: u64,
+        pub reads: u64,
+        pub writes: u64,
+        pub failures: u64,
+        /// A histogram, because percentiles of several nodes cannot be combined. Entry `i` counts the requests that
+        /// took at most 2^(i/4) microseconds, and that no earlier entry counts.
+        pub latencies: Vec<u32>,
     }
 
     /// The progress of a node that receives partitions from other owners.
