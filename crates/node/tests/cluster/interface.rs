@@ -76,6 +76,7 @@ fn every_documented_operation_is_served() -> anyhow::Result<()> {
         ("PUT", "/admin/users/ada", r#"{"role": "admin"}"#, 403),
         ("DELETE", "/admin/users/ada", "", 403),
         ("GET", "/admin/auth/challenge/1", "", 200),
+        ("POST", "/console/commit", r#"{"plan": ""}"#, 409),
         ("GET", "/openapi.yaml", "", 200),
     ] {
         a.send(method, path, JSON, body.as_bytes())?
@@ -85,40 +86,14 @@ fn every_documented_operation_is_served() -> anyhow::Result<()> {
     for path in "/ /ping /livez /readyz /stats /metrics /admin/status /console.js /console.css".split(' ') {
         a.get(path)?.assert_status(200)?;
     }
+    for page in ["data", "nodes", "slow-requests", "users"] {
+        a.get(&format!("/console/{page}"))?.assert_status(200)?;
+    }
     a.send("POST", "/admin/backup/objects", &[("content-type", "application/octet-stream")], b"")?
         .assert_status(200)?;
     let unused = openapi.unused();
     ensure!(unused.is_empty(), "described in /openapi.yaml, but not tested: {}", unused.join(", "));
     Ok(())
-}
-
-/// Checks that browsers receive the console page, and that user input in it is HTML-escaped.
-#[test]
-fn console_escapes_user_input() -> anyhow::Result<()> {
-    supervise!();
-    let cluster = TestCluster::start(3)?;
-    let [a] = &clients(&cluster)?;
-    let path = "/?key=%3Cb%3E%2F%3Ci%3Ek";
-    let fetch = || a.send("GET", path, &[("accept", "text/html,*/*;q=0.8")], b"")?.assert_status(200);
-    // A new cluster is healthy only after its first anti-entropy exchanges. An error ends the wait.
-    let mut page = fetch();
-    wait_for("the console shows a healthy cluster", || match &page {
-        Ok(unhealthy) if !String::from_utf8_lossy(&unhealthy.body).contains("✓ Healthy") => {
-            page = fetch();
-            false
-        }
-        _ => true,
-    })?;
-    let page = page?.assert_header("content-type", "text/html; charset=utf-8")?;
-    let text = String::from_utf8_lossy(&page.body);
-    for part in ["&lt;b&gt;/&lt;i&gt;k", "1\u{202f}024 partitions are fully replicated"] {
-        ensure!(text.contains(part), "{part} is not in {text}");
-    }
-    ensure!(!text.contains("<i>"), "{text}");
-    let policy = page.header("content-security-policy").unwrap_or_default();
-    ensure!(policy.contains("script-src 'self'"), "{policy}");
-    a.get("/console.js")?.assert_status(200)?;
-    a.get("/console.css")?.assert_status(200).map(drop)
 }
 
 #[test]

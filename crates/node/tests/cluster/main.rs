@@ -10,6 +10,7 @@ mod backup;
 mod causality;
 mod cloned_node;
 mod command_line;
+mod console;
 mod containers;
 mod damage;
 mod disaster_recovery;

@@ -99,7 +99,7 @@ fn commands_show_fencing_tokens() -> anyhow::Result<()> {
     ensure!(explained.contains("rank ") && explained.contains(&format!("token {token}")), "{explained}");
     let console = cluster
         .http(0)
-        .send("GET", "/?key=/types/strict/app/lock", &[("accept", "text/html")], &[])?
+        .send("GET", "/console/data?find=app/lock", &[("accept", "text/html")], &[])?
         .assert_status(200)?;
     ensure!(String::from_utf8_lossy(&console.body).contains(token), "the console does not show the token");
     ensure!(strict(&["get", "app/lock", "--output", "json"])?.contains(token));

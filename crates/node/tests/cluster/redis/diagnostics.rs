@@ -90,19 +90,19 @@ fn key_names_need_permission() -> anyhow::Result<()> {
     for (user, is_admin) in users {
         let secret = dev.admin(0, &[&["user", "add"], user].concat())?;
         let authorization = format!("Bearer {secret}");
-        let console = || {
+        let console = |path: &str| {
             let page = dev.http(0).send(
                 "GET",
-                "/",
+                path,
                 &[("accept", "text/html"), ("authorization", &authorization)],
                 b"",
             );
             String::from_utf8_lossy(&page.map(|page| page.body).unwrap_or_default()).into_owned()
         };
-        wait_for("the console warns about the collection", || console().contains("large-collection"))?;
+        wait_for("the console warns about the collection", || console("/").contains("large-collection"))?;
         client.expect(&format!("AUTH {secret}"), "+OK|")?;
         let redis = client.query("SLOWLOG GET -1\nINFO keyspace")?;
-        let page = console();
+        let page = console("/") + &console("/console/slow-requests");
         for (shown, name) in
             [(&page, "0/payroll"), (&page, "staff/payroll"), (&redis, "payroll"), (&redis, "db0:")]
         {

@@ -1,0 +1,263 @@
+//! Tests the web console's pages over HTTP. `cargo xtask browser` tests them in a browser.
+
+use anyhow::{Context, ensure};
+use gramme_admin::ring_change::Change;
+use gramme_admin::sanitize::is_control;
+use gramme_testkit::http::{HttpClient, JSON};
+use gramme_testkit::openapi::Openapi;
+use gramme_testkit::redis::RawClient;
+use gramme_testkit::{TestCluster, supervise, wait_for};
+use serde_json::json;
+
+/// Names that could become markup, change a link, or hide or reorder text.
+pub(crate) const HOSTILE_NAMES: [&[u8]; 7] = [
+    b"<script>alert(1)</script>",
+    b"\"><img src=x onerror=alert(1)>",
+    b"..",
+    b"a/b %41+&key=#?\\x41",
+    b"\r\n\0\x1b[2J\xff",
+    "\u{202e}gpj.exe".as_bytes(),
+    &[b'w'; 1_024],
+];
+
+/// The text to find each example key with, and a text on its page.
+pub(crate) const EXAMPLES: [(&str, &str); 12] = [
+    ("0/greeting", "hello"),
+    ("views", "counter"),
+    ("0/user", "Oslo"),
+    ("0/tags", "250 members"),
+    ("0/scores", "sorted set"),
+    ("0/visitors", "about 2 distinct"),
+    ("locks/door", "fencing token"),
+    ("fruit/apple", "2 siblings"),
+    ("fruit/json", "12345678901234567890123"),
+    ("fruit/binary", "00 ff 41"),
+    ("fruit/large", "Only the first"),
+    ("fruit/absent", "No replica that responded has this key"),
+];
+
+/// Writes the keys of [`EXAMPLES`], 230 Redis keys that start with `item:`, and the hostile names.
+///
+/// Each hostile name is a field of the hash `0/user`, and a bucket, key and value of the type `lww`.
+pub(crate) fn write_examples(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (node, mut redis) = (cluster.http(0), RawClient::connect(cluster.redis(0))?);
+    let members: Vec<String> = (0..250).map(|number| format!("tag{number}")).collect();
+    redis.expect(&format!("SADD tags {}", members.join(" ")), ":250|")?;
+    redis.expect("SET greeting hello EX 3600\nINCRBY views 17\nHSET user town Oslo", "+OK|:17|:1|")?;
+    redis.expect("ZADD scores 1.5 ann -inf bob\nPFADD visitors ann bob", ":2|:1|")?;
+    let items: Vec<String> = (0..230).map(|number| format!("SET item:{number} v")).collect();
+    redis.expect(&items.join("\n"), &"+OK|".repeat(230))?;
+    let large = vec![b'<'; 1_000_000];
+    let values: [(&str, &[u8]); 6] = [
+        ("/buckets/fruit/keys/apple", b"red"),
+        ("/buckets/fruit/keys/apple", b"green"),
+        ("/buckets/fruit/keys/json", br#"{"id":12345678901234567890123,"tags":["a"]}"#),
+        ("/buckets/fruit/keys/binary", b"\0\xffA"),
+        ("/buckets/fruit/keys/large", &large),
+        ("/types/strict/buckets/locks/keys/door", b"ann"),
+    ];
+    for (path, value) in values {
+        node.put(path, &[], value)?.assert_status(204)?;
+    }
+    for name in HOSTILE_NAMES {
+        let segment: String = name.iter().map(|byte| format!("%{byte:02x}")).collect();
+        let headers = [("content-type", "text/html"), ("x-gramme-meta-note", "<img src=x onerror=alert(1)>")];
+        node.send("PUT", &format!("/types/lww/buckets/{segment}/keys/{segment}"), &headers, name)?
+            .assert_status(204)?;
+        redis.call(&[b"HSET".to_vec(), b"user".to_vec(), name.to_vec(), name.to_vec()])?;
+    }
+    Ok(())
+}
+
+/// A user of the console.
+struct Visitor {
+    node: HttpClient,
+    authorization: String,
+}
+
+impl Visitor {
+    /// Adds a user with the arguments of `gramme user add`.
+    fn add(cluster: &TestCluster, args: &[&str]) -> anyhow::Result<Self> {
+        let secret = cluster.admin(0, &[&["user", "add"], args].concat())?;
+        let openapi = Openapi::parse(&cluster.http(0).get("/openapi.yaml")?.body)?;
+        Ok(Self { node: cluster.http(0).with_openapi(&openapi), authorization: format!("Bearer {secret}") })
+    }
+
+    /// Returns a page, after checking that it is small and that no stored content has become part of its markup.
+    fn open_with_status(&self, path: &str, status: u16) -> anyhow::Result<String> {
+        let headers = [("accept", "text/html,*/*;q=0.8"), ("authorization", self.authorization.as_str())];
+        let response =
+            self.node.send("GET", path, &headers, b"")?.assert_status(status).context(path.to_owned())?;
+        let policy = response.header("content-security-policy").unwrap_or_default();
+        ensure!(status != 200 || policy.contains("script-src 'self';"), "{path}: {policy}");
+        let page = String::from_utf8(response.body)?;
+        ensure!(page.len() < 400_000, "{path} has {} bytes", page.len());
+        let has_control = page.contains(|character: char| character != '\n' && is_control(character));
+        ensure!(!has_control && !page.contains("<script>") && !page.contains("<img"), "{path}: {page}");
+        ensure!(!path.starts_with("/console/data") || !page.contains("data-refresh"), "{path} is refreshed");
+        Ok(page)
+    }
+
+    fn open(&self, path: &str) -> anyhow::Result<String> {
+        self.open_with_status(path, 200)
+    }
+
+    fn expect(&self, path: &str, text: &str) -> anyhow::Result<String> {
+        let page = self.open(path)?;
+        ensure!(page.contains(text), "{text} is not in {path}: {page}");
+        Ok(page)
+    }
+
+    fn wait_for_text(&self, path: &str, text: &str) -> anyhow::Result<()> {
+        wait_for(&format!("{path} shows {text}"), || self.expect(path, text).is_ok())
+    }
+
+    /// Returns the links to the keys or buckets on all pages of a listing.
+    fn list(&self, path: &str) -> anyhow::Result<Vec<String>> {
+        let (mut all, mut next) = (Vec::new(), Some(path.to_owned()));
+        while let Some(path) = next {
+            let page = self.open(&path)?;
+            let found = links(between(&page, "<ul class=\"names\">", "</ul>"));
+            ensure!(found.len() <= 100, "{path} has {} links", found.len());
+            all.extend(found);
+            next = next_page(&page);
+        }
+        Ok(all)
+    }
+}
+
+/// Returns the text between the first `start` and the following `end`, or an empty string.
+fn between<'a>(page: &'a str, start: &str, end: &str) -> &'a str {
+    page.split_once(start).and_then(|(_, rest)| rest.split_once(end)).map_or("", |(inside, _)| inside)
+}
+
+fn links(html: &str) -> Vec<String> {
+    html.split("<a ").skip(1).map(|link| between(link, "href=\"", "\"").replace("&amp;", "&")).collect()
+}
+
+fn next_page(page: &str) -> Option<String> {
+    links(between(page, "<p class=\"pager\">", "Next page")).pop()
+}
+
+#[test]
+fn console_shows_data_and_cluster_safely() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::builder(3).setting("slow_log_threshold_ms", 0).start()?;
+    write_examples(&cluster)?;
+    let admin = Visitor::add(&cluster, &["ada", "--role", "admin"])?;
+    let reader = Visitor::add(&cluster, &["web", "--role", "read", "--bucket", "fruit"])?;
+    values_are_shown_by_type(&admin)?;
+    listings_reach_each_key_once(&admin, &cluster.http(0))?;
+    reader_sees_only_own_bucket(&admin, &reader)?;
+
+    // A new cluster is healthy only after its first anti-entropy exchanges.
+    admin.wait_for_text("/", "✓ Healthy")?;
+    admin.expect("/", "1\u{202f}024 partitions are fully replicated")?;
+    admin.expect("/", "a read waits for 2 of them")?;
+    wait_for("the overview includes all nodes", || {
+        admin.open("/").is_ok_and(|page| page.contains("class=\"totals\"") && !page.contains("Not included"))
+    })?;
+    lossy_plan_needs_confirmation(&admin, &reader, &cluster.http(0))?;
+    cluster.kill(2)?;
+    admin.wait_for_text("/", "Not included: n3 (no response).")
+}
+
+fn values_are_shown_by_type(admin: &Visitor) -> anyhow::Result<()> {
+    for (key, text) in EXAMPLES {
+        admin.expect(&format!("/console/data?find={key}"), text)?;
+    }
+    let page = admin.expect("/console/data?find=0/greeting", "Z <small>in ")?;
+    ensure!(page.matches("<td>owner ").count() == 3, "{page}");
+    let page = admin.open("/console/data?find=0/tags")?;
+    let second = admin.open(&next_page(&page).context("the set has one page")?)?;
+    ensure!(page.contains(">tag0<") && !second.contains(">tag0<") && second.contains(">tag2<"), "{second}");
+    admin.open(&format!("/console/data?type=redis&bucket=0&key=scores&offset={}", usize::MAX))?;
+    for query in ["find=/", "type=%3Cimg%3E", "type=lww&bucket=b&from=x"] {
+        admin.open_with_status(&format!("/console/data?{query}"), 400)?;
+    }
+    Ok(())
+}
+
+fn listings_reach_each_key_once(admin: &Visitor, node: &HttpClient) -> anyhow::Result<()> {
+    // The keys of a group have the same hash, so a page ends in the middle of it.
+    for number in 0..110 {
+        node.put(&format!("/types/grouped/buckets/orders/keys/ann%2F{number}"), &[], b"v")?
+            .assert_status(204)?;
+    }
+    for (query, count) in [
+        ("type=redis&bucket=0&prefix=item:", 230),
+        ("type=redis&bucket=0&prefix=item:22", 11),
+        ("type=grouped&bucket=orders", 110),
+        ("type=grouped&bucket=orders&prefix=ann/", 110),
+    ] {
+        let mut keys = admin.list(&format!("/console/data?{query}"))?;
+        keys.sort();
+        ensure!(keys.len() == count && keys.windows(2).all(|pair| pair[0] != pair[1]), "{query}: {keys:?}");
+    }
+    let buckets = admin.list("/console/data?type=lww")?;
+    ensure!(buckets.len() == HOSTILE_NAMES.len(), "{buckets:?}");
+    for bucket in buckets {
+        let keys = admin.list(&bucket)?;
+        ensure!(keys.len() == 1, "{bucket}: {keys:?}");
+        admin.expect(&keys[0], "text/html")?;
+        let slow_log = links(&admin.open("/console/slow-requests")?);
+        ensure!(slow_log.contains(&keys[0]), "the slow log has no link to {}", keys[0]);
+    }
+    Ok(())
+}
+
+fn reader_sees_only_own_bucket(admin: &Visitor, reader: &Visitor) -> anyhow::Result<()> {
+    admin
+        .node
+        .send(
+            "PUT",
+            "/buckets/staff/keys/payroll",
+            &[JSON[0], ("authorization", &admin.authorization)],
+            b"1",
+        )?
+        .assert_status(204)?;
+    admin.expect("/console/slow-requests", "staff/payroll")?;
+    admin.expect("/console/users", "fruit")?;
+    reader.expect("/console/data?find=fruit/apple", "green")?;
+    reader.expect("/console/slow-requests", "fruit/apple")?;
+    ensure!(reader.list("/console/data?type=default")? == ["/console/data?type=default&bucket=fruit"]);
+    for path in ["/", "/console/data", "/console/data?type=redis", "/console/nodes", "/console/slow-requests"]
+    {
+        let page = reader.open(path)?;
+        ensure!(!["payroll", "bucket=0", "/console/users"].iter().any(|text| page.contains(text)), "{page}");
+    }
+    for query in ["find=staff/payroll", "type=default&bucket=staff", "type=default&bucket=staff&key=payroll"]
+    {
+        let page = reader.open_with_status(&format!("/console/data?{query}"), 403)?;
+        ensure!(page.contains("may only read fruit"), "{page}");
+    }
+    reader.open_with_status("/console/users", 403).map(drop)
+}
+
+fn lossy_plan_needs_confirmation(admin: &Visitor, reader: &Visitor, node: &HttpClient) -> anyhow::Result<()> {
+    let shown_plan =
+        || anyhow::Ok(between(&admin.open("/console/nodes")?, "name=\"plan\" value=\"", "\"").to_owned());
+    let commit = |user: &Visitor, plan: &str, confirmation: &str| {
+        let body = json!({ "plan": plan, "confirmation": confirmation }).to_string();
+        let headers = [JSON[0], ("authorization", user.authorization.as_str())];
+        user.node.send("POST", "/console/commit", &headers, body.as_bytes())
+    };
+    let weight = Change::SetWeight { node: node.status()?.node, weight: 50 };
+    node.stage(&[weight])?.assert_status(200)?;
+    ensure!(!admin.expect("/console/nodes", "Commit")?.contains("can lose data"));
+    let harmless = shown_plan()?;
+    node.stage(&[Change::SetReplicas { n: 2 }])?.assert_status(200)?;
+    let (plan, text) = (shown_plan()?, "set replicas to 2");
+    admin.expect("/console/nodes", &format!("type <code>{text}</code>"))?;
+    ensure!(!reader.expect("/console/nodes", text)?.contains("<button"));
+
+    commit(admin, &harmless, text)?.assert_error(409, "plan-changed")?;
+    for wrong in ["", "yes"] {
+        commit(admin, &plan, wrong)?.assert_error(409, "not-confirmed")?;
+    }
+    commit(reader, &plan, text)?.assert_error(403, "forbidden")?;
+    node.send("POST", "/console/commit", &[("content-type", "text/plain")], b"")?.assert_status(415)?;
+    ensure!(node.ring()?.n == 3, "a rejected request has committed the plan");
+    commit(admin, &plan, text)?.assert_status(200)?;
+    wait_for("the plan takes effect", || node.ring().is_ok_and(|ring| ring.n == 2))
+}
