@@ -77,22 +77,11 @@ pub fn render(result: &ExplainResponse, names: &NodeNames) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(["node", "role", "state", "versions"]);
     for replica in &result.preference_list {
-        let role = match replica.replica_index {
-            Some(index) if result.coordinator.as_ref() == Some(&replica.node) => {
-                format!("owner {index}, coordinator")
-            }
-            Some(index) => format!("owner {index}"),
-            None => "fallback".to_owned(),
-        };
-        let mut contents = describe_contents(replica);
-        if let Some(reason) = &replica.ineligible_reason {
-            contents += &format!(" (not quorum-eligible: {reason})");
-        }
         table.add_row([
             names.replace_ids(&replica.node),
-            role,
+            describe_role(result, replica),
             replica.state.to_string(),
-            names.replace_ids(&contents) + &describe_rank(replica).unwrap_or_default(),
+            describe_replica(replica, names),
         ]);
     }
     format!(
@@ -105,8 +94,28 @@ pub fn render(result: &ExplainResponse, names: &NodeNames) -> String {
     )
 }
 
+/// Describes whether a node is an owner of the key, its coordinator or a fallback.
+pub fn describe_role(result: &ExplainResponse, replica: &ReplicaVersions) -> String {
+    match replica.replica_index {
+        Some(index) if result.coordinator.as_ref() == Some(&replica.node) => {
+            format!("owner {index}, coordinator")
+        }
+        Some(index) => format!("owner {index}"),
+        None => "fallback".to_owned(),
+    }
+}
+
+/// Describes the versions that a node stores, or why they are unknown.
+pub fn describe_replica(replica: &ReplicaVersions, names: &NodeNames) -> String {
+    let mut contents = describe_contents(replica);
+    if let Some(reason) = &replica.ineligible_reason {
+        contents += &format!(" (not quorum-eligible: {reason})");
+    }
+    names.replace_ids(&contents) + &describe_rank(replica).unwrap_or_default()
+}
+
 /// Describes which owners block the garbage collection of superseded versions.
-fn gc_summary(result: &ExplainResponse) -> String {
+pub fn gc_summary(result: &ExplainResponse) -> String {
     let Some(blocked) = &result.gc_blocked_by else { return String::new() };
     if blocked.is_empty() {
         return "All owners have seen the latest versions. Superseded versions will be garbage-collected \
@@ -159,7 +168,7 @@ fn format_rfc3339(millis: u64) -> humantime::Rfc3339Timestamp {
 }
 
 /// Describes whether the replicas of the key agree, and how they will be repaired if not.
-fn consistency_summary(result: &ExplainResponse) -> &'static str {
+pub fn consistency_summary(result: &ExplainResponse) -> &'static str {
     let has_hints = |replica: &ReplicaVersions| {
         replica.replica_index.is_none()
             && replica.versions.as_ref().is_some_and(|versions| !versions.is_empty())

@@ -126,6 +126,11 @@ pub(crate) fn id_strings(nodes: &[NodeId]) -> Vec<String> {
 
 /// Returns the status of the cluster, including its health checks.
 pub(crate) async fn status(handle: &Handle) -> Result<StatusResponse, HttpError> {
+    Ok(render(&poll_status(handle).await?, handle))
+}
+
+/// Returns this node's view of the cluster, with a current report of each member that responds.
+pub(crate) async fn poll_status(handle: &Handle) -> Result<ClusterStatus, HttpError> {
     let request = async {
         // Refresh the other members' reports first. They may be seconds old, and an operator may be about to
         // stop the next node.
@@ -133,7 +138,7 @@ pub(crate) async fn status(handle: &Handle) -> Result<StatusResponse, HttpError>
         handle.request(ClientRequest::Status).await
     };
     match tokio::time::timeout(STATUS_TIMEOUT, request).await {
-        Ok(Some(NodeResponse::Status(status))) => Ok(render(&status, handle)),
+        Ok(Some(NodeResponse::Status(status))) => Ok(status),
         Ok(_) => Err(HttpError::shutting_down(false)),
         Err(_) => Err(timeout_error()),
     }
@@ -147,7 +152,7 @@ pub(crate) fn timeout_error() -> HttpError {
     )
 }
 
-fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse {
+pub(crate) fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse {
     let unassigned_nodes = status.joined.iter().map(|&(id, state)| {
         let NodeInfo { name, http, version, cert_expires_at, .. } = node_info(id, status);
         UnassignedNode {
@@ -361,7 +366,7 @@ pub(crate) fn login(handle: &Handle) -> Option<Arc<Login>> {
 }
 
 /// Formats a key as `BUCKET/KEY`, with escapes for bytes that are not printable ASCII.
-pub(crate) fn key_name(key: &Key) -> String {
+fn key_name(key: &Key) -> String {
     format!("{}/{}", key.bucket().escape_ascii(), key.key().escape_ascii())
 }
 

@@ -58,11 +58,7 @@ pub(crate) async fn check(
     let (method, path, peer) = (&parts.method, parts.uri.path(), context.peer);
     let (user, credential) = match allowed {
         Ok(allowed) => allowed,
-        Err(auth_error) => {
-            tracing::warn!(target: AUDIT_TARGET, %peer, %method, path = redact_path(path), "audit: denied: {auth_error}");
-            tokio::time::sleep(AUTH_FAILURE_DELAY).await;
-            return Err(auth_error.into());
-        }
+        Err(auth_error) => return Err(deny(context, parts, auth_error).await),
     };
     if let Some(connection) = &context.handle.connection {
         connection.replace_credential(credential);
@@ -79,6 +75,26 @@ pub(crate) async fn check(
         }
     }
     Ok(user)
+}
+
+/// Checks that the request may read `bucket`, which its path does not name.
+pub(crate) async fn check_read(
+    context: &RequestContext,
+    parts: &Parts,
+    bucket: &[u8],
+) -> Result<(), HttpError> {
+    match authorize(context, &parts.headers, Permission::Bucket(Role::Read, Some(bucket))) {
+        Ok(_) => Ok(()),
+        Err(auth_error) => Err(deny(context, parts, auth_error).await),
+    }
+}
+
+/// Records a denied request in the audit log, and returns its error after a delay.
+async fn deny(context: &RequestContext, parts: &Parts, auth_error: AuthError) -> HttpError {
+    let (method, path, peer) = (&parts.method, parts.uri.path(), context.peer);
+    tracing::warn!(target: AUDIT_TARGET, %peer, %method, path = redact_path(path), "audit: denied: {auth_error}");
+    tokio::time::sleep(AUTH_FAILURE_DELAY).await;
+    auth_error.into()
 }
 
 /// Counts the connection of an authorized request toward the connection limit. Returns a 503 error if the
@@ -106,7 +122,7 @@ pub(crate) fn has_no_users(context: &RequestContext) -> bool {
 
 /// Checks that the request's credentials grant `permission`. Returns the user if authentication is
 /// enabled.
-pub(crate) fn authorize(
+fn authorize(
     context: &RequestContext,
     headers: &HeaderMap,
     permission: Permission<'_>,
@@ -156,6 +172,7 @@ fn required_permission<'a>(resource: &'a Resource, method: &Method) -> Permissio
         Resource::Keys(bucket) => Permission::Bucket(role, Some(&bucket.bucket)),
         Resource::Explain(name) => Permission::Bucket(Role::Read, Some(&name.bucket.bucket)),
         Resource::Properties(bucket) if is_read => Permission::Bucket(Role::Read, Some(&bucket.bucket)),
+        Resource::Console(tab) => Permission::Cluster(tab.role()),
         Resource::Buckets(_) => Permission::Bucket(Role::Read, None),
         Resource::Admin(Page::Metrics | Page::Stats | Page::Status) if is_read => {
             Permission::Cluster(Role::Monitor)
@@ -225,7 +242,7 @@ mod tests {
         assert_eq!(required(Method::GET, "/buckets"), "Bucket(Read, None)");
         for (role, targets) in [
             ("Cluster(Monitor)", "/metrics /stats /admin/status"),
-            ("Cluster(Read)", "/ /admin/ring /admin/plan /admin/transfers"),
+            ("Cluster(Read)", "/ /console/data /admin/ring /admin/plan /admin/transfers"),
             (
                 "Cluster(Backup)",
                 "/admin/backup/objects /admin/backup/digests /admin/backup/properties /admin/backup/users",
@@ -243,6 +260,8 @@ mod tests {
             (Method::DELETE, "/admin/transfers/limit"),
             (Method::POST, "/admin/accept-data-loss"),
             (Method::POST, "/admin/plan/commit"),
+            (Method::POST, "/console/commit"),
+            (Method::GET, "/console/users"),
         ] {
             assert_eq!(required(method, target), "Cluster(Admin)", "{target}");
         }

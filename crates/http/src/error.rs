@@ -37,6 +37,10 @@ impl HttpError {
         &self.message
     }
 
+    pub(crate) fn map_message(self, change: impl FnOnce(&str) -> String) -> Self {
+        Self { message: change(&self.message), ..self }
+    }
+
     fn with_detail(mut self, detail: ErrorDetail) -> Self {
         *self.detail = detail;
         self
@@ -128,7 +132,6 @@ impl HttpError {
         error.with_header(header::RETRY_AFTER, HeaderValue::from_static("1"))
     }
 
-    #[cfg(test)]
     pub(crate) const fn status(&self) -> StatusCode {
         self.status
     }

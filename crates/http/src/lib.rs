@@ -41,6 +41,7 @@ use hyper::http::request::Parts;
 use hyper::http::{Method, Version, header};
 
 use crate::body::PendingBody;
+use crate::console::Tab;
 use crate::error::HttpError;
 use crate::path::{Page, Resource};
 
@@ -199,8 +200,14 @@ async fn route_others(
         (Resource::Admin(Page::Index), Method::GET | Method::HEAD)
             if console::prefers_html(&parts.headers) =>
         {
-            console::get(context, handle, &parts).await
+            console::get(context, handle, &parts, Tab::Overview).await
         }
+        (Resource::Console(tab), Method::GET | Method::HEAD) => {
+            console::get(context, handle, &parts, tab).await
+        }
+        (Resource::Console(_), _) => Err(HttpError::method("GET, HEAD")),
+        (Resource::ConsoleCommit, Method::POST) => console::commit(handle, &parts, body).await,
+        (Resource::ConsoleCommit, _) => Err(HttpError::method("POST")),
         (Resource::Admin(Page::Style), Method::GET | Method::HEAD) => Ok(console::style()),
         (Resource::Admin(Page::Script), Method::GET | Method::HEAD) => Ok(console::script()),
         (Resource::Admin(page), Method::GET | Method::HEAD) => admin::get(handle, page, &parts.headers).await,

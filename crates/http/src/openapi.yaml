@@ -474,6 +474,31 @@ paths:
       summary: Get the web console's script
       security: []
       responses: { "200": { description: The script, content: { text/javascript: {} } } }
+  /console/data:
+    get:
+      operationId: getConsoleData
+      tags: [node]
+      summary: Get the web console's data page
+      responses: &page
+        "200": { description: The page, content: { text/html: {} } }
+        default: { description: An error, content: { text/html: {}, application/json: {}, text/plain: {} } }
+  /console/nodes:
+    get: { operationId: getConsoleNodes, tags: [node], summary: Get the web console's nodes page, responses: *page }
+  /console/slow-requests:
+    get: { operationId: getConsoleSlowRequests, tags: [node], summary: Get the web console's slow log, responses: *page }
+  /console/users:
+    get: { operationId: getConsoleUsers, tags: [node], summary: Get the web console's users page, responses: *page }
+  /console/commit:
+    post:
+      operationId: commitConsolePlan
+      tags: [cluster]
+      summary: Commit the plan that the web console has shown. Other clients use /admin/plan/commit
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: { type: object, required: [plan], properties: { plan: { type: string }, confirmation: { type: string } } }
+      responses: *plan
   /openapi.yaml:
     get:
       operationId: getOpenapi

@@ -6,8 +6,8 @@
 //!
 //! However, browsers always send the request's origin (`Origin`) and target host (`Host`), and they do not
 //! send JSON to another site without a CORS preflight request. The node therefore rejects cross-origin
-//! requests, requests for unknown hosts, and changes below `/admin/` with a content type that any page could
-//! send.
+//! requests, requests for unknown hosts, and changes below `/admin/` and `/console/` with a content type that any
+//! page could send.
 
 use std::net::IpAddr;
 
@@ -50,7 +50,8 @@ impl OriginCheck {
                  `http_allowed_hosts` in the node's configuration";
             return Err(HttpError::new(StatusCode::FORBIDDEN, "origin-not-allowed", message));
         }
-        let is_admin = parts.uri.path() == "/" || parts.uri.path().starts_with("/admin/");
+        let path = parts.uri.path();
+        let is_admin = path == "/" || path.starts_with("/admin/") || path.starts_with("/console/");
         if (is_unauthenticated || is_admin || origin.is_some()) && !self.is_own_host(host) {
             let message = format!(
                 "'{host}' is not a name of this node; use its IP address, or add the name to \

@@ -31,8 +31,6 @@ pub(crate) struct Params {
     pub(crate) after: Option<Vec<u8>>,
     pub(crate) reverse: bool,
     pub(crate) limit: Option<u32>,
-    /// The key to look up in the web console.
-    pub(crate) key: Option<String>,
     /// The `keys` query parameter, which confirms a key listing and selects one JSON document (`true`) or a
     /// stream (`stream`).
     pub(crate) keys: Option<String>,
@@ -51,7 +49,6 @@ impl Params {
             after: None,
             reverse: false,
             limit: None,
-            key: None,
             keys: None,
             buckets: None,
         };
@@ -95,7 +92,6 @@ impl Params {
             "reverse" => self.reverse = parse_bool(name, value)?,
             "limit" => self.limit = Some(value.parse().map_err(|_| bad(name, "expected a number"))?),
             "vtag" => self.vtag = Some(value.to_owned()),
-            "key" => self.key = Some(value.to_owned()),
             "keys" => self.keys = Some(value.to_owned()),
             "buckets" => self.buckets = Some(value.to_owned()),
             // Riak's `notfound_ok` and `basic_quorum` are also ignored, because that behavior is not

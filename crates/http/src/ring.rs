@@ -50,7 +50,7 @@ fn change(change: Change) -> Result<PlanChange, HttpError> {
     })
 }
 
-async fn parse<T: serde::de::DeserializeOwned>(
+pub(crate) async fn parse<T: serde::de::DeserializeOwned>(
     handle: &Handle,
     parts: &Parts,
     body: Body,
@@ -244,7 +244,7 @@ pub(crate) fn render_plan(view: &PlanView) -> PlanResponse {
     }
 }
 
-fn render_change(change: &PlanChange) -> String {
+pub(crate) fn render_change(change: &PlanChange) -> String {
     match change {
         PlanChange::Add(Member { id, zone, weight }) if zone.is_empty() => {
             format!("add {id}, weight {weight}")

@@ -37,7 +37,7 @@ pub(super) fn chart(title: &str, unit: &str, samples: &[Sample], metric: fn(&Sam
     }
 }
 
-fn format_compact(value: f64) -> String {
+pub(super) fn format_compact(value: f64) -> String {
     match value {
         value if value >= 10_000.0 => format!("{:.0}k", value / 1_000.0),
         value if value >= 10.0 => format!("{value:.0}"),

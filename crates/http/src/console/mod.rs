@@ -1,28 +1,38 @@
-//! The web console, an HTML status page served to browsers at `/`.
+//! The web console: server-rendered pages that show the cluster's state and its data.
 //!
-//! The page shows the cluster's health and suggested actions, the nodes, the state of the partitions, recent
-//! request rates and latencies, the slow log, the staged plan, and the replicas of a chosen key. It exposes the same information as the
-//! admin API and requires the same roles. It is readable without JavaScript, and a small script refreshes it
-//! every few seconds.
+//! The pages expose the same information as the HTTP API and require the same permissions. They are readable without
+//! JavaScript. A small script sends the requests of the plan's buttons, and refreshes the elements that have the
+//! attribute `data-refresh`. The data page has none, because its listings are expensive.
+//!
+//! Stored names and values are untrusted. They reach a page only as text (`text.rs`), and the Content Security Policy
+//! forbids inline scripts as a second defense.
 
 mod chart;
+mod data;
+mod key;
+mod location;
+mod nodes;
+mod overview;
 mod page;
+mod plan;
+mod scan;
+mod slow_requests;
 mod strip;
+mod text;
+mod users;
 
 use axum_core::body::Body;
 use axum_core::response::Response;
-use gramme_admin::explain::ExplainResponse;
-use gramme_api::{ClientRequest, PlanCommand, Response as NodeResponse, Role};
-use gramme_object::Key;
-use gramme_runtime::access::Permission;
+use gramme_api::Role;
 use gramme_runtime::driver::Handle;
 use hyper::http::request::Parts;
-use hyper::http::{HeaderMap, HeaderValue, header};
+use hyper::http::{HeaderMap, HeaderValue, StatusCode, header};
 
 use crate::context::RequestContext;
 use crate::error::HttpError;
-use crate::params::Params;
-use crate::{accept, admin, auth, explain, ring};
+use crate::{accept, admin, memory};
+
+pub(crate) use plan::{COMMIT_PATH, commit};
 
 const STYLE: &str = include_str!("console.css");
 const SCRIPT: &str = include_str!("console.js");
@@ -31,62 +41,87 @@ const SCRIPT: &str = include_str!("console.js");
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src data:; form-action 'self'; \
                       base-uri 'none'; frame-ancestors 'none'";
 
+/// A page in the console's navigation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tab {
+    Overview,
+    Data,
+    Nodes,
+    SlowRequests,
+    Users,
+}
+
+impl Tab {
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Overview, Self::Data, Self::Nodes, Self::SlowRequests, Self::Users];
+
+    pub(crate) const fn path(self) -> &'static str {
+        match self {
+            Self::Overview => "/",
+            Self::Data => "/console/data",
+            Self::Nodes => "/console/nodes",
+            Self::SlowRequests => "/console/slow-requests",
+            Self::Users => "/console/users",
+        }
+    }
+
+    /// Returns the role that is needed to open the page.
+    pub(crate) const fn role(self) -> Role {
+        match self {
+            Self::Overview | Self::Data | Self::Nodes | Self::SlowRequests => Role::Read,
+            Self::Users => Role::Admin,
+        }
+    }
+
+    const fn title(self) -> &'static str {
+        match self {
+            Self::Overview => "Overview",
+            Self::Data => "Data",
+            Self::Nodes => "Nodes",
+            Self::SlowRequests => "Slow requests",
+            Self::Users => "Users",
+        }
+    }
+}
+
 /// Returns `true` if the client prefers HTML to JSON. Riak clients expect a JSON list of resources at `/`.
 pub(crate) fn prefers_html(headers: &HeaderMap) -> bool {
     headers.contains_key(header::ACCEPT)
         && accept::weight(headers, "text", "html") > accept::weight(headers, "application", "json")
 }
 
-/// Renders the console. `handle` identifies the user, who sees only the names of keys that they may read.
+/// Renders a page. `handle` identifies the user, who has the page's [role](Tab::role).
 pub(crate) async fn get(
     context: &RequestContext,
     handle: &Handle,
     parts: &Parts,
+    tab: Tab,
 ) -> Result<Response, HttpError> {
-    let status = admin::status(handle).await?;
-    let ring = match handle.request(ClientRequest::Ring).await {
-        Some(NodeResponse::Ring { layout, .. }) => strip::ring_health(&layout, &status),
-        _ => return Err(HttpError::shutting_down(false)),
+    let reports = admin::poll_status(handle).await?;
+    let status = admin::render(&reports, handle);
+    let content = match tab {
+        Tab::Overview => overview::render(handle, &reports, &status).await,
+        Tab::Data => data::render(context, handle, parts, &status).await,
+        Tab::Nodes => Ok(nodes::render(handle, &status).await),
+        Tab::SlowRequests => Ok(slow_requests::render(handle, &status)),
+        Tab::Users => users::render(context),
     };
-    let plan = match handle.request(ClientRequest::Plan(PlanCommand::Show)).await {
-        Some(NodeResponse::Plan(Ok(view))) => Some(ring::render_plan(&view)),
-        _ => None,
-    };
-    let key_input = Params::parse(&parts.uri)?.key.unwrap_or_default();
-    let key = if key_input.is_empty() {
-        None
-    } else {
-        Some(explain_key(context, &parts.headers, &key_input).await)
-    };
-    let samples = handle.shared.history.samples();
-    let slow_log = handle.shared.slow_log.entries_for(admin::login(handle).as_deref());
-    let page = page::render(&page::PageModel {
-        status: &status,
-        ring: &ring,
-        plan,
-        key_input: &key_input,
-        key,
-        samples: &samples,
-        slow_log: &slow_log,
-        slow_threshold: handle.shared.slow_log.threshold(),
-        now: handle.shared.clock.unix_time(),
-    });
-    Ok(with_policy("text/html; charset=utf-8", page))
+    let code = content.as_ref().map_or_else(HttpError::status, |_| StatusCode::OK);
+    let content = content.unwrap_or_else(|error| page::problem("This page cannot be shown", &error));
+    let html = page::render(handle, tab, &status, &content).into_string();
+    let mut reservation = memory::reservation(handle);
+    reservation.resize(html.capacity()).await?;
+    let mut response = with_policy("text/html; charset=utf-8", html);
+    *response.status_mut() = code;
+    // Pages contain values, and their addresses contain keys.
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response.headers_mut().insert(header::REFERRER_POLICY, HeaderValue::from_static("strict-origin"));
+    Ok(memory::attach(response, reservation).await)
 }
 
-/// Returns each replica's versions of the key entered in the console, or an error message.
-async fn explain_key(
-    context: &RequestContext,
-    headers: &HeaderMap,
-    key_input: &str,
-) -> Result<ExplainResponse, String> {
-    let typed = key_input.strip_prefix("/types/").and_then(|rest| rest.split_once('/'));
-    let (bucket_type, name) = typed.unwrap_or(("default", key_input));
-    let (bucket, key) = name.split_once('/').ok_or("expected BUCKET/KEY or /types/TYPE/BUCKET/KEY")?;
-    let permission = Permission::Bucket(Role::Read, Some(bucket.as_bytes()));
-    auth::authorize(context, headers, permission).map_err(|auth_error| auth_error.to_string())?;
-    let key = Key::new(bucket_type, bucket.as_bytes(), key.as_bytes()).map_err(|error| error.to_string())?;
-    explain::explain(&context.handle, key).await.map_err(|error| error.message().to_owned())
+/// Returns `true` if the user of an authorized request has `role`.
+fn has_role(handle: &Handle, role: Role) -> bool {
+    admin::login(handle).is_none_or(|login| login.user.role.includes(role))
 }
 
 pub(crate) fn style() -> Response {

@@ -1,0 +1,213 @@
+//! The data page, which leads from bucket types and Redis databases to buckets and keys.
+//!
+//! Its first view reads no data, so that only a deliberate click starts a listing.
+
+use gramme_admin::explain::ReplicaVersions;
+use gramme_admin::status::StatusResponse;
+use gramme_api::{Cursor, REDIS_DATABASES, StrictKeys};
+use gramme_object::{Key, REDIS_TYPE, STRICT_TYPE};
+use gramme_ring::KeyHash;
+use gramme_runtime::driver::Handle;
+use hyper::http::request::Parts;
+use maud::{Markup, html};
+
+use super::location::{BUCKET_TYPES, Location};
+use super::scan::{self, Listing};
+use super::{Tab, key, text};
+use crate::admin::may_read;
+use crate::context::RequestContext;
+use crate::error::HttpError;
+use crate::{auth, explain};
+
+pub(super) async fn render(
+    context: &RequestContext,
+    handle: &Handle,
+    parts: &Parts,
+    status: &StatusResponse,
+) -> Result<Markup, HttpError> {
+    let location = Location::parse(parts.uri.query().unwrap_or_default())?;
+    if let Some(bucket) = location.bucket() {
+        auth::check_read(context, parts, bucket).await?;
+    }
+    let content = match &location {
+        Location::Home => home(handle),
+        Location::Find { bucket, name } => {
+            let found = find(handle, bucket, name).await?;
+            match &found[..] {
+                [only] => key::render(handle, only, 0, status).await,
+                _ => matches(bucket, name, &found),
+            }
+        }
+        Location::Buckets { bucket_type, start } => {
+            buckets(bucket_type, *start, scan::buckets(handle, bucket_type, *start).await?)
+        }
+        Location::Keys { bucket_type, bucket, prefix, start } => {
+            let listing = scan::keys(handle, bucket_type, bucket, prefix, start).await?;
+            keys(handle, bucket_type, bucket, prefix, start, listing)
+        }
+        Location::Key { key, offset } => key::render(handle, key, *offset, status).await,
+    };
+    Ok(html! {
+        form.find action=(Tab::Data.path()) role="search" {
+            label for="find" { "Find a key" }
+            input #find name="find" placeholder="bucket/key, or 0/key for Redis" spellcheck="false" required;
+            button.primary { "Find" }
+        }
+        (content)
+    })
+}
+
+/// Renders a link to a key, labeled `BUCKET/KEY`.
+pub(super) fn key_link(key: &Key) -> Markup {
+    html! { a href=(Location::key(key).href()) { (text::name(&[key.bucket(), key.key()].join(&b'/'))) } }
+}
+
+/// Renders the links to a bucket type and a bucket, and to the start of the page.
+pub(super) fn breadcrumbs(bucket_type: &str, bucket: Option<&[u8]>) -> Markup {
+    html! {
+        nav.breadcrumbs aria-label="Location" {
+            a href=(Location::Home.href()) { "All data" }
+            " › " a href=(Location::buckets(bucket_type).href()) { (bucket_type) }
+            @if let Some(bucket) = bucket {
+                " › " a href=(Location::keys(bucket_type, bucket, &[]).href()) { (text::name(bucket)) }
+            }
+        }
+    }
+}
+
+fn home(handle: &Handle) -> Markup {
+    let databases: Vec<&str> =
+        REDIS_DATABASES.into_iter().filter(|name| may_read(handle, name.as_bytes())).collect();
+    html! {
+        @if !databases.is_empty() {
+            section {
+                h2 { "Redis databases" }
+                ul.databases { @for name in databases {
+                    li { a href=(Location::keys(REDIS_TYPE, name.as_bytes(), &[]).href()) { (name) } }
+                } }
+            }
+        }
+        section {
+            h2 { "Bucket types" }
+            dl.facts { @for (name, description) in BUCKET_TYPES {
+                dt { a href=(Location::buckets(name).href()) { (name) } }
+                dd { (description) }
+            } }
+        }
+    }
+}
+
+/// Returns the keys with this bucket and name of which a replica has any version, in all bucket types.
+///
+/// It asks the replicas instead of reading the keys, which works without a quorum and also finds deleted keys.
+async fn find(handle: &Handle, bucket: &[u8], name: &[u8]) -> Result<Vec<Key>, HttpError> {
+    Key::new(REDIS_TYPE, bucket, name)?;
+    // Each request can wait for a node that has just failed, so they run concurrently.
+    let [a, b, c, d, e] =
+        BUCKET_TYPES.map(|(bucket_type, _)| probe(handle, Key::new(bucket_type, bucket, name).ok()));
+    let (a, b, c, d, e) = tokio::try_join!(a, b, c, d, e)?;
+    Ok([a, b, c, d, e].into_iter().flatten().collect())
+}
+
+/// Returns `key` if a replica has a version of it.
+async fn probe(handle: &Handle, key: Option<Key>) -> Result<Option<Key>, HttpError> {
+    let Some(key) = key else { return Ok(None) };
+    let replicas = explain::explain(handle, key.clone()).await?.preference_list;
+    let has_version =
+        |replica: &ReplicaVersions| replica.versions.as_ref().is_some_and(|all| !all.is_empty());
+    Ok(replicas.iter().any(has_version).then_some(key))
+}
+
+/// Renders the result of a search that has found no key or several.
+fn matches(bucket: &[u8], name: &[u8], found: &[Key]) -> Markup {
+    html! {
+        section {
+            h2 { "Key " (text::name(name)) " in bucket " (text::name(bucket)) }
+            @if found.is_empty() {
+                p { "No replica that responded has this key, in any bucket type." }
+                p.hint { "For a Redis key, start with the number of its database, as in " code { "0/user/7" } "." }
+            } @else {
+                p { "Several bucket types have this key:" }
+                ul { @for key in found { li { a href=(Location::key(key).href()) { (key.bucket_type()) } } } }
+            }
+        }
+    }
+}
+
+fn buckets(bucket_type: &str, start: KeyHash, Listing { mut keys, next }: Listing) -> Markup {
+    keys.sort_by(|one, other| one.bucket().cmp(other.bucket()));
+    let page = |start| Location::Buckets { bucket_type: bucket_type.to_owned(), start };
+    html! {
+        section {
+            (breadcrumbs(bucket_type, None))
+            h2 { "Buckets of the type " (bucket_type) }
+            form action=(Tab::Data.path()) {
+                input type="hidden" name="type" value=(bucket_type);
+                label for="bucket" { "Bucket" }
+                input #bucket name="bucket" spellcheck="false" required;
+                button { "Open" }
+            }
+            @if keys.is_empty() { p { "No buckets were found." } } @else {
+                ul.names { @for key in &keys {
+                    li { a href=(Location::keys(bucket_type, key.bucket(), &[]).href()) { (text::name(key.bucket())) } }
+                } }
+            }
+            @if next.is_some() { p.hint { "Not all keys have been read. The next page may have further buckets." } }
+            (pager((start.0 > 0).then(|| page(KeyHash(0))), next.map(|next| page(next.hash))))
+        }
+    }
+}
+
+fn keys(
+    handle: &Handle,
+    bucket_type: &str,
+    bucket: &[u8],
+    prefix: &[u8],
+    start: &Cursor,
+    Listing { mut keys, next }: Listing,
+) -> Markup {
+    keys.sort();
+    let page = |start| Location::Keys {
+        bucket_type: bucket_type.to_owned(),
+        bucket: bucket.to_vec(),
+        prefix: prefix.to_vec(),
+        start,
+    };
+    let is_database = bucket_type == REDIS_TYPE && StrictKeys::database(bucket).is_some();
+    let strict_keys = handle.shared.strict_keys().filter(|_| is_database);
+    let patterns = strict_keys.and_then(|all| all.of_bucket(bucket).map(ToString::to_string));
+    html! {
+        section {
+            (breadcrumbs(bucket_type, Some(bucket)))
+            h2 { (if is_database { "Keys of Redis database " } else { "Keys of bucket " }) (text::name(bucket)) }
+            form action=(Tab::Data.path()) {
+                input type="hidden" name="type" value=(bucket_type);
+                input type="hidden" name="bucket" value=(text::escape(bucket));
+                label for="prefix" { "Prefix" }
+                input #prefix name="prefix" value=(text::escape(prefix)) spellcheck="false";
+                button { "Filter" }
+            }
+            @if let Some(patterns) = patterns {
+                p {
+                    "Keys that match " code { (text::name(patterns.as_bytes())) } " are listed separately as "
+                    a href=(Location::keys(STRICT_TYPE, bucket, prefix).href()) { "strict keys" } "."
+                }
+            }
+            @if keys.is_empty() { p { "No keys were found." } } @else {
+                ul.names { @for key in &keys { li { a href=(Location::key(key).href()) { (text::name(key.key())) } } } }
+            }
+            @if next.is_some() { p.hint { "Not all keys have been read. Each page is sorted on its own." } }
+            (pager((start.hash.0 > 0).then(|| page(Cursor::at(KeyHash(0)))), next.map(page)))
+        }
+    }
+}
+
+/// Renders the links to the first and the next page, where they exist.
+pub(super) fn pager(first: Option<Location>, next: Option<Location>) -> Markup {
+    html! {
+        p.pager {
+            @if let Some(first) = first { a href=(first.href()) { "First page" } }
+            @if let Some(next) = next { a href=(next.href()) rel="next" { "Next page" } }
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! The addresses of the data page.
+//!
+//! Names are query parameters, because browsers resolve the path segments `.` and `..` even if they are percent-encoded.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+
+use gramme_admin::sanitize::encode_segment;
+use gramme_api::{Cursor, LWW_TYPE, REDIS_DATABASES};
+use gramme_object::{DEFAULT_TYPE, GROUPED_TYPE, Key, REDIS_TYPE, STRICT_TYPE};
+use gramme_ring::KeyHash;
+use percent_encoding::percent_decode_str;
+
+use super::Tab;
+use super::text::{escape, unescape};
+use crate::error::HttpError;
+
+/// The bucket types, each with its description.
+pub(super) const BUCKET_TYPES: [(&str, &str); 5] = [
+    (DEFAULT_TYPE, "Values whose concurrent writes are kept as siblings"),
+    (LWW_TYPE, "Values of which the last write wins"),
+    (GROUPED_TYPE, "Values whose keys are stored in sorted groups"),
+    (REDIS_TYPE, "Strings, counters, hashes, sets and sorted sets, including the Redis databases"),
+    (STRICT_TYPE, "The same data types, with linearizable operations"),
+];
+
+/// What the data page shows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Location {
+    /// The Redis databases and the bucket types.
+    Home,
+    /// A search for a key in all bucket types.
+    Find { bucket: Vec<u8>, name: Vec<u8> },
+    /// A page of the buckets of a type.
+    Buckets { bucket_type: String, start: KeyHash },
+    /// A page of the keys of a bucket.
+    Keys { bucket_type: String, bucket: Vec<u8>, prefix: Vec<u8>, start: Cursor },
+    /// A key. If it is a collection, the first `offset` elements are skipped.
+    Key { key: Key, offset: usize },
+}
+
+impl Location {
+    /// Returns the first page of a type's buckets.
+    pub(super) fn buckets(bucket_type: &str) -> Self {
+        Self::Buckets { bucket_type: bucket_type.to_owned(), start: KeyHash(0) }
+    }
+
+    /// Returns the first page of a bucket's keys that start with `prefix`.
+    pub(super) fn keys(bucket_type: &str, bucket: &[u8], prefix: &[u8]) -> Self {
+        let (bucket_type, start) = (bucket_type.to_owned(), Cursor::at(KeyHash(0)));
+        Self::Keys { bucket_type, bucket: bucket.to_vec(), prefix: prefix.to_vec(), start }
+    }
+
+    pub(super) fn key(key: &Key) -> Self {
+        Self::Key { key: key.clone(), offset: 0 }
+    }
+
+    /// Returns the bucket that the user must be allowed to read.
+    pub(super) fn bucket(&self) -> Option<&[u8]> {
+        match self {
+            Self::Home | Self::Buckets { .. } => None,
+            Self::Find { bucket, .. } | Self::Keys { bucket, .. } => Some(bucket.as_slice()),
+            Self::Key { key, .. } => Some(key.bucket()),
+        }
+    }
+
+    pub(super) fn parse(query: &str) -> Result<Self, HttpError> {
+        let mut values = BTreeMap::new();
+        for (name, value) in query.split('&').filter_map(|pair| pair.split_once('=')) {
+            // Forms encode a space as `+`.
+            let decoded: Vec<u8> = percent_decode_str(&value.replace('+', " ")).collect();
+            values.insert(name, unescape(&decoded));
+        }
+        let mut take = |name: &'static str| values.remove(name);
+        if let Some(text) = take("find") {
+            let (bucket, name) = match text.iter().position(|byte| *byte == b'/') {
+                Some(at) => (&text[..at], &text[at + 1..]),
+                None => (REDIS_DATABASES[0].as_bytes(), &text[..]),
+            };
+            return Ok(Self::Find { bucket: bucket.to_vec(), name: name.to_vec() });
+        }
+        let Some(bucket_type) = take("type") else { return Ok(Self::Home) };
+        let bucket_type = escape(&bucket_type);
+        let hash = KeyHash(number(take("from"))?);
+        let Some(bucket) = take("bucket") else { return Ok(Self::Buckets { bucket_type, start: hash }) };
+        let key = |name: Vec<u8>| Key::new(&bucket_type, &bucket, name);
+        if let Some(name) = take("key") {
+            return Ok(Self::Key { key: key(name)?, offset: number(take("offset"))? });
+        }
+        // This validates the names of the type and the bucket.
+        key(b"-".to_vec())?;
+        let start = Cursor { hash, after: take("after").map(key).transpose()? };
+        Ok(Self::Keys { bucket_type, bucket, prefix: take("prefix").unwrap_or_default(), start })
+    }
+
+    pub(super) fn href(&self) -> String {
+        let mut pairs = Vec::new();
+        let mut add = |name: &str, value: &[u8]| {
+            if !value.is_empty() {
+                pairs.push(format!("{name}={}", encode_segment(escape(value).as_bytes())));
+            }
+        };
+        let digits = |number: u64| if number == 0 { Vec::new() } else { number.to_string().into_bytes() };
+        match self {
+            Self::Home => return Tab::Data.path().to_owned(),
+            Self::Find { bucket, name } => add("find", &[&bucket[..], &name[..]].join(&b'/')),
+            Self::Buckets { bucket_type, start } => {
+                add("type", bucket_type.as_bytes());
+                add("from", &digits(start.0));
+            }
+            Self::Keys { bucket_type, bucket, prefix, start } => {
+                add("type", bucket_type.as_bytes());
+                add("bucket", bucket);
+                add("prefix", prefix);
+                add("from", &digits(start.hash.0));
+                add("after", start.after.as_ref().map(Key::key).unwrap_or_default());
+            }
+            Self::Key { key, offset } => {
+                add("type", key.bucket_type().as_bytes());
+                add("bucket", key.bucket());
+                add("key", key.key());
+                add("offset", &digits(*offset as u64));
+            }
+        }
+        format!("{}?{}", Tab::Data.path(), pairs.join("&"))
+    }
+}
+
+/// Parses a numeric parameter, which is 0 if it is absent.
+fn number<T: FromStr + Default>(digits: Option<Vec<u8>>) -> Result<T, HttpError> {
+    let Some(digits) = digits else { return Ok(T::default()) };
+    let parsed = String::from_utf8_lossy(&digits).parse().ok();
+    parsed.ok_or_else(|| HttpError::bad_request("bad-parameter", "`from` and `offset` must be numbers"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hostile_names_round_trip() {
+        let names: [&[u8]; 6] = [b"..", b"a/b", b"%41 +&key=#", b"\r\n\xff\0", br"\x41", &[0xff; 1_024]];
+        for name in names {
+            let key = Key::new(LWW_TYPE, name, name).expect("valid parts");
+            let start = Cursor { hash: KeyHash(u64::MAX), after: Some(key.clone()) };
+            for location in [
+                Location::Home,
+                Location::Find { bucket: b"b".to_vec(), name: name.to_vec() },
+                Location::buckets(LWW_TYPE),
+                Location::Keys {
+                    bucket_type: LWW_TYPE.into(),
+                    bucket: name.into(),
+                    prefix: name.into(),
+                    start,
+                },
+                Location::Key { key, offset: 7 },
+            ] {
+                let href = location.href();
+                let query = href.split_once('?').map_or("", |(_, query)| query);
+                assert_eq!(Location::parse(query).expect("valid"), location);
+            }
+        }
+    }
+}

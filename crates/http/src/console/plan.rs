@@ -1,0 +1,102 @@
+//! Shows the staged plan, and commits it.
+//!
+//! A page can be older than the plan, and a click is easily made by mistake. The console therefore has its own commit
+//! request. It names the plan that the user has seen, and repeats the changes that can lose data as the user typed them.
+
+use axum_core::body::Body;
+use axum_core::response::Response;
+use gramme_admin::names::NodeNames;
+use gramme_admin::status::StatusResponse;
+use gramme_api::{ClientRequest, PlanChange, PlanCommand, PlanView, Response as NodeResponse, Role};
+use gramme_runtime::driver::Handle;
+use hyper::http::StatusCode;
+use hyper::http::request::Parts;
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use super::has_role;
+use crate::error::HttpError;
+use crate::{admin, ring};
+
+pub(crate) const COMMIT_PATH: &str = "/console/commit";
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct CommitRequest {
+    /// The [`digest`] of the plan on the user's page.
+    plan: String,
+    #[serde(default)]
+    confirmation: String,
+}
+
+/// Returns the plan that is staged on this node, if any.
+pub(super) async fn staged(handle: &Handle) -> Option<PlanView> {
+    match handle.request(ClientRequest::Plan(PlanCommand::Show)).await {
+        Some(NodeResponse::Plan(Ok(view))) if !view.changes.is_empty() => Some(view),
+        _ => None,
+    }
+}
+
+/// Identifies the changes of a plan, and the data that they lose.
+fn digest(view: &PlanView) -> String {
+    blake3::hash(format!("{:?} {} {}", view.changes, view.lost, view.quorum_lost).as_bytes()).to_string()
+}
+
+/// Returns the text that the user must type, or `None` if the plan gives up no copy of any key.
+fn confirmation(view: &PlanView, names: &NodeNames) -> Option<String> {
+    let can_lose_data = |change: &&PlanChange| match change {
+        PlanChange::ForceRemove(_) => true,
+        PlanChange::Replicas(count) => *count < view.replicas.0,
+        PlanChange::Add(_)
+        | PlanChange::Remove(_)
+        | PlanChange::Revoke(_)
+        | PlanChange::Replace { .. }
+        | PlanChange::Weight(..)
+        | PlanChange::Zone(..)
+        | PlanChange::Split
+        | PlanChange::Upgrade => false,
+    };
+    let changes: Vec<String> = view.changes.iter().filter(can_lose_data).map(ring::render_change).collect();
+    (!changes.is_empty()).then(|| names.replace_ids(&changes.join(", ")))
+}
+
+pub(super) fn render(handle: &Handle, view: &PlanView, status: &StatusResponse) -> Markup {
+    let names = NodeNames::from_status(status);
+    let confirmation = confirmation(view, &names);
+    html! {
+        section.problem[confirmation.is_some()] {
+            h2 { "Staged plan" }
+            pre { (gramme_admin::plan::render(&ring::render_plan(view), &names)) }
+            p { "The plan has not been committed, so nothing has changed yet." }
+            @if has_role(handle, Role::Admin) {
+                form.plan method="post" action=(COMMIT_PATH) {
+                    input type="hidden" name="plan" value=(digest(view));
+                    @if let Some(text) = &confirmation {
+                        label for="confirmation" { "This plan can lose data. To commit it, type " code { (text) } }
+                        input #confirmation name="confirmation" autocomplete="off" spellcheck="false" required;
+                    }
+                    button.primary { "Commit" }
+                    button name="discard" formnovalidate { "Discard" }
+                    output {}
+                }
+                noscript { p { "The buttons need JavaScript. Run " code { "gramme plan commit" } " instead." } }
+            }
+        }
+    }
+}
+
+/// Commits the staged plan if it is the one that the user has seen and, where necessary, confirmed.
+pub(crate) async fn commit(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+    let request: CommitRequest = ring::parse(handle, parts, body).await?;
+    let names = NodeNames::from_status(&admin::status(handle).await?);
+    let Some(view) = staged(handle).await.filter(|view| digest(view) == request.plan) else {
+        let message = "this plan is no longer the staged one; nothing was committed. Reload the page";
+        return Err(HttpError::new(StatusCode::CONFLICT, "plan-changed", message));
+    };
+    if let Some(text) = confirmation(&view, &names).filter(|text| text != request.confirmation.trim()) {
+        let message = format!("this plan can lose data; nothing was committed. To confirm it, type '{text}'");
+        return Err(HttpError::new(StatusCode::CONFLICT, "not-confirmed", message));
+    }
+    let committed = ring::plan(handle, PlanCommand::Commit).await;
+    committed.map_err(|error| error.map_message(|message| names.replace_ids(message)))
+}

@@ -1,0 +1,35 @@
+//! The page that lists the users, for admins.
+
+use std::time::Duration;
+
+use maud::{Markup, html};
+
+use super::page::{self, Column};
+use super::text;
+use crate::auth;
+use crate::context::RequestContext;
+use crate::error::HttpError;
+
+pub(super) fn render(context: &RequestContext) -> Result<Markup, HttpError> {
+    let users = auth::users(context)?;
+    let rows = html! {
+        @for (name, user) in users.all() { tr {
+            th scope="row" { (name) }
+            td { (user.role.name()) }
+            td.text { (text::name(user.buckets.join(" ").as_bytes())) }
+            td {
+                @if user.secret.expires_at == 0 { "never" } @else {
+                    (page::time(&context.handle, Duration::from_secs(user.secret.expires_at)))
+                }
+            }
+        } }
+    };
+    let columns = ["user", "role", "restricted to buckets", "secret expires"].map(Column::Text);
+    Ok(html! {
+        section {
+            h2 { "Users" }
+            @if users.all().is_empty() { p { "There are no users." } } @else { (page::table("Users", &columns, &rows)) }
+            p.hint { "Add, change and remove users with " code { "gramme user" } "." }
+        }
+    })
+}
