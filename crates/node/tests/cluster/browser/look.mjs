@@ -1,24 +1,41 @@
-// Opens the console and waits for the expected text. Then takes screenshots in wide and narrow viewports, in light and
-// dark mode, and checks each with axe-core. Prints accessibility violations and page errors, and fails if there are any.
+// Opens a page of the console, performs the given steps, and waits for the expected text. Then takes screenshots in wide and
+// narrow viewports, in light and dark mode, and checks each with axe-core. Fails if there are accessibility violations, page
+// errors or dialogs, or if the page is wider than the window.
+//
+// A step is `LABEL=TEXT` to type into a field, `offline` to cut the network, or else the name of a button or link to click.
 import { chromium } from "playwright-core";
 import axe from "axe-core";
 
-const [executablePath, url, picture, expected, button] = process.argv.slice(2);
+const [executablePath, url, picture, expected, ...steps] = process.argv.slice(2);
 const browser = await chromium.launch({ executablePath, args: ["--disable-quic", "--disable-background-networking"] });
 const failures = [];
 try {
   // The browser does not trust the cluster's CA. A handshake with an unsupported key type still fails.
-  const page = await (await browser.newContext({ bypassCSP: true, ignoreHTTPSErrors: true })).newPage();
+  // Without the Content Security Policy, a stored script that is not escaped opens a dialog.
+  const context = await browser.newContext({ bypassCSP: true, ignoreHTTPSErrors: true });
+  const page = await context.newPage();
   page.on("pageerror", (error) => failures.push(String(error)));
+  page.on("dialog", (dialog) => {
+    failures.push(`a script has opened a dialog: ${dialog.message()}`);
+    dialog.dismiss();
+  });
   await page.goto(url);
-  if (button) await page.getByRole("button", { name: button }).click();
-  // The page refreshes automatically.
+  for (const step of steps) {
+    const [, label, text] = step.match(/^([\w ]+)=(.*)$/) ?? [];
+    const named = { name: step, exact: true };
+    if (step === "offline") await context.setOffline(true);
+    else if (label) await page.getByRole("textbox", { name: label }).fill(text);
+    else await page.getByRole("button", named).or(page.getByRole("link", named)).last().click();
+  }
+  // Most pages refresh automatically.
   await page.getByText(expected).first().waitFor({ timeout: 60000 });
   for (const colorScheme of ["light", "dark"]) {
     for (const [width, name] of [[1200, "wide"], [420, "narrow"]]) {
       await page.emulateMedia({ colorScheme });
       await page.setViewportSize({ width, height: 900 });
       await page.screenshot({ path: `${picture}-${name}-${colorScheme}.png`, fullPage: true });
+      const pageWidth = await page.evaluate(() => document.documentElement.scrollWidth);
+      if (pageWidth > width) failures.push(`${name}: the page is ${pageWidth} pixels wide`);
       await page.evaluate(axe.source);
       const found = await page.evaluate(() => axe.run());
       const elements = (violation) => violation.nodes.map((node) => node.html).join(" ");

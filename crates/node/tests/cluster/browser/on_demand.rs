@@ -1,19 +1,25 @@
-//! `cargo xtask browser`: tests the web console in Chromium while the cluster is healthy, transferring data
-//! and failing.
+//! `cargo xtask browser`: tests each page of the web console in Chromium, with hostile names and values, and while the
+//! cluster is transferring data and failing.
 //!
 //! It needs Chromium, Node.js with npm, and access to the npm registry, so it does not run with the other
 //! tests.
 
 use std::fs;
 use std::net::TcpStream;
+use std::path::PathBuf;
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use anyhow::Context;
-use gramme_testkit::http::JSON;
+use gramme_admin::ring_change::Change;
+use gramme_testkit::http::{HttpClient, JSON};
 use gramme_testkit::programs::gramme;
+use gramme_testkit::redis::RawClient;
 use gramme_testkit::{TestCluster, supervise, wait_for};
-use serde_json::json;
 use xtask::run::{ChildGuard, output, root, text};
+
+use crate::console::{EXAMPLES, HOSTILE_NAMES, write_examples};
 
 /// The npm packages for browser automation and accessibility checks.
 const NPM_PACKAGES: [&str; 2] = ["playwright-core@1.66.1", "axe-core@4.14.1"];
@@ -26,45 +32,126 @@ const FULL_DISK_SCRIPT: &str = "mkdir -p \"$0/small\" && mount -t tmpfs -o size=
      head -c $((free - 28000000)) /dev/zero > \"$0/small/filler\") & \
     exec \"$1\" node --config \"$0/gramme.toml\" --set data_dir=small";
 
-#[test]
-fn console_shows_each_state_accessibly() -> anyhow::Result<()> {
-    supervise!();
-    let browser = BROWSERS.iter().find_map(|name| output("which", &[name]).ok());
-    let browser =
-        browser.context("Chromium was not found; install it, for example from the chromium package")?;
-    let here = root().join("target/browser");
-    fs::create_dir_all(&here)?;
-    fs::write(here.join("look.mjs"), include_str!("look.mjs"))?;
-    let install = ["install", "--no-save", "--no-package-lock", "--no-audit", "--prefix", text(&here)?];
-    output("npm", &[&install[..], &NPM_PACKAGES].concat())?;
+struct Browser {
+    program: String,
+    /// The directory of the script, its packages and the screenshots.
+    directory: PathBuf,
+}
 
-    let mut nodes = TestCluster::builder(4).plaintext().start()?;
-    let first = nodes.http(0);
-    first.put("/buckets/fruit/keys/apple", &[], b"red")?.assert_status(204)?;
-    let check_page = |name: &str, url: &str, expected: &str, button: &[&str]| -> anyhow::Result<()> {
-        let (script, picture) = (here.join("look.mjs"), here.join(name));
-        output(
-            "node",
-            &[&[text(&script)?, browser.trim(), url, text(&picture)?, expected], button].concat(),
-        )?;
+impl Browser {
+    fn install() -> anyhow::Result<Self> {
+        let program = BROWSERS.iter().find_map(|name| output("which", &[name]).ok());
+        let program =
+            program.context("Chromium was not found; install it, for example from the chromium package")?;
+        let directory = root().join("target/browser");
+        fs::create_dir_all(&directory)?;
+        fs::write(directory.join("look.mjs"), include_str!("look.mjs"))?;
+        let install =
+            ["install", "--no-save", "--no-package-lock", "--no-audit", "--prefix", text(&directory)?];
+        output("npm", &[&install[..], &NPM_PACKAGES].concat())?;
+        Ok(Self { program, directory })
+    }
+
+    /// Opens `url`, performs the steps that `look.mjs` describes, and saves screenshots once `expected` appears.
+    fn check(&self, name: &str, url: &str, steps: &[&str], expected: &str) -> anyhow::Result<()> {
+        let (script, picture) = (self.directory.join("look.mjs"), self.directory.join(name));
+        let args = [text(&script)?, self.program.trim(), url, text(&picture)?, expected];
+        output("node", &[&args[..], steps].concat()).with_context(|| name.to_owned())?;
         println!("{name}: {}-*.png", picture.display());
         Ok(())
-    };
-    check_page("healthy", &first.address("/?key=fruit/apple"), "✓ Healthy", &[])?;
+    }
+}
+
+#[test]
+fn console_shows_each_page_and_state_accessibly() -> anyhow::Result<()> {
+    supervise!();
+    let browser = Browser::install()?;
+    check_healthy_cluster(&browser)?;
+    check_changes_and_failures(&browser)
+}
+
+/// Checks each page of a cluster under load. The overview is the screenshot in the README.
+fn check_healthy_cluster(browser: &Browser) -> anyhow::Result<()> {
+    let mut cluster = TestCluster::builder(3).plaintext().setting("slow_log_threshold_ms", 0).start()?;
+    write_examples(&cluster)?;
+    let clients =
+        (0..3).map(|at| RawClient::connect(cluster.redis(at))).collect::<anyhow::Result<Vec<_>>>()?;
+    let is_done = &AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let loads: Vec<_> =
+            clients.into_iter().map(|client| scope.spawn(move || load(client, is_done))).collect();
+        let checked = check_pages(browser, &cluster.http(0));
+        is_done.store(true, Ordering::Relaxed);
+        loads.into_iter().try_for_each(|load| load.join().expect("the load does not panic")).and(checked)
+    })?;
+
+    // The script's requests must work although the page's address has a password.
+    let secret = cluster.admin(0, &["user", "add", "ada", "--role", "admin"])?;
+    cluster.set_secret(&secret);
+    cluster.admin(0, &["user", "add", "web", "--role", "read", "--bucket", "<img src=x>*", "--ttl", "1h"])?;
+    let url = |path: &str| format!("http://ada:{secret}@{}{path}", cluster.address(0));
+    browser.check("users", &url("/console/users"), &[], "<img src=x>*")?;
+    browser.check("offline", &url("/"), &["offline"], "this node is not responding")?;
+    cluster.http(0).stage(&[Change::SetReplicas { n: 2 }])?.assert_status(200)?;
+    browser.check("discarded", &url("/console/nodes"), &["Discard"], "The plan was discarded")
+}
+
+/// Reads and writes keys with hostile names, which therefore appear in the slow log.
+fn load(mut client: RawClient, is_done: &AtomicBool) -> anyhow::Result<()> {
+    while !is_done.load(Ordering::Relaxed) {
+        for name in HOSTILE_NAMES {
+            client.call(&[b"SET".to_vec(), name.to_vec(), name.to_vec()])?;
+            for _ in 0..3 {
+                client.call(&[b"GET".to_vec(), name.to_vec()])?;
+            }
+        }
+        // The browser needs most of the CPU.
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    Ok(())
+}
+
+fn check_pages(browser: &Browser, node: &HttpClient) -> anyhow::Result<()> {
+    let (home, data) = (node.address("/"), node.address("/console/data"));
+    browser.check("data", &home, &["Data"], "Redis databases")?;
+    browser.check("keys", &data, &["0", "Prefix=item:", "Filter", "Next page"], "First page")?;
+    browser.check("hostile-buckets", &data, &["lww"], "<script>alert(1)</script>")?;
+    // A browser would run the first name, resolve the second in a path, and change the third in a form.
+    for (at, name) in ["<script>alert(1)</script>", "..", r"\x0d\x0a\x00\x1b[2J\xff"].into_iter().enumerate()
+    {
+        let steps = ["lww", name, "Filter", name];
+        browser.check(&format!("hostile-key-{at}"), &data, &steps, "text/html")?;
+    }
+    for (key, expected) in EXAMPLES {
+        let name = format!("key-{}", key.replace('/', "-"));
+        browser.check(&name, &data, &[&format!("Find a key={key}"), "Find"], expected)?;
+    }
+    browser.check("slow-requests", &home, &["Slow requests"], "0/<script>alert(1)</script>")?;
+    browser.check("slow-key", &home, &["Slow requests", "0/<script>alert(1)</script>"], "Replicas")?;
+    browser.check("nodes", &home, &["Nodes"], "free disk")?;
+    // This comes last, so that the charts have several measurements.
+    browser.check("overview", &home, &[], "Peak of")
+}
+
+fn check_changes_and_failures(browser: &Browser) -> anyhow::Result<()> {
+    let mut nodes = TestCluster::builder(4).plaintext().start()?;
+    let first = nodes.http(0);
+    let (home, plan) = (first.address("/"), first.address("/console/nodes"));
+    first.put("/buckets/fruit/keys/apple", &[], b"red")?.assert_status(204)?;
 
     nodes.kill(3)?;
     nodes.restart_with_environment(3, gramme(), &[], &[("GRAMME_HTTP_TLS", "true")])?;
     wait_for("the node accepts connections", || TcpStream::connect(nodes.address(3)).is_ok())?;
-    check_page("tls", &format!("https://{}/", nodes.address(3)), "✓ Healthy", &[])?;
+    browser.check("tls", &format!("https://{}/", nodes.address(3)), &[], "✓ Healthy")?;
 
     // Pause transfers so that the console shows partitions in transfer.
     first.send("POST", "/admin/transfers", JSON, br#"{"paused": true}"#)?.assert_status(200)?;
-    let node = first.get("/admin/status")?.json()?["nodes"][1]["id"].clone();
-    let change = json!({ "changes": [{ "set_weight": { "node": node, "weight": 50 } }] }).to_string();
-    first.send("POST", "/admin/plan", JSON, change.as_bytes())?.assert_status(200)?;
-    check_page("transferring", &first.address("/"), "are being transferred to other nodes", &["Commit"])?;
+    first.stage(&[Change::SetWeight { node: nodes.node_id(1)?, weight: 50 }])?.assert_status(200)?;
+    browser.check("committed", &home, &["Review the plan", "Commit"], "The plan was committed")?;
+    browser.check("transferring", &home, &[], "are being transferred to other nodes")?;
     first.send("POST", "/admin/transfers", JSON, br#"{"paused": false}"#)?.assert_status(200)?;
 
+    let force_remove = [Change::ForceRemove { node: nodes.node_id(2)? }];
     nodes.kill(1)?;
     let _full = ChildGuard(
         Command::new("unshare")
@@ -73,7 +160,13 @@ fn console_shows_each_state_accessibly() -> anyhow::Result<()> {
             .arg(gramme())
             .spawn()?,
     );
-    check_page("full-disk", &first.address("/"), "low on disk space", &[])?;
+    browser.check("full-disk", &home, &[], "low on disk space")?;
     nodes.kill(2)?;
-    check_page("dead-node", &first.address("/"), "cannot reach", &[])
+    browser.check("dead-node", &home, &[], "cannot reach")?;
+
+    wait_for("the force-removal is staged", || {
+        first.stage(&force_remove).is_ok_and(|staged| staged.status == 200)
+    })?;
+    browser.check("not-confirmed", &plan, &["To commit it=yes", "Commit"], "nothing was committed")?;
+    browser.check("confirmed", &plan, &["To commit it=force-remove n3", "Commit"], "The plan was committed")
 }
