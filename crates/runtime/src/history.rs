@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 use gramme_api::Stats;
 use gramme_wire::peer::Traffic;
 
+use crate::metrics::Operation;
+
 /// The interval between samples of the node's request rates and disk latency. `MAX_SAMPLES` samples cover one
 /// hour.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -68,8 +70,8 @@ impl Sample {
 
 #[derive(Debug, Default)]
 struct SampleBuffer {
-    /// The time and raw counter values of the last sample in the metrics history.
-    last: Option<(Instant, [u64; 3])>,
+    /// The time of the last sample, and the number of failed requests until then.
+    last: Option<(Instant, u64)>,
     samples: VecDeque<Sample>,
     /// The requests behind the newest sample.
     traffic: Option<Traffic>,
@@ -79,43 +81,56 @@ struct SampleBuffer {
 #[derive(Debug)]
 pub struct History {
     buffer: Mutex<SampleBuffer>,
-    /// The number of requests since the last sample, by the logarithm of their latency.
-    latencies: [AtomicU32; BUCKETS],
+    /// The number of reads since the last sample, by the logarithm of their latency.
+    reads: [AtomicU32; BUCKETS],
+    writes: [AtomicU32; BUCKETS],
 }
 
 impl Default for History {
     fn default() -> Self {
-        Self { buffer: Mutex::default(), latencies: [const { AtomicU32::new(0) }; BUCKETS] }
+        let histogram = || [const { AtomicU32::new(0) }; BUCKETS];
+        Self { buffer: Mutex::default(), reads: histogram(), writes: histogram() }
     }
 }
 
 impl History {
-    /// Records the latency of a client request for the next sample.
-    pub fn observe(&self, latency: Duration) {
+    /// Records a request that this node has received from a client, for the next sample.
+    pub(crate) fn observe(&self, operation: Operation, latency: Duration) {
+        let histogram = match operation {
+            Operation::get => &self.reads,
+            Operation::put | Operation::delete => &self.writes,
+            Operation::other => return,
+        };
         let bucket = ((latency.as_secs_f64() * 1e6).log2() * BUCKETS_PER_DOUBLING).ceil() as usize;
-        self.latencies[bucket.min(BUCKETS - 1)].fetch_add(1, Ordering::Relaxed);
+        histogram[bucket.min(BUCKETS - 1)].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Adds a sample of the node's metrics to the history if `SAMPLE_INTERVAL` has elapsed since the previous
     /// one.
     pub fn record(&self, now: Instant, stats: &Stats) {
         let mut buffer = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
-        let counts = [stats.gets_coordinated, stats.puts_coordinated, stats.gets_failed + stats.puts_failed];
+        let failed = stats.gets_failed + stats.puts_failed;
         let Some((at, before)) = buffer.last else {
-            buffer.last = Some((now, counts));
+            buffer.last = Some((now, failed));
             return;
         };
         let elapsed = now.duration_since(at);
         if elapsed < SAMPLE_INTERVAL {
             return;
         }
-        let [reads, writes, failures] = [0, 1, 2].map(|index| counts[index].saturating_sub(before[index]));
-        let latencies = self.latencies.iter().map(|count| count.swap(0, Ordering::Relaxed)).collect();
-        let traffic = Traffic { elapsed_ms: elapsed.as_millis() as u64, reads, writes, failures, latencies };
+        let [reads, writes] = [&self.reads, &self.writes]
+            .map(|histogram| histogram.each_ref().map(|count| count.swap(0, Ordering::Relaxed)));
+        let traffic = Traffic {
+            elapsed_ms: elapsed.as_millis() as u64,
+            reads: reads.into_iter().map(u64::from).sum(),
+            writes: writes.into_iter().map(u64::from).sum(),
+            failures: failed.saturating_sub(before),
+            latencies: reads.into_iter().zip(writes).map(|(reads, writes)| reads + writes).collect(),
+        };
         let sample =
             Sample { disk_ms: stats.disk_latency_p99_us as f64 / 1_000.0, ..Sample::of(&[&traffic]) };
         buffer.traffic = Some(traffic);
-        buffer.last = Some((now, counts));
+        buffer.last = Some((now, failed));
         buffer.samples.push_back(sample);
         if buffer.samples.len() > MAX_SAMPLES {
             buffer.samples.pop_front();
@@ -141,8 +156,8 @@ mod tests {
     fn one_interval(started_at: Instant, count: u64, millis: u64) -> History {
         let history = History::default();
         history.record(started_at, &Stats::default());
-        (0..count).for_each(|_| history.observe(Duration::from_millis(millis)));
-        history.record(started_at + SAMPLE_INTERVAL, &Stats { gets_coordinated: count, ..Stats::default() });
+        (0..count).for_each(|_| history.observe(Operation::get, Duration::from_millis(millis)));
+        history.record(started_at + SAMPLE_INTERVAL, &Stats::default());
         history
     }
 
@@ -171,12 +186,12 @@ mod tests {
         let (history, started_at) = (History::default(), Instant::now());
         let mut stats = Stats::default();
         for at in 0..=MAX_SAMPLES as u32 + 5 {
-            stats.gets_coordinated += 50;
+            stats.gets_failed += 50;
             history.record(started_at + SAMPLE_INTERVAL * at, &stats);
             history.record(started_at + SAMPLE_INTERVAL * at + SAMPLE_INTERVAL / 2, &stats);
         }
         let samples = history.samples();
         assert_eq!(samples.len(), MAX_SAMPLES);
-        assert!(samples.iter().all(|sample| *sample == Sample { reads: 5.0, ..Sample::default() }));
+        assert!(samples.iter().all(|sample| *sample == Sample { failures: 5.0, ..Sample::default() }));
     }
 }

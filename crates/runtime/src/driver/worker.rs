@@ -575,9 +575,7 @@ impl ShardIoState {
         if let Some(interface) = interface.filter(|_| !is_watch) {
             let latency = started_at.elapsed();
             shared.metrics.observe(interface, operation, &response, latency);
-            if operation != Operation::other {
-                shared.history.observe(latency);
-            }
+            shared.history.observe(operation, latency);
             if let (Some(subject), Requester::Native(NativeCall { connection, .. })) = (subject, &requester)
                 && latency >= shared.slow_log.threshold()
             {
