@@ -50,6 +50,7 @@ fn change(change: Change) -> Result<PlanChange, HttpError> {
     })
 }
 
+/// Reads and deserializes the JSON body of an admin request.
 pub(crate) async fn parse<T: serde::de::DeserializeOwned>(
     handle: &Handle,
     parts: &Parts,

@@ -5,6 +5,10 @@ use gramme_testkit::http::{HttpClient, JSON};
 use gramme_testkit::openapi::Openapi;
 use gramme_testkit::{TestCluster, supervise, wait_for};
 
+/// The paths that respond to a `GET` without parameters.
+const PLAIN_PATHS: &str = "/ /ping /livez /readyz /stats /metrics /admin/status /console.js /console.css \
+    /console/data /console/nodes /console/slow-requests /console/users /openapi.yaml";
+
 /// Returns the specification that the cluster serves.
 fn openapi(cluster: &TestCluster) -> anyhow::Result<Openapi> {
     Openapi::parse(&cluster.http(0).get("/openapi.yaml")?.assert_status(200)?.body)
@@ -77,17 +81,13 @@ fn every_documented_operation_is_served() -> anyhow::Result<()> {
         ("DELETE", "/admin/users/ada", "", 403),
         ("GET", "/admin/auth/challenge/1", "", 200),
         ("POST", "/console/commit", r#"{"plan": ""}"#, 409),
-        ("GET", "/openapi.yaml", "", 200),
     ] {
         a.send(method, path, JSON, body.as_bytes())?
             .assert_status(status)
             .with_context(|| format!("{method} {path}"))?;
     }
-    for path in "/ /ping /livez /readyz /stats /metrics /admin/status /console.js /console.css".split(' ') {
+    for path in PLAIN_PATHS.split_whitespace() {
         a.get(path)?.assert_status(200)?;
-    }
-    for page in ["data", "nodes", "slow-requests", "users"] {
-        a.get(&format!("/console/{page}"))?.assert_status(200)?;
     }
     a.send("POST", "/admin/backup/objects", &[("content-type", "application/octet-stream")], b"")?
         .assert_status(200)?;
