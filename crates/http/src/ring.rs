@@ -265,7 +265,7 @@ pub(crate) fn render_plan(view: &PlanView) -> PlanResponse {
     }
 }
 
-fn render_change(change: &PlanChange) -> String {
+pub(crate) fn render_change(change: &PlanChange) -> String {
     match change {
         PlanChange::Add(Member { id, zone, weight }) if zone.is_empty() => {
             format!("add {id}, weight {weight}")

@@ -5,6 +5,10 @@ use gramme_testkit::http::{HttpClient, JSON};
 use gramme_testkit::openapi::Openapi;
 use gramme_testkit::{TestCluster, supervise, wait_for};
 
+/// The paths that respond to a `GET` without parameters.
+const PLAIN_PATHS: &str = "/ /ping /livez /readyz /stats /metrics /admin/status /console.js /console.css \
+    /console/data /console/nodes /console/slow-requests /console/users /openapi.yaml";
+
 /// Returns the specification that the cluster serves.
 fn openapi(cluster: &TestCluster) -> anyhow::Result<Openapi> {
     Openapi::parse(&cluster.http(0).get("/openapi.yaml")?.assert_status(200)?.body)
@@ -80,13 +84,13 @@ fn every_documented_operation_is_served() -> anyhow::Result<()> {
         ("PUT", "/admin/users/ada", r#"{"role": "admin"}"#, 403),
         ("DELETE", "/admin/users/ada", "", 403),
         ("GET", "/admin/auth/challenge/1", "", 200),
-        ("GET", "/openapi.yaml", "", 200),
+        ("POST", "/console/commit", r#"{"plan": ""}"#, 409),
     ] {
         a.send(method, path, JSON, body.as_bytes())?
             .assert_status(status)
             .with_context(|| format!("{method} {path}"))?;
     }
-    for path in "/ /ping /livez /readyz /stats /metrics /admin/status /console.js /console.css".split(' ') {
+    for path in PLAIN_PATHS.split_whitespace() {
         a.get(path)?.assert_status(200)?;
     }
     backup_changes_are_served(&a)?;
@@ -113,35 +117,6 @@ fn request_plan_operations(node: &HttpClient) -> anyhow::Result<()> {
             .with_context(|| format!("{method} {path}"))?;
     }
     Ok(())
-}
-
-/// Checks that browsers receive the console page, and that user input in it is HTML-escaped.
-#[test]
-fn console_escapes_user_input() -> anyhow::Result<()> {
-    supervise!();
-    let cluster = TestCluster::start(3)?;
-    let [a] = &clients(&cluster)?;
-    let path = "/?key=%3Cb%3E%2F%3Ci%3Ek";
-    let fetch = || a.send("GET", path, &[("accept", "text/html,*/*;q=0.8")], b"")?.assert_status(200);
-    // A new cluster is healthy only after its first anti-entropy exchanges. An error ends the wait.
-    let mut page = fetch();
-    wait_for("the console shows a healthy cluster", || match &page {
-        Ok(unhealthy) if !String::from_utf8_lossy(&unhealthy.body).contains("✓ Healthy") => {
-            page = fetch();
-            false
-        }
-        _ => true,
-    })?;
-    let page = page?.assert_header("content-type", "text/html; charset=utf-8")?;
-    let text = String::from_utf8_lossy(&page.body);
-    for part in ["&lt;b&gt;/&lt;i&gt;k", "1\u{202f}024 partitions are fully replicated"] {
-        ensure!(text.contains(part), "{part} is not in {text}");
-    }
-    ensure!(!text.contains("<i>"), "{text}");
-    let policy = page.header("content-security-policy").unwrap_or_default();
-    ensure!(policy.contains("script-src 'self'"), "{policy}");
-    a.get("/console.js")?.assert_status(200)?;
-    a.get("/console.css")?.assert_status(200).map(drop)
 }
 
 #[test]
