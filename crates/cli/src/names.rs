@@ -30,7 +30,7 @@ pub(crate) fn resolve(names: &mut NodeNames, client: &HttpClient, change: &Chang
             Err(error)
                 if exit::code(&error, false) == NOT_FOUND && started_at.elapsed() < NAME_RESOLVE_TIMEOUT =>
             {
-                std::thread::sleep(RETRY_INTERVAL)
+                std::thread::sleep(RETRY_INTERVAL);
             }
             found => return found.map(|()| resolved),
         }

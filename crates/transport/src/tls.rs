@@ -138,6 +138,20 @@ impl TlsClient {
         let connection = ClientConnection::new(Arc::clone(&self.0), name).map_err(io::Error::other)?;
         Ok(StreamOwned::new(connection, stream))
     }
+
+    /// Performs the handshake with the server `host`, which is a DNS name or an IP address.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if `host` is invalid or the handshake fails.
+    pub async fn handshake(
+        &self,
+        host: &str,
+        stream: tokio::net::TcpStream,
+    ) -> io::Result<tokio_rustls::client::TlsStream<tokio::net::TcpStream>> {
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        tokio_rustls::TlsConnector::from(Arc::clone(&self.0)).connect(name, stream).await
+    }
 }
 
 /// Returns the expiry of the first certificate in a PEM-encoded chain, as Unix time in seconds.

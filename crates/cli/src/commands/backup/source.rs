@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use gramme_admin::backup::{
-    DigestsResponse, Leaf, PropertiesBody, SavedProperties, SavedUsers, StartResponse,
+    DigestsResponse, LastBackup, Leaf, PropertiesBody, SavedProperties, SavedUsers, StartResponse,
 };
 use gramme_admin::names::NodeNames;
 use gramme_admin::rows::{LAST_HASH_HEADER, MISSING_REPLICAS_HEADER, NEXT_AFTER_HEADER, Row};
 use gramme_api::leaf_range;
 use gramme_backup::{Cluster, Gaps};
+use gramme_config::exit::is_unavailable;
 use gramme_object::{ConflictResolution, Key, Object, TimeBounds, VisibleObject};
 use gramme_ring::{KeyHash, PartitionId};
 use serde::Deserialize;
@@ -115,7 +116,9 @@ impl Source {
 
     /// Tells the cluster that a complete backup has started at `started_at_ms`.
     pub(super) fn record_backup(&self) -> anyhow::Result<()> {
-        Ok(())
+        let body = serde_json::to_vec(&LastBackup { started_at_ms: self.started_at_ms })?;
+        let request = HttpRequest { method: "PUT", ..HttpRequest::json("/admin/backup/last", body) };
+        successful(with_retries(&self.client, MAX_ATTEMPTS_FOR_ALL_NODES, &request)?).map(drop)
     }
 
     /// Returns how the bucket of `key` resolves conflicts.
@@ -329,7 +332,7 @@ pub(super) fn with_retries(
     let mut attempt = 1;
     loop {
         match client.send(request) {
-            Err(_) if attempt < attempts => {}
+            Err(error) if is_unavailable(&error) && attempt < attempts => {}
             Ok(response) if response.status == UNAVAILABLE && attempt < attempts => {}
             Ok(response) if response.status == 429 && attempt < MAX_ATTEMPTS => {}
             result => return result,

@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 use self::errors::ErrorCounts;
 pub(crate) use self::find_rate::LatencySlo;
 use self::find_rate::search_rate;
-use self::worker::{LoadWorker, SharedConfig, tls_connector};
+use self::worker::{LoadWorker, SharedConfig};
 use crate::cli::{BenchArgs, Endpoint, Interface, Workload};
 use crate::cluster_file::ClusterFile;
 use crate::commands::get::write_stdout;
@@ -157,7 +157,8 @@ async fn measure(
     let prefix = args.prefix.clone().unwrap_or_else(|| format!("{:016x}", rand::random::<u64>()));
     let prefix = Arc::from(prefix);
     let http_addresses = cluster.nodes.iter().map(|node| node.http.clone()).collect();
-    let tls = args.cacert.as_deref().map(tls_connector).transpose()?;
+    let tls = args.cacert.as_ref().map(std::fs::read).transpose()?;
+    let tls = tls.as_deref().map(gramme_transport::TlsClient::from_pem).transpose()?;
     let common = SharedConfig { http_addresses, tls, clients, bucket, prefix, value_size: args.value_size };
     let mut workers = Vec::new();
     for number in 0..u64::from(args.concurrency) {

@@ -1,22 +1,18 @@
 //! A benchmark worker, which sends one request at a time and waits for the response.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use gramme_client::Client;
+use gramme_transport::TlsClient;
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1;
 use hyper::{Request, Response, header};
 use hyper_util::rt::TokioIo;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 
 use super::errors::ResponseError;
 
@@ -43,7 +39,7 @@ enum SavedContext {
 /// The settings and clients that all workers of a benchmark share.
 pub(crate) struct SharedConfig {
     pub(crate) http_addresses: Vec<String>,
-    pub(crate) tls: Option<TlsConnector>,
+    pub(crate) tls: Option<TlsClient>,
     /// The benchmark's native-protocol clients, which its workers share. Empty if the benchmark uses HTTP.
     pub(crate) clients: Vec<Client>,
     pub(crate) bucket: String,
@@ -138,25 +134,12 @@ fn check_status(response: &Response<Bytes>, expected: u16) -> Result<(), Respons
     Err(ResponseError(body["error"].as_str().map_or_else(|| format!("http-{status}"), str::to_owned)))
 }
 
-/// Creates a TLS client that trusts the CA certificates in the file `cacert`.
-pub(super) fn tls_connector(cacert: &Path) -> anyhow::Result<TlsConnector> {
-    let mut roots = RootCertStore::empty();
-    for root in CertificateDer::pem_slice_iter(&std::fs::read(cacert)?) {
-        roots.add(root?)?;
-    }
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let config =
-        builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
-    Ok(TlsConnector::from(Arc::new(config)))
-}
-
-async fn connect_http(address: &str, tls: Option<&TlsConnector>) -> anyhow::Result<BenchClient> {
+async fn connect_http(address: &str, tls: Option<&TlsClient>) -> anyhow::Result<BenchClient> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let Some(tls) = tls else { return start_http(stream, address).await };
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-    let name = ServerName::try_from(host.to_owned())?;
-    start_http(tls.connect(name, stream).await?, address).await
+    start_http(tls.handshake(host, stream).await?, address).await
 }
 
 async fn start_http(
