@@ -39,6 +39,7 @@ jobs:
           "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/mamba" --override-channels --channel conda-forge micromamba=2.9.0
           sudo ln -s "$RUNNER_TEMP/mamba/bin/micromamba" /usr/local/bin
       - run: cargo xtask validate
+      - run: cargo xtask cluster --s3
 
   macos:
     runs-on: macos-15

@@ -74,6 +74,9 @@ pub struct Args {
     /// Run only the migration of many keys from Redis or Valkey to Gramme and back
     #[arg(long, conflicts_with_all = ["only", "jepsen", "linearizability", "recipes", "upgrade_from"])]
     migration: bool,
+    /// Run only the backup drill with S3 servers from conda-forge, and measure the size of backups (needs micromamba)
+    #[arg(long, conflicts_with_all = ["only", "timed", "recipes", "with_redis", "upgrade_from"])]
+    s3: bool,
     /// Redis or Valkey server to compare with
     #[arg(long, requires = "with_redis", value_name = "PROGRAM", default_value = "redis-server")]
     reference: String,
@@ -101,6 +104,8 @@ impl Args {
         let keys = |default| ("KEYS", self.keys.unwrap_or(default).to_string());
         Ok(Some(if self.recipes {
             "recipes"
+        } else if self.s3 {
+            "backup"
         } else if self.differential {
             parameters.extend([reference, keys(300)]);
             parameters.extend(self.seed.map(|seed| ("SEED", seed.to_string())));

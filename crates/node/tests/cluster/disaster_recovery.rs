@@ -285,6 +285,6 @@ fn backup_is_restored_after_losing_all_disks() -> anyhow::Result<()> {
     (0..3).try_for_each(|at| cluster.admin(at, &["accept-data-loss"]).map(drop))?;
     cluster.admin(0, &["plan", "unsafe-recover", "--accept-data-loss"])?;
     cluster.admin(1, &["status", "--wait"])?;
-    cluster.admin(0, &["restore", &saved, "--users"])?;
+    cluster.admin(0, &["restore", &saved, "--properties", "--users"])?;
     read_all(&cluster.http(2))
 }

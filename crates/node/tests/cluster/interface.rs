@@ -57,6 +57,7 @@ fn every_documented_operation_is_served() -> anyhow::Result<()> {
         ("GET", "/admin/explain/typed/k", "", 200),
         ("GET", "/admin/explain/types/default/typed/k", "", 200),
         ("GET", "/admin/backup/properties", "", 200),
+        ("GET", "/admin/backup/start", "", 200),
         ("DELETE", &format!("{typed}/keys/k"), "", 204),
         ("DELETE", &format!("{typed}/props"), "", 204),
         ("DELETE", "/buckets/typed/props", "", 204),

@@ -25,7 +25,10 @@ fn add_and_remove_nodes_page_works() -> anyhow::Result<()> {
 #[test]
 fn backup_and_restore_page_works() -> anyhow::Result<()> {
     supervise!();
-    run_page("docs/backup-and-restore.md")
+    super::backup::require_programs()?;
+    let text = std::fs::read_to_string(root().join("docs/backup-and-restore.md"))?;
+    // `cargo xtask cluster --s3` tests object storage.
+    run_page_text(&text.replace("s3://", ""), Vec::new())
 }
 
 #[test]
@@ -130,11 +133,11 @@ fn run_bootstrap_page(page: &str) -> anyhow::Result<()> {
 }
 
 /// A shell session that runs the commands of a documentation page and checks their output.
-struct DocTestRunner<'a> {
+pub(super) struct DocTestRunner<'a> {
     /// The working directory of the commands, which is also their `XDG_STATE_HOME`.
     work_dir: &'a Path,
     /// The environment variables set with `export`.
-    exported: Vec<(String, String)>,
+    pub(super) exported: Vec<(String, String)>,
     background: Vec<Child>,
 }
 
@@ -168,12 +171,23 @@ fn steps(text: &str) -> Vec<Step<'_>> {
 }
 
 impl<'a> DocTestRunner<'a> {
-    const fn new(work_dir: &'a Path) -> Self {
+    pub(super) const fn new(work_dir: &'a Path) -> Self {
         Self { work_dir, exported: Vec::new(), background: Vec::new() }
     }
 
     fn run_steps(&mut self, commands: &[Step<'_>]) -> anyhow::Result<()> {
         ensure!(commands.len() > 5, "the page has too few commands in console blocks");
+        self.check_steps(commands)
+    }
+
+    /// Runs the console blocks of a part of a page.
+    pub(super) fn run_excerpt(&mut self, text: &str) -> anyhow::Result<()> {
+        let commands = steps(text);
+        ensure!(!commands.is_empty(), "the excerpt has no commands: {text}");
+        self.check_steps(&commands)
+    }
+
+    fn check_steps(&mut self, commands: &[Step<'_>]) -> anyhow::Result<()> {
         for Step { command, expected } in commands {
             let printed = self.run_command(command)?;
             let lines: Vec<&str> = printed.lines().map(str::trim_end).collect();
@@ -186,7 +200,7 @@ impl<'a> DocTestRunner<'a> {
     }
 
     /// Runs a command and returns its output.
-    fn run_command(&mut self, command: &str) -> anyhow::Result<String> {
+    pub(super) fn run_command(&mut self, command: &str) -> anyhow::Result<String> {
         let directory = gramme().parent().context("the gramme binary has no parent directory")?;
         let path = std::env::var("PATH").unwrap_or_default();
         let shell = |command: &str| {

@@ -131,16 +131,16 @@ fn backup_and_export_copy_strict_keys() -> anyhow::Result<()> {
     cluster.run(&["backup", &backup])?;
     std::fs::write(&export, cluster.run(&["export"])?)?;
 
-    for command in [["restore", backup.as_str()], ["import", export.as_str()]] {
+    for command in [&["restore", &backup, "--type", "strict"][..], &["import", &export]] {
         let target = TestCluster::start(1)?;
         let copy = target.http(0);
-        target.run(&command)?;
+        target.run(command)?;
         compare(&node, &copy).with_context(|| format!("after {command:?}"))?;
         // A second run changes neither a restored value nor a newer one.
         let token = token_of(copy.get(LOCK)?, 200)?;
         copy.send("POST", COUNTER, JSON, br#"{"increment":1}"#)?.assert_status(200)?;
-        let printed = target.run(&command)?;
-        ensure!(printed.starts_with("0 values written"), "{printed}");
+        let printed = target.run(command)?;
+        ensure!(printed.starts_with("0 keys written"), "{printed}");
         ensure!(token_of(copy.get(LOCK)?, 200)? == token);
         copy.get(COUNTER)?.assert_body(b"6")?;
     }
@@ -162,11 +162,11 @@ fn restore_stops_at_rejected_patterns() -> anyhow::Result<()> {
     node.put("/types/redis/buckets/0/keys/lock:plain", &[], b"1")?.assert_status(204)?;
     node.send("DELETE", COUNTER, &[], &[])?.assert_status(204)?;
 
-    let Err(error) = cluster.run(&["restore", &backup]) else {
+    let Err(error) = cluster.run(&["restore", &backup, "--all", "--properties"]) else {
         bail!("the restore succeeded without its patterns")
     };
     let printed = error.to_string();
-    ensure!(printed.contains("lock:plain") && printed.contains("no values were written"), "{printed}");
+    ensure!(printed.contains("lock:plain") && printed.contains("no keys were restored"), "{printed}");
     node.get(COUNTER)?.assert_status(404).map(drop)
 }
 

@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 use gramme_api::{ClientRequest, ExportPage, LeafDigests, Response};
-use gramme_object::Key;
+use gramme_object::{Key, Object, REDIS_TYPE, Sibling};
 use gramme_quorum::GetError;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{ClientRequestId, Input, RequestId};
+use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
     CompareRangeReply, Leaves, LeavesReply, PartitionLeaves, RangeDigest, ReplicaStatus,
@@ -106,6 +107,29 @@ fn export_returns_only_key_if_owners_differ() {
     harness.reply_rows(C, vec![row], u64::MAX);
     let page = harness.take_export_page();
     assert_eq!((page.rows.len(), page.divergent.len(), page.through.hash), (0, 0, before));
+}
+
+/// A read merges the owners' rows, and thereby finds a value that one of them has purged.
+#[test]
+fn export_returns_only_key_if_owner_has_purged_part_of_crdt() {
+    let mut harness = harness(8);
+    harness.connect();
+    let keys = (0..).map(|name: u32| Key::new(REDIS_TYPE, "0", name.to_string()).expect("a key"));
+    let key = keys.into_iter().find(|key| !harness.owners_of(key).contains(&LOCAL_ID)).expect("a key");
+    let expiring = |actor, expires_at_ms| {
+        let (dot, sibling) = value(Dot::new(Actor(actor), 1)).siblings()[0].clone();
+        Object::from_write(&Context::new(), dot, Sibling { expires_at_ms: Some(expires_at_ms), ..sibling })
+    };
+    let mut whole = expiring(1, 10);
+    whole.merge(&expiring(2, u64::from(u32::MAX)));
+    harness.export(harness.partition_of(&key));
+    for (owner, object) in
+        harness.owners_of(&key).into_iter().zip([whole.clone().purged_at(10), whole.clone(), whole])
+    {
+        harness.reply_rows(owner, vec![(key.clone(), object.encode().into())], u64::MAX);
+    }
+    let page = harness.take_export_page();
+    assert_eq!((page.rows.len(), page.divergent.len()), (0, 1));
 }
 
 #[test]

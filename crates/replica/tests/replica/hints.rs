@@ -83,6 +83,10 @@ impl Harness {
 
     /// Returns the hint targets in the next heartbeat to `node`.
     fn reported_hint_targets(&mut self, node: NodeId) -> Vec<NodeId> {
+        self.next_heartbeat(node).hint_targets
+    }
+
+    fn next_heartbeat(&mut self, node: NodeId) -> Heartbeat {
         let earlier = std::mem::take(&mut self.sent);
         let deadline = self.now + SECOND;
         while self.timer <= deadline {
@@ -91,7 +95,7 @@ impl Harness {
         }
         let heartbeats = std::mem::replace(&mut self.sent, earlier).into_iter().filter_map(
             |(to, _, message)| match message {
-                PeerMessage::Heartbeat(heartbeat) if to == node => Some(heartbeat.hint_targets),
+                PeerMessage::Heartbeat(heartbeat) if to == node => Some(*heartbeat),
                 _ => None,
             },
         );
@@ -197,6 +201,30 @@ fn hint_is_deleted_only_after_owner_syncs_it() {
     assert_eq!((harness.hint_backlog(owner), harness.hints.len()), ((0, 0), 0));
     assert!(harness.read_as_peer(&key).siblings().is_empty());
     assert_eq!(harness.replica.stats().hints_delivered, 1);
+}
+
+/// A backup waits for this confirmation. It uses the recipient's clock, which is an hour behind here.
+#[test]
+fn handoff_is_confirmed_only_up_to_oldest_hint() {
+    let mut harness = harness(8);
+    harness.connect();
+    let key = harness.foreign_key();
+    let owner = harness.owners_of(&key)[0];
+    let is_confirmed = |harness: &mut Harness| {
+        let started_at = WALL_CLOCK_US + harness.now - 3_600 * SECOND;
+        harness.receive_heartbeat(B, None, started_at);
+        harness.next_heartbeat(B).handoff_confirmed_us >= started_at
+    };
+    assert!(is_confirmed(&mut harness));
+    harness.now += 1_000;
+    harness.receive_fallback_write(&key, 0, version(1, "x"));
+    harness.commit_all();
+    assert!(!is_confirmed(&mut harness));
+    harness.step(Input::PeerUp(owner));
+    let id = harness.take_sent_hints().last().expect("a hint").1;
+    harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
+    harness.commit_all();
+    assert!(is_confirmed(&mut harness));
 }
 
 #[test]

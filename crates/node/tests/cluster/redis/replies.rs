@@ -201,9 +201,9 @@ fn backup_and_export(dev: &TestCluster) -> anyhow::Result<()> {
         "SMEMBERS cart\nPEXPIRETIME cart\nGET views\nHSTRLEN ann f\nHGET ann n\nZRANGE board 0 -1 WITHSCORES",
     );
     let before = client.query(reads)?;
-    for back in [["restore", text(&backup)?], ["import", text(&export)?]] {
+    for back in [&["restore", text(&backup)?, "--db", "0"][..], &["import", text(&export)?]] {
         client.expect("DEL cart views ann board", ":4|")?;
-        dev.run(&back)?;
+        dev.run(back)?;
         client.expect(reads, &before)?;
     }
     Ok(())

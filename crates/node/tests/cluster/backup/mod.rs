@@ -1,8 +1,11 @@
 //! Tests backup and restore.
 //!
 //! It backs up a cluster under load and then with a node down, and restores the data into a cluster of a
-//! different size. The second backup must copy only the changed partitions. Users must keep their secrets in a new
-//! cluster.
+//! different size. Users must keep their secrets in a new cluster. The tests of the `gramme-backup` crate cover
+//! increments, retention and damaged files in detail.
+
+mod drill;
+mod on_demand;
 
 use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -10,11 +13,19 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use anyhow::{Context, ensure};
 use gramme_testkit::http::HttpClient;
 use gramme_testkit::programs::text;
-use gramme_testkit::{TestCluster, supervise};
+use gramme_testkit::proxy::PathFaults;
+use gramme_testkit::redis::RawClient;
+use gramme_testkit::{TestCluster, supervise, wait_for};
 
 const KEYS: usize = 600;
 /// The TTL of the expiring test value: one day.
 const TTL_SECONDS: &str = "86400";
+
+/// Installs the programs that the commands on the page about backups need.
+pub(super) fn require_programs() -> anyhow::Result<()> {
+    super::redis::require_redis_cli()?;
+    xtask::run::require_program("age-keygen", "age")
+}
 
 #[test]
 fn backups_under_load_and_with_nodes_down_are_restored() -> anyhow::Result<()> {
@@ -31,15 +42,20 @@ fn backups_under_load_and_with_nodes_down_are_restored() -> anyhow::Result<()> {
     node.put("/buckets/late/keys/one", &[], b"written later")?.assert_status(204)?;
     node.send("DELETE", "/buckets/all/keys/7", &[], &[])?.assert_status(204)?;
     // The exit code reports that a node did not respond.
-    let printed = run_incomplete_backup(&cluster, &["backup", &backup])?;
-    let changed = printed.split("; ").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<usize>().ok());
-    ensure!(
-        changed.is_some_and(|changed| changed < written + 3),
-        "the backup copied unchanged partitions: {printed}"
-    );
+    let printed = run_incomplete_backup(&cluster, &["backup", &backup, "--keep", "1ms"])?;
+    let read =
+        printed.split("read ").nth(1).and_then(|rest| rest.split(" bytes").next()?.parse::<usize>().ok());
+    ensure!(read.is_some_and(|bytes| bytes < 5_000), "the backup read unchanged keys: {printed}");
+    // An incomplete backup neither removes nor hides a complete one.
+    let listed: serde_json::Value =
+        serde_json::from_str(&cluster.run(&["backup", &backup, "--list", "--json"])?)?;
+    ensure!(listed[0]["complete"] == true && listed[1]["complete"] == false, "{listed}");
+    expect(&cluster, &["restore", &backup, "--bucket", "late"], 1, "ignoring 1 later backups")?;
+    expect(&cluster, &["backup", &backup, "--verify"], 0, "the backup is incomplete: n3 did not respond")?;
     cluster.kill(1)?;
     let rest = directory.path().join("rest");
     run_incomplete_backup(&cluster, &["backup", "--partial", &text(&rest)])?;
+    expect(&cluster, &["restore", &text(&rest), "--all"], 4, "add --allow-incomplete")?;
     for saved in [backup, text(&rest)] {
         restore_and_check(&saved, &before, written)?;
     }
@@ -72,10 +88,11 @@ fn users_are_restored() -> anyhow::Result<()> {
     as_user(&old, &app, &["backup", &saved], false, "may only write carts")?;
     // An incremental backup must include the new user, although no partition has changed.
     as_user(&old, &old_admin, &["backup", &saved], true, "1 keys")?;
-    let mode = std::fs::metadata(directory.path().join("manifest.json"))?.permissions().mode();
-    ensure!(mode & 0o777 == 0o600, "the manifest has mode {mode:o}");
+    as_user(&old, &app, &["export"], false, "may only write carts")?;
+    let mode = std::fs::metadata(directory.path().join("data"))?.permissions().mode();
+    ensure!(mode & 0o777 == 0o700, "the data has mode {mode:o}");
 
-    let restore = ["restore", &saved, "--users"];
+    let restore = ["restore", &saved, "--no-keys", "--users"];
     as_user(&new, "", &["restore", &saved, "--users", "--dry-run"], true, "user app, role write")?;
     as_user(&new, "", &restore, false, "nothing was restored")?;
     as_user(&new, "", &["restore", &saved], true, "2 users of the backup were not restored")?;
@@ -151,26 +168,33 @@ fn delete_concurrent_keys(cluster: &TestCluster, written: usize) -> anyhow::Resu
 }
 
 fn run_incomplete_backup(cluster: &TestCluster, args: &[&str]) -> anyhow::Result<String> {
+    expect(cluster, args, 5, "did not respond")
+}
+
+/// Runs a command, checks its exit code and that it prints `part`, and returns all its output.
+fn expect(cluster: &TestCluster, args: &[&str], code: i32, part: &str) -> anyhow::Result<String> {
     let output = cluster.command().args(args).output()?;
-    let stderr = String::from_utf8_lossy(&output.stderr);
+    let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
     ensure!(
-        output.status.code() == Some(5) && stderr.contains("did not respond"),
-        "gramme {args:?}: {output:?}"
+        output.status.code() == Some(code) && printed.contains(part),
+        "gramme {args:?}: {}: {printed}",
+        output.status
     );
-    Ok(String::from_utf8(output.stdout)?)
+    Ok(printed)
 }
 
 fn restore_and_check(backup: &str, before: &[(String, Vec<u8>)], deleted: usize) -> anyhow::Result<()> {
     let cluster = TestCluster::start(1)?;
     let node = cluster.http(0);
-    cluster.run(&["restore", backup])?;
+    cluster.run(&["restore", backup, "--allow-incomplete", "--properties"])?;
     check(&node, before)?;
     for key in 0..deleted {
         node.get(&concurrent_key_path(key))?.assert_status(404).context("a deleted key was restored")?;
     }
     // A second restore skips all values, as it would when resuming an interrupted restore.
-    let printed = cluster.run(&["restore", backup])?;
-    ensure!(printed.starts_with("0 values written"), "{printed}");
+    expect(&cluster, &["restore", backup, "--allow-incomplete"], 4, "or add --all")?;
+    let printed = cluster.run(&["restore", backup, "--allow-incomplete", "--all"])?;
+    ensure!(printed == format!("0 keys written, {} unchanged\n", KEYS + 3), "{printed}");
     check(&node, before)
 }
 
@@ -193,22 +217,92 @@ fn check(node: &HttpClient, before: &[(String, Vec<u8>)]) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Checks that `gramme restore --dry-run` detects a flipped bit in a backup file.
+/// Checks each choice for existing keys, and that a restore changes nothing else.
 #[test]
-fn corrupt_backup_is_detected() -> anyhow::Result<()> {
+fn restore_changes_only_selected_keys() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(1)?;
-    cluster.run(&["put", "b/k", "value"])?;
-    let directory = &cluster.state.path().join("backup");
-    cluster.run(&["backup", &text(directory)])?;
-    let file = std::fs::read_dir(directory.join("rows"))?.next().context("the backup has no files")??.path();
+    let (mut redis, saved) =
+        (RawClient::connect(cluster.redis(0))?, text(&cluster.state.path().join("saved")));
+    let restore = |options: &str, code, part| {
+        let args: Vec<_> = ["restore", &saved].into_iter().chain(options.split(' ')).collect();
+        expect(&cluster, &args, code, part).map(drop)
+    };
+    cluster.run(&["props", "--type", "redis", "0", "ttl=1d"])?;
+    redis.expect("HSET user:1 name ann\nSET user:2 bob\nSET session active", ":1|+OK|+OK|")?;
+    ["b/deleted", "b/changed", "other/deleted"]
+        .iter()
+        .try_for_each(|key| cluster.run(&["put", key, "old"]).map(drop))?;
+    cluster.run(&["backup", &saved])?;
+    ensure!(cluster.run(&["last-backup"])?.contains(" ago"));
+    cluster.run(&["props", "--type", "redis", "0", "ttl=never"])?;
+    redis.expect("DEL session user:2\nHSET user:1 spam yes", ":2|:1|")?;
+    ["b/deleted", "other/deleted"].iter().try_for_each(|key| cluster.run(&["delete", key]).map(drop))?;
+    cluster.run(&["put", "b/changed", "new"])?;
+
+    restore("--all --dry-run", 0, "dry run: 4 keys written, 2 skipped")?;
+    restore("--key nobody", 1, "this backup has no such keys")?;
+    restore("--all --at 1h", 1, "no backup had finished")?;
+    restore("--bucket b", 0, "1 keys written, 1 skipped")?;
+    ensure!(cluster.run(&["get", "b/changed"])? == "new" && cluster.run(&["get", "other/deleted"]).is_err());
+    restore("--bucket b --existing keep-both", 0, "0 keys written, 1 given siblings, 1 unchanged")?;
+    cluster.http(0).get("/buckets/b/keys/changed")?.assert_status(300)?;
+    restore("--bucket b --existing replace", 0, "0 keys written, 1 replaced, 1 unchanged")?;
+    ensure!(cluster.run(&["get", "b/changed"])? == "old");
+
+    restore("--db 0 --prefix user: --existing keep-both", 0, "cannot keep both values")?;
+    restore("--db 0 --prefix user: --existing replace", 0, "not restored without --properties")?;
+    redis.expect("HLEN user:1\nGET user:2\nEXISTS session\nSET new 1\nTTL new", ":1|$3|bob|:0|+OK|:-1|")?;
+    restore("--db 0 --no-keys --properties", 0, "set the properties of /types/redis/buckets/0: ttl=86400")?;
+    redis.expect("EXISTS session\nSET new 1\nPERSIST new", ":0|+OK|:1|")?;
+    damage_is_reported_and_repaired(&cluster, &saved)
+}
+
+/// Flips a bit in a pack, and follows the advice of the verification.
+fn damage_is_reported_and_repaired(cluster: &TestCluster, saved: &str) -> anyhow::Result<()> {
+    let mut files = std::fs::read_dir(format!("{saved}/data"))?.flatten().map(|file| file.path());
+    let file = files.find(|file| file.extension().is_some_and(|kind| kind == "rows")).context("no pack")?;
     let mut bytes = std::fs::read(&file)?;
-    *bytes.last_mut().context("the backup file is empty")? ^= 1;
+    *bytes.last_mut().context("the pack is empty")? ^= 1;
     std::fs::write(&file, bytes)?;
-    let mut command = cluster.command();
-    command.args(["restore", "--dry-run", &text(directory)]);
-    let output = command.output()?;
-    let printed = String::from_utf8_lossy(&output.stderr);
-    ensure!(!output.status.success() && printed.contains("is corrupt"), "{output:?}");
-    Ok(())
+    expect(cluster, &["restore", saved, "--all", "--dry-run"], 4, "is corrupt")?;
+    expect(cluster, &["backup", saved, "--verify"], 4, "take a backup with --full")?;
+    expect(cluster, &["backup", saved, "--full", "--keep", "1ms"], 0, "keys")?;
+    // The damaged backup is still needed to go back one millisecond, but not after another one.
+    expect(cluster, &["backup", saved, "--keep", "1ms"], 0, "removed")?;
+    cluster.run(&["backup", saved, "--verify"]).map(drop)
+}
+
+/// A node that is cut off acknowledges writes which the restore cannot see. They must win when the network recovers.
+#[test]
+fn restore_loses_to_unseen_writes() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::builder(3).proxy().start()?;
+    let (lww, saved) = ("/types/lww/buckets/b/keys/k", text(&cluster.state.path().join("saved")));
+    cluster.run(&["props", "--type", "redis", "0", "r=1", "w=1"])?;
+    let (mut near, mut far) = (RawClient::connect(cluster.redis(0))?, RawClient::connect(cluster.redis(2))?);
+    near.expect("SET string old\nHSET hash f old\nSET untouched old", "+OK|:1|+OK|")?;
+    cluster.http(0).put(lww, &[], b"old")?.assert_status(204)?;
+    cluster.run(&["backup", &saved])?;
+    near.expect("DEL string hash untouched", ":3|")?;
+    cluster.http(0).send("DELETE", &format!("{lww}?w=all"), &[], &[])?.assert_status(204)?;
+    wait_for("the keys are deleted everywhere", || {
+        cluster.run(&["export"]).is_ok_and(|exported| exported.is_empty())
+    })?;
+
+    cluster.separate(&[2], PathFaults { is_blocked: true, ..PathFaults::default() });
+    cluster.http(0).wait_until_peers_down(1)?;
+    cluster.http(2).wait_until_peers_down(2)?;
+    far.expect("SET string new\nSET hash new", "+OK|+OK|")?;
+    cluster.http(2).put(&format!("{lww}?w=1&dw=1"), &[], b"new")?.assert_status(204)?;
+    expect(&cluster, &["restore", &saved, "--all", "--endpoint", cluster.address(0)], 0, "4 keys written")?;
+    cluster.separate(&[2], PathFaults::default());
+    cluster.wait_until_stable()?;
+    for (path, value) in [("string", "new"), ("hash", "new"), ("untouched", "old")] {
+        cluster
+            .http(0)
+            .get(&format!("/types/redis/buckets/0/keys/{path}?r=all"))?
+            .assert_body(value.as_bytes())?;
+    }
+    cluster.http(0).get(&format!("{lww}?r=all"))?.assert_body(b"new").map(drop)
 }
