@@ -36,6 +36,8 @@ pub struct StartResponse {
     pub undelivered: Vec<String>,
     /// The IDs of the members that have not confirmed it, and are unreachable.
     pub unreachable: Vec<String>,
+    /// The longest time for which one of them has been unreachable.
+    pub unreachable_for_ms: u64,
     /// The secret with which a backup encrypts its indexes.
     pub index_key: [u8; 32],
 }

@@ -68,26 +68,27 @@ impl Location {
     /// Opens the location `text`, which is `s3://BUCKET/PATH` or the path of an existing directory.
     ///
     /// # Errors
-    /// Fails if the directory does not exist, or if the URL or an `AWS_*` variable is invalid.
+    /// Fails if the directory does not exist, or the bucket cannot be listed.
     pub fn open(text: &str) -> anyhow::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (store, prefix): (Box<dyn ObjectStore>, _) = match text.split_once("://") {
             Some(("s3", rest)) => {
                 let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
                 let prefix = ObjectPath::parse(path).ok().filter(|_| !bucket.is_empty());
                 let invalid = || exit_error(USAGE, format!("{text} does not have the form s3://BUCKET/PATH"));
-                (Box::new(s3::connect(bucket)?), prefix.ok_or_else(invalid)?)
+                let prefix = prefix.ok_or_else(invalid)?;
+                (Box::new(runtime.block_on(s3::connect(bucket, &prefix))?), prefix)
             }
             Some(_) => {
                 return Err(exit_error(USAGE, format!("{text} is neither a directory nor s3://BUCKET/PATH")));
             }
             None if !Path::new(text).is_dir() => {
-                return Err(exit_error(NOT_FOUND, format!("{text} is not a directory")));
+                return Err(exit_error(NOT_FOUND, format!("the location '{text}' is not a directory")));
             }
             None => {
                 (Box::new(LocalFileSystem::new_with_prefix(text)?.with_fsync(true)), ObjectPath::default())
             }
         };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         Ok(Self { text: text.trim_end_matches('/').to_owned(), store, prefix, runtime })
     }
 
@@ -96,7 +97,7 @@ impl Location {
     /// # Errors
     /// Also fails if a directory cannot be created.
     pub fn create(text: &str) -> anyhow::Result<Self> {
-        if !text.contains("://") {
+        if !text.contains("://") && !text.is_empty() {
             for directory in [Directory::Manifests, Directory::Pending, Directory::Data] {
                 create_private_dir(&Path::new(text).join(directory.name()))?;
             }
@@ -169,9 +170,8 @@ impl Location {
     }
 
     fn error(&self, action: &str, directory: Directory, name: &str, error: &StoreError) -> anyhow::Error {
-        let advice = if self.text.starts_with("s3://") { s3::ADVICE } else { "" };
         // The error's message already includes its causes.
-        anyhow::anyhow!("cannot {action} {}: {error}{advice}", self.describe(directory, name))
+        anyhow::anyhow!("cannot {action} {}: {error}", self.describe(directory, name))
     }
 }
 

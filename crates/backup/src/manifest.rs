@@ -20,6 +20,7 @@ use crate::location::{DataFile, Directory, Location};
 
 /// The version of the manifest, and of all files that it refers to.
 const VERSION: u32 = 2;
+const CLOCK_TOLERANCE_MS: u64 = 3_600_000;
 const CHECKSUM_FIELD: &str = "blake3";
 
 /// The name of a backup, such as `20300131-120000-250f3a9c1`. Names sort by the time at which their backups started.
@@ -82,7 +83,7 @@ pub struct Cluster {
 /// The reasons why a backup may lack acknowledged writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gaps {
-    /// The nodes that did not respond.
+    /// The nodes that did not respond, or were recovering lost data.
     pub missing_nodes: BTreeSet<String>,
     /// The nodes that held writes which they had not delivered to the owners.
     pub undelivered_nodes: BTreeSet<String>,
@@ -105,7 +106,8 @@ impl fmt::Display for Gaps {
         let list = |nodes: &BTreeSet<String>| nodes.iter().cloned().collect::<Vec<_>>().join(", ");
         let Self { missing_nodes, undelivered_nodes, missing_partitions, lacks_users } = self;
         let reasons = [
-            (!missing_nodes.is_empty()).then(|| format!("{} did not respond", list(missing_nodes))),
+            (!missing_nodes.is_empty())
+                .then(|| format!("{} did not respond or was recovering", list(missing_nodes))),
             (!undelivered_nodes.is_empty())
                 .then(|| format!("{} had not delivered all writes to their owners", list(undelivered_nodes))),
             (!missing_partitions.is_empty())
@@ -149,6 +151,12 @@ pub struct Manifest {
 }
 
 impl Manifest {
+    /// Returns `true` if a wrong clock has dated the backup well after `now_ms`, so that it only seems to be the newest.
+    #[must_use]
+    pub const fn is_in_future(&self, now_ms: u64) -> bool {
+        self.started_at_ms > now_ms.saturating_add(CLOCK_TOLERANCE_MS)
+    }
+
     /// Encodes the manifest as JSON, with its version and a checksum of all other fields.
     pub(crate) fn encode(&self) -> anyhow::Result<Vec<u8>> {
         let mut json = serde_json::to_value(self)?;
@@ -194,11 +202,19 @@ impl Location {
     /// Fails if the manifest is missing or corrupt, or with a [`NewerFormatError`] if a newer version has written it.
     pub fn manifest(&self, name: &Name) -> anyhow::Result<Manifest> {
         let missing = || exit_error(NOT_FOUND, format!("{self} contains no backup named {name}"));
-        let file = self.read(Directory::Manifests, &name.json_file())?.ok_or_else(missing)?;
+        self.find_manifest(name)?.ok_or_else(missing)
+    }
+
+    /// Reads the manifest of a backup, or returns `None` if there is none, for example because it has just expired.
+    ///
+    /// # Errors
+    /// Fails for the other reasons of [`Self::manifest`].
+    pub fn find_manifest(&self, name: &Name) -> anyhow::Result<Option<Manifest>> {
+        let Some(file) = self.read(Directory::Manifests, &name.json_file())? else { return Ok(None) };
         let path = self.describe(Directory::Manifests, &name.json_file());
         let manifest = Manifest::decode(&file, &path)?;
         ensure!(manifest.name == *name, "{path} describes another backup, {}", manifest.name);
-        Ok(manifest)
+        Ok(Some(manifest))
     }
 }
 

@@ -62,7 +62,10 @@ pub fn remove_expired(location: &Location, newest: &Manifest, keep: Duration) ->
             running.insert(name);
         }
     }
-    read_new_manifests(location, &mut manifests)?;
+    // A manifest that has just been removed may have gained a claim since they were listed.
+    if !read_new_manifests(location, &mut manifests)? {
+        return Ok(expired);
+    }
     for Manifest { name, packs, .. } in manifests {
         needed.extend(packs.into_iter().chain([name.to_string()]));
     }
@@ -74,12 +77,15 @@ pub fn remove_expired(location: &Location, newest: &Manifest, keep: Duration) ->
     Ok(expired)
 }
 
-/// Appends the manifests of the location that `manifests` lacks.
-fn read_new_manifests(location: &Location, manifests: &mut Vec<Manifest>) -> anyhow::Result<()> {
+/// Appends the manifests of the location that `manifests` lacks. Returns `false` if another run has removed one meanwhile.
+fn read_new_manifests(location: &Location, manifests: &mut Vec<Manifest>) -> anyhow::Result<bool> {
     let known: BTreeSet<Name> = manifests.iter().map(|manifest| manifest.name.clone()).collect();
+    let mut has_all = true;
     for name in location.names()?.iter().filter(|name| !known.contains(name)) {
         let advice = "cannot determine which files are needed. If a manifest is corrupt, delete it";
-        manifests.push(location.manifest(name).context(advice)?);
+        let manifest = location.find_manifest(name).context(advice)?;
+        has_all &= manifest.is_some();
+        manifests.extend(manifest);
     }
-    Ok(())
+    Ok(has_all)
 }

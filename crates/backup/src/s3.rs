@@ -12,10 +12,11 @@ use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
-use object_store::{ClientConfigKey, ClientOptions};
+use object_store::path::Path;
+use object_store::{ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
 use ureq::tls::{PemItem, RootCerts, TlsConfig};
 
-pub(crate) const ADVICE: &str = "\nCheck that the bucket exists, and the variables AWS_ACCESS_KEY_ID, \
+const ADVICE: &str = "\nCheck that the bucket exists, and the variables AWS_ACCESS_KEY_ID, \
     AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL and AWS_CA_BUNDLE";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,15 +25,25 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// The maximum size of a response. The largest files are packs that end with a row of the maximum size.
 const MAX_RESPONSE_BYTES: u64 = 256 << 20;
 
-pub(crate) fn connect(bucket: &str) -> anyhow::Result<AmazonS3> {
+/// How long a request is retried once the service has responded to another one.
+const PATIENCE: Duration = Duration::from_secs(600);
+
+/// Connects to a bucket, and checks that `prefix` can be listed.
+///
+/// A wrong setting is reported within seconds. Later requests outlast an outage, which would otherwise discard hours of work.
+pub(crate) async fn connect(bucket: &str, prefix: &Path) -> anyhow::Result<AmazonS3> {
     if env::var_os("AWS_PROFILE").is_some() && env::var_os("AWS_ACCESS_KEY_ID").is_none() {
         let message = "AWS_PROFILE is not supported; set the variables that `aws configure export-credentials \
                        --format env` prints";
         return Err(exit_error(USAGE, message));
     }
     let connector = Connector { roots: root_certificates()? };
-    let store = AmazonS3Builder::from_env().with_bucket_name(bucket).with_http_connector(connector).build();
-    store.map_err(|error| exit_error(USAGE, format!("{error}{ADVICE}")))
+    let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_http_connector(connector);
+    let invalid = |error| exit_error(USAGE, format!("{error}{ADVICE}"));
+    let listed = builder.clone().build().map_err(invalid)?.list_with_delimiter(Some(prefix)).await;
+    listed.map_err(|error| anyhow::anyhow!("cannot list s3://{bucket}/{prefix}: {error}{ADVICE}"))?;
+    let retry = RetryConfig { max_retries: usize::MAX, retry_timeout: PATIENCE, ..RetryConfig::default() };
+    builder.with_retry(retry).build().map_err(invalid)
 }
 
 /// Returns the certificates in the file `AWS_CA_BUNDLE`, or the built-in ones if the variable is not set.

@@ -23,10 +23,10 @@ use crate::pack::{IndexEntry, Pack, position, read_catalog};
 const LANE_BITS: u32 = 2;
 /// The size of the rows, before compression, at which a pack is written.
 const PACK_BYTES: usize = 16 << 20;
-/// A pack with fewer live bytes is *small*.
-const SMALL_PACK_BYTES: u64 = PACK_BYTES as u64 / 4;
-/// The number of small packs that are kept regardless of their size.
-const MAX_SMALL_PACKS: usize = 64;
+/// The number of rows at which a pack is written. It limits an index to 1 MiB of memory.
+const PACK_ROWS: usize = 32_768;
+/// The number of earlier backups whose packs a backup may reuse. A lane holds one index of each in memory.
+const MAX_GENERATIONS: usize = 32;
 /// The share of all live bytes that one backup may store again in order to drop packs.
 const MAX_REWRITE_PERCENT: u64 = 4;
 
@@ -69,7 +69,7 @@ impl<'a> Writer<'a> {
     ) -> anyhow::Result<Self> {
         recipients.sort();
         recipients.dedup();
-        let newest = newest_manifest(location)?;
+        let newest = newest_manifest(location, started_at_ms)?;
         if let Some(newest) = &newest {
             let other = &newest.cluster.name;
             ensure!(
@@ -176,23 +176,27 @@ impl Drop for Writer<'_> {
     }
 }
 
-/// Returns the newest manifest that is readable.
-fn newest_manifest(location: &Location) -> anyhow::Result<Option<Manifest>> {
-    let mut first_error = None;
+/// Returns the newest manifest that is readable, and is not dated after `now_ms` unless all are.
+fn newest_manifest(location: &Location, now_ms: u64) -> anyhow::Result<Option<Manifest>> {
+    let mut fallback = Ok(None);
     for name in location.names()?.iter().rev() {
         match location.manifest(name) {
+            Ok(manifest) if manifest.is_in_future(now_ms) => {
+                location.warn(&format!(
+                    "the backup {name} is dated in the future; check the clocks of the nodes"
+                ));
+                fallback = Ok(Some(manifest));
+            }
             Ok(manifest) => return Ok(Some(manifest)),
             Err(error) if error.is::<NewerFormatError>() => return Err(error),
             Err(error) => {
                 location.warn(&format!("{error:#}; ignoring that backup"));
-                first_error.get_or_insert(error);
+                // Without any manifest, it is unknown whose backups these are, and whether they are encrypted.
+                fallback = Err(error.context("no earlier backup is readable; choose another location"));
             }
         }
     }
-    // Without any manifest, it is unknown whose backups these are, and whether they are encrypted.
-    first_error.map_or(Ok(None), |error| {
-        Err(error.context("no earlier backup is readable; choose another location"))
-    })
+    fallback
 }
 
 /// Returns the packs of a backup that are present and worth keeping.
@@ -215,17 +219,26 @@ fn reusable_packs(location: &Location, manifest: &Manifest) -> anyhow::Result<Ve
     Ok(packs)
 }
 
-/// Removes the packs that are mostly obsolete, and surplus small ones, as far as [`MAX_REWRITE_PERCENT`] allows.
+/// Removes the packs of the smallest generations beyond [`MAX_GENERATIONS`], and those that are mostly obsolete, as far as
+/// [`MAX_REWRITE_PERCENT`] allows. A *generation* consists of the packs that one backup has written.
 fn drop_wasteful(packs: &mut Vec<Pack>) {
-    let mut budget = packs.iter().map(|pack| pack.live_bytes).sum::<u64>() * MAX_REWRITE_PERCENT / 100;
-    let small = packs.iter().filter(|pack| pack.live_bytes < SMALL_PACK_BYTES).count();
+    // The smallest of too many generations always fits within the budget.
+    const _: () = assert!(MAX_GENERATIONS as u64 * MAX_REWRITE_PERCENT >= 100);
+    let mut generations = BTreeMap::<_, u64>::new();
+    packs
+        .iter()
+        .for_each(|pack| *generations.entry(Name::of_file(pack.name())).or_default() += pack.live_bytes);
+    let mut budget = generations.values().sum::<u64>() * MAX_REWRITE_PERCENT / 100;
+    let mut spend = |bytes: u64| budget.checked_sub(bytes).map(|rest| budget = rest).is_some();
+    while generations.len() > MAX_GENERATIONS
+        && let Some((smallest, bytes)) = generations.iter().min_by_key(|(_, bytes)| **bytes)
+        && spend(*bytes)
+    {
+        generations.remove(&smallest.clone());
+    }
+    packs.retain(|pack| generations.contains_key(&Name::of_file(pack.name())));
     packs.sort_by_key(|pack| pack.live_bytes);
-    packs.retain(|pack| {
-        let is_surplus = small > MAX_SMALL_PACKS && pack.live_bytes < SMALL_PACK_BYTES;
-        let is_dropped = (is_surplus || pack.live_bytes < pack.row_bytes / 2) && pack.live_bytes <= budget;
-        budget -= if is_dropped { pack.live_bytes } else { 0 };
-        !is_dropped
-    });
+    packs.retain(|pack| pack.live_bytes >= pack.row_bytes / 2 || !spend(pack.live_bytes));
 }
 
 /// A reusable pack that a lane has reached.
@@ -322,7 +335,11 @@ impl Lane<'_> {
         row.write_to(&mut self.rows);
         // The size of a row is limited to far less than 4 GiB.
         self.index.push(IndexEntry { position, digest, bytes: (self.rows.len() - start) as u32 });
-        if self.rows.len() >= PACK_BYTES { self.write_pack() } else { Ok(()) }
+        if self.rows.len() >= PACK_BYTES || self.index.len() == PACK_ROWS {
+            self.write_pack()
+        } else {
+            Ok(())
+        }
     }
 
     /// Writes the remaining rows.
@@ -355,7 +372,7 @@ impl Lane<'_> {
                 .write_data(format!("{name}-{number}.index"), index_key.seal(&self.index.to_bytes())?)?,
             first: first.position,
             last: last.position,
-            // `PACK_BYTES` limits the number of rows.
+            // `PACK_ROWS` limits the number of rows.
             row_count: self.index.len() as u32,
             row_bytes: self.rows.len() as u64,
             live: live.into(),

@@ -201,6 +201,32 @@ fn long_history_stays_readable_and_bounded() {
     assert_eq!(fixture.files("data", ".catalog").len(), 5);
 }
 
+/// A backup holds one index of each generation in memory.
+#[test]
+fn growing_data_has_bounded_generations() {
+    let mut fixture = Fixture::new(0);
+    let manifests = (0..60).map(|day| {
+        fixture.write(day * 40..(day + 1) * 40);
+        fixture.back_up()
+    });
+    let (newest, none) = (manifests.last().expect("a backup"), Identities::default());
+    assert_eq!(fixture.read(&newest), fixture.data);
+    let reader = Reader::open(&fixture.location, newest, &none).expect("opened");
+    let generations = reader.packs().iter().filter_map(|pack| Some(pack.name().rsplit_once('-')?.0));
+    assert!(generations.collect::<std::collections::BTreeSet<_>>().len() <= 33);
+}
+
+#[test]
+fn backup_from_future_is_not_base() {
+    let mut fixture = Fixture::new(500);
+    fixture.age = 2 * DAY;
+    fixture.back_up();
+    fixture.age = 400 * DAY;
+    fixture.write(0..500);
+    fixture.back_up();
+    assert_eq!(fixture.copy(&fixture.begin("shop").expect("begun")).1, 0);
+}
+
 #[test]
 fn large_rows_span_several_packs() {
     let mut fixture = Fixture::new(100);
@@ -336,9 +362,9 @@ fn next_backup_replaces_missing_pack_and_corrupt_index_or_catalog() {
         fixture.back_up();
         let file = &fixture.files("data", extension)[0];
         if extension == ".rows" {
-            fs::remove_file(file).expect("removed")
+            fs::remove_file(file).expect("removed");
         } else {
-            flip_bit(file, 30)
+            flip_bit(file, 30);
         }
         let next = fixture.back_up();
         assert_eq!(fixture.read(&next), fixture.data, "{extension}");

@@ -256,6 +256,11 @@ impl HttpClient {
         matches!(self.auth, Auth::LocalAdmin(_))
     }
 
+    /// Returns `true` if a node has responded to any request of this client.
+    pub(crate) fn has_response(&self) -> bool {
+        self.has_response.load(Ordering::Relaxed)
+    }
+
     /// Returns the number of nodes that the client can send requests to.
     pub(crate) const fn node_count(&self) -> usize {
         self.addresses.len()

@@ -99,6 +99,11 @@ pub(crate) async fn start(handle: &Handle, parts: &Parts) -> Result<Response, Ht
             let ids = |nodes: Vec<&NodeStatus>| nodes.iter().map(|node| node.id.to_string()).collect();
             return Ok(json_response(&StartResponse {
                 started_at_ms: started_at.as_millis() as u64,
+                unreachable_for_ms: unreachable
+                    .iter()
+                    .map(|node| node.state_age_us / 1_000)
+                    .max()
+                    .unwrap_or(0),
                 undelivered: ids(undelivered),
                 unreachable: ids(unreachable),
                 index_key: blake3::derive_key("gramme 2026 backup index", &handle.shared.ring.placement_key),
@@ -162,6 +167,7 @@ pub(crate) async fn restore(handle: &Handle, parts: &Parts, body: Body) -> Resul
     let options = restore::Options {
         existing: choice_param(&parts.uri, "existing", &choices)?,
         is_dry_run: bool_param(&parts.uri, "dry_run")?,
+        delivered_at_ms: hex_param(&parts.uri, "delivered_at")?,
         read: Params::parse(&parts.uri)?.get,
     };
     let (body, _permit) =
@@ -169,7 +175,7 @@ pub(crate) async fn restore(handle: &Handle, parts: &Parts, body: Body) -> Resul
     let rows = Row::read_all(&body).map_err(|error| HttpError::bad_request("bad-body", error.to_string()))?;
     let mut response = RestoreResponse::default();
     for (key, result) in restore::restore(handle, rows, &options).await? {
-        match result.map_err(HttpError::from) {
+        match result {
             Ok(outcome) => *response.keys.entry(outcome).or_default() += 1,
             // The client retries the whole batch. Keys that were already written are then unchanged.
             Err(error) if error.is_transient() && options.is_dry_run => return Err(error),

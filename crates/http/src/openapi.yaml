@@ -477,6 +477,7 @@ paths:
       summary: Restore rows from a backup
       parameters:
         - { name: existing, in: query, description: What to do with a key that has another value, schema: { enum: [skip, replace, keep-both] } }
+        - { name: delivered_at, in: query, description: "The start time from /admin/backup/start. With it, all nodes must be reachable", schema: *hexadecimal }
         - { name: dry_run, in: query, description: Whether to count the keys without writing them, schema: { type: boolean } }
       requestBody: { required: true, content: { application/octet-stream: *bytes } }
       responses:

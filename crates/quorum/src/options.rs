@@ -45,10 +45,10 @@ pub struct PutOptions {
     /// A sender that waits until then before it reports an unknown outcome ensures that the write cannot be
     /// ordered after later writes by the same client.
     pub start_by_ms: Option<u64>,
-    /// The time at which the value was first written, in Unix milliseconds, if this write restores it.
+    /// If this write restores a value, a time such that its read finds all writes acknowledged before, in Unix milliseconds.
     ///
-    /// The new version then gets the earliest timestamp that lets it supersede the versions that the coordinator has read.
-    /// It therefore loses to every concurrent write. Strict keys ignore this option.
+    /// The new version then gets a timestamp before that time, unless it must supersede a later version. It therefore loses
+    /// to every concurrent write that replaces the key. Strict keys ignore this option.
     #[doc(hidden)]
     pub backdate_to_ms: Option<u64>,
     /// Whether a write of a strict key may be stored as one version with the writes of other clients. The returned

@@ -31,7 +31,7 @@ pub(crate) struct BackupArgs {
     /// Back up all readable data even if some keys have no quorum
     #[arg(long)]
     pub(crate) partial: bool,
-    /// How long to wait for hinted handoff and partition transfers before taking an incomplete backup
+    /// How long to wait for a node that is down or recovering, or for hinted handoff, before taking an incomplete backup
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "30m")]
     pub(crate) max_wait: Duration,
     /// List the backups in LOCATION instead of taking one
@@ -74,6 +74,9 @@ pub(crate) struct RestoreArgs {
     /// What to do with a key that has another value
     #[arg(long, value_enum, default_value_t)]
     pub(crate) existing: Existing,
+    /// Proceed although nodes are unreachable. The writes that only they have may then be replaced
+    #[arg(long)]
+    pub(crate) allow_unreachable: bool,
     /// Also set the properties that the selected buckets and bucket types had in the backup
     #[arg(long)]
     pub(crate) properties: bool,
@@ -92,7 +95,7 @@ pub(crate) struct RestoreArgs {
 pub(crate) struct Selection {
     /// Restore only this Redis database, including its strict keys
     #[arg(long, value_name = "NUMBER", value_parser = parse_database, conflicts_with_all = ["bucket_type", "bucket"])]
-    db: Option<String>,
+    pub(crate) db: Option<String>,
     /// Restore only buckets of this type (default: all types)
     #[arg(long = "type", value_name = "TYPE", value_parser = [DEFAULT_TYPE, LWW_TYPE, GROUPED_TYPE, REDIS_TYPE, STRICT_TYPE])]
     bucket_type: Option<String>,
@@ -104,7 +107,7 @@ pub(crate) struct Selection {
     prefix: Option<String>,
     /// Restore only this key. Repeat it for several keys
     #[arg(long)]
-    key: Vec<OsString>,
+    pub(crate) key: Vec<OsString>,
     /// Restore all keys, even if the cluster has data
     #[arg(long, conflicts_with_all = ["db", "bucket_type", "bucket", "prefix", "key"])]
     pub(crate) all: bool,

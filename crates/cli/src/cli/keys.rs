@@ -226,6 +226,9 @@ pub(crate) struct ImportArgs {
     /// What to do with a key in FILE that has another value in the cluster
     #[arg(long, value_enum, default_value_t, conflicts_with = "redis_url")]
     pub(crate) existing: gramme_admin::backup::Existing,
+    /// Proceed although nodes are unreachable. The writes that only they have may then be replaced
+    #[arg(long, conflicts_with = "redis_url")]
+    pub(crate) allow_unreachable: bool,
     /// Copy from the Redis server at this redis:// or rediss:// URL, and replace keys with the same names. Set
     /// GRAMME_REDIS_PASSWORD to authenticate
     #[arg(id = "redis_url", long = "from", value_name = "URL", conflicts_with = "file")]

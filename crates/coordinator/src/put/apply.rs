@@ -142,8 +142,8 @@ pub(super) fn apply_mutation(
     cx.observe_timestamp(object.newest_timestamp(), time.now);
     let (dot, now) = (store.next_dot(cx, partition), Timestamp::from_micros(cluster.clock.now_us(cx.now)));
     let mut new_version = NewVersion { dot, stamp: cx.next_timestamp(now), random: cx.random() };
-    if let Some(written_at_ms) = params.options.backdate_to_ms {
-        new_version.stamp = backdate(local, partition, &object, written_at_ms, new_version.stamp);
+    if let Some(complete_at_ms) = params.options.backdate_to_ms {
+        new_version.stamp = backdate(local, partition, &object, complete_at_ms, new_version.stamp);
     }
     let Draft { mutation, freshness, .. } = draft;
     let applied = if let Some(scripts) = scripts {
@@ -184,19 +184,19 @@ fn received_before_ms(local: &ShardContext<'_>, partition: PartitionId) -> u64 {
     local.cluster.stable_before(local.cx.local_id(), partition).min(local.store.stable_before(partition))
 }
 
-/// Returns the timestamp of a restored value, which precedes those of all writes that `object` lacks.
+/// Returns the timestamp of a restored value, which follows the versions of `object` and precedes all other writes.
 ///
-/// It must follow the delete that the restore undoes, even if that is collected here and still stored on another owner. The
-/// value's original time is used only if it is too old to follow a write that is in flight.
+/// `object` has every write that was acknowledged before `complete_at_ms`.
 fn backdate(
     local: &ShardContext<'_>,
     partition: PartitionId,
     object: &Object,
-    written_at_ms: u64,
+    complete_at_ms: u64,
     now: Timestamp,
 ) -> Timestamp {
-    let original_ms = written_at_ms.min(now.millis().saturating_sub(MAX_WRITE_DELAY_MS));
-    let earliest = Timestamp::from_millis(original_ms.max(received_before_ms(local, partition)));
+    // A write that was in flight at that time has an earlier timestamp.
+    let complete_ms = complete_at_ms.min(now.millis()).saturating_sub(MAX_WRITE_DELAY_MS);
+    let earliest = Timestamp::from_millis(complete_ms.max(received_before_ms(local, partition)));
     earliest.max(object.newest_timestamp().next()).min(now)
 }
 

@@ -1,15 +1,21 @@
 //! Writes the rows of a backup or import as new versions.
 //!
-//! Clients may write the same keys at the same time. A read decides what to do with a key, but a client's write can arrive
-//! after it. A missing key is therefore written on the condition that it is still absent. That does not exclude a put
-//! on another coordinator, so the write is also [backdated](PutOptions::backdate_to_ms), and loses to that put in a merge.
+//! Clients may write the same keys at the same time, so a missing key needs three precautions:
+//!
+//! - Before the restore, all hints are delivered. The owners then have every earlier write.
+//! - The put requires that the key is absent on all owners. It thereby also supersedes a tombstone that only one still stores.
+//! - The put is [backdated](PutOptions::backdate_to_ms) to that delivery. It loses to a put that another coordinator accepts
+//!   meanwhile, which no precondition can exclude.
+//!
+//! The operator can waive the first two if nodes are unreachable.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use gramme_admin::backup::{Existing, Outcome};
 use gramme_admin::rows::Row;
-use gramme_api::{ClientGet, ClientPut, ClientRequest, GetResult, Response, Scope};
+use gramme_api::{ClientGet, ClientPut, ClientRequest, Response, Scope};
+use gramme_gossip::MemberState;
 use gramme_object::{
     Command, ConflictResolution, ETag, Expiry, Key, MutationError, Object, TimeBounds, VisibleObject,
     VisibleSibling, WriteOp,
@@ -17,7 +23,10 @@ use gramme_object::{
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Quorum};
 use gramme_runtime::driver::Handle;
 use gramme_runtime::requests::{RequestError, read, write};
+use hyper::http::StatusCode;
 use tokio::task::JoinSet;
+
+use crate::error::HttpError;
 
 /// The maximum number of keys that are restored concurrently.
 const MAX_CONCURRENT_RESTORES: usize = 64;
@@ -27,6 +36,9 @@ const SHUTTING_DOWN: RequestError = RequestError::ShuttingDown { is_write: true 
 pub(super) struct Options {
     pub(super) existing: Existing,
     pub(super) is_dry_run: bool,
+    /// The time before which all writes have reached their owners, in Unix milliseconds. `None` if the operator accepts that
+    /// nodes are unreachable.
+    pub(super) delivered_at_ms: Option<u64>,
     pub(super) read: GetOptions,
 }
 
@@ -35,7 +47,10 @@ pub(super) async fn restore(
     handle: &Handle,
     rows: Vec<Row>,
     options: &Options,
-) -> Result<Vec<(Key, Result<Outcome, RequestError>)>, RequestError> {
+) -> Result<Vec<(Key, Result<Outcome, HttpError>)>, HttpError> {
+    if options.delivered_at_ms.is_some() {
+        check_members(handle).await?;
+    }
     let (mut results, mut tasks, mut buckets) = (Vec::new(), JoinSet::new(), BTreeMap::new());
     for Row { key, object, .. } in rows {
         if tasks.len() >= MAX_CONCURRENT_RESTORES
@@ -54,6 +69,18 @@ pub(super) async fn restore(
         results.push(finished.map_err(|_| SHUTTING_DOWN)?);
     }
     Ok(results)
+}
+
+/// Fails if a member is unreachable, because it may be accepting writes as a fallback.
+async fn check_members(handle: &Handle) -> Result<(), HttpError> {
+    let Some(Response::Status(status)) = handle.request(ClientRequest::Status).await else {
+        return Err(HttpError::shutting_down(false));
+    };
+    if status.nodes.iter().all(|node| node.state == MemberState::Alive) {
+        return Ok(());
+    }
+    let message = "a node is unreachable, and may have newer values; see --allow-unreachable";
+    Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "not-ready", message))
 }
 
 /// Returns how the bucket of `key` resolves conflicts. `known` caches the results.
@@ -86,46 +113,58 @@ async fn restore_key(
     row: &Bytes,
     resolution: ConflictResolution,
     options: &Options,
-) -> Result<Outcome, RequestError> {
-    let now = TimeBounds::exact(handle.shared.clock.unix_time().as_millis() as u64);
+) -> Result<Outcome, HttpError> {
+    let now_ms = handle.shared.clock.unix_time().as_millis() as u64;
     let saved = Object::decode(row).map_err(|_| RequestError::MalformedRow(key.clone()))?;
-    let saved = saved.visible(resolution, now).unwrap_or_default();
+    let saved = saved.visible(resolution, TimeBounds::exact(now_ms)).unwrap_or_default();
     let saved = distinct_values(&saved);
     if saved.is_empty() {
         return Ok(Outcome::Expired);
     }
-    let found = read_all(handle, key, &options.read).await?;
+    let read_options = match options.delivered_at_ms.filter(|_| !key.is_strict()) {
+        Some(_) => GetOptions { r: Quorum::All, pr: Quorum::All, ..options.read.clone() },
+        None => options.read.clone(),
+    };
+    let found = read(handle, ClientGet::new(key.clone(), read_options.clone())).await?;
     let has_siblings = resolution == ConflictResolution::Siblings;
     let (outcome, values) = plan(&saved, &distinct_values(&found.object), has_siblings, options.existing);
-    if options.is_dry_run {
+    if options.is_dry_run || values.is_empty() {
         return Ok(outcome);
     }
-    for (at, value) in values.iter().enumerate() {
-        let mut put = put(key.clone(), value, options.read.timeout_ms);
-        if outcome != Outcome::Replaced {
-            put.options.backdate_to_ms = Some(value.timestamp.millis());
-        }
-        // Further values become siblings of the first one.
-        if at == 0 && !found.object.has_value() {
-            put.precondition.if_none_match = Some(vec![ETag::Any]);
-        } else if at == 0 && outcome == Outcome::Replaced && !key.is_strict() {
-            put.context = Some(found.context.clone());
+    let mut has_written = false;
+    for value in &values {
+        let mut put = ClientPut {
+            read_options: read_options.clone(),
+            ..put(key.clone(), value, options.read.timeout_ms)
+        };
+        put.options.backdate_to_ms =
+            (outcome == Outcome::Restored).then(|| options.delivered_at_ms.unwrap_or(now_ms));
+        match outcome {
+            // Further values become siblings of the first one.
+            _ if has_written => {}
+            Outcome::Restored => put.precondition.if_none_match = Some(vec![ETag::Any]),
+            Outcome::Replaced if !key.is_strict() => put.context = Some(found.context.clone()),
+            _ => {}
         }
         match write(handle, put).await {
+            Ok(_) => has_written = true,
             Err(RequestError::Put(PutError::Rejected(MutationError::PreconditionFailed(_)))) => {
                 return Ok(Outcome::Skipped);
             }
-            // The value has just expired. Which of the others to write is decided again.
-            Err(RequestError::Put(PutError::Rejected(MutationError::ExpiryInPast))) if values.len() > 1 => {
-                return Err(RequestError::Put(PutError::ClockSkew));
+            Err(RequestError::Put(PutError::Rejected(MutationError::ExpiryInPast))) => {}
+            // A retry would skip the key, because it now has a value.
+            Err(error) if has_written && options.existing == Existing::Skip => {
+                let cause = HttpError::from(error);
+                let message = format!(
+                    "not all siblings were written; repeat with --existing keep-both: {}",
+                    cause.message()
+                );
+                return Err(HttpError::new(StatusCode::CONFLICT, "partly-restored", message));
             }
-            Err(RequestError::Put(PutError::Rejected(MutationError::ExpiryInPast))) => {
-                return Ok(Outcome::Expired);
-            }
-            written => drop(written?),
+            Err(error) => return Err(error.into()),
         }
     }
-    Ok(outcome)
+    Ok(if has_written { outcome } else { Outcome::Expired })
 }
 
 /// Decides what to do with a key that has the values `current`. Returns the `saved` values to write, in order.
@@ -137,11 +176,9 @@ fn plan<'a>(
 ) -> (Outcome, Vec<VisibleSibling<'a>>) {
     let is_missing = |value: &VisibleSibling<'_>| !current.iter().any(|other| is_same(value, other));
     let missing: Vec<_> = saved.iter().copied().filter(is_missing).collect();
-    // Siblings are written one at a time, so an interrupted restore leaves the first ones.
-    let is_prefix = saved.get(..current.len()).is_some_and(|first| !first.iter().any(is_missing));
     match existing {
-        _ if is_prefix && missing.is_empty() => (Outcome::Unchanged, missing),
-        _ if is_prefix => (Outcome::Restored, missing),
+        _ if current.is_empty() => (Outcome::Restored, missing),
+        _ if missing.is_empty() && current.len() == saved.len() => (Outcome::Unchanged, missing),
         Existing::Replace => (Outcome::Replaced, saved.to_vec()),
         Existing::KeepBoth if has_siblings && missing.is_empty() => (Outcome::Unchanged, missing),
         Existing::KeepBoth if has_siblings => (Outcome::Merged, missing),
@@ -169,19 +206,6 @@ fn is_same(one: &VisibleSibling<'_>, other: &VisibleSibling<'_>) -> bool {
         collections.is_some_and(|(one, other)| one.value() == other.value())
     };
     one.expires_at_ms == other.expires_at_ms && (one.content == other.content || is_same_collection())
-}
-
-/// Reads a key from all its replicas, or from the requested quorum if some are unavailable.
-///
-/// A failed write may be stored on only one owner.
-async fn read_all(handle: &Handle, key: &Key, read_options: &GetOptions) -> Result<GetResult, RequestError> {
-    let all = GetOptions { r: Quorum::All, ..read_options.clone() };
-    match read(handle, ClientGet::new(key.clone(), all)).await {
-        Err(RequestError::Get(GetError::Unavailable(_))) => {
-            read(handle, ClientGet::new(key.clone(), read_options.clone())).await
-        }
-        read => read,
-    }
 }
 
 /// Returns a put of `value` without a context. A strict key receives a new fencing token.

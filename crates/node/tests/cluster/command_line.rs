@@ -337,8 +337,12 @@ fn exit_codes_report_unreachable_nodes() -> anyhow::Result<()> {
         .send("PUT", "/admin/backup/last", gramme_testkit::http::JSON, backup)?
         .assert_status(204)?;
     // An import that rejects a line reports a possible change only if it also wrote a line.
-    shell.run_input(4, &["import"], b"invalid\n")?;
-    shell.run_input(6, &["import"], b"invalid\n{\"bucket\":\"late\",\"key\":\"new\",\"value\":\"x\"}\n")?;
+    shell.run_input(4, &["import", "--allow-unreachable"], b"invalid\n")?;
+    shell.run_input(
+        6,
+        &["import", "--allow-unreachable"],
+        b"invalid\n{\"bucket\":\"late\",\"key\":\"new\",\"value\":\"x\"}\n",
+    )?;
     let second = text(&cluster.config(1));
     let (_, refused) = shell.run(4, &["node", "--config", &second])?;
     ensure!(refused.contains("in use by another process"), "{refused}");

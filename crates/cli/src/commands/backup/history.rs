@@ -10,6 +10,7 @@ use gramme_admin::plan::format_size;
 use gramme_admin::sanitize::{escape_json, sanitize};
 use gramme_backup::{Identities, Location, Manifest, Name, Reader};
 use gramme_config::exit::{NOT_FOUND, REJECTED, USAGE, code, exit_error};
+use gramme_config::time::unix_time;
 use serde::{Deserialize, Serialize};
 
 use super::progress_bar;
@@ -57,12 +58,12 @@ pub(super) fn list(location: &Location, is_json: bool) -> anyhow::Result<()> {
     let (mut table, mut listed, mut unreadable) = (Table::new(), Vec::new(), 0);
     table.load_preset(presets::NOTHING).set_header(["name", "finished", "keys", "size", "added", "state"]);
     for name in all_names(location)? {
-        let Ok(manifest) =
-            location.manifest(&name).inspect_err(|error| print_stderr(&format!("gramme: {error:#}")))
-        else {
+        let found = location.find_manifest(&name).unwrap_or_else(|error| {
+            print_stderr(&format!("gramme: {error:#}"));
             unreadable += 1;
-            continue;
-        };
+            None
+        });
+        let Some(manifest) = found else { continue };
         let Manifest { keys, bytes, added_bytes, ref gaps, .. } = manifest;
         let (name, finished, complete) = (name.to_string(), finished(&manifest), gaps.is_empty());
         let state = if complete { "complete".to_owned() } else { sanitize(&format!("incomplete: {gaps}")) };
@@ -89,18 +90,25 @@ pub(super) fn verify(
     only: Option<&Name>,
     identity: Option<&Path>,
 ) -> anyhow::Result<()> {
-    let names = only.map_or_else(|| all_names(location), |name| Ok(vec![name.clone()]))?;
-    let (identities, mut verified, mut damaged) = (identities(identity)?, BTreeMap::new(), 0);
+    let names = only.map_or_else(|| all_names(location), |name| Ok(vec![location.manifest(name)?.name]))?;
+    let (identities, mut verified, mut damaged, mut wrong_key) =
+        (identities(identity)?, BTreeMap::new(), 0, None);
     for name in names {
-        let reader =
-            location.manifest(&name).and_then(|manifest| Reader::open(location, manifest, &identities));
-        let state = match reader.and_then(|reader| verify_one(&reader, &mut verified)) {
+        let mut verify = |identities: &Identities| {
+            verify_one(&Reader::open(location, location.manifest(&name)?, identities)?, &mut verified)
+        };
+        let mut result = verify(&identities);
+        // Earlier backups may be encrypted to an earlier key.
+        wrong_key = None;
+        if result.as_ref().is_err_and(|error| code(error, false) == USAGE) {
+            let state =
+                verify(&Identities::default()).map(|state| format!("{state}; it needs another private key"));
+            wrong_key = std::mem::replace(&mut result, state).err();
+        }
+        let state = match result {
             Ok(state) => state,
-            Err(error)
-                if matches!(code(&error, false), USAGE)
-                    || only.is_some() && code(&error, false) == NOT_FOUND =>
-            {
-                return Err(error);
+            Err(_) if location.find_manifest(&name).is_ok_and(|found| found.is_none()) => {
+                "was removed".to_owned()
             }
             Err(error) => {
                 damaged += 1;
@@ -114,7 +122,7 @@ pub(super) fn verify(
         "{damaged} backups failed the verification. If files are corrupt, take a backup with --full, which shares no \
          file with earlier ones"
     );
-    Ok(())
+    wrong_key.map_or(Ok(()), |error| Err(error.context("cannot decrypt the newest backup")))
 }
 
 /// Returns a description of an intact backup. `verified` has the error of each pack that was read, if any.
@@ -146,6 +154,12 @@ pub(super) fn choose(location: &Location, args: &RestoreArgs) -> anyhow::Result<
             Some(_) => error,
             None => error.context("nothing was restored; choose a backup with --name"),
         })?;
+        if args.name.is_none() && manifest.is_in_future(unix_time().as_millis() as u64) {
+            print_stderr(&format!(
+                "gramme: ignoring the backup {name}, which is dated in the future; see --name"
+            ));
+            continue;
+        }
         // A backup that was still running may contain the mistake.
         if args.at.is_some_and(|at_ms| manifest.finished_at_ms > at_ms) {
             continue;

@@ -190,7 +190,7 @@ pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<()> {
             if !is_wanted(&row.key) {
                 return Ok(());
             }
-            let object = source.visible(&row.key, Object::decode(&row.object)?)?;
+            let object = source.visible(&row.key, Object::decode(&row.object)?);
             for line in object.siblings().filter_map(|sibling| Line::from_sibling(&row.key, sibling)) {
                 out.write_all(escape_json(&serde_json::to_string(&line)?).as_bytes())?;
                 out.write_all(b"\n")?;
@@ -216,7 +216,8 @@ pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
                 exit_error(USAGE, format!("cannot read {}: {error}", args.file.display()))
             })?)),
         };
-    let (target, mut batch) = (Target::new(&args.endpoint, args.existing, false)?, Batch::default());
+    let (target, mut batch) =
+        (Target::new(&args.endpoint, args.existing, args.allow_unreachable, false)?, Batch::default());
     let now = unix_time().as_millis() as u64;
     let mut last: Option<(Key, Object)> = None;
     for (number, text) in input.lines().enumerate() {

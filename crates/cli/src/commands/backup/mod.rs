@@ -24,7 +24,7 @@ use gramme_admin::rows::Row;
 use gramme_api::digest_of;
 use gramme_backup::{Base, IndexKey, Lane, LaneOutput, Location, Manifest, Settings, Writer, remove_expired};
 use gramme_config::exit::{UNHEALTHY, exit_error};
-use gramme_object::{ConflictResolution, Object, Sibling, VisibleObject};
+use gramme_object::{ConflictResolution, Key, Object, Sibling, VisibleObject};
 use gramme_vclock::{Actor, Context as CausalContext, Dot};
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -84,7 +84,7 @@ fn take(args: &BackupArgs, source: &Source, location: &Location) -> anyhow::Resu
     let (recipients, base) = (args.recipient.clone(), if args.full { Base::None } else { Base::Newest });
     let (cluster, index_key) = (source.cluster.clone(), IndexKey(source.index_key));
     let writer = Writer::begin(location, cluster, source.started_at_ms, recipients, index_key, base)?;
-    let settings = Settings { properties: source.properties()?, users: source.users()? };
+    let settings = Settings { properties: source.properties.clone(), users: source.users()? };
     let (bar, has_failed) = (progress_bar(source.partitions.into(), "partitions")?, AtomicBool::new(false));
     let lanes = in_parallel(writer.lanes(), |lane| {
         copy_lane(source, lane, &bar, &has_failed).inspect_err(|_| has_failed.store(true, Ordering::Relaxed))
@@ -133,20 +133,28 @@ fn copy_leaves(source: &Source, lane: &mut Lane<'_>, partition: u32, leaves: &[L
     let changed: Vec<_> = leaves.split(is_kept).filter_map(span).collect();
     for hashes in changed {
         source.rows(partition, hashes, |row| {
-            let (mut object, resolution) =
-                (Object::decode(&row.object)?, source.conflict_resolution(&row.key)?);
-            // The digest must change if the hidden versions become visible, because `allow_mult` is set.
-            if resolution == ConflictResolution::LastWriteWins {
-                object = object.resolve_lww(source.now_ms());
-            }
-            let digest = digest_of(&row.key, &object).0;
-            match values_only(&source.visible(&row.key, object)?) {
+            let object = Object::decode(&row.object)?;
+            let digest = row_digest(source, &row.key, &object);
+            match values_only(&source.visible(&row.key, object)) {
                 Some(object) => lane.add(&Row { object: object.encode().into(), ..row }, digest),
                 None => Ok(()),
             }
         })?;
     }
     Ok(())
+}
+
+/// Returns the digest that identifies the stored form of a row. It is normally the Merkle digest.
+///
+/// Which of several versions are visible depends on `allow_mult`. The digest of such a row therefore does too, and never
+/// matches the cluster's, so that each backup reads the row again.
+fn row_digest(source: &Source, key: &Key, object: &Object) -> u128 {
+    let offset = match (object.siblings().len(), source.conflict_resolution(key)) {
+        (2.., ConflictResolution::Siblings) => 1,
+        (2.., ConflictResolution::LastWriteWins) => 2,
+        _ => 0,
+    };
+    digest_of(key, object).0.wrapping_add(offset)
 }
 
 /// Returns the values of a key without their random IDs, which a restore does not use and which cannot be compressed.

@@ -20,78 +20,105 @@ pub(super) fn path(bucket_type: &str, bucket: Option<&[u8]>) -> String {
     format!("/types/{}{bucket}/props", encode_segment(bucket_type.as_bytes()))
 }
 
-/// Returns the `saved` properties that apply to the selection and that the cluster lacks or has changed. Buckets come first,
-/// so that a Redis database never inherits `strict_keys` that it overrides.
-pub(super) fn differences(
-    client: &HttpClient,
-    saved: &[SavedProperties],
-    selection: &Selection,
-) -> anyhow::Result<Vec<SavedProperties>> {
-    let current: Vec<SavedProperties> = client.get_json(ALL_PATH)?;
-    let mut differences = Vec::new();
-    for saved in saved {
-        let is_selected = match saved.path.split('/').collect::<Vec<_>>()[..] {
-            ["", "types", bucket_type, "props"] => {
-                selection.has_type(bucket_type) && selection.bucket().is_none()
-            }
-            ["", "types", bucket_type, "buckets", bucket, "props"] => {
-                selection.has_type(bucket_type)
-                    && selection.bucket().is_none_or(|only| encode_segment(only) == bucket)
-            }
-            _ => anyhow::bail!("the backup has properties with the invalid path {}", saved.path),
-        };
-        let current = current.iter().find(|current| current.path == saved.path);
-        let mut difference = saved.clone();
-        difference
-            .body
-            .props
-            .retain(|name, value| current.and_then(|current| current.body.props.get(name)) != Some(value));
-        if is_selected && !difference.body.props.is_empty() {
-            differences.push(difference);
-        }
-    }
-    differences.sort_by_key(|difference| !difference.path.contains("/buckets/"));
-    Ok(differences)
+/// The saved properties that apply to the selected keys, and that the cluster lacks or has changed.
+#[derive(Default)]
+pub(super) struct Differences {
+    /// Those of the selected buckets and bucket types. Buckets come first, so that a Redis database never inherits
+    /// `strict_keys` that it overrides.
+    selected: Vec<SavedProperties>,
+    /// Those of a bucket type of which only one bucket is selected. Setting them would affect other buckets.
+    inherited: Vec<SavedProperties>,
 }
 
-/// Returns `true` if the properties decide which keys of a Redis database are strict.
-pub(super) fn has_strict_keys(properties: &SavedProperties) -> bool {
+impl Differences {
+    pub(super) fn find(
+        client: &HttpClient,
+        saved: &[SavedProperties],
+        selection: &Selection,
+    ) -> anyhow::Result<Self> {
+        let (current, mut found): (Vec<SavedProperties>, _) = (client.get_json(ALL_PATH)?, Self::default());
+        let only_bucket = selection.bucket().map(encode_segment);
+        for saved in saved {
+            let (bucket_type, list) = match (&saved.path.split('/').collect::<Vec<_>>()[..], &only_bucket) {
+                (["", "types", name, "props"], Some(_)) => (*name, &mut found.inherited),
+                (["", "types", _, "buckets", bucket, "props"], Some(only)) if bucket != only => continue,
+                (["", "types", name, "props"] | ["", "types", name, "buckets", _, "props"], _) => {
+                    (*name, &mut found.selected)
+                }
+                _ => anyhow::bail!("the backup has properties with the invalid path {}", saved.path),
+            };
+            let current =
+                current.iter().find(|current| current.path == saved.path).map(|current| &current.body.props);
+            let mut difference = saved.clone();
+            difference
+                .body
+                .props
+                .retain(|name, value| current.and_then(|current| current.get(name)) != Some(value));
+            if selection.has_type(bucket_type) && !difference.body.props.is_empty() {
+                list.push(difference);
+            }
+        }
+        found.selected.sort_by_key(|difference| !difference.path.contains("/buckets/"));
+        Ok(found)
+    }
+
+    /// Returns `true` if the cluster will have other `strict_keys` than the backup after the restore.
+    pub(super) fn keeps_other_strict_keys(&self, is_restored: bool) -> bool {
+        self.inherited.iter().any(has_strict_keys)
+            || !is_restored && self.selected.iter().any(has_strict_keys)
+    }
+
+    /// Prints the properties that were not set.
+    pub(super) fn report(&self, is_requested: bool, is_dry_run: bool) -> anyhow::Result<()> {
+        for difference in self.selected.iter().map(describe) {
+            if !is_requested {
+                print_stderr(&format!("gramme: not restored without --properties: {difference}"));
+            } else if is_dry_run {
+                write_stdout(format!("dry run: set the properties of {difference}\n").as_bytes())?;
+            }
+        }
+        for difference in self.inherited.iter().map(describe) {
+            print_stderr(&format!("gramme: not restored without --type and --properties: {difference}"));
+        }
+        Ok(())
+    }
+
+    /// Sets the selected properties, and returns `false` if some were rejected.
+    ///
+    /// The keys are restored regardless, for example if the cluster is too small for a quorum or a node is down.
+    pub(super) fn restore(&self, client: &HttpClient) -> anyhow::Result<bool> {
+        let mut is_complete = true;
+        for properties in &self.selected {
+            let (path, body) = (properties.path.clone(), serde_json::to_vec(&properties.body)?);
+            let response =
+                client.send(&HttpRequest { method: "PUT", path, body, ..HttpRequest::default() })?;
+            let (status, description) = (response.status, describe(properties));
+            let Err(error) =
+                successful(response).with_context(|| format!("cannot set the properties of {description}"))
+            else {
+                write_stdout(format!("set the properties of {description}\n").as_bytes())?;
+                continue;
+            };
+            // Without the patterns, Redis clients would not see the restored strict keys.
+            ensure!(status != 400 || !has_strict_keys(properties), "{error:#}; no keys were restored");
+            print_stderr(&format!("gramme: {error:#}"));
+            is_complete = false;
+            // The remaining properties would fail for the same reason.
+            if status == 503 {
+                break;
+            }
+        }
+        Ok(is_complete)
+    }
+}
+
+fn has_strict_keys(properties: &SavedProperties) -> bool {
     properties.body.props.contains_key(STRICT_KEYS)
 }
 
 /// Formats properties as their bucket or bucket type, followed by `NAME=VALUE` for each.
-pub(super) fn describe(properties: &SavedProperties) -> String {
+fn describe(properties: &SavedProperties) -> String {
     let setting = |(name, value): (&String, &Value)| format!(" {name}={value}");
     let settings: String = properties.body.props.iter().map(setting).collect();
     format!("{}:{settings}", properties.path.trim_end_matches("/props"))
-}
-
-/// Sets the properties, and returns `false` if some were rejected.
-///
-/// The keys are restored regardless, for example if the cluster is too small for a quorum or a node is down.
-pub(super) fn restore(client: &HttpClient, differences: &[SavedProperties]) -> anyhow::Result<bool> {
-    let mut is_complete = true;
-    for properties in differences {
-        let (path, body) = (properties.path.clone(), serde_json::to_vec(&properties.body)?);
-        let response = client.send(&HttpRequest { method: "PUT", path, body, ..HttpRequest::default() })?;
-        let (status, description) = (response.status, describe(properties));
-        let Err(error) =
-            successful(response).with_context(|| format!("cannot set the properties of {description}"))
-        else {
-            write_stdout(format!("set the properties of {description}\n").as_bytes())?;
-            continue;
-        };
-        // Without the patterns, Redis clients would not see the restored strict keys.
-        ensure!(status != 400 || !has_strict_keys(properties), "{error:#}; no keys were restored");
-        if matches!(status, 401 | 403) {
-            return Err(error);
-        }
-        print_stderr(&format!("gramme: {error:#}"));
-        is_complete = false;
-        // The remaining properties would fail for the same reason.
-        if status == 503 {
-            break;
-        }
-    }
-    Ok(is_complete)
 }

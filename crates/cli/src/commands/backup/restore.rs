@@ -1,24 +1,31 @@
 //! `gramme restore`: writes the selected keys of a backup to a cluster, which can have a different layout.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-use gramme_admin::backup::{Existing, Outcome, RejectedKey, RestoreResponse, SavedProperties};
+use gramme_admin::backup::{Existing, Outcome, RejectedKey, RestoreResponse};
 use gramme_admin::rows::Row;
 use gramme_backup::{Location, Manifest, Pack, Reader};
 use gramme_config::exit::{NOT_FOUND, REJECTED, exit_error};
 
-use super::source::{MAX_ATTEMPTS, successful, with_retries};
-use super::{history, in_parallel, progress_bar, properties, users};
+use super::properties::Differences;
+use super::source::{successful, wait_for_handoff, with_retries};
+use super::{history, in_parallel, progress_bar, users};
 use crate::cli::{Endpoint, RestoreArgs, Selection};
 use crate::commands::get::write_stdout;
 use crate::http_client::{DRY_RUN, HttpClient, HttpRequest, parse_json};
 use crate::logging::print_stderr;
+use crate::names;
 
 const BATCH_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a restore waits for hinted handoff, and for a cluster that has become unavailable.
+const PATIENCE: Duration = Duration::from_secs(600);
+/// The time for which a node may have been unreachable when a restore starts, because it may only be restarting.
+const START_PATIENCE: Duration = Duration::from_secs(10);
 const MAX_BATCH_ROWS: usize = 500;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 const MAX_CONCURRENT_PACKS: usize = 4;
@@ -45,6 +52,8 @@ pub(super) struct Totals {
     pub(super) rejected: u64,
     /// The keys of the backup, selected or not, whose files could not be read.
     unreadable: u64,
+    /// The arguments of `--key` that the backup has.
+    named_keys: BTreeSet<Vec<u8>>,
 }
 
 impl Totals {
@@ -55,6 +64,7 @@ impl Totals {
             .for_each(|(outcome, keys)| *self.outcomes.entry(outcome).or_default() += keys);
         self.rejected += other.rejected;
         self.unreadable += other.unreadable;
+        self.named_keys.extend(other.named_keys);
     }
 
     /// Prints the totals, and what to do about skipped keys.
@@ -74,7 +84,7 @@ impl Totals {
         ensure!(
             *unreadable == 0,
             "the files with {unreadable} keys could not be read for the reasons above; all other keys were processed. \
-             Run this command again, or restore an earlier backup to fill in the missing keys"
+             Repeat the restore with a selection or --all, or fill in the missing keys from an earlier backup"
         );
         ensure!(
             *rejected == 0,
@@ -102,14 +112,33 @@ impl fmt::Display for Totals {
 }
 
 impl Target {
-    pub(super) fn new(endpoint: &Endpoint, existing: Existing, is_dry_run: bool) -> anyhow::Result<Self> {
-        let (timeout, dry_run) = (BATCH_TIMEOUT.as_millis() / 2, if is_dry_run { DRY_RUN } else { "" });
-        let path = format!("/admin/backup/objects?timeout={timeout}&existing={}", existing.name());
-        let target =
-            Self { client: HttpClient::new(endpoint, BATCH_TIMEOUT)?, path: format!("{path}{dry_run}") };
+    /// Connects to the cluster. Unless `allow_unreachable` is set, waits until the owners have all acknowledged writes.
+    pub(super) fn new(
+        endpoint: &Endpoint,
+        existing: Existing,
+        allow_unreachable: bool,
+        is_dry_run: bool,
+    ) -> anyhow::Result<Self> {
+        let (client, timeout) = (HttpClient::new(endpoint, BATCH_TIMEOUT)?, BATCH_TIMEOUT.as_millis() / 2);
+        let mut path = format!("/admin/backup/objects?timeout={timeout}&existing={}", existing.name());
         // An empty dry run reports a wrong address or a missing permission before any input is read.
-        successful(target.client.send(&request(format!("{path}{DRY_RUN}"), Vec::new()))?)?;
-        Ok(target)
+        successful(with_retries(&client, START_PATIENCE, &request(format!("{path}{DRY_RUN}"), Vec::new()))?)?;
+        if is_dry_run {
+            path += DRY_RUN;
+        } else if !allow_unreachable {
+            let (start, _) = wait_for_handoff(&client, START_PATIENCE, PATIENCE)?;
+            let nodes = if start.unreachable.is_empty() { &start.undelivered } else { &start.unreachable };
+            if !nodes.is_empty() {
+                let nodes = names::fetch(&client)?.replace_ids(&nodes.join(", "));
+                let message = format!(
+                    "{nodes} may have writes that the other nodes lack; nothing was written. Wait until `gramme status` \
+                     is healthy, or add --allow-unreachable, which may replace those writes"
+                );
+                return Err(exit_error(REJECTED, message));
+            }
+            path += &format!("&delivered_at={:x}", start.started_at_ms);
+        }
+        Ok(Self { client, path })
     }
 
     pub(super) fn add(&self, batch: &mut Batch, row: &Row) -> anyhow::Result<()> {
@@ -128,9 +157,9 @@ impl Target {
         }
         // Retrying is safe because the node skips values that it already has.
         let request = request(self.path.clone(), std::mem::take(&mut batch.body));
-        let response = successful(with_retries(&self.client, MAX_ATTEMPTS, &request)?)?;
+        let response = successful(with_retries(&self.client, PATIENCE, &request)?)?;
         let RestoreResponse { keys, rejected } = parse_json(&response.body)?;
-        batch.totals.add(Totals { outcomes: keys, rejected: rejected.len() as u64, unreadable: 0 });
+        batch.totals.add(Totals { outcomes: keys, rejected: rejected.len() as u64, ..Totals::default() });
         rejected
             .iter()
             .for_each(|RejectedKey { key, reason }| print_stderr(&format!("gramme: {key}: {reason}")));
@@ -152,12 +181,6 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
         (Location::open(&args.location)?, history::identities(args.identity.as_deref())?);
     let reader = Reader::open(&location, history::choose(&location, args)?, &identities)?;
     let (manifest, settings) = (reader.manifest(), reader.settings()?);
-    let target = Target::new(&args.endpoint, args.existing, args.dry_run)?;
-    let differences = properties::differences(&target.client, &settings.properties, &args.selection)?;
-    check_cluster(args, &target.client, manifest, &differences)?;
-    if args.users && !args.dry_run {
-        users::check_access(&target.client, &settings.users)?;
-    }
     let Manifest { name, cluster, gaps, .. } = manifest;
     print_stderr(&format!(
         "backup {name} of cluster '{}', finished {}",
@@ -167,43 +190,47 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     if !gaps.is_empty() {
         print_stderr(&format!("gramme: this backup is incomplete: {gaps}"));
     }
-    let has_properties =
-        args.properties && !args.dry_run && properties::restore(&target.client, &differences)?;
-    let totals = if args.selection.no_keys {
-        Totals::default()
-    } else {
-        restore_keys(&reader, &target, &args.selection)?
+    let lacks = |what: &str| {
+        let advice =
+            format!("run `gramme backup {location} --list`, and choose an earlier one with --name or --at");
+        Err(exit_error(NOT_FOUND, format!("this backup has {what}; {advice}")))
     };
-    totals.print(args.existing, args.dry_run)?;
-    for difference in differences.iter().map(properties::describe) {
-        match (args.properties, args.dry_run) {
-            (true, true) => {
-                write_stdout(format!("dry run: set the properties of {difference}\n").as_bytes())?;
-            }
-            (true, false) => {}
-            (false, _) => print_stderr(&format!("gramme: not restored without --properties: {difference}")),
-        }
+    let selection = &args.selection;
+    if manifest.keys == 0 && !selection.no_keys {
+        return lacks("no keys");
     }
+    let target = Target::new(
+        &args.endpoint,
+        args.existing,
+        args.allow_unreachable || selection.no_keys,
+        args.dry_run,
+    )?;
+    let differences = Differences::find(&target.client, &settings.properties, selection)?;
+    check_cluster(args, &target.client, manifest, &differences)?;
+    if args.users && !args.dry_run {
+        users::check_access(&target.client, &settings.users)?;
+    }
+    let lacks_properties = args.properties && !args.dry_run && !differences.restore(&target.client)?;
+    let totals =
+        if selection.no_keys { Totals::default() } else { restore_keys(&reader, &target, selection)? };
+    totals.print(args.existing, args.dry_run)?;
+    differences.report(args.properties, args.dry_run)?;
     // Users come last, so that applications cannot connect to a new cluster before it has their data.
     match (args.users, args.dry_run) {
         (true, true) => users::list(&settings.users)?,
         (true, false) => users::restore(&target.client, &settings.users)?,
-        (false, _) if args.selection.is_everything() => {
-            users::report_missing(&target.client, &settings.users);
-        }
+        (false, _) if selection.is_everything() => users::report_missing(&target.client, &settings.users),
         (false, _) => {}
     }
     totals.check()?;
     ensure!(
-        has_properties || !args.properties || args.dry_run,
-        "some bucket properties were not restored; run this command again when all nodes are reachable"
+        !lacks_properties,
+        "some bucket properties were not restored; when all nodes are reachable, restore them with --no-keys --properties"
     );
-    if totals.outcomes.is_empty() && !args.selection.no_keys && !args.properties && !args.users {
-        let advice =
-            format!("run `gramme backup {location} --list`, and choose an earlier one with --name or --at");
-        return Err(exit_error(NOT_FOUND, format!("this backup has no such keys; {advice}")));
+    if let Some(key) = selection.key.iter().find(|key| !totals.named_keys.contains(key.as_bytes())) {
+        return lacks(&format!("no such key {}", key.display()));
     }
-    Ok(())
+    if totals.outcomes.is_empty() && !selection.no_keys { lacks("no such keys") } else { Ok(()) }
 }
 
 /// Fails if the cluster cannot take the backup, or if the restore needs an option that confirms the operator's intent.
@@ -211,24 +238,25 @@ fn check_cluster(
     args: &RestoreArgs,
     client: &HttpClient,
     manifest: &Manifest,
-    differences: &[SavedProperties],
+    differences: &Differences,
 ) -> anyhow::Result<()> {
-    let status = client.status()?;
+    let (status, selection) = (client.status()?, &args.selection);
     let (needed, current) = (manifest.cluster_version, status.cluster_version);
     ensure!(
         needed <= current,
         "the backup needs cluster version {needed}, but the cluster has version {current}; nothing was restored. \
          Upgrade the nodes, and run `gramme plan upgrade` and `gramme plan commit`"
     );
-    if args.dry_run || args.selection.all || !args.selection.is_everything() {
+    let is_implicit = selection.is_everything() && !selection.all;
+    let message = if args.dry_run || selection.no_keys {
         return Ok(());
-    }
-    let message = if status.nodes.iter().any(|node| node.keys != Some(0)) {
+    } else if is_implicit && status.nodes.iter().any(|node| node.keys != Some(0)) {
         "the cluster has data, and a full restore brings back every key that was deleted since the backup, such as ended \
          sessions. Nothing was restored. Select keys with --db, --type, --bucket, --prefix or --key, or add --all"
-    } else if !args.properties && differences.iter().any(properties::has_strict_keys) {
-        "the backup sets strict_keys, without which Redis clients cannot see its strict keys. Nothing was restored. Add \
-         --properties, or --all to restore only the keys"
+    } else if (is_implicit || selection.db.is_some()) && differences.keeps_other_strict_keys(args.properties)
+    {
+        "the backup has other strict_keys than the cluster, so Redis clients might not see its strict keys. Nothing was \
+         restored. Restore the patterns first with `--type redis --no-keys --properties`, or select keys with --type"
     } else {
         return Ok(());
     };
@@ -251,7 +279,7 @@ fn restore_keys(reader: &Reader<'_>, target: &Target, selection: &Selection) -> 
     let mut totals = Totals::default();
     for result in results {
         totals.add(result.map_err(|error| {
-            error.context("the restore stopped early; run it again with the same selection or --all")
+            error.context("the restore stopped early; run it again with the same selection or --all. If a node stays unavailable, add --allow-unreachable")
         })?);
     }
     Ok(totals)
@@ -269,7 +297,10 @@ fn restore_pack(
     let mut remaining = pack.keys();
     for row in reader.rows(pack) {
         match row {
-            Ok(row) if selection.contains(&row.key) => target.add(batch, &row)?,
+            Ok(row) if selection.contains(&row.key) => {
+                batch.totals.named_keys.extend((!selection.key.is_empty()).then(|| row.key.key().to_vec()));
+                target.add(batch, &row)?;
+            }
             Ok(_) => {}
             Err(error) => {
                 bar.suspend(|| print_stderr(&format!("gramme: {error:#}")));

@@ -1,23 +1,22 @@
 //! Reads rows from a cluster, through any of its nodes, and records what it could not read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use gramme_admin::backup::{
-    DigestsResponse, LastBackup, Leaf, PropertiesBody, SavedProperties, SavedUsers, StartResponse,
-};
+use gramme_admin::backup::{DigestsResponse, LastBackup, Leaf, SavedProperties, SavedUsers, StartResponse};
 use gramme_admin::names::NodeNames;
 use gramme_admin::rows::{LAST_HASH_HEADER, MISSING_REPLICAS_HEADER, NEXT_AFTER_HEADER, Row};
-use gramme_api::leaf_range;
+use gramme_admin::status::StatusResponse;
+use gramme_api::{DEFAULT_TYPE, LWW_TYPE, leaf_range};
 use gramme_backup::{Cluster, Gaps};
 use gramme_config::exit::is_unavailable;
-use gramme_object::{ConflictResolution, Key, Object, TimeBounds, VisibleObject};
+use gramme_config::time::format_duration;
+use gramme_object::{ConflictResolution, GROUPED_TYPE, Key, Object, TimeBounds, VisibleObject};
 use gramme_ring::{KeyHash, PartitionId};
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::properties;
@@ -26,11 +25,11 @@ use crate::http_client::{HttpClient, HttpRequest, HttpResponse, parse_json};
 use crate::logging::print_stderr;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The maximum number of attempts for a request while a node is busy or unavailable.
-pub(super) const MAX_ATTEMPTS: u32 = 20;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// The number of attempts at a request before an unresponsive node is reported missing.
-const MAX_ATTEMPTS_FOR_ALL_NODES: u32 = 10;
+/// The time after which the reason for a wait is printed.
+const QUIET_WAIT: Duration = Duration::from_secs(3);
+/// How long requests are retried if the command must not wait for nodes that are down.
+const SHORT_PATIENCE: Duration = Duration::from_secs(10);
 /// The time for which one request waits for the delivery of hints. It covers two of the longest heartbeat intervals.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// The status of a response if too few replicas are available, or the node is not ready.
@@ -45,6 +44,8 @@ pub(super) struct Source {
     leaf_bits: u8,
     /// Whether a key may be read from one owner instead of a quorum, and skipped if no owner responds.
     is_partial: bool,
+    /// How long a request waits for a node that is down or recovering.
+    patience: Duration,
     /// The time before which all acknowledged writes are read unless there are gaps, in Unix milliseconds on a node's clock.
     pub(super) started_at_ms: u64,
     /// A local time that is not later than `started_at_ms`.
@@ -52,23 +53,27 @@ pub(super) struct Source {
     pub(super) index_key: [u8; 32],
     /// The gaps so far, with IDs instead of node names.
     gaps: Mutex<Gaps>,
-    /// The conflict resolution of each bucket that was looked up, by the path of its properties.
-    buckets: Mutex<BTreeMap<String, ConflictResolution>>,
+    /// The properties set on buckets and bucket types, as requests that restore them.
+    pub(super) properties: Vec<SavedProperties>,
+    /// The property `allow_mult` of the bucket types and of the buckets that override it, by the path of their properties.
+    allow_mult: BTreeMap<String, bool>,
     bytes_read: AtomicU64,
-}
-
-/// The bucket property that determines whether concurrent writes are kept as siblings.
-#[derive(Deserialize)]
-struct SiblingPolicy {
-    allow_mult: bool,
 }
 
 impl Source {
     /// Connects to the cluster, and waits for up to `max_wait` until the owners have all acknowledged writes.
     pub(super) fn start(endpoint: &Endpoint, is_partial: bool, max_wait: Duration) -> anyhow::Result<Self> {
         let client = HttpClient::new(endpoint, REQUEST_TIMEOUT)?;
-        let (start, started_at) = wait_for_handoff(&client, is_partial, max_wait)?;
-        let status = client.status()?;
+        let patience = if is_partial { Duration::ZERO } else { max_wait };
+        let (start, started_at) = wait_for_handoff(&client, patience, max_wait)?;
+        let status: StatusResponse = get_json(&client, "/admin/status", patience)?;
+        let properties: Vec<SavedProperties> = get_json(&client, properties::ALL_PATH, patience)?;
+        let mut all = properties.clone();
+        for path in [DEFAULT_TYPE, LWW_TYPE, GROUPED_TYPE].map(|name| properties::path(name, None)) {
+            all.push(SavedProperties { body: get_json(&client, &path, patience)?, path });
+        }
+        let allow_mult =
+            |saved: SavedProperties| Some((saved.path, saved.body.props.get("allow_mult")?.as_bool()?));
         let mut gaps = Gaps { missing_nodes: start.unreachable.into_iter().collect(), ..Gaps::default() };
         // If a node is unreachable, the others were not given the time to respond.
         if gaps.is_empty() {
@@ -81,11 +86,13 @@ impl Source {
             partitions: status.partitions,
             leaf_bits: status.leaves_per_partition.trailing_zeros() as u8,
             is_partial,
+            patience,
             started_at_ms: start.started_at_ms,
             started_at,
             index_key: start.index_key,
             gaps: Mutex::new(gaps),
-            buckets: Mutex::default(),
+            properties,
+            allow_mult: all.into_iter().filter_map(allow_mult).collect(),
             bytes_read: AtomicU64::new(0),
         })
     }
@@ -111,38 +118,27 @@ impl Source {
 
     /// Fetches the current cluster version.
     pub(super) fn cluster_version(&self) -> anyhow::Result<u8> {
-        Ok(self.client.status()?.cluster_version)
+        Ok(get_json::<StatusResponse>(&self.client, "/admin/status", self.patience)?.cluster_version)
     }
 
     /// Tells the cluster that a complete backup has started at `started_at_ms`.
     pub(super) fn record_backup(&self) -> anyhow::Result<()> {
         let body = serde_json::to_vec(&LastBackup { started_at_ms: self.started_at_ms })?;
         let request = HttpRequest { method: "PUT", ..HttpRequest::json("/admin/backup/last", body) };
-        successful(with_retries(&self.client, MAX_ATTEMPTS_FOR_ALL_NODES, &request)?).map(drop)
+        successful(with_retries(&self.client, SHORT_PATIENCE, &request)?).map(drop)
     }
 
     /// Returns how the bucket of `key` resolves conflicts.
-    pub(super) fn conflict_resolution(&self, key: &Key) -> anyhow::Result<ConflictResolution> {
-        if key.is_crdt() {
-            return Ok(ConflictResolution::CrdtMerge);
-        }
-        let path = properties::path(key.bucket_type(), Some(key.bucket()));
-        if let Some(known) = lock(&self.buckets).get(&path) {
-            return Ok(*known);
-        }
-        let PropertiesBody { props: SiblingPolicy { allow_mult } } = self.get_json(&path)?;
-        Ok(*lock(&self.buckets).entry(path).or_insert(ConflictResolution::for_key(key, allow_mult)))
+    pub(super) fn conflict_resolution(&self, key: &Key) -> ConflictResolution {
+        let find = |bucket| self.allow_mult.get(&properties::path(key.bucket_type(), bucket)).copied();
+        let allow_mult = key.is_crdt() || find(Some(key.bucket())).or_else(|| find(None)).unwrap_or(true);
+        ConflictResolution::for_key(key, allow_mult)
     }
 
     /// Returns a key as a reader sees it. Expiry is decided by the node's clock, at the start.
-    pub(super) fn visible(&self, key: &Key, object: Object) -> anyhow::Result<VisibleObject> {
+    pub(super) fn visible(&self, key: &Key, object: Object) -> VisibleObject {
         let time = TimeBounds { now: self.now_ms(), ..TimeBounds::exact(self.started_at_ms) };
-        Ok(object.visible(self.conflict_resolution(key)?, time).unwrap_or_default())
-    }
-
-    /// Fetches the properties set on buckets and bucket types, as requests that restore them.
-    pub(super) fn properties(&self) -> anyhow::Result<Vec<SavedProperties>> {
-        self.get_json(properties::ALL_PATH)
+        object.visible(self.conflict_resolution(key), time).unwrap_or_default()
     }
 
     /// Fetches the users. A partial backup continues without them if the node does not know them.
@@ -211,8 +207,7 @@ impl Source {
 
     /// Requests a `resource` of a partition from all its owners. Returns `None` if a partial backup skips the partition.
     ///
-    /// Retries for a few seconds if an owner does not respond, because it may have just started or be transferring the
-    /// partition. Each owner causes this delay once per backup.
+    /// Waits for an owner that is restarting or recovering, unless it is already a gap.
     fn get_from_owners(
         &self,
         resource: &str,
@@ -224,11 +219,11 @@ impl Source {
             "/admin/backup/{resource}?partition={partition:x}&partition_count={count:x}{query}&timeout={timeout}\
              &partial={is_partial}"
         );
-        let mut attempts = 0;
+        let mut wait = Wait::new(self.patience);
         loop {
             let response = self.get(&path)?;
-            let mut gaps = lock(&self.gaps);
             if response.status == UNAVAILABLE {
+                let mut gaps = lock(&self.gaps);
                 gaps.missing_partitions.insert(partition);
                 if is_partial && gaps.missing_partitions.len() < count as usize {
                     return Ok(None);
@@ -237,35 +232,26 @@ impl Source {
                     if is_partial { "no key is readable" } else { "some keys have no quorum; see --partial" };
                 return Err(response.error().context(advice));
             }
-            let unresponsive =
-                response.header(MISSING_REPLICAS_HEADER).unwrap_or_default().split_whitespace();
-            let unresponsive: BTreeSet<_> = unresponsive.map(str::to_owned).collect();
-            attempts += 1;
-            if unresponsive.is_subset(&gaps.missing_nodes)
-                || attempts == MAX_ATTEMPTS_FOR_ALL_NODES
-                || is_partial
+            ensure!(
+                response.status < 300 || !self.is_split(),
+                "partitions were split; run this command again"
+            );
+            let response = successful(response)?;
+            let mut new: Vec<_> =
+                response.header(MISSING_REPLICAS_HEADER).unwrap_or_default().split_whitespace().collect();
+            new.retain(|node| !lock(&self.gaps).missing_nodes.contains(*node));
+            if new.is_empty()
+                || !wait
+                    .pause(|| self.names.replace_ids(&format!("{} to respond or recover", new.join(", "))))
             {
-                gaps.missing_nodes.extend(unresponsive);
-                drop(gaps);
-                ensure!(
-                    response.status < 300 || !self.is_split(),
-                    "partitions were split; run this command again"
-                );
-                return successful(response).map(Some);
+                lock(&self.gaps).missing_nodes.extend(new.into_iter().map(str::to_owned));
+                return Ok(Some(response));
             }
-            drop(gaps);
-            std::thread::sleep(RETRY_INTERVAL);
         }
     }
 
     fn get(&self, path: &str) -> anyhow::Result<HttpResponse> {
-        // A partial backup expects nodes to be down, so it does not retry.
-        let attempts = if self.is_partial { 1 } else { MAX_ATTEMPTS };
-        with_retries(&self.client, attempts, &get_request(path))
-    }
-
-    fn get_json<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
-        parse_json(&successful(self.get(path)?)?.body)
+        with_retries(&self.client, self.patience, &get_request(path))
     }
 
     /// Returns `true` if the partitions have been split since the backup started.
@@ -274,39 +260,57 @@ impl Source {
     }
 }
 
-/// Waits until no member holds writes that their owners lack. Returns the last response, and the time of its request.
-fn wait_for_handoff(
-    client: &HttpClient,
-    is_partial: bool,
-    max_wait: Duration,
-) -> anyhow::Result<(StartResponse, Instant)> {
-    let request = get_request(&format!("/admin/backup/start?timeout={}", START_TIMEOUT.as_millis()));
-    let (began, mut attempts_without_node, mut has_explained) = (Instant::now(), 0, false);
-    loop {
-        let sent_at = Instant::now();
-        let response = if attempts_without_node == 0 && !has_explained {
-            // A node that cannot be reached at all is reported at once.
-            client.send(&request)?
-        } else {
-            with_retries(client, MAX_ATTEMPTS, &request)?
-        };
-        let start: StartResponse = parse_json(&successful(response)?.body)?;
-        let is_final = match (&start.unreachable[..], &start.undelivered[..]) {
-            ([], []) => true,
-            ([], _) => began.elapsed() >= max_wait,
-            _ => {
-                attempts_without_node += 1;
-                is_partial || attempts_without_node == MAX_ATTEMPTS_FOR_ALL_NODES
-            }
-        };
-        if is_final {
-            return Ok((start, sent_at));
+/// A wait for something that the operator may want to know about.
+struct Wait {
+    began: Instant,
+    patience: Duration,
+    is_explained: bool,
+}
+
+impl Wait {
+    fn new(patience: Duration) -> Self {
+        Self { began: Instant::now(), patience, is_explained: false }
+    }
+
+    /// Pauses before another attempt, or returns `false` if the patience is exhausted. `what` describes what is awaited.
+    fn pause(&mut self, what: impl FnOnce() -> String) -> bool {
+        let elapsed = self.began.elapsed();
+        if elapsed >= self.patience {
+            return false;
         }
-        if start.unreachable.is_empty() && !std::mem::replace(&mut has_explained, true) {
-            print_stderr("gramme: waiting for hinted handoff or partition transfers");
+        if elapsed >= QUIET_WAIT && !std::mem::replace(&mut self.is_explained, true) {
+            print_stderr(&format!("gramme: waiting up to {} for {}", format_duration(self.patience), what()));
         }
         std::thread::sleep(RETRY_INTERVAL);
+        true
     }
+}
+
+/// Waits for up to `max_wait` until no member holds writes that their owners lack. Gives up once a member has been
+/// unreachable for `patience`. Returns the last response, and the time of its request.
+pub(super) fn wait_for_handoff(
+    client: &HttpClient,
+    patience: Duration,
+    max_wait: Duration,
+) -> anyhow::Result<(StartResponse, Instant)> {
+    let (path, mut wait) =
+        (format!("/admin/backup/start?timeout={}", START_TIMEOUT.as_millis()), Wait::new(max_wait));
+    loop {
+        let sent_at = Instant::now();
+        let start: StartResponse = get_json(client, &path, patience)?;
+        let awaited = match (&start.unreachable[..], &start.undelivered[..]) {
+            ([], []) => None,
+            ([], _) => Some("hinted handoff or partition transfers"),
+            _ => (Duration::from_millis(start.unreachable_for_ms) < patience).then_some("unreachable nodes"),
+        };
+        if !awaited.is_some_and(|what| wait.pause(|| what.to_owned())) {
+            return Ok((start, sent_at));
+        }
+    }
+}
+
+fn get_json<T: DeserializeOwned>(client: &HttpClient, path: &str, patience: Duration) -> anyhow::Result<T> {
+    parse_json(&successful(with_retries(client, patience.max(SHORT_PATIENCE), &get_request(path))?)?.body)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -322,22 +326,29 @@ pub(super) fn successful(response: HttpResponse) -> anyhow::Result<HttpResponse>
     if response.status < 300 { Ok(response) } else { Err(response.error()) }
 }
 
-/// Sends an idempotent request, retrying while the node is unreachable or overloaded, or too few owners respond. Returns
-/// the last response, whatever its status.
+/// Sends an idempotent request, and repeats it for up to `patience` while the cluster is unavailable. Returns the last response,
+/// whatever its status.
+///
+/// An address at which no node has ever responded is probably wrong, and is not retried. An overload always is.
 pub(super) fn with_retries(
     client: &HttpClient,
-    attempts: u32,
+    patience: Duration,
     request: &HttpRequest<'_>,
 ) -> anyhow::Result<HttpResponse> {
-    let mut attempt = 1;
+    let (mut wait, mut overload) = (Wait::new(patience), Wait::new(patience.max(SHORT_PATIENCE)));
     loop {
-        match client.send(request) {
-            Err(error) if is_unavailable(&error) && attempt < attempts => {}
-            Ok(response) if response.status == UNAVAILABLE && attempt < attempts => {}
-            Ok(response) if response.status == 429 && attempt < MAX_ATTEMPTS => {}
-            result => return result,
+        let result = client.send(request);
+        let retry = |wait: &mut Wait, error: &anyhow::Error| {
+            is_unavailable(error) && wait.pause(|| format!("the cluster: {error:#}"))
+        };
+        let is_retried = match &result {
+            Ok(response) if response.status < 300 => false,
+            Ok(response) if response.status == 429 => retry(&mut overload, &response.error()),
+            Ok(response) => retry(&mut wait, &response.error()),
+            Err(error) => client.has_response() && retry(&mut wait, error),
+        };
+        if !is_retried {
+            return result;
         }
-        attempt += 1;
-        std::thread::sleep(RETRY_INTERVAL);
     }
 }

@@ -42,7 +42,8 @@ pub(super) fn check_access(client: &HttpClient, saved: &SavedUsers) -> anyhow::R
 
 /// Adds the `saved` users that the cluster lacks, and reports those that conflict with an existing user.
 pub(super) fn restore(client: &HttpClient, saved: &SavedUsers) -> anyhow::Result<()> {
-    let existing = fetch(client).context("cannot restore the users; run this command again")?;
+    let existing =
+        fetch(client).context("cannot restore the users; restore them with `--no-keys --users`")?;
     let (mut added, mut skipped, mut failure) = (0_usize, 0_usize, None);
     for (name, user) in saved {
         let shown = name.escape_debug();
@@ -56,7 +57,7 @@ pub(super) fn restore(client: &HttpClient, saved: &SavedUsers) -> anyhow::Result
             } else if other != user {
                 print_stderr(&format!(
                     "gramme: kept user {shown}, which differs from the backup; to restore it, run `gramme user \
-                     remove {shown}` as another admin, and repeat this command"
+                     remove {shown}` as another admin, and restore with `--no-keys --users`"
                 ));
             }
             continue;
@@ -77,7 +78,9 @@ pub(super) fn restore(client: &HttpClient, saved: &SavedUsers) -> anyhow::Result
     if let (1.., Ok(list)) = (added, user::list(client)) {
         user::warn_without_admin(list.users.iter());
     }
-    failure.map_or(Ok(()), Err).context("some users may not have been restored; run this command again")
+    failure
+        .map_or(Ok(()), Err)
+        .context("some users may not have been restored; restore them with `--no-keys --users`")
 }
 
 /// Tells the operator if the cluster lacks some of the `saved` users after a restore without `--users`.
@@ -90,7 +93,7 @@ pub(super) fn report_missing(client: &HttpClient, saved: &SavedUsers) {
     let missing = saved.iter().filter(|(name, user)| find_existing(&existing, name, user).is_none()).count();
     if missing > 0 {
         print_stderr(&format!(
-            "gramme: {missing} users of the backup were not restored; to add them, repeat this command with `--users`"
+            "gramme: {missing} users of the backup were not restored; to add them, restore with `--no-keys --users`"
         ));
     }
 }

@@ -74,6 +74,12 @@ pub(super) fn run(location: &str, environment: Vec<(String, String)>) -> anyhow:
     ensure!(printed.contains("pass the private key of age1"), "{printed}");
     let printed = shell.run_command(&format!("gramme backup {location} --verify --identity backup.key"))?;
     ensure!(printed.matches("all files are intact").count() == 2, "{printed}");
+    shell.run_command("age-keygen -o other.key")?;
+    let printed = shell.run_command(&format!("gramme backup {location} --verify --identity other.key"))?;
+    ensure!(
+        printed.matches("needs another private key").count() == 2 && printed.contains("cannot decrypt"),
+        "{printed}"
+    );
     Ok(())
 }
 

@@ -7,7 +7,9 @@
 mod drill;
 mod on_demand;
 
+use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use anyhow::{Context, ensure};
@@ -42,15 +44,16 @@ fn backups_under_load_and_with_nodes_down_are_restored() -> anyhow::Result<()> {
     node.put("/buckets/late/keys/one", &[], b"written later")?.assert_status(204)?;
     node.send("DELETE", "/buckets/all/keys/7", &[], &[])?.assert_status(204)?;
     // The exit code reports that a node did not respond.
-    let printed = run_incomplete_backup(&cluster, &["backup", &backup, "--keep", "1ms"])?;
-    let read =
-        printed.split("read ").nth(1).and_then(|rest| rest.split(" bytes").next()?.parse::<usize>().ok());
-    ensure!(read.is_some_and(|bytes| bytes < 5_000), "the backup read unchanged keys: {printed}");
+    let printed = run_incomplete_backup(&cluster, &["backup", &backup, "--keep", "1ms", "--max-wait", "1s"])?;
     // An incomplete backup neither removes nor hides a complete one.
     let listed: serde_json::Value =
         serde_json::from_str(&cluster.run(&["backup", &backup, "--list", "--json"])?)?;
     ensure!(listed[0]["complete"] == true && listed[1]["complete"] == false, "{listed}");
-    expect(&cluster, &["restore", &backup, "--bucket", "late"], 1, "ignoring 1 later backups")?;
+    ensure!(
+        listed[1]["added_bytes"].as_u64() < listed[0]["bytes"].as_u64().map(|bytes| bytes / 4),
+        "{listed}"
+    );
+    expect(&cluster, &["restore", &backup, "--bucket", "late", "--dry-run"], 1, "ignoring 1 later backups")?;
     expect(&cluster, &["backup", &backup, "--verify"], 0, "the backup is incomplete: n3 did not respond")?;
     cluster.kill(1)?;
     let rest = directory.path().join("rest");
@@ -154,16 +157,10 @@ fn concurrent_key_path(key: usize) -> String {
     format!("/buckets/meanwhile/keys/{key}")
 }
 
-/// Deletes the keys written during the backup, and waits for tombstone GC to restore the previous partition
-/// digests.
 fn delete_concurrent_keys(cluster: &TestCluster, written: usize) -> anyhow::Result<()> {
     let node = cluster.http(0);
-    for key in 0..written {
-        node.send("DELETE", &concurrent_key_path(key), &[], &[])?.assert_status(204)?;
-    }
-    // The tombstone of the key `deleted` is collected too.
-    node.wait_for_status("all tombstones are collected", |status| {
-        status.nodes.iter().any(|node| node.is_self && node.keys == Some(KEYS as u64 + 3))
+    (0..written).try_for_each(|key| {
+        node.send("DELETE", &concurrent_key_path(key), &[], &[])?.assert_status(204).map(drop)
     })
 }
 
@@ -241,7 +238,7 @@ fn restore_changes_only_selected_keys() -> anyhow::Result<()> {
     cluster.run(&["put", "b/changed", "new"])?;
 
     restore("--all --dry-run", 0, "dry run: 4 keys written, 2 skipped")?;
-    restore("--key nobody", 1, "this backup has no such keys")?;
+    restore("--key changed --key nobody --dry-run", 1, "this backup has no such key nobody")?;
     restore("--all --at 1h", 1, "no backup had finished")?;
     restore("--bucket b", 0, "1 keys written, 1 skipped")?;
     ensure!(cluster.run(&["get", "b/changed"])? == "new" && cluster.run(&["get", "other/deleted"]).is_err());
@@ -256,6 +253,43 @@ fn restore_changes_only_selected_keys() -> anyhow::Result<()> {
     restore("--db 0 --no-keys --properties", 0, "set the properties of /types/redis/buckets/0: ttl=86400")?;
     redis.expect("EXISTS session\nSET new 1\nPERSIST new", ":0|+OK|:1|")?;
     damage_is_reported_and_repaired(&cluster, &saved)
+}
+
+/// Checks the cases in which a backup or restore could succeed with a wrong result.
+#[test]
+fn backup_and_restore_follow_properties_and_siblings() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::start(1)?;
+    let (node, saved) = (cluster.http(0), text(&cluster.state.path().join("saved")));
+    expect(&cluster, &["backup", &saved], 0, ": 0 keys")?;
+    expect(&cluster, &["restore", &saved, "--properties", "--users"], 1, "this backup has no keys")?;
+
+    for key in ["b/resolved", "hidden/deleted"] {
+        cluster.run(&["put", key, "one"])?;
+    }
+    cluster.run(&["put", "b/resolved", "two", "--blind"])?;
+    // The context of a missing key supersedes nothing, so this delete becomes a sibling.
+    node.send("DELETE", "/buckets/hidden/keys/deleted", &[("x-gramme-context", "")], &[])?
+        .assert_status(204)?;
+    cluster.run(&["props", "--type", "redis", "strict_keys=lock:*"])?;
+    expect(&cluster, &["backup", &saved], 0, ": 2 keys")?;
+    cluster.run(&["props", "hidden", "allow_mult=false"])?;
+    expect(&cluster, &["backup", &saved], 0, ": 1 keys")?;
+
+    let context = node.get("/buckets/b/keys/resolved")?.header("x-gramme-context").map(str::to_owned);
+    node.put("/buckets/b/keys/resolved", &[("x-gramme-context", &context.context("no context")?)], b"one")?;
+    expect(&cluster, &["restore", &saved, "--bucket", "b"], 0, "0 keys written, 1 skipped")?;
+
+    RawClient::connect(cluster.redis(0))?.expect("SET plain 1", "+OK")?;
+    node.put("/buckets/gramme:internal/keys/k", &[], b"v")?.assert_status(204)?;
+    let admin = cluster.admin(0, &["user", "add", "operator", "--role", "admin"])?;
+    cluster.set_secret(&cluster.admin(0, &["user", "add", "nightly", "--role", "backup"])?);
+    expect(&cluster, &["backup", &saved], 0, ": 3 keys")?;
+    cluster.set_secret(&admin);
+    cluster.run(&["props", "--type", "redis", "strict_keys=other:*"])?;
+    expect(&cluster, &["restore", &saved, "--db", "0", "--properties"], 4, "Restore the patterns first")?;
+    cluster.run(&["restore", &saved, "--type", "redis", "--no-keys", "--properties"])?;
+    expect(&cluster, &["restore", &saved, "--db", "0"], 0, "1 unchanged").map(drop)
 }
 
 /// Flips a bit in a pack, and follows the advice of the verification.
@@ -293,10 +327,20 @@ fn restore_loses_to_unseen_writes() -> anyhow::Result<()> {
     cluster.separate(&[2], PathFaults { is_blocked: true, ..PathFaults::default() });
     cluster.http(0).wait_until_peers_down(1)?;
     cluster.http(2).wait_until_peers_down(2)?;
+    let restore = ["restore", &saved, "--all", "--endpoint", cluster.address(0), "--allow-unreachable"];
+    expect(&cluster, &restore[..5], 4, "n3 may have writes that the other nodes lack")?;
     far.expect("SET string new\nSET hash new", "+OK|+OK|")?;
     cluster.http(2).put(&format!("{lww}?w=1&dw=1"), &[], b"new")?.assert_status(204)?;
-    expect(&cluster, &["restore", &saved, "--all", "--endpoint", cluster.address(0)], 0, "4 keys written")?;
+    expect(&cluster, &restore, 0, "4 keys written")?;
+
+    // A backup waits for a node that has just become unreachable.
+    let mut command = cluster.command();
+    let mut backup =
+        command.args(["backup", &saved, "--endpoint", cluster.address(0)]).stderr(Stdio::piped()).spawn()?;
+    let mut lines = BufReader::new(backup.stderr.take().context("no output")?).lines();
+    ensure!(lines.next().transpose()?.is_some_and(|line| line.ends_with("for unreachable nodes")));
     cluster.separate(&[2], PathFaults::default());
+    ensure!(backup.wait()?.success(), "{:?}", lines.collect::<Vec<_>>());
     cluster.wait_until_stable()?;
     for (path, value) in [("string", "new"), ("hash", "new"), ("untouched", "old")] {
         cluster
