@@ -26,7 +26,8 @@ use gramme_transport::{
     CertificateAuthority, Connection, ConnectionEvent, Credentials, Endpoint, Frame, Kind, Protocol,
 };
 use gramme_wire::ClientMessage;
-use gramme_wire::client::{Get, GetTime, Put};
+use gramme_wire::client::{Get, GetTime, Put, RangeQuery};
+use gramme_wire::peer::KeyRange;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -34,7 +35,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::handle::Handle;
 use super::main_worker::ExitReason;
 use super::start::{EVENT_QUEUE_CAPACITY, Environment, PreparedDriver, drive, prepare};
-use crate::metrics::Rejection;
+use crate::history::SAMPLE_INTERVAL;
+use crate::metrics::{Interface, Rejection};
 
 const START_TIME_US: u64 = 1_700_000_000_000_000;
 const SECOND: Duration = Duration::from_secs(1);
@@ -464,6 +466,34 @@ async fn native_reads_wait_until_client_receives_replies() {
     sleep(SECOND).await;
     assert_eq!(receive_reads(&mut slow_events).await, Vec::from_iter(0..390));
     assert_eq!(cluster.nodes[&1].handle.shared.rejections.count(Rejection::Memory), 0);
+    cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_counts_failed_requests() {
+    let directory = bootstrap_cluster();
+    let cluster = Cluster::start(directory.path(), 11).await;
+    let handle = cluster.nodes[&3].handle.clone().with_interface(Interface::Http);
+    let (history, started_at) = (&handle.shared.history, std::time::Instant::now());
+    history.record(started_at, &gramme_api::Stats::default());
+    cluster.set_node3_isolated(true);
+    // The limit 0 is invalid, which is not a failure of the cluster.
+    for limit in [0, 10] {
+        let query = RangeQuery {
+            prefix: Key::new("grouped", "b", "group/").expect("a key"),
+            key_range: KeyRange { after: None, is_reversed: false, limit },
+            options: GetOptions::default(),
+        };
+        let response = handle.request(ClientRequest::Range(Box::new(query))).await;
+        assert!(matches!(response, Some(Response::Range(Err(_)))), "{response:?}");
+    }
+    let put = ClientPut::new(key_of("key"), Some(Content::from_body(b"value".as_slice())));
+    let response = handle.request(ClientRequest::Put(Box::new(put))).await;
+    assert!(matches!(response, Some(Response::Put(Err(_)))), "{response:?}");
+    history.record(started_at + SAMPLE_INTERVAL, &gramme_api::Stats::default());
+    let traffic = history.traffic().expect("an interval");
+    assert_eq!((traffic.reads, traffic.writes, traffic.failures), (2, 1, 2));
+    cluster.set_node3_isolated(false);
     cluster.stop().await;
 }
 
