@@ -470,7 +470,7 @@ impl<'a> Executor<'a> {
             match requests::write(self.handle, put).await {
                 Err(RequestError::Put(error)) if error.retry_class() == RetryClass::Overloaded => {
                     let Some(backoff) = tries.next() else {
-                        self.handle.shared.metrics.record_retries_exhausted(Operation::put);
+                        self.handle.shared.record_retries_exhausted(Operation::put);
                         return Err(RequestError::Put(error));
                     };
                     Box::pin(tokio::time::sleep(backoff)).await;
@@ -501,7 +501,7 @@ impl<'a> Executor<'a> {
             match requests::read(self.handle, get).await {
                 Err(RequestError::Get(error)) if error.is_overload() => {
                     let Some(backoff) = tries.next() else {
-                        self.handle.shared.metrics.record_retries_exhausted(Operation::get);
+                        self.handle.shared.record_retries_exhausted(Operation::get);
                         return Err(RequestError::Get(error));
                     };
                     Box::pin(tokio::time::sleep(backoff)).await;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use gramme_api::Stats;
 use gramme_wire::peer::Traffic;
 
-use crate::metrics::Operation;
+use crate::metrics::{Operation, Outcome};
 
 /// The interval between samples of the node's request rates and disk latency. `MAX_SAMPLES` samples cover one
 /// hour.
@@ -70,8 +70,8 @@ impl Sample {
 
 #[derive(Debug, Default)]
 struct SampleBuffer {
-    /// The time of the last sample, and the number of failed requests until then.
-    last: Option<(Instant, u64)>,
+    /// The time of the last sample.
+    last: Option<Instant>,
     samples: VecDeque<Sample>,
     /// The requests behind the newest sample.
     traffic: Option<Traffic>,
@@ -84,23 +84,38 @@ pub struct History {
     /// The number of reads since the last sample, by the logarithm of their latency.
     reads: [AtomicU32; BUCKETS],
     writes: [AtomicU32; BUCKETS],
+    /// The number of those reads and writes that the cluster could not serve.
+    failures: AtomicU32,
 }
 
 impl Default for History {
     fn default() -> Self {
         let histogram = || [const { AtomicU32::new(0) }; BUCKETS];
-        Self { buffer: Mutex::default(), reads: histogram(), writes: histogram() }
+        Self {
+            buffer: Mutex::default(),
+            reads: histogram(),
+            writes: histogram(),
+            failures: AtomicU32::new(0),
+        }
     }
 }
 
 impl History {
     /// Records a request that this node has received from a client, for the next sample.
-    pub(crate) fn observe(&self, operation: Operation, latency: Duration) {
+    pub(crate) fn observe(&self, operation: Operation, outcome: Outcome, latency: Duration) {
         let histogram = match operation {
-            Operation::get => &self.reads,
+            Operation::get | Operation::range | Operation::list => &self.reads,
             Operation::put | Operation::delete => &self.writes,
             Operation::other => return,
         };
+        match outcome {
+            Outcome::ok | Outcome::rejected => {}
+            // Only the last attempt counts.
+            Outcome::retried => return,
+            Outcome::error => {
+                self.failures.fetch_add(1, Ordering::Relaxed);
+            }
+        }
         let bucket = ((latency.as_secs_f64() * 1e6).log2() * BUCKETS_PER_DOUBLING).ceil() as usize;
         histogram[bucket.min(BUCKETS - 1)].fetch_add(1, Ordering::Relaxed);
     }
@@ -109,9 +124,8 @@ impl History {
     /// one.
     pub fn record(&self, now: Instant, stats: &Stats) {
         let mut buffer = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
-        let failed = stats.gets_failed + stats.puts_failed;
-        let Some((at, before)) = buffer.last else {
-            buffer.last = Some((now, failed));
+        let Some(at) = buffer.last else {
+            buffer.last = Some(now);
             return;
         };
         let elapsed = now.duration_since(at);
@@ -124,13 +138,13 @@ impl History {
             elapsed_ms: elapsed.as_millis() as u64,
             reads: reads.into_iter().map(u64::from).sum(),
             writes: writes.into_iter().map(u64::from).sum(),
-            failures: failed.saturating_sub(before),
+            failures: self.failures.swap(0, Ordering::Relaxed).into(),
             latencies: reads.into_iter().zip(writes).map(|(reads, writes)| reads + writes).collect(),
         };
         let sample =
             Sample { disk_ms: stats.disk_latency_p99_us as f64 / 1_000.0, ..Sample::of(&[&traffic]) };
         buffer.traffic = Some(traffic);
-        buffer.last = Some((now, failed));
+        buffer.last = Some(now);
         buffer.samples.push_back(sample);
         if buffer.samples.len() > MAX_SAMPLES {
             buffer.samples.pop_front();
@@ -156,7 +170,7 @@ mod tests {
     fn one_interval(started_at: Instant, count: u64, millis: u64) -> History {
         let history = History::default();
         history.record(started_at, &Stats::default());
-        (0..count).for_each(|_| history.observe(Operation::get, Duration::from_millis(millis)));
+        (0..count).for_each(|_| history.observe(Operation::get, Outcome::ok, Duration::from_millis(millis)));
         history.record(started_at + SAMPLE_INTERVAL, &Stats::default());
         history
     }
@@ -184,14 +198,16 @@ mod tests {
     #[test]
     fn history_retains_one_hour_of_samples() {
         let (history, started_at) = (History::default(), Instant::now());
-        let mut stats = Stats::default();
+        let stats = Stats::default();
         for at in 0..=MAX_SAMPLES as u32 + 5 {
-            stats.gets_failed += 50;
+            for outcome in [Outcome::retried, Outcome::error] {
+                (0..50).for_each(|_| history.observe(Operation::put, outcome, Duration::ZERO));
+            }
             history.record(started_at + SAMPLE_INTERVAL * at, &stats);
             history.record(started_at + SAMPLE_INTERVAL * at + SAMPLE_INTERVAL / 2, &stats);
         }
         let samples = history.samples();
         assert_eq!(samples.len(), MAX_SAMPLES);
-        assert!(samples.iter().all(|sample| *sample == Sample { failures: 5.0, ..Sample::default() }));
+        assert!(samples.iter().all(|sample| (sample.writes, sample.failures) == (5.0, 5.0)));
     }
 }

@@ -415,7 +415,7 @@ impl Handle {
             _ => Response::Get(Err(GetError::Overloaded)),
         };
         self.shared.overloads.fetch_add(1, Ordering::Relaxed);
-        self.shared.metrics.observe(interface, Operation::from_request(request), &response, Duration::ZERO);
+        self.shared.record_request(interface, Operation::from_request(request), &response, Duration::ZERO);
         response
     }
 

@@ -147,7 +147,7 @@ impl Worker {
             ClientRequest::Range(_) => Response::Range(Err(GetError::Overloaded)),
             _ => Response::Get(Err(GetError::Overloaded)),
         };
-        self.shared.metrics.observe(
+        self.shared.record_request(
             Interface::Native,
             Operation::from_request(&request),
             &response,

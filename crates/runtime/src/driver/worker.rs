@@ -574,8 +574,7 @@ impl ShardIoState {
         // The time for which a watch waits is not latency.
         if let Some(interface) = interface.filter(|_| !is_watch) {
             let latency = started_at.elapsed();
-            shared.metrics.observe(interface, operation, &response, latency);
-            shared.history.observe(operation, latency);
+            shared.record_request(interface, operation, &response, latency);
             if let (Some(subject), Requester::Native(NativeCall { connection, .. })) = (subject, &requester)
                 && latency >= shared.slow_log.threshold()
             {

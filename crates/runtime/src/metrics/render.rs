@@ -189,10 +189,10 @@ mod tests {
     use std::time::Duration;
 
     use gramme_admin::health_check::CheckCode;
-    use gramme_api::{Response, Stats};
+    use gramme_api::Stats;
 
     use super::*;
-    use crate::metrics::{ConnectionCounts, Operation};
+    use crate::metrics::{ConnectionCounts, Operation, Outcome};
 
     /// Words that do not belong in a metric's name: units other than the base units, and suffixes that the format reserves.
     const FORBIDDEN_WORDS: &str = "ns us ms micros millis microseconds milliseconds secs minutes hours kib mib percent total count sum bucket created";
@@ -220,7 +220,7 @@ mod tests {
 
     fn sample_text() -> String {
         let requests = Metrics::default();
-        requests.observe(Interface::Redis, Operation::other, &Response::Accepted, Duration::from_millis(1));
+        requests.observe(Interface::Redis, Operation::other, Outcome::ok, Duration::from_millis(1));
         requests.record_stall("timer".to_owned());
         requests.record_unsupported_command("eval".to_owned());
         let health = Health::Known { reported: vec![CheckCode::NodeDown], last_backup_ms: None };

@@ -1,4 +1,7 @@
 //! Metrics for client request latency and event loop stalls.
+//!
+//! Alerts and the console must agree on what has failed. Each request is therefore classified once, and recorded in
+//! both the metrics and the [history](crate::history).
 
 use std::time::Duration;
 
@@ -12,6 +15,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
 use super::Interface;
+use crate::driver::Shared;
 
 /// The kind of a client request, used as the `operation` label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
@@ -21,6 +25,8 @@ pub enum Operation {
     get,
     put,
     delete,
+    range,
+    list,
     other,
 }
 
@@ -30,10 +36,10 @@ impl Operation {
             ClientRequest::Get(_) => Self::get,
             ClientRequest::Put(put) if put.change.is_delete() => Self::delete,
             ClientRequest::Put(_) => Self::put,
+            ClientRequest::Range(_) => Self::range,
+            ClientRequest::ListKeys(_) => Self::list,
             ClientRequest::Properties { .. }
-            | ClientRequest::Range(_)
             | ClientRequest::Watch(_)
-            | ClientRequest::ListKeys(_)
             | ClientRequest::SetProperties { .. }
             | ClientRequest::RecoveryStatus
             | ClientRequest::AcceptDataLoss
@@ -57,7 +63,7 @@ impl Operation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 #[allow(non_camel_case_types, reason = "the names are the labels' values")]
 #[repr(u8)]
-enum Result {
+pub(crate) enum Outcome {
     ok,
     /// The request is invalid, or its precondition is not met.
     rejected,
@@ -67,7 +73,7 @@ enum Result {
     error,
 }
 
-impl Result {
+impl Outcome {
     fn of(interface: Interface, response: &Response) -> Self {
         let is_redis = interface == Interface::Redis;
         let of_class = |class: RetryClass| {
@@ -110,7 +116,7 @@ impl Result {
 struct Labels {
     interface: Interface,
     operation: Operation,
-    result: Result,
+    result: Outcome,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -181,27 +187,48 @@ impl Metrics {
         self.unsupported_commands.get_or_create(&CommandLabels { command }).inc();
     }
 
-    /// Counts a request as failed because the Redis interface has stopped retrying it.
-    pub fn record_retries_exhausted(&self, operation: Operation) {
-        let labels = Labels { interface: Interface::Redis, operation, result: Result::error };
-        self.latency.get_or_create(&labels).observe(0.0);
-    }
-
     /// Records a stall of a worker's event loop.
     pub(crate) fn record_stall(&self, cause: String) {
         self.stalls.get_or_create(&StallLabels { cause }).inc();
     }
 
-    /// Records the duration and result of a client request.
-    pub(crate) fn observe(
+    pub(super) fn observe(
+        &self,
+        interface: Interface,
+        operation: Operation,
+        result: Outcome,
+        latency: Duration,
+    ) {
+        self.latency.get_or_create(&Labels { interface, operation, result }).observe(latency.as_secs_f64());
+    }
+}
+
+impl Shared {
+    /// Records the duration and outcome of a client request.
+    pub(crate) fn record_request(
         &self,
         interface: Interface,
         operation: Operation,
         response: &Response,
         latency: Duration,
     ) {
-        let result = Result::of(interface, response);
-        self.latency.get_or_create(&Labels { interface, operation, result }).observe(latency.as_secs_f64());
+        self.record_outcome(interface, operation, Outcome::of(interface, response), latency);
+    }
+
+    /// Counts a request as failed because the Redis interface has stopped retrying it.
+    pub fn record_retries_exhausted(&self, operation: Operation) {
+        self.record_outcome(Interface::Redis, operation, Outcome::error, Duration::ZERO);
+    }
+
+    fn record_outcome(
+        &self,
+        interface: Interface,
+        operation: Operation,
+        outcome: Outcome,
+        latency: Duration,
+    ) {
+        self.metrics.observe(interface, operation, outcome, latency);
+        self.history.observe(operation, outcome, latency);
     }
 }
 
@@ -212,14 +239,14 @@ mod tests {
     #[test]
     fn only_failures_of_cluster_are_errors() {
         for (interface, error, expected) in [
-            (Interface::Http, PutError::Rejected(MutationError::NotFound), Result::rejected),
-            (Interface::Redis, PutError::ReadOnly, Result::rejected),
-            (Interface::Redis, PutError::Overloaded, Result::retried),
-            (Interface::Http, PutError::Overloaded, Result::error),
-            (Interface::Redis, PutError::DiskFull, Result::error),
-            (Interface::Native, PutError::Rejected(MutationError::ClockSkew), Result::error),
+            (Interface::Http, PutError::Rejected(MutationError::NotFound), Outcome::rejected),
+            (Interface::Redis, PutError::ReadOnly, Outcome::rejected),
+            (Interface::Redis, PutError::Overloaded, Outcome::retried),
+            (Interface::Http, PutError::Overloaded, Outcome::error),
+            (Interface::Redis, PutError::DiskFull, Outcome::error),
+            (Interface::Native, PutError::Rejected(MutationError::ClockSkew), Outcome::error),
         ] {
-            assert_eq!(Result::of(interface, &Response::Put(Err(error))), expected);
+            assert_eq!(Outcome::of(interface, &Response::Put(Err(error))), expected);
         }
     }
 }
