@@ -95,6 +95,42 @@ tests:
     promql_expr_test:
       - { expr: 'count_over_time(ALERTS{alertstate="firing"}[20m])', eval_time: 20m, exp_samples: [] }
 
+  - name: few failures of rare operation raise no alert
+    interval: 1m
+    input_series:
+      - *up
+      - *ready
+      - { series: 'gramme_request_duration_seconds_count{operation="get",result="ok"}', values: 0+60000x20 }
+      - { series: 'gramme_request_duration_seconds_count{operation="delete",result="error"}', values: 0+1x20 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 20m, exp_samples: [] }
+
+  - name: range queries and listings fail
+    interval: 1m
+    input_series:
+      - *up
+      - *ready
+      - { series: 'gramme_request_duration_seconds_count{operation="range",result="error"}', values: 0+10x20 }
+      - { series: 'gramme_request_duration_seconds_count{operation="list",result="error"}', values: 0+10x20 }
+      - { series: 'gramme_request_duration_seconds_count{operation="other",result="error"}', values: 0+10x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 7m
+        exp_samples: [{ labels: '{alertname="GrammeRequestsFailing",severity="critical"}', value: 2 }]
+
+  - name: nodes fail intermittently
+    interval: 1m
+    input_series:
+      - *up
+      - *ready
+      - { series: 'gramme_health_check{code="node-unresponsive",severity="error",instance="n1"}', values: 0x7 1 0x7 1 0x7 1 0x9 }
+      - { series: 'up{job="gramme",instance="n2"}', values: 1x7 0 1x7 0 1x7 0 1x9 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 25m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 27m
+        exp_samples: [{ labels: '{alertname="GrammeNodeFlapping",severity="warning"}', value: 2 }]
+
   - name: checks of any code raise alerts
     interval: 1m
     input_series:

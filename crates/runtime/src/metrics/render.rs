@@ -376,7 +376,27 @@ mod tests {
     }
 
     #[test]
-    fn unresponsive_node_exports_no_other_check() {
+    fn slow_status_keeps_last_known_checks() {
+        let requests = Metrics::default();
+        let known = |reported: Vec<CheckCode>| Health::Known { reported, last_backup_ms: Some(7_000) };
+        for (health, expected) in [
+            (known(vec![CheckCode::DiskFull]), vec!["disk-full"]),
+            (Health::Unresponsive, vec!["disk-full", "node-unresponsive"]),
+            (Health::Unresponsive, vec!["disk-full", "node-unresponsive"]),
+            (known(Vec::new()), vec![]),
+        ] {
+            let text = encode_text(&requests, Vec::new(), health).expect("encoded metrics");
+            let checks = text.lines().filter(|line| line.starts_with("gramme_health_check"));
+            assert_eq!(checks.clone().count(), CheckCode::ALL.len());
+            let reported =
+                checks.filter(|line| line.ends_with(" 1")).filter_map(|line| line.split('"').nth(1));
+            assert_eq!(reported.collect::<Vec<_>>(), expected);
+            assert!(text.contains("\ngramme_last_backup_timestamp_seconds 7"), "{text}");
+        }
+    }
+
+    #[test]
+    fn node_without_any_status_exports_no_other_check() {
         let text =
             encode_text(&Metrics::default(), Vec::new(), Health::Unresponsive).expect("encoded metrics");
         let checks: Vec<_> = text.lines().filter(|line| line.starts_with("gramme_health_check")).collect();
