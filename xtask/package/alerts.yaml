@@ -13,12 +13,14 @@ groups:
           severity: critical
         annotations:
           summary: No Gramme node is ready, or none can be scraped
-      # Each operation has its own ratio, so that many reads cannot hide failing writes.
+      # Each operation has its own ratio, so that many reads cannot hide failing writes. The minimum rate keeps a few
+      # failures of a rare operation from paging.
       - alert: GrammeRequestsFailing
         expr: |
           sum by (cluster, operation) (rate(gramme_request_duration_seconds_count{operation!="other",result="error"}[3m]))
           / sum by (cluster, operation) (rate(gramme_request_duration_seconds_count{result!="retried"}[3m]))
           > 0.05
+          and sum by (cluster, operation) (rate(gramme_request_duration_seconds_count{result="error"}[3m])) > 0.1
         for: 5m
         labels:
           severity: critical
@@ -86,6 +88,16 @@ groups:
   # Developments that a single status cannot show.
   - name: gramme-trends
     rules:
+      # Three interruptions, each of which may be too short for the other alerts.
+      - alert: GrammeNodeFlapping
+        expr: |
+          max by (cluster, instance) (
+            changes(gramme_health_check{code="node-unresponsive"}[30m]) >= 5 or changes(up{job="gramme"}[30m]) >= 5
+          )
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} repeatedly fails to respond, or reports a member that does"
       - alert: GrammeRecoveryStalled
         expr: gramme_partitions_recovering > 0 and delta(gramme_partitions_recovering[30m]) >= 0
         for: 30m

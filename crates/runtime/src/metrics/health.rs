@@ -2,8 +2,12 @@
 //!
 //! Every code has a series, which is 0 while the check finds nothing. An alert therefore cannot miss a check that is
 //! added later, and a dashboard can tell a healthy node from a silent one.
+//!
+//! A gap in a series restarts the timers of its alerts. A node whose status is late therefore repeats its last findings,
+//! together with `node-unresponsive`.
 
 use std::fmt;
+use std::sync::{Mutex, PoisonError};
 
 use gramme_admin::health_check::CheckCode;
 use gramme_admin::status::StatusResponse;
@@ -13,7 +17,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
 
 /// The part of the cluster's status that is exported as metrics.
-#[derive(Debug)]
+#[derive(Clone, Debug, Default)]
 pub enum Health {
     /// The node has evaluated its health checks.
     Known {
@@ -21,8 +25,28 @@ pub enum Health {
         /// The Unix time in milliseconds at which the last complete backup started.
         last_backup_ms: Option<u64>,
     },
-    /// The node did not produce its status in time. Only `node-unresponsive` is exported.
+    /// The node did not produce its status in time.
+    #[default]
     Unresponsive,
+}
+
+/// The health that the node has last exported.
+#[derive(Debug, Default)]
+pub(super) struct LastHealth(Mutex<Health>);
+
+impl LastHealth {
+    /// Records the result of a status request, and returns the health to export.
+    pub(super) fn update(&self, current: Health) -> Health {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        match (current, &mut *last) {
+            (Health::Unresponsive, Health::Known { reported, .. }) => {
+                reported.retain(|code| *code != CheckCode::NodeUnresponsive);
+                reported.push(CheckCode::NodeUnresponsive);
+            }
+            (current, previous) => *previous = current,
+        }
+        last.clone()
+    }
 }
 
 impl From<StatusResponse> for Health {

@@ -147,7 +147,7 @@ fn encode_text(requests: &Metrics, metrics: Vec<Metric>, health: Health) -> Resu
     let registry = all.sub_registry_with_prefix("gramme");
     requests.register(registry);
     registry.register_collector(Box::new(MetricsCollector(metrics)));
-    registry.register_collector(Box::new(health));
+    registry.register_collector(Box::new(requests.last_health.update(health)));
     let mut out = String::new();
     text::encode(&mut out, &all)?;
     Ok(out)

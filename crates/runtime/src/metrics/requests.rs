@@ -15,6 +15,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
 use super::Interface;
+use super::health::LastHealth;
 use crate::driver::Shared;
 
 /// The kind of a client request, used as the `operation` label.
@@ -138,6 +139,7 @@ pub struct Metrics {
     stalls: Family<StallLabels, Counter>,
     unsupported_commands: Family<CommandLabels, Counter>,
     script_timeouts: Counter,
+    pub(super) last_health: LastHealth,
 }
 
 impl Default for Metrics {
@@ -149,6 +151,7 @@ impl Default for Metrics {
             stalls: Family::default(),
             unsupported_commands: Family::default(),
             script_timeouts: Counter::default(),
+            last_health: LastHealth::default(),
         }
     }
 }
