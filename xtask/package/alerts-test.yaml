@@ -118,6 +118,23 @@ tests:
         eval_time: 7m
         exp_samples: [{ labels: '{alertname="GrammeRequestsFailing",severity="critical"}', value: 2 }]
 
+  - name: node refuses clients
+    interval: 1m
+    input_series:
+      - *up
+      - *ready
+      - { series: 'gramme_client_rejections_total{instance="n1",reason="max_connections"}', values: 0+100x20 }
+      - { series: 'gramme_client_rejections_total{instance="n1",reason="memory"}', values: 0+100x20 }
+      - { series: 'gramme_client_rejections_total{instance="n1",reason="listings"}', values: 0+100x20 }
+      - { series: 'gramme_client_rejections_total{instance="n1",reason="too_large"}', values: 0+100x20 }
+      - { series: 'gramme_client_rejections_total{instance="n1",reason="evicted"}', values: 0+100x20 }
+      - { series: 'gramme_client_rejections_total{instance="rare",reason="memory"}', values: 0+1x20 }
+      - { series: 'gramme_client_rejections_total{instance="burst",reason="memory"}', values: 0 5000x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples: [{ labels: '{alertname="GrammeClientsRefused",severity="critical"}', value: 3 }]
+
   - name: nodes fail intermittently
     interval: 1m
     input_series:

@@ -50,6 +50,14 @@ fn http_rejects_invalid_secrets() -> anyhow::Result<()> {
     for wrong in ["", "guess", &revoked, &replaced, &expired] {
         assert_unauthorized(&node, wrong).with_context(|| format!("with the secret '{wrong}'"))?;
     }
+    let warns_of_expired_secret = || -> anyhow::Result<bool> {
+        let status =
+            node.send("GET", "/admin/status", &secret(&bearer(&admin)), b"")?.assert_status(200)?.json()?;
+        Ok(status["checks"].as_array().into_iter().flatten().any(|check| check["code"] == "secret-expired"))
+    };
+    wait_for("the status warns", || warns_of_expired_secret().unwrap_or(false))?;
+    user(&["remove", "joe"])?;
+    wait_for("the warning ends", || warns_of_expired_secret().is_ok_and(|warns| !warns))?;
     let other = user(&["add", "web", "--role", "write", "--bucket", "session*"])?;
     // This user can read the cluster status, but not other buckets, backups or the user list.
     for (method, path) in PROTECTED_REQUESTS

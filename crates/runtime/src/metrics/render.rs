@@ -376,6 +376,15 @@ mod tests {
     }
 
     #[test]
+    fn alerts_name_only_existing_rejections() {
+        let alerts = include_str!("../../../../xtask/package/alerts.yaml");
+        let names = alerts.split("reason=~\"").nth(1).and_then(|rest| rest.split('"').next());
+        for name in names.expect("an alert for rejections").split('|') {
+            assert!(REASONS.contains(&name), "there is no reason {name}");
+        }
+    }
+
+    #[test]
     fn slow_status_keeps_last_known_checks() {
         let requests = Metrics::default();
         let known = |reported: Vec<CheckCode>| Health::Known { reported, last_backup_ms: Some(7_000) };
