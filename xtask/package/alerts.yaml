@@ -26,6 +26,14 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value | humanizePercentage }} of the {{ $labels.operation }} requests are failing"
+      # These clients are refused before their requests are counted. The other reasons are the client's fault, or harmless.
+      - alert: GrammeClientsRefused
+        expr: rate(gramme_client_rejections_total{reason=~"max_connections|memory|listings"}[3m]) > 0.1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} refuses clients because of its limit for {{ $labels.reason }}"
       - alert: GrammeScrapeFailing
         expr: up{job="gramme"} == 0
         for: 5m

@@ -36,6 +36,8 @@ pub(crate) const DEFAULT_N: u8 = 3;
 
 /// How long before a certificate or secret expires the health checks start to warn.
 const EXPIRY_WARNING_SECS: u64 = 30 * 86_400;
+/// How long after a secret has expired the health checks warn. The warning ends because the user may have been temporary.
+const EXPIRED_WARNING_SECS: u64 = 7 * 86_400;
 /// The disk usage at which the `disk-filling-up` warning starts.
 const DISK_WARNING_PERCENT: u8 = 85;
 /// The garbage collection lag at which the `gc-falling-behind` warning starts.
@@ -105,6 +107,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
     if !is_stable && !checks.iter().any(is_error) {
         checks.insert(0, HealthCheck::new(CheckCode::NotSafeToStop, not_ready_message(status)));
     }
+    checks.extend(expired_secret(status));
     checks.extend(expiring_soon(status));
     checks.extend(overdue_backup(status));
     checks.extend(lagging_gc(status));
@@ -182,6 +185,16 @@ fn expiring_soon(status: &StatusResponse) -> Vec<HealthCheck> {
         )
     }));
     checks
+}
+
+fn expired_secret(status: &StatusResponse) -> Option<HealthCheck> {
+    let elapsed = status.secret_expired_ago_s.filter(|elapsed| *elapsed < EXPIRED_WARNING_SECS)?;
+    let message = format!(
+        "a user's secret expired {} ago, so its requests are rejected. Run `gramme user list` to find the user. \
+         Rotate the secret with a new `--ttl`, or run `gramme user remove NAME` if the user was temporary.",
+        format_days(elapsed)
+    );
+    Some(HealthCheck::new(CheckCode::SecretExpired, message))
 }
 
 /// Reports that backups have stopped. A cluster that never had one is not expected to have any.
@@ -713,6 +726,15 @@ mod tests {
         for (age_s, expected) in [(Some(60), vec![]), (Some(61), overdue.clone()), (None, overdue)] {
             let last_backup = Some(crate::status::BackupStatus { started_at_ms: 1, age_s });
             let mut status = StatusResponse { last_backup, backup_max_age_s: 60, ..three_nodes() };
+            evaluate(&mut status, true);
+            assert_eq!((codes(&status), status.healthy), (expected, true));
+        }
+    }
+
+    #[test]
+    fn expired_secret_is_warning_for_limited_time() {
+        for (elapsed, expected) in [(0, vec![CheckCode::SecretExpired]), (EXPIRED_WARNING_SECS, vec![])] {
+            let mut status = StatusResponse { secret_expired_ago_s: Some(elapsed), ..three_nodes() };
             evaluate(&mut status, true);
             assert_eq!((codes(&status), status.healthy), (expected, true));
         }

@@ -103,6 +103,7 @@ check_codes! {
     CertificateExpiring => Warning,
     DiskFillingUp => Warning,
     SecretExpiring => Warning,
+    SecretExpired => Warning,
     SharedSecret => Warning,
     GcFallingBehind => Warning,
     LargeCollection => Warning,

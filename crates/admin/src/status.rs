@@ -74,6 +74,8 @@ pub struct StatusResponse {
     pub backup_max_age_s: u64,
     /// The time until the earliest expiry of any user's secret, in seconds.
     pub secret_expires_in_s: Option<u64>,
+    /// The time since the latest expiry of any user's secret, in seconds.
+    pub secret_expired_ago_s: Option<u64>,
     /// Whether several users have the same secret.
     pub shared_secret: bool,
     pub large_groups: Vec<LargeGroup>,
@@ -387,7 +389,10 @@ mod tests {
 
     #[test]
     fn deserialization_fails_without_safety_fields() {
-        assert_eq!(optional_fields(""), ["last_backup", "scrub", "secret_expires_in_s"]);
+        assert_eq!(
+            optional_fields(""),
+            ["last_backup", "scrub", "secret_expired_ago_s", "secret_expires_in_s"]
+        );
         assert_eq!(
             optional_fields("/nodes/0"),
             [

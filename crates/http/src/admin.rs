@@ -169,6 +169,7 @@ pub(crate) fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse 
     });
     let mut nodes: Vec<_> = status.nodes.iter().map(|node| render_node(node, status, handle)).collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    let users = handle.shared.users();
     let mut response = StatusResponse {
         healthy: false,
         checks: Vec::new(),
@@ -209,10 +210,9 @@ pub(crate) fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse 
         }),
         last_backup: status.last_backup_ms.map(|started_at_ms| backup_status(started_at_ms, handle)),
         backup_max_age_s: status.backup_max_age_secs,
-        secret_expires_in_s: handle.shared.users().and_then(|users| users.next_expiry_secs()),
-        shared_secret: handle
-            .shared
-            .users()
+        secret_expires_in_s: users.as_ref().and_then(|users| users.next_expiry_secs()),
+        secret_expired_ago_s: users.as_ref().and_then(|users| users.last_expiry_secs()),
+        shared_secret: users
             .is_some_and(|users| users.all().values().any(|user| users.has_shared_secret(user))),
         large_groups: large_groups(status, handle),
         large_collections: large_collections(status, handle),

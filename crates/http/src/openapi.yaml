@@ -716,6 +716,7 @@ components:
             - certificate-expiring
             - disk-filling-up
             - secret-expiring
+            - secret-expired
             - shared-secret
             - gc-falling-behind
             - large-collection

@@ -154,6 +154,13 @@ impl Authorizer {
             .min()
     }
 
+    /// Returns the number of seconds since the latest expiry of a user's current secret, if any.
+    pub fn last_expiry_secs(&self) -> Option<u64> {
+        let now = self.clock.unix_time().as_secs();
+        let expired = self.users.values().filter(|user| user.secret.is_expired(now));
+        expired.map(|user| now - user.secret.expires_at).min()
+    }
+
     /// Returns `true` if every client must authenticate with a secret.
     pub const fn requires_auth(&self) -> bool {
         self.is_auth_enabled
@@ -209,7 +216,9 @@ mod tests {
         let authorize =
             || users.authorize(Some(hash_secret("s")), Permission::Cluster(Role::Read), true).map(name);
         assert_eq!(authorize(), Ok(Some("app")));
+        assert_eq!(users.last_expiry_secs(), None);
         clock.set_correction_ms(7_200_000);
+        assert!(users.last_expiry_secs().is_some_and(|elapsed| elapsed >= 3_600));
         assert_eq!(authorize(), Err(AuthError::WrongSecret));
     }
 
