@@ -24,6 +24,7 @@ fn survivors_continue_after_losing_the_majority() -> anyhow::Result<()> {
     for key in 0..KEYS {
         node.put(&path(key), &[], b"v")?.assert_status(204)?;
     }
+    cluster.admin(0, &["props", "wide", "w=3"])?;
     let lost = (2..5).map(|at| cluster.node_id(at)).collect::<anyhow::Result<Vec<_>>>()?;
     // A node that has recovered from a lost disk can vote again.
     cluster.kill(1)?;
@@ -58,6 +59,7 @@ fn survivors_continue_after_losing_the_majority() -> anyhow::Result<()> {
     for key in 0..KEYS {
         other.put(&path(key), &[], b"new")?.assert_status(204)?;
     }
+    excessive_quorum_is_reported(&cluster)?;
     // A lost node that restarts is notified of its removal, and exits.
     cluster.restart(3)?;
     let pid = cluster.node_pid(3);
@@ -70,6 +72,20 @@ fn survivors_continue_after_losing_the_majority() -> anyhow::Result<()> {
         "a member's certificate must be accepted, and a removed node's must be rejected"
     );
     Ok(())
+}
+
+/// Checks the error about the bucket whose W exceeds the lowered N, and follows its advice.
+fn excessive_quorum_is_reported(cluster: &TestCluster) -> anyhow::Result<()> {
+    let node = cluster.http(0);
+    let message = || -> anyhow::Result<Option<String>> {
+        let mut checks = node.status()?.checks.into_iter().map(|check| check.to_string());
+        Ok(checks.find(|check| check.starts_with("ERROR quorum-exceeds-replicas")))
+    };
+    let reported = message()?.unwrap_or_default();
+    ensure!(reported.contains("`gramme props --type default wide`"), "{reported}");
+    cluster.admin(0, &["props", "--type", "default", "wide", "w=quorum"])?;
+    ensure!(message()?.is_none());
+    node.put("/buckets/wide/keys/k", &[], b"v")?.assert_status(204).map(drop)
 }
 
 #[test]
