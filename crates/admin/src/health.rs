@@ -16,8 +16,8 @@ use gramme_config::time::format_duration;
 use crate::health_check::{CheckCode, HealthCheck, Severity};
 use crate::names::NodeNames;
 use crate::status::{
-    DiskPressure, HintStatus, LargeCollection, LargeGroup, MemberStatus, NodeState, PendingRepair,
-    StatusResponse, UnassignedNode,
+    DiskPressure, ExcessiveQuorum, HintStatus, LargeCollection, LargeGroup, MemberStatus, NodeState,
+    PendingRepair, StatusResponse, UnassignedNode,
 };
 
 /// The prefix of the health check message that tells operators not to stop a node yet. `gramme status --wait`
@@ -101,6 +101,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
     checks.extend(ineligible_nodes(status));
     checks.extend(recovering_partitions(status));
     checks.extend(status.nodes.iter().flat_map(node_problems));
+    checks.extend(excessive_quorum(status));
     checks.extend(low_replication(status));
     checks.extend(single_replica_partitions(status));
     let is_error = |check: &HealthCheck| check.severity == Severity::Error;
@@ -424,6 +425,18 @@ fn describe_repair(repair: PendingRepair, shortfall_bytes: u64) -> String {
         PendingRepair::Failed => "could not repair its corrupt or unreadable files, and tries again within ten minutes. Check its log and its disk.".to_owned(),
         PendingRepair::NeedsRestart => "has corrupt files. It restarts to repair them when all other members are up and every key has a quorum.".to_owned(),
     }
+}
+
+/// Reports properties that no request can meet. Such requests count as invalid, so no other alert covers them.
+fn excessive_quorum(status: &StatusResponse) -> Option<HealthCheck> {
+    let ExcessiveQuorum { bucket_type, bucket } = status.excessive_quorum.as_ref()?;
+    let bucket = bucket.as_ref().map(|bucket| format!(" {bucket}")).unwrap_or_default();
+    let message = format!(
+        "requests fail because a bucket's r, w, pr or pw exceeds N = {}. Run `gramme props --type \
+         {bucket_type}{bucket}` to find the property, and append a setting such as `w=quorum` to lower it.",
+        status.n
+    );
+    Some(HealthCheck::new(CheckCode::QuorumExceedsReplicas, message))
 }
 
 /// Reports a replication factor that is too low to tolerate a node failure.

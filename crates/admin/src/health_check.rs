@@ -86,6 +86,7 @@ check_codes! {
     SplitBrain => Error,
     RescueMode => Error,
     QuorumUnavailable => Error,
+    QuorumExceedsReplicas => Error,
     RedisPortClosed => Error,
     CertificateExpired => Error,
     NoMajority => Error,

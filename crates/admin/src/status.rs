@@ -42,6 +42,8 @@ pub struct StatusResponse {
     pub ready: bool,
     /// Whether every key has a quorum of reachable, quorum-eligible owners.
     pub quorum_available: bool,
+    /// A bucket or bucket type that has a quorum above N, if any.
+    pub excessive_quorum: Option<ExcessiveQuorum>,
     /// Whether some partitions have fewer than N owners because their replacement owners are not ready yet.
     pub under_replicated: bool,
     pub single_replica_partitions: usize,
@@ -331,6 +333,14 @@ pub struct LargeGroup {
     pub bytes: u64,
 }
 
+/// A bucket or bucket type whose properties require more replicas than N.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ExcessiveQuorum {
+    pub bucket_type: String,
+    /// `None` for the type itself, or if the requesting user may not read the bucket.
+    pub bucket: Option<String>,
+}
+
 /// A hash, set or sorted set that has at least half of the maximum size.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LargeCollection {
@@ -391,7 +401,7 @@ mod tests {
     fn deserialization_fails_without_safety_fields() {
         assert_eq!(
             optional_fields(""),
-            ["last_backup", "scrub", "secret_expired_ago_s", "secret_expires_in_s"]
+            ["excessive_quorum", "last_backup", "scrub", "secret_expired_ago_s", "secret_expires_in_s"]
         );
         assert_eq!(
             optional_fields("/nodes/0"),

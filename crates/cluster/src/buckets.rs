@@ -286,6 +286,13 @@ impl Buckets {
             .chain(self.cluster.values())
     }
 
+    /// Returns a bucket or bucket type that has a quorum above `replicas`, if any.
+    pub fn excessive_quorum(&self, replicas: u8) -> Option<&Scope> {
+        // Everything else was validated when the properties were set.
+        let is_excessive = |patch: &PropertiesPatch| patch.validate(replicas).is_err();
+        self.records().find(|record| record.patch().is_some_and(is_excessive)).map(|record| &record.scope)
+    }
+
     /// Returns the property overrides of every bucket and bucket type.
     pub fn all_overrides(&self) -> Vec<(Scope, PropertiesPatch)> {
         self.records().filter_map(|record| Some((record.scope.clone(), record.patch()?.clone()))).collect()

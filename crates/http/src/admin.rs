@@ -12,8 +12,9 @@ use axum_core::response::Response;
 use gramme_admin::health;
 use gramme_admin::recovery::{RecoveryGroup, RecoveryStatus};
 use gramme_admin::status::{
-    BackgroundRate, BackupStatus, DiskPressure, ExchangeStatus, HintStatus, LargeCollection, LargeGroup,
-    MemberStatus, NodeState, PendingRepair, ReceivingStatus, ScrubStatus, StatusResponse, UnassignedNode,
+    BackgroundRate, BackupStatus, DiskPressure, ExcessiveQuorum, ExchangeStatus, HintStatus, LargeCollection,
+    LargeGroup, MemberStatus, NodeState, PendingRepair, ReceivingStatus, ScrubStatus, StatusResponse,
+    UnassignedNode,
 };
 use gramme_api::{
     ClientRequest, ClusterStatus, Login, NodeStatus, RecoveringPartition, Response as NodeResponse,
@@ -185,6 +186,7 @@ pub(crate) fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse 
         membership_digest: format!("{:016x}", status.members),
         ready: handle.shared.is_ready(),
         quorum_available: status.has_quorums,
+        excessive_quorum: excessive_quorum(status, handle),
         under_replicated: status.is_under_replicated,
         single_replica_partitions: status.single_owner_partitions,
         rescue_mode: handle.shared.is_rescue_mode,
@@ -378,6 +380,13 @@ pub(crate) fn login(handle: &Handle) -> Option<Arc<Login>> {
 /// Formats a key as `BUCKET/KEY`, with escapes for bytes that are not printable ASCII.
 fn key_name(key: &Key) -> String {
     format!("{}/{}", key.bucket().escape_ascii(), key.key().escape_ascii())
+}
+
+fn excessive_quorum(status: &ClusterStatus, handle: &Handle) -> Option<ExcessiveQuorum> {
+    let scope = status.excessive_quorum.as_ref()?;
+    let visible = scope.bucket.as_deref().filter(|bucket| may_read(handle, bucket));
+    let bucket = visible.map(|bucket| bucket.escape_ascii().to_string());
+    Some(ExcessiveQuorum { bucket_type: scope.bucket_type.clone(), bucket })
 }
 
 /// Returns the collections that approach the size limit, largest first.

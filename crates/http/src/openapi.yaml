@@ -699,6 +699,7 @@ components:
             - split-brain
             - rescue-mode
             - quorum-unavailable
+            - quorum-exceeds-replicas
             - redis-port-closed
             - certificate-expired
             - no-majority

@@ -81,6 +81,11 @@ impl GlobalStep<'_> {
                 .filter(|id| layout.read_owners(*id).count() < 2)
                 .count(),
             has_quorums: self.is_ready(),
+            excessive_quorum: cluster
+                .buckets
+                .excessive_quorum(layout.replication_factor())
+                .cloned()
+                .map(Box::new),
             is_paused: cluster.peers.transfer_pause.1,
             leaves: 1 << leaf_bits(layout),
             recovering: self.totals().recovering,

@@ -10,6 +10,8 @@ use gramme_quorum::Quorum;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_wire::peer::{DiskPressure, PendingRepair, Receiving, Traffic};
 
+use crate::Scope;
+
 /// The status of the cluster as seen by one node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClusterStatus {
@@ -39,6 +41,8 @@ pub struct ClusterStatus {
     pub single_owner_partitions: usize,
     /// Whether every partition has a quorum of reachable, quorum-eligible owners.
     pub has_quorums: bool,
+    /// A bucket or bucket type that has a quorum above N, if any.
+    pub excessive_quorum: Option<Box<Scope>>,
     /// The number of leaves in each partition's Merkle tree.
     pub leaves: u32,
     /// The number of this node's partitions that are recovering from data loss.
