@@ -95,6 +95,59 @@ tests:
     promql_expr_test:
       - { expr: 'count_over_time(ALERTS{alertstate="firing"}[20m])', eval_time: 20m, exp_samples: [] }
 
+  - name: few failures of rare operation raise no alert
+    interval: 1m
+    input_series:
+      - *up
+      - *ready
+      - { series: 'gramme_request_duration_seconds_count{operation="get",result="ok"}', values: 0+60000x20 }
+      - { series: 'gramme_request_duration_seconds_count{operation="delete",result="error"}', values: 0+1x20 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 20m, exp_samples: [] }
+
+  - name: range queries and listings fail
+    interval: 1m
+    input_series:
+      - *up
+      - *ready
+      - { series: 'gramme_request_duration_seconds_count{operation="range",result="error"}', values: 0+10x20 }
+      - { series: 'gramme_request_duration_seconds_count{operation="list",result="error"}', values: 0+10x20 }
+      - { series: 'gramme_request_duration_seconds_count{operation="other",result="error"}', values: 0+10x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 7m
+        exp_samples: [{ labels: '{alertname="GrammeRequestsFailing",severity="critical"}', value: 2 }]
+
+  - name: node refuses clients
+    interval: 1m
+    input_series:
+      - *up
+      - *ready
+      - { series: 'gramme_client_rejections_total{instance="n1",reason="max_connections"}', values: 0+100x20 }
+      - { series: 'gramme_client_rejections_total{instance="n1",reason="memory"}', values: 0+100x20 }
+      - { series: 'gramme_client_rejections_total{instance="n1",reason="listings"}', values: 0+100x20 }
+      - { series: 'gramme_client_rejections_total{instance="n1",reason="too_large"}', values: 0+100x20 }
+      - { series: 'gramme_client_rejections_total{instance="n1",reason="evicted"}', values: 0+100x20 }
+      - { series: 'gramme_client_rejections_total{instance="rare",reason="memory"}', values: 0+1x20 }
+      - { series: 'gramme_client_rejections_total{instance="burst",reason="memory"}', values: 0 5000x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples: [{ labels: '{alertname="GrammeClientsRefused",severity="critical"}', value: 3 }]
+
+  - name: nodes fail intermittently
+    interval: 1m
+    input_series:
+      - *up
+      - *ready
+      - { series: 'gramme_health_check{code="node-unresponsive",severity="error",instance="n1"}', values: 0x7 1 0x7 1 0x7 1 0x9 }
+      - { series: 'up{job="gramme",instance="n2"}', values: 1x7 0 1x7 0 1x7 0 1x9 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 25m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 27m
+        exp_samples: [{ labels: '{alertname="GrammeNodeFlapping",severity="warning"}', value: 2 }]
+
   - name: checks of any code raise alerts
     interval: 1m
     input_series:

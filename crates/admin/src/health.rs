@@ -16,8 +16,8 @@ use gramme_config::time::format_duration;
 use crate::health_check::{CheckCode, HealthCheck, Severity};
 use crate::names::NodeNames;
 use crate::status::{
-    DiskPressure, HintStatus, LargeCollection, LargeGroup, MemberStatus, NodeState, PendingRepair,
-    StatusResponse, UnassignedNode,
+    DiskPressure, ExcessiveQuorum, HintStatus, LargeCollection, LargeGroup, MemberStatus, NodeState,
+    PendingRepair, StatusResponse, UnassignedNode,
 };
 
 /// The prefix of the health check message that tells operators not to stop a node yet. `gramme status --wait`
@@ -36,6 +36,8 @@ pub(crate) const DEFAULT_N: u8 = 3;
 
 /// How long before a certificate or secret expires the health checks start to warn.
 const EXPIRY_WARNING_SECS: u64 = 30 * 86_400;
+/// How long after a secret has expired the health checks warn. The warning ends because the user may have been temporary.
+const EXPIRED_WARNING_SECS: u64 = 7 * 86_400;
 /// The disk usage at which the `disk-filling-up` warning starts.
 const DISK_WARNING_PERCENT: u8 = 85;
 /// The garbage collection lag at which the `gc-falling-behind` warning starts.
@@ -99,12 +101,14 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
     checks.extend(ineligible_nodes(status));
     checks.extend(recovering_partitions(status));
     checks.extend(status.nodes.iter().flat_map(node_problems));
+    checks.extend(excessive_quorum(status));
     checks.extend(low_replication(status));
     checks.extend(single_replica_partitions(status));
     let is_error = |check: &HealthCheck| check.severity == Severity::Error;
     if !is_stable && !checks.iter().any(is_error) {
         checks.insert(0, HealthCheck::new(CheckCode::NotSafeToStop, not_ready_message(status)));
     }
+    checks.extend(expired_secret(status));
     checks.extend(expiring_soon(status));
     checks.extend(overdue_backup(status));
     checks.extend(lagging_gc(status));
@@ -182,6 +186,16 @@ fn expiring_soon(status: &StatusResponse) -> Vec<HealthCheck> {
         )
     }));
     checks
+}
+
+fn expired_secret(status: &StatusResponse) -> Option<HealthCheck> {
+    let elapsed = status.secret_expired_ago_s.filter(|elapsed| *elapsed < EXPIRED_WARNING_SECS)?;
+    let message = format!(
+        "a user's secret expired {} ago, so its requests are rejected. Run `gramme user list` to find the user. \
+         Rotate the secret with a new `--ttl`, or run `gramme user remove NAME` if the user was temporary.",
+        format_days(elapsed)
+    );
+    Some(HealthCheck::new(CheckCode::SecretExpired, message))
 }
 
 /// Reports that backups have stopped. A cluster that never had one is not expected to have any.
@@ -411,6 +425,18 @@ fn describe_repair(repair: PendingRepair, shortfall_bytes: u64) -> String {
         PendingRepair::Failed => "could not repair its corrupt or unreadable files, and tries again within ten minutes. Check its log and its disk.".to_owned(),
         PendingRepair::NeedsRestart => "has corrupt files. It restarts to repair them when all other members are up and every key has a quorum.".to_owned(),
     }
+}
+
+/// Reports properties that no request can meet. Such requests count as invalid, so no other alert covers them.
+fn excessive_quorum(status: &StatusResponse) -> Option<HealthCheck> {
+    let ExcessiveQuorum { bucket_type, bucket } = status.excessive_quorum.as_ref()?;
+    let bucket = bucket.as_ref().map(|bucket| format!(" {bucket}")).unwrap_or_default();
+    let message = format!(
+        "requests fail because a bucket's r, w, pr or pw exceeds N = {}. Run `gramme props --type \
+         {bucket_type}{bucket}` to find the property, and append a setting such as `w=quorum` to lower it.",
+        status.n
+    );
+    Some(HealthCheck::new(CheckCode::QuorumExceedsReplicas, message))
 }
 
 /// Reports a replication factor that is too low to tolerate a node failure.
@@ -713,6 +739,15 @@ mod tests {
         for (age_s, expected) in [(Some(60), vec![]), (Some(61), overdue.clone()), (None, overdue)] {
             let last_backup = Some(crate::status::BackupStatus { started_at_ms: 1, age_s });
             let mut status = StatusResponse { last_backup, backup_max_age_s: 60, ..three_nodes() };
+            evaluate(&mut status, true);
+            assert_eq!((codes(&status), status.healthy), (expected, true));
+        }
+    }
+
+    #[test]
+    fn expired_secret_is_warning_for_limited_time() {
+        for (elapsed, expected) in [(0, vec![CheckCode::SecretExpired]), (EXPIRED_WARNING_SECS, vec![])] {
+            let mut status = StatusResponse { secret_expired_ago_s: Some(elapsed), ..three_nodes() };
             evaluate(&mut status, true);
             assert_eq!((codes(&status), status.healthy), (expected, true));
         }

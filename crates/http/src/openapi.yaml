@@ -700,6 +700,7 @@ components:
             - split-brain
             - rescue-mode
             - quorum-unavailable
+            - quorum-exceeds-replicas
             - redis-port-closed
             - certificate-expired
             - no-majority
@@ -717,6 +718,7 @@ components:
             - certificate-expiring
             - disk-filling-up
             - secret-expiring
+            - secret-expired
             - shared-secret
             - gc-falling-behind
             - large-collection

@@ -147,7 +147,7 @@ fn encode_text(requests: &Metrics, metrics: Vec<Metric>, health: Health) -> Resu
     let registry = all.sub_registry_with_prefix("gramme");
     requests.register(registry);
     registry.register_collector(Box::new(MetricsCollector(metrics)));
-    registry.register_collector(Box::new(health));
+    registry.register_collector(Box::new(requests.last_health.update(health)));
     let mut out = String::new();
     text::encode(&mut out, &all)?;
     Ok(out)
@@ -189,10 +189,10 @@ mod tests {
     use std::time::Duration;
 
     use gramme_admin::health_check::CheckCode;
-    use gramme_api::{Response, Stats};
+    use gramme_api::Stats;
 
     use super::*;
-    use crate::metrics::{ConnectionCounts, Operation};
+    use crate::metrics::{ConnectionCounts, Operation, Outcome};
 
     /// Words that do not belong in a metric's name: units other than the base units, and suffixes that the format reserves.
     const FORBIDDEN_WORDS: &str = "ns us ms micros millis microseconds milliseconds secs minutes hours kib mib percent total count sum bucket created";
@@ -220,7 +220,7 @@ mod tests {
 
     fn sample_text() -> String {
         let requests = Metrics::default();
-        requests.observe(Interface::Redis, Operation::other, &Response::Accepted, Duration::from_millis(1));
+        requests.observe(Interface::Redis, Operation::other, Outcome::ok, Duration::from_millis(1));
         requests.record_stall("timer".to_owned());
         requests.record_unsupported_command("eval".to_owned());
         let health = Health::Known { reported: vec![CheckCode::NodeDown], last_backup_ms: None };
@@ -376,7 +376,36 @@ mod tests {
     }
 
     #[test]
-    fn unresponsive_node_exports_no_other_check() {
+    fn alerts_name_only_existing_rejections() {
+        let alerts = include_str!("../../../../xtask/package/alerts.yaml");
+        let names = alerts.split("reason=~\"").nth(1).and_then(|rest| rest.split('"').next());
+        for name in names.expect("an alert for rejections").split('|') {
+            assert!(REASONS.contains(&name), "there is no reason {name}");
+        }
+    }
+
+    #[test]
+    fn slow_status_keeps_last_known_checks() {
+        let requests = Metrics::default();
+        let known = |reported: Vec<CheckCode>| Health::Known { reported, last_backup_ms: Some(7_000) };
+        for (health, expected) in [
+            (known(vec![CheckCode::DiskFull]), vec!["disk-full"]),
+            (Health::Unresponsive, vec!["disk-full", "node-unresponsive"]),
+            (Health::Unresponsive, vec!["disk-full", "node-unresponsive"]),
+            (known(Vec::new()), vec![]),
+        ] {
+            let text = encode_text(&requests, Vec::new(), health).expect("encoded metrics");
+            let checks = text.lines().filter(|line| line.starts_with("gramme_health_check"));
+            assert_eq!(checks.clone().count(), CheckCode::ALL.len());
+            let reported =
+                checks.filter(|line| line.ends_with(" 1")).filter_map(|line| line.split('"').nth(1));
+            assert_eq!(reported.collect::<Vec<_>>(), expected);
+            assert!(text.contains("\ngramme_last_backup_timestamp_seconds 7"), "{text}");
+        }
+    }
+
+    #[test]
+    fn node_without_any_status_exports_no_other_check() {
         let text =
             encode_text(&Metrics::default(), Vec::new(), Health::Unresponsive).expect("encoded metrics");
         let checks: Vec<_> = text.lines().filter(|line| line.starts_with("gramme_health_check")).collect();
