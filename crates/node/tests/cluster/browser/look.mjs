@@ -2,9 +2,18 @@
 // narrow viewports, in light and dark mode, and checks each with axe-core. Fails if there are accessibility violations, page
 // errors or dialogs, or if the page is wider than the window.
 //
-// A step is `LABEL=TEXT` to type into a field, `offline` to cut the network, or else the name of a button or link to click.
+// A step is `LABEL=TEXT` to type into a field, one of the `ACTIONS` with an optional `:ARGUMENT`, or else the name of a button
+// or link to click.
 import { chromium } from "playwright-core";
 import axe from "axe-core";
+
+const ACTIONS = {
+  offline: (page) => page.context().setOffline(true),
+  focus: (page, selector) => page.locator(selector).press("ArrowDown"),
+  select: (page, selector) => page.locator(selector).selectText(),
+  // Waits until a refresh replaces an element.
+  replaced: async (page, selector) => page.waitForFunction((element) => !element.isConnected, await page.$(selector)),
+};
 
 const [executablePath, url, picture, expected, ...steps] = process.argv.slice(2);
 const browser = await chromium.launch({ executablePath, args: ["--disable-quic", "--disable-background-networking"] });
@@ -23,7 +32,8 @@ try {
   for (const step of steps) {
     const [, label, text] = step.match(/^([\w ]+)=(.*)$/) ?? [];
     const named = { name: step, exact: true };
-    if (step === "offline") await context.setOffline(true);
+    const [action, argument] = step.split(":");
+    if (Object.hasOwn(ACTIONS, action)) await ACTIONS[action](page, argument);
     else if (label) await page.getByRole("textbox", { name: label }).fill(text);
     else await page.getByRole("button", named).or(page.getByRole("link", named)).last().click();
   }

@@ -129,6 +129,9 @@ fn check_pages(browser: &Browser, node: &HttpClient) -> anyhow::Result<()> {
     browser.check("slow-requests", &home, &["Slow requests"], "0/<script>alert(1)</script>")?;
     browser.check("slow-key", &home, &["Slow requests", "0/<script>alert(1)</script>"], "Replicas")?;
     browser.check("nodes", &home, &["Nodes"], "free disk")?;
+    let steps = ["focus:.wide", "replaced:.health", "replaced:.strip"];
+    browser.check("paused", &home, &steps, "Updates are paused")?;
+    browser.check("selected", &home, &["select:main", "replaced:.health"], "Updates are paused")?;
     // This comes last, so that the charts have several measurements.
     browser.check("overview", &home, &[], "Peak of")
 }
