@@ -35,11 +35,16 @@ async function refresh() {
     const html = await send(location.pathname, { headers: { accept: "text/html" } });
     const page = new DOMParser().parseFromString(html, "text/html");
     for (const part of document.querySelectorAll("[data-refresh]")) {
-      if (isInUse(part)) continue;
+      const isPaused = part.dataset.refresh !== "always" && Boolean(isInUse(part));
+      if (part.classList.toggle("paused", isPaused)) continue;
       const offsets = [...part.querySelectorAll(".wide")].map((table) => table.scrollLeft);
       part.replaceChildren(...page.getElementById(part.id).childNodes);
       part.querySelectorAll(".wide").forEach((table, at) => (table.scrollLeft = offsets[at] ?? 0));
     }
+    const notice = document.querySelector(".paused") ? "Updates are paused inside the dashed line while you use it." : "";
+    const paused = document.getElementById("paused");
+    // Screen readers announce every change.
+    if (paused.textContent !== notice) paused.textContent = notice;
     document.title = page.title;
     outdated.textContent = "";
   } catch (error) {

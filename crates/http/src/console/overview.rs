@@ -51,15 +51,13 @@ pub(super) async fn render(
     };
     let has_plan = plan::staged(handle).await.is_some();
     Ok(html! {
-        div #overview data-refresh {
-            (health_checks(status))
-            @if has_plan {
-                section { p { "A plan is staged on this node. " a href=(Tab::Nodes.path()) { "Review the plan" } } }
-            }
-            (requests(reports, status))
-            (partitions(&ring, reports))
-            (charts(&handle.shared.history.samples(), status))
-        }
+        div #health data-refresh="always" { (health_checks(status)) }
+        div #staged data-refresh { @if has_plan {
+            section { p { "A plan is staged on this node. " a href=(Tab::Nodes.path()) { "Review the plan" } } }
+        } }
+        div #requests data-refresh { (requests(reports, status)) }
+        div #partitions data-refresh { (partitions(&ring, reports)) }
+        div #charts data-refresh { (charts(&handle.shared.history.samples(), status)) }
     })
 }
 

@@ -39,7 +39,7 @@ pub(super) fn render(handle: &Handle, current: Tab, status: &StatusResponse, con
                         }
                     }
                 }
-                main { p #outdated role="alert" {} (content) }
+                main { p #outdated role="alert" {} (content) p #paused role="status" {} }
             }
         }
     }
