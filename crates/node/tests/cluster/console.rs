@@ -118,7 +118,7 @@ impl Visitor {
         while let Some(path) = next {
             let page = self.open(&path)?;
             let found = links(between(&page, "<ul class=\"names\">", "</ul>"));
-            ensure!(found.len() <= 100, "{path} has {} links", found.len());
+            ensure!(found.len() <= 100 || !path.contains("bucket="), "{path} has {} keys", found.len());
             all.extend(found);
             next = next_page(&page);
         }
@@ -148,6 +148,7 @@ fn console_shows_data_and_cluster_safely() -> anyhow::Result<()> {
     let reader = Visitor::add(&cluster, &["web", "--role", "read", "--bucket", "fruit"])?;
     values_are_shown_by_type(&admin)?;
     listings_reach_each_key_once(&admin, &cluster.http(0))?;
+    listings_show_progress(&admin, &cluster.http(0))?;
     reader_sees_only_own_bucket(&admin, &reader)?;
 
     // A new cluster is healthy only after its first anti-entropy exchanges.
@@ -206,6 +207,28 @@ fn listings_reach_each_key_once(admin: &Visitor, node: &HttpClient) -> anyhow::R
     Ok(())
 }
 
+fn listings_show_progress(admin: &Visitor, node: &HttpClient) -> anyhow::Result<()> {
+    for number in 0..220 {
+        let path = format!("/types/grouped/buckets/tenant{}/keys/{number}", number % 110);
+        node.put(&path, &[("authorization", &admin.authorization)], b"v")?.assert_status(204)?;
+    }
+    // A page ends early on a slow machine.
+    wait_for("each bucket is listed once", || {
+        admin.list("/console/data?type=grouped").is_ok_and(|buckets| buckets.len() == 111)
+    })?;
+    admin.expect("/console/data?type=grouped&from=1", "can also appear on earlier pages")?;
+
+    let page = admin.open("/console/data?type=redis&bucket=0&prefix=item:")?;
+    let next = next_page(&page).context("230 keys fit on one page")?;
+    let hash: u128 = between(&format!("{next}&"), "from=", "&").parse()?;
+    ensure!(page.contains(&format!("Searched {} % of the keys.", (hash * 100) >> 64)), "{page}");
+
+    let page = admin.expect("/console/data?type=redis&bucket=0&prefix=gr*", "not a wildcard")?;
+    let keys = admin.list(&links(between(&page, "not a wildcard", "</p>")).concat())?;
+    ensure!(keys == ["/console/data?type=redis&bucket=0&key=greeting"], "{keys:?}");
+    Ok(())
+}
+
 fn reader_sees_only_own_bucket(admin: &Visitor, reader: &Visitor) -> anyhow::Result<()> {
     admin
         .node
@@ -220,7 +243,9 @@ fn reader_sees_only_own_bucket(admin: &Visitor, reader: &Visitor) -> anyhow::Res
     admin.expect("/console/users", "fruit")?;
     reader.expect("/console/data?find=fruit/apple", "green")?;
     reader.expect("/console/slow-requests", "fruit/apple")?;
-    ensure!(reader.list("/console/data?type=default")? == ["/console/data?type=default&bucket=fruit"]);
+    let mut buckets = reader.list("/console/data?type=default")?;
+    buckets.dedup();
+    ensure!(buckets == ["/console/data?type=default&bucket=fruit"], "{buckets:?}");
     for path in ["/", "/console/data", "/console/data?type=redis", "/console/nodes", "/console/slow-requests"]
     {
         let page = reader.open(path)?;

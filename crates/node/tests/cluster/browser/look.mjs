@@ -13,6 +13,15 @@ const ACTIONS = {
   select: (page, selector) => page.locator(selector).selectText(),
   // Waits until a refresh replaces an element.
   replaced: async (page, selector) => page.waitForFunction((element) => !element.isConnected, await page.$(selector)),
+  // Raises the limit of a list, so that the script takes a full page for one that ran out of time.
+  unfinished: (page) =>
+    page.route(/prefix=/, async (route) => {
+      const response = await route.fetch();
+      await route.fulfill({ response, body: (await response.text()).replace('data-limit="100"', 'data-limit="999"') });
+    }),
+  // Leaves the script's requests without a response.
+  stall: (page) => page.route(/from=/, () => {}),
+  count: (page, count) => page.waitForFunction((count) => document.querySelectorAll(".names li").length === count, +count),
 };
 
 const [executablePath, url, picture, expected, ...steps] = process.argv.slice(2);

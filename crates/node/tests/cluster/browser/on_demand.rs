@@ -115,6 +115,14 @@ fn check_pages(browser: &Browser, node: &HttpClient) -> anyhow::Result<()> {
     let (home, data) = (node.address("/"), node.address("/console/data"));
     browser.check("data", &home, &["Data"], "Redis databases")?;
     browser.check("keys", &data, &["0", "Prefix=item:", "Filter", "Next page"], "First page")?;
+    let search = ["unfinished", "0", "Prefix=item:", "Filter"];
+    browser.check("continued", &data, &[&search[..], &["count:230"]].concat(), "Searched all keys")?;
+    browser.check(
+        "stopped",
+        &data,
+        &[&search[..1], &["stall"], &search[1..], &["Stop"]].concat(),
+        "The search has stopped",
+    )?;
     browser.check("hostile-buckets", &data, &["lww"], "<script>alert(1)</script>")?;
     // A browser would run the first name, resolve the second in a path, and change the third in a form.
     for (at, name) in ["<script>alert(1)</script>", "..", r"\x0d\x0a\x00\x1b[2J\xff"].into_iter().enumerate()
