@@ -1,4 +1,5 @@
-// Refreshes the elements that have `data-refresh`, and sends the plan's requests. The pages are readable without this script.
+// Refreshes the elements that have `data-refresh`, continues unfinished searches, and sends the plan's requests. The pages are
+// readable without this script.
 const REFRESH_INTERVAL_MS = 5000;
 // A commit responds within ten seconds.
 const TIMEOUT_MS = 15000;
@@ -19,6 +20,10 @@ async function send(path, options) {
   throw new Error(isJson ? JSON.parse(body).message : `the response has the status ${response.status}`);
 }
 
+async function load(path) {
+  return new DOMParser().parseFromString(await send(path, { headers: { accept: "text/html" } }), "text/html");
+}
+
 // Replacing an element would lose the keyboard focus, the selection, and the text in its form.
 function isInUse(part) {
   const selection = getSelection();
@@ -32,8 +37,7 @@ function isInUse(part) {
 async function refresh() {
   const outdated = document.getElementById("outdated");
   try {
-    const html = await send(location.pathname, { headers: { accept: "text/html" } });
-    const page = new DOMParser().parseFromString(html, "text/html");
+    const page = await load(location.pathname);
     for (const part of document.querySelectorAll("[data-refresh]")) {
       const isPaused = part.dataset.refresh !== "always" && Boolean(isInUse(part));
       if (part.classList.toggle("paused", isPaused)) continue;
@@ -58,6 +62,39 @@ async function keepRefreshing() {
   setTimeout(keepRefreshing, REFRESH_INTERVAL_MS);
 }
 
+// Inserts the new names into the sorted list. The others stay in the document, and keep the keyboard focus.
+function merge(list, items) {
+  const known = new Set([...list.children].map((item) => item.textContent));
+  const all = [...list.children, ...[...items].filter((item) => !known.has(item.textContent))];
+  all.sort((one, other) => (one.textContent < other.textContent ? -1 : 1));
+  all.reduceRight((after, item) => (item.parentNode === list ? item : list.insertBefore(item, after)), null);
+}
+
+// Adds the following pages to a list that is neither full nor complete.
+async function continueSearch(list) {
+  const next = () => list.children.length < list.parentNode.dataset.limit && document.querySelector("[rel=next]");
+  if (!next()) return;
+  const isFirstPage = !document.querySelector(".later");
+  const status = Object.assign(document.createElement("p"), { role: "status", textContent: "Searching… " });
+  const button = status.appendChild(Object.assign(document.createElement("button"), { textContent: "Stop" }));
+  const stop = (reason) => (status.textContent = `The search has stopped${reason}. The next page continues it.`);
+  button.onclick = () => stop("");
+  document.getElementById("progress").before(status);
+  try {
+    while (next()) {
+      const page = await load(next().getAttribute("href"));
+      if (!button.isConnected) return;
+      merge(list, page.querySelectorAll(".names li"));
+      if (isFirstPage) page.querySelectorAll(".later").forEach((element) => element.remove());
+      if (list.children.length > 0) page.querySelector(".none")?.remove();
+      for (const part of ["#progress", ".pager"]) document.querySelector(part).replaceWith(page.querySelector(part));
+    }
+    status.remove();
+  } catch (error) {
+    if (button.isConnected) stop(`: ${error.message}`);
+  }
+}
+
 document.addEventListener("submit", async (event) => {
   const { target: form, submitter } = event;
   if (!form.matches(".plan")) return;
@@ -79,3 +116,4 @@ document.addEventListener("submit", async (event) => {
 });
 
 if (document.querySelector("[data-refresh]")) setTimeout(keepRefreshing, REFRESH_INTERVAL_MS);
+document.querySelectorAll(".names").forEach(continueSearch);

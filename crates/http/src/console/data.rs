@@ -134,8 +134,11 @@ fn matches(bucket: &[u8], name: &[u8], found: &[Key]) -> Markup {
     }
 }
 
-fn buckets(bucket_type: &str, start: KeyHash, Listing { mut keys, next }: Listing) -> Markup {
-    keys.sort_by(|one, other| one.bucket().cmp(other.bucket()));
+fn buckets(bucket_type: &str, start: KeyHash, mut listing: Listing) -> Markup {
+    listing.keys.sort_by(|one, other| one.bucket().cmp(other.bucket()));
+    let link = |key: &Key| {
+        html! { a href=(Location::keys(bucket_type, key.bucket(), &[]).href()) { (text::name(key.bucket())) } }
+    };
     let page = |start| Location::Buckets { bucket_type: bucket_type.to_owned(), start };
     html! {
         section {
@@ -147,13 +150,8 @@ fn buckets(bucket_type: &str, start: KeyHash, Listing { mut keys, next }: Listin
                 input #bucket name="bucket" spellcheck="false" required;
                 button { "Open" }
             }
-            @if keys.is_empty() { p { "No buckets were found." } } @else {
-                ul.names { @for key in &keys {
-                    li { a href=(Location::keys(bucket_type, key.bucket(), &[]).href()) { (text::name(key.bucket())) } }
-                } }
-            }
-            @if next.is_some() { p.hint { "Not all keys have been read. The next page may have further buckets." } }
-            (pager((start.0 > 0).then(|| page(KeyHash(0))), next.map(|next| page(next.hash))))
+            @if start.0 > 0 { p.hint { "These buckets can also appear on earlier pages." } }
+            (names("buckets", &listing, &Cursor::at(start), |start| page(start.hash), link))
         }
     }
 }
@@ -164,9 +162,11 @@ fn keys(
     bucket: &[u8],
     prefix: &[u8],
     start: &Cursor,
-    Listing { mut keys, next }: Listing,
+    mut listing: Listing,
 ) -> Markup {
-    keys.sort();
+    listing.keys.sort();
+    let link = |key: &Key| html! { a href=(Location::key(key).href()) { (text::name(key.key())) } };
+    let wildcard = prefix.iter().position(|byte| *byte == b'*');
     let page = |start| Location::Keys {
         bucket_type: bucket_type.to_owned(),
         bucket: bucket.to_vec(),
@@ -193,12 +193,42 @@ fn keys(
                     a href=(Location::keys(STRICT_TYPE, bucket, prefix).href()) { "strict keys" } "."
                 }
             }
-            @if keys.is_empty() { p { "No keys were found." } } @else {
-                ul.names { @for key in &keys { li { a href=(Location::key(key).href()) { (text::name(key.key())) } } } }
+            @if let Some(at) = wildcard {
+                p {
+                    "In a prefix, " code { "*" } " is not a wildcard. "
+                    a href=(Location::keys(bucket_type, bucket, &prefix[..at]).href()) { "Search for the part before it" }
+                }
             }
-            @if next.is_some() { p.hint { "Not all keys have been read. Each page is sorted on its own." } }
-            (pager((start.hash.0 > 0).then(|| page(Cursor::at(KeyHash(0)))), next.map(page)))
+            (names("keys", &listing, start, page, link))
         }
+    }
+}
+
+/// Renders a page of a listing, with its progress and the links to other pages.
+///
+/// The script adds the following pages until the list has `data-limit` names. It then removes the elements of the class
+/// `none` if there are names, and those of the class `later` if it began on the first page.
+fn names(
+    noun: &str,
+    listing: &Listing,
+    start: &Cursor,
+    page: impl Fn(Cursor) -> Location,
+    link: impl Fn(&Key) -> Markup,
+) -> Markup {
+    let is_later = start.hash.0 > 0;
+    html! {
+        p #progress {
+            @if listing.keys.is_empty() { span.none {
+                @if listing.next.is_some() { "No match yet. " } @else {
+                    "No " @if is_later { span.later { "further " } } (noun) " were found. "
+                }
+            } }
+            @if let Some(percent) = listing.percent() {
+                "Searched " (percent) " % of the keys. Each page is sorted on its own."
+            } @else if listing.next.is_none() { "Searched all keys." }
+        }
+        div data-limit=(listing.limit) { ul.names { @for key in &listing.keys { li { (link(key)) } } } }
+        (pager(is_later.then(|| page(Cursor::at(KeyHash(0)))), listing.next.clone().map(page)))
     }
 }
 
@@ -206,8 +236,27 @@ fn keys(
 pub(super) fn pager(first: Option<Location>, next: Option<Location>) -> Markup {
     html! {
         p.pager {
-            @if let Some(first) = first { a href=(first.href()) { "First page" } }
+            @if let Some(first) = first { a.later href=(first.href()) { "First page" } }
             @if let Some(next) = next { a href=(next.href()) rel="next" { "Next page" } }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_page_reports_no_keys_only_after_whole_search() {
+        let at = |percent: u64| Cursor::at(KeyHash(u64::MAX / 1_000 * (percent * 10 + 5)));
+        for (start, next, expected) in [
+            (at(0), Some(at(84)), "No match yet. </span>Searched 84 % of the keys."),
+            (at(84), None, "further </span>keys were found."),
+            (Cursor::at(KeyHash(0)), None, "No keys were found."),
+        ] {
+            let listing = Listing { keys: Vec::new(), limit: 1, next, last: KeyHash(u64::MAX) };
+            let page = names("keys", &listing, &start, |_| Location::Home, key_link).into_string();
+            assert!(page.contains(expected), "{page}");
         }
     }
 }

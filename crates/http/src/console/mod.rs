@@ -3,7 +3,7 @@
 //! The pages expose the same information as the HTTP API and require the same permissions. They are readable without
 //! JavaScript. A small script sends the requests of the plan's buttons, and refreshes the elements that have the
 //! attribute `data-refresh`. It skips and marks those that are in use, unless the attribute is `always`. The data page has
-//! none, because its listings are expensive.
+//! none, because its listings are expensive. There, the script continues a search until the page is full.
 //!
 //! Stored names and values are untrusted. They reach a page only as text (`text.rs`), and the Content Security Policy
 //! forbids inline scripts as a second defense.
