@@ -33,7 +33,7 @@ pub(crate) const EXAMPLES: [(&str, &str); 12] = [
     ("fruit/json", "12345678901234567890123"),
     ("fruit/binary", "00 ff 41"),
     ("fruit/large", "Only the first"),
-    ("fruit/absent", "No replica that responded has this key"),
+    ("fruit/absent", "Search as a prefix"),
 ];
 
 /// Writes the keys of [`EXAMPLES`], 230 Redis keys that start with `item:`, and the hostile names.
@@ -45,10 +45,12 @@ pub(crate) fn write_examples(cluster: &TestCluster) -> anyhow::Result<()> {
     redis.expect(&format!("SADD tags {}", members.join(" ")), ":250|")?;
     redis.expect("SET greeting hello EX 3600\nINCRBY views 17\nHSET user town Oslo", "+OK|:17|:1|")?;
     redis.expect("ZADD scores 1.5 ann -inf bob\nPFADD visitors ann bob", ":2|:1|")?;
+    redis.expect("SET api/v1/users cached", "+OK|")?;
     let items: Vec<String> = (0..230).map(|number| format!("SET item:{number} v")).collect();
     redis.expect(&items.join("\n"), &"+OK|".repeat(230))?;
     let large = vec![b'<'; 1_000_000];
-    let values: [(&str, &[u8]); 6] = [
+    let values: [(&str, &[u8]); 7] = [
+        ("/buckets/a%2Fb/keys/k", b"slashed"),
         ("/buckets/fruit/keys/apple", b"red"),
         ("/buckets/fruit/keys/apple", b"green"),
         ("/buckets/fruit/keys/json", br#"{"id":12345678901234567890123,"tags":["a"]}"#),
@@ -147,6 +149,7 @@ fn console_shows_data_and_cluster_safely() -> anyhow::Result<()> {
     let admin = Visitor::add(&cluster, &["ada", "--role", "admin"])?;
     let reader = Visitor::add(&cluster, &["web", "--role", "read", "--bucket", "fruit"])?;
     values_are_shown_by_type(&admin)?;
+    find_accepts_each_notation(&admin)?;
     listings_reach_each_key_once(&admin, &cluster.http(0))?;
     listings_show_progress(&admin, &cluster.http(0))?;
     reader_sees_only_own_bucket(&admin, &reader)?;
@@ -160,7 +163,18 @@ fn console_shows_data_and_cluster_safely() -> anyhow::Result<()> {
     })?;
     lossy_plan_needs_confirmation(&admin, &reader, &cluster.http(0))?;
     cluster.kill(2)?;
-    admin.wait_for_text("/", "Not included: n3 (no response).")
+    admin.wait_for_text("/", "Not included: n3 (no response).")?;
+    // With two replicas, the killed node does not own every key.
+    wait_for("a search names the owner that is down", || {
+        (0..10).any(|number| {
+            admin.expect(&format!("/console/data?find=absent{number}"), "no response from n3").is_ok_and(
+                |page| {
+                    page.contains("The key may exist")
+                        && page.contains(&format!("bucket=0&amp;key=absent{number}"))
+                },
+            )
+        })
+    })
 }
 
 fn values_are_shown_by_type(admin: &Visitor) -> anyhow::Result<()> {
@@ -173,9 +187,27 @@ fn values_are_shown_by_type(admin: &Visitor) -> anyhow::Result<()> {
     let second = admin.open(&next_page(&page).context("the set has one page")?)?;
     ensure!(page.contains(">tag0<") && !second.contains(">tag0<") && second.contains(">tag2<"), "{second}");
     admin.open(&format!("/console/data?type=redis&bucket=0&key=scores&offset={}", usize::MAX))?;
-    for query in ["find=/", "type=%3Cimg%3E", "type=lww&bucket=b&from=x"] {
+    for query in ["find=", "type=%3Cimg%3E", "type=lww&bucket=b&from=x"] {
         admin.open_with_status(&format!("/console/data?{query}"), 400)?;
     }
+    Ok(())
+}
+
+fn find_accepts_each_notation(admin: &Visitor) -> anyhow::Result<()> {
+    for (text, value) in [
+        ("api/v1/users", "cached"),
+        ("0/api/v1/users", "cached"),
+        ("/types/redis/0/greeting", "hello"),
+        ("/types/redis/buckets/0/keys/greeting", "hello"),
+        ("/buckets/a%252Fb/keys/k", "slashed"),
+        ("a%5Cx2fb/k", "slashed"),
+    ] {
+        admin.expect(&format!("/console/data?find={text}"), &format!("<code>{value}</code>"))?;
+    }
+    let page = admin.expect("/console/data?find=greet", "Search as a prefix")?;
+    let search = links(&page).into_iter().find(|link| link.contains("prefix="));
+    let keys = admin.list(&search.context("no link has a prefix")?)?;
+    ensure!(keys == ["/console/data?type=redis&bucket=0&key=greeting"], "{keys:?}");
     Ok(())
 }
 
@@ -242,6 +274,7 @@ fn reader_sees_only_own_bucket(admin: &Visitor, reader: &Visitor) -> anyhow::Res
     admin.expect("/console/slow-requests", "staff/payroll")?;
     admin.expect("/console/users", "fruit")?;
     reader.expect("/console/data?find=fruit/apple", "green")?;
+    ensure!(!reader.expect("/console/data?find=fruit/absent", "not found")?.contains("bucket=0"));
     reader.expect("/console/slow-requests", "fruit/apple")?;
     let mut buckets = reader.list("/console/data?type=default")?;
     buckets.dedup();
