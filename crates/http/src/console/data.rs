@@ -2,7 +2,6 @@
 //!
 //! Its first view reads no data, so that only a deliberate click starts a listing.
 
-use gramme_admin::explain::ReplicaVersions;
 use gramme_admin::status::StatusResponse;
 use gramme_api::{Cursor, REDIS_DATABASES, StrictKeys};
 use gramme_object::{Key, REDIS_TYPE, STRICT_TYPE};
@@ -13,11 +12,11 @@ use maud::{Markup, html};
 
 use super::location::{BUCKET_TYPES, Location};
 use super::scan::{self, Listing};
-use super::{Tab, key, text};
+use super::{Tab, find, key, text};
 use crate::admin::may_read;
+use crate::auth;
 use crate::context::RequestContext;
 use crate::error::HttpError;
-use crate::{auth, explain};
 
 pub(super) async fn render(
     context: &RequestContext,
@@ -31,13 +30,7 @@ pub(super) async fn render(
     }
     let content = match &location {
         Location::Home => home(handle),
-        Location::Find { bucket, name } => {
-            let found = find(handle, bucket, name).await?;
-            match &found[..] {
-                [only] => key::render(handle, only, 0, status).await,
-                _ => matches(bucket, name, &found),
-            }
-        }
+        Location::Find(input) => find::render(context, handle, parts, input, status).await?,
         Location::Buckets { bucket_type, start } => {
             buckets(bucket_type, *start, scan::buckets(handle, bucket_type, *start).await?)
         }
@@ -50,7 +43,7 @@ pub(super) async fn render(
     Ok(html! {
         form.find action=(Tab::Data.path()) role="search" {
             label for="find" { "Find a key" }
-            input #find name="find" placeholder="bucket/key, or 0/key for Redis" spellcheck="false" required;
+            input #find name="find" placeholder="bucket/key, or a Redis key" spellcheck="false" required;
             button.primary { "Find" }
         }
         (content)
@@ -93,43 +86,6 @@ fn home(handle: &Handle) -> Markup {
                 dt { a href=(Location::buckets(name).href()) { (name) } }
                 dd { (description) }
             } }
-        }
-    }
-}
-
-/// Returns the keys with this bucket and name of which a replica has any version, in all bucket types.
-///
-/// It asks the replicas instead of reading the keys, which works without a quorum and also finds deleted keys.
-async fn find(handle: &Handle, bucket: &[u8], name: &[u8]) -> Result<Vec<Key>, HttpError> {
-    Key::new(REDIS_TYPE, bucket, name)?;
-    // Each request can wait for a node that has just failed, so they run concurrently.
-    let [a, b, c, d, e] =
-        BUCKET_TYPES.map(|(bucket_type, _)| probe(handle, Key::new(bucket_type, bucket, name).ok()));
-    let (a, b, c, d, e) = tokio::try_join!(a, b, c, d, e)?;
-    Ok([a, b, c, d, e].into_iter().flatten().collect())
-}
-
-/// Returns `key` if a replica has a version of it.
-async fn probe(handle: &Handle, key: Option<Key>) -> Result<Option<Key>, HttpError> {
-    let Some(key) = key else { return Ok(None) };
-    let replicas = explain::explain(handle, key.clone()).await?.preference_list;
-    let has_version =
-        |replica: &ReplicaVersions| replica.versions.as_ref().is_some_and(|all| !all.is_empty());
-    Ok(replicas.iter().any(has_version).then_some(key))
-}
-
-/// Renders the result of a search that has found no key or several.
-fn matches(bucket: &[u8], name: &[u8], found: &[Key]) -> Markup {
-    html! {
-        section {
-            h2 { "Key " (text::name(name)) " in bucket " (text::name(bucket)) }
-            @if found.is_empty() {
-                p { "No replica that responded has this key, in any bucket type." }
-                p.hint { "For a Redis key, start with the number of its database, as in " code { "0/user/7" } "." }
-            } @else {
-                p { "Several bucket types have this key:" }
-                ul { @for key in found { li { a href=(Location::key(key).href()) { (key.bucket_type()) } } } }
-            }
         }
     }
 }

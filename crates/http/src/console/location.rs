@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use gramme_admin::sanitize::encode_segment;
-use gramme_api::{Cursor, LWW_TYPE, REDIS_DATABASES};
+use gramme_api::{Cursor, LWW_TYPE};
 use gramme_object::{DEFAULT_TYPE, GROUPED_TYPE, Key, REDIS_TYPE, STRICT_TYPE};
 use gramme_ring::KeyHash;
 use percent_encoding::percent_decode_str;
@@ -29,8 +29,8 @@ pub(super) const BUCKET_TYPES: [(&str, &str); 5] = [
 pub(super) enum Location {
     /// The Redis databases and the bucket types.
     Home,
-    /// A search for a key in all bucket types.
-    Find { bucket: Vec<u8>, name: Vec<u8> },
+    /// A search for a key, with the text as the user has entered it.
+    Find(Vec<u8>),
     /// A page of the buckets of a type.
     Buckets { bucket_type: String, start: KeyHash },
     /// A page of the keys of a bucket.
@@ -55,11 +55,11 @@ impl Location {
         Self::Key { key: key.clone(), offset: 0 }
     }
 
-    /// Returns the bucket that the user must be allowed to read.
+    /// Returns the bucket that the user must be allowed to read. A search checks its buckets itself.
     pub(super) fn bucket(&self) -> Option<&[u8]> {
         match self {
-            Self::Home | Self::Buckets { .. } => None,
-            Self::Find { bucket, .. } | Self::Keys { bucket, .. } => Some(bucket.as_slice()),
+            Self::Home | Self::Find(_) | Self::Buckets { .. } => None,
+            Self::Keys { bucket, .. } => Some(bucket.as_slice()),
             Self::Key { key, .. } => Some(key.bucket()),
         }
     }
@@ -69,16 +69,12 @@ impl Location {
         for (name, value) in query.split('&').filter_map(|pair| pair.split_once('=')) {
             // Forms encode a space as `+`.
             let decoded: Vec<u8> = percent_decode_str(&value.replace('+', " ")).collect();
-            values.insert(name, unescape(&decoded));
+            values.insert(name, decoded);
         }
-        let mut take = |name: &'static str| values.remove(name);
-        if let Some(text) = take("find") {
-            let (bucket, name) = match text.iter().position(|byte| *byte == b'/') {
-                Some(at) => (&text[..at], &text[at + 1..]),
-                None => (REDIS_DATABASES[0].as_bytes(), &text[..]),
-            };
-            return Ok(Self::Find { bucket: bucket.to_vec(), name: name.to_vec() });
+        if let Some(input) = values.remove("find") {
+            return Ok(Self::Find(input));
         }
+        let mut take = |name: &'static str| values.remove(name).map(|value| unescape(&value));
         let Some(bucket_type) = take("type") else { return Ok(Self::Home) };
         let bucket_type = escape(&bucket_type);
         let hash = KeyHash(number(take("from"))?);
@@ -103,7 +99,7 @@ impl Location {
         let digits = |number: u64| if number == 0 { Vec::new() } else { number.to_string().into_bytes() };
         match self {
             Self::Home => return Tab::Data.path().to_owned(),
-            Self::Find { bucket, name } => add("find", &[&bucket[..], &name[..]].join(&b'/')),
+            Self::Find(input) => return format!("{}?find={}", Tab::Data.path(), encode_segment(input)),
             Self::Buckets { bucket_type, start } => {
                 add("type", bucket_type.as_bytes());
                 add("from", &digits(start.0));
@@ -145,7 +141,7 @@ mod tests {
             let start = Cursor { hash: KeyHash(u64::MAX), after: Some(key.clone()) };
             for location in [
                 Location::Home,
-                Location::Find { bucket: b"b".to_vec(), name: name.to_vec() },
+                Location::Find(name.to_vec()),
                 Location::buckets(LWW_TYPE),
                 Location::Keys {
                     bucket_type: LWW_TYPE.into(),

@@ -10,6 +10,7 @@
 
 mod chart;
 mod data;
+mod find;
 mod key;
 mod location;
 mod nodes;

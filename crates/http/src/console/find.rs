@@ -1,0 +1,135 @@
+//! Finds a key from the text that the user has entered.
+//!
+//! The text is ambiguous: `api/users` is the key `users` in a bucket of any type, or a key of Redis database 0. All
+//! readings are therefore tried. The search asks the replicas instead of reading the keys, which works without a quorum
+//! and also finds deleted keys.
+
+use futures_util::future::try_join_all;
+use gramme_admin::explain::ReplicaVersions;
+use gramme_admin::names::NodeNames;
+use gramme_admin::status::StatusResponse;
+use gramme_api::REDIS_DATABASES;
+use gramme_object::{Key, REDIS_TYPE, STRICT_TYPE};
+use gramme_runtime::driver::Handle;
+use hyper::http::request::Parts;
+use maud::{Markup, html};
+
+use super::location::{BUCKET_TYPES, Location};
+use super::page::Column::Text;
+use super::text::unescape;
+use super::{data, key, page, text};
+use crate::admin::may_read;
+use crate::context::RequestContext;
+use crate::error::HttpError;
+use crate::path::{self, ObjectName, Resource};
+use crate::{auth, explain};
+
+/// What the replicas know about a key.
+enum Presence {
+    Found,
+    Absent,
+    /// The replicas that responded have no version, but the owners with these IDs did not respond.
+    Unknown(Vec<String>),
+}
+
+struct Probe {
+    key: Key,
+    presence: Presence,
+}
+
+pub(super) async fn render(
+    context: &RequestContext,
+    handle: &Handle,
+    parts: &Parts,
+    input: &[u8],
+    status: &StatusResponse,
+) -> Result<Markup, HttpError> {
+    let (readable, forbidden): (Vec<Key>, Vec<Key>) =
+        readings(input)?.into_iter().partition(|key| may_read(handle, key.bucket()));
+    if let Some(key) = readable.first().or(forbidden.first()) {
+        auth::check_read(context, parts, key.bucket()).await?;
+    }
+    // Each request can wait for a node that has just failed, so they run concurrently.
+    let probes: Vec<_> = readable.into_iter().map(|key| probe(handle, key)).collect();
+    let (found, missing): (Vec<Probe>, Vec<Probe>) =
+        try_join_all(probes).await?.into_iter().partition(|probe| matches!(probe.presence, Presence::Found));
+    if let [only] = &found[..] {
+        return Ok(key::render(handle, &only.key, 0, status).await);
+    }
+    let summary = if !found.is_empty() {
+        "Several keys have this name."
+    } else if missing.iter().any(|probe| matches!(probe.presence, Presence::Unknown(_))) {
+        "The key may exist: it was not found, but not all of its owners responded."
+    } else {
+        "No replica has this key."
+    };
+    Ok(html! {
+        section {
+            h2 { "Search for " (text::name(&unescape(input))) }
+            p { (summary) }
+            (table(if found.is_empty() { &missing } else { &found }, &NodeNames::from_status(status)))
+            @if let Some(key) = forbidden.first() {
+                p.hint { "The bucket " (text::name(key.bucket())) " was not searched, because you may not read it." }
+            }
+        }
+    })
+}
+
+/// Returns the keys that `input` can stand for. Fails if there are none.
+fn readings(input: &[u8]) -> Result<Vec<Key>, HttpError> {
+    let mut keys = Vec::new();
+    let as_path = std::str::from_utf8(input).ok().and_then(|input| path::parse(input).ok());
+    if let Some(Resource::Object(ObjectName { bucket, key })) = as_path {
+        keys.push(Key::new(&bucket.bucket_type, &bucket.bucket, key));
+    } else {
+        for (bucket_type, _) in BUCKET_TYPES {
+            let rest = input.strip_prefix(format!("/types/{bucket_type}/").as_bytes()).unwrap_or(input);
+            // Splitting comes before unescaping, so that `\x2f` is a slash in the bucket's name.
+            if let Some(at) = rest.iter().position(|byte| *byte == b'/') {
+                keys.push(Key::new(bucket_type, unescape(&rest[..at]), unescape(&rest[at + 1..])));
+            }
+        }
+    }
+    let in_database = |bucket_type: &str| Key::new(bucket_type, REDIS_DATABASES[0], unescape(input));
+    keys.extend([REDIS_TYPE, STRICT_TYPE].map(in_database));
+    let keys: Vec<Key> = keys.into_iter().flatten().collect();
+    if keys.is_empty() {
+        in_database(REDIS_TYPE)?;
+    }
+    Ok(keys)
+}
+
+async fn probe(handle: &Handle, key: Key) -> Result<Probe, HttpError> {
+    let replicas = explain::explain(handle, key.clone()).await?.preference_list;
+    let has_version =
+        |replica: &ReplicaVersions| replica.versions.as_ref().is_some_and(|all| !all.is_empty());
+    let silent: Vec<String> = replicas
+        .iter()
+        .filter(|replica| replica.replica_index.is_some() && replica.versions.is_none())
+        .map(|replica| replica.node.clone())
+        .collect();
+    let presence = if replicas.iter().any(has_version) {
+        Presence::Found
+    } else if silent.is_empty() {
+        Presence::Absent
+    } else {
+        Presence::Unknown(silent)
+    };
+    Ok(Probe { key, presence })
+}
+
+fn table(probes: &[Probe], names: &NodeNames) -> Markup {
+    let rows = html! {
+        @for Probe { key, presence } in probes { tr {
+            td { (key.bucket_type()) }
+            td.text { (data::key_link(key)) }
+            @match presence {
+                Presence::Found => { td { "found" } }
+                Presence::Absent => { td { "not found" } }
+                Presence::Unknown(owners) => { td.warning { "no response from " (names.replace_ids(&owners.join(", "))) } }
+            }
+            td { a href=(Location::keys(key.bucket_type(), key.bucket(), key.key()).href()) { "Search as a prefix" } }
+        } }
+    };
+    page::table("Searched keys", &["type", "bucket/key", "result", "similar keys"].map(Text), &rows)
+}
