@@ -295,11 +295,16 @@ fn reader_sees_only_own_bucket(admin: &Visitor, reader: &Visitor) -> anyhow::Res
 fn lossy_plan_needs_confirmation(admin: &Visitor, reader: &Visitor, node: &HttpClient) -> anyhow::Result<()> {
     let shown_plan =
         || anyhow::Ok(between(&admin.open("/console/nodes")?, "name=\"plan\" value=\"", "\"").to_owned());
-    let commit = |user: &Visitor, plan: &str, confirmation: &str| {
-        let body = json!({ "plan": plan, "confirmation": confirmation }).to_string();
+    let decide = |user: &Visitor, decision: &str, plan: &str, confirmation: &str| {
+        let body = json!({ "plan": plan, "decision": decision, "confirmation": confirmation }).to_string();
         let headers = [JSON[0], ("authorization", user.authorization.as_str())];
-        user.node.send("POST", "/console/commit", &headers, body.as_bytes())
+        user.node.send("POST", "/console/plan", &headers, body.as_bytes())
     };
+    let commit = |user: &Visitor, plan: &str, confirmation: &str| decide(user, "commit", plan, confirmation);
+    node.stage(&[Change::SetReplicas { n: 2 }])?.assert_status(200)?;
+    decide(admin, "discard", &shown_plan()?, "")?.assert_status(200)?;
+    ensure!(shown_plan()?.is_empty(), "the plan is still staged");
+
     let weight = Change::SetWeight { node: node.status()?.node, weight: 50 };
     node.stage(&[weight])?.assert_status(200)?;
     ensure!(!admin.expect("/console/nodes", "Commit")?.contains("can lose data"));
@@ -309,12 +314,13 @@ fn lossy_plan_needs_confirmation(admin: &Visitor, reader: &Visitor, node: &HttpC
     admin.expect("/console/nodes", &format!("type <code>{text}</code>"))?;
     ensure!(!reader.expect("/console/nodes", text)?.contains("<button"));
 
+    decide(admin, "discard", &harmless, "")?.assert_error(409, "plan-changed")?;
     commit(admin, &harmless, text)?.assert_error(409, "plan-changed")?;
     for wrong in ["", "yes"] {
         commit(admin, &plan, wrong)?.assert_error(409, "not-confirmed")?;
     }
     commit(reader, &plan, text)?.assert_error(403, "forbidden")?;
-    node.send("POST", "/console/commit", &[("content-type", "text/plain")], b"")?.assert_status(415)?;
+    node.send("POST", "/console/plan", &[("content-type", "text/plain")], b"")?.assert_status(415)?;
     ensure!(node.ring()?.n == 3, "a rejected request has committed the plan");
     commit(admin, &plan, text)?.assert_status(200)?;
     wait_for("the plan takes effect", || node.ring().is_ok_and(|ring| ring.n == 2))

@@ -85,7 +85,7 @@ fn every_documented_operation_is_served() -> anyhow::Result<()> {
         ("PUT", "/admin/users/ada", r#"{"role": "admin"}"#, 403),
         ("DELETE", "/admin/users/ada", "", 403),
         ("GET", "/admin/auth/challenge/1", "", 200),
-        ("POST", "/console/commit", r#"{"plan": ""}"#, 409),
+        ("POST", "/console/plan", r#"{"plan": "", "decision": "commit"}"#, 409),
     ] {
         a.send(method, path, JSON, body.as_bytes())?
             .assert_status(status)
