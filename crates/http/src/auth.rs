@@ -270,7 +270,7 @@ mod tests {
             (Method::DELETE, "/admin/transfers/limit"),
             (Method::POST, "/admin/accept-data-loss"),
             (Method::POST, "/admin/plan/commit"),
-            (Method::POST, "/console/commit"),
+            (Method::POST, "/console/plan"),
             (Method::GET, "/console/users"),
         ] {
             assert_eq!(required(method, target), "Cluster(Admin)", "{target}");

@@ -217,8 +217,8 @@ async fn route_others(
             console::get(context, handle, &parts, tab).await
         }
         (Resource::Console(_), _) => Err(HttpError::method("GET, HEAD")),
-        (Resource::ConsoleCommit, Method::POST) => console::commit(handle, &parts, body).await,
-        (Resource::ConsoleCommit, _) => Err(HttpError::method("POST")),
+        (Resource::ConsolePlan, Method::POST) => console::decide(handle, &parts, body).await,
+        (Resource::ConsolePlan, _) => Err(HttpError::method("POST")),
         (Resource::Admin(Page::Style), Method::GET | Method::HEAD) => Ok(console::style()),
         (Resource::Admin(Page::Script), Method::GET | Method::HEAD) => Ok(console::script()),
         (Resource::Admin(page), Method::GET | Method::HEAD) => admin::get(handle, page, &parts.headers).await,

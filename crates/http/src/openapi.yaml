@@ -548,16 +548,19 @@ paths:
     get: { operationId: getConsoleSlowRequests, tags: [node], summary: Get the web console's slow log, responses: *page }
   /console/users:
     get: { operationId: getConsoleUsers, tags: [node], summary: Get the web console's users page, responses: *page }
-  /console/commit:
+  /console/plan:
     post:
-      operationId: commitConsolePlan
+      operationId: decideConsolePlan
       tags: [cluster]
-      summary: Commit the plan that the web console has shown. Other clients use /admin/plan/commit
+      summary: Commit or discard the plan that the web console has shown. Other clients use /admin/plan
       requestBody:
         required: true
         content:
           application/json:
-            schema: { type: object, required: [plan], properties: { plan: { type: string }, confirmation: { type: string } } }
+            schema:
+              type: object
+              required: [plan, decision]
+              properties: { plan: { type: string }, decision: { enum: [commit, discard] }, confirmation: { type: string } }
       responses: *plan
   /openapi.yaml:
     get:

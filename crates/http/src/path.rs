@@ -5,7 +5,7 @@
 use gramme_admin::sanitize::encode_segment;
 use percent_encoding::percent_decode_str;
 
-use crate::console::{COMMIT_PATH, Tab};
+use crate::console::{PLAN_PATH, Tab};
 use crate::error::HttpError;
 
 /// The bucket type and bucket name from a request path.
@@ -53,8 +53,8 @@ pub(crate) enum Resource {
     Admin(Page),
     /// A page of the web console. The overview is [`Page::Index`] instead, which is also served as JSON.
     Console(Tab),
-    /// The web console's request to commit the plan that it has shown.
-    ConsoleCommit,
+    /// The web console's request to commit or discard the plan that it has shown.
+    ConsolePlan,
     /// The HTTP endpoint that shows the versions of a key on each replica.
     Explain(ObjectName),
     /// The endpoint that reports or accepts a node's data loss.
@@ -137,8 +137,8 @@ pub(crate) fn parse(path: &str) -> Result<Resource, HttpError> {
     if let Some(tab) = Tab::ALL.into_iter().find(|tab| tab.path() == path) {
         return Ok(Resource::Console(tab));
     }
-    if path == COMMIT_PATH {
-        return Ok(Resource::ConsoleCommit);
+    if path == PLAN_PATH {
+        return Ok(Resource::ConsolePlan);
     }
     if let Some(name) = path.strip_prefix("/admin/explain/") {
         return explain(name);
@@ -240,7 +240,7 @@ mod tests {
     fn all_paths_are_in_openapi_spec() {
         let spec = include_str!("openapi.yaml");
         let pages = PAGES.iter().map(|(path, _)| path).chain(ADMIN_PATHS.iter().map(|(path, _)| path));
-        for path in pages.copied().chain(Tab::ALL.map(Tab::path)).chain([COMMIT_PATH]) {
+        for path in pages.copied().chain(Tab::ALL.map(Tab::path)).chain([PLAN_PATH]) {
             assert!(spec.contains(&format!("\n  {path}:\n")), "{path}");
         }
     }

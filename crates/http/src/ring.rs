@@ -91,8 +91,8 @@ pub(crate) async fn plan(handle: &Handle, command: PlanCommand) -> Result<Respon
     let action = match &command {
         PlanCommand::Show | PlanCommand::Preview(_) => None,
         PlanCommand::Stage(_) => Some("staged"),
-        PlanCommand::Commit | PlanCommand::Apply { .. } => Some("committed"),
-        PlanCommand::Discard => Some("discarded"),
+        PlanCommand::Commit | PlanCommand::CommitIf(_) | PlanCommand::Apply { .. } => Some("committed"),
+        PlanCommand::Discard | PlanCommand::DiscardIf(_) => Some("discarded"),
         PlanCommand::Cancel => Some("transfers were canceled"),
         PlanCommand::UnsafeRecover(_) => Some("forced"),
     };
@@ -109,7 +109,7 @@ pub(crate) async fn plan(handle: &Handle, command: PlanCommand) -> Result<Respon
     }
 }
 
-fn plan_error(error: &PlanError) -> HttpError {
+pub(crate) fn plan_error(error: &PlanError) -> HttpError {
     let (status, code) = match error {
         PlanError::Empty => (StatusCode::NOT_FOUND, "no-plan"),
         PlanError::AlreadyStaged => (StatusCode::CONFLICT, "plan-staged"),
@@ -134,6 +134,7 @@ fn plan_error(error: &PlanError) -> HttpError {
         PlanError::TransfersInProgress { .. } => (StatusCode::CONFLICT, "transfers-in-progress"),
         PlanError::NoTransfers => (StatusCode::CONFLICT, "no-transfers"),
         PlanError::StalePlan => (StatusCode::CONFLICT, "plan-stale"),
+        PlanError::Changed => (StatusCode::CONFLICT, "plan-changed"),
         PlanError::Busy => (StatusCode::CONFLICT, "busy"),
         PlanError::NoMajority => (StatusCode::SERVICE_UNAVAILABLE, "no-majority"),
         PlanError::OutcomeUnknown => (StatusCode::SERVICE_UNAVAILABLE, "commit-outcome-unknown"),

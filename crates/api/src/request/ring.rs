@@ -51,6 +51,8 @@ pub enum PlanCommand {
     Show,
     /// Commits the staged cluster layout changes by a majority vote of the members.
     Commit,
+    /// Like [`Commit`](Self::Commit), but only if this is still the staged plan.
+    CommitIf(Box<PlanView>),
     /// Returns the effects of layout changes without staging them. Ignores the staged plan.
     Preview(Vec<PlanChange>),
     /// Commits exactly these changes without staging them, if the current layout is still `layout`.
@@ -62,6 +64,8 @@ pub enum PlanCommand {
     /// If the outcome of an earlier commit is unknown, either prevents that commit or reports that it
     /// succeeded.
     Discard,
+    /// Like [`Discard`](Self::Discard), but only if this is still the staged plan.
+    DiscardIf(Box<PlanView>),
     /// Cancels partition transfers, returning the partitions that are still being copied to their old owners.
     /// Completed transfers are not reverted.
     Cancel,
@@ -232,6 +236,11 @@ pub enum PlanError {
          and review them with `gramme plan show`"
     )]
     StalePlan,
+    /// The staged plan is not the one that the operator has reviewed. Nothing was changed.
+    #[error(
+        "this plan is no longer the staged one; nothing was changed. Reload the page to review the current plan"
+    )]
+    Changed,
     /// A layout change failed because fewer than a majority of the members responded. Nothing was changed,
     /// and the plan will not be committed later.
     #[error(

@@ -99,12 +99,11 @@ document.addEventListener("submit", async (event) => {
   const { target: form, submitter } = event;
   if (!form.matches(".plan")) return;
   event.preventDefault();
-  const isDiscard = submitter.name === "discard";
-  const body = JSON.stringify(Object.fromEntries(new FormData(form)));
+  const isDiscard = submitter.value === "discard";
+  const body = JSON.stringify(Object.fromEntries(new FormData(form, submitter)));
   submitter.disabled = true;
   try {
-    if (isDiscard) await send("/admin/plan", { method: "DELETE" });
-    else await send(form.getAttribute("action"), { method: "POST", headers: { "content-type": "application/json" }, body });
+    await send(form.getAttribute("action"), { method: "POST", headers: { "content-type": "application/json" }, body });
     const result = document.createElement("section");
     result.role = "status";
     result.textContent = isDiscard ? "The plan was discarded." : "The plan was committed.";

@@ -34,7 +34,7 @@ use crate::context::RequestContext;
 use crate::error::HttpError;
 use crate::{accept, admin, memory};
 
-pub(crate) use plan::{COMMIT_PATH, commit};
+pub(crate) use plan::{PLAN_PATH, decide};
 
 const STYLE: &str = include_str!("console.css");
 const SCRIPT: &str = include_str!("console.js");

@@ -1,13 +1,15 @@
-//! Shows the staged plan, and commits it.
+//! Shows the staged plan, and commits or discards it.
 //!
-//! A page can be older than the plan, and a click is easily made by mistake. The console therefore has its own commit
-//! request. It names the plan that the user has seen, and repeats the changes that can lose data as the user typed them.
+//! A page can be older than the plan, and a click is easily made by mistake. The console therefore has its own request.
+//! It names the plan that the user has seen, and repeats the changes that can lose data as the user typed them.
 
 use axum_core::body::Body;
 use axum_core::response::Response;
 use gramme_admin::names::NodeNames;
 use gramme_admin::status::StatusResponse;
-use gramme_api::{ClientRequest, PlanChange, PlanCommand, PlanView, Response as NodeResponse, Role};
+use gramme_api::{
+    ClientRequest, PlanChange, PlanCommand, PlanError, PlanView, Response as NodeResponse, Role,
+};
 use gramme_runtime::driver::Handle;
 use hyper::http::StatusCode;
 use hyper::http::request::Parts;
@@ -18,15 +20,23 @@ use super::has_role;
 use crate::error::HttpError;
 use crate::{admin, ring};
 
-pub(crate) const COMMIT_PATH: &str = "/console/commit";
+pub(crate) const PLAN_PATH: &str = "/console/plan";
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct CommitRequest {
+struct DecisionRequest {
     /// The [`digest`] of the plan on the user's page.
     plan: String,
+    decision: Decision,
     #[serde(default)]
     confirmation: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Decision {
+    Commit,
+    Discard,
 }
 
 /// Returns the plan that is staged on this node, if any.
@@ -69,14 +79,14 @@ pub(super) fn render(handle: &Handle, view: &PlanView, status: &StatusResponse) 
             pre { (gramme_admin::plan::render(&ring::render_plan(view), &names)) }
             p { "The plan has not been committed, so nothing has changed yet." }
             @if has_role(handle, Role::Admin) {
-                form.plan method="post" action=(COMMIT_PATH) {
+                form.plan method="post" action=(PLAN_PATH) {
                     input type="hidden" name="plan" value=(digest(view));
                     @if let Some(text) = &confirmation {
                         label for="confirmation" { "This plan can lose data. To commit it, type " code { (text) } }
                         input #confirmation name="confirmation" autocomplete="off" spellcheck="false" required;
                     }
-                    button.primary { "Commit" }
-                    button name="discard" formnovalidate { "Discard" }
+                    button.primary name="decision" value="commit" { "Commit" }
+                    button name="decision" value="discard" formnovalidate { "Discard" }
                     output {}
                 }
                 noscript { p { "The buttons need JavaScript. Run " code { "gramme plan commit" } " instead." } }
@@ -85,18 +95,23 @@ pub(super) fn render(handle: &Handle, view: &PlanView, status: &StatusResponse) 
     }
 }
 
-/// Commits the staged plan if it is the one that the user has seen and, where necessary, confirmed.
-pub(crate) async fn commit(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
-    let request: CommitRequest = ring::parse(handle, parts, body).await?;
+/// Commits or discards the staged plan if it is the one that the user has seen and, where necessary, confirmed.
+pub(crate) async fn decide(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+    let request: DecisionRequest = ring::parse(handle, parts, body).await?;
     let names = NodeNames::from_status(&admin::status(handle).await?);
     let Some(view) = staged(handle).await.filter(|view| digest(view) == request.plan) else {
-        let message = "this plan is no longer the staged one; nothing was committed. Reload the page";
-        return Err(HttpError::new(StatusCode::CONFLICT, "plan-changed", message));
+        return Err(ring::plan_error(&PlanError::Changed));
     };
-    if let Some(text) = confirmation(&view, &names).filter(|text| text != request.confirmation.trim()) {
-        let message = format!("this plan can lose data; nothing was committed. To confirm it, type '{text}'");
-        return Err(HttpError::new(StatusCode::CONFLICT, "not-confirmed", message));
-    }
-    let committed = ring::plan(handle, PlanCommand::Commit).await;
-    committed.map_err(|error| error.map_message(|message| names.replace_ids(message)))
+    let unconfirmed = confirmation(&view, &names).filter(|text| text != request.confirmation.trim());
+    let command = match (request.decision, unconfirmed) {
+        (Decision::Discard, _) => PlanCommand::DiscardIf(Box::new(view)),
+        (Decision::Commit, None) => PlanCommand::CommitIf(Box::new(view)),
+        (Decision::Commit, Some(text)) => {
+            let message =
+                format!("this plan can lose data; nothing was committed. To confirm it, type '{text}'");
+            return Err(HttpError::new(StatusCode::CONFLICT, "not-confirmed", message));
+        }
+    };
+    let result = ring::plan(handle, command).await;
+    result.map_err(|error| error.map_message(|message| names.replace_ids(message)))
 }

@@ -70,13 +70,20 @@ impl PlanManager {
         let result = match command {
             PlanCommand::Stage(changes) => self.stage(local, changes),
             PlanCommand::Show => self.staged(local).map(|staged| staged.view.clone()),
-            PlanCommand::Discard if self.undecided.is_some() => {
+            PlanCommand::CommitIf(view) | PlanCommand::DiscardIf(view)
+                if !self.staged(local).is_ok_and(|staged| staged.view == *view) =>
+            {
+                Err(PlanError::Changed)
+            }
+            PlanCommand::Discard | PlanCommand::DiscardIf(_) if self.undecided.is_some() => {
                 return self.commit(local, request_id, Self::prepare_noop);
             }
-            PlanCommand::Discard => {
+            PlanCommand::Discard | PlanCommand::DiscardIf(_) => {
                 self.staged(local).map(|staged| staged.view.clone()).inspect(|_| self.staged = None)
             }
-            PlanCommand::Commit => return self.commit(local, request_id, Self::prepare_commit),
+            PlanCommand::Commit | PlanCommand::CommitIf(_) => {
+                return self.commit(local, request_id, Self::prepare_commit);
+            }
             PlanCommand::Preview(changes) => preview(local, changes).map(|plan| plan.view),
             PlanCommand::Apply { layout, changes } => {
                 return self

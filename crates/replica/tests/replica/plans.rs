@@ -36,6 +36,18 @@ fn preview_and_apply_do_not_touch_staged_plan() {
 }
 
 #[test]
+fn conditional_commands_reject_changed_plan() {
+    let mut harness = harness(3);
+    let reviewed = Box::new(stage(&mut harness, PlanChange::Weight(B, 2)).expect("the plan is valid"));
+    let current = stage(&mut harness, PlanChange::Weight(C, 3)).expect("the plan is valid");
+    for command in [PlanCommand::CommitIf(reviewed.clone()), PlanCommand::DiscardIf(reviewed)] {
+        assert_eq!(run(&mut harness, command), Err(PlanError::Changed));
+    }
+    assert_eq!(run(&mut harness, PlanCommand::DiscardIf(Box::new(current.clone()))), Ok(current));
+    assert_eq!(run(&mut harness, PlanCommand::Show), Err(PlanError::Empty));
+}
+
+#[test]
 fn apply_requires_current_layout() {
     let mut harness = harness(3);
     let changes = vec![PlanChange::Weight(C, 3)];
