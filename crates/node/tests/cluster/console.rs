@@ -33,7 +33,7 @@ pub(crate) const EXAMPLES: [(&str, &str); 12] = [
     ("fruit/json", "12345678901234567890123"),
     ("fruit/binary", "00 ff 41"),
     ("fruit/large", "Only the first"),
-    ("fruit/absent", "No replica that responded has this key"),
+    ("fruit/absent", "Search as a prefix"),
 ];
 
 /// Writes the keys of [`EXAMPLES`], 230 Redis keys that start with `item:`, and the hostile names.
@@ -45,10 +45,12 @@ pub(crate) fn write_examples(cluster: &TestCluster) -> anyhow::Result<()> {
     redis.expect(&format!("SADD tags {}", members.join(" ")), ":250|")?;
     redis.expect("SET greeting hello EX 3600\nINCRBY views 17\nHSET user town Oslo", "+OK|:17|:1|")?;
     redis.expect("ZADD scores 1.5 ann -inf bob\nPFADD visitors ann bob", ":2|:1|")?;
+    redis.expect("SET api/v1/users cached", "+OK|")?;
     let items: Vec<String> = (0..230).map(|number| format!("SET item:{number} v")).collect();
     redis.expect(&items.join("\n"), &"+OK|".repeat(230))?;
     let large = vec![b'<'; 1_000_000];
-    let values: [(&str, &[u8]); 6] = [
+    let values: [(&str, &[u8]); 7] = [
+        ("/buckets/a%2Fb/keys/k", b"slashed"),
         ("/buckets/fruit/keys/apple", b"red"),
         ("/buckets/fruit/keys/apple", b"green"),
         ("/buckets/fruit/keys/json", br#"{"id":12345678901234567890123,"tags":["a"]}"#),
@@ -118,7 +120,7 @@ impl Visitor {
         while let Some(path) = next {
             let page = self.open(&path)?;
             let found = links(between(&page, "<ul class=\"names\">", "</ul>"));
-            ensure!(found.len() <= 100, "{path} has {} links", found.len());
+            ensure!(found.len() <= 100 || !path.contains("bucket="), "{path} has {} keys", found.len());
             all.extend(found);
             next = next_page(&page);
         }
@@ -147,7 +149,9 @@ fn console_shows_data_and_cluster_safely() -> anyhow::Result<()> {
     let admin = Visitor::add(&cluster, &["ada", "--role", "admin"])?;
     let reader = Visitor::add(&cluster, &["web", "--role", "read", "--bucket", "fruit"])?;
     values_are_shown_by_type(&admin)?;
+    find_accepts_each_notation(&admin)?;
     listings_reach_each_key_once(&admin, &cluster.http(0))?;
+    listings_show_progress(&admin, &cluster.http(0))?;
     reader_sees_only_own_bucket(&admin, &reader)?;
 
     // A new cluster is healthy only after its first anti-entropy exchanges.
@@ -159,7 +163,18 @@ fn console_shows_data_and_cluster_safely() -> anyhow::Result<()> {
     })?;
     lossy_plan_needs_confirmation(&admin, &reader, &cluster.http(0))?;
     cluster.kill(2)?;
-    admin.wait_for_text("/", "Not included: n3 (no response).")
+    admin.wait_for_text("/", "Not included: n3 (no response).")?;
+    // With two replicas, the killed node does not own every key.
+    wait_for("a search names the owner that is down", || {
+        (0..10).any(|number| {
+            admin.expect(&format!("/console/data?find=absent{number}"), "no response from n3").is_ok_and(
+                |page| {
+                    page.contains("The key may exist")
+                        && page.contains(&format!("bucket=0&amp;key=absent{number}"))
+                },
+            )
+        })
+    })
 }
 
 fn values_are_shown_by_type(admin: &Visitor) -> anyhow::Result<()> {
@@ -172,9 +187,27 @@ fn values_are_shown_by_type(admin: &Visitor) -> anyhow::Result<()> {
     let second = admin.open(&next_page(&page).context("the set has one page")?)?;
     ensure!(page.contains(">tag0<") && !second.contains(">tag0<") && second.contains(">tag2<"), "{second}");
     admin.open(&format!("/console/data?type=redis&bucket=0&key=scores&offset={}", usize::MAX))?;
-    for query in ["find=/", "type=%3Cimg%3E", "type=lww&bucket=b&from=x"] {
+    for query in ["find=", "type=%3Cimg%3E", "type=lww&bucket=b&from=x"] {
         admin.open_with_status(&format!("/console/data?{query}"), 400)?;
     }
+    Ok(())
+}
+
+fn find_accepts_each_notation(admin: &Visitor) -> anyhow::Result<()> {
+    for (text, value) in [
+        ("api/v1/users", "cached"),
+        ("0/api/v1/users", "cached"),
+        ("/types/redis/0/greeting", "hello"),
+        ("/types/redis/buckets/0/keys/greeting", "hello"),
+        ("/buckets/a%252Fb/keys/k", "slashed"),
+        ("a%5Cx2fb/k", "slashed"),
+    ] {
+        admin.expect(&format!("/console/data?find={text}"), &format!("<code>{value}</code>"))?;
+    }
+    let page = admin.expect("/console/data?find=greet", "Search as a prefix")?;
+    let search = links(&page).into_iter().find(|link| link.contains("prefix="));
+    let keys = admin.list(&search.context("no link has a prefix")?)?;
+    ensure!(keys == ["/console/data?type=redis&bucket=0&key=greeting"], "{keys:?}");
     Ok(())
 }
 
@@ -206,6 +239,28 @@ fn listings_reach_each_key_once(admin: &Visitor, node: &HttpClient) -> anyhow::R
     Ok(())
 }
 
+fn listings_show_progress(admin: &Visitor, node: &HttpClient) -> anyhow::Result<()> {
+    for number in 0..220 {
+        let path = format!("/types/grouped/buckets/tenant{}/keys/{number}", number % 110);
+        node.put(&path, &[("authorization", &admin.authorization)], b"v")?.assert_status(204)?;
+    }
+    // A page ends early on a slow machine.
+    wait_for("each bucket is listed once", || {
+        admin.list("/console/data?type=grouped").is_ok_and(|buckets| buckets.len() == 111)
+    })?;
+    admin.expect("/console/data?type=grouped&from=1", "can also appear on earlier pages")?;
+
+    let page = admin.open("/console/data?type=redis&bucket=0&prefix=item:")?;
+    let next = next_page(&page).context("230 keys fit on one page")?;
+    let hash: u128 = between(&format!("{next}&"), "from=", "&").parse()?;
+    ensure!(page.contains(&format!("Searched {} % of the keys.", (hash * 100) >> 64)), "{page}");
+
+    let page = admin.expect("/console/data?type=redis&bucket=0&prefix=gr*", "not a wildcard")?;
+    let keys = admin.list(&links(between(&page, "not a wildcard", "</p>")).concat())?;
+    ensure!(keys == ["/console/data?type=redis&bucket=0&key=greeting"], "{keys:?}");
+    Ok(())
+}
+
 fn reader_sees_only_own_bucket(admin: &Visitor, reader: &Visitor) -> anyhow::Result<()> {
     admin
         .node
@@ -219,8 +274,11 @@ fn reader_sees_only_own_bucket(admin: &Visitor, reader: &Visitor) -> anyhow::Res
     admin.expect("/console/slow-requests", "staff/payroll")?;
     admin.expect("/console/users", "fruit")?;
     reader.expect("/console/data?find=fruit/apple", "green")?;
+    ensure!(!reader.expect("/console/data?find=fruit/absent", "not found")?.contains("bucket=0"));
     reader.expect("/console/slow-requests", "fruit/apple")?;
-    ensure!(reader.list("/console/data?type=default")? == ["/console/data?type=default&bucket=fruit"]);
+    let mut buckets = reader.list("/console/data?type=default")?;
+    buckets.dedup();
+    ensure!(buckets == ["/console/data?type=default&bucket=fruit"], "{buckets:?}");
     for path in ["/", "/console/data", "/console/data?type=redis", "/console/nodes", "/console/slow-requests"]
     {
         let page = reader.open(path)?;
@@ -237,11 +295,16 @@ fn reader_sees_only_own_bucket(admin: &Visitor, reader: &Visitor) -> anyhow::Res
 fn lossy_plan_needs_confirmation(admin: &Visitor, reader: &Visitor, node: &HttpClient) -> anyhow::Result<()> {
     let shown_plan =
         || anyhow::Ok(between(&admin.open("/console/nodes")?, "name=\"plan\" value=\"", "\"").to_owned());
-    let commit = |user: &Visitor, plan: &str, confirmation: &str| {
-        let body = json!({ "plan": plan, "confirmation": confirmation }).to_string();
+    let decide = |user: &Visitor, decision: &str, plan: &str, confirmation: &str| {
+        let body = json!({ "plan": plan, "decision": decision, "confirmation": confirmation }).to_string();
         let headers = [JSON[0], ("authorization", user.authorization.as_str())];
-        user.node.send("POST", "/console/commit", &headers, body.as_bytes())
+        user.node.send("POST", "/console/plan", &headers, body.as_bytes())
     };
+    let commit = |user: &Visitor, plan: &str, confirmation: &str| decide(user, "commit", plan, confirmation);
+    node.stage(&[Change::SetReplicas { n: 2 }])?.assert_status(200)?;
+    decide(admin, "discard", &shown_plan()?, "")?.assert_status(200)?;
+    ensure!(shown_plan()?.is_empty(), "the plan is still staged");
+
     let weight = Change::SetWeight { node: node.status()?.node, weight: 50 };
     node.stage(&[weight])?.assert_status(200)?;
     ensure!(!admin.expect("/console/nodes", "Commit")?.contains("can lose data"));
@@ -251,12 +314,13 @@ fn lossy_plan_needs_confirmation(admin: &Visitor, reader: &Visitor, node: &HttpC
     admin.expect("/console/nodes", &format!("type <code>{text}</code>"))?;
     ensure!(!reader.expect("/console/nodes", text)?.contains("<button"));
 
+    decide(admin, "discard", &harmless, "")?.assert_error(409, "plan-changed")?;
     commit(admin, &harmless, text)?.assert_error(409, "plan-changed")?;
     for wrong in ["", "yes"] {
         commit(admin, &plan, wrong)?.assert_error(409, "not-confirmed")?;
     }
     commit(reader, &plan, text)?.assert_error(403, "forbidden")?;
-    node.send("POST", "/console/commit", &[("content-type", "text/plain")], b"")?.assert_status(415)?;
+    node.send("POST", "/console/plan", &[("content-type", "text/plain")], b"")?.assert_status(415)?;
     ensure!(node.ring()?.n == 3, "a rejected request has committed the plan");
     commit(admin, &plan, text)?.assert_status(200)?;
     wait_for("the plan takes effect", || node.ring().is_ok_and(|ring| ring.n == 2))
