@@ -44,7 +44,7 @@ fn backups_under_load_and_with_nodes_down_are_restored() -> anyhow::Result<()> {
     node.put("/buckets/late/keys/one", &[], b"written later")?.assert_status(204)?;
     node.send("DELETE", "/buckets/all/keys/7", &[], &[])?.assert_status(204)?;
     // The exit code reports that a node did not respond.
-    let printed = run_incomplete_backup(&cluster, &["backup", &backup, "--keep", "1ms", "--max-wait", "1s"])?;
+    run_incomplete_backup(&cluster, &["backup", &backup, "--keep", "1ms", "--max-wait", "1s"])?;
     // An incomplete backup neither removes nor hides a complete one.
     let listed: serde_json::Value =
         serde_json::from_str(&cluster.run(&["backup", &backup, "--list", "--json"])?)?;
