@@ -122,25 +122,32 @@ fn oversized_body_gets_no_100_continue() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that a client receives the 413 response even if it sends an oversized body completely before
-/// reading.
+/// Checks that a client receives the error even if it sends a large body completely before reading.
 #[test]
-fn oversized_upload_receives_error_response() -> anyhow::Result<()> {
+fn rejected_upload_receives_error_response() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(3)?;
     let http = cluster.http(0);
     let address = http.endpoint();
-    const BODY_BYTES: usize = 64 << 20;
-    let mut raw = RawConnection::open(address)?;
-    raw.send(
-        format!("{}Host: localhost\r\nContent-Length: {BODY_BYTES}\r\n\r\n", put_head(address)).as_bytes(),
-    )?;
+    let head = put_head(address);
     let piece = vec![7; 1 << 20];
-    for _ in 0..BODY_BYTES / piece.len() {
-        raw.send(&piece).context("the node stopped reading")?;
+    for (head, pieces, code) in [
+        (head.clone(), 64, "value-too-large"),
+        (format!("{head}X-Riak-Index-A_bin: 1\r\n"), 16, "bad-header"),
+        (head.replace("/keys/k", "/keys/%zz"), 8, "bad-path"),
+        (head.replace("PUT /", "PATCH /"), 16, "method-not-allowed"),
+        (head.replace("PUT /buckets/b/keys/k", "POST /buckets/b/keys?w=some"), 16, "bad-parameter"),
+    ] {
+        let mut raw = RawConnection::open(address)?;
+        raw.send(
+            format!("{head}Host: localhost\r\nContent-Length: {}\r\n\r\n", pieces * piece.len()).as_bytes(),
+        )?;
+        for _ in 0..pieces {
+            raw.send(&piece).with_context(|| format!("{code}: the node stopped reading"))?;
+        }
+        let response = raw.rest()?;
+        ensure!(response.starts_with("HTTP/1.1 4") && response.contains(code), "{code}: {response}");
     }
-    let response = raw.rest()?;
-    ensure!(response.starts_with("HTTP/1.1 413 ") && response.contains("value-too-large"), "{response}");
     Ok(())
 }
 
