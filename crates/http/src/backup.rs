@@ -156,7 +156,7 @@ fn header_value(text: &str) -> HeaderValue {
 }
 
 /// Restores the backup rows in the request body into the cluster.
-pub(crate) async fn restore(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+pub(crate) async fn restore(handle: &Handle, parts: &Parts, body: &mut Body) -> Result<Response, HttpError> {
     let choices =
         [Existing::Skip, Existing::Replace, Existing::KeepBoth].map(|choice| (choice.name(), choice));
     let options = restore::Options {

@@ -2,7 +2,8 @@
 //!
 //! A client that waits for `100 Continue` can be rejected before it sends the body. Other clients are already
 //! sending, and would not read the error response if the connection were closed immediately. Their bodies are
-//! therefore read and discarded first, as long as they keep arriving and up to a limit.
+//! therefore read and discarded first, as long as they keep arriving and up to a limit. Handlers only borrow the
+//! body until they read it, so that this happens in one place for every error.
 
 use std::time::Duration;
 
@@ -30,6 +31,14 @@ const MAX_SIGNED_BODY_BYTES: usize = 64 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time without data after which the rest of a rejected body is no longer awaited.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for which the rejected body of a client that has not authenticated is read.
+const UNAUTHENTICATED_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns the time for which a rejected body is read on the connection of `handle`.
+pub(crate) fn drain_timeout(handle: &Handle) -> Duration {
+    let is_authenticated = handle.connection.as_ref().is_some_and(|connection| connection.is_authenticated());
+    if is_authenticated { BODY_TIMEOUT } else { UNAUTHENTICATED_DRAIN_TIMEOUT }
+}
 
 /// Creates a response with the given status and no body.
 pub(crate) fn empty(status: StatusCode) -> Response {
@@ -54,21 +63,22 @@ pub(crate) struct PendingBody {
 }
 
 impl PendingBody {
-    pub(crate) fn new(headers: &HeaderMap, body: Body) -> Self {
+    /// Takes the content of `body`, and leaves it empty.
+    pub(crate) fn new(headers: &HeaderMap, body: &mut Body) -> Self {
         let expect = headers.get(header::EXPECT).and_then(|expect| expect.to_str().ok());
         Self {
-            body,
+            body: std::mem::take(body),
             expects_continue: expect.is_some_and(|expect| expect.eq_ignore_ascii_case("100-continue")),
         }
     }
 
     /// Returns `error` for a rejected HTTP request, first discarding any body that the client is sending so
     /// that it will read the response.
-    pub(crate) async fn reject(self, error: HttpError) -> HttpError {
-        if self.expects_continue {
+    pub(crate) async fn reject(self, timeout: Duration, error: HttpError) -> HttpError {
+        if self.expects_continue || self.body.is_end_stream() {
             return error;
         }
-        drain_body(self.body, Instant::now() + BODY_TIMEOUT, error).await
+        drain_body(self.body, Instant::now() + timeout, error).await
     }
 
     /// Reads an HTTP request body of at most `limit` bytes and appends it to `prefix`.
@@ -82,7 +92,7 @@ impl PendingBody {
     ) -> Result<(Bytes, Reservation), HttpError> {
         let size_hint = self.body.size_hint().lower();
         if size_hint > limit as u64 {
-            return Err(self.reject(too_large(handle, limit)).await);
+            return Err(self.reject(BODY_TIMEOUT, too_large(handle, limit)).await);
         }
         read(self.body, handle, limit, size_hint as usize, prefix).await
     }
@@ -196,8 +206,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stalled_body_is_not_drained() {
-        for (body, is_closed) in [(Body::new(Stalled), true), (Body::from("complete"), false)] {
-            let reject = PendingBody::new(&HeaderMap::new(), body).reject(bad_body("invalid"));
+        for (mut body, is_closed) in [(Body::new(Stalled), true), (Body::from("complete"), false)] {
+            let reject =
+                PendingBody::new(&HeaderMap::new(), &mut body).reject(BODY_TIMEOUT, bad_body("invalid"));
             let error = tokio::time::timeout(BODY_TIMEOUT / 2, reject).await.expect("an early response");
             assert_eq!(error.render(false).headers().contains_key(header::CONNECTION), is_closed);
         }

@@ -18,7 +18,7 @@ const RECORD_TIMEOUT_MS: u32 = 1_000;
 
 /// Records a complete backup. Succeeds once this node has stored its time or a later one, because a backup can be
 /// complete while a node is down. That node receives the record when it returns.
-pub(crate) async fn put(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+pub(crate) async fn put(handle: &Handle, parts: &Parts, body: &mut Body) -> Result<Response, HttpError> {
     let LastBackup { started_at_ms } = parse(handle, parts, body).await?;
     let now_ms = handle.shared.clock.unix_time().as_millis() as u64;
     let (scope, change) = (Scope::last_backup(), PropertiesChange::RecordBackup { started_at_ms, now_ms });
@@ -46,7 +46,11 @@ pub(crate) async fn delete(handle: &Handle, parts: &Parts) -> Result<Response, H
     props::change(handle, Scope::last_backup(), parts, PropertiesChange::ForgetBackup).await
 }
 
-pub(crate) async fn put_max_age(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+pub(crate) async fn put_max_age(
+    handle: &Handle,
+    parts: &Parts,
+    body: &mut Body,
+) -> Result<Response, HttpError> {
     let BackupMaxAge { seconds } = parse(handle, parts, body).await?;
     props::change(handle, Scope::backup_max_age(), parts, PropertiesChange::BackupMaxAge(seconds.get())).await
 }

@@ -55,7 +55,14 @@ pub use crate::watch::Interrupts;
 
 async fn handle_request(context: &RequestContext, request: Request) -> Response {
     let wants_text = error::wants_text(request.headers());
-    let mut response = route(context, request).await.unwrap_or_else(|error| error.render(wants_text));
+    let (parts, mut body) = request.into_parts();
+    let mut response = match route(context, &parts, &mut body).await {
+        Ok(response) => response,
+        Err(error) => {
+            let timeout = body::drain_timeout(&context.handle);
+            PendingBody::new(&parts.headers, &mut body).reject(timeout, error).await.render(wants_text)
+        }
+    };
     origin::add_security_headers(response.headers_mut());
     response
 }
@@ -75,33 +82,32 @@ fn check_headers(parts: &Parts) -> Result<(), HttpError> {
     Ok(())
 }
 
-async fn route(context: &RequestContext, request: Request) -> Result<Response, HttpError> {
+/// Handles a request. `body` keeps its content unless a handler starts to read it.
+async fn route(context: &RequestContext, parts: &Parts, body: &mut Body) -> Result<Response, HttpError> {
     let RequestContext { origin_check, .. } = context;
-    let (parts, body) = request.into_parts();
-    check_headers(&parts)?;
-    headers::reject_unknown(&parts.headers)?;
-    origin_check.check(&parts, auth::has_no_users(context))?;
+    check_headers(parts)?;
+    origin_check.check(parts, auth::has_no_users(context))?;
     if parts.method == Method::OPTIONS {
         // Some load balancers use `OPTIONS` as a health check.
         return admin::get(&context.handle, Page::Readyz, &parts.headers).await;
     }
     let resource = path::parse(parts.uri.path())?;
-    let signed = context.local_admin.verify(&parts);
-    let user = auth::check(context, &parts, &resource, signed.is_some()).await?;
-    let body = match signed {
-        Some(hash) => {
-            body::verify_signed(&context.handle, PendingBody::new(&parts.headers, body), &hash).await?
-        }
-        None => body,
-    };
+    let signed = context.local_admin.verify(parts);
+    let user = auth::check(context, parts, &resource, signed.is_some()).await?;
+    // This follows authentication, which gives the client more time to finish sending a rejected body.
+    headers::reject_unknown(&parts.headers)?;
+    if let Some(hash) = signed {
+        let pending = PendingBody::new(&parts.headers, body);
+        *body = body::verify_signed(&context.handle, pending, &hash).await?;
+    }
     let user_handle = user.map(|user| context.handle.for_client(ClientId::User(user)));
     let handle = user_handle.as_ref().unwrap_or(&context.handle);
-    if let Some(wait_ms) = watch::wait_ms(&parts, &resource)? {
-        return Box::pin(watch::get(context, handle, &resource, &parts, wait_ms)).await;
+    if let Some(wait_ms) = watch::wait_ms(parts, &resource)? {
+        return Box::pin(watch::get(context, handle, &resource, parts, wait_ms)).await;
     }
     match (&resource, &parts.method) {
-        (Resource::Object(name), &Method::GET | &Method::HEAD) => object::get(handle, name, &parts, 0).await,
-        (Resource::Object(name), &Method::PUT) => object::put(handle, name, &parts, body).await,
+        (Resource::Object(name), &Method::GET | &Method::HEAD) => object::get(handle, name, parts, 0).await,
+        (Resource::Object(name), &Method::PUT) => object::put(handle, name, parts, body).await,
         // Box the less common routes, because a future is as large as its largest state and is copied for
         // each request.
         _ => Box::pin(route_others(context, handle, resource, parts, body)).await,
@@ -114,46 +120,46 @@ async fn route_others(
     context: &RequestContext,
     handle: &Handle,
     resource: Resource,
-    parts: Parts,
-    body: Body,
+    parts: &Parts,
+    body: &mut Body,
 ) -> Result<Response, HttpError> {
     match (resource, parts.method.clone()) {
         (Resource::Object(name), Method::POST)
             if [gramme_object::REDIS_TYPE, gramme_object::STRICT_TYPE]
                 .contains(&&*name.bucket.bucket_type) =>
         {
-            operations::post(handle, &name, &parts, body).await
+            operations::post(handle, &name, parts, body).await
         }
-        (Resource::Object(name), Method::POST) => object::put(handle, &name, &parts, body).await,
-        (Resource::Object(name), Method::DELETE) => object::delete(handle, &name, &parts).await,
+        (Resource::Object(name), Method::POST) => object::put(handle, &name, parts, body).await,
+        (Resource::Object(name), Method::DELETE) => object::delete(handle, &name, parts).await,
         (Resource::Object(_), _) => Err(HttpError::method("GET, HEAD, PUT, POST, DELETE")),
         (Resource::Keys(bucket), Method::GET | Method::HEAD) => {
-            listing::keys(handle, &bucket, &parts, 0).await
+            listing::keys(handle, &bucket, parts, 0).await
         }
-        (Resource::Keys(bucket), Method::POST) => object::post(handle, &bucket, &parts, body).await,
+        (Resource::Keys(bucket), Method::POST) => object::post(handle, &bucket, parts, body).await,
         (Resource::Keys(_), _) => Err(HttpError::method("GET, HEAD, POST")),
         (Resource::Buckets(bucket_type), Method::GET | Method::HEAD) => {
-            listing::buckets(handle, &bucket_type, &parts).await
+            listing::buckets(handle, &bucket_type, parts).await
         }
         (Resource::Buckets(_), _) => Err(HttpError::method("GET, HEAD")),
         (Resource::Properties(bucket), Method::GET | Method::HEAD) => {
             props::get(handle, props::bucket_scope(&bucket)?).await
         }
         (Resource::Properties(bucket), Method::PUT) => {
-            props::put(handle, props::bucket_scope(&bucket)?, &parts, body).await
+            props::put(handle, props::bucket_scope(&bucket)?, parts, body).await
         }
         (Resource::Properties(bucket), Method::DELETE) => {
-            props::delete(handle, props::bucket_scope(&bucket)?, &parts).await
+            props::delete(handle, props::bucket_scope(&bucket)?, parts).await
         }
 
         (Resource::TypeProperties(name), Method::GET | Method::HEAD) => {
             props::get(handle, props::type_scope(name)).await
         }
         (Resource::TypeProperties(name), Method::PUT) => {
-            props::put(handle, props::type_scope(name), &parts, body).await
+            props::put(handle, props::type_scope(name), parts, body).await
         }
         (Resource::TypeProperties(name), Method::DELETE) => {
-            props::delete(handle, props::type_scope(name), &parts).await
+            props::delete(handle, props::type_scope(name), parts).await
         }
         (Resource::Properties(_) | Resource::TypeProperties(_), _) => {
             Err(HttpError::method("GET, HEAD, PUT, DELETE"))
@@ -164,44 +170,44 @@ async fn route_others(
         (Resource::AcceptDataLoss, Method::POST) => admin::losses(handle, true).await,
         (Resource::AcceptDataLoss, _) => Err(HttpError::method("GET, HEAD, POST")),
         (Resource::Plan, Method::GET | Method::HEAD) => ring::plan(handle, PlanCommand::Show).await,
-        (Resource::Plan, Method::POST) => ring::stage(handle, &parts, body).await,
+        (Resource::Plan, Method::POST) => ring::stage(handle, parts, body).await,
         (Resource::Plan, Method::DELETE) => ring::plan(handle, PlanCommand::Discard).await,
         (Resource::Plan, _) => Err(HttpError::method("GET, HEAD, POST, DELETE")),
         (Resource::Commit, Method::POST) => ring::plan(handle, PlanCommand::Commit).await,
-        (Resource::Preview, Method::POST) => ring::preview(handle, &parts, body).await,
-        (Resource::Apply, Method::POST) => ring::apply(handle, &parts, body).await,
+        (Resource::Preview, Method::POST) => ring::preview(handle, parts, body).await,
+        (Resource::Apply, Method::POST) => ring::apply(handle, parts, body).await,
         (Resource::Commit | Resource::Preview | Resource::Apply, _) => Err(HttpError::method("POST")),
-        (Resource::UnsafeRecover, Method::POST) => ring::unsafe_recover(handle, &parts, body).await,
+        (Resource::UnsafeRecover, Method::POST) => ring::unsafe_recover(handle, parts, body).await,
         (Resource::UnsafeRecover, _) => Err(HttpError::method("POST")),
         (Resource::Transfers, Method::GET | Method::HEAD) => {
             ring::transfers(handle, ClientRequest::Transfers).await
         }
-        (Resource::Transfers, Method::POST) => ring::pause_transfers(handle, &parts, body).await,
+        (Resource::Transfers, Method::POST) => ring::pause_transfers(handle, parts, body).await,
         (Resource::Transfers, Method::DELETE) => ring::plan(handle, PlanCommand::Cancel).await,
         (Resource::Transfers, _) => Err(HttpError::method("GET, HEAD, POST, DELETE")),
-        (Resource::TransferLimit, Method::PUT) => ring::put_limit(handle, &parts, body).await,
-        (Resource::TransferLimit, Method::DELETE) => ring::set_limit(handle, &parts, None).await,
+        (Resource::TransferLimit, Method::PUT) => ring::put_limit(handle, parts, body).await,
+        (Resource::TransferLimit, Method::DELETE) => ring::set_limit(handle, parts, None).await,
         (Resource::TransferLimit, _) => Err(HttpError::method("PUT, DELETE")),
         (Resource::Ring, Method::GET | Method::HEAD) => ring::get(handle).await,
         (Resource::Ring, _) => Err(HttpError::method("GET, HEAD")),
-        (Resource::Rows, Method::GET) => backup::rows(handle, &parts).await,
-        (Resource::Rows, Method::POST) => backup::restore(handle, &parts, body).await,
+        (Resource::Rows, Method::GET) => backup::rows(handle, parts).await,
+        (Resource::Rows, Method::POST) => backup::restore(handle, parts, body).await,
         (Resource::Rows, _) => Err(HttpError::method("GET, POST")),
-        (Resource::BackupStart, Method::GET) => backup::start(handle, &parts).await,
-        (Resource::Leaves, Method::GET) => backup::leaves(handle, &parts).await,
+        (Resource::BackupStart, Method::GET) => backup::start(handle, parts).await,
+        (Resource::Leaves, Method::GET) => backup::leaves(handle, parts).await,
         (Resource::AllProperties, Method::GET) => backup::properties(handle).await,
         (Resource::SavedUsers, Method::GET) => users::export(context),
         (Resource::BackupStart | Resource::Leaves | Resource::AllProperties | Resource::SavedUsers, _) => {
             Err(HttpError::method("GET"))
         }
-        (Resource::LastBackup, Method::PUT) => last_backup::put(handle, &parts, body).await,
-        (Resource::LastBackup, Method::DELETE) => last_backup::delete(handle, &parts).await,
+        (Resource::LastBackup, Method::PUT) => last_backup::put(handle, parts, body).await,
+        (Resource::LastBackup, Method::DELETE) => last_backup::delete(handle, parts).await,
         (Resource::LastBackup, _) => Err(HttpError::method("PUT, DELETE")),
-        (Resource::BackupMaxAge, Method::PUT) => last_backup::put_max_age(handle, &parts, body).await,
+        (Resource::BackupMaxAge, Method::PUT) => last_backup::put_max_age(handle, parts, body).await,
         (Resource::BackupMaxAge, _) => Err(HttpError::method("PUT")),
         (Resource::Users, Method::GET | Method::HEAD) => users::list(context),
         (Resource::Users, _) => Err(HttpError::method("GET, HEAD")),
-        (Resource::User(name), Method::PUT) => users::put(context, handle, name, &parts, body).await,
+        (Resource::User(name), Method::PUT) => users::put(context, handle, name, parts, body).await,
         (Resource::User(name), Method::DELETE) => users::delete(context, handle, name).await,
         (Resource::User(_), _) => Err(HttpError::method("PUT, DELETE")),
         (Resource::AuthChallenge(number), Method::GET) => {
@@ -211,13 +217,13 @@ async fn route_others(
         (Resource::Admin(Page::Index), Method::GET | Method::HEAD)
             if console::prefers_html(&parts.headers) =>
         {
-            console::get(context, handle, &parts, Tab::Overview).await
+            console::get(context, handle, parts, Tab::Overview).await
         }
         (Resource::Console(tab), Method::GET | Method::HEAD) => {
-            console::get(context, handle, &parts, tab).await
+            console::get(context, handle, parts, tab).await
         }
         (Resource::Console(_), _) => Err(HttpError::method("GET, HEAD")),
-        (Resource::ConsoleCommit, Method::POST) => console::commit(handle, &parts, body).await,
+        (Resource::ConsoleCommit, Method::POST) => console::commit(handle, parts, body).await,
         (Resource::ConsoleCommit, _) => Err(HttpError::method("POST")),
         (Resource::Admin(Page::Style), Method::GET | Method::HEAD) => Ok(console::style()),
         (Resource::Admin(Page::Script), Method::GET | Method::HEAD) => Ok(console::script()),

@@ -14,7 +14,7 @@ use gramme_runtime::requests::{self, RequestError};
 use hyper::http::request::Parts;
 use hyper::http::{HeaderValue, Method, StatusCode, header};
 
-use crate::body::{self, empty};
+use crate::body::{PendingBody, empty};
 use crate::error::HttpError;
 use crate::etag::{covered_by, precondition, with_etag};
 use crate::expires::expiry;
@@ -93,7 +93,7 @@ pub(crate) async fn put(
     handle: &Handle,
     name: &ObjectName,
     parts: &Parts,
-    body: Body,
+    body: &mut Body,
 ) -> Result<Response, HttpError> {
     let (result, format) = write(handle, name, parts, body).await?;
     write_response(handle, &result, &format, StatusCode::NO_CONTENT).await
@@ -137,15 +137,14 @@ pub(crate) async fn post(
     handle: &Handle,
     bucket: &BucketName,
     parts: &Parts,
-    body: Body,
+    body: &mut Body,
 ) -> Result<Response, HttpError> {
     let Params { touch, prefix, .. } = Params::parse(&parts.uri)?;
     let has_group = prefix.iter().position(|byte| *byte == b'/') > Some(0);
     if touch || bucket.bucket_type == GROUPED_TYPE && !has_group {
         let no_group =
             || HttpError::bad_request("bad-key", "specify the new key's group, for example ?prefix=ann/");
-        let error = if touch { bad_touch("a touch needs a key") } else { no_group() };
-        return Err(body::PendingBody::new(&parts.headers, body).reject(error).await);
+        return Err(if touch { bad_touch("a touch needs a key") } else { no_group() });
     }
     let generated = match bucket.bucket_type == GROUPED_TYPE {
         true => format!(
@@ -245,25 +244,19 @@ async fn write(
     handle: &Handle,
     name: &ObjectName,
     parts: &Parts,
-    body: Body,
+    body: &mut Body,
 ) -> Result<(PutResult, SiblingFormat), HttpError> {
-    let body = body::PendingBody::new(&parts.headers, body);
-    let request = match WriteRequest::parse(name, parts) {
-        Ok(request) => request,
-        Err(error) => return Err(body.reject(error).await),
-    };
+    let request = WriteRequest::parse(name, parts)?;
     let pairs: Vec<(&[u8], &[u8])> =
         request.stored_headers.iter().map(|(name, value)| (&name[..], &value[..])).collect();
     // Read the value directly after its encoded headers, to avoid a copy.
     let prefix = match Content::new(&pairs, &[]) {
         Ok(headers) => headers.as_bytes().to_vec(),
-        Err(error) => {
-            let error = HttpError::bad_request("bad-header", error.to_string());
-            return Err(body.reject(error).await);
-        }
+        Err(error) => return Err(HttpError::bad_request("bad-header", error.to_string())),
     };
     let start = prefix.len();
-    let (content, _permit) = body.read(handle, handle.shared.max_value_bytes, prefix).await?;
+    let (content, _permit) =
+        PendingBody::new(&parts.headers, body).read(handle, handle.shared.max_value_bytes, prefix).await?;
     if request.params.touch {
         if content.len() > start {
             return Err(HttpError::bad_request("bad-body", "a touch must have no body"));

@@ -105,7 +105,7 @@ pub(crate) async fn post(
     handle: &Handle,
     name: &ObjectName,
     parts: &Parts,
-    body: Body,
+    body: &mut Body,
 ) -> Result<Response, HttpError> {
     let (body, mut permit) = PendingBody::new(&parts.headers, body)
         .read(handle, handle.shared.max_value_bytes, Vec::new())

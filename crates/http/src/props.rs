@@ -84,7 +84,7 @@ pub(crate) async fn put(
     handle: &Handle,
     scope: Scope,
     parts: &Parts,
-    body: Body,
+    body: &mut Body,
 ) -> Result<Response, HttpError> {
     let (body, _) = PendingBody::new(&parts.headers, body).read(handle, MAX_BODY_BYTES, Vec::new()).await?;
     change(handle, scope, parts, PropertiesChange::Set(parse(&body)?)).await

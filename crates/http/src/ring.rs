@@ -55,7 +55,7 @@ fn change(change: Change) -> Result<PlanChange, HttpError> {
 pub(crate) async fn parse<T: serde::de::DeserializeOwned>(
     handle: &Handle,
     parts: &Parts,
-    body: Body,
+    body: &mut Body,
 ) -> Result<T, HttpError> {
     let (body, _permit) =
         PendingBody::new(&parts.headers, body).read(handle, MAX_BODY_BYTES, Vec::new()).await?;
@@ -63,21 +63,21 @@ pub(crate) async fn parse<T: serde::de::DeserializeOwned>(
 }
 
 /// Adds cluster layout changes to those that an operator has prepared on this node but not yet committed.
-pub(crate) async fn stage(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+pub(crate) async fn stage(handle: &Handle, parts: &Parts, body: &mut Body) -> Result<Response, HttpError> {
     let Changes { changes } = parse(handle, parts, body).await?;
     let changes = changes.into_iter().map(change).collect::<Result<_, _>>()?;
     plan(handle, PlanCommand::Stage(changes)).await
 }
 
 /// Returns the effects of layout changes without staging them.
-pub(crate) async fn preview(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+pub(crate) async fn preview(handle: &Handle, parts: &Parts, body: &mut Body) -> Result<Response, HttpError> {
     let Changes { changes } = parse(handle, parts, body).await?;
     let changes = changes.into_iter().map(change).collect::<Result<_, _>>()?;
     plan(handle, PlanCommand::Preview(changes)).await
 }
 
 /// Commits layout changes without staging them.
-pub(crate) async fn apply(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+pub(crate) async fn apply(handle: &Handle, parts: &Parts, body: &mut Body) -> Result<Response, HttpError> {
     let ApplyRequest { layout, changes } = parse(handle, parts, body).await?;
     if changes.is_empty() {
         return Err(HttpError::bad_request("bad-body", "changes must not be empty"));
@@ -150,7 +150,7 @@ fn plan_error(error: &PlanError) -> HttpError {
 pub(crate) async fn unsafe_recover(
     handle: &Handle,
     parts: &Parts,
-    body: Body,
+    body: &mut Body,
 ) -> Result<Response, HttpError> {
     let UnsafeRecoverRequest { lost, accept_data_loss } = parse(handle, parts, body).await?;
     let lost = lost.iter().map(|node| id(node)).collect::<Result<Vec<_>, _>>()?;
@@ -183,13 +183,17 @@ pub(crate) async fn get(handle: &Handle) -> Result<Response, HttpError> {
 pub(crate) async fn pause_transfers(
     handle: &Handle,
     parts: &Parts,
-    body: Body,
+    body: &mut Body,
 ) -> Result<Response, HttpError> {
     let PauseRequest { paused } = parse(handle, parts, body).await?;
     transfers(handle, ClientRequest::PauseTransfers(paused)).await
 }
 
-pub(crate) async fn put_limit(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+pub(crate) async fn put_limit(
+    handle: &Handle,
+    parts: &Parts,
+    body: &mut Body,
+) -> Result<Response, HttpError> {
     let LimitRequest { mib_per_sec } = parse(handle, parts, body).await?;
     set_limit(handle, parts, Some(mib_per_sec)).await
 }

@@ -56,7 +56,7 @@ pub(crate) async fn put(
     handle: &Handle,
     name: String,
     parts: &Parts,
-    body: Body,
+    body: &mut Body,
 ) -> Result<Response, HttpError> {
     let bad = |reason: String| HttpError::bad_request("bad-body", reason);
     let (body, _) = PendingBody::new(&parts.headers, body).read(handle, MAX_BODY_BYTES, Vec::new()).await?;

@@ -86,7 +86,7 @@ pub(super) fn render(handle: &Handle, view: &PlanView, status: &StatusResponse) 
 }
 
 /// Commits the staged plan if it is the one that the user has seen and, where necessary, confirmed.
-pub(crate) async fn commit(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+pub(crate) async fn commit(handle: &Handle, parts: &Parts, body: &mut Body) -> Result<Response, HttpError> {
     let request: CommitRequest = ring::parse(handle, parts, body).await?;
     let names = NodeNames::from_status(&admin::status(handle).await?);
     let Some(view) = staged(handle).await.filter(|view| digest(view) == request.plan) else {
