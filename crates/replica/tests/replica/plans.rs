@@ -1,6 +1,7 @@
 //! Tests for validating, committing and distributing cluster plans.
 
-use gramme_api::{ClientRequest, PlanChange, PlanCommand, PlanError, PlanView, Response};
+use gramme_api::{ClientRequest, PlanChange, PlanCommand, PlanError, PlanView, PropertiesPatch, Response};
+use gramme_quorum::Quorum;
 use gramme_ring::change::{LayoutDelta, PartitionChange};
 use gramme_ring::{Member, NodeId};
 use gramme_step::{ClientRequestId, Effect, Input, Instant, Now, RequestId};
@@ -44,6 +45,30 @@ fn apply_requires_current_layout() {
     layout.version += 1;
     assert_eq!(run(&mut harness, PlanCommand::Apply { layout, changes }), Err(PlanError::StalePlan));
     assert_eq!(run(&mut harness, PlanCommand::Show), Err(PlanError::Empty));
+}
+
+#[test]
+fn replicas_stay_at_or_above_stored_quorums() {
+    let three = Some(Quorum::Count(3));
+    for (name, patch) in [
+        ("r", PropertiesPatch { r: three, ..PropertiesPatch::default() }),
+        ("w", PropertiesPatch { w: three, r: Some(Quorum::All), ..PropertiesPatch::default() }),
+        ("pr", PropertiesPatch { pr: three, w: Some(Quorum::Count(2)), ..PropertiesPatch::default() }),
+        ("pw", PropertiesPatch { pw: three, ..PropertiesPatch::default() }),
+    ] {
+        let mut harness = harness(3);
+        let layout = stage(&mut harness, PlanChange::Replicas(2)).expect("no quorum is stored").layout;
+        harness.set_properties(&key(), patch);
+        let error = run(&mut harness, PlanCommand::Commit).expect_err("the quorum is above 2");
+        assert!(error.to_string().contains(&format!(" {name}=2`")), "{error}");
+        run(&mut harness, PlanCommand::Discard).expect("the plan is still staged");
+        assert_eq!(stage(&mut harness, PlanChange::Replicas(2)), Err(error.clone()));
+        let apply = PlanCommand::Apply { layout, changes: vec![PlanChange::Replicas(2)] };
+        assert_eq!(run(&mut harness, apply), Err(error));
+        // The cluster must be able to continue without a lost node.
+        harness.wait_until_down_except(&[B]);
+        assert_eq!(stage(&mut harness, PlanChange::ForceRemove(C)).map(|view| view.replicas), Ok((3, 2)));
+    }
 }
 
 /// Only a node that has joined can be added, so that a typo cannot create a voting member that never
