@@ -337,6 +337,14 @@ pub enum PropertiesChange {
 }
 
 impl PropertiesPatch {
+    /// Returns the name of the first quorum that requires more than `replicas` replicas.
+    pub fn quorum_above(&self, replicas: u8) -> Option<&'static str> {
+        let quorums = [("r", self.r), ("w", self.w), ("pr", self.pr), ("pw", self.pw)];
+        quorums.into_iter().find_map(|(name, quorum)| {
+            matches!(quorum, Some(Quorum::Count(count)) if count > replicas).then_some(name)
+        })
+    }
+
     /// Checks that every property that is set is valid for a replication factor of `replicas`.
     pub fn validate(&self, replicas: u8) -> Result<(), PropertiesError> {
         let invalid = |name: &str, reason: String| PropertiesError::Invalid(format!("{name}: {reason}"));

@@ -125,6 +125,7 @@ fn plan_error(error: &PlanError) -> HttpError {
         PlanError::AlreadyMember(_) => (StatusCode::BAD_REQUEST, "already-member"),
         PlanError::Removed(_) => (StatusCode::BAD_REQUEST, "node-removed"),
         PlanError::Impossible(_) => (StatusCode::BAD_REQUEST, "placement-impossible"),
+        PlanError::QuorumTooLarge { .. } => (StatusCode::CONFLICT, "quorum-too-large"),
         PlanError::SplitNotExclusive => (StatusCode::CONFLICT, "split-not-exclusive"),
         PlanError::UpgradeNotExclusive => (StatusCode::CONFLICT, "upgrade-not-exclusive"),
         PlanError::NoUpgrade(_) => (StatusCode::CONFLICT, "no-upgrade"),

@@ -5,6 +5,8 @@ use gramme_gossip::MemberState;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{Member, NodeId, PlanError as PlacementError};
 
+use crate::Scope;
+
 /// The maximum number of cluster layout changes that an operator can stage in one plan.
 pub const MAX_PLAN_CHANGES: usize = 4_096;
 
@@ -179,6 +181,14 @@ pub enum PlanError {
     /// No valid replica placement exists for the staged layout changes. Nothing was changed.
     #[error("{0}")]
     Impossible(PlacementError),
+    /// The plan lowers N to `replicas`, which is below a quorum that is stored for `scope`. Nothing was changed.
+    #[error(
+        "the property {property} of {} is above {replicas}, so requests would fail; nothing was changed. First run \
+         `gramme props {} {property}={replicas}`",
+        describe_scope(.scope),
+        scope_arguments(.scope)
+    )]
+    QuorumTooLarge { scope: Scope, property: &'static str, replicas: u8 },
     /// The plan has more than `MAX_PLAN_CHANGES` staged layout changes. Nothing was changed.
     #[error("a plan may have at most {MAX_PLAN_CHANGES} changes")]
     TooMany,
@@ -259,6 +269,21 @@ pub enum PlanError {
     /// This node is waiting for the outcome of an earlier commit of layout changes.
     #[error("this node is committing another change; try again when it has finished")]
     Busy,
+}
+
+fn describe_scope(scope: &Scope) -> String {
+    match &scope.bucket {
+        Some(bucket) => format!("the bucket '{}'", String::from_utf8_lossy(bucket)),
+        None => format!("the bucket type '{}'", scope.bucket_type),
+    }
+}
+
+/// Returns the arguments with which `gramme props` selects `scope`.
+fn scope_arguments(Scope { bucket_type, bucket }: &Scope) -> String {
+    match bucket {
+        Some(bucket) => format!("--type {bucket_type} '{}'", String::from_utf8_lossy(bucket)),
+        None => format!("--type {bucket_type}"),
+    }
 }
 
 fn list_nodes(nodes: &[NodeId]) -> String {

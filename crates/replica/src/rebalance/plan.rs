@@ -271,7 +271,8 @@ fn check_commit(local: &ShardContext<'_>, staged: StagedPlan) -> Result<StagedPl
     }
 }
 
-/// Returns an error if `change` names an unknown node or force-removes a node that may still be healthy.
+/// Returns an error if `change` names an unknown node, force-removes a node that may still be healthy, or lowers N
+/// below a stored quorum.
 fn validate_change(local: &ShardContext<'_>, change: &PlanChange) -> Option<PlanError> {
     let ShardContext { cx, cluster, .. } = local;
     let layout = cluster.map.layout();
@@ -291,6 +292,12 @@ fn validate_change(local: &ShardContext<'_>, change: &PlanChange) -> Option<Plan
             if *removed == cx.local_id() || cluster.peers.state(*removed) != MemberState::Down =>
         {
             Some(PlanError::NodeStillAlive(*removed))
+        }
+        // A force-removal can lower N too, but must always be possible.
+        &PlanChange::Replicas(replicas) if replicas < layout.replication_factor() => {
+            cluster.buckets.all_overrides().into_iter().find_map(|(scope, patch)| {
+                Some(PlanError::QuorumTooLarge { scope, property: patch.quorum_above(replicas)?, replicas })
+            })
         }
         _ => None,
     }
