@@ -114,6 +114,7 @@ fn split_brain_is_reported_and_merged() -> anyhow::Result<()> {
         }
     };
     set(&nodes, true);
+    check_apply_needs_majority(&nodes)?;
     let (minority, majority) = (nodes.http(0), nodes.http(2));
     let force = json!({ "lost": ids[2..], "accept_data_loss": true }).to_string();
     wait_for("the minority removes the other nodes", || {
@@ -149,6 +150,26 @@ fn split_brain_is_reported_and_merged() -> anyhow::Result<()> {
     (0..2).try_for_each(|at| nodes.kill(at))?;
     (0..2 * KEYS).try_for_each(|key| majority.get(&path(key))?.assert_status(200).map(drop))?;
     majority.wait_for_status("the cluster is healthy", |status| status.healthy)
+}
+
+/// Checks that `gramme plan apply` does not trust the layout of node 0, which is isolated, but continues at node 2.
+fn check_apply_needs_majority(nodes: &TestCluster) -> anyhow::Result<()> {
+    let file = text(&nodes.state.path().join("layout.toml"));
+    let ring = nodes.http(0).ring()?;
+    let members: String = ring
+        .members
+        .iter()
+        .map(|member| format!("{} = {{ zone = '{}', weight = {} }}\n", member.id, member.zone, member.weight))
+        .collect();
+    std::fs::write(&file, format!("replicas = 3\n[members]\n{members}"))?;
+    let apply = |endpoint: &str, timeout: &str| {
+        nodes.run(&["plan", "apply", &file, "--dry-run", "--endpoint", endpoint, "--timeout", timeout])
+    };
+    let isolated = apply(nodes.address(0), "1s");
+    ensure!(isolated.as_ref().is_err_and(|error| error.to_string().contains("no majority")), "{isolated:?}");
+    let printed = apply(&format!("{},{}", nodes.address(0), nodes.address(2)), "60s")?;
+    ensure!(printed.contains("the cluster matches the file"), "{printed}");
+    Ok(())
 }
 
 fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
