@@ -82,6 +82,8 @@ pub struct StatusResponse {
     /// The members, sorted by name.
     pub nodes: Vec<MemberStatus>,
     pub unassigned_nodes: Vec<UnassignedNode>,
+    /// The names of the nodes that were removed. A new node can have the same name.
+    pub removed_names: BTreeSet<String>,
 }
 
 impl StatusResponse {

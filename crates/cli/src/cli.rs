@@ -349,9 +349,9 @@ pub(crate) struct PlanArgs {
 pub(crate) enum PlanCommand {
     /// Bring the members, zones, weights and number of replicas to the state in a file
     ///
-    /// Waits until all listed nodes have joined, commits the whole difference as one plan, and prints it. Members that
-    /// are not listed transfer their partitions and leave; no node is ever force-removed. You can safely repeat this
-    /// command. It fails if other changes are staged on the node.
+    /// Waits until all listed nodes have joined, commits the whole difference as one plan, and prints it. Removing a
+    /// member needs --remove, and lowering the number of replicas needs --lower-replicas. No node is ever force-removed.
+    /// You can safely repeat this command. It fails if other changes are staged on the node.
     Apply(ApplyArgs),
     /// Stage adding nodes that have joined, which assigns partitions to them
     Add {
@@ -411,6 +411,13 @@ pub(crate) struct ApplyArgs {
     /// A TOML file with `replicas = N` and a table `[members]` of entries such as `n1 = { zone = "a", weight = 100 }`,
     /// or - for standard input
     pub(crate) file: PathBuf,
+    /// Allow removing this member, which the file no longer lists, by name or ID. It transfers its partitions and
+    /// leaves permanently. Repeat the option for each member
+    #[arg(long, value_name = "NODE")]
+    pub(crate) remove: Vec<String>,
+    /// Allow lowering the number of replicas to N, the value in the file
+    #[arg(long, value_name = "N")]
+    pub(crate) lower_replicas: Option<u8>,
     /// Show the difference without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,

@@ -98,6 +98,12 @@ impl Members {
         members.map(|record| (record.node, record.metadata.user_data.clone())).collect()
     }
 
+    /// Returns the gossip metadata that each removed node published last.
+    pub fn removed_metadata(&self) -> Vec<Bytes> {
+        let removed = self.gossip.records().filter(|record| !record.is_member());
+        removed.map(|record| record.metadata.user_data.clone()).collect()
+    }
+
     /// Returns the known addresses of each joined node.
     pub fn all_addresses(&self) -> Vec<(NodeId, Vec<String>)> {
         self.joined().map(|node| (node, self.addresses(node).to_vec())).collect()

@@ -218,6 +218,7 @@ pub(crate) fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse 
         large_collections: large_collections(status, handle),
         nodes,
         unassigned_nodes: unassigned_nodes.collect(),
+        removed_names: removed_names(status).collect(),
     };
     health::evaluate(&mut response, status.is_healthy());
     response
@@ -231,6 +232,11 @@ fn backup_status(started_at_ms: u64, handle: &Handle) -> BackupStatus {
 /// Decodes the gossip metadata of `node`.
 fn node_info(node: NodeId, status: &ClusterStatus) -> NodeInfo {
     NodeInfo::from_metadata(status.metadata.get(&node).cloned().unwrap_or_default())
+}
+
+fn removed_names(status: &ClusterStatus) -> impl Iterator<Item = String> {
+    let names = status.removed_metadata.iter().map(|metadata| NodeInfo::from_metadata(metadata.clone()).name);
+    names.filter(|name| !name.is_empty())
 }
 
 /// Returns the seconds until the Unix time `expires_at`, or `None` if `expires_at` is 0, which means unknown.

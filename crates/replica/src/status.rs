@@ -97,6 +97,7 @@ impl GlobalStep<'_> {
             ),
             joined: joined.map(|joined| (joined, cluster.peers.state(joined))).collect(),
             metadata: cluster.members.metadata(),
+            removed_metadata: cluster.members.removed_metadata(),
             nodes: layout.members().iter().map(|member| node_status(member.id)).collect(),
         }
     }

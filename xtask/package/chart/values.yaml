@@ -1,7 +1,7 @@
 # Required. The image in your registry, such as registry.example.com/gramme:VERSION.
 image: ""
 # The number of nodes. A new node needs a join token and `gramme plan apply`. Before you lower this value, remove
-# the last nodes with `gramme plan apply`. See docs/containers.md.
+# the last nodes with `gramme plan apply FILE --remove NODE`. See docs/containers.md.
 nodes: 3
 storage:
   size: 10Gi

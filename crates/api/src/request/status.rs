@@ -67,6 +67,8 @@ pub struct ClusterStatus {
     pub joined: Vec<(NodeId, MemberState)>,
     /// The gossip metadata of each node.
     pub metadata: BTreeMap<NodeId, Bytes>,
+    /// The last gossip metadata of each removed node.
+    pub removed_metadata: Vec<Bytes>,
     /// The status of each member.
     pub nodes: Vec<NodeStatus>,
 }

@@ -12,7 +12,7 @@ use gramme_admin::plan::{
 use gramme_admin::ring::{LimitRequest, NodeTransfers, PauseRequest, TransfersResponse};
 use gramme_admin::ring_change::{Change, Changes};
 use gramme_admin::status::{MemberStatus, NodeState};
-use gramme_config::exit::{is_unavailable, map_message};
+use gramme_config::exit::{REJECTED, exit_error, is_unavailable, map_message};
 
 use crate::cli::{PlanArgs, PlanCommand, RateLimit, TransfersArgs};
 use crate::commands::apply::{self, Outcome};
@@ -52,6 +52,13 @@ fn perform(args: &PlanArgs, client: &HttpClient, names: &mut NodeNames) -> anyho
                 (view, "\nnothing was changed; to commit this plan, omit --dry-run\n")
             }
             Outcome::Committed(view) => (view, COMMITTED_MESSAGE),
+            Outcome::Unconfirmed { view, options } => {
+                print_plan(args, &view, "\n", names)?;
+                let message = format!(
+                    "this plan shrinks the cluster; nothing was changed. If that is intended, add `{options}`"
+                );
+                return Err(exit_error(REJECTED, message));
+            }
         },
         PlanCommand::Add { .. }
         | PlanCommand::Remove { .. }
@@ -73,10 +80,15 @@ fn perform(args: &PlanArgs, client: &HttpClient, names: &mut NodeNames) -> anyho
         }
         PlanCommand::Abort => (client.admin("DELETE", "/admin/plan")?, "\ndiscarded; nothing was changed\n"),
     };
+    print_plan(args, &view, output, names)
+}
+
+/// Prints the plan in the JSON `view`. As text, it is followed by `output`.
+fn print_plan(args: &PlanArgs, view: &[u8], output: &str, names: &NodeNames) -> anyhow::Result<()> {
     if args.json {
-        return write_stdout(&view);
+        return write_stdout(view);
     }
-    let view: PlanResponse = parse_json(&view)?;
+    let view: PlanResponse = parse_json(view)?;
     let is_empty = view.changes.is_empty();
     let is_upgrade = view.cluster_version.before != view.cluster_version.after;
     let output = match output {

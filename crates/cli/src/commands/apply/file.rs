@@ -3,7 +3,7 @@
 //! A removal is permanent, and a misspelled name looks like the removal of one node and the addition of another.
 //! There is therefore no difference until every name in the file matches exactly one node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
@@ -16,6 +16,7 @@ use gramme_config::exit::{NOT_FOUND, REJECTED, USAGE, exit_error, unavailable_er
 use serde::Deserialize;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
+const QUOTE_HINT: &str = r#" (put a name with dots in quotes: "n1.example.com" = {})"#;
 
 /// The desired members and replication factor.
 #[derive(Debug, Deserialize)]
@@ -52,7 +53,11 @@ impl LayoutFile {
     fn parse(text: &str) -> anyhow::Result<Self> {
         let file: Self = toml::from_str(text).map_err(|error| {
             let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-            anyhow!("line {}: {}", before.split('\n').count(), error.message())
+            let number = before.split('\n').count();
+            // TOML reads a host name without quotes as nested tables.
+            let is_dotted = error.message().starts_with("unknown field")
+                && text.lines().nth(number - 1).is_some_and(|line| line.contains('.'));
+            anyhow!("line {number}: {}{}", error.message(), if is_dotted { QUOTE_HINT } else { "" })
         })?;
         let owners = file.members.values().filter(|member| member.weight > 0).count();
         ensure!(
@@ -62,13 +67,24 @@ impl LayoutFile {
         Ok(file)
     }
 
+    /// Returns `true` if the file has an entry with exactly this name or ID.
+    pub(super) fn lists(&self, node: &str) -> bool {
+        self.members.contains_key(node)
+    }
+
     /// Returns the changes that turn `ring` into the state in the file.
     ///
     /// Fails with an "unavailable" error while a listed node has not joined, or the name of a member is unknown.
-    pub(super) fn difference(&self, ring: &RingResponse, names: &NodeNames) -> anyhow::Result<Vec<Change>> {
+    pub(super) fn difference(
+        &self,
+        ring: &RingResponse,
+        names: &NodeNames,
+        removed_names: &BTreeSet<String>,
+    ) -> anyhow::Result<Vec<Change>> {
         let (mut ids, mut missing, mut changes) = (Vec::new(), Vec::new(), Vec::new());
         for (name, placement) in &self.members {
             let Some(id) = find_node(name, ring, names)? else {
+                check_not_removed(name, ring, names, removed_names)?;
                 missing.push(name.as_str());
                 continue;
             };
@@ -107,11 +123,16 @@ impl Placement {
     }
 }
 
+/// Returns the IDs of the members and of the other nodes that have joined.
+pub(super) fn node_ids(ring: &RingResponse) -> impl Iterator<Item = &str> {
+    let members = ring.members.iter().map(|member| member.id.as_str());
+    members.chain(ring.unassigned_nodes.iter().map(|node| node.id.as_str()))
+}
+
 /// Returns the ID of the node with this exact name or ID, or `None` if no such node has joined.
 fn find_node<'a>(name: &str, ring: &'a RingResponse, names: &NodeNames) -> anyhow::Result<Option<&'a str>> {
-    let members = ring.members.iter().map(|member| member.id.as_str());
-    let all = members.chain(ring.unassigned_nodes.iter().map(|node| node.id.as_str()));
-    let mut ids: Vec<&str> = all.filter(|id| *id == name || names.name(id) == Some(name)).collect();
+    let mut ids: Vec<&str> =
+        node_ids(ring).filter(|id| *id == name || names.name(id) == Some(name)).collect();
     if ids.len() > 1 {
         // A replacement can have the name of the node that is leaving.
         ids.retain(|id| !ring.members.iter().any(|member| member.leaving && member.id == *id));
@@ -125,6 +146,25 @@ fn find_node<'a>(name: &str, ring: &'a RingResponse, names: &NodeNames) -> anyho
         return Err(exit_error(REJECTED, message));
     }
     Ok(ids.first().copied())
+}
+
+/// Fails if `name`, which matches no current node, is the name or ID of a removed node.
+fn check_not_removed(
+    name: &str,
+    ring: &RingResponse,
+    names: &NodeNames,
+    removed_names: &BTreeSet<String>,
+) -> anyhow::Result<()> {
+    // A node that has joined but not started has no name yet, and may be the same machine.
+    let has_all_names = node_ids(ring).all(|id| names.name(id).is_some());
+    if ring.removed.iter().any(|id| id == name) || has_all_names && removed_names.contains(name) {
+        let message = format!(
+            "the file lists {name}, which was removed permanently; nothing was changed. Delete it from the file, or \
+             first join the machine again as a new node"
+        );
+        return Err(exit_error(NOT_FOUND, message));
+    }
+    Ok(())
 }
 
 /// Returns the error for listed nodes that have not joined. It is permanent if a member would also be removed.
@@ -151,6 +191,7 @@ mod tests {
     use super::*;
 
     /// Compares a file with a cluster of the members a and b, the leaving member c, and the joined node d.
+    /// The node e, named `old`, was removed.
     fn difference(text: &str, names_of_nodes: [&str; 4]) -> anyhow::Result<Value> {
         let member = |id: &str| RingMember {
             id: id.to_owned(),
@@ -168,11 +209,12 @@ mod tests {
             partitions_transferring: 0,
             members: ["a", "b", "c"].map(member).into(),
             unassigned_nodes: vec![NodeAddresses { id: "d".to_owned(), addresses: Vec::new() }],
-            removed: Vec::new(),
+            removed: vec!["e".to_owned()],
         };
         let mut names = NodeNames::default();
         ["a", "b", "c", "d"].into_iter().zip(names_of_nodes).for_each(|(id, name)| names.add(id, name));
-        Ok(serde_json::to_value(LayoutFile::parse(text)?.difference(&ring, &names)?)?)
+        let removed_names = BTreeSet::from(["old".to_owned()]);
+        Ok(serde_json::to_value(LayoutFile::parse(text)?.difference(&ring, &names, &removed_names)?)?)
     }
 
     const NAMES: [&str; 4] = ["n1", "n2", "n3", "n4"];
@@ -205,6 +247,28 @@ mod tests {
         assert!(is_unavailable(&error(CURRENT, ["n1", "", "n3", "n4"])));
         let typo = error(&CURRENT.replace("n2", "m2"), NAMES);
         assert!(!is_unavailable(&typo) && typo.to_string().contains("would remove n2"), "{typo}");
+    }
+
+    #[test]
+    fn removed_node_is_awaited_only_after_new_join() {
+        for name in ["old", "e"] {
+            let error = difference(&format!("{CURRENT}{name} = {{}}"), NAMES).expect_err("it was removed");
+            assert!(!is_unavailable(&error) && error.to_string().contains("was removed"), "{error}");
+        }
+        let text = format!("{CURRENT}old = {{}}");
+        assert!(difference(&text, ["n1", "n2", "n3", ""]).is_err_and(|error| is_unavailable(&error)));
+        assert!(difference(&text, ["n1", "n2", "n3", "old"]).is_ok());
+    }
+
+    #[test]
+    fn host_name_needs_quotes() {
+        let names = ["n1.example.com", "n2", "n3", "n4"];
+        let error = difference(&CURRENT.replace("n1", names[0]), names).expect_err("the name has no quotes");
+        assert!(error.to_string().ends_with(QUOTE_HINT), "{error}");
+        assert_eq!(
+            difference(&CURRENT.replace("n1", r#""n1.example.com""#), names).expect("valid"),
+            json!([])
+        );
     }
 
     #[test]
