@@ -288,8 +288,7 @@ impl Buckets {
 
     /// Returns a bucket or bucket type that has a quorum above `replicas`, if any.
     pub fn excessive_quorum(&self, replicas: u8) -> Option<&Scope> {
-        // Everything else was validated when the properties were set.
-        let is_excessive = |patch: &PropertiesPatch| patch.validate(replicas).is_err();
+        let is_excessive = |patch: &PropertiesPatch| patch.quorum_above(replicas).is_some();
         self.records().find(|record| record.patch().is_some_and(is_excessive)).map(|record| &record.scope)
     }
 
