@@ -264,20 +264,23 @@ fn backup_and_restore_follow_properties_and_siblings() -> anyhow::Result<()> {
     expect(&cluster, &["backup", &saved], 0, ": 0 keys")?;
     expect(&cluster, &["restore", &saved, "--properties", "--users"], 1, "this backup has no keys")?;
 
-    for key in ["b/resolved", "hidden/deleted"] {
-        cluster.run(&["put", key, "one"])?;
-    }
+    cluster.run(&["put", "hidden/deleted", "one"])?;
+    node.put("/buckets/b/keys/resolved", &[], b"one")?.assert_status(204)?;
     cluster.run(&["put", "b/resolved", "two", "--blind"])?;
-    // The context of a missing key supersedes nothing, so this delete becomes a sibling.
-    node.send("DELETE", "/buckets/hidden/keys/deleted", &[("x-gramme-context", "")], &[])?
+    let context_of =
+        |path: &str| anyhow::Ok(node.get(path)?.header("x-gramme-context").context("no context")?.to_owned());
+    // With an outdated context, the delete becomes a sibling.
+    let outdated = context_of("/buckets/hidden/keys/deleted")?;
+    cluster.run(&["put", "hidden/deleted", "two"])?;
+    node.send("DELETE", "/buckets/hidden/keys/deleted", &[("x-gramme-context", &outdated)], &[])?
         .assert_status(204)?;
     cluster.run(&["props", "--type", "redis", "strict_keys=lock:*"])?;
     expect(&cluster, &["backup", &saved], 0, ": 2 keys")?;
     cluster.run(&["props", "hidden", "allow_mult=false"])?;
     expect(&cluster, &["backup", &saved], 0, ": 1 keys")?;
 
-    let context = node.get("/buckets/b/keys/resolved")?.header("x-gramme-context").map(str::to_owned);
-    node.put("/buckets/b/keys/resolved", &[("x-gramme-context", &context.context("no context")?)], b"one")?;
+    let resolved = "/buckets/b/keys/resolved";
+    node.put(resolved, &[("x-gramme-context", &context_of(resolved)?)], b"one")?;
     expect(&cluster, &["restore", &saved, "--bucket", "b"], 0, "0 keys written, 1 skipped")?;
 
     RawClient::connect(cluster.redis(0))?.expect("SET plain 1", "+OK")?;
