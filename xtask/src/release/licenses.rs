@@ -19,13 +19,13 @@ use crate::tools::{self, Tool};
 const CARGO_ABOUT: Tool = Tool::Cargo { program: "cargo-about", version: "0.9.3", features: "cli" };
 
 /// The C and C++ libraries in the binary.
-const LIBRARIES: [Bundled; 7] = [
+const LIBRARIES: [Bundled; 8] = [
     Bundled {
         name: "Luau",
         license: "MIT",
         package: "luau0-src",
         license_file: "LICENSE",
-        version: VersionSource::Luau,
+        version: VersionSource::Suffix { after: "+luau", prefix: "0." },
         identifier: ("purl", "pkg:github/luau-lang/luau@VERSION"),
     },
     Bundled {
@@ -35,6 +35,14 @@ const LIBRARIES: [Bundled; 7] = [
         license_file: "c_src/mimalloc/v3/LICENSE",
         version: VersionSource::Macro("c_src/mimalloc/v3/include/mimalloc.h", "MI_MALLOC_VERSION"),
         identifier: ("purl", "pkg:github/microsoft/mimalloc@vVERSION"),
+    },
+    Bundled {
+        name: "Zstandard",
+        license: "BSD-3-Clause",
+        package: "zstd-sys",
+        license_file: "zstd/LICENSE",
+        version: VersionSource::Suffix { after: "+zstd.", prefix: "" },
+        identifier: ("purl", "pkg:github/facebook/zstd@vVERSION"),
     },
     Bundled {
         name: "musl",
@@ -92,8 +100,8 @@ impl Bundled {
 enum VersionSource {
     /// The library has the package's version.
     Package,
-    /// The package's version ends in `+luauN` for Luau 0.N.
-    Luau,
+    /// The library's version is `prefix` and the part of the package's version that follows `after`.
+    Suffix { after: &'static str, prefix: &'static str },
     /// The path of a header in the package, and the name of a macro that it defines.
     Macro(&'static str, &'static str),
 }
@@ -127,8 +135,8 @@ pub(super) fn libraries() -> anyhow::Result<Vec<Library>> {
             found.with_context(|| format!("cannot find {name} in {package}"))?;
         let version = match bundled.version {
             VersionSource::Package => Some(package_version.to_owned()),
-            VersionSource::Luau => {
-                package_version.split_once("+luau").map(|(_, number)| format!("0.{number}"))
+            VersionSource::Suffix { after, prefix } => {
+                package_version.split_once(after).map(|(_, number)| format!("{prefix}{number}"))
             }
             VersionSource::Macro(header, macro_name) => {
                 let path = directory.join(header);
