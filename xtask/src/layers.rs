@@ -48,7 +48,7 @@ const EXCLUSIVE_DEPENDENCIES: [(&str, &str); 8] = [
 ];
 
 /// The only crates that may depend on one of [`IO_DEPENDENCIES`]. All others are sans-IO.
-const IO_CRATES: [&str; 16] = [
+const IO_CRATES: [&str; 17] = [
     "log",
     "engine",
     "storage",
@@ -58,6 +58,7 @@ const IO_CRATES: [&str; 16] = [
     "client",
     "config",
     "admin",
+    "backup",
     "cli",
     "runtime",
     "sim",
