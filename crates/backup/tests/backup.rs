@@ -197,7 +197,9 @@ fn long_history_stays_readable_and_bounded() {
     // Four are within the period, and one has the state at its beginning.
     assert_eq!(fixture.location.names().expect("listed").len(), 5);
     history.values().for_each(|(manifest, data)| assert_eq!(fixture.read(manifest), *data));
-    assert!(fixture.files("data", ".rows").len() < 130, "{}", fixture.files("data", ".rows").len());
+    // The oldest backup reuses up to 32 generations, and each of the five adds one, which has a pack for each of four lanes.
+    let packs = fixture.files("data", ".rows").len();
+    assert!(packs <= (32 + 5) * 4, "{packs}");
     assert_eq!(fixture.files("data", ".catalog").len(), 5);
 }
 
@@ -392,7 +394,7 @@ fn corrupt_manifest_stops_retention_until_deleted() {
 #[test]
 fn golden_backup_is_readable_and_reusable() {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let mut fixture = Fixture::new(6);
+    let mut fixture = Fixture { age: Duration::ZERO, ..Fixture::new(6) };
     fixture.write(0..1);
     for directory in ["manifests", "data"] {
         for file in fs::read_dir(golden.join("backup-2").join(directory)).expect("a directory").flatten() {
