@@ -93,7 +93,7 @@ fn take(args: &BackupArgs, source: &Source, location: &Location) -> anyhow::Resu
     let lanes = lanes.into_iter().filter_map(Result::transpose).collect::<anyhow::Result<_>>()?;
     // The cluster may have been upgraded during the copy.
     let cluster_version = source.cluster_version()?;
-    writer.commit(lanes, &settings, source.gaps(), cluster_version, source.now_ms())
+    writer.commit(lanes, &settings, source.gaps(), cluster_version, source.read_clock()?)
 }
 
 /// Copies the partitions of a lane. Returns `None` if it has stopped early because another lane has failed.

@@ -97,9 +97,10 @@ impl Source {
         })
     }
 
-    /// Returns an upper bound on the time on the node's clock, in Unix milliseconds.
-    pub(super) fn now_ms(&self) -> u64 {
-        self.started_at_ms + self.started_at.elapsed().as_millis() as u64 + 1
+    /// Reads the node's clock, in Unix milliseconds. An estimate could be later than the time at which the command exits.
+    pub(super) fn read_clock(&self) -> anyhow::Result<u64> {
+        let start: StartResponse = get_json(&self.client, "/admin/backup/start?timeout=1", self.patience)?;
+        Ok(start.started_at_ms.max(self.started_at_ms))
     }
 
     /// Returns the size of all rows that were read.
@@ -137,7 +138,8 @@ impl Source {
 
     /// Returns a key as a reader sees it. Expiry is decided by the node's clock, at the start.
     pub(super) fn visible(&self, key: &Key, object: Object) -> VisibleObject {
-        let time = TimeBounds { now: self.now_ms(), ..TimeBounds::exact(self.started_at_ms) };
+        let now = self.started_at_ms + self.started_at.elapsed().as_millis() as u64 + 1;
+        let time = TimeBounds { now, ..TimeBounds::exact(self.started_at_ms) };
         object.visible(self.conflict_resolution(key), time).unwrap_or_default()
     }
 

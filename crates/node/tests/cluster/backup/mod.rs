@@ -7,10 +7,12 @@
 mod drill;
 mod on_demand;
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use gramme_testkit::http::HttpClient;
@@ -253,6 +255,33 @@ fn restore_changes_only_selected_keys() -> anyhow::Result<()> {
     restore("--db 0 --no-keys --properties", 0, "set the properties of /types/redis/buckets/0: ttl=86400")?;
     redis.expect("EXISTS session\nSET new 1\nPERSIST new", ":0|+OK|:1|")?;
     damage_is_reported_and_repaired(&cluster, &saved)
+}
+
+/// The latency of a backup's connections must not move its recorded finish time past the exit of the command.
+#[test]
+fn backup_over_slow_link_has_finished_when_command_exits() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    let (relay, node) = (TcpListener::bind("127.0.0.1:0")?, cluster.address(0).to_owned());
+    let (endpoint, saved) = (relay.local_addr()?.to_string(), text(&cluster.state.path().join("saved")));
+    std::thread::spawn(move || -> std::io::Result<()> {
+        loop {
+            let (mut client, mut server) = (relay.accept()?.0, TcpStream::connect(&node)?);
+            let (mut to_client, mut from_server) = (client.try_clone()?, server.try_clone()?);
+            std::thread::spawn(move || std::io::copy(&mut from_server, &mut to_client));
+            std::thread::spawn(move || {
+                // The first message of the TLS handshake is not delayed, because the client would give up.
+                let mut hello = [0; 16_384];
+                let length = client.read(&mut hello)?;
+                server.write_all(&hello[..length])?;
+                std::thread::sleep(Duration::from_secs(1));
+                std::io::copy(&mut client, &mut server)
+            });
+        }
+    });
+    cluster.run(&["put", "b/key", "value"])?;
+    cluster.run(&["backup", &saved, "--endpoint", &endpoint])?;
+    expect(&cluster, &["restore", &saved, "--dry-run", "--at", "0s"], 0, "1 unchanged").map(drop)
 }
 
 /// Checks the cases in which a backup or restore could succeed with a wrong result.
