@@ -313,10 +313,8 @@ impl ShardStore {
         self.cache.evict(cx.limits.cache_bytes.saturating_add(cx.spare_memory_bytes));
         cx.stats.object_cache_bytes = self.cache.bytes();
         let count_all = || {
-            self.readable_partitions()
-                .filter_map(|id| self.readable(id))
-                .map(|readable| readable.total().count)
-                .sum::<u64>()
+            let readable = self.partitions.values().filter(|entry| entry.role() != Role::Dropping);
+            readable.map(|entry| entry.total().count).sum::<u64>()
         };
         // Check only small rings: with thousands of partitions, this would dominate each step.
         debug_assert!(
