@@ -32,7 +32,9 @@ pub(crate) fn run() -> anyhow::Result<()> {
             let mut names = imported.flat_map(|list| list.split(',')).filter_map(|path| words(path).last());
             let is_named = |name: &str| match name.starts_with(char::is_uppercase) {
                 true => words(&public).any(|word| word == name),
-                false => public.contains(&format!("{name}::")),
+                false => {
+                    public.split("::").filter_map(|before| words(before).last()).any(|word| word == name)
+                }
             };
             if (is_named(&dependency) || names.any(is_named)) && !exports.contains(&export) {
                 errors.insert(format!("\n  {lib} lacks `{export}`"));
