@@ -10,11 +10,12 @@ use clap::Args as ClapArgs;
 use crate::run::{cargo_command, output, root};
 
 /// The fuzz targets, each with the crate that contains its corpus.
-const TARGETS: [(&str, &str); 10] = [
+const TARGETS: [(&str, &str); 11] = [
     ("resp", "resp"),
     ("lua", "lua"),
     ("vclock", "vclock"),
     ("object", "object"),
+    ("index", "index"),
     ("wire", "wire"),
     ("replica", "replica"),
     ("transport", "transport"),

@@ -14,7 +14,7 @@ const LAYERS: [&[&str]; 15] = [
     &["base"],
     &["vclock", "ring", "merkle", "admission", "resp", "log"],
     &["object", "engine", "lua"],
-    &["storage", "gossip", "paxos", "quorum", "router", "redis-data"],
+    &["storage", "gossip", "paxos", "quorum", "router", "redis-data", "index"],
     &["wire"],
     &["api", "transport"],
     &["step", "client", "config", "pubsub", "connections"],

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
+use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::index::{DefinitionBody, IndexInfo};
 use crate::users::PutUserRequest;
 
 /// The response to `GET /admin/backup/users`: the name of each user, and the request body that restores it.
@@ -128,6 +130,30 @@ pub struct RejectedKey {
 pub struct SavedProperties {
     pub body: PropertiesBody,
     pub path: String,
+}
+
+/// The name and definition of a secondary index in a backup. The field names are part of the backup format.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SavedIndex {
+    pub bucket_type: String,
+    /// The name of the bucket. It is percent-encoded if it is not UTF-8 or contains `%`.
+    pub bucket: String,
+    pub name: String,
+    pub definition: DefinitionBody,
+}
+
+impl SavedIndex {
+    /// Returns the decoded name of the bucket.
+    #[must_use]
+    pub fn bucket_bytes(&self) -> Vec<u8> {
+        percent_decode_str(&self.bucket).collect()
+    }
+}
+
+impl From<IndexInfo> for SavedIndex {
+    fn from(IndexInfo { bucket_type, bucket, name, definition, .. }: IndexInfo) -> Self {
+        Self { bucket_type, bucket, name, definition }
+    }
 }
 
 /// The JSON body that carries the properties of a bucket or bucket type in an HTTP request or response.

@@ -14,10 +14,11 @@ use gramme_config::removal::SPLIT_BRAIN_MESSAGE;
 use gramme_config::time::format_duration;
 
 use crate::health_check::{CheckCode, HealthCheck, Severity};
+use crate::index::BuildState;
 use crate::names::NodeNames;
 use crate::status::{
-    DiskPressure, ExcessiveQuorum, HintStatus, LargeCollection, LargeGroup, MemberStatus, NodeState,
-    PendingRepair, StatusResponse, UnassignedNode,
+    DiskPressure, ExcessiveQuorum, HintStatus, IndexBuilds, LargeCollection, LargeGroup, MemberStatus,
+    NodeState, PendingRepair, StatusResponse, UnassignedNode,
 };
 
 /// The prefix of the health check message that tells operators not to stop a node yet. `gramme status --wait`
@@ -112,6 +113,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
     checks.extend(expiring_soon(status));
     checks.extend(overdue_backup(status));
     checks.extend(lagging_gc(status));
+    checks.extend(status.nodes.iter().filter_map(blocked_index_build));
     checks.extend(large_collections(&status.large_collections));
     checks.extend(status.large_groups.iter().map(large_group));
     checks.extend(duplicate_names(status));
@@ -119,6 +121,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
     checks.extend(pending_upgrade(status));
     checks.extend(transfers(status));
     checks.extend(status.nodes.iter().filter_map(receiving_data));
+    checks.extend(status.nodes.iter().filter_map(running_index_build));
     checks.extend(unassigned_nodes(status));
     checks.extend(blocked_gc(status));
     checks.extend(throttled_background_work(status));
@@ -305,6 +308,7 @@ fn not_ready_message(status: &StatusResponse) -> String {
         "handoff is pending on",
         "anti-entropy after an outage is pending on",
         "voting on layout changes is not yet possible on",
+        "an index is still being built on",
     ];
     let reason = |node: &MemberStatus| {
         let is = [
@@ -313,6 +317,7 @@ fn not_ready_message(status: &StatusResponse) -> String {
             node.pending_handoff,
             node.needs_anti_entropy,
             node.non_voting,
+            node.index_builds.as_ref().is_some_and(|builds| builds.in_use),
         ];
         is.iter().position(|is| *is)
     };
@@ -525,6 +530,31 @@ fn pending_upgrade(status: &StatusResponse) -> Option<HealthCheck> {
 fn receiving_data(node: &MemberStatus) -> Option<HealthCheck> {
     let message = format!("{} is receiving {}.", node.id, node.receiving.as_ref()?);
     Some(HealthCheck::new(CheckCode::ReceivingData, message))
+}
+
+fn describe_builds(node: &MemberStatus, IndexBuilds { count, percent, .. }: &IndexBuilds) -> String {
+    format!("{} has built {percent}% of {count} {}", node.id, if *count == 1 { "index" } else { "indexes" })
+}
+
+/// Reports the progress of a member's index builds.
+fn running_index_build(node: &MemberStatus) -> Option<HealthCheck> {
+    let builds = node.index_builds.as_ref().filter(|builds| builds.state == BuildState::Building)?;
+    let message = format!("{}. Run `gramme index list` for details.", describe_builds(node, builds));
+    Some(HealthCheck::new(CheckCode::IndexBuilding, message))
+}
+
+/// Reports index builds that cannot finish without the operator.
+fn blocked_index_build(node: &MemberStatus) -> Option<HealthCheck> {
+    let builds = node.index_builds.as_ref()?;
+    let reason = match builds.state {
+        BuildState::Paused => "is low on disk space. Free space, or run `gramme index drop`",
+        BuildState::Stalled => "cannot read some of its data. Check its log and its disk",
+        BuildState::Ready | BuildState::Building | BuildState::Unknown => return None,
+    };
+    Some(HealthCheck::new(
+        CheckCode::IndexBuildBlocked,
+        format!("{}, but {reason}.", describe_builds(node, builds)),
+    ))
 }
 
 /// Reports partition transfers that are in progress or paused.

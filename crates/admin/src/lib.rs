@@ -7,6 +7,7 @@ pub mod error;
 pub mod explain;
 pub mod health;
 pub mod health_check;
+pub mod index;
 pub mod local_admin;
 pub mod names;
 pub mod plan;

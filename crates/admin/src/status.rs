@@ -208,6 +208,9 @@ pub struct MemberStatus {
     pub exchange: Option<ExchangeStatus>,
     /// The progress of the member's recovery and inbound transfers, if it has any and has reported.
     pub receiving: Option<ReceivingStatus>,
+    /// The secondary indexes that the member is building, if it has any and has reported.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub index_builds: Option<IndexBuilds>,
 }
 
 impl MemberStatus {
@@ -307,6 +310,17 @@ impl fmt::Display for ReceivingStatus {
             (None, _) => write!(formatter, "the remaining time is unknown"),
         }
     }
+}
+
+/// The unfinished index builds of one member.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct IndexBuilds {
+    pub count: usize,
+    /// The progress of the build that is furthest behind.
+    pub percent: u8,
+    pub state: crate::index::BuildState,
+    /// Whether other members already answer queries on one of these indexes, which fail if such a member stops.
+    pub in_use: bool,
 }
 
 /// The last complete backup of the cluster.

@@ -307,8 +307,8 @@ fn read<T: PropertyType>(value: &PropertyValue) -> Result<T, String> {
     T::from_value(value).ok_or_else(|| format!("expected {}", T::EXPECTED))
 }
 
-/// A change to a user account, to a record about the whole cluster, or to the property overrides of a bucket or
-/// bucket type.
+/// A change to a user account, a secondary index, a record about the whole cluster, or the property overrides of a
+/// bucket or bucket type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PropertiesChange {
     /// Sets the given properties and leaves the remaining ones unchanged.
@@ -325,6 +325,10 @@ pub enum PropertiesChange {
     ForgetBackup,
     /// Sets the age in seconds from which the last backup is overdue. The scope is [`Scope::backup_max_age`].
     BackupMaxAge(u64),
+    /// Declares a secondary index, unless an equal one exists. The scope is [`Scope::index`].
+    CreateIndex(gramme_index::Definition),
+    /// Drops a secondary index. The scope is [`Scope::index`].
+    DropIndex,
     /// Adds, replaces or removes a user.
     User {
         /// The new account, or `None` to remove it.
@@ -365,7 +369,7 @@ impl PropertiesPatch {
 
 /// The bucket or bucket type to which properties apply.
 ///
-/// In the type [`USERS`], `bucket` is a user name.
+/// In the type [`USERS`], `bucket` is a user name. In [`INDEXES`](crate::INDEXES), it is the encoded name of an index.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Scope {
     pub bucket_type: String,
@@ -419,6 +423,17 @@ pub enum PropertiesError {
          bucket type instead"
     )]
     TooMany { limit: usize },
+    /// The bucket has an index with this name and another definition. Nothing was changed.
+    #[error(
+        "the index '{0}' already exists with another definition; nothing was changed. Drop it first, or use \
+         another name"
+    )]
+    IndexExists(String),
+    /// The bucket has no index with this name. Nothing was changed.
+    #[error(
+        "the bucket has no index named '{0}'; nothing was changed. `gramme index list` shows all indexes"
+    )]
+    UnknownIndex(String),
 }
 
 fn list(nodes: &[NamedNode]) -> String {

@@ -132,6 +132,18 @@ gramme_base::stats! {
             scrubs,
             /// Rows that scrubs and garbage collection read.
             scrub_rows,
+            /// Builds of secondary indexes that this node started, including those that replace a damaged index.
+            index_builds,
+            /// Index rows that this node stored or deleted.
+            index_rows_written,
+            /// Requests for index rows that this node served.
+            index_scans,
+            /// Index rows that this node read for queries.
+            index_rows_read,
+            /// Keys that index queries coordinated by this node read to confirm their terms.
+            index_candidates,
+            /// Keys that index queries read but did not return, because they no longer had the term.
+            index_candidates_rejected,
             /// Partitions that were found to be corrupt at startup and had to be restored from other replicas.
             partitions_corrupt,
             /// Object reads that failed because the row could not be read or decoded.
@@ -158,6 +170,14 @@ gramme_base::stats! {
             keys,
             /// Size of the objects stored on this node, excluding hints.
             object_bytes,
+            /// Secondary indexes that this node is building, and for which it does not count toward quorums.
+            indexes_building,
+            /// Estimated number of rows in the secondary indexes on this node.
+            index_rows,
+            /// Estimated size of the rows in the secondary indexes on this node.
+            index_bytes,
+            /// Estimated number of values on this node that are not indexed completely, counted once for each index.
+            index_skipped_values,
             /// Estimated memory of the object cache.
             object_cache_bytes,
             /// Partitions that may lack acknowledged writes and do not count toward quorums until they have recovered.

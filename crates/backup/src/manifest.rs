@@ -9,7 +9,7 @@ use std::str::FromStr;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, ensure};
-use gramme_admin::backup::{SavedProperties, SavedUsers};
+use gramme_admin::backup::{SavedIndex, SavedProperties, SavedUsers};
 use gramme_base::{ClusterVersion, NewerFormatError};
 use gramme_config::exit::{NOT_FOUND, exit_error};
 use serde::{Deserialize, Serialize};
@@ -118,10 +118,12 @@ impl fmt::Display for Gaps {
     }
 }
 
-/// The bucket properties and users of a backup.
+/// The bucket properties, secondary index definitions and users of a backup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Settings {
     pub properties: Vec<SavedProperties>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub indexes: Vec<SavedIndex>,
     pub users: SavedUsers,
 }
 

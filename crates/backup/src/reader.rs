@@ -42,14 +42,14 @@ impl<'a> Reader<'a> {
         &self.packs
     }
 
-    /// Reads the bucket properties and users.
+    /// Reads the bucket properties, secondary index definitions and users.
     ///
     /// # Errors
     /// Fails if their file is missing or corrupt, or if no identity can decrypt it.
     pub fn settings(&self) -> anyhow::Result<Settings> {
         let file = self.location.read_data(&self.manifest.settings)?;
         let json = read_all(self.identities.unseal(file, &self.manifest.recipients)?)?;
-        serde_json::from_slice(&json).context("cannot parse the properties and users of the backup")
+        serde_json::from_slice(&json).context("cannot parse the properties, indexes and users of the backup")
     }
 
     /// Returns the backup's rows in a pack, in the order of their key hashes. Only the compressed pack is held in memory.

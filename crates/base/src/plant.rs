@@ -303,6 +303,48 @@ bugs! {
     FeatureBeforeUpgrade,
     /// upgrades: mark batches with the supported version instead of the cluster version
     BatchVersionTooHigh,
+    /// indexes: index only the value that the replica itself shows
+    IndexVisibleOnly,
+    /// indexes: ignore the fields in patches
+    IndexIgnorePatches,
+    /// indexes: keep the rows of a removed key
+    IndexKeepRemoved,
+    /// indexes: remove rows when a hint is deleted
+    IndexRemoveForHint,
+    /// indexes: keep the build of an index that was dropped and declared again
+    IndexMatchByName,
+    /// indexes: apply writes only once the build has finished
+    IndexMaintainWhenReady,
+    /// indexes: skip former partitions in a build
+    IndexBuildOwnedOnly,
+    /// indexes: build from the scanned state of a key that has changed since
+    IndexBuildFromScan,
+    /// indexes: store the position of a build before its rows
+    IndexPositionFirst,
+    /// indexes: answer queries before the build has finished
+    IndexCountUnready,
+    /// indexes: keep the build after rows were lost
+    IndexKeepAfterLoss,
+    /// indexes: answer queries while recovering
+    IndexCountRecovering,
+    /// indexes: check that a node may answer only before its scan
+    IndexCheckBeforeOnly,
+    /// indexes: check that a node may answer only after its scan
+    IndexCheckAfterOnly,
+    /// indexes: take candidates from one owner
+    IndexOneOwner,
+    /// indexes: require a quorum for only one set of owners
+    IndexOneOwnerSet,
+    /// indexes: end a round at the longest reply
+    IndexLongestReply,
+    /// indexes: return candidates without checking their value
+    IndexTrustRows,
+    /// indexes: accept a candidate that has any term
+    IndexAnyTerm,
+    /// indexes: skip a candidate that cannot be read
+    IndexSkipFailedGet,
+    /// indexes: leave the key out of the cursor
+    IndexCursorWithoutKey,
 }
 
 impl Bug {
@@ -338,6 +380,18 @@ impl Bug {
                 | Self::StrictGcUnseen
                 | Self::StrictGcUnpromised
                 | Self::StrictGcUnfloored
+                | Self::IndexVisibleOnly
+                | Self::IndexIgnorePatches
+                | Self::IndexRemoveForHint
+                | Self::IndexBuildOwnedOnly
+                | Self::IndexBuildFromScan
+                | Self::IndexPositionFirst
+                | Self::IndexKeepAfterLoss
+                | Self::IndexMatchByName
+                | Self::IndexCountRecovering
+                | Self::IndexCheckBeforeOnly
+                | Self::IndexCheckAfterOnly
+                | Self::IndexOneOwnerSet
         )
     }
 

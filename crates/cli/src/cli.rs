@@ -1,6 +1,7 @@
 //! Command-line arguments and their help texts.
 
 mod backup;
+mod index;
 mod keys;
 mod time;
 
@@ -14,6 +15,7 @@ use gramme_config::bootstrap::DEFAULT_PARTITIONS;
 
 pub(crate) use crate::endpoint::Endpoint;
 pub(crate) use backup::*;
+pub(crate) use index::*;
 pub(crate) use keys::*;
 pub(crate) use time::parse_duration;
 
@@ -105,6 +107,8 @@ pub(crate) enum Command {
     ///
     /// Needs the role read to show them, and admin to set them.
     Props(PropsArgs),
+    /// Create, list, query and drop secondary indexes, which find keys by the fields of their values
+    Index(IndexArgs),
     /// Show the health of the cluster and the state of each node
     ///
     /// Prints each health check as `SEVERITY code: message`. The cluster is healthy if any one node can be
@@ -141,8 +145,9 @@ pub(crate) enum Command {
     /// Back up a running cluster to a directory or to S3, or list or verify backups
     ///
     /// Adds a backup to LOCATION, and stores only the keys that have changed since the previous one. The backup contains every
-    /// write acknowledged before it started, the bucket properties and the users. Exits with 5 if it is incomplete, for example
-    /// because a node did not respond. Needs the role backup or admin, but --list and --verify do not contact the cluster.
+    /// write acknowledged before it started, the bucket properties, the index definitions and the users. Exits with 5 if it is
+    /// incomplete, for example because a node did not respond. Needs the role backup or admin, but --list and --verify do not
+    /// contact the cluster.
     Backup(BackupArgs),
     /// Restore a backup, or some of its keys, into a running cluster of any size
     ///

@@ -56,6 +56,7 @@ pub fn main(version: &'static str, run_node: fn(&NodeArgs) -> anyhow::Result<()>
         Command::Keys(args) => commands::keys::run(&args),
         Command::Buckets(args) => commands::buckets::run(&args),
         Command::Props(args) => commands::buckets::props(&args),
+        Command::Index(args) => commands::index::run(&args),
         Command::Status(args) => commands::status::run(&args),
         Command::Explain(args) => commands::explain::run(&args),
         Command::AcceptDataLoss(args) => commands::accept_data_loss::run(&args),

@@ -38,8 +38,8 @@ pub(crate) type RequestFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, Err
 #[derive(Clone, Debug)]
 pub struct Bucket {
     pub(crate) client: Client,
-    bucket_type: String,
-    name: Bytes,
+    pub(crate) bucket_type: String,
+    pub(crate) name: Bytes,
     session: Option<Session>,
 }
 

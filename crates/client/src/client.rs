@@ -363,6 +363,7 @@ impl Client {
         let ring = match &reply {
             ClientMessage::GetReply(reply) => reply.ring,
             ClientMessage::RangeQueryReply(reply) => reply.ring,
+            ClientMessage::IndexQueryReply(reply) => reply.ring,
             ClientMessage::PutReply(reply) => reply.ring,
             ClientMessage::Unsupported(_) => return Err(Error::Unsupported),
             _ => 0,
@@ -500,6 +501,11 @@ fn classify_error(method: u16, body: &Bytes) -> Option<AttemptResult> {
     let retry_class = match ClientMessage::decode(method, body.clone(), ClusterVersion::LATEST).ok()? {
         ClientMessage::GetReply(reply) => of_read(reply.outcome.err()?),
         ClientMessage::RangeQueryReply(reply) => of_read(reply.outcome.err()?),
+        ClientMessage::IndexQueryReply(reply) => match reply.outcome.err()? {
+            // Every node depends on the same builds, and a failure would make other requests avoid a healthy node.
+            GetError::IndexBuilding(_) => return None,
+            error => of_read(error),
+        },
         ClientMessage::PutReply(reply) => reply.outcome.err()?.retry_class(),
         // The node runs an older version. Nothing was changed, and another node may support the request.
         ClientMessage::Unsupported(_) => return Some(AttemptResult::Failed),
@@ -508,6 +514,7 @@ fn classify_error(method: u16, body: &Bytes) -> Option<AttemptResult> {
         | ClientMessage::Get(..)
         | ClientMessage::Put(..)
         | ClientMessage::RangeQuery(..)
+        | ClientMessage::IndexQuery(..)
         | ClientMessage::GetTime(..)
         | ClientMessage::TimeReply(..)
         | ClientMessage::CheckDisk(..)

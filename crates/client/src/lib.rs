@@ -6,6 +6,8 @@ mod client;
 mod condition;
 mod connections;
 mod error;
+mod index;
+mod operand;
 mod range;
 mod response;
 mod session;
@@ -15,6 +17,7 @@ pub use bucket::{Bucket, Get, Put};
 pub use client::{Client, Config, ConfigError};
 pub use condition::Tag;
 pub use error::{ConnectError, Error};
+pub use gramme_index::FieldValue;
 pub use gramme_object::{
     BitField, BitOperation, Command, CommandError, Content, Expiry, Key, KeyError, MemberRange,
     MutationError, NameBound, Overflow, Reply, Score, ScoreBound, ScoreCondition,
@@ -22,6 +25,8 @@ pub use gramme_object::{
 pub use gramme_quorum::{GetError, PutError, Quorum, Receipt};
 pub use gramme_ring::NodeId;
 pub use gramme_transport::{CertificateAuthority, CredentialError, Credentials, IssuedCertificate, Role};
+pub use index::{IndexItem, IndexItems, IndexPage, IndexQuery};
+pub use operand::{Operand, OperandRange};
 pub use range::{Page, RangeQuery};
 pub use response::{Context, GetResponse, PutResponse, Sibling};
 pub use session::Session;
@@ -29,6 +34,7 @@ pub use watch::{KeyWatch, PageWatch};
 
 // Re-exported because public signatures use types from these crates.
 pub use bytes;
+pub use gramme_index;
 pub use gramme_object;
 pub use gramme_quorum;
 pub use gramme_ring;

@@ -1,4 +1,4 @@
-//! Replicated bucket properties and user accounts, stored as one record per bucket, bucket type or user.
+//! Replicated bucket properties, user accounts and index definitions, with one record per bucket, type, user or index.
 //!
 //! A single version number for all properties would be simpler, but would lose updates: concurrent changes to
 //! *different* buckets on two nodes would compete for the next version. Instead, each bucket has its own
@@ -11,18 +11,20 @@
 //!
 //! ```text
 //! u8 required cluster version | scope: type, optional bucket | u64 version | u64 tiebreaker | the optional properties,
-//! or the optional account of a user, or the value of a record about the whole cluster
+//! or the optional account of a user, or an optional index, or the value of a record about the whole cluster
 //! ```
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_api::{
-    BACKGROUND, BACKUP_MAX_AGE, BucketProperties, DEFAULT_BACKUP_MAX_AGE_SECS, DEFAULT_TYPE, LAST_BACKUP,
-    LWW_TYPE, MAX_BACKGROUND_MIB_PER_SEC, PropertiesChange, PropertiesError, PropertiesPatch, Scope,
-    StrictKeys, USERS, User, Users, backup_age_secs,
+    BACKGROUND, BACKUP_MAX_AGE, BucketProperties, DEFAULT_BACKUP_MAX_AGE_SECS, DEFAULT_TYPE, INDEXES,
+    LAST_BACKUP, LWW_TYPE, MAX_BACKGROUND_MIB_PER_SEC, PropertiesChange, PropertiesError, PropertiesPatch,
+    Scope, StrictKeys, USERS, User, Users, backup_age_secs,
 };
 use gramme_base::{ClusterVersion, Codec, DecodeError};
+use gramme_index::{Definition, Index, IndexName, MAX_INDEXES, MAX_INDEXES_PER_BUCKET};
 use gramme_object::{GROUPED_TYPE, Key, REDIS_TYPE, STRICT_TYPE};
 use gramme_step::{MetaRecords, RecordKind};
 use gramme_wire::peer::PropertiesVersion;
@@ -47,6 +49,8 @@ enum Content {
     Properties(PropertiesPatch),
     /// A user account, or `None` if the user was removed.
     User(Option<User>),
+    /// A secondary index, or `None` if it was dropped.
+    Index(Option<Arc<Index>>),
     /// The rate limit for background work in MiB per second, or `None` if each node's own setting applies.
     BackgroundLimit(Option<u32>),
     /// The Unix time in milliseconds at which the last complete backup started, or `None` if it was forgotten.
@@ -65,6 +69,7 @@ impl Codec for MetadataRecord {
         match &self.content {
             Content::Properties(patch) => patch.encode_to(out),
             Content::User(user) => user.encode_to(out),
+            Content::Index(index) => index.as_deref().cloned().encode_to(out),
             Content::BackgroundLimit(limit) => limit.encode_to(out),
             Content::LastBackup(time) => time.encode_to(out),
             Content::BackupMaxAge(age) => age.encode_to(out),
@@ -76,6 +81,7 @@ impl Codec for MetadataRecord {
             (Scope::decode_from(input)?, u64::decode_from(input)?, u64::decode_from(input)?);
         let content = match &*scope.bucket_type {
             USERS => Content::User(Codec::decode_from(input)?),
+            INDEXES => Content::Index(Option::<Index>::decode_from(input)?.map(Arc::new)),
             BACKGROUND => Content::BackgroundLimit(Codec::decode_from(input)?),
             LAST_BACKUP => Content::LastBackup(Codec::decode_from(input)?),
             BACKUP_MAX_AGE => Content::BackupMaxAge(Codec::decode_from(input)?),
@@ -88,6 +94,7 @@ impl Codec for MetadataRecord {
         match &self.content {
             Content::Properties(patch) => patch.required_version(),
             Content::User(user) => user.required_version(),
+            Content::Index(index) => index.as_deref().map(Index::required_version).unwrap_or_default(),
             Content::BackgroundLimit(limit) => limit.required_version(),
             Content::LastBackup(time) => time.required_version(),
             Content::BackupMaxAge(age) => age.required_version(),
@@ -119,6 +126,10 @@ impl MetadataRecord {
         if let Content::User(user) = &self.content { user.as_ref() } else { None }
     }
 
+    pub(crate) const fn index(&self) -> Option<&Arc<Index>> {
+        if let Content::Index(index) = &self.content { index.as_ref() } else { None }
+    }
+
     const fn last_backup_ms(&self) -> Option<u64> {
         if let Content::LastBackup(time) = self.content { time } else { None }
     }
@@ -143,6 +154,8 @@ pub struct Buckets {
     types: BTreeMap<String, BucketType>,
     /// The user records, by username.
     users: BTreeMap<Bytes, MetadataRecord>,
+    /// The records of the secondary indexes, including dropped ones, by encoded name.
+    indexes: BTreeMap<Bytes, MetadataRecord>,
     /// The records of the [`CLUSTER_TYPES`], by type.
     cluster: BTreeMap<String, MetadataRecord>,
     /// The `strict_keys` properties of the records in `types`.
@@ -168,6 +181,7 @@ impl Buckets {
         Self {
             types: types.into(),
             users: BTreeMap::new(),
+            indexes: BTreeMap::new(),
             cluster: BTreeMap::new(),
             strict_keys: StrictKeys::default(),
             digest: 0,
@@ -240,7 +254,7 @@ impl Buckets {
 
     /// Returns the patterns of all Redis databases, or `None` if this node has not received the records yet.
     pub(crate) fn strict_keys(&self) -> Option<&StrictKeys> {
-        self.record(&Self::users_marker().scope).map(|_| &self.strict_keys)
+        self.has_records().then_some(&self.strict_keys)
     }
 
     /// Returns the properties of a bucket type, and those of each of its buckets that overrides any.
@@ -268,6 +282,9 @@ impl Buckets {
         if scope.bucket_type == USERS {
             return self.users.get(scope.bucket.as_ref()?);
         }
+        if scope.bucket_type == INDEXES {
+            return self.indexes.get(scope.bucket.as_ref()?);
+        }
         let Some(type_entry) = self.types.get(&scope.bucket_type) else {
             return self.cluster.get(&scope.bucket_type);
         };
@@ -283,6 +300,7 @@ impl Buckets {
         type_entries
             .flat_map(|type_entry| type_entry.record.iter().chain(type_entry.buckets.values()))
             .chain(self.users.values())
+            .chain(self.indexes.values())
             .chain(self.cluster.values())
     }
 
@@ -322,9 +340,24 @@ impl Buckets {
         Some(Users { users: users.collect(), auth_enabled: self.users.len() > 1 })
     }
 
-    /// Returns the number of buckets that have their own properties record.
+    /// Returns the secondary index with the given name.
+    pub fn index(&self, name: &IndexName) -> Option<&Arc<Index>> {
+        self.indexes.get(&name.to_bytes())?.index()
+    }
+
+    /// Returns all secondary indexes.
+    pub fn indexes(&self) -> impl Iterator<Item = &Arc<Index>> {
+        self.indexes.values().filter_map(MetadataRecord::index)
+    }
+
+    /// Returns `true` if this node has received the cluster's records. A node that has joined or lost its disk has none.
+    pub fn has_records(&self) -> bool {
+        self.record(&Self::users_marker().scope).is_some()
+    }
+
+    /// Returns the number of buckets and index names that have a record.
     pub(crate) fn count(&self) -> usize {
-        self.types.values().map(|type_entry| type_entry.buckets.len()).sum()
+        self.types.values().map(|type_entry| type_entry.buckets.len()).sum::<usize>() + self.indexes.len()
     }
 
     /// Returns a digest of all bucket property and user records, which is equal on nodes that have the same
@@ -348,6 +381,7 @@ impl Buckets {
             (Some(type_entry), Some(bucket)) => type_entry.buckets.insert(bucket, record),
             (Some(type_entry), None) => type_entry.record.replace(record),
             (None, Some(user)) if record.scope.bucket_type == USERS => self.users.insert(user, record),
+            (None, Some(name)) if record.scope.bucket_type == INDEXES => self.indexes.insert(name, record),
             (None, None) if CLUSTER_TYPES.contains(&record.scope.bucket_type.as_str()) => {
                 self.cluster.insert(record.scope.bucket_type.clone(), record)
             }
@@ -381,6 +415,15 @@ impl Buckets {
                 }))
             }
             PropertiesChange::User { user: None, .. } if is_user => Content::User(None),
+            PropertiesChange::CreateIndex(definition) => {
+                Content::Index(Some(Arc::new(self.new_index(scope, newest, definition, tiebreaker)?)))
+            }
+            PropertiesChange::DropIndex if newest.and_then(MetadataRecord::index).is_some() => {
+                Content::Index(None)
+            }
+            PropertiesChange::DropIndex => {
+                return Err(PropertiesError::UnknownIndex(index_name(scope)?.name));
+            }
             PropertiesChange::BackgroundLimit(limit) if *scope == Scope::background() => {
                 if limit.is_some_and(|limit| !(1..=MAX_BACKGROUND_MIB_PER_SEC).contains(&limit)) {
                     return Err(PropertiesError::Invalid(format!(
@@ -397,27 +440,7 @@ impl Buckets {
                 Content::BackupMaxAge(*age)
             }
             PropertiesChange::Set(patch) if self.types.contains_key(&scope.bucket_type) => {
-                patch.validate(replicas)?;
-                if scope.bucket_type == REDIS_TYPE && patch.allow_mult == Some(true) {
-                    return Err(PropertiesError::Invalid(
-                        "allow_mult: CRDTs merge automatically and have no siblings".to_owned(),
-                    ));
-                }
-                if patch.strict_keys.is_some() && !StrictKeys::applies_to(scope) {
-                    return Err(PropertiesError::Invalid(
-                        "strict_keys: applies only to the type `redis` and its databases 0 to 15".to_owned(),
-                    ));
-                }
-                let for_strict = PropertiesPatch {
-                    ttl: patch.ttl,
-                    read_only: patch.read_only,
-                    ..PropertiesPatch::default()
-                };
-                if scope.bucket_type == STRICT_TYPE && *patch != for_strict {
-                    return Err(PropertiesError::Invalid(
-                        "only ttl and read_only can be set for the type `strict`, which always uses a synced majority of the owners".to_owned(),
-                    ));
-                }
+                validate_patch(scope, patch, replicas)?;
                 Content::Properties(set.merge(patch))
             }
             PropertiesChange::Reset if self.types.contains_key(&scope.bucket_type) => {
@@ -430,6 +453,60 @@ impl Buckets {
         let version = if let Content::LastBackup(Some(time)) = content { version.max(time) } else { version };
         Ok(MetadataRecord { scope: scope.clone(), version, tiebreaker, content })
     }
+
+    /// Validates the declaration of an index, whose name has the record `newest`.
+    fn new_index(
+        &self,
+        scope: &Scope,
+        newest: Option<&MetadataRecord>,
+        definition: &Definition,
+        id: u64,
+    ) -> Result<Index, PropertiesError> {
+        let name = index_name(scope)?;
+        let invalid = |reason: &dyn std::fmt::Display| {
+            PropertiesError::Invalid(format!("{reason}; nothing was changed"))
+        };
+        if !self.types.contains_key(&name.bucket_type) {
+            return Err(PropertiesError::UnknownType(name.bucket_type));
+        }
+        definition.validate(&name.bucket_type).map_err(|error| invalid(&error))?;
+        if newest.and_then(MetadataRecord::index).is_some() {
+            return Err(PropertiesError::IndexExists(name.name));
+        }
+        let in_bucket = self.indexes().filter(|other| other.name.has_bucket_of(&name)).count();
+        if in_bucket >= MAX_INDEXES_PER_BUCKET || self.indexes().count() >= MAX_INDEXES {
+            return Err(invalid(&format_args!(
+                "a bucket can have {MAX_INDEXES_PER_BUCKET} indexes and a cluster {MAX_INDEXES}, so drop another index first"
+            )));
+        }
+        Ok(Index { name, id, definition: definition.clone() })
+    }
+}
+
+fn index_name(scope: &Scope) -> Result<IndexName, PropertiesError> {
+    let encoded = scope.bucket.clone().filter(|_| scope.bucket_type == INDEXES);
+    let name = encoded.and_then(|encoded| IndexName::decode_exact(encoded).ok());
+    name.ok_or_else(|| PropertiesError::UnknownType(scope.bucket_type.clone()))
+}
+
+/// Checks that the properties in `patch` can be set for `scope`.
+fn validate_patch(scope: &Scope, patch: &PropertiesPatch, replicas: u8) -> Result<(), PropertiesError> {
+    patch.validate(replicas)?;
+    let invalid = |reason: &str| Err(PropertiesError::Invalid(reason.to_owned()));
+    if scope.bucket_type == REDIS_TYPE && patch.allow_mult == Some(true) {
+        return invalid("allow_mult: CRDTs merge automatically and have no siblings");
+    }
+    if patch.strict_keys.is_some() && !StrictKeys::applies_to(scope) {
+        return invalid("strict_keys: applies only to the type `redis` and its databases 0 to 15");
+    }
+    let for_strict =
+        PropertiesPatch { ttl: patch.ttl, read_only: patch.read_only, ..PropertiesPatch::default() };
+    if scope.bucket_type == STRICT_TYPE && *patch != for_strict {
+        return invalid(
+            "only ttl and read_only can be set for the type `strict`, which always uses a synced majority of the owners",
+        );
+    }
+    Ok(())
 }
 
 /// Returns the later of a new backup's time and the one in `newest`, which does not count if it is in the future.
@@ -461,6 +538,8 @@ pub(crate) fn version_step(scope: &Scope, change: &PropertiesChange) -> u64 {
             1 << 16
         }
         PropertiesChange::User { .. }
+        | PropertiesChange::CreateIndex(_)
+        | PropertiesChange::DropIndex
         | PropertiesChange::BackgroundLimit(_)
         | PropertiesChange::RecordBackup { .. }
         | PropertiesChange::ForgetBackup
@@ -501,6 +580,36 @@ mod tests {
     }
 
     /// Pins the on-disk encoding of a properties record.
+    #[test]
+    fn index_record_matches_golden_and_limits_hold() {
+        let mut buckets = Buckets::initial();
+        let fields =
+            vec![gramme_index::Field { name: "f".to_owned(), field_type: gramme_index::FieldType::Number }];
+        let create =
+            PropertiesChange::CreateIndex(Definition { fields, prefix: "p".to_owned(), is_per_group: true });
+        let scope = |bucket: usize, name: usize| {
+            Scope::index(
+                &IndexName::new(GROUPED_TYPE, bucket.to_string(), &name.to_string()).expect("a name"),
+            )
+        };
+        for number in 0..MAX_INDEXES {
+            change(&mut buckets, &scope(number / MAX_INDEXES_PER_BUCKET, number), &create);
+            if [MAX_INDEXES_PER_BUCKET, MAX_INDEXES].contains(&(number + 1)) {
+                let bucket = if number < MAX_INDEXES_PER_BUCKET { 0 } else { MAX_INDEXES };
+                let refused = buckets.new_index(
+                    &scope(bucket, MAX_INDEXES),
+                    None,
+                    &buckets.indexes().next().expect("an index").definition,
+                    1,
+                );
+                assert!(refused.is_err_and(|error| error.to_string().contains("drop another index first")));
+            }
+        }
+        let record = buckets.record(&scope(0, 0)).expect("a record");
+        let row = PROPERTIES.keyed_row(&record.scope, record);
+        gramme_step::check_golden(&PROPERTIES, row, record, include_str!("../tests/golden/index-1.txt"));
+    }
+
     #[test]
     fn record_encoding_matches_golden() {
         let buckets = Buckets::initial();

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use gramme_api::{PropertiesChange, PropertiesError, Response, Role, Scope, StrictKeys, USERS};
+use gramme_api::{INDEXES, PropertiesChange, PropertiesError, Response, Role, Scope, StrictKeys, USERS};
 use gramme_base::{Codec, debug_panic};
 use gramme_ring::NodeId;
 use gramme_step::{ClientRequestId, DurabilityLevel, Instant, RequestId, StepContext, Timer, WriteWaiter};
@@ -68,6 +68,18 @@ impl ClusterState {
         change: &PropertiesChange,
         timeout: u32,
     ) {
+        if let PropertiesChange::CreateIndex(definition) = change
+            && self
+                .newest(&scope)
+                .and_then(MetadataRecord::index)
+                .is_some_and(|index| index.definition == *definition)
+        {
+            let is_durable = !self.updates.unsynced.contains_key(&scope);
+            return cx.reply(
+                request_id,
+                Response::SetProperties(is_durable.then_some(()).ok_or(PropertiesError::Busy)),
+            );
+        }
         if let Err(error) = self.check_may_change(cx, &scope, change) {
             return cx.reply(request_id, Response::SetProperties(Err(error)));
         }
@@ -135,11 +147,15 @@ impl ClusterState {
         let (changes, step) = (&self.updates.updates, version_step(scope, change));
         let is_busy = changes.values().filter(|other| other.step >= step).count() >= MAX_CONCURRENT_UPDATES
             || changes.values().any(|other| other.scope == *scope && other.step >= step);
-        let has_space = cx.disk_pressure == DiskPressure::Normal || scope.bucket_type == USERS;
+        // Dropping an index frees space, and a new one is not built until there is enough.
+        let has_space =
+            cx.disk_pressure == DiskPressure::Normal || [USERS, INDEXES].contains(&&*scope.bucket_type);
+        // Without the other records, this node could replace an existing index with an equal one, which is built again.
+        let lacks_indexes = scope.bucket_type == INDEXES && !self.buckets.has_records();
         // If this node may have lost its records, a change would be built without them and could overwrite
         // them.
         let is_recovering_alone = self.totals.recovering > 0 && self.map.members().len() == 1;
-        match is_busy || !has_space || self.totals.unverified > 0 || is_recovering_alone {
+        match is_busy || !has_space || self.totals.unverified > 0 || is_recovering_alone || lacks_indexes {
             true => Err(PropertiesError::Busy),
             false => Ok(()),
         }
@@ -245,8 +261,9 @@ impl ClusterState {
         }
         // If the record is skipped, the sender repeats it after a later heartbeat. User records ignore disk
         // pressure, because revoking access is urgent. So do the records of Redis databases, which must not
-        // be missing once the users marker is stored.
-        let has_disk_space = cx.disk_pressure == DiskPressure::Normal || is_published(&scope);
+        // be missing once the users marker is stored, and those of indexes.
+        let has_disk_space =
+            cx.disk_pressure == DiskPressure::Normal || is_published(&scope) || scope.bucket_type == INDEXES;
         if has_disk_space && !cx.commits.is_full(&cx.limits, Priority::Background, 0, 0) {
             self.store_record(cx, record, Some(from));
         }

@@ -86,6 +86,8 @@ pub struct PartitionMap {
     partitioner: Partitioner,
     /// The fallback nodes of each partition, computed on first use.
     fallbacks: Box<[OnceLock<Box<[NodeId]>>]>,
+    /// One partition for each distinct set of read owners, computed on first use.
+    representatives: OnceLock<Box<[PartitionId]>>,
 }
 
 /// The maximum number of fallback nodes per partition.
@@ -96,7 +98,7 @@ impl PartitionMap {
     pub fn new(layout: Layout, partitioner: Partitioner) -> Self {
         let fallbacks = layout.partitions().map(|_| OnceLock::new()).collect();
         let digest = partitioner.hash(&layout.to_bytes()).0;
-        Self { layout: Arc::new(layout), digest, partitioner, fallbacks }
+        Self { layout: Arc::new(layout), digest, partitioner, fallbacks, representatives: OnceLock::new() }
     }
 
     /// Returns the hash of the given cluster layout, which distinguishes it from other layouts with the same
@@ -260,6 +262,16 @@ impl PartitionMap {
         };
         let current = self.replica_set(owners, r.resolve_for_read(owners.len(), self.replication_factor()));
         QuorumSets { current, pending: None, zones: self.zone_requirement(r) }
+    }
+
+    /// Returns one partition for each distinct set of read owners. Nodes that form a read quorum for each of these
+    /// partitions form one for all partitions.
+    pub fn representative_partitions(&self) -> &[PartitionId] {
+        self.representatives.get_or_init(|| {
+            let mut seen = BTreeSet::<BTreeSet<NodeId>>::new();
+            let is_new = |id: &PartitionId| seen.insert(self.owner_sets(*id).0.iter().copied().collect());
+            self.layout.partitions().filter(is_new).collect()
+        })
     }
 
     /// Builds a replica set from the `owners` that have not been removed.

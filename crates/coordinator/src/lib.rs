@@ -7,6 +7,7 @@ mod export;
 mod fallback;
 mod forward;
 mod get;
+mod index;
 mod list;
 mod local_get;
 mod memory;
@@ -30,6 +31,7 @@ use crate::explain::PendingExplain;
 use crate::export::PendingExport;
 use crate::forward::PendingForward;
 use crate::get::{PendingGet, PendingQuery};
+use crate::index::IndexQueries;
 use crate::list::PendingList;
 use crate::local_get::LocalGets;
 use crate::put::{PendingPut, PutEvent, PutQueues, ScriptLocks};
@@ -40,6 +42,7 @@ use crate::table::RequestTable;
 use crate::watch::Watches;
 
 pub use export::{ClientExport, ExportKind, hash_range_in};
+pub use list::bucket_read_quorum;
 pub use memory::RequestMemory;
 pub use route::coordinator_shares;
 
@@ -71,6 +74,7 @@ pub struct Coordinator {
     /// The puts that must end before this node lowers a claim. See [`Self::is_drained`].
     draining: BTreeSet<Option<PutId>>,
     lists: RequestTable<PendingList>,
+    index_queries: IndexQueries,
     ranges: RequestTable<PendingRange>,
     watches: Watches,
     explains: RequestTable<PendingExplain>,
@@ -95,6 +99,7 @@ impl Coordinator {
         let reads = self.gets.len()
             + self.local_gets.len()
             + self.lists.len()
+            + self.index_queries.len()
             + self.explains.len()
             + self.exports.len();
         reads + self.puts.len() + self.put_queues.len() + self.proposals.len() + self.forwards.len()
@@ -126,6 +131,7 @@ impl Coordinator {
     pub fn assert_idle(&self, cx: &StepContext) {
         assert_eq!((self.in_flight(), cx.open_requests), (0, 0), "a request has not ended");
         assert!(self.watches.is_empty(), "a watch has not ended");
+        assert!(self.index_queries.is_idle(), "the get of a candidate has not ended");
         assert!(self.dedup.is_complete(), "a put has ended without an outcome");
         assert!(self.script_locks.is_empty(), "a key is still locked");
         assert!(self.memory.is_unused(), "request memory has leaked");
@@ -167,6 +173,7 @@ impl Coordinator {
         self.on_strict_failure(local, id, to, failure);
         self.on_forward_not_started(local, id, to, failure);
         self.on_list_failure(local, id, to, failure);
+        self.on_index_failure(local, id, to, failure);
         self.on_export_failure(local, id, to, failure);
         self.on_explain_failure(local, id, to, failure);
     }
@@ -206,6 +213,7 @@ impl Coordinator {
             self.gets.ids_where(|get| get.fsm.is_pending(node)),
             self.puts.ids_where(|put| put.is_waiting_for(node)),
             self.lists.ids_where(|list| list.waiting.contains(&node)),
+            self.index_queries.waiting_for(node),
             self.exports.ids_where(|export| export.waiting.contains(&node)),
             queries.map(|(id, _)| *id).collect(),
         ]
@@ -221,6 +229,7 @@ impl Coordinator {
         self.on_put_layout(local, changed);
         self.restart_proposals(local, |_, partition| changed.binary_search(&partition).is_ok());
         self.restart_lists(local);
+        self.restart_index_rounds(local);
         self.on_export_layout(local);
         self.wake_watches(local, |partition| changed.binary_search(&partition).is_ok());
     }
@@ -244,5 +253,6 @@ impl Coordinator {
         self.exclude_own_acks(local);
         self.restart_proposals(local, |local, partition| local.store.check_eligible(partition).is_err());
         self.restart_lists(local);
+        self.restart_index_rounds(local);
     }
 }

@@ -86,16 +86,12 @@ impl PendingList {
         let last = cluster.map.layout().partition_of(KeyHash(self.through.hash));
         while self.unchecked.prefix <= last.prefix {
             let partition = self.unchecked;
-            let ReplicaSet { owners, required } = self.owners(cluster, partition);
-            let missing = usize::from(required).saturating_sub(self.responded(&owners, partition).count());
-            if missing > 0 {
-                if owners.iter().filter(|owner| self.waiting.contains(*owner)).count() >= missing {
-                    return Ok(false);
-                }
-                let failure = |owner: &NodeId| Some((*owner, self.outcome(*owner, partition)?.err()?));
-                let failed = owners.iter().filter_map(failure).collect();
-                let responded = self.responded(&owners, partition).collect();
-                return Err(QuorumNotMet::new(required, responded, failed));
+            let outcome = |owner| {
+                let unasked = (!self.waiting.contains(&owner)).then_some(Err(ReplicaError::Down));
+                self.outcome(owner, partition).or(unasked)
+            };
+            if !check_quorum(&self.owners(cluster, partition), outcome)? {
+                return Ok(false);
             }
             self.unchecked.prefix += 1;
         }
@@ -137,16 +133,42 @@ impl PendingList {
     }
 }
 
-/// Returns the read quorum of a listing: the largest R or PR of the listed buckets, and at least a majority.
+/// Returns whether `set` has its quorum, given the outcome for each owner, or `None` while the owner's reply is pending.
+///
+/// Returns an error if the quorum can no longer be reached.
+pub(crate) fn check_quorum(
+    set: &ReplicaSet,
+    outcome: impl Fn(NodeId) -> Option<Result<(), ReplicaError>>,
+) -> Result<bool, QuorumNotMet> {
+    let with = |wanted| {
+        set.owners.iter().copied().filter({
+            let outcome = &outcome;
+            move |owner| outcome(*owner) == wanted
+        })
+    };
+    let missing = usize::from(set.required).saturating_sub(with(Some(Ok(()))).count());
+    if missing == 0 || with(None).count() >= missing {
+        return Ok(missing == 0);
+    }
+    let failed = set.owners.iter().filter_map(|owner| Some((*owner, outcome(*owner)?.err()?))).collect();
+    Err(QuorumNotMet::new(set.required, with(Some(Ok(()))).collect(), failed))
+}
+
+/// Returns the read quorum of a listing or an index query: the largest R or PR of the bucket, or of all buckets of the type,
+/// and at least a majority.
 ///
 /// Returns `None` if the bucket type does not exist.
-fn read_quorum(cluster: &ClusterState, request: &ClientListKeys) -> Option<Quorum> {
+pub fn bucket_read_quorum(
+    cluster: &ClusterState,
+    bucket_type: &str,
+    bucket: Option<&[u8]>,
+) -> Option<Quorum> {
     let replicas = cluster.map.replication_factor();
     let count = |quorum: Quorum| quorum.resolve(replicas, Quorum::Majority).unwrap_or(replicas);
     let owners = |properties: BucketProperties| count(properties.r).max(count(properties.pr));
-    let largest = match &request.bucket {
-        Some(bucket) => cluster.buckets.get(&request.bucket_type, bucket).map(owners),
-        None => cluster.buckets.all_of_type(&request.bucket_type).map(owners).max(),
+    let largest = match bucket {
+        Some(bucket) => cluster.buckets.get(bucket_type, bucket).map(owners),
+        None => cluster.buckets.all_of_type(bucket_type).map(owners).max(),
     }?;
     // Unlike a count, a majority adapts to the old owners of a partition while N changes.
     Some(if largest > count(Quorum::Majority) { Quorum::Count(largest) } else { Quorum::Majority })
@@ -177,7 +199,7 @@ impl Coordinator {
         deadline: Instant,
     ) {
         let ShardContext { cx, cluster, .. } = local;
-        let Some(r) = read_quorum(cluster, &request) else {
+        let Some(r) = bucket_read_quorum(cluster, &request.bucket_type, request.bucket.as_deref()) else {
             return cx.reply(request_id, Response::ListKeys(Err(GetError::UnknownType(request.bucket_type))));
         };
         let Cursor { hash, after } = request.after.clone().unwrap_or(Cursor::at(KeyHash(0)));

@@ -390,7 +390,12 @@ impl Coordinator {
 
     /// Handles the response to the read `id` of a group of watches, by passing it to the clients for which it is new
     /// and scheduling the next read.
-    pub fn on_watch_read(&mut self, local: &mut ShardContext<'_>, id: ClientRequestId, response: &Response) {
+    pub(crate) fn on_watch_read(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        id: ClientRequestId,
+        response: &Response,
+    ) {
         self.watches.release_slot(local.cx, id);
         let Some(group) = self.watches.groups.get_mut(&id) else {
             return debug_panic!("the group has ended");

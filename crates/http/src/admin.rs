@@ -232,7 +232,7 @@ fn backup_status(started_at_ms: u64, handle: &Handle) -> BackupStatus {
 }
 
 /// Decodes the gossip metadata of `node`.
-fn node_info(node: NodeId, status: &ClusterStatus) -> NodeInfo {
+pub(crate) fn node_info(node: NodeId, status: &ClusterStatus) -> NodeInfo {
     NodeInfo::from_metadata(status.metadata.get(&node).cloned().unwrap_or_default())
 }
 
@@ -301,6 +301,7 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus, handle: &Handle) -> Me
             delivered: node.handoff.map(|(hints, _)| hints),
             elapsed_ms: node.handoff.map(|(_, micros)| millis(micros)),
         },
+        index_builds: crate::indexes::unfinished_builds(node, status),
         receiving: node.receiving.as_ref().map(receiving_status),
         exchange: node.exchange.map(|exchange| ExchangeStatus {
             partitions: exchange.partitions,
@@ -355,6 +356,8 @@ fn index() -> Value {
         "object": "/buckets/{bucket}/keys/{key}",
         "new_object": "/buckets/{bucket}/keys",
         "properties": "/buckets/{bucket}/props",
+        "index": "/buckets/{bucket}/indexes/{name}",
+        "indexes": "/admin/indexes",
         "typed": "/types/{type}/buckets/…",
         "ping": "/ping",
         "stats": "/stats",

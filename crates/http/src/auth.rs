@@ -18,7 +18,7 @@ use hyper::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header
 
 use crate::context::RequestContext;
 use crate::error::HttpError;
-use crate::path::{Page, Resource};
+use crate::path::{IndexPath, Page, Resource};
 
 /// Headers that mark a request as forwarded by a proxy, so that it is not treated as local.
 static PROXY_HEADERS: [HeaderName; 3] =
@@ -171,7 +171,14 @@ fn required_permission<'a>(resource: &'a Resource, method: &Method) -> Permissio
         Resource::Object(name) => Permission::Bucket(role, Some(&name.bucket.bucket)),
         Resource::Keys(bucket) => Permission::Bucket(role, Some(&bucket.bucket)),
         Resource::Explain(name) => Permission::Bucket(Role::Read, Some(&name.bucket.bucket)),
-        Resource::Properties(bucket) if is_read => Permission::Bucket(Role::Read, Some(&bucket.bucket)),
+        Resource::Properties(bucket)
+        | Resource::Indexes(Some(bucket))
+        | Resource::Index(IndexPath { bucket, .. })
+        | Resource::IndexKeys(IndexPath { bucket, .. })
+            if is_read =>
+        {
+            Permission::Bucket(Role::Read, Some(&bucket.bucket))
+        }
         Resource::Console(tab) => Permission::Cluster(tab.role()),
         Resource::Buckets(_) => Permission::Bucket(Role::Read, None),
         Resource::Admin(Page::Metrics | Page::Stats | Page::Status) if is_read => {
@@ -189,6 +196,7 @@ fn required_permission<'a>(resource: &'a Resource, method: &Method) -> Permissio
         Resource::LastBackup if *method == Method::PUT => Permission::Cluster(Role::Backup),
         Resource::Admin(_)
         | Resource::TypeProperties(_)
+        | Resource::Indexes(None)
         | Resource::Ring
         | Resource::Plan
         | Resource::Transfers

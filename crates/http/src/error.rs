@@ -206,10 +206,15 @@ impl From<GetError> for HttpError {
         match error {
             GetError::InvalidRange
             | GetError::InvalidQuorum(_)
+            | GetError::InvalidQuery(_)
+            | GetError::StaleCursor
             | GetError::UnknownType(_)
             | GetError::Context(_) => Self::bad_request(code, message),
-            GetError::Unavailable(not_met) => Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
-                .with_detail(quorum_detail(&not_met, false)),
+            GetError::UnknownIndex(_) => Self::new(StatusCode::NOT_FOUND, code, message),
+            GetError::Unavailable(not_met) | GetError::IndexBuilding(not_met) => {
+                Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
+                    .with_detail(quorum_detail(&not_met, false))
+            }
             GetError::Overloaded => Self::busy(message),
             GetError::SessionNotSatisfied
             | GetError::Interrupted(_)
@@ -304,6 +309,8 @@ impl From<PropertiesError> for HttpError {
             PropertiesError::TooMany { .. } => {
                 Self::new(StatusCode::INSUFFICIENT_STORAGE, "too-many-properties", message)
             }
+            PropertiesError::IndexExists(_) => Self::new(StatusCode::CONFLICT, "index-exists", message),
+            PropertiesError::UnknownIndex(_) => Self::new(StatusCode::NOT_FOUND, "unknown-index", message),
             PropertiesError::Revoked => gramme_runtime::access::AuthError::WrongSecret.into(),
             PropertiesError::Busy => Self::new(StatusCode::SERVICE_UNAVAILABLE, "properties-busy", message),
         }

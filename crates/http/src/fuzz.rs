@@ -10,6 +10,8 @@ pub fn request(input: &[u8]) {
     if let Ok(uri) = Uri::try_from(lines.next().unwrap_or_default()) {
         let _ = path::parse(uri.path());
         let _ = params::Params::parse(&uri);
+        let _ = gramme_index::IndexName::new("default", "b", "i")
+            .map(|name| crate::indexes::parse_query(name, &uri));
     }
     let mut headers = HeaderMap::new();
     let pairs = lines.by_ref().take(16).filter_map(|line| {

@@ -33,8 +33,8 @@ pub(crate) fn reject_unknown(headers: &HeaderMap) -> Result<(), HttpError> {
         .iter()
         .any(|prefix| name.as_str().starts_with(prefix))
     {
-        "Gramme has no secondary indexes. To keep the term with the value, send it as x-gramme-meta-NAME. To find keys \
-         by it, also write a key that contains the term to the bucket type `grouped`"
+        "Secondary indexes take their terms from the value. Put the term into a field of a JSON value, and declare an index \
+         on that field with `gramme index create`"
             .to_owned()
     } else {
         let supported: Vec<&str> = SUPPORTED.iter().map(HeaderName::as_str).collect();

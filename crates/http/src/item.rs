@@ -1,9 +1,10 @@
-//! The JSON representation of a key's versions, used for range query items and for siblings.
+//! The JSON representation of a key's versions, used for the items of queries and for siblings.
 
 use std::borrow::Cow;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use gramme_admin::collection::Collection;
 use gramme_object::{Content, VisibleObject};
 use serde::Serialize;
 
@@ -22,7 +23,7 @@ pub(crate) struct Item<'a> {
 #[derive(Serialize)]
 struct ValueJson<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<&'a str>,
+    value: Option<Cow<'a, str>>,
     /// The base64-encoded value, used instead of `value` if the value is not text.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
@@ -41,12 +42,17 @@ impl<'a> Item<'a> {
 
 impl<'a> ValueJson<'a> {
     fn from_content(content: &'a Content) -> Self {
+        if let Some(collection) = Collection::from_content(content) {
+            let (value, content_type) =
+                (Some(serde_json::json!(collection).to_string().into()), "application/json".into());
+            return Self { value, value_base64: None, content_type, content_encoding: None };
+        }
         let header = |name: &str| content.header(name.as_bytes()).map(String::from_utf8_lossy);
         // Treat other control characters as binary, because JSON needs six bytes to escape each.
         let is_text = |text: &&str| text.bytes().all(|byte| byte >= b' ' || byte.is_ascii_whitespace());
         let value = std::str::from_utf8(content.as_body()).ok().filter(is_text);
         Self {
-            value,
+            value: value.map(Cow::from),
             value_base64: value.is_none().then(|| STANDARD.encode(content.as_body())),
             content_type: header("content-type").unwrap_or("application/octet-stream".into()),
             content_encoding: header("content-encoding"),

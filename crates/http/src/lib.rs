@@ -17,6 +17,7 @@ mod explain;
 pub mod fuzz;
 mod give_up;
 mod headers;
+mod indexes;
 mod item;
 mod last_backup;
 mod listing;
@@ -164,6 +165,17 @@ async fn route_others(
         (Resource::Properties(_) | Resource::TypeProperties(_), _) => {
             Err(HttpError::method("GET, HEAD, PUT, DELETE"))
         }
+        (Resource::Indexes(bucket), Method::GET | Method::HEAD) => {
+            indexes::list(handle, bucket.as_ref()).await
+        }
+        (Resource::IndexKeys(index), Method::GET | Method::HEAD) => {
+            indexes::query(handle, &index, parts).await
+        }
+        (Resource::Indexes(_) | Resource::IndexKeys(_), _) => Err(HttpError::method("GET, HEAD")),
+        (Resource::Index(index), Method::GET | Method::HEAD) => indexes::get(handle, &index).await,
+        (Resource::Index(index), Method::PUT) => indexes::put(handle, &index, parts, body).await,
+        (Resource::Index(index), Method::DELETE) => indexes::delete(handle, &index, parts).await,
+        (Resource::Index(_), _) => Err(HttpError::method("GET, HEAD, PUT, DELETE")),
         (Resource::Explain(name), Method::GET | Method::HEAD) => explain::get(handle, &name).await,
         (Resource::Explain(_), _) => Err(HttpError::method("GET, HEAD")),
         (Resource::AcceptDataLoss, Method::GET | Method::HEAD) => admin::losses(handle, false).await,

@@ -282,7 +282,7 @@ impl ListingWriter {
 ///
 /// The name is percent-encoded if it is not UTF-8 or contains `%`, so that distinct names never have the same
 /// encoding.
-fn text(name: &[u8]) -> String {
+pub(crate) fn text(name: &[u8]) -> String {
     let text = std::str::from_utf8(name).ok().filter(|text| !text.contains('%'));
     text.map_or_else(|| encode_segment(name), str::to_owned)
 }
@@ -334,7 +334,7 @@ pub(crate) async fn buckets(
     Ok(memory::attach(response, permit).await)
 }
 
-fn json_response(body: Body) -> Response {
+pub(crate) fn json_response(body: Body) -> Response {
     let mut response = Response::new(body);
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response

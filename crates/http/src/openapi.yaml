@@ -13,6 +13,7 @@ security: [{}, { token: [] }, { password: [] }]
 tags:
   - { name: objects, description: Read and write keys }
   - { name: buckets, description: Key listings and bucket properties }
+  - { name: indexes, description: Declare and query secondary indexes }
   - { name: cluster, description: "Cluster status, layout, users and backups" }
   - { name: node, description: Health checks and metrics of the queried node }
 
@@ -206,6 +207,95 @@ paths:
   /types/{type}/buckets:
     parameters: [{ $ref: "#/components/parameters/type" }]
     get: { <<: *buckets, operationId: listBucketsInType }
+
+  /buckets/{bucket}/indexes:
+    parameters: [{ $ref: "#/components/parameters/bucket" }]
+    get: &indexes
+      operationId: listIndexes
+      tags: [indexes]
+      summary: List the secondary indexes of a bucket
+      responses:
+        "200":
+          description: The definition and state of each index
+          content: { application/json: { schema: { $ref: "#/components/schemas/Indexes" } } }
+        default: { $ref: "#/components/responses/error" }
+  /buckets/{bucket}/indexes/{name}:
+    parameters: [{ $ref: "#/components/parameters/bucket" }, { $ref: "#/components/parameters/index" }]
+    get: &index
+      operationId: getIndex
+      tags: [indexes]
+      summary: Get the definition and state of an index
+      responses:
+        "200": &indexInfo
+          description: The index, with the progress of each member
+          content: { application/json: { schema: { $ref: "#/components/schemas/Index" } } }
+        default: { $ref: "#/components/responses/error" }
+    put: &createIndex
+      operationId: createIndex
+      tags: [indexes]
+      summary: Declare an index, without waiting for its build
+      description: Fails with 400 bad-index, or with 409 index-exists if the index exists with another definition
+      parameters: [{ $ref: "#/components/parameters/timeout" }]
+      requestBody:
+        required: true
+        content: { application/json: { schema: { $ref: "#/components/schemas/IndexDefinition" } } }
+      responses:
+        "200": *indexInfo
+        default: { $ref: "#/components/responses/error" }
+    delete: &dropIndex
+      operationId: dropIndex
+      tags: [indexes]
+      summary: Drop an index
+      parameters: [{ $ref: "#/components/parameters/timeout" }]
+      responses:
+        "204": { description: The index is dropped }
+        default: { $ref: "#/components/responses/error" }
+  /buckets/{bucket}/indexes/{name}/keys:
+    parameters: [{ $ref: "#/components/parameters/bucket" }, { $ref: "#/components/parameters/index" }]
+    get: &queryIndex
+      operationId: queryIndex
+      tags: [indexes]
+      summary: Find keys by the indexed fields of their values
+      description: >-
+        The parameters gt, gte, lt, lte and starts_with apply to the first field without eq. Fails like a read, or with
+        400 bad-query, 400 stale-cursor, 404 unknown-index or 503 index-building.
+      parameters:
+        - name: eq
+          in: query
+          description: The value of the first field and, if repeated, of the second
+          schema: { type: array, maxItems: 2, items: { type: string } }
+        - { name: gt, in: query, schema: { type: string } }
+        - { name: gte, in: query, schema: { type: string } }
+        - { name: lt, in: query, schema: { type: string } }
+        - { name: lte, in: query, schema: { type: string } }
+        - { name: starts_with, in: query, schema: { type: string } }
+        - { name: group, in: query, description: The key group of a per-group index, schema: { type: string } }
+        - { name: values, in: query, description: Whether items include their values, schema: { type: boolean } }
+        - { name: reverse, in: query, schema: { type: boolean } }
+        - { name: limit, in: query, schema: { type: integer, minimum: 1, maximum: 1000, default: 100 } }
+        - { name: after, in: query, description: The value of the next field in the previous page, schema: { type: string } }
+        - { $ref: "#/components/parameters/timeout" }
+      responses:
+        "200":
+          description: One page of items, ordered by term and then by key
+          content: { application/json: { schema: { $ref: "#/components/schemas/IndexPage" } } }
+        default: { $ref: "#/components/responses/error" }
+  /types/{type}/buckets/{bucket}/indexes:
+    parameters: [{ $ref: "#/components/parameters/type" }, { $ref: "#/components/parameters/bucket" }]
+    get: { <<: *indexes, operationId: listIndexesInType }
+  /types/{type}/buckets/{bucket}/indexes/{name}:
+    parameters: &typedIndex
+      - { $ref: "#/components/parameters/type" }
+      - { $ref: "#/components/parameters/bucket" }
+      - { $ref: "#/components/parameters/index" }
+    get: { <<: *index, operationId: getIndexInType }
+    put: { <<: *createIndex, operationId: createIndexInType }
+    delete: { <<: *dropIndex, operationId: dropIndexInType }
+  /types/{type}/buckets/{bucket}/indexes/{name}/keys:
+    parameters: *typedIndex
+    get: { <<: *queryIndex, operationId: queryIndexInType }
+  /admin/indexes:
+    get: { <<: *indexes, operationId: listAllIndexes, summary: List the indexes of all buckets that the user may read }
 
   /admin/status:
     get:
@@ -587,6 +677,7 @@ components:
     bucket: { name: bucket, in: path, required: true, description: "1 to 1,024 bytes, percent-encoded", schema: { type: string, minLength: 1 } }
     key: { name: key, in: path, required: true, description: "1 to 1,024 bytes, percent-encoded", schema: { type: string, minLength: 1 } }
     type: { name: type, in: path, required: true, schema: { enum: [default, lww, redis, grouped, strict] } }
+    index: { name: name, in: path, required: true, schema: { type: string, pattern: "^[A-Za-z0-9_-]{1,64}$" } }
     timeout: { name: timeout, in: query, description: The request timeout in milliseconds, schema: { type: integer, minimum: 1, maximum: 600000, default: 5000 } }
     wait: { name: wait, in: query, description: "The time in milliseconds for which the read waits while If-None-Match matches or, without that header, while there is no value", schema: { type: integer, minimum: 0, maximum: 300000, default: 0 } }
     sloppy: { name: sloppy, in: query, description: Whether fallback nodes may replace unreachable owners in the quorum, schema: { type: boolean } }
@@ -635,6 +726,63 @@ components:
       type: object
       required: [items]
       properties: { items: { type: array, items: { $ref: "#/components/schemas/Item" } }, next: { type: string } }
+    IndexDefinition:
+      type: object
+      required: [fields]
+      additionalProperties: false
+      properties:
+        fields: { type: array, minItems: 1, maxItems: 2, items: { $ref: "#/components/schemas/IndexField" } }
+        prefix: { type: string, description: The start of the names of the covered keys }
+        per_group: { type: boolean, description: Whether each key group is indexed separately. Only for the type grouped }
+    IndexField:
+      type: object
+      required: [name]
+      additionalProperties: false
+      properties:
+        name: { type: string, minLength: 1, description: "A dotted path in a JSON object, or the name of a field of a hash" }
+        type: { enum: [string, number], description: The default is string }
+    Indexes:
+      type: object
+      required: [indexes]
+      properties: { indexes: { type: array, items: { $ref: "#/components/schemas/Index" } } }
+    Index:
+      type: object
+      required: [bucket_type, bucket, name, definition, state, skipped, nodes]
+      properties:
+        bucket_type: { type: string }
+        bucket: { type: string, description: Percent-encoded if it is not text or contains % }
+        name: { type: string }
+        definition: { $ref: "#/components/schemas/IndexDefinition" }
+        state: { enum: [ready, building, unavailable], description: Queries fail unless the index is ready }
+        skipped: { type: integer, description: The estimated number of keys with a value that is not indexed completely }
+        nodes: { type: array, items: { $ref: "#/components/schemas/IndexNode" } }
+    IndexNode:
+      type: object
+      required: [id, name, state, percent, rows, bytes]
+      properties:
+        id: { $ref: "#/components/schemas/NodeId" }
+        name: { type: string }
+        state: { $ref: "#/components/schemas/BuildState" }
+        percent: { type: integer, description: The share of its data that the member has indexed }
+        rows: { type: integer, description: The estimated number of index rows }
+        bytes: { type: integer, description: The estimated total length of the rows }
+    BuildState:
+      description: A build is paused if the member is low on disk space, and stalled if the member cannot read some of its data
+      enum: [ready, building, paused, stalled, unknown]
+    IndexItem:
+      type: object
+      description: A key with one of its terms. With values=true, it also has a context, and a value or siblings
+      required: [key, term]
+      properties:
+        <<: [*sibling, *versions]
+        key: { type: string, description: Percent-encoded if it is not text or contains % }
+        term: { type: array, description: The value of each indexed field, items: { anyOf: [{ type: string }, { type: number }] } }
+    IndexPage:
+      type: object
+      required: [items]
+      properties:
+        items: { type: array, items: { $ref: "#/components/schemas/IndexItem" } }
+        next: { type: string, description: "The cursor of the next page. A page can be empty, so only its absence marks the end" }
     Operations:
       type: object
       properties:
@@ -726,6 +874,7 @@ components:
             - gc-falling-behind
             - large-collection
             - backup-overdue
+            - index-build-blocked
             - low-replication-factor
             - large-key-group
             - duplicate-node-name
@@ -734,6 +883,7 @@ components:
             - transfers-in-progress
             - transfers-paused
             - receiving-data
+            - index-building
             - node-unassigned
             - unassigned-node-down
             - gc-blocked
@@ -763,6 +913,15 @@ components:
         repair_shortfall_bytes: { type: integer }
         zone: { type: string }
         receiving: { $ref: "#/components/schemas/Receiving" }
+        index_builds: { $ref: "#/components/schemas/IndexBuilds" }
+    IndexBuilds:
+      type: [object, "null"]
+      description: The unfinished index builds of a member, or null if it has none or did not respond
+      properties:
+        count: { type: integer }
+        percent: { type: integer, description: The progress of the build that is furthest behind }
+        state: { $ref: "#/components/schemas/BuildState" }
+        in_use: { type: boolean, description: Whether other members already answer queries on one of these indexes }
     Receiving:
       type: [object, "null"]
       description: The progress of a node's recovery and inbound transfers, or null if it has none or did not respond

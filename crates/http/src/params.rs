@@ -52,17 +52,14 @@ impl Params {
             keys: None,
             buckets: None,
         };
-        let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
-        for pair in pairs {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            // HTML forms and most libraries encode a space as `+`.
-            let value = value.replace('+', " ");
-            let value = percent_decode_str(&value);
+        for (name, value) in pairs(uri) {
             match name {
-                "prefix" => params.prefix = value.collect(),
-                "after" => params.after = Some(value.collect()),
+                "prefix" => params.prefix = value,
+                "after" => params.after = Some(value),
+                // The operands of an index query can be any bytes.
+                "eq" | "gt" | "gte" | "lt" | "lte" | "starts_with" | "group" => {}
                 _ => params
-                    .set(name, &value.decode_utf8().map_err(|_| bad(name, "the value is not UTF-8"))?)?,
+                    .set(name, str::from_utf8(&value).map_err(|_| bad(name, "the value is not UTF-8"))?)?,
             }
         }
         Ok(params)
@@ -102,6 +99,15 @@ impl Params {
     }
 }
 
+/// Returns the name and the decoded value of each query parameter.
+pub(crate) fn pairs(uri: &Uri) -> impl Iterator<Item = (&str, Vec<u8>)> {
+    uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()).map(|pair| {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        // HTML forms and most libraries encode a space as `+`.
+        (name, percent_decode_str(&value.replace('+', " ")).collect())
+    })
+}
+
 /// Checks that a request for a strict key has no quorum parameters. Ignoring them would suggest that they have
 /// an effect.
 pub(crate) fn reject_quorums(uri: &Uri) -> Result<(), HttpError> {
@@ -112,11 +118,11 @@ pub(crate) fn reject_quorums(uri: &Uri) -> Result<(), HttpError> {
     })
 }
 
-fn bad(name: &str, reason: &str) -> HttpError {
+pub(crate) fn bad(name: &str, reason: &str) -> HttpError {
     HttpError::bad_request("bad-parameter", format!("{name}: {reason}"))
 }
 
-fn parse_bool(name: &str, value: &str) -> Result<bool, HttpError> {
+pub(crate) fn parse_bool(name: &str, value: &str) -> Result<bool, HttpError> {
     match value {
         "true" => Ok(true),
         "false" => Ok(false),

@@ -24,6 +24,13 @@ pub(crate) struct ObjectName {
     pub(crate) key: Vec<u8>,
 }
 
+/// The bucket and the name of a secondary index from a request path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct IndexPath {
+    pub(crate) bucket: BucketName,
+    pub(crate) name: String,
+}
+
 /// A read-only endpoint with a fixed path, such as the status, the metrics or a console asset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Page {
@@ -50,6 +57,12 @@ pub(crate) enum Resource {
     TypeProperties(String),
     /// The list of buckets in a bucket type.
     Buckets(String),
+    /// The list of the secondary indexes of one bucket, or of all buckets.
+    Indexes(Option<BucketName>),
+    /// The definition and state of a secondary index.
+    Index(IndexPath),
+    /// The items of a secondary index.
+    IndexKeys(IndexPath),
     Admin(Page),
     /// A page of the web console. The overview is [`Page::Index`] instead, which is also served as JSON.
     Console(Tab),
@@ -128,6 +141,7 @@ const ADMIN_PATHS: &[(&str, Resource)] = &[
     ("/admin/backup/last", Resource::LastBackup),
     ("/admin/backup/max-age", Resource::BackupMaxAge),
     ("/admin/users", Resource::Users),
+    ("/admin/indexes", Resource::Indexes(None)),
 ];
 
 pub(crate) fn parse(path: &str) -> Result<Resource, HttpError> {
@@ -172,10 +186,16 @@ pub(crate) fn parse(path: &str) -> Result<Resource, HttpError> {
     let bucket_name = || -> Result<BucketName, HttpError> {
         Ok(BucketName { bucket_type: type_name()?, bucket: decode(bucket)?, has_type: bucket_type.is_some() })
     };
+    let index = |name| -> Result<IndexPath, HttpError> {
+        Ok(IndexPath { bucket: bucket_name()?, name: String::from_utf8_lossy(&decode(name)?).into_owned() })
+    };
     match rest {
         ["keys", key] => Ok(Resource::Object(ObjectName { bucket: bucket_name()?, key: decode(key)? })),
         ["keys"] => Ok(Resource::Keys(bucket_name()?)),
         ["props"] => Ok(Resource::Properties(bucket_name()?)),
+        ["indexes"] => Ok(Resource::Indexes(Some(bucket_name()?))),
+        ["indexes", name] => Ok(Resource::Index(index(name)?)),
+        ["indexes", name, "keys"] => Ok(Resource::IndexKeys(index(name)?)),
         ["keys", _, _, ..] => Err(HttpError::bad_path("slashes in a key must be written as %2F")),
         _ => Err(unknown()),
     }

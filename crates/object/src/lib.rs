@@ -24,6 +24,7 @@ mod score;
 mod script;
 mod sibling;
 mod sorted_set;
+mod stored_values;
 mod strict;
 mod timestamp;
 mod visible;

@@ -43,6 +43,8 @@ pub enum ReplicaError {
     HintsFull,
     /// The owner did not start the write, because the key is changing its coordinator.
     NotCoordinator,
+    /// The replica has not finished building the secondary index, or has not received its definition.
+    IndexBuilding,
     /// The replica returned an error that this version does not recognize.
     Other,
 }
@@ -64,6 +66,7 @@ gramme_base::enums! {
         ClockSkew = 12,
         HintsFull = 13,
         NotCoordinator = 14,
+        IndexBuilding = 15,
         Other = 255,
     } | Other
 }
@@ -86,6 +89,7 @@ impl fmt::Display for ReplicaError {
             Self::ClockSkew => "clock-skew",
             Self::HintsFull => "hints-full",
             Self::NotCoordinator => "not-coordinator",
+            Self::IndexBuilding => "index-building",
             Self::Other => "failed",
         })
     }
@@ -112,6 +116,7 @@ impl ReplicaError {
             | Self::StaleEpoch
             | Self::NotOwner
             | Self::NotCoordinator
+            | Self::IndexBuilding
             | Self::Rejected
             | Self::TooLarge
             | Self::ClockSkew => false,
@@ -272,6 +277,18 @@ pub enum GetError {
     /// The read of a strict key was interrupted. Retry.
     #[error("{0}; try again")]
     Interrupted(Interruption),
+    /// The bucket has no secondary index with this name.
+    #[error("the bucket has no index named '{0}'; `gramme index list` shows all indexes")]
+    UnknownIndex(String),
+    /// Too few nodes can answer an index query, and at least one of them is still building the index. Retry later.
+    #[error("the index is still being built: {0}; try again later. `gramme index list` shows the progress")]
+    IndexBuilding(QuorumNotMet),
+    /// An index query does not fit the definition of its index, for the given reason.
+    #[error("invalid index query: {0}")]
+    InvalidQuery(String),
+    /// The cursor of an index query is not from the current index with that name.
+    #[error("the cursor is from another index, or from one that was dropped; start again without `after`")]
+    StaleCursor,
     /// The node returned an error that this version does not recognize.
     #[error("the node returned an error that this version does not recognize")]
     Other,
@@ -409,6 +426,10 @@ gramme_base::enums! {
         ClockSkew = 6,
         InvalidRange = 7,
         Interrupted(reason) = 8,
+        UnknownIndex(name) = 9,
+        IndexBuilding(not_met) = 10,
+        InvalidQuery(reason) = 11,
+        StaleCursor = 12,
         Other = 255,
     } | Other
     PutError {
@@ -454,7 +475,7 @@ impl ContextError {
 impl GetError {
     /// Adds the names of the nodes that the error refers to.
     pub fn name_nodes(&mut self, name_of: impl Fn(NodeId) -> Option<String>) {
-        if let Self::Unavailable(not_met) = self {
+        if let Self::Unavailable(not_met) | Self::IndexBuilding(not_met) = self {
             not_met.name_nodes(name_of);
         }
     }
@@ -476,12 +497,17 @@ impl GetError {
             Self::Overloaded => RetryClass::Overloaded,
             Self::Unavailable(_)
             | Self::Interrupted(_)
+            | Self::IndexBuilding(_)
             | Self::SessionNotSatisfied
             | Self::ClockSkew
             | Self::Other => RetryClass::Retryable,
-            Self::InvalidQuorum(_) | Self::UnknownType(_) | Self::Context(_) | Self::InvalidRange => {
-                RetryClass::InvalidRequest
-            }
+            Self::InvalidQuorum(_)
+            | Self::UnknownType(_)
+            | Self::Context(_)
+            | Self::InvalidRange
+            | Self::UnknownIndex(_)
+            | Self::InvalidQuery(_)
+            | Self::StaleCursor => RetryClass::InvalidRequest,
         }
     }
 
@@ -494,6 +520,10 @@ impl GetError {
             Self::Context(error) => error.code(),
             Self::Unavailable(_) | Self::Interrupted(_) => "unavailable",
             Self::InvalidRange => "bad-range",
+            Self::UnknownIndex(_) => "unknown-index",
+            Self::IndexBuilding(_) => "index-building",
+            Self::InvalidQuery(_) => "bad-query",
+            Self::StaleCursor => "stale-cursor",
             Self::SessionNotSatisfied => "session-behind",
             Self::ClockSkew => "clock-skew",
             Self::Overloaded => "busy",
@@ -513,9 +543,13 @@ impl From<GetError> for PutError {
             GetError::Interrupted(reason) => Self::Interrupted(reason),
             GetError::ClockSkew => Self::ClockSkew,
             GetError::Overloaded => Self::Overloaded,
-            GetError::SessionNotSatisfied | GetError::InvalidRange | GetError::Other => {
-                Self::ReadFailed(error)
-            }
+            GetError::SessionNotSatisfied
+            | GetError::InvalidRange
+            | GetError::UnknownIndex(_)
+            | GetError::IndexBuilding(_)
+            | GetError::InvalidQuery(_)
+            | GetError::StaleCursor
+            | GetError::Other => Self::ReadFailed(error),
         }
     }
 }

@@ -343,6 +343,7 @@ impl HintedHandoff {
             | ReplicaStatus::Recovering
             | ReplicaStatus::Unverified
             | ReplicaStatus::DiskFull
+            | ReplicaStatus::IndexBuilding
             | ReplicaStatus::StaleEpoch
             | ReplicaStatus::NotOwner
             | ReplicaStatus::HintsFull

@@ -183,6 +183,7 @@ impl Cluster {
                     ));
                 }
                 Effect::Scan { .. }
+                | Effect::ReadIndex { .. }
                 | Effect::RunScripts(_)
                 | Effect::SetTimer(_)
                 | Effect::Addresses { .. }
@@ -191,7 +192,11 @@ impl Cluster {
                 Effect::ForwardToShard { .. } => panic!("there is only one shard"),
                 Effect::Flush => self.inputs.push_back((at, Input::Flush)),
                 Effect::Fatal(why) => panic!("{why}"),
-                Effect::Corruption(_) | Effect::Removed { .. } | Effect::TooOld(_) | Effect::SplitBrain => {
+                Effect::Corruption(_)
+                | Effect::IndexDamaged(_)
+                | Effect::Removed { .. }
+                | Effect::TooOld(_)
+                | Effect::SplitBrain => {
                     panic!("the layout never changes")
                 }
             }

@@ -251,12 +251,20 @@ impl Pair {
                 self.inputs.push_back((at, committed));
             }
             Effect::SetTimer(due) => self.nodes[at].timer = due.0,
-            Effect::Reply { .. } | Effect::Addresses { .. } | Effect::StrictKeys(_) | Effect::Users(_) => {}
+            Effect::Reply { .. }
+            | Effect::ReadIndex { .. }
+            | Effect::Addresses { .. }
+            | Effect::StrictKeys(_)
+            | Effect::Users(_) => {}
             Effect::ForwardToShard { .. } => unreachable!("there is only one shard"),
             Effect::Flush => unreachable!("no get needs a confirmation"),
             Effect::RunScripts(_) => unreachable!("no put has a script"),
             Effect::Fatal(why) => unreachable!("{why}"),
-            Effect::Corruption(_) | Effect::Removed { .. } | Effect::TooOld(_) | Effect::SplitBrain => {
+            Effect::Corruption(_)
+            | Effect::IndexDamaged(_)
+            | Effect::Removed { .. }
+            | Effect::TooOld(_)
+            | Effect::SplitBrain => {
                 unreachable!("the layout never changes")
             }
         }

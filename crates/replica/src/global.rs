@@ -4,7 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use gramme_api::{ClientRequest, PlanCommand, PropertiesError, Response, Stats, is_within, shard_of};
+use gramme_api::{
+    ClientRequest, INDEXES, PlanCommand, PropertiesError, Response, Stats, is_within, shard_of,
+};
 use gramme_base::{debug_panic, planted};
 use gramme_cluster::{ClusterState, NodeTotals};
 use gramme_gossip::{Input as GossipInput, MemberRecord};
@@ -225,6 +227,7 @@ impl GlobalStep<'_> {
             let from_others = (0..).zip(&reasons).filter(|(other, _)| *other != shard.cx.shard_index());
             shard.store.set_ineligible_elsewhere(from_others.filter_map(|(_, reasons)| *reasons).next());
         });
+        self.update_index_readiness();
     }
 
     // Events.
@@ -249,6 +252,9 @@ impl GlobalStep<'_> {
             Input::Undelivered { .. }
             | Input::Loaded { .. }
             | Input::Scanned { .. }
+            | Input::IndexRead { .. }
+            | Input::Candidate(_)
+            | Input::Verdict(_)
             | Input::Committed { .. }
             | Input::ScriptsFinished(_)
             | Input::CancelWatch(_)
@@ -272,6 +278,8 @@ impl GlobalStep<'_> {
                     self.send_progress(reply_to);
                 }
             }
+            ShardEvent::IndexSliceBuilt => self.update_index_readiness(),
+            ShardEvent::IndexDamaged(build) => self.on_index_damaged(build),
             ShardEvent::Decided(delta) => self.apply_deltas(vec![delta], None),
         }
     }
@@ -293,6 +301,9 @@ impl GlobalStep<'_> {
         match completion {
             Completion::Written { writer: WriteWaiter::Properties(scope, id), .. } => {
                 cluster.on_record_stored(&mut shard.cx, &scope, id);
+                if scope.bucket_type == INDEXES {
+                    self.on_indexes_changed();
+                }
             }
             Completion::Written { writer: WriteWaiter::Vote, .. } => {
                 consensus.on_stored(&mut shard.context(cluster));
@@ -363,6 +374,7 @@ impl GlobalStep<'_> {
             ClientRequest::Get(_)
             | ClientRequest::Put(_)
             | ClientRequest::ListKeys(_)
+            | ClientRequest::IndexQuery(_)
             | ClientRequest::Range(_)
             | ClientRequest::Watch(_)
             | ClientRequest::Explain { .. }

@@ -6,6 +6,7 @@
 pub mod fuzz;
 mod global;
 mod heartbeat;
+mod indexes;
 mod rebalance;
 mod replica;
 mod routes;
@@ -13,6 +14,7 @@ mod shard;
 mod start;
 mod status;
 
+pub use gramme_shard::Build;
 pub use replica::{Replica, ShardGuard};
 pub use routes::{ClientRoute, ClientRoutes};
 pub use start::{StartError, tolerates_loss};

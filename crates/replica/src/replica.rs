@@ -17,6 +17,7 @@ use gramme_base::{ClusterVersion, debug_panic};
 use gramme_cluster::ClusterState;
 use gramme_object::Key;
 use gramme_ring::{Layout, NodeId, PartitionId, Partitioner};
+use gramme_shard::Build;
 use gramme_step::{Effect, Input, Now, RequestId, shard_for};
 use gramme_wire::PeerMessage;
 
@@ -108,6 +109,12 @@ impl Replica {
                 .after
                 .as_ref()
                 .map_or(0, |cursor| for_partition(PartitionId::from_hash(cursor.hash, self.shard_bits))),
+            ClientRequest::IndexQuery(query) => {
+                // Any shard can coordinate a query, but that of a key group reads all of its candidates itself.
+                let name = query.group.as_ref().or(query.after.as_ref());
+                let name = name.or_else(|| query.conditions.first().map(gramme_index::Condition::operand));
+                name.and_then(|name| query.index.key(name).ok()).map_or(0, |key| for_key(&key))
+            }
             ClientRequest::Leaves { partition, .. } | ClientRequest::ExportRange { partition, .. } => {
                 for_partition(*partition)
             }
@@ -200,6 +207,12 @@ impl Replica {
     #[must_use]
     pub fn layout(&self) -> Arc<Layout> {
         self.read().cluster.map.shared_layout()
+    }
+
+    /// Returns this node's builds of secondary indexes.
+    #[must_use]
+    pub fn index_builds(&self) -> Vec<Build> {
+        self.shard(0).store.indexes.builds().cloned().collect()
     }
 
     /// Returns the current layout, or `None` if it is not durable yet.

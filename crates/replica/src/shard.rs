@@ -18,7 +18,7 @@ use gramme_step::{
     ShardEvent, StepContext, ThrottledTasks, Timer, WriteWaiter, shard_for,
 };
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Progress, RequestHeader};
+use gramme_wire::peer::{ListKeys, Progress, RequestHeader, ScanIndex};
 
 use crate::rebalance::cleanup::{PartitionCleanup, progress};
 use crate::rebalance::deferred::DeferredRequests;
@@ -55,7 +55,7 @@ impl Shard {
     }
 
     pub(crate) fn throttled_tasks(&mut self) -> ThrottledTasks<'_> {
-        (&mut self.cx, [&mut self.handoff, &mut self.anti_entropy, &mut self.scrub])
+        (&mut self.cx, [&mut self.handoff, &mut self.anti_entropy, &mut self.scrub, &mut self.store.indexes])
     }
 
     // Steps.
@@ -97,6 +97,15 @@ impl Shard {
             }
             Input::Loaded { load, result } => self.store.on_loaded(cx, load, result),
             Input::Scanned { scan, result } => self.store.on_scanned(cx, scan, result),
+            Input::IndexRead { read, result } => self.context(cluster).on_index_read(read, result),
+            Input::Candidate(candidate) => {
+                self.coordinator
+                    .read_candidate(&mut ShardContext { cx, cluster, store: &mut self.store }, *candidate);
+            }
+            Input::Verdict(verdict) => {
+                self.coordinator
+                    .on_verdict(&mut ShardContext { cx, cluster, store: &mut self.store }, *verdict);
+            }
             Input::ScriptsFinished(result) => {
                 let local = &mut ShardContext { cx, cluster, store: &mut self.store };
                 self.coordinator.on_scripts_finished(local, *result);
@@ -126,7 +135,7 @@ impl Shard {
     }
 
     /// Processes a shard's queued storage completions, stale-replica notices, messages from this node to
-    /// itself and reads of watches until none remain.
+    /// itself and reads of watches and index queries until none remain.
     pub(crate) fn run_until_idle(&mut self, cluster: &ClusterState) {
         loop {
             if let Some(peer) = self.cx.stale_replicas.pop() {
@@ -137,7 +146,7 @@ impl Shard {
                 self.handle(cluster, self.cx.local_id(), id, message);
             } else if let Some((request_id, response)) = self.cx.captured_replies.pop_front() {
                 let Self { cx, store, coordinator, .. } = self;
-                coordinator.on_watch_read(&mut ShardContext { cx, cluster, store }, request_id, &response);
+                coordinator.on_captured_reply(&mut ShardContext { cx, cluster, store }, request_id, response);
             } else {
                 break;
             }
@@ -178,6 +187,7 @@ impl Shard {
             ClientRequest::Range(page) => coordinator.start_range(local, request_id, *page),
             ClientRequest::Watch(watch) => coordinator.start_watch(local, request_id, *watch),
             ClientRequest::ListKeys(keys) => coordinator.start_list(local, request_id, keys),
+            ClientRequest::IndexQuery(query) => coordinator.start_index_query(local, request_id, *query),
             ClientRequest::Explain { key, timeout_ms } => {
                 coordinator.start_explain(local, request_id, key, timeout_ms);
             }
@@ -255,10 +265,13 @@ impl Shard {
     ) -> Option<PeerMessage> {
         // A request from an older epoch is rejected, and the rejection carries the local epoch.
         let is_newer = |header: &RequestHeader| header.epoch > cluster.map.epoch(header.partition);
-        // A listing covers many partitions, any of which may have changed.
-        let is_newer_listing =
-            matches!(&message, PeerMessage::ListKeys(keys) if keys.layout > cluster.map.layout().id());
-        if !is_newer_listing && !message.request_header().is_some_and(is_newer) {
+        // These requests cover many partitions, any of which may have changed.
+        let is_newer_scan = matches!(
+            &message,
+            PeerMessage::ListKeys(ListKeys { layout, .. }) | PeerMessage::ScanIndex(ScanIndex { layout, .. })
+                if *layout > cluster.map.layout().id()
+        );
+        if !is_newer_scan && !message.request_header().is_some_and(is_newer) {
             return Some(message);
         }
         cluster.layouts.schedule_request(&mut self.cx, from);
@@ -276,8 +289,7 @@ impl Shard {
     ) {
         let target = shard_for(self.cx.shard_range.depth, id, &message);
         if target != self.cx.shard_index() {
-            let input = Box::new(Input::Message { from, id, message });
-            return self.cx.out.push(Effect::ForwardToShard { shard: target, input });
+            return self.cx.forward_to_shard(target, Input::Message { from, id, message });
         }
         let Self { cx, store, coordinator, handoff, anti_entropy, cleanup, .. } = self;
         let local = &mut ShardContext { cx, cluster, store };
@@ -301,6 +313,8 @@ impl Shard {
             PeerMessage::ForwardReply(reply) => coordinator.on_forward_reply(local, from, id, *reply),
             PeerMessage::ListKeys(keys) => local.on_list_keys(from, id, keys),
             PeerMessage::ListKeysReply(reply) => coordinator.on_list_keys_reply(local, from, id, reply),
+            PeerMessage::ScanIndex(request) => local.on_scan_index(from, id, request),
+            PeerMessage::ScanIndexReply(reply) => coordinator.on_scan_index_reply(local, from, id, reply),
             PeerMessage::Hint(hint) => local.on_hint(from, id, hint),
             PeerMessage::HintReply(reply) => handoff.on_reply(local, from, id, &reply),
             PeerMessage::RootsReply(reply) => anti_entropy.on_roots_reply(local, from, id, &reply),
@@ -377,6 +391,9 @@ impl Shard {
             Completion::Written { writer: WriteWaiter::Exchange(leaf, peer), status, .. } => {
                 anti_entropy.on_merged(local, peer, leaf, to_replica_error(status).is_none());
             }
+            Completion::Written { writer: WriteWaiter::IndexSlice, .. } => {
+                cx.notify_global(ShardEvent::IndexSliceBuilt);
+            }
             Completion::Written { writer: WriteWaiter::Progress { reply_to, progress }, .. } => {
                 local.cx.respond(reply_to, PeerMessage::Progress(*progress));
             }
@@ -410,6 +427,7 @@ impl Shard {
             ScanWaiter::Scrub(scan_id) => scrub.on_page(local, scan_id, result),
             ScanWaiter::Leaf(leaf, peer) => anti_entropy.on_leaf_page(local, peer, leaf, result),
             ScanWaiter::CompareRange(scan) => local.on_compare_page(&scan, result),
+            ScanWaiter::IndexPass => local.on_index_pass_page(result),
             ScanWaiter::Dropping(partition) => cleanup.on_page(local, partition, result),
         }
     }
@@ -555,6 +573,7 @@ impl Shard {
                 anti_entropy.on_gc_timer(local);
                 coordinator.refill_rewrites(local);
                 scrub.on_timer(local);
+                local.on_index_timer();
             }
             Timer::Sweep => scrub.drive(local),
             Timer::AntiEntropy => anti_entropy.on_timer(local),
@@ -570,6 +589,7 @@ impl Shard {
             Timer::Forward(id) => coordinator.on_forward_timer(local, id),
             Timer::Explain(id) => coordinator.on_explain_deadline(local, id),
             Timer::Export(id) => coordinator.on_export_timer(local, id),
+            Timer::IndexQuery(id) => coordinator.on_index_query_deadline(local, id),
             Timer::List(id) => coordinator.on_list_deadline(local.cx, cluster, id),
             Timer::Heartbeat
             | Timer::Throttle

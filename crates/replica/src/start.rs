@@ -12,10 +12,10 @@ use gramme_quorum::ActorEpoch;
 use gramme_ring::{KeyHash, Layout, NodeId, PartitionId};
 use gramme_shard::{
     BOOT, DATA_LOSS, DataLossState, HINTS, HintTotals, MAX_EPOCHS_PER_RUN, NewEpoch, Partition,
-    RecoveredState, Role, ShardStore, load_hint_totals, load_retired_actors,
+    RecoveredState, Role, ShardIndexes, ShardStore, load_hint_totals, load_retired_actors,
 };
 use gramme_step::{
-    BatchOp, Config, Effect, Now, StepContext, StoredPartition, StoredState, Timer, WriteWaiter,
+    BatchOp, Config, Effect, MetaRecords, Now, StepContext, StoredPartition, StoredState, Timer, WriteWaiter,
     record_version,
 };
 use gramme_vclock::Actor;
@@ -23,6 +23,7 @@ use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
 
 use crate::global::GlobalStep;
+use crate::indexes::load_builds;
 use crate::rebalance::consensus::LayoutConsensus;
 use crate::rebalance::plan::PlanManager;
 use crate::rebalance::transfers::Transfers;
@@ -109,9 +110,11 @@ impl Replica {
         };
         let layout = (!outdated.is_empty()).then(|| LAYOUT.row(cluster.map.layout()));
         let split = outdated.into_iter().map(|partition| BatchOp::Split { partition });
-        let corrections = hint_rows.into_iter().chain(split).chain(layout).chain(user_rows).collect();
+        let mut corrections: Vec<_> =
+            hint_rows.into_iter().chain(split).chain(layout).chain(user_rows).collect();
         let state = RecoveredState { partitions, hints, retired_actors, data_loss };
-        let mut shards = create_shards(config, state, now, boot, seed);
+        let builds = load_builds(meta).map_err(corrupt_record("the index builds"))?;
+        let mut shards = create_shards(config, state, meta, now, boot, seed)?;
         shards[0].cx.stats.hints_lost = hints_lost;
         shards[0].cx.stats.partitions_corrupt =
             recovered.partitions.values().filter(|row| row.is_corrupt).count() as u64;
@@ -127,6 +130,7 @@ impl Replica {
             shard,
             other_shards: others.iter_mut().collect(),
         };
+        corrections.extend(global.resume_builds(&builds, recovered.has_losses));
         global.initialize(is_lost, corrections);
         global.step(now, out);
         Ok(Self::new(partitioner, GlobalState { cluster, transfers, plan_manager, consensus }, shards))
@@ -151,7 +155,14 @@ fn add_user_records(buckets: &mut Buckets, is_bootstrap: bool, has_had_users: bo
 }
 
 /// Creates the shards, each with the recovered state for its range of the ring.
-fn create_shards(config: Config, state: RecoveredState, now: Now, boot: u64, seed: [u8; 32]) -> Vec<Shard> {
+fn create_shards(
+    config: Config,
+    state: RecoveredState,
+    meta: &MetaRecords,
+    now: Now,
+    boot: u64,
+    seed: [u8; 32],
+) -> Result<Vec<Shard>, StartError> {
     let initial_depth = config.layout.depth() - config.layout.splits();
     let bits = (config.shard_count.clamp(1, MAX_SHARDS).ilog2() as u8).min(initial_depth);
     // Use separate random streams, because the hash seeds in `secret` must not be exposed.
@@ -174,8 +185,11 @@ fn create_shards(config: Config, state: RecoveredState, now: Now, boot: u64, see
         let mut cx =
             StepContext::new(shard_range, Arc::clone(&config), now, boot, stream(2 + u64::from(prefix)));
         let actor_epoch = ActorEpoch { actor: Some(Actor(cx.random())), started_at_us: boot };
-        let store = ShardStore::new(cx.local_id(), &config.layout, state, actor_epoch, secret.random());
-        Shard::new(cx, store, memory.clone())
+        let indexes =
+            ShardIndexes::load(meta, shard_range).map_err(corrupt_record("the progress of index builds"))?;
+        let store =
+            ShardStore::new(cx.local_id(), &config.layout, state, indexes, actor_epoch, secret.random());
+        Ok(Shard::new(cx, store, memory.clone()))
     };
     (0..1 << bits).map(open).collect()
 }

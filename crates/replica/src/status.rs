@@ -64,6 +64,7 @@ impl GlobalStep<'_> {
                 shares.get(&id).copied().unwrap_or(0.0),
             )
         };
+        let nodes: Vec<_> = layout.members().iter().map(|member| node_status(member.id)).collect();
         ClusterStatus {
             node: cx.local_id(),
             replicas: layout.replication_factor(),
@@ -103,7 +104,8 @@ impl GlobalStep<'_> {
             joined: joined.map(|joined| (joined, cluster.peers.state(joined))).collect(),
             metadata: cluster.members.metadata(),
             removed_metadata: cluster.members.removed_metadata(),
-            nodes: layout.members().iter().map(|member| node_status(member.id)).collect(),
+            indexes: self.index_statuses(&nodes),
+            nodes,
         }
     }
 
@@ -152,6 +154,7 @@ impl GlobalStep<'_> {
             receiving: health.and_then(|(_, health)| health.receiving.clone()),
             large_groups: health.map(|(_, health)| health.large_groups.clone()).unwrap_or_default(),
             large_collections: health.map(|(_, health)| health.large_collections.clone()).unwrap_or_default(),
+            indexes: health.map(|(_, health)| health.indexes.clone()).unwrap_or_default(),
             zone: cluster.map.layout().member(id).map(|member| member.zone.clone()).unwrap_or_default(),
             is_quorum_eligible: cluster.peers.is_quorum_eligible(id, now),
             lost_acceptor_state: heartbeat.is_some_and(|heartbeat| heartbeat.lost_acceptor_state),

@@ -104,7 +104,7 @@ impl History {
     /// Records a request that this node has received from a client, for the next sample.
     pub(crate) fn observe(&self, operation: Operation, outcome: Outcome, latency: Duration) {
         let histogram = match operation {
-            Operation::get | Operation::range | Operation::list => &self.reads,
+            Operation::get | Operation::range | Operation::list | Operation::index_query => &self.reads,
             Operation::put | Operation::delete => &self.writes,
             Operation::other => return,
         };

@@ -1,11 +1,13 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod index;
 mod list;
 mod serve;
 mod shard_context;
 mod store;
 
+pub use index::{Build, ShardIndexes};
 pub use serve::{MAX_ACTORS_PER_ROUND, MAX_PARTITIONS_PER_REQUEST, MAX_REPLY_BYTES, digest, through};
 pub use shard_context::{ShardContext, empty_header, repair_durability, request_header, to_replica_error};
 pub use store::{

@@ -8,9 +8,8 @@ use gramme_base::planted;
 use gramme_object::{DecodeError, IncomingObject, Key, Object, ReplyObject, limits};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_step::{
-    CompareScan, DurabilityLevel, Effect, Input, LoadFailed, ObjectSnapshot, RangeReadScan, ReadWaiter,
-    ReplyTo, RequestId, ScanPage, ScanRange, ScanWaiter, SpaceUse, Superseded, WriteOptions, WriteWaiter,
-    shard_for,
+    CompareScan, DurabilityLevel, Input, LoadFailed, ObjectSnapshot, RangeReadScan, ReadWaiter, ReplyTo,
+    RequestId, ScanPage, ScanRange, ScanWaiter, SpaceUse, Superseded, WriteOptions, WriteWaiter, shard_for,
 };
 use gramme_vclock::Actor;
 use gramme_wire::PeerMessage;
@@ -74,10 +73,7 @@ impl ShardContext<'_> {
                 (offset.saturating_add(digests.len() as u32), hashes.split_off(digests.len()));
             let message = PeerMessage::ReadDigests(ReadDigests { layout, offset, hashes });
             let shard = shard_for(self.cx.shard_range.depth, id, &message);
-            self.cx.out.push(Effect::ForwardToShard {
-                shard,
-                input: Box::new(Input::Message { from, id, message }),
-            });
+            self.cx.forward_to_shard(shard, Input::Message { from, id, message });
         }
         let reply = PeerMessage::ReadDigestsReply(ReadDigestsReply { offset, digests });
         self.cx.respond(ReplyTo { node: from, id }, reply);
@@ -304,6 +300,7 @@ impl ShardContext<'_> {
             | WriteWaiter::Properties(..)
             | WriteWaiter::Layout(_)
             | WriteWaiter::Vote
+            | WriteWaiter::IndexSlice
             | WriteWaiter::Progress { .. }
             | WriteWaiter::Drain { .. }
             | WriteWaiter::None => return,

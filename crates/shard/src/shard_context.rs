@@ -185,6 +185,7 @@ pub const fn to_replica_error(status: ReplicaStatus) -> Option<ReplicaError> {
         ReplicaStatus::DiskError => ReplicaError::Disk,
         ReplicaStatus::TooLarge => ReplicaError::TooLarge,
         ReplicaStatus::HintsFull => ReplicaError::HintsFull,
+        ReplicaStatus::IndexBuilding => ReplicaError::IndexBuilding,
         ReplicaStatus::MissingBase | ReplicaStatus::Failed => ReplicaError::Other,
     })
 }

@@ -93,6 +93,7 @@ pub(crate) const fn timeout_of(request: &ClientRequest) -> u32 {
         // The last read of a watch may have to wait for those of other watches.
         ClientRequest::Watch(watch) => watch.wait_ms + 60_000,
         ClientRequest::ListKeys(keys) => keys.timeout_ms,
+        ClientRequest::IndexQuery(query) => query.timeout_ms,
         ClientRequest::Explain { timeout_ms, .. }
         | ClientRequest::Leaves { timeout_ms, .. }
         | ClientRequest::ExportRange { timeout_ms, .. }
@@ -528,6 +529,8 @@ pub(crate) fn protocol_violation(
         }
         (ClientRequest::Put(_), Response::Put(result)) => result.as_ref().err().map(PutError::retry_class),
         (ClientRequest::SetProperties { .. }, Response::SetProperties(_))
+        // A query is invalid if its index has been replaced.
+        | (ClientRequest::IndexQuery(_), Response::IndexQuery(_))
         | (ClientRequest::Properties(_), Response::Properties(_))
         | (ClientRequest::Status, Response::Status(_))
         | (ClientRequest::Transfers, Response::Transfers(_))

@@ -61,6 +61,10 @@ pub struct RecoveryStats {
     pub strict_exempt: u64,
     /// The number of strict keys for which the search for a linearization gave up.
     pub strict_undecided: u64,
+    /// The number of times that the result of a complete index query was compared with the value of a key.
+    pub index_claims: u64,
+    /// The number of times that a node found a missing index row, and built the index again.
+    pub indexes_repaired: u64,
     /// The events of rolling upgrades.
     pub upgrades: UpgradeStats,
 }
@@ -95,6 +99,8 @@ impl RecoveryStats {
         self.strict_linearized += other.strict_linearized;
         self.strict_exempt += other.strict_exempt;
         self.strict_undecided += other.strict_undecided;
+        self.index_claims += other.index_claims;
+        self.indexes_repaired += other.indexes_repaired;
         self.upgrades.add(&other.upgrades);
     }
 }
@@ -134,8 +140,15 @@ impl fmt::Display for RecoveryStats {
              restarted and {deferred} deferred by layout changes; {} routed puts linearized, \
              including {} races with a restart, {} with a broken link and {} with a layout change; \
              {strict_linearized} strict operations linearized and {strict_exempt} exempt, \
-             {strict_undecided} of {strict_keys} strict keys undecided; {}",
-            self.linearized, self.restart_races, self.broken_link_races, self.layout_races, self.upgrades
+             {strict_undecided} of {strict_keys} strict keys undecided; {} keys compared with index queries, \
+             {} indexes repaired; {}",
+            self.linearized,
+            self.restart_races,
+            self.broken_link_races,
+            self.layout_races,
+            self.index_claims,
+            self.indexes_repaired,
+            self.upgrades
         )
     }
 }

@@ -24,6 +24,10 @@ fn fixed_seeds_violate_no_invariant_and_fire_every_fault() {
     assert!(stats.linearized > 1_000, "too few routed puts were checked for linearizability: {stats}");
     let races = [stats.restart_races, stats.broken_link_races, stats.layout_races];
     assert!(races.iter().all(|count| *count >= 3), "too few handovers were checked: {stats}");
+    assert!(
+        stats.index_claims > 5_000 && stats.indexes_repaired > 0,
+        "indexes were checked too little: {stats}"
+    );
     assert_strict_keys_checked(&stats);
     assert_upgrades_checked(&stats.upgrades);
 }

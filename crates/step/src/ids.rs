@@ -32,3 +32,11 @@ pub struct RequestId(pub u64);
 /// The sequence number of a write batch. Each run numbers a shard's batches consecutively from 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BatchSeq(pub u64);
+
+impl RequestId {
+    /// Returns the index of the shard that issued this ID, on a node with 2^`bits` shards.
+    #[must_use]
+    pub const fn shard(self, bits: u8) -> usize {
+        (self.0 % (1 << bits)) as usize
+    }
+}

@@ -16,6 +16,7 @@ use gramme_wire::PeerMessage;
 use gramme_wire::peer::{DiskPressure, Priority};
 
 use crate::ids::{BatchSeq, Instant, RequestId};
+use crate::index::{Candidate, IndexPage, IndexRead, IndexRow, Verdict};
 use crate::meta::record_version;
 use gramme_api::{ClientRequest, HashedKey, HostStatus, NodeTooOld, Response, origin_partition};
 
@@ -29,7 +30,7 @@ pub struct Now {
 }
 
 /// The ID of a client request, chosen by the I/O layer that drives the replica state machine and valid until
-/// the response is sent. The upper half of the range is reserved for the reads of watches.
+/// the response is sent. The upper half of the range is reserved for the reads of watches and index queries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientRequestId(pub u64);
 
@@ -82,6 +83,12 @@ pub enum Input {
         /// reported as an empty page.
         result: Result<ScanPage, LoadFailed>,
     },
+    /// A read that was requested by [`Effect::ReadIndex`] has finished. A read error is never reported as an empty page.
+    IndexRead { read: u64, result: Result<IndexPage, LoadFailed> },
+    /// An index query on another shard needs to know whether a key of this shard has a term.
+    Candidate(Box<Candidate>),
+    /// The answer to [`Input::Candidate`].
+    Verdict(Box<Verdict>),
     /// The scripts that were passed to [`Effect::RunScripts`] have finished, failed or been skipped.
     ScriptsFinished(Box<ScriptResult>),
     /// A notification from the disk that all write batches up to the given sequence numbers have been written
@@ -129,6 +136,10 @@ pub enum ShardEvent {
     /// Paxos has reached consensus on the given change, which turns the current cluster layout into the next
     /// one.
     Decided(LayoutDelta),
+    /// A shard has written the rows of an index build for a ring slice.
+    IndexSliceBuilt,
+    /// The rows of the index build with this number do not match the objects, so it must be replaced.
+    IndexDamaged(u64),
 }
 
 /// A write that contains scripts, with the private copy of the key on which they run.
@@ -215,6 +226,10 @@ pub enum Effect {
         after: Option<HashedKey>,
         limit: usize,
     },
+    /// Read rows of secondary indexes, as of the last committed batch. The result is passed to [`Input::IndexRead`].
+    ReadIndex { read: u64, rows: IndexRead },
+    /// Report that this node builds a secondary index again, because its rows do not match the objects.
+    IndexDamaged(Box<gramme_index::IndexName>),
     /// Run scripts outside the state machine. Other puts of the key wait for [`Input::ScriptsFinished`], which
     /// must always follow.
     RunScripts(Box<ScriptJob>),
@@ -285,6 +300,10 @@ pub enum BatchOp {
     },
     /// Deletes the row of a key.
     Removed { hashed_key: HashedKey },
+    /// Stores a row of a secondary index.
+    IndexRow(IndexRow),
+    /// Deletes a row of a secondary index.
+    IndexRowRemoved(IndexRow),
     /// Stores the new value of a leaf of a partition's Merkle tree.
     Leaf {
         /// The partition in which the leaf was created, which may since have been split.
@@ -326,6 +345,8 @@ impl BatchOp {
             Self::TestNext => ClusterVersion::TEST_NEXT,
             Self::Object { .. }
             | Self::Removed { .. }
+            | Self::IndexRow(_)
+            | Self::IndexRowRemoved(_)
             | Self::Leaf { .. }
             | Self::Partition { .. }
             | Self::Delta { .. }
@@ -339,6 +360,7 @@ impl BatchOp {
         let bytes = match self {
             Self::Object { hashed_key, object, .. } => hashed_key.key.as_bytes().len() + object.len(),
             Self::Removed { hashed_key } => hashed_key.key.as_bytes().len(),
+            Self::IndexRow(row) | Self::IndexRowRemoved(row) => row.row.len(),
             Self::Partition { record, .. } => record.len(),
             Self::Delta { delta, .. } => delta.len(),
             Self::Meta { name, value } => name.len() + value.len(),
@@ -363,6 +385,8 @@ pub struct StoredState {
     pub hints: Option<BTreeMap<(NodeId, u8), Leaf>>,
     /// Whether the store may have lost its most recent write batches or metadata records before this startup.
     pub is_lost: bool,
+    /// Whether a repair of the store has lost anything, so that the secondary indexes may not match the objects.
+    pub has_losses: bool,
 }
 
 /// The stored metadata of one partition: its record, deltas and Merkle leaves.

@@ -4,6 +4,7 @@
 mod commit_tracker;
 mod config;
 mod ids;
+mod index;
 mod io;
 mod meta;
 mod ops;
@@ -15,6 +16,7 @@ mod timers;
 pub use commit_tracker::CommitTracker;
 pub use config::{Config, Limits};
 pub use ids::{BatchSeq, Instant, RequestId};
+pub use index::{Candidate, IndexPage, IndexRead, IndexRow, Verdict};
 pub use io::{
     BatchOp, ClientRequestId, Effect, Input, LoadFailed, Now, ScanPage, ScanRange, ScriptJob, ScriptResult,
     ShardEvent, StoredPartition, StoredState,
@@ -27,5 +29,5 @@ pub use ops::{
 };
 pub use space_use::SpaceUse;
 pub use step_context::{GlobalTask, StepContext, max_requests_per_shard, shard_for};
-pub use throttle::{Throttled, ThrottledTasks, adapt};
+pub use throttle::{REPAIR_WEIGHT, Throttled, ThrottledTasks, adapt};
 pub use timers::{Timer, Timers};

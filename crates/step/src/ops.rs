@@ -172,6 +172,8 @@ pub enum WriteWaiter {
     Layout(LayoutId),
     /// This node's Paxos vote on the next layout, which is waiting to become durable.
     Vote,
+    /// An index build that has finished a ring slice, which counts once its rows are written.
+    IndexSlice,
     /// A node that requested this node's partition transfer progress, and is answered once a write is
     /// durable.
     Progress {
@@ -209,6 +211,8 @@ pub enum ScanWaiter {
     /// The deletion of a partition that this node no longer owns, which is waiting for the next page of rows
     /// to delete.
     Dropping(PartitionId),
+    /// The pass that builds or checks secondary indexes.
+    IndexPass,
     /// A peer's request to compare a hash range.
     CompareRange(Box<CompareScan>),
 }
@@ -426,6 +430,7 @@ impl Completion {
                     | WriteWaiter::Properties(..)
                     | WriteWaiter::Layout(_)
                     | WriteWaiter::Vote
+                    | WriteWaiter::IndexSlice
                     | WriteWaiter::Progress { .. }
                     | WriteWaiter::None,
                 ..

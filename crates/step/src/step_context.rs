@@ -108,11 +108,13 @@ pub fn shard_for(bits: u8, id: RequestId, message: &PeerMessage) -> usize {
     }
     match message.request_header() {
         Some(header) => shard_of(header.partition, bits),
+        // Any shard can scan an index. This one is the sender's own if the node sent the request to itself.
+        None if matches!(message, PeerMessage::ScanIndex(_)) => id.shard(bits),
         // These replies are node-wide. Any other shard would forward them to shard 0, which would forward
         // them back indefinitely.
         None if matches!(message, PeerMessage::PropertiesReply(_) | PeerMessage::Progress(_)) => 0,
         // An earlier run may have had more shards.
-        None if message.is_reply() => ((id.0 + u64::from(planted!(WrongShard))) % (1 << bits)) as usize,
+        None if message.is_reply() => RequestId(id.0 + u64::from(planted!(WrongShard))).shard(bits),
         None => 0,
     }
 }
@@ -228,6 +230,11 @@ impl StepContext {
         if !self.tasks.iter().any(is_same) {
             self.defer_to_global(Input::ShardEvent(event));
         }
+    }
+
+    /// Passes `input` to another shard of this node.
+    pub fn forward_to_shard(&mut self, shard: usize, input: Input) {
+        self.out.push(Effect::ForwardToShard { shard, input: Box::new(input) });
     }
 
     /// Queues an `input` that a shard cannot handle alone, to be handled later for the whole node.

@@ -11,7 +11,7 @@ use crate::timers::Timer;
 const ADAPT_INTERVAL_US: u64 = 1_000_000;
 
 /// The weight of a task that restores replicas, relative to one that only checks them.
-const REPAIR_WEIGHT: u64 = 8;
+pub const REPAIR_WEIGHT: u64 = 8;
 
 /// A background task whose throughput is limited by the shared throttle.
 pub trait Throttled {
@@ -28,7 +28,7 @@ pub trait Throttled {
 }
 
 /// A shard's step context and its throttled background tasks.
-pub type ThrottledTasks<'a> = (&'a mut StepContext, [&'a mut dyn Throttled; 3]);
+pub type ThrottledTasks<'a> = (&'a mut StepContext, [&'a mut dyn Throttled; 4]);
 
 /// Adapts the background rate limit to the latency of the last interval, and divides it among the tasks.
 ///

@@ -57,6 +57,7 @@ pub enum Timer {
     /// A timer that chooses the coordinator of a waiting put again, or fails a forwarded put at its deadline.
     Forward(RequestId),
     List(RequestId),
+    IndexQuery(RequestId),
     Explain(RequestId),
     Export(RequestId),
     Properties(RequestId),
@@ -75,6 +76,7 @@ impl Timer {
             | Self::Strict(_)
             | Self::Forward(_)
             | Self::List(_)
+            | Self::IndexQuery(_)
             | Self::Explain(_)
             | Self::Export(_)
             | Self::Properties(_) => true,
@@ -104,6 +106,7 @@ impl Timer {
             | Self::Watch(_)
             | Self::Put(_)
             | Self::List(_)
+            | Self::IndexQuery(_)
             | Self::Explain(_)
             | Self::Export(_) => true,
             Self::Heartbeat

@@ -12,7 +12,7 @@
 //!    | 8 put by reference name | u128 digest | u64 XXH3 of the value | u32 length, head
 //!                         | u32 offset | u32 length | u32 length, tail
 //!    | 9 test-next        (only in `ClusterVersion::TEST_NEXT`)
-//! name      = u8 namespace: 1 data, 2 hint (then u64 target) | u64 hash | u32 length, key
+//! name      = u8 namespace: 1 data, 2 hint (then u64 target), 3 index | u64 hash | u32 length, key
 //! partition = u32 prefix | u8 depth
 //! ```
 //!
@@ -27,7 +27,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::buffer::Buffer;
 use crate::reference::{PreviousRows, find_shared_range};
 
-/// The namespace of a stored object: regular data, or a hint for another node.
+/// The namespace of a row: regular data, a hint for another node, or a secondary index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Namespace {
     /// The object is regular data for a key that this node owns, rather than a hint.
@@ -35,9 +35,11 @@ pub enum Namespace {
     Data,
     /// The object is a hint for the node with this ID.
     Hint(u64),
+    /// The row belongs to a secondary index, and has no value. [`RowKey::hash`] is the number of the index's build.
+    Index,
 }
 
-gramme_base::enums! { Namespace { Data = 1, Hint(target) = 2 } }
+gramme_base::enums! { Namespace { Data = 1, Hint(target) = 2, Index = 3 } }
 
 /// The key of an object's row. Row keys are ordered by namespace, then by key hash.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -53,13 +55,15 @@ gramme_base::structs! { RowKey { namespace: Namespace, hash: u64, key: Bytes } }
 
 impl RowKey {
     /// Returns the hash that represents this row key in the in-memory filters that let reads skip the storage
-    /// engine for absent keys.
-    pub(crate) fn filter_hash(&self) -> u64 {
+    /// engine for absent keys, or `None` if the filters do not cover its namespace.
+    pub(crate) fn filter_hash(&self) -> Option<u64> {
         // Many keys may share `self.hash`, so mix in the full key.
-        let hash = self.hash ^ xxh3_64(&self.key);
+        let hash = || self.hash ^ xxh3_64(&self.key);
         match self.namespace {
-            Namespace::Data => hash,
-            Namespace::Hint(target) => hash ^ target.rotate_left(32) ^ 0x68696e74,
+            Namespace::Data => Some(hash()),
+            Namespace::Hint(target) => Some(hash() ^ target.rotate_left(32) ^ 0x68696e74),
+            // Only the scrub looks up such a row, and expects it to exist.
+            Namespace::Index => None,
         }
     }
 }

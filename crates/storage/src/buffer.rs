@@ -100,11 +100,9 @@ impl Buffer {
         match op {
             BatchOp::PutObject { name, digest, value } => {
                 let hash = name.filter_hash();
+                let old = self.active.insert(name, BufferedRow::Data { digest, value });
                 // If this replaces a buffered value, the filters already contain the key.
-                if !matches!(
-                    self.active.insert(name, BufferedRow::Data { digest, value }),
-                    Some(BufferedRow::Data { .. })
-                ) {
+                if let Some(hash) = hash.filter(|_| !matches!(old, Some(BufferedRow::Data { .. }))) {
                     self.filters.insert(hash);
                 }
             }
@@ -163,7 +161,9 @@ impl Buffer {
         match self.active.objects.get(name).or_else(frozen) {
             Some(BufferedRow::Data { value, .. }) => BufferLookup::Hit(value.clone()),
             Some(BufferedRow::Removed) => BufferLookup::Absent,
-            None if self.filters.may_contain(name.filter_hash()) => BufferLookup::Miss,
+            None if name.filter_hash().is_none_or(|hash| self.filters.may_contain(hash)) => {
+                BufferLookup::Miss
+            }
             None => BufferLookup::Absent,
         }
     }
@@ -211,7 +211,7 @@ impl Buffer {
         let Self { active, frozen, filters, .. } = self;
         let memtables = frozen.iter().map(Arc::as_ref).chain([&*active]);
         filters.start_rebuild(
-            memtables.flat_map(|memtable| memtable.objects.iter().map(|(name, _)| name.filter_hash())),
+            memtables.flat_map(|memtable| memtable.objects.iter().filter_map(|(name, _)| name.filter_hash())),
         );
     }
 

@@ -555,7 +555,8 @@ impl Checkpointer {
         ops: &mut Vec<EngineOp>,
     ) -> usize {
         let key = name.engine_key();
-        let had_chunks = chunked.is_none_or(|chunked| chunked.may_contain(name.filter_hash()));
+        let hash = name.filter_hash();
+        let had_chunks = hash.is_some_and(|hash| chunked.is_none_or(|chunked| chunked.may_contain(hash)));
         // If the header cannot be read, its chunks stay. That wastes space, but one bad block must not stop all checkpoints.
         if had_chunks
             && let Ok(Some(header)) =
@@ -569,8 +570,8 @@ impl Checkpointer {
                 0
             }
             BufferedRow::Data { digest, value } => {
-                if rows::is_chunked(value.len()) {
-                    self.shared.buffer().filters.insert_chunked(name.filter_hash());
+                if let Some(hash) = hash.filter(|_| rows::is_chunked(value.len())) {
+                    self.shared.buffer().filters.insert_chunked(hash);
                 }
                 rows::put_data(key, *digest, value, id, ops);
                 value.len()

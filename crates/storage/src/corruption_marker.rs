@@ -10,6 +10,7 @@
 //! REASON                    why corruption is suspected
 //! copy                      if the engine itself reported corruption and must be rebuilt
 //! lost                      if node metadata or the last batches may be missing
+//! rows                      if any row may be missing, even one that no total covers
 //! partition PREFIX DEPTH    for each partition that lacks data
 //! ```
 
@@ -24,6 +25,7 @@ pub(crate) struct CorruptionMarker {
     /// only point lookups.
     pub(crate) needs_rebuild: bool,
     pub(crate) lost_metadata: bool,
+    pub(crate) lost_rows: bool,
     pub(crate) partitions: BTreeSet<PartitionId>,
 }
 
@@ -40,15 +42,16 @@ impl CorruptionMarker {
 
     /// Returns `true` if a repair has found or caused losses, which the store must not run without reporting.
     pub(crate) fn has_losses(&self) -> bool {
-        self.lost_metadata || !self.partitions.is_empty()
+        self.lost_metadata || self.lost_rows || !self.partitions.is_empty()
     }
 
     pub(crate) fn encode(&self) -> String {
         let copies = if self.needs_rebuild { "copy\n" } else { "" };
         let lost = if self.lost_metadata { "lost\n" } else { "" };
+        let rows = if self.lost_rows { "rows\n" } else { "" };
         let partitions = self.partitions.iter();
         let partitions = partitions.map(|id| format!("partition {} {}\n", id.prefix, id.depth));
-        format!("{}\n{copies}{lost}{}", self.reason, partitions.collect::<String>())
+        format!("{}\n{copies}{lost}{rows}{}", self.reason, partitions.collect::<String>())
     }
 
     /// Parses the contents of a corruption marker file.
@@ -66,6 +69,7 @@ impl CorruptionMarker {
                 }
                 _ if line == "copy" => marker.needs_rebuild = true,
                 _ if line == "lost" => marker.lost_metadata = true,
+                _ if line == "rows" => marker.lost_rows = true,
                 _ => marker.lose_everything(),
             }
         }

@@ -225,12 +225,12 @@ impl FilterBuilder {
                 return false;
             }
             remaining -= 1;
-            match RowKey::from_engine_key(key) {
-                Some(name) => {
+            match RowKey::from_engine_key(key).and_then(|name| name.filter_hash()) {
+                Some(hash) => {
                     let is_chunked = rows::read_header(key, &header).is_ok_and(|(_, is_chunked)| is_chunked);
-                    self.filters.add(name.filter_hash(), is_chunked);
+                    self.filters.add(hash, is_chunked);
                 }
-                // Skip the rows between the data and hint namespaces.
+                // Skip the rows between the data and the hints, and those after the hints.
                 None => {
                     next = Some(rows::hint_prefix().to_vec()).filter(|hints| key < &hints[..]);
                     return false;

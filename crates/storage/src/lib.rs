@@ -15,6 +15,7 @@ mod filter;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
+mod index_scan;
 mod manifest;
 mod object_map;
 mod options;
@@ -36,6 +37,7 @@ pub use directory::{quarantine_directories, space_shortfall};
 pub use error::{CommitError, OpenError, ReadError};
 pub use events::{CommitEvent, DiskPressure, Event, Hooks};
 pub use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, Fault, max_engine_files};
+pub use index_scan::IndexRange;
 pub use options::Options;
 pub use recovery::REPAIR_BACKOFF;
 pub use scan::{Page, Range};

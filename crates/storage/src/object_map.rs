@@ -14,9 +14,9 @@ use crate::batch::{Namespace, RowKey};
 
 /// The number of leading key hash bits that select one of the inner maps of buffered object rows.
 const MAP_INDEX_BITS: u32 = 10;
-/// The index of the B-tree that holds all hint rows, among the many small B-trees that make up a memtable. It
-/// is last because hint keys sort after data keys.
-const HINTS_MAP_INDEX: usize = 1 << MAP_INDEX_BITS;
+/// The index of the B-tree that holds the rows of all hints and secondary indexes. It is last because they sort after
+/// the data.
+const LAST_MAP_INDEX: usize = 1 << MAP_INDEX_BITS;
 
 /// A buffered write or deletion of an object, which a checkpoint will apply to the engine.
 #[derive(Clone, Debug)]
@@ -60,19 +60,19 @@ impl ObjectMap {
             Bound::Included(name) | Bound::Excluded(name) => map_index(name),
             Bound::Unbounded => otherwise,
         };
-        (at(names.0, 0)..=at(names.1, HINTS_MAP_INDEX)).flat_map(move |at| self.maps[at].range(names))
+        (at(names.0, 0)..=at(names.1, LAST_MAP_INDEX)).flat_map(move |at| self.maps[at].range(names))
     }
 }
 
 impl Default for ObjectMap {
     fn default() -> Self {
-        Self { maps: vec![BTreeMap::new(); HINTS_MAP_INDEX + 1], len: 0 }
+        Self { maps: vec![BTreeMap::new(); LAST_MAP_INDEX + 1], len: 0 }
     }
 }
 
 const fn map_index(name: &RowKey) -> usize {
     match name.namespace {
         Namespace::Data => (name.hash >> (64 - MAP_INDEX_BITS)) as usize,
-        Namespace::Hint(_) => HINTS_MAP_INDEX,
+        Namespace::Hint(_) | Namespace::Index => LAST_MAP_INDEX,
     }
 }

@@ -47,8 +47,10 @@ pub(crate) struct RecoveredStore {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Repair {
     NotNeeded,
-    /// All rows were verified, and the marker lists the losses.
-    Done,
+    /// All rows were verified, and the marker lists the losses, if there are any.
+    Done {
+        has_losses: bool,
+    },
     /// The store runs with its damage, as it did before.
     Postponed(RepairCondition),
 }
@@ -160,8 +162,10 @@ impl RecoveredStore {
         }
         marker.partitions.extend(self.verification.corrupt_partitions.keys());
         marker.lost_metadata |= self.lost_metadata;
+        marker.lost_rows |= self.verification.has_deleted_rows;
         directory.write_corruption_marker(&marker).map_err(OpenError::io(path))?;
-        (self.lost_metadata, self.repair) = (marker.lost_metadata, Repair::Done);
+        (self.lost_metadata, self.repair) =
+            (marker.lost_metadata, Repair::Done { has_losses: marker.has_losses() });
         if self.lost_metadata {
             self.retain_meta(options.tolerates_loss)?;
         }

@@ -1,7 +1,7 @@
 //! The key and value formats of engine rows.
 //!
 //! The first byte of a key is its type. The rest is, for data `hash u64 BE ‖ key`, for hints
-//! `target u64 BE ‖ hash u64 BE ‖ key`, for leaves `prefix u32 BE ‖ depth ‖ number u32 BE`, for partitions
+//! `target u64 BE ‖ hash u64 BE ‖ key`, for indexes `build u64 BE ‖ row`, for leaves `prefix u32 BE ‖ depth ‖ number u32 BE`, for partitions
 //! `prefix u32 BE ‖ depth`, for meta records `name`, and for chunks
 //! `hash u64 BE ‖ id u64 BE ‖ number u32 BE`. One more row contains the sequence number of the last
 //! checkpoint. A partition's data is thus a contiguous range of hashes, and splitting a partition moves no
@@ -34,6 +34,7 @@ const TAG_META: u8 = 4;
 const TAG_CHUNK: u8 = 5;
 const TAG_CHECKPOINT: u8 = 6;
 const TAG_HINT: u8 = 7;
+const TAG_INDEX: u8 = 8;
 
 /// The largest object that is stored in its own row instead of in chunks.
 const INLINE_BYTES: usize = 4 << 10;
@@ -58,6 +59,7 @@ pub(crate) fn namespace_prefix(namespace: Namespace) -> Vec<u8> {
     match namespace {
         Namespace::Data => vec![TAG_DATA],
         Namespace::Hint(target) => [&[TAG_HINT], &target.to_be_bytes()[..]].concat(),
+        Namespace::Index => vec![TAG_INDEX],
     }
 }
 
@@ -85,11 +87,12 @@ impl RowKey {
 }
 
 impl RowKey {
-    /// Parses an engine key. Returns `None` if it is not the key of an object.
+    /// Parses an engine key. Returns `None` if it belongs to no [`Namespace`].
     pub(crate) fn from_engine_key(key: &[u8]) -> Option<Self> {
         let namespace = match *key.first()? {
             TAG_DATA => Namespace::Data,
             TAG_HINT => Namespace::Hint(u64::from_be_bytes(*key.get(1..)?.first_chunk()?)),
+            TAG_INDEX => Namespace::Index,
             _ => return None,
         };
         Self::from_engine_key_in(namespace, key)

@@ -123,12 +123,13 @@ impl EngineFiles<'_> {
 
     /// Records that the rows from `first` to `last` may be missing or out of date.
     ///
-    /// The verification finds most affected objects by itself, but not rows without versions, and no records.
+    /// The verification finds most affected objects by itself, but no rows without versions, index rows or records.
     fn record_loss(&self, marker: &mut CorruptionMarker, first: &[u8], last: Option<&[u8]>) {
         // Whether the range includes a key whose prefix lies between `from` and `to`.
         let overlaps = |from: &[u8], to: &[u8]| {
             last.is_none_or(|last| from <= last) && first[..first.len().min(to.len())] <= *to
         };
+        marker.lost_rows = true;
         marker.lost_metadata |= overlaps(&rows::meta_prefix(), &rows::meta_prefix());
         let is_affected = |partition: &&PartitionId| {
             let ((from, to), record) = (partition.range(), rows::partition_key(**partition));

@@ -79,12 +79,12 @@ pub(crate) fn page(shared: &Shared, range: &Range, limit: usize) -> Result<Page,
         return Ok(Page::default());
     }
     let next_namespace = match range.namespace {
-        Namespace::Data => Some(0),
-        Namespace::Hint(target) => target.checked_add(1),
+        Namespace::Data => Some(Namespace::Hint(0)),
+        Namespace::Hint(target) => Some(target.checked_add(1).map_or(Namespace::Index, Namespace::Hint)),
+        Namespace::Index => None,
     };
-    let beyond = to
-        .clone()
-        .or_else(|| Some(RowKey { namespace: Namespace::Hint(next_namespace?), hash: 0, key: Bytes::new() }));
+    let beyond =
+        to.clone().or_else(|| Some(RowKey { namespace: next_namespace?, hash: 0, key: Bytes::new() }));
     let names = (Bound::Included(&from), beyond.as_ref().map_or(Bound::Unbounded, Bound::Excluded));
     let pending = shared.buffer().objects_in_range(names, range.is_reversed, limit + 1);
     let mut rows: Vec<_> =

@@ -22,6 +22,7 @@ use crate::compactor::Compactor;
 use crate::directory::{Directory, Identity, identity_path, manifest_path, with_copy};
 use crate::error::{OpenError, ReadError};
 use crate::events::{DiskPressure, Hooks};
+use crate::index_scan::{self, IndexRange};
 use crate::manifest::Manifest;
 use crate::options::Options;
 use crate::recovery::{RecoveredStore, Repair};
@@ -75,6 +76,8 @@ pub struct OpenedStore {
     pub corrupt_partitions: BTreeMap<PartitionId, Corruption>,
     /// Whether node metadata records or the last batches may be missing.
     pub lost_metadata: bool,
+    /// Whether a repair has lost anything. The rows of secondary indexes may then differ from those of the objects.
+    pub has_losses: bool,
     /// The count and digest sum of the stored hints, by target node and the top four hash bits.
     ///
     /// `None` unless all rows were read. The store has no expected values to compare these with.
@@ -240,7 +243,7 @@ impl Store {
         let mut shared = Shared::new(directory, options, identity.id, engine, buffer, hooks);
         match repair {
             Repair::NotNeeded => {}
-            Repair::Done => shared.verified_at = Some(Instant::now()),
+            Repair::Done { .. } => shared.verified_at = Some(Instant::now()),
             Repair::Postponed(condition) => {
                 *shared.repair() = Some(condition);
                 // The cause may be an unreadable block.
@@ -256,6 +259,7 @@ impl Store {
             corrupt_partitions: verification.corrupt_partitions,
             hints: verification.hints,
             lost_metadata,
+            has_losses: repair == Repair::Done { has_losses: true },
         })
     }
 
@@ -354,6 +358,16 @@ impl Store {
     /// Returns [`ReadError`] if a read fails. No rows are returned in that case.
     pub fn scan(&self, range: &scan::Range, limit: usize) -> Result<Page, ReadError> {
         self.read_with_retry(|| scan::page(&self.shared, range, limit))
+    }
+
+    /// Reads at most `limit` index rows of `range`, as of the last committed batch. Deleted rows do not count toward the
+    /// limit. May block on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ReadError`] if a read fails. No rows are returned in that case.
+    pub fn scan_index(&self, range: &IndexRange, limit: usize) -> Result<Page, ReadError> {
+        self.read_with_retry(|| index_scan::page(&self.shared, range, limit))
     }
 
     /// Runs a read and retries it once on corruption. Marks the store as corrupt if the retry also finds

@@ -47,6 +47,8 @@ pub(crate) struct VerifyReport {
     pub(crate) hints: Option<BTreeMap<(u64, u8), Leaf>>,
     /// Whether any rows belonged to no partition. Such rows are deleted.
     pub(crate) has_orphan_rows: bool,
+    /// Whether any rows were deleted, for whatever reason.
+    pub(crate) has_deleted_rows: bool,
 }
 
 /// Verifies the partition totals against the stored Merkle leaves, without reading rows. Used for engines
@@ -93,7 +95,7 @@ pub(crate) fn verify(
         }
     }
     let mut known = KeyFilters::with_capacity(found.hashes.len() as u64 + pending.len() as u64);
-    pending.keys().for_each(|name| known.add(name.filter_hash(), false));
+    pending.keys().filter_map(RowKey::filter_hash).for_each(|hash| known.add(hash, false));
     found.hashes.iter().for_each(|(hash, is_chunked)| known.add(*hash, *is_chunked));
     buffer.filters.finish_rebuild(known);
 
@@ -110,6 +112,7 @@ pub(crate) fn verify(
             None => has_orphan_rows |= name.namespace == Namespace::Data,
         }
     }
+    let has_deleted_rows = !found.unreadable.is_empty();
     let unreadable = found.unreadable.into_iter().map(|(name, _)| BatchOp::DeleteObject { name });
     let all: BTreeSet<_> = stored.keys().chain(found.leaves.keys()).copied().collect();
     let leaf = |(partition, number)| {
@@ -125,7 +128,13 @@ pub(crate) fn verify(
             state.total = totals.get(partition).copied().unwrap_or_default();
         }
     }
-    Ok(VerifyReport { corrupt_partitions, leaves: found.leaves, hints: Some(found.hints), has_orphan_rows })
+    Ok(VerifyReport {
+        corrupt_partitions,
+        leaves: found.leaves,
+        hints: Some(found.hints),
+        has_orphan_rows,
+        has_deleted_rows,
+    })
 }
 
 /// A mapping from key hashes to Merkle leaves, which are identified by initial partition and leaf index.
@@ -187,6 +196,7 @@ impl ScanTotals {
     ) {
         let sum = match name.namespace {
             Namespace::Hint(target) => self.hints.entry((target, (name.hash >> 60) as u8)).or_default(),
+            Namespace::Index => return,
             Namespace::Data if known_partitions.find(name.hash).is_none() => {
                 return self.unreadable.push((name.clone(), "the row belongs to no partition".to_owned()));
             }
@@ -215,7 +225,7 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     /// Scans and verifies all of the store's object rows. Each spawned thread reads one part of the hash
-    /// space, and the calling thread reads the hints.
+    /// space, and the calling thread reads the hints and, during a repair, the index rows.
     fn read_all(&self) -> Result<ScanTotals, EngineError> {
         const MAX_THREADS: usize = 8;
         let threads = std::thread::available_parallelism().map_or(1, NonZero::get).min(MAX_THREADS) as u64;
@@ -230,8 +240,12 @@ impl Reader<'_> {
                 self.read(&from, to.as_deref())
             };
             let running: Vec<_> = (0..threads).map(|at| scope.spawn(move || read(at))).collect();
-            let mut all =
-                self.read(&rows::hint_prefix(), gramme_engine::prefix_end(&rows::hint_prefix()).as_deref())?;
+            let read_prefix = |prefix: &[u8]| self.read(prefix, gramme_engine::prefix_end(prefix).as_deref());
+            let mut all = read_prefix(&rows::hint_prefix())?;
+            if self.validate_object.is_some() {
+                // A corrupt row would also fail the scan that deletes the rest of its index.
+                all.add(read_prefix(&rows::namespace_prefix(Namespace::Index))?);
+            }
             for thread in running {
                 // Engine panics are already caught, so this panic is a bug in this crate.
                 all.add(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
@@ -264,12 +278,14 @@ impl Reader<'_> {
         header: &Bytes,
     ) -> Result<(), EngineError> {
         let read = rows::read_header(key, header);
-        found.hashes.push((name.filter_hash(), read.as_ref().is_ok_and(|(_, is_chunked)| *is_chunked)));
+        let is_chunked = read.as_ref().is_ok_and(|(_, is_chunked)| *is_chunked);
+        found.hashes.extend(name.filter_hash().map(|hash| (hash, is_chunked)));
         if self.pending.contains_key(&name) {
             return Ok(());
         }
         let checked = read.and_then(|(digest, _)| {
-            let Some(validate_object) = self.validate_object else { return Ok(digest) };
+            let validate_object = self.validate_object.filter(|_| name.namespace != Namespace::Index);
+            let Some(validate_object) = validate_object else { return Ok(digest) };
             match rows::get_data(self.engine, key, header) {
                 Ok((_, value)) if !validate_object(&value) => {
                     Err(ReadError::Corrupt("the object failed validation"))

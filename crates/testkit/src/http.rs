@@ -3,14 +3,18 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use gramme_admin::index::{BuildState, IndexInfo, IndexState, QueryResponse};
 use gramme_admin::ring::{RingResponse, TransfersResponse};
 use gramme_admin::ring_change::{Change, Changes};
 use gramme_admin::status::{MemberStatus, NodeState, StatusResponse};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::openapi::Openapi;
 use crate::{Endpoint, wait_for};
+
+/// The number of connections that [`HttpClient::with_keep_alive`] keeps open.
+const KEEP_ALIVE_CONNECTIONS: usize = 8;
 
 /// An HTTP client for one node.
 #[derive(Clone)]
@@ -54,6 +58,11 @@ impl HttpClient {
             .build()
             .into();
         Self { endpoint, agent, openapi: None }
+    }
+
+    /// Returns a client that reuses its connections, so that a measurement does not include opening them.
+    pub fn with_keep_alive(self) -> Self {
+        Self { openapi: self.openapi, ..Self::with_pool(self.endpoint, KEEP_ALIVE_CONNECTIONS) }
     }
 
     /// Returns the address and credentials that the client uses.
@@ -156,6 +165,23 @@ impl HttpClient {
     /// Returns the progress of partition transfers.
     pub fn transfers(&self) -> anyhow::Result<TransfersResponse> {
         self.get_json("/admin/transfers")
+    }
+
+    /// Returns the definition and state of the secondary index at `path`.
+    pub fn index(&self, path: &str) -> anyhow::Result<IndexInfo> {
+        self.get_json(path)
+    }
+
+    /// Returns `true` if the secondary index at `path` can be queried, and every member has built it.
+    pub fn is_index_built(&self, path: &str) -> bool {
+        self.index(path).is_ok_and(|index| {
+            index.state == IndexState::Ready && index.nodes.iter().all(|node| node.state == BuildState::Ready)
+        })
+    }
+
+    /// Returns one page of an index query, given its path and parameters.
+    pub fn index_page(&self, path: &str) -> anyhow::Result<QueryResponse<Map<String, Value>>> {
+        self.get_json(path)
     }
 
     /// Adds changes to the node's plan.

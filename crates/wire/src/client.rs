@@ -1,6 +1,7 @@
 //! Messages between native clients and nodes.
 
 use bytes::Bytes;
+use gramme_index::{Query, Term};
 use gramme_object::{EncodedView, Expiry, Key, Rank, Replies, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Receipt};
 use gramme_ring::{Layout, NodeId};
@@ -70,6 +71,33 @@ messages! {
         /// The version of the replying node's cluster layout.
         pub ring: u64,
         pub outcome: Result<RangeResult, GetError>,
+    }
+
+    /// A request for one page of the items of a secondary index.
+    pub struct IndexQuery {
+        pub query: Query,
+    }
+
+    /// A key whose value has a term that an index query has asked for.
+    pub struct IndexItem {
+        pub key: Key,
+        pub term: Term,
+        /// The read that confirmed the term, if the query has asked for values.
+        pub value: Option<GetResult>,
+    }
+
+    /// One page of results of an index query.
+    pub struct IndexResult {
+        pub items: Vec<IndexItem>,
+        /// The cursor for the next page, or `None` if this is the last page.
+        pub next: Option<Bytes>,
+    }
+
+    /// The reply to [`IndexQuery`].
+    pub struct IndexQueryReply {
+        /// The version of the replying node's cluster layout.
+        pub ring: u64,
+        pub outcome: Result<IndexResult, GetError>,
     }
 
     /// A read that waits until a key, or a page of a key group, differs from the state that the client has.
@@ -176,5 +204,7 @@ message_enum! {
         CheckDisk(CheckDisk) = 13,
         CheckDiskReply(CheckDiskReply) = 14,
         ReportRepair(ReportRepair) = 15,
+        IndexQuery(IndexQuery) = 16,
+        IndexQueryReply(IndexQueryReply) = 17,
     }
 }

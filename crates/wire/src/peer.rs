@@ -4,6 +4,7 @@ mod change;
 mod coordination;
 mod exchange;
 mod header;
+mod index;
 mod pubsub;
 mod read_reply;
 mod strict;
@@ -27,6 +28,7 @@ pub use exchange::{
 pub use header::{
     DiskPressure, Durability, LogPosition, Priority, RangeDigest, ReplicaStatus, ReplyHeader, RequestHeader,
 };
+pub use index::{BuildState, IndexProgress, IndexSize, ScanIndex, ScanIndexReply};
 pub use pubsub::{
     AckStatus, ChannelMessage, CountSubscribers, CountSubscribersReply, Fragment, Position, Publish,
     StreamAck, StreamEvent, SubscriptionFilter, SubscriptionKind,
@@ -496,6 +498,8 @@ message_enum! {
         Coordination(Box<Coordination>) = 39,
         ReadDigests(ReadDigests) = 42,
         ReadDigestsReply(ReadDigestsReply) = 43,
+        ScanIndex(ScanIndex) = 44,
+        ScanIndexReply(ScanIndexReply) = 45,
     }
 }
 
@@ -516,7 +520,9 @@ impl PeerMessage {
             | Self::Drain(Drain { header, .. }) => Some(header),
             Self::Heartbeat(_)
             | Self::ReadDigests(_)
+            | Self::ScanIndex(_)
             | Self::ReadDigestsReply(_)
+            | Self::ScanIndexReply(_)
             | Self::ReadReply(_)
             | Self::WriteReply(_)
             | Self::ForwardReply(_)
@@ -565,7 +571,9 @@ impl PeerMessage {
             | Self::DrainReply(DrainReply { header, .. }) => Some(header),
             Self::Heartbeat(_)
             | Self::ReadDigests(_)
+            | Self::ScanIndex(_)
             | Self::ReadDigestsReply(_)
+            | Self::ScanIndexReply(_)
             | Self::Read(_)
             | Self::Write(_)
             | Self::Repair(_)
@@ -607,7 +615,9 @@ impl PeerMessage {
             Self::Publish(_) | Self::CountSubscribers(_) | Self::CountSubscribersReply(_) => true,
             Self::Heartbeat(_)
             | Self::ReadDigests(_)
+            | Self::ScanIndex(_)
             | Self::ReadDigestsReply(_)
+            | Self::ScanIndexReply(_)
             | Self::Read(_)
             | Self::ReadReply(_)
             | Self::Write(_)
@@ -671,7 +681,9 @@ impl PeerMessage {
             | Self::DrainReply(_) => Priority::Background,
             Self::Heartbeat(_)
             | Self::ReadDigests(_)
+            | Self::ScanIndex(_)
             | Self::ReadDigestsReply(_)
+            | Self::ScanIndexReply(_)
             | Self::Read(_)
             | Self::ReadReply(_)
             | Self::Write(_)
@@ -704,6 +716,7 @@ impl PeerMessage {
         match self {
             Self::ReadReply(_)
             | Self::ReadDigestsReply(_)
+            | Self::ScanIndexReply(_)
             | Self::WriteReply(_)
             | Self::ForwardReply(_)
             | Self::StrictReply(_)
@@ -721,6 +734,7 @@ impl PeerMessage {
             Self::Heartbeat(_)
             | Self::Read(_)
             | Self::ReadDigests(_)
+            | Self::ScanIndex(_)
             | Self::Write(_)
             | Self::Repair(_)
             | Self::Forward(_)

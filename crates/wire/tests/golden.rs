@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use gramme_base::{ClusterVersion, Codec, DecodeError};
+use gramme_index::{Condition, IndexName, Query, RowRange, Term};
 use gramme_object::{
     Ballot, Command, CommandError, Content, ETag, Expiry, Key, Mutation, Precondition, Rank, Replies, Reply,
     WriteOp,
@@ -17,9 +18,9 @@ use gramme_ring::{
 };
 use gramme_vclock::{Actor, Context, Dot, SeenSet};
 use gramme_wire::client::{
-    CheckDisk, CheckDiskReply, Get, GetReply, GetResult, GetRing, GetTime, Put as ClientPut, PutReply,
-    PutResult, RangeQuery, RangeQueryReply, RangeResult, ReportRepair, RingReply, TimeReply,
-    Unsupported as ClientUnsupported, Watch,
+    CheckDisk, CheckDiskReply, Get, GetReply, GetResult, GetRing, GetTime, IndexItem, IndexQuery,
+    IndexQueryReply, IndexResult, Put as ClientPut, PutReply, PutResult, RangeQuery, RangeQueryReply,
+    RangeResult, ReportRepair, RingReply, TimeReply, Unsupported as ClientUnsupported, Watch,
 };
 use gramme_wire::join::{Join, JoinError, JoinReply};
 use gramme_wire::peer::{
@@ -29,9 +30,9 @@ use gramme_wire::peer::{
     ListKeysReply, ListedRow, LogPosition, NewLayout, PartitionLeaves, PartitionSeenSet, PaxosMessage,
     Position, Progress, Properties, PropertiesReply, PropertiesVersion, Put, PutOutput, RangeDigest, Read,
     ReadDigests, ReadDigestsReply, ReadExtras, ReadReply, ReadReplyExtras, Repair, ReplicaStatus,
-    ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Roots, RootsReply, SignedPosition,
-    StreamAck, StreamEvent, StrictReply, StrictRequest, Timeline, Unsupported, WatchedHash, Write,
-    WriteReply,
+    ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Roots, RootsReply, ScanIndex,
+    ScanIndexReply, SignedPosition, StreamAck, StreamEvent, StrictReply, StrictRequest, Timeline,
+    Unsupported, WatchedHash, Write, WriteReply,
 };
 use gramme_wire::{ClientMessage, JoinMessage, PeerMessage, WireError};
 use proptest::prelude::*;
@@ -442,6 +443,12 @@ fn peer_messages() -> Vec<PeerMessage> {
             has_pending_handoff: true,
             health: Health {
                 large_groups: vec![gramme_wire::peer::GroupSize { key: key(), keys: 1, bytes: 2 }],
+                indexes: vec![gramme_wire::peer::IndexProgress {
+                    index: 1,
+                    state: gramme_wire::peer::BuildState::Paused,
+                    percent: 2,
+                    size: gramme_wire::peer::IndexSize { rows: 3, bytes: 4, skipped: 5 },
+                }],
                 needs_anti_entropy: true,
                 sees_split_brain: true,
                 is_unresponsive: true,
@@ -671,6 +678,40 @@ fn join_messages() -> Vec<JoinMessage> {
     messages
 }
 
+fn index_scans() -> [PeerMessage; 2] {
+    let (layout, range) = (LayoutId::new(1, 2), RowRange { from: "a".into(), to: "b".into() });
+    let (status, rows, through) = (ReplicaStatus::IndexBuilding, vec!["a".into()], Some("b".into()));
+    [
+        PeerMessage::ScanIndex(ScanIndex { layout, index: 3, range, is_reversed: true, limit: 4 }),
+        PeerMessage::ScanIndexReply(ScanIndexReply { status, layout, rows, through }),
+    ]
+}
+
+fn index_queries() -> Vec<ClientMessage> {
+    use Condition::{Above, AtLeast, AtMost, Below, Equal, StartsWith};
+    let query = Query {
+        conditions: [Equal, Above, AtLeast, Below, AtMost, StartsWith]
+            .map(|condition| condition("o".into()))
+            .into(),
+        group: Some("g".into()),
+        is_reversed: true,
+        after: Some("c".into()),
+        ..Query::new(IndexName::new("default", "b", "i").expect("valid parts"))
+    };
+    let term = Term::decode_exact(Bytes::from("\x01t\0\x01").to_bytes()).expect("a term");
+    let value = Some(GetResult { context: "c".into(), object: Bytes::from("o").into() });
+    let outcomes = [
+        Ok(IndexResult { items: vec![IndexItem { key: key(), term, value }], next: Some("c".into()) }),
+        Err(GetError::UnknownIndex("i".into())),
+        Err(GetError::IndexBuilding(QuorumNotMet::new(2, Vec::new(), Vec::new()))),
+        Err(GetError::InvalidQuery("q".into())),
+        Err(GetError::StaleCursor),
+    ];
+    let replies =
+        outcomes.map(|outcome| ClientMessage::IndexQueryReply(IndexQueryReply { ring: 1, outcome }));
+    [ClientMessage::IndexQuery(IndexQuery { query })].into_iter().chain(replies).collect()
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -678,13 +719,13 @@ fn hex(bytes: &[u8]) -> String {
 #[test]
 fn message_encodings_match_golden() {
     let mut lines = String::new();
-    for message in peer_messages() {
+    for message in peer_messages().into_iter().chain(index_scans()) {
         let mut body = Vec::new();
         message.encode(&mut body);
         lines += &format!("peer {} {} {}\n", message.method(), message.name(), hex(&body));
         assert_eq!(PeerMessage::decode(message.method(), body.into(), LATEST), Ok(message));
     }
-    for message in client_messages() {
+    for message in client_messages().into_iter().chain(index_queries()) {
         let mut body = Vec::new();
         message.encode(&mut body);
         lines += &format!("client {} {} {}\n", message.method(), message.name(), hex(&body));
@@ -782,7 +823,7 @@ fn unknown_status_or_error_decodes_as_generic_failure() {
 proptest! {
     /// Arbitrary bytes are either rejected or decode to a message that survives a round trip.
     #[test]
-    fn arbitrary_bytes_are_rejected_or_round_trip(method in 0..39_u16, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_are_rejected_or_round_trip(method in 0..46_u16, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let body = Bytes::from([&[1], &bytes[..]].concat());
         if let Ok(message) = PeerMessage::decode(method, body.clone(), LATEST) {
             let mut reencoded = Vec::new();

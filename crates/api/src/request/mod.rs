@@ -1,5 +1,6 @@
 //! Client requests to a node, and their responses.
 
+mod index;
 mod objects;
 mod ring;
 mod status;
@@ -12,6 +13,7 @@ use gramme_ring::{Layout, NodeId, PartitionId};
 
 use crate::properties::{BucketProperties, PropertiesChange, PropertiesError, PropertiesPatch, Scope};
 
+pub use index::{INDEXES, IndexItem, IndexResult, IndexStatus};
 pub use objects::{
     ClientGet, ClientListKeys, ClientPut, Cursor, ExplainResult, ExportPage, GcBlocker, GetResult, KeysPage,
     LeafDigests, PutResult, RangeResult, ReplicaContent, ReplicaInfo,
@@ -41,6 +43,8 @@ pub enum ClientRequest {
     /// The listing is weakly consistent, because only one owner of each partition is queried. It is
     /// expensive, because every row of the partition is read.
     ListKeys(ClientListKeys),
+    /// Reads one page of the items of a secondary index.
+    IndexQuery(Box<gramme_index::Query>),
     /// Reads the properties of a bucket or bucket type.
     Properties(Scope),
     /// Changes the properties of a bucket or bucket type on every node.
@@ -112,6 +116,7 @@ impl ClientRequest {
             Self::Range(_) => "Range",
             Self::Watch(_) => "Watch",
             Self::ListKeys(_) => "ListKeys",
+            Self::IndexQuery(_) => "IndexQuery",
             Self::Properties(_) => "Properties",
             Self::SetProperties { .. } => "SetProperties",
             Self::Explain { .. } => "Explain",
@@ -139,6 +144,7 @@ pub enum Response {
     Put(Result<PutResult, PutError>),
     Range(Result<RangeResult, GetError>),
     ListKeys(Result<KeysPage, GetError>),
+    IndexQuery(Result<IndexResult, GetError>),
     Properties(Result<BucketProperties, PropertiesError>),
     SetProperties(Result<(), PropertiesError>),
     Leaves(Result<LeafDigests, GetError>),
@@ -167,6 +173,7 @@ impl Response {
             Self::Get(Err(error))
             | Self::Range(Err(error))
             | Self::ListKeys(Err(error))
+            | Self::IndexQuery(Err(error))
             | Self::Leaves(Err(error))
             | Self::ExportRange(Err(error))
             | Self::Explain(Err(error)) => error.name_nodes(name_of),

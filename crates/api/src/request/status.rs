@@ -8,7 +8,7 @@ use gramme_gossip::MemberState;
 use gramme_merkle::Leaf;
 use gramme_quorum::Quorum;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_wire::peer::{DiskPressure, PendingRepair, Receiving, Traffic};
+use gramme_wire::peer::{BuildState, DiskPressure, IndexProgress, PendingRepair, Receiving, Traffic};
 
 use crate::Scope;
 
@@ -73,6 +73,8 @@ pub struct ClusterStatus {
     pub metadata: BTreeMap<NodeId, Bytes>,
     /// The last gossip metadata of each removed node.
     pub removed_metadata: Vec<Bytes>,
+    /// The secondary indexes, ordered by bucket and name.
+    pub indexes: Vec<crate::IndexStatus>,
     /// The status of each member.
     pub nodes: Vec<NodeStatus>,
 }
@@ -81,7 +83,7 @@ impl ClusterStatus {
     /// Returns `true` if any one node can be stopped or lose its disk without losing acknowledged writes.
     ///
     /// This requires that all nodes respond, that all replicas exist and are quorum-eligible, and that no
-    /// transfer, handoff or repair is pending.
+    /// transfer, handoff or repair is pending. An index that can be queried must also remain so without any one node.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
         let is_healthy = |node: &NodeStatus| {
@@ -94,11 +96,27 @@ impl ClusterStatus {
                 && !node.sees_split_brain
                 && !node.host.is_unresponsive
                 && node.host.pending_repair.is_none()
+                && !self.indexes.iter().any(|status| status.is_available && node.is_building(status.index.id))
         };
         self.single_owner_partitions == 0
             && self.transferring == 0
             && !self.is_under_replicated
             && self.nodes.iter().all(is_healthy)
+    }
+}
+
+impl NodeStatus {
+    /// Returns the member's report about the index with the ID `index`.
+    #[must_use]
+    pub fn index_progress(&self, index: u64) -> Option<&IndexProgress> {
+        self.indexes.iter().find(|progress| progress.index == index)
+    }
+
+    /// Returns `true` if the member has reported that it has not finished, or not started, to build an index.
+    #[must_use]
+    pub fn is_building(&self, index: u64) -> bool {
+        self.has_reported
+            && self.index_progress(index).is_none_or(|progress| progress.state != BuildState::Ready)
     }
 }
 
@@ -109,6 +127,8 @@ pub struct NodeStatus {
     pub large_groups: Vec<gramme_wire::peer::GroupSize>,
     /// A sample of the member's collections that approach the size limit.
     pub large_collections: Vec<gramme_wire::peer::CollectionSize>,
+    /// The state of each secondary index that the member knows. Empty unless the member has reported.
+    pub indexes: Vec<IndexProgress>,
     pub id: NodeId,
     /// The member's failure domain. Empty if the cluster has no zones.
     pub zone: String,

@@ -77,7 +77,7 @@ pub(crate) struct RestoreArgs {
     /// Proceed although nodes are unreachable. The writes that only they have may then be replaced
     #[arg(long)]
     pub(crate) allow_unreachable: bool,
-    /// Also set the properties that the selected buckets and bucket types had in the backup
+    /// Also set the properties that the selected buckets and bucket types had in the backup, and create their missing indexes
     #[arg(long)]
     pub(crate) properties: bool,
     /// Also add the backup's users that the cluster lacks, including removed ones. With --dry-run, list the backup's users

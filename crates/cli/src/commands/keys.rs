@@ -25,9 +25,10 @@ struct Page {
     next: Option<String>,
 }
 
+/// A key with its values, in a page of a key group or of an index.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Item {
+pub(super) struct Item {
     key: String,
     value: Option<String>,
     value_base64: Option<String>,
@@ -35,16 +36,16 @@ struct Item {
 }
 
 impl Item {
-    fn lines(&self, has_values: bool) -> String {
-        let key = printable_name(&self.key);
+    /// Formats `label` as one line, or followed by each value if `has_values` is set.
+    pub(super) fn lines(&self, label: &str, has_values: bool) -> String {
         if !has_values {
-            return key + "\n";
+            return format!("{label}\n");
         }
         let value = |item: &Self| {
             item.value.clone().or_else(|| Some(format!("base64:{}", item.value_base64.as_ref()?)))
         };
         let values = std::iter::once(self).chain(&self.siblings).filter_map(value);
-        values.map(|value| format!("{key}\t{}\n", escape_json(&value))).collect()
+        values.map(|value| format!("{label}\t{}\n", escape_json(&value))).collect()
     }
 }
 
@@ -81,7 +82,8 @@ fn print_pages(args: &KeysArgs, client: &HttpClient, path: &str) -> anyhow::Resu
             ((max_keys - count).min(limits::MAX_PAGE_KEYS as usize), from.unwrap_or_default());
         let Page { items, next } =
             get(client, format!("{path}&reverse={}&limit={limit}{from}", args.reverse))?;
-        write_stdout(items.iter().map(|item| item.lines(args.values)).collect::<String>().as_bytes())?;
+        let render = |item: &Item| item.lines(&printable_name(&item.key), args.values);
+        write_stdout(items.iter().map(render).collect::<String>().as_bytes())?;
         (count, after) = (count + items.len(), next);
         match &after {
             Some(_) if count < max_keys => continue,

@@ -9,6 +9,7 @@ pub(crate) mod certificate;
 pub(crate) mod dev;
 pub(crate) mod explain;
 pub(crate) mod get;
+pub(crate) mod index;
 pub(crate) mod init;
 pub(crate) mod join;
 mod key_path;

@@ -3,7 +3,7 @@
 //! Its first view reads no data, so that only a deliberate click starts a listing.
 
 use gramme_admin::status::StatusResponse;
-use gramme_api::{Cursor, REDIS_DATABASES, StrictKeys};
+use gramme_api::{ClusterStatus, Cursor, REDIS_DATABASES, StrictKeys};
 use gramme_object::{Key, REDIS_TYPE, STRICT_TYPE};
 use gramme_ring::KeyHash;
 use gramme_runtime::driver::Handle;
@@ -12,7 +12,7 @@ use maud::{Markup, html};
 
 use super::location::{BUCKET_TYPES, Location};
 use super::scan::{self, Listing};
-use super::{Tab, find, key, text};
+use super::{Tab, find, index, key, text};
 use crate::admin::may_read;
 use crate::auth;
 use crate::context::RequestContext;
@@ -22,6 +22,7 @@ pub(super) async fn render(
     context: &RequestContext,
     handle: &Handle,
     parts: &Parts,
+    reports: &ClusterStatus,
     status: &StatusResponse,
 ) -> Result<Markup, HttpError> {
     let location = Location::parse(parts.uri.query().unwrap_or_default())?;
@@ -36,8 +37,12 @@ pub(super) async fn render(
         }
         Location::Keys { bucket_type, bucket, prefix, start } => {
             let listing = scan::keys(handle, bucket_type, bucket, prefix, start).await?;
-            keys(handle, bucket_type, bucket, prefix, start, listing)
+            html! {
+                (index::list(reports, bucket_type, bucket))
+                (keys(handle, bucket_type, bucket, prefix, start, listing))
+            }
         }
+        Location::Index(search) => index::render(handle, reports, search).await?,
         Location::Key { key, offset } => key::render(handle, key, *offset, status).await,
     };
     Ok(html! {

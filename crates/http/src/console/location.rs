@@ -7,6 +7,7 @@ use std::str::FromStr;
 
 use gramme_admin::sanitize::encode_segment;
 use gramme_api::{Cursor, LWW_TYPE};
+use gramme_index::IndexName;
 use gramme_object::{DEFAULT_TYPE, GROUPED_TYPE, Key, REDIS_TYPE, STRICT_TYPE};
 use gramme_ring::KeyHash;
 use percent_encoding::percent_decode_str;
@@ -37,6 +38,45 @@ pub(super) enum Location {
     Keys { bucket_type: String, bucket: Vec<u8>, prefix: Vec<u8>, start: Cursor },
     /// A key. If it is a collection, the first `offset` elements are skipped.
     Key { key: Key, offset: usize },
+    /// A page of the items of a secondary index.
+    Index(IndexSearch),
+}
+
+/// The values of the form that queries an index. An empty value means that the input was left empty.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct IndexSearch {
+    pub(super) index: IndexName,
+    pub(super) group: Vec<u8>,
+    /// The values of the first and the second field.
+    pub(super) eq: Vec<u8>,
+    pub(super) eq2: Vec<u8>,
+    pub(super) gte: Vec<u8>,
+    pub(super) lte: Vec<u8>,
+    pub(super) starts_with: Vec<u8>,
+    pub(super) is_reversed: bool,
+    /// The cursor, encoded as in the HTTP API.
+    pub(super) after: Vec<u8>,
+}
+
+impl IndexSearch {
+    /// Returns the empty form of an index.
+    pub(super) fn new(index: IndexName) -> Self {
+        Self::from_values(index, |_| Vec::new())
+    }
+
+    fn from_values(index: IndexName, mut value: impl FnMut(&'static str) -> Vec<u8>) -> Self {
+        Self {
+            index,
+            group: value("group"),
+            eq: value("eq"),
+            eq2: value("eq2"),
+            gte: value("gte"),
+            lte: value("lte"),
+            starts_with: value("starts_with"),
+            is_reversed: value("reverse") == b"true",
+            after: value("after"),
+        }
+    }
 }
 
 impl Location {
@@ -61,6 +101,7 @@ impl Location {
             Self::Home | Self::Find(_) | Self::Buckets { .. } => None,
             Self::Keys { bucket, .. } => Some(bucket.as_slice()),
             Self::Key { key, .. } => Some(key.bucket()),
+            Self::Index(search) => Some(&search.index.bucket[..]),
         }
     }
 
@@ -79,6 +120,11 @@ impl Location {
         let bucket_type = escape(&bucket_type);
         let hash = KeyHash(number(take("from"))?);
         let Some(bucket) = take("bucket") else { return Ok(Self::Buckets { bucket_type, start: hash }) };
+        if let Some(name) = take("index") {
+            let index = IndexName::new(&bucket_type, &bucket, &escape(&name))
+                .map_err(|error| HttpError::bad_request("bad-index", error.to_string()))?;
+            return Ok(Self::Index(IndexSearch::from_values(index, |name| take(name).unwrap_or_default())));
+        }
         let key = |name: Vec<u8>| Key::new(&bucket_type, &bucket, name);
         if let Some(name) = take("key") {
             return Ok(Self::Key { key: key(name)?, offset: number(take("offset"))? });
@@ -117,6 +163,19 @@ impl Location {
                 add("key", key.key());
                 add("offset", &digits(*offset as u64));
             }
+            Self::Index(IndexSearch { index, group, eq, eq2, gte, lte, starts_with, is_reversed, after }) => {
+                add("type", index.bucket_type.as_bytes());
+                add("bucket", &index.bucket);
+                add("index", index.name.as_bytes());
+                add("group", group);
+                add("eq", eq);
+                add("eq2", eq2);
+                add("gte", gte);
+                add("lte", lte);
+                add("starts_with", starts_with);
+                add("reverse", if *is_reversed { "true" } else { "" }.as_bytes());
+                add("after", after);
+            }
         }
         format!("{}?{}", Tab::Data.path(), pairs.join("&"))
     }
@@ -139,6 +198,8 @@ mod tests {
         for name in names {
             let key = Key::new(LWW_TYPE, name, name).expect("valid parts");
             let start = Cursor { hash: KeyHash(u64::MAX), after: Some(key.clone()) };
+            let index = IndexName::new(LWW_TYPE, name, "by-name").expect("valid parts");
+            let search = IndexSearch::from_values(index, |input| [input.as_bytes(), name].concat());
             for location in [
                 Location::Home,
                 Location::Find(name.to_vec()),
@@ -150,6 +211,7 @@ mod tests {
                     start,
                 },
                 Location::Key { key, offset: 7 },
+                Location::Index(IndexSearch { is_reversed: true, ..search }),
             ] {
                 let href = location.href();
                 let query = href.split_once('?').map_or("", |(_, query)| query);

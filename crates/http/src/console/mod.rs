@@ -11,6 +11,7 @@
 mod chart;
 mod data;
 mod find;
+mod index;
 mod key;
 mod location;
 mod nodes;
@@ -103,7 +104,7 @@ pub(crate) async fn get(
     let status = admin::render(&reports, handle);
     let content = match tab {
         Tab::Overview => overview::render(handle, &reports, &status).await,
-        Tab::Data => data::render(context, handle, parts, &status).await,
+        Tab::Data => data::render(context, handle, parts, &reports, &status).await,
         Tab::Nodes => Ok(nodes::render(handle, &status).await),
         Tab::SlowRequests => Ok(slow_requests::render(handle, &status)),
         Tab::Users => users::render(context),

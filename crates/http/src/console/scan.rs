@@ -25,7 +25,7 @@ pub(super) const PAGE_ITEMS: usize = 100;
 /// pages mostly repeat the first.
 const PAGE_BUCKETS: usize = 3_000;
 /// The time after which a page starts no further listing request.
-const PAGE_TIME: Duration = Duration::from_secs(2);
+pub(super) const PAGE_TIME: Duration = Duration::from_secs(2);
 
 /// A page of a listing.
 pub(super) struct Listing {

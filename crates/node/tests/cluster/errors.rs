@@ -40,7 +40,7 @@ fn bad_requests_are_rejected() -> anyhow::Result<()> {
     a.put(path, &[("if-match", "unquoted")], b"x")?.assert_error(400, "bad-header")?;
     a.put(path, &[("if-none-match", "*, \"tag\"")], b"x")?.assert_error(400, "bad-header")?;
     for (method, target, header, advice) in [
-        ("PUT", path, "x-riak-index-email_bin", "no secondary indexes"),
+        ("PUT", path, "x-riak-index-email_bin", "gramme index create"),
         ("PUT", path, "x-gramme-expiry", "x-gramme-expires"),
         ("GET", "/admin/status", "x-riak-unknown", "x-gramme-session"),
     ] {

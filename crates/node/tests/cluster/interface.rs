@@ -95,9 +95,25 @@ fn every_documented_operation_is_served() -> anyhow::Result<()> {
         a.get(path)?.assert_status(200)?;
     }
     backup_changes_are_served(&a)?;
+    index_operations_are_served(&a)?;
     request_plan_operations(&a)?;
     let unused = openapi.unused();
     ensure!(unused.is_empty(), "described in /openapi.yaml, but not tested: {}", unused.join(", "));
+    Ok(())
+}
+
+fn index_operations_are_served(node: &HttpClient) -> anyhow::Result<()> {
+    for bucket in ["/buckets/indexed", "/types/lww/buckets/indexed"] {
+        let index = format!("{bucket}/indexes/i");
+        node.put(&format!("{bucket}/keys/k"), &[], br#"{"a": 1}"#)?.assert_status(204)?;
+        node.send("PUT", &index, JSON, br#"{"fields": [{"name": "a", "type": "number"}]}"#)?
+            .assert_status(200)?;
+        gramme_testkit::wait_for("the index is built", || node.is_index_built(&index))?;
+        for path in ["/admin/indexes", &format!("{bucket}/indexes"), &format!("{index}/keys?values=true")] {
+            node.get(path)?.assert_status(200)?;
+        }
+        node.send("DELETE", &index, JSON, b"")?.assert_status(204)?;
+    }
     Ok(())
 }
 

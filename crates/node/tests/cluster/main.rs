@@ -22,6 +22,7 @@ mod fixtures;
 mod groups;
 mod healing;
 mod hostile_clients;
+mod indexes;
 mod interface;
 mod jepsen;
 mod lifecycle;

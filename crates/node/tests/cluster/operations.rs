@@ -56,6 +56,12 @@ fn key_groups_page_works() -> anyhow::Result<()> {
 }
 
 #[test]
+fn indexes_page_works() -> anyhow::Result<()> {
+    supervise!();
+    run_page("docs/indexes.md")
+}
+
+#[test]
 fn quick_start_page_works() -> anyhow::Result<()> {
     supervise!();
     run_page("docs/quick-start.md")

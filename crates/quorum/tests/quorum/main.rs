@@ -633,3 +633,17 @@ fn receipt_reports_smaller_owner_count_of_both_sets() {
     };
     assert_eq!(receipt.primaries, 0, "no new owner has the write, and reads will switch to the new owners");
 }
+
+#[test]
+fn index_error_codes_are_stable() {
+    let queries = [
+        GetError::UnknownIndex("i".to_owned()),
+        GetError::IndexBuilding(QuorumNotMet::new(2, Vec::new(), Vec::new())),
+        GetError::InvalidQuery("q".to_owned()),
+        GetError::StaleCursor,
+    ];
+    assert_eq!(
+        queries.map(|error| error.code()),
+        ["unknown-index", "index-building", "bad-query", "stale-cursor"]
+    );
+}

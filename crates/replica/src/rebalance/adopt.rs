@@ -99,6 +99,7 @@ impl GlobalStep<'_> {
         self.consensus.on_layout();
         let removed = self.update_cluster_state(layout);
         self.verify_partitions();
+        self.update_index_readiness();
         if is_split {
             self.for_each_shard(|cluster, shard| shard.reset_after_split(cluster));
             self.transfers.reset_after_split();

@@ -191,6 +191,7 @@ pub(crate) fn progress(local: &ShardContext<'_>, anti_entropy: &AntiEntropy) -> 
         pending_repair,
         receiving: None,
         traffic,
+        indexes: Vec::new(),
     };
     Progress {
         layout: fenced,

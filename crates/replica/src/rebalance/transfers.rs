@@ -240,6 +240,9 @@ impl GlobalStep<'_> {
         // The host status comes from shard 0.
         let mut progress =
             all.into_iter().reduce(merge).unwrap_or_else(|| unreachable!("a node has at least one shard"));
+        // A node that reports that it has recovered must also answer index queries.
+        self.update_index_readiness();
+        progress.health.indexes = self.index_progress();
         progress.health.receiving = self.receiving(&progress.complete);
         progress
     }

@@ -150,7 +150,8 @@ fn recovery_receives_each_row_once_and_ends_in_steps() {
         }
         reply_with(&rows, message)
     });
-    let (stats, bytes) = (harness.replica.stats(), rows.values().map(|row| row.stored.len() as u64).sum());
+    let (stats, bytes) =
+        (harness.replica.stats(), rows.values().map(|row| row.stored.len() as u64).sum::<u64>());
     assert_eq!((stats.keys, stats.partitions_recovering), (PARTITIONS, 0));
     assert_eq!(stats.anti_entropy_transferred_bytes, bytes);
     assert!(usable_at_half >= Some(PARTITIONS / 8), "{usable_at_half:?}");

@@ -13,8 +13,8 @@ use gramme_replica::Replica;
 use gramme_ring::change::{LayoutDelta, PartitionChange};
 use gramme_ring::{Layout, Member, NodeId, PartitionId, Partitioner, PlanRequest, plan};
 use gramme_step::{
-    BatchOp, BatchSeq, ClientRequestId, Config, Effect, Input, Instant, Limits, Now, RequestId, ScanPage,
-    ScanRange, ScriptJob, StoredPartition, StoredState,
+    BatchOp, BatchSeq, ClientRequestId, Config, Effect, IndexPage, IndexRead, IndexRow, Input, Instant,
+    Limits, Now, RequestId, ScanPage, ScanRange, ScriptJob, StoredPartition, StoredState,
 };
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
@@ -45,6 +45,10 @@ pub(crate) struct Harness {
     pub(crate) removed: std::collections::BTreeSet<Key>,
     /// The hints stored for other nodes.
     pub(crate) hints: std::collections::BTreeMap<HashedKey, Bytes>,
+    /// The rows of secondary indexes.
+    pub(crate) index_rows: std::collections::BTreeSet<IndexRow>,
+    /// The results of scans and index reads that have not been delivered, while the test holds them back.
+    pub(crate) held_reads: Option<Vec<Input>>,
     /// The durable state other than objects and hints.
     pub(crate) disk: StoredState,
     /// The number of batches committed by earlier runs.
@@ -211,6 +215,8 @@ pub(crate) fn start_with_config(config: Config, recovered: StoredState) -> Harne
         objects: std::collections::BTreeMap::new(),
         removed: std::collections::BTreeSet::new(),
         hints: std::collections::BTreeMap::new(),
+        index_rows: std::collections::BTreeSet::new(),
+        held_reads: None,
         base: recovered.position,
         disk: recovered.clone(),
         pending: Vec::new(),
@@ -361,6 +367,7 @@ impl Harness {
                 // Gossip has its own tests.
                 Effect::Send { message: PeerMessage::Gossip(_), .. }
                 | Effect::Addresses { .. }
+                | Effect::IndexDamaged(_)
                 | Effect::StrictKeys(_)
                 | Effect::Users(_) => {}
                 Effect::Send { to, message: PeerMessage::Coordination(message), .. } => {
@@ -379,7 +386,10 @@ impl Harness {
                 Effect::Scan { scan, rows, after, limit } => {
                     self.range_scans += u32::from(matches!(rows, ScanRange::Range { .. }));
                     let page = self.page(rows, after.as_ref(), limit);
-                    self.step(Input::Scanned { scan, result: Ok(page) });
+                    self.complete_read(Input::Scanned { scan, result: Ok(page) });
+                }
+                Effect::ReadIndex { read, rows } => {
+                    self.complete_read(Input::IndexRead { read, result: Ok(self.index_page(rows)) });
                 }
                 Effect::RunScripts(job) => self.script_jobs.push(*job),
                 Effect::Commit { changes, sync, .. } => {
@@ -398,6 +408,31 @@ impl Harness {
         }
         informed.retain(|peer| !self.silent_peers.contains(peer));
         informed.into_iter().for_each(|peer| self.receive_state(peer));
+    }
+
+    fn complete_read(&mut self, result: Input) {
+        match &mut self.held_reads {
+            Some(held) => held.push(result),
+            None => self.step(result),
+        }
+    }
+
+    fn index_page(&self, read: IndexRead) -> IndexPage {
+        match read {
+            IndexRead::Missing(mut rows) => {
+                rows.retain(|row| !self.index_rows.contains(row));
+                IndexPage { rows, through: None }
+            }
+            IndexRead::Range { from, to, is_reversed, limit } => {
+                let mut rows: Vec<_> = self.index_rows.range(from..to).cloned().collect();
+                if is_reversed {
+                    rows.reverse();
+                }
+                let through = (rows.len() > limit).then(|| rows[limit - 1].clone());
+                rows.truncate(limit);
+                IndexPage { rows, through }
+            }
+        }
     }
 
     /// Completes all blocked loads.
@@ -470,6 +505,8 @@ impl Harness {
                     self.removed.insert(hashed_key.key);
                 }
                 BatchOp::Removed { hashed_key } => drop(self.hints.remove(&hashed_key)),
+                BatchOp::IndexRow(row) => drop(self.index_rows.insert(row)),
+                BatchOp::IndexRowRemoved(row) => drop(self.index_rows.remove(&row)),
                 BatchOp::TestNext => {}
                 BatchOp::Meta { name, value } => drop(self.disk.meta.insert(name, value)),
                 BatchOp::Partition { partition, total, record } => {

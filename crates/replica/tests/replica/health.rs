@@ -15,6 +15,7 @@ use crate::peers::SECOND;
 
 const fn progress() -> Progress {
     let health = Health {
+        indexes: Vec::new(),
         large_groups: Vec::new(),
         needs_anti_entropy: false,
         sees_split_brain: false,
@@ -102,6 +103,7 @@ fn cluster_is_healthy_only_if_any_node_can_be_lost() {
 
     assert!(!status(&mut harness, Some(Progress { has_pending_handoff: true, ..progress() })).is_healthy());
     let behind = Health {
+        indexes: Vec::new(),
         large_groups: Vec::new(),
         needs_anti_entropy: true,
         sees_split_brain: false,

@@ -584,7 +584,7 @@ fn startup_drops_leftover_rows_of_unowned_partitions() {
 }
 
 /// Completes a transfer of `partition` to the other three nodes.
-fn transfer_away(harness: &mut Harness, partition: PartitionId) {
+pub(crate) fn transfer_away(harness: &mut Harness, partition: PartitionId) {
     for next in [
         PartitionChange::Start((2..=4).map(NodeId).collect()),
         PartitionChange::Advance,

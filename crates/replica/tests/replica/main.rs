@@ -13,6 +13,7 @@ mod harness;
 mod health;
 mod hedging;
 mod hints;
+mod indexes;
 mod layouts;
 mod limits;
 mod listing;

@@ -53,6 +53,18 @@ const SCRIPTS: &[(Bug, fn())] = &[
     (Bug::StrictGcUnseen, tombstone_stays_until_every_owner_has_seen_it),
     (Bug::StrictGcUnpromised, tombstone_stays_if_an_owner_has_promised_higher_ballot),
     (Bug::StrictGcUnfloored, tombstone_stays_until_every_floor_has_reached_it),
+    (Bug::IndexVisibleOnly, crate::indexes::hidden_value_has_row),
+    (Bug::IndexIgnorePatches, crate::indexes::patch_changes_only_rows_of_its_fields),
+    (Bug::IndexRemoveForHint, crate::indexes::hint_does_not_affect_rows),
+    (Bug::IndexBuildOwnedOnly, crate::indexes::build_covers_former_partition),
+    (Bug::IndexBuildFromScan, crate::indexes::build_skips_key_that_changes_while_it_is_read),
+    (Bug::IndexPositionFirst, crate::indexes::build_resumes_after_crash_and_repeats_one_page),
+    (Bug::IndexKeepAfterLoss, crate::indexes::any_loss_starts_new_build),
+    (Bug::IndexMatchByName, crate::indexes::index_with_same_name_is_built_again),
+    (Bug::IndexCountRecovering, crate::indexes::recovering_node_returns_no_rows),
+    (Bug::IndexCheckBeforeOnly, crate::indexes::scan_fails_if_build_ends_meanwhile),
+    (Bug::IndexCheckAfterOnly, crate::indexes::scan_fails_if_build_finishes_meanwhile),
+    (Bug::IndexOneOwnerSet, crate::indexes::query_needs_quorum_of_every_partition),
 ];
 
 /// Plants each bug whose description contains `GRAMME_PLANTED`, and requires that its script fails.

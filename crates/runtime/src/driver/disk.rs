@@ -13,7 +13,7 @@ use bytes::Bytes;
 use gramme_api::{HashedKey, MAX_SHARDS};
 use gramme_base::ClusterVersion;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_step::{BatchOp, StoredPartition, StoredState};
+use gramme_step::{BatchOp, IndexRow, StoredPartition, StoredState};
 use gramme_storage::{
     CommitEvent, Hooks, OpenedStore, ReopenReason, RepairNeed, RowKey, Stats, Store, WriteBatch,
 };
@@ -22,6 +22,8 @@ use tokio::sync::Notify;
 
 /// The estimated storage overhead per row in bytes, for its key, checksums and share of the engine's tree.
 const ROW_OVERHEAD_BYTES: u64 = 128;
+/// The same estimate for an index row, whose key is already counted.
+const INDEX_ROW_OVERHEAD_BYTES: u64 = 48;
 /// The size at which buffered batches are submitted before the end of the loop iteration.
 ///
 /// The store can throttle and bound its writes only between batches.
@@ -144,7 +146,14 @@ pub(crate) fn stored_state(opened: &OpenedStore) -> StoredState {
     let hints = hints
         .map(|hints| hints.iter().map(|((target, part), sum)| ((NodeId(*target), *part), *sum)).collect());
     let (meta, is_lost) = (opened.meta.clone(), opened.lost_metadata);
-    StoredState { position: opened.last_sequence, partitions, meta, hints, is_lost }
+    StoredState {
+        position: opened.last_sequence,
+        partitions,
+        meta,
+        hints,
+        is_lost,
+        has_losses: opened.has_losses,
+    }
 }
 
 impl Disk {
@@ -296,8 +305,9 @@ impl Disk {
     /// more space.
     pub(crate) fn set_live_bytes(&self, stats: &gramme_api::Stats) {
         let rows = stats.keys + stats.hints_pending;
+        let objects = stats.object_bytes + stats.hints_pending_bytes + rows * ROW_OVERHEAD_BYTES;
         self.store
-            .set_stored_bytes(stats.object_bytes + stats.hints_pending_bytes + rows * ROW_OVERHEAD_BYTES);
+            .set_stored_bytes(objects + stats.index_bytes + stats.index_rows * INDEX_ROW_OVERHEAD_BYTES);
     }
 
     pub(crate) fn stats(&self) -> Stats {
@@ -328,6 +338,11 @@ pub(super) fn row_key(hashed_key: &HashedKey) -> RowKey {
     RowKey { namespace, hash: hashed_key.hash.0, key: hashed_key.key.as_bytes().clone() }
 }
 
+/// Converts an index row to its storage key.
+pub(super) fn index_row_key(IndexRow { build, row }: IndexRow) -> RowKey {
+    RowKey { namespace: gramme_storage::Namespace::Index, hash: build, key: row }
+}
+
 fn batch_op(change: BatchOp) -> gramme_storage::BatchOp {
     match change {
         BatchOp::Object { hashed_key, digest, object } => {
@@ -336,6 +351,12 @@ fn batch_op(change: BatchOp) -> gramme_storage::BatchOp {
         BatchOp::Removed { hashed_key } => {
             gramme_storage::BatchOp::DeleteObject { name: row_key(&hashed_key) }
         }
+        BatchOp::IndexRow(row) => gramme_storage::BatchOp::PutObject {
+            name: index_row_key(row),
+            digest: gramme_storage::gramme_merkle::Digest::EMPTY,
+            value: Bytes::new(),
+        },
+        BatchOp::IndexRowRemoved(row) => gramme_storage::BatchOp::DeleteObject { name: index_row_key(row) },
         BatchOp::Leaf { partition, number, leaf } => {
             gramme_storage::BatchOp::Leaf { partition, number, leaf }
         }

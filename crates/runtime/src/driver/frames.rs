@@ -168,7 +168,9 @@ impl Worker {
     fn on_client_message(&mut self, connection: &Connection, arrival: Arrival, message: ClientMessage) {
         let id = arrival.id;
         match native::parse_request(message, connection.role_id().0, self.shared.max_value_bytes) {
-            Some(NativeRequest::Request(request @ (ClientRequest::Get(_) | ClientRequest::Range(_)))) => {
+            Some(NativeRequest::Request(
+                request @ (ClientRequest::Get(_) | ClientRequest::Range(_) | ClientRequest::IndexQuery(_)),
+            )) => {
                 self.on_native_read(connection, arrival, request);
             }
             Some(NativeRequest::Request(request)) => {

@@ -363,6 +363,11 @@ impl Handle {
         Self { interface: Some(interface), ..self }
     }
 
+    /// Returns the ID of the node.
+    pub fn node_id(&self) -> NodeId {
+        self.queues.replica.id()
+    }
+
     /// Returns a clone of this handle that sends requests on behalf of `client_id`.
     pub fn for_client(&self, client_id: ClientId) -> Self {
         Self { client_id, ..self.clone() }
@@ -374,8 +379,13 @@ impl Handle {
         let shard = self.queues.replica.shard_of(&request);
         // The Redis interface logs whole commands instead.
         let subject = (self.interface == Some(Interface::Http)).then(|| Subject::of(&request)).flatten();
-        let is_limited =
-            matches!(request, ClientRequest::Get(_) | ClientRequest::Put(_) | ClientRequest::Range(_));
+        let is_limited = matches!(
+            request,
+            ClientRequest::Get(_)
+                | ClientRequest::Put(_)
+                | ClientRequest::Range(_)
+                | ClientRequest::IndexQuery(_)
+        );
         let slot = match self.interface.filter(|_| is_limited) {
             Some(interface) => {
                 match self.queues.workers[shard].in_progress.try_acquire(self.client_id.clone(), 1) {
@@ -407,11 +417,12 @@ impl Handle {
         Some(response)
     }
 
-    /// Returns the response to a get, put or range query that exceeds the client's share.
+    /// Returns the response to a get, put, range query or index query that exceeds the client's share.
     fn reject(&self, interface: Interface, request: &ClientRequest) -> Response {
         let response = match request {
             ClientRequest::Put(_) => Response::Put(Err(PutError::Overloaded)),
             ClientRequest::Range(_) => Response::Range(Err(GetError::Overloaded)),
+            ClientRequest::IndexQuery(_) => Response::IndexQuery(Err(GetError::Overloaded)),
             _ => Response::Get(Err(GetError::Overloaded)),
         };
         self.shared.overloads.fetch_add(1, Ordering::Relaxed);

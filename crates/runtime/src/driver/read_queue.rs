@@ -145,6 +145,7 @@ impl Worker {
         self.shared.rejections.record(Rejection::Memory, &connection.remote_address());
         let response = match request {
             ClientRequest::Range(_) => Response::Range(Err(GetError::Overloaded)),
+            ClientRequest::IndexQuery(_) => Response::IndexQuery(Err(GetError::Overloaded)),
             _ => Response::Get(Err(GetError::Overloaded)),
         };
         self.shared.record_request(

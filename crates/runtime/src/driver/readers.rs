@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 use gramme_api::{HashedKey, Namespace};
 use gramme_object::Key;
 use gramme_ring::KeyHash;
-use gramme_step::{Input, LoadFailed, ScanPage, ScanRange};
-use gramme_storage::{Range, RowKey, Store};
+use gramme_step::{IndexPage, IndexRead, IndexRow, Input, LoadFailed, ScanPage, ScanRange};
+use gramme_storage::{IndexRange, Range, ReadError, RowKey, Store};
 use tokio::sync::Notify;
 
-use super::disk::{row_key, storage_namespace};
+use super::disk::{index_row_key, row_key, storage_namespace};
 
 /// The number of disk reader threads. With several threads, one slow read does not delay other reads.
 const READER_THREADS: usize = 4;
@@ -35,6 +35,7 @@ const FAST_READS_PER_STEP: usize = 4;
 pub(super) enum ReadJob {
     Load { load: u64, hashed_key: HashedKey },
     Scan { scan: u64, rows: ScanRange, after: Option<HashedKey>, limit: usize },
+    Index { read: u64, rows: IndexRead },
 }
 
 /// Reads that one reader thread executes in order.
@@ -198,6 +199,7 @@ fn read_catching_panics(store: &Store, job: ReadJob) -> Input {
     let failed = match &job {
         ReadJob::Load { load, .. } => Input::Loaded { load: *load, result: Err(LoadFailed) },
         ReadJob::Scan { scan, .. } => Input::Scanned { scan: *scan, result: Err(LoadFailed) },
+        ReadJob::Index { read, .. } => Input::IndexRead { read: *read, result: Err(LoadFailed) },
     };
     // This is safe to unwind: the store's locks survive a panic, and nothing else is shared.
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| read(store, job))).unwrap_or_else(|_| {
@@ -221,6 +223,34 @@ fn read(store: &Store, job: ReadJob) -> Input {
                 LoadFailed
             });
             Input::Scanned { scan, result }
+        }
+        ReadJob::Index { read, rows } => {
+            let result = read_index(store, rows).map_err(|error| {
+                tracing::error!(%error, "index rows could not be read");
+                LoadFailed
+            });
+            Input::IndexRead { read, result }
+        }
+    }
+}
+
+fn read_index(store: &Store, rows: IndexRead) -> Result<IndexPage, ReadError> {
+    match rows {
+        IndexRead::Range { from, to, is_reversed, limit } => {
+            let range = IndexRange { from: index_row_key(from), to: index_row_key(to), is_reversed };
+            let page = store.scan_index(&range, limit)?;
+            let to_row = |name: RowKey| IndexRow { build: name.hash, row: name.key };
+            let rows = page.rows.into_iter().map(|(name, _)| to_row(name)).collect();
+            Ok(IndexPage { rows, through: page.next.map(to_row) })
+        }
+        IndexRead::Missing(expected) => {
+            let mut rows = Vec::new();
+            for row in expected {
+                if store.get(&index_row_key(row.clone()))?.is_none() {
+                    rows.push(row);
+                }
+            }
+            Ok(IndexPage { rows, through: None })
         }
     }
 }

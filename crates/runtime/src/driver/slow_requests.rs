@@ -20,11 +20,15 @@ pub(super) struct Subject {
 }
 
 impl Subject {
-    /// Describes a get, put or range query. Returns `None` for other requests, which are not logged.
+    /// Describes a get, put, range query or index query. Returns `None` for other requests, which are not logged.
     pub(super) fn of(request: &ClientRequest) -> Option<Self> {
         let (command, key, written) = match request {
             ClientRequest::Get(get) => ("get", &get.key, 0),
             ClientRequest::Range(query) => ("range", &query.prefix, 0),
+            ClientRequest::IndexQuery(query) => {
+                let key = query.index.key(query.index.name.as_bytes()).ok()?;
+                return Some(Self { command: "index-query", key, written: 0 });
+            }
             ClientRequest::Put(put) => match &put.change {
                 WriteOp::Put(content) => ("put", &put.key, content.as_body().len()),
                 WriteOp::Commands(commands) => ("update", &put.key, commands.iter().map(Command::size).sum()),
@@ -71,6 +75,9 @@ impl Subject {
             bytes: match response {
                 Response::Get(Ok(result)) => value_bytes(result),
                 Response::Range(Ok(page)) => page.items.iter().map(|(_, result)| value_bytes(result)).sum(),
+                Response::IndexQuery(Ok(page)) => {
+                    page.items.iter().flat_map(|item| &item.value).map(value_bytes).sum()
+                }
                 _ => self.written,
             },
             client: client.to_string(),

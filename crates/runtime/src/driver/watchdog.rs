@@ -51,6 +51,7 @@ impl StepLabel {
             Input::PeerUp(_) | Input::PeerSuspect(_) | Input::PeerDown(_) => ("peer", ""),
             Input::Loaded { .. } => ("loaded", ""),
             Input::Scanned { .. } => ("scanned", ""),
+            Input::IndexRead { .. } | Input::Candidate(_) | Input::Verdict(_) => ("index", ""),
             Input::ScriptsFinished(_) => ("scripts-finished", ""),
             Input::Committed { .. } | Input::CommitFailed => ("committed", ""),
             Input::DiskPressure(_) | Input::HostStatus(_) | Input::SpareMemory { .. } => ("host status", ""),

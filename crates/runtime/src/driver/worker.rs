@@ -282,6 +282,7 @@ impl Worker {
                     ClientRequest::Get(_)
                         | ClientRequest::Put(_)
                         | ClientRequest::Range(_)
+                        | ClientRequest::IndexQuery(_)
                         | ClientRequest::Watch(_)
                 )
         };
@@ -486,6 +487,10 @@ impl Worker {
             },
             Effect::Scan { scan, rows: range, after, limit } => {
                 self.reads[shard].read(ReadJob::Scan { scan, rows: range, after, limit });
+            }
+            Effect::ReadIndex { read, rows } => self.reads[shard].read(ReadJob::Index { read, rows }),
+            Effect::IndexDamaged(index) => {
+                tracing::error!(%index, "an index does not match the stored objects; building it again on this node");
             }
             Effect::RunScripts(job) => {
                 let completion = ScriptCompletion::new(&job, self.queues[shard].clone());

@@ -5,7 +5,10 @@ use gramme_api::{ClientGet, ClientPut, ClientRequest, ClientWatch, Response};
 use gramme_object::{Command, ETag, Precondition, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions};
 use gramme_wire::ClientMessage;
-use gramme_wire::client::{self, GetReply, GetResult, PutReply, PutResult, RangeQueryReply, RangeResult};
+use gramme_wire::client::{
+    self, GetReply, GetResult, IndexItem, IndexQueryReply, IndexResult, PutReply, PutResult, RangeQueryReply,
+    RangeResult,
+};
 use gramme_wire::peer::PendingRepair;
 
 use crate::requests::clamp_timeout;
@@ -40,6 +43,10 @@ pub(crate) fn parse_request(message: ClientMessage, client: u64, max_value: usiz
         ClientMessage::RangeQuery(mut page) => {
             page.options.timeout_ms = clamp_timeout(page.options.timeout_ms);
             NativeRequest::Request(ClientRequest::Range(Box::new(page)))
+        }
+        ClientMessage::IndexQuery(client::IndexQuery { mut query }) => {
+            query.timeout_ms = clamp_timeout(query.timeout_ms);
+            NativeRequest::Request(ClientRequest::IndexQuery(Box::new(query)))
         }
         ClientMessage::Watch(client::Watch { key, key_range, options, tag, wait_ms }) => {
             let options = GetOptions { timeout_ms: clamp_timeout(options.timeout_ms), ..options };
@@ -76,6 +83,7 @@ pub(crate) fn parse_request(message: ClientMessage, client: u64, max_value: usiz
         ClientMessage::RingReply(_)
         | ClientMessage::GetReply(_)
         | ClientMessage::RangeQueryReply(_)
+        | ClientMessage::IndexQueryReply(_)
         | ClientMessage::PutReply(_)
         | ClientMessage::TimeReply(_)
         | ClientMessage::CheckDiskReply(_)
@@ -106,17 +114,26 @@ pub(crate) fn without_value(message: ClientMessage) -> ClientMessage {
         ClientMessage::RangeQueryReply(reply) => {
             ClientMessage::RangeQueryReply(RangeQueryReply { outcome: Err(GetError::Overloaded), ..reply })
         }
+        ClientMessage::IndexQueryReply(reply) => {
+            ClientMessage::IndexQueryReply(IndexQueryReply { outcome: Err(GetError::Overloaded), ..reply })
+        }
         other => other,
     }
 }
 
-/// Returns the approximate size of the reply to a successful get or range query, or `None` for any other message.
+/// Returns the approximate size of the reply to a successful get or query, or `None` for any other message.
 pub(crate) fn result_bytes(message: &ClientMessage) -> Option<usize> {
     let size = |found: &GetResult| found.context.len() + found.object.len();
     match message {
         ClientMessage::GetReply(GetReply { outcome: Ok(found), .. }) => Some(size(found)),
         ClientMessage::RangeQueryReply(RangeQueryReply { outcome: Ok(page), .. }) => {
             Some(page.items.iter().map(|(key, found)| key.as_bytes().len() + size(found)).sum())
+        }
+        ClientMessage::IndexQueryReply(IndexQueryReply { outcome: Ok(page), .. }) => {
+            let item = |item: &IndexItem| {
+                item.key.as_bytes().len() + item.term.size() + item.value.as_ref().map_or(0, size)
+            };
+            Some(page.items.iter().map(item).sum())
         }
         _ => None,
     }
@@ -135,6 +152,15 @@ pub(crate) fn to_reply(ring: u64, response: Response) -> Option<ClientMessage> {
                 next: page.next,
             };
             ClientMessage::RangeQueryReply(RangeQueryReply { ring, outcome: outcome.map(items) })
+        }
+        Response::IndexQuery(outcome) => {
+            let item =
+                |gramme_api::IndexItem { key, term, value }| IndexItem { key, term, value: value.map(found) };
+            let page = |page: gramme_api::IndexResult| IndexResult {
+                items: page.items.into_iter().map(item).collect(),
+                next: page.next,
+            };
+            ClientMessage::IndexQueryReply(IndexQueryReply { ring, outcome: outcome.map(page) })
         }
         Response::Put(outcome) => {
             let stored = |stored: gramme_api::PutResult| PutResult {

@@ -28,6 +28,7 @@ pub enum Operation {
     delete,
     range,
     list,
+    index_query,
     other,
 }
 
@@ -39,6 +40,7 @@ impl Operation {
             ClientRequest::Put(_) => Self::put,
             ClientRequest::Range(_) => Self::range,
             ClientRequest::ListKeys(_) => Self::list,
+            ClientRequest::IndexQuery(_) => Self::index_query,
             ClientRequest::Properties { .. }
             | ClientRequest::Watch(_)
             | ClientRequest::SetProperties { .. }
@@ -92,6 +94,7 @@ impl Outcome {
             Response::Put(Err(error)) => of_class(error.retry_class()),
             Response::Get(result) => of_read(result.as_ref().err()),
             Response::ListKeys(result) => of_read(result.as_ref().err()),
+            Response::IndexQuery(result) => of_read(result.as_ref().err()),
             Response::Range(result) => of_read(result.as_ref().err()),
             Response::Explain(result) => of_read(result.as_ref().err()),
             Response::Leaves(result) => of_read(result.as_ref().err()),

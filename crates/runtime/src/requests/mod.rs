@@ -2,7 +2,7 @@
 
 mod objects;
 
-pub use objects::{RequestError, keys_page, range, read, watch_key, watch_page, write};
+pub use objects::{RequestError, index_page, keys_page, range, read, watch_key, watch_page, write};
 
 /// The maximum timeout of a request, in milliseconds.
 pub const MAX_TIMEOUT: u32 = 600_000;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use gramme_api::{
-    ClientGet, ClientListKeys, ClientPut, ClientRequest, ClientWatch, GetResult, KeysPage, PutResult,
-    RangeResult, Response,
+    ClientGet, ClientListKeys, ClientPut, ClientRequest, ClientWatch, GetResult, IndexResult, KeysPage,
+    PutResult, RangeResult, Response,
 };
 use gramme_object::{Key, Precondition, PreconditionFailed};
 use gramme_quorum::{GetError, PutError};
@@ -80,6 +80,14 @@ pub async fn keys_page(handle: &Handle, keys: ClientListKeys) -> Result<KeysPage
     };
     match handle.request(ClientRequest::ListKeys(keys)).await {
         Some(Response::ListKeys(result)) => result.map_err(RequestError::Get),
+        _ => Err(RequestError::ShuttingDown { is_write: false }),
+    }
+}
+
+/// Reads one page of a secondary index.
+pub async fn index_page(handle: &Handle, query: gramme_index::Query) -> Result<IndexResult, RequestError> {
+    match handle.request(ClientRequest::IndexQuery(Box::new(query))).await {
+        Some(Response::IndexQuery(result)) => result.map_err(RequestError::Get),
         _ => Err(RequestError::ShuttingDown { is_write: false }),
     }
 }

@@ -61,9 +61,12 @@ impl ShardStore {
         old: &CachedObject,
         extra_changes: Vec<BatchOp>,
     ) {
-        let changes = std::iter::once(BatchOp::Removed { hashed_key: hashed_key.clone() })
+        let mut changes = std::iter::once(BatchOp::Removed { hashed_key: hashed_key.clone() })
             .chain(extra_changes)
             .collect();
+        if !planted!(IndexKeepRemoved) {
+            self.indexes.on_change(cx, hashed_key, (&old.object, &Object::new()), &mut changes);
+        }
         let level = old.staged.map_or(min_level(hashed_key), |(_, staged)| staged);
         let sequence = cx.commit(changes, level, Priority::Background);
         let (object, stored) = (Arc::new(Object::new()), Bytes::new());

@@ -329,6 +329,7 @@ impl ShardStore {
                     "a live version is missing from the seen-set"
                 );
                 changes.extend(self.replace(cx, hashed_key, entries, new_dots).into_iter().flatten());
+                self.indexes.on_change(cx, hashed_key, (&old.object, &object), &mut changes);
                 self.schedule_gc(cx, hashed_key, old, &object, stored.len());
                 self.check_group_size(hashed_key, old);
                 self.check_collection_size(cx, hashed_key, &old.object, &object);

@@ -42,6 +42,7 @@ use gramme_step::{
 use gramme_vclock::Dot;
 use gramme_wire::peer::{PartitionLeaves, Priority, RangeDigest, ReadReplyExtras, ReplicaStatus};
 
+use crate::index::ShardIndexes;
 use by_partition::ByPartition;
 use cache::ObjectCache;
 use gc::TombstoneGc;
@@ -86,6 +87,7 @@ pub struct ShardStore {
     bytes: i64,
     cache: ObjectCache,
     watched: Watched,
+    pub indexes: ShardIndexes,
     scans: BTreeMap<u64, ScanWaiter>,
     next_scan: u64,
 }
@@ -106,6 +108,7 @@ impl ShardStore {
         local_id: NodeId,
         layout: &Layout,
         recovered: RecoveredState,
+        indexes: ShardIndexes,
         actor_epoch: ActorEpoch,
         seed: u64,
     ) -> Self {
@@ -127,6 +130,7 @@ impl ShardStore {
             bytes: 0,
             cache: ObjectCache::new(seed),
             watched: Watched::default(),
+            indexes,
             scans: BTreeMap::new(),
             next_scan: 0,
         }
@@ -234,7 +238,8 @@ impl ShardStore {
 
     /// Returns `true` if too many requests are waiting for a load, scan or commit to accept another.
     pub fn is_overloaded(&self, cx: &StepContext) -> bool {
-        self.cache.queued() + cx.commits.waiter_count() + self.scans.len() >= cx.limits.pending_reads
+        let scans = self.scans.len() + self.indexes.pending_reads();
+        self.cache.queued() + cx.commits.waiter_count() + scans >= cx.limits.pending_reads
     }
 
     /// Returns the newest state of a cached key. A key that was loaded in this step is always cached.
@@ -489,10 +494,8 @@ impl ShardStore {
                 let leaf = self.leaf_of(hashed_key);
                 self.retry_sweep(cx, hashed_key.partition, leaf);
             }
-            // Hinted handoff retries the operation.
-            KeyOp::DeleteHint(_) => {}
-            // Delete the row without reading it, because no node needs it.
-            KeyOp::Drop => self.drop_unreadable(cx, hashed_key),
+            // Hinted handoff and the deletion of the partition retry the operation.
+            KeyOp::DeleteHint(_) | KeyOp::Drop => {}
         }
     }
 

@@ -27,7 +27,8 @@ use gramme_base::{debug_panic, planted};
 use gramme_object::Object;
 use gramme_ring::{Layout, NodeId, PartitionId};
 use gramme_step::{
-    BatchOp, CachedObject, DurabilityLevel, NewDots, RowSummary, ScanRange, ScanWaiter, StepContext,
+    BatchOp, CachedObject, DurabilityLevel, NewDots, RowSummary, ScanRange, ScanWaiter, ShardEvent,
+    StepContext,
 };
 use gramme_vclock::Actor;
 use gramme_wire::peer::Priority;
@@ -196,8 +197,10 @@ impl ShardStore {
 
     /// Deletes a scanned row of a partition that is being dropped, and so has not been written since.
     pub fn drop_row(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, stored: &Bytes) {
-        if let Ok(object) = Object::decode(stored) {
-            self.cache_scanned(hashed_key, object, stored);
+        match Object::decode(stored) {
+            Ok(object) => self.cache_scanned(hashed_key, object, stored),
+            Err(_) if self.cached(hashed_key).is_none() => return self.drop_unreadable(cx, hashed_key),
+            Err(_) => {}
         }
         self.submit(cx, hashed_key, super::KeyOp::Drop);
     }
@@ -211,8 +214,12 @@ impl ShardStore {
 
     /// Deletes an unreadable row of a partition that is being dropped.
     ///
-    /// The row's digest is unknown, so its Merkle leaf is reset after the last row is deleted.
-    pub(super) fn drop_unreadable(&mut self, cx: &mut StepContext, hashed_key: &HashedKey) {
+    /// The row's digest is unknown, so its Merkle leaf is reset after the last row is deleted. Its index rows are
+    /// unknown too, and are deleted with their builds.
+    fn drop_unreadable(&self, cx: &mut StepContext, hashed_key: &HashedKey) {
+        for build in self.indexes.builds_of(&hashed_key.key) {
+            cx.notify_global(ShardEvent::IndexDamaged(build.number));
+        }
         cx.commit(
             vec![BatchOp::Removed { hashed_key: hashed_key.clone() }],
             DurabilityLevel::Written,
@@ -271,7 +278,7 @@ impl ShardStore {
         self.gc = TombstoneGc::default();
         self.hints.clear_actors();
         // Requests that scan a partition restart on its halves.
-        self.scans.retain(|_, scanner| matches!(scanner, ScanWaiter::Handoff(..)));
+        self.scans.retain(|_, scanner| matches!(scanner, ScanWaiter::Handoff(..) | ScanWaiter::IndexPass));
         rows
     }
 }

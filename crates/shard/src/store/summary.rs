@@ -11,9 +11,10 @@
 use std::ops::RangeInclusive;
 
 use gramme_api::leaf_range;
+use gramme_base::planted;
 use gramme_merkle::{Tree, leaf_of};
 use gramme_object::Key;
-use gramme_ring::PartitionId;
+use gramme_ring::{KeyHash, PartitionId};
 use gramme_step::ScanPage;
 
 use super::ShardStore;
@@ -100,6 +101,27 @@ impl BucketSummary {
 }
 
 impl ShardStore {
+    /// Returns the first range of hashes in `first..=last` that may have rows of a bucket in `filters`, in any stored partition.
+    ///
+    /// The range ends before the next leaf that has only other rows, or with its partition.
+    pub(crate) fn next_rows_of(&self, filters: &[BucketFilter], first: u64, last: u64) -> Option<(u64, u64)> {
+        let partitions = self.partitions.iter_from(PartitionId::from_hash(KeyHash(first), self.depth).prefix);
+        let partitions = partitions.take_while(|(id, _)| id.range().0 <= last);
+        partitions.filter(|(_, entry)| entry.is_owned() || !planted!(IndexBuildOwnedOnly)).find_map(
+            |(id, entry)| {
+                let is_match =
+                    |leaf: &u32| filters.iter().any(|filter| entry.buckets.leaf_may_contain(*leaf, *filter));
+                let hashes = |leaf: u32| leaf_range(*id, self.leaf_bits, leaf);
+                let is_wanted = |leaf: &u32| {
+                    entry.leaf(*leaf).count > 0 && hashes(*leaf).1 >= first && hashes(*leaf).0 <= last
+                };
+                let leaves = (0..self.leaves_per_partition()).filter(is_wanted);
+                let run = leaves.skip_while(|leaf| !is_match(leaf)).take_while(is_match).map(hashes);
+                run.reduce(|one, other| (one.0, other.1)).map(|(from, to)| (from.max(first), to.min(last)))
+            },
+        )
+    }
+
     /// Recomputes the bucket summary of the leaves of `partition` that lie entirely within `hashes`, from a
     /// page that has all rows in that range.
     ///

@@ -11,7 +11,9 @@ use gramme_object::{DEFAULT_TYPE, REDIS_TYPE};
 use rand::RngExt;
 
 use super::Cluster;
-use super::pending::{CRASH_LOOP_BUCKET, CRDT_BUCKET, EXPIRING_BUCKET, REGISTERS_BUCKET, SESSIONS_BUCKET};
+use super::pending::{
+    CRASH_LOOP_BUCKET, CRDT_BUCKET, EXPIRING_BUCKET, INDEXED_BUCKET, REGISTERS_BUCKET, SESSIONS_BUCKET,
+};
 use crate::clients::{TIMEOUT_MS, bucket_of};
 use crate::history::BucketKind;
 use crate::random::fork;
@@ -20,7 +22,8 @@ use crate::random::fork;
 const CONCURRENT_BUCKETS: [(&str, &str); 3] =
     [(REDIS_TYPE, CRASH_LOOP_BUCKET), (DEFAULT_TYPE, SESSIONS_BUCKET), (LWW_TYPE, SESSIONS_BUCKET)];
 /// The buckets of the other additional workloads, each with its type.
-const OTHER_BUCKETS: [(&str, &str); 4] = [
+const OTHER_BUCKETS: [(&str, &str); 5] = [
+    (REDIS_TYPE, INDEXED_BUCKET),
     (REDIS_TYPE, CRDT_BUCKET),
     (REDIS_TYPE, EXPIRING_BUCKET),
     (REDIS_TYPE, REGISTERS_BUCKET),

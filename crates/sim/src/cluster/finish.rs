@@ -264,6 +264,7 @@ impl Cluster {
         self.assert_counts_compacted();
         self.assert_crdt_values();
         self.assert_group_complete();
+        self.assert_index_exact();
         self.run_on_all_strict_keys(Op::GetDel);
     }
 
@@ -357,6 +358,7 @@ impl Cluster {
             .or_else(recovering)
             .or_else(expiring)
             .or_else(|| self.find_uncollected())
+            .or_else(|| self.find_unconverged_index())
     }
 
     /// Finds an owner that still stores a value with an expiry. All such values have expired by the end of a
@@ -461,6 +463,7 @@ impl Cluster {
         self.compare_metadata();
         self.compare_listings();
         self.assert_strict_keys();
+        self.compare_index_rows();
         self.assert_all_responded();
         for node in 0..self.members() {
             self.assert_idle(node);

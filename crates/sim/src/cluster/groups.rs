@@ -233,7 +233,11 @@ impl Cluster {
         let partition =
             self.layout.partition_of(crate::settings::partitioner().hash(key_of("").partition_key()));
         let keys = |owner| {
-            self.nodes[super::node_of(owner)].disk.objects().keys().filter(|key| key.group().is_some())
+            self.nodes[super::node_of(owner)]
+                .disk
+                .objects()
+                .keys()
+                .filter(|key| key.bucket() == BUCKET.as_bytes())
         };
         let owners: Vec<_> = self.layout.read_owners(partition).collect();
         let pair = owners.windows(2).find(|pair| keys(pair[0]).ne(keys(pair[1])))?;

@@ -11,6 +11,7 @@ mod crash_loop;
 mod data_types;
 mod finish;
 mod groups;
+mod indexes;
 mod listing;
 mod manual;
 mod nemesis;
@@ -39,6 +40,7 @@ use gramme_ring::{Layout, Member, NodeId, PlanRequest, plan};
 use gramme_router::Router;
 use gramme_step::{ClientRequestId, Input};
 
+use self::indexes::IndexWorkload;
 use self::pending::{
     ClonedNode, CrashLoop, ExpiringCounter, Group, Listing, PendingRequest, Register, Sessions,
 };
@@ -200,6 +202,7 @@ pub(crate) struct Cluster {
     responses: BTreeMap<ClientRequestId, Response>,
     sessions: Sessions,
     group: Group,
+    indexes: IndexWorkload,
     strict: StrictWorkload,
     watchers: Watchers,
     upgrade: Upgrade,
@@ -268,22 +271,8 @@ impl Rngs {
 
 impl Cluster {
     pub(crate) fn new(settings: Settings) -> Self {
-        let Settings { seed, nodes, replicas, depth, .. } = settings;
-        // With ring changes, some nodes have joined and own nothing yet.
-        let initial_members = match settings.faults.has(Fault::RingChange) {
-            // A node that lost its disk cannot vote, so the remaining members must form a majority.
-            true => rand::RngExt::random_range(
-                &mut fork(seed, "founders"),
-                usize::from(replicas).max(3.min(nodes))..=nodes,
-            ),
-            false => nodes,
-        };
-        let members: Vec<_> = (0..initial_members).map(|node| Member::new(id_of(node))).collect();
-        let request = PlanRequest::new(&members, replicas, depth);
-        let layout = match plan(&request) {
-            Ok(planned) => planned.layout,
-            Err(error) => unreachable!("there are at least N nodes: {error}"),
-        };
+        let Settings { seed, nodes, replicas, .. } = settings;
+        let layout = initial_layout(&settings);
         let mut random = Rngs::new(seed);
         let (keys, records) = name_keys(settings.keys, &layout, &mut random.clients);
         let router = Router::new(layout.clone());
@@ -329,6 +318,7 @@ impl Cluster {
             responses: BTreeMap::new(),
             sessions: Sessions::default(),
             group: Group::default(),
+            indexes: IndexWorkload::new(seed),
             strict: StrictWorkload::default(),
             watchers: Watchers::new(seed),
             upgrade,
@@ -475,6 +465,23 @@ impl Node {
             is_too_old: false,
             is_stopping: false,
         }
+    }
+}
+
+fn initial_layout(&Settings { seed, nodes, replicas, depth, faults, .. }: &Settings) -> Layout {
+    // With ring changes, some nodes have joined and own nothing yet.
+    let initial_members = match faults.has(Fault::RingChange) {
+        // A node that lost its disk cannot vote, so the remaining members must form a majority.
+        true => rand::RngExt::random_range(
+            &mut fork(seed, "founders"),
+            usize::from(replicas).max(3.min(nodes))..=nodes,
+        ),
+        false => nodes,
+    };
+    let members: Vec<_> = (0..initial_members).map(|node| Member::new(id_of(node))).collect();
+    match plan(&PlanRequest::new(&members, replicas, depth)) {
+        Ok(planned) => planned.layout,
+        Err(error) => unreachable!("there are at least N nodes: {error}"),
     }
 }
 

@@ -391,17 +391,15 @@ impl Cluster {
                 Effect::Reply { request_id, response } => self.reply(request_id, response),
                 Effect::Load { load, hashed_key } => {
                     let result = self.nodes[node].disk.load(&hashed_key);
-                    self.on_disk_read(node, result.is_err());
-                    let after = self.random.disk.random_range(5..200) + self.nodes[node].disk.delay_us;
-                    let input = Box::new(Input::Loaded { load, result });
-                    self.schedule(after, Event::Local { node, run_id, shard, input });
+                    self.complete_read((node, shard), result.is_err(), Input::Loaded { load, result });
                 }
                 Effect::Scan { scan, rows, after, limit } => {
                     let result = self.read_page(node, rows, after.as_ref(), limit);
-                    self.on_disk_read(node, result.is_err());
-                    let after = self.random.listings.random_range(5..200) + self.nodes[node].disk.delay_us;
-                    let input = Box::new(Input::Scanned { scan, result });
-                    self.schedule(after, Event::Local { node, run_id, shard, input });
+                    self.complete_read((node, shard), result.is_err(), Input::Scanned { scan, result });
+                }
+                Effect::ReadIndex { read, rows } => {
+                    let result = self.nodes[node].disk.read_index(rows);
+                    self.complete_read((node, shard), result.is_err(), Input::IndexRead { read, result });
                 }
                 Effect::RunScripts(job) => {
                     let (result, after) =
@@ -446,17 +444,22 @@ impl Cluster {
                         "node {node} reported corruption in {partition}, which is intact"
                     )));
                 }
+                Effect::IndexDamaged(_) => self.on_index_damaged(node),
                 Effect::Fatal(reason) => self.nodes[node].fatal = Some(reason),
             }
         }
     }
 
-    /// Handles a failed read on a simulated disk by counting an injected read error, or by making the node
-    /// exit if a row is corrupt.
+    /// Passes the `result` of a disk read to its shard after a delay.
     ///
     /// A transient error is only counted. A corrupt row makes the process exit, and the next startup repairs
     /// the disk.
-    fn on_disk_read(&mut self, node: usize, has_failed: bool) {
+    fn complete_read(&mut self, (node, shard): (usize, usize), has_failed: bool, result: Input) {
+        let after = self.random.disk.random_range(5..200) + self.nodes[node].disk.delay_us;
+        self.schedule(
+            after,
+            Event::Local { node, run_id: self.nodes[node].run_id, shard, input: Box::new(result) },
+        );
         let this = &mut self.nodes[node];
         if !has_failed {
         } else if this.disk.fails_reads {

@@ -73,6 +73,8 @@ pub(super) const CRDT_BUCKET: &str = "0";
 pub(super) const CRASH_LOOP_BUCKET: &str = "crash-loop";
 /// The bucket used by the expiring counters.
 pub(super) const EXPIRING_BUCKET: &str = "expiring";
+/// The bucket used by the workload on secondary indexes.
+pub(super) const INDEXED_BUCKET: &str = "indexed";
 /// The bucket used by the register workload.
 pub(super) const REGISTERS_BUCKET: &str = "registers";
 /// The bucket in which clients use the features of the test-only next version (see `upgrade.rs`).

@@ -9,6 +9,7 @@ use gramme_router::Action;
 use gramme_step::{ClientRequestId, Input};
 use rand::RngExt;
 
+use super::indexes::MAX_KEYS;
 use super::pending::{PendingRequest, Requester};
 use super::{Cluster, node_of};
 use crate::clients::{self, OpKind};
@@ -40,6 +41,7 @@ impl Cluster {
             self.maybe_start_listing();
             self.log_in_or_out();
             self.maybe_access_group();
+            self.maybe_use_index();
             self.maybe_send_crdt_commands();
             let (number, op_kind) = self.clients[client].next_op(self.keys.len(), &mut self.random.clients);
             self.start_op(client, number, op_kind);
@@ -241,7 +243,7 @@ impl Cluster {
         let max = self.max_requests() * replica.shards().min(2);
         let in_flight = replica.requests_in_flight();
         // Rewrites of strict keys for garbage collection have a separate limit.
-        if open > max || in_flight > 4 * max + self.strict.key_count() {
+        if open > max || in_flight > 4 * max + self.strict.key_count() + MAX_KEYS {
             let description = format!(
                 "node {node} exceeded its limit of {max} requests: {open} open, {in_flight} in flight"
             );

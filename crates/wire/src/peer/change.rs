@@ -101,6 +101,8 @@ messages! {
         pub receiving: Option<Receiving>,
         /// The sender's latest client requests, or `None` if it has just started.
         pub traffic: Option<Traffic>,
+        /// The state of each secondary index that the sender knows.
+        pub indexes: Vec<super::IndexProgress>,
     }
 
     /// The client requests of one node in one sampling interval.

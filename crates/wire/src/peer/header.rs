@@ -91,6 +91,8 @@ pub enum ReplicaStatus {
     HintsFull,
     /// The replica has never seen a base that the sender left out of a patched collection. Nothing was changed.
     MissingBase,
+    /// The replica has not finished building the secondary index, or has not received its definition.
+    IndexBuilding,
     /// A replica failure status that was added in a later software version and that this version does not
     /// recognize.
     Failed,
@@ -146,6 +148,7 @@ gramme_base::enums! {
         TooLarge = 13,
         HintsFull = 14,
         MissingBase = 15,
+        IndexBuilding = 16,
         Failed = 255,
     } | Failed
     Durability { Synced = 1, Buffered = 2 }

@@ -7,6 +7,7 @@
 //! differ from the previous backup, and stores only the rows that differ. [`gramme_backup`] describes the files.
 
 mod history;
+mod indexes;
 pub(crate) mod lines;
 mod properties;
 pub(crate) mod restore;
@@ -84,7 +85,11 @@ fn take(args: &BackupArgs, source: &Source, location: &Location) -> anyhow::Resu
     let (recipients, base) = (args.recipient.clone(), if args.full { Base::None } else { Base::Newest });
     let (cluster, index_key) = (source.cluster.clone(), IndexKey(source.index_key));
     let writer = Writer::begin(location, cluster, source.started_at_ms, recipients, index_key, base)?;
-    let settings = Settings { properties: source.properties.clone(), users: source.users()? };
+    let settings = Settings {
+        properties: source.properties.clone(),
+        indexes: source.indexes()?,
+        users: source.users()?,
+    };
     let (bar, has_failed) = (progress_bar(source.partitions.into(), "partitions")?, AtomicBool::new(false));
     let lanes = in_parallel(writer.lanes(), |lane| {
         copy_lane(source, lane, &bar, &has_failed).inspect_err(|_| has_failed.store(true, Ordering::Relaxed))

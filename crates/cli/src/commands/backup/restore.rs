@@ -14,7 +14,7 @@ use gramme_config::exit::{NOT_FOUND, REJECTED, exit_error};
 
 use super::properties::Differences;
 use super::source::{successful, wait_for_handoff, with_retries};
-use super::{history, in_parallel, progress_bar, users};
+use super::{history, in_parallel, indexes, progress_bar, users};
 use crate::cli::{Endpoint, RestoreArgs, Selection};
 use crate::commands::get::write_stdout;
 use crate::http_client::{DRY_RUN, HttpClient, HttpRequest, parse_json};
@@ -210,11 +210,16 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     if args.users && !args.dry_run {
         users::check_access(&target.client, &settings.users)?;
     }
-    let lacks_properties = args.properties && !args.dry_run && !differences.restore(&target.client)?;
+    let missing_indexes = indexes::find_missing(&target.client, &settings.indexes, selection)?;
+    let sets_properties = args.properties && !args.dry_run;
+    let lacks_properties = sets_properties && !differences.restore(&target.client)?;
+    // Indexes come before the keys, so that the nodes index each key as they store it, and need no second scan.
+    let lacks_indexes = sets_properties && !indexes::restore(&target.client, &missing_indexes)?;
     let totals =
         if selection.no_keys { Totals::default() } else { restore_keys(&reader, &target, selection)? };
     totals.print(args.existing, args.dry_run)?;
     differences.report(args.properties, args.dry_run)?;
+    indexes::report(&missing_indexes, args.properties, args.dry_run)?;
     // Users come last, so that applications cannot connect to a new cluster before it has their data.
     match (args.users, args.dry_run) {
         (true, true) => users::list(&settings.users)?,
@@ -224,8 +229,9 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     }
     totals.check()?;
     ensure!(
-        !lacks_properties,
-        "some bucket properties were not restored; when all nodes are reachable, restore them with --no-keys --properties"
+        !lacks_properties && !lacks_indexes,
+        "some bucket properties or indexes were not restored; when all nodes are reachable, restore them with --no-keys \
+         --properties"
     );
     if let Some(key) = selection.key.iter().find(|key| !totals.named_keys.contains(key.as_bytes())) {
         return lacks(&format!("no such key {}", key.display()));

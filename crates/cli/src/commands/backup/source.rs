@@ -7,7 +7,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use gramme_admin::backup::{DigestsResponse, LastBackup, Leaf, SavedProperties, SavedUsers, StartResponse};
+use gramme_admin::backup::{
+    DigestsResponse, LastBackup, Leaf, SavedIndex, SavedProperties, SavedUsers, StartResponse,
+};
+use gramme_admin::index::IndexesResponse;
 use gramme_admin::names::NodeNames;
 use gramme_admin::rows::{LAST_HASH_HEADER, MISSING_REPLICAS_HEADER, NEXT_AFTER_HEADER, Row};
 use gramme_admin::status::StatusResponse;
@@ -21,6 +24,7 @@ use serde::de::DeserializeOwned;
 
 use super::properties;
 use crate::cli::Endpoint;
+use crate::commands::index;
 use crate::http_client::{HttpClient, HttpRequest, HttpResponse, parse_json};
 use crate::logging::print_stderr;
 
@@ -141,6 +145,12 @@ impl Source {
         let now = self.started_at_ms + self.started_at.elapsed().as_millis() as u64 + 1;
         let time = TimeBounds { now, ..TimeBounds::exact(self.started_at_ms) };
         object.visible(self.conflict_resolution(key), time).unwrap_or_default()
+    }
+
+    /// Fetches the definitions of the secondary indexes.
+    pub(super) fn indexes(&self) -> anyhow::Result<Vec<SavedIndex>> {
+        let IndexesResponse { indexes } = get_json(&self.client, index::ALL_PATH, self.patience)?;
+        Ok(indexes.into_iter().map(SavedIndex::from).collect())
     }
 
     /// Fetches the users. A partial backup continues without them if the node does not know them.

@@ -1,0 +1,184 @@
+//! `gramme index`: creates, lists, queries and drops secondary indexes.
+
+mod query;
+
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use comfy_table::{Table, presets};
+use gramme_admin::backup::PropertiesBody;
+use gramme_admin::index::{BuildState, DefinitionBody, IndexInfo, IndexNode, IndexState, IndexesResponse};
+use gramme_admin::sanitize::{encode_segment, escape_json, printable_name};
+use gramme_config::exit::is_unavailable;
+use gramme_object::REDIS_TYPE;
+use serde::Deserialize;
+
+use crate::cli::{CreateIndexArgs, IndexArgs, IndexCommand, ListIndexesArgs};
+use crate::commands::get::write_stdout;
+use crate::commands::user::check_success;
+use crate::http_client::{HttpClient, HttpRequest, HttpResponse, parse_json};
+use crate::logging::print_stderr;
+
+pub(super) const ALL_PATH: &str = "/admin/indexes";
+/// The timeout of a request other than a query. A change waits several seconds for a node that is down.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The delay between two requests for the progress of a build doubles from the minimum to the maximum.
+const MIN_POLL_DELAY: Duration = Duration::from_millis(50);
+const MAX_POLL_DELAY: Duration = Duration::from_secs(2);
+/// The time for which requests for the progress may fail, for example while the node restarts.
+const POLL_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) fn run(args: &IndexArgs) -> anyhow::Result<()> {
+    let client = || HttpClient::new(&args.endpoint, REQUEST_TIMEOUT);
+    match &args.command {
+        IndexCommand::Create(create_args) => create(&client()?, create_args),
+        IndexCommand::List(list_args) => list(&client()?, list_args),
+        IndexCommand::Query(query_args) => query::run(&args.endpoint, query_args),
+        IndexCommand::Drop(index) => {
+            let request = HttpRequest { method: "DELETE", path: index.path(), ..HttpRequest::default() };
+            check_success(client()?.send(&request)?)?;
+            write_stdout(format!("dropped index {}\n", index.name).as_bytes())
+        }
+    }
+}
+
+/// Sends the request that declares the index at `path`, and fails unless it succeeds.
+pub(super) fn declare(
+    client: &HttpClient,
+    path: &str,
+    definition: &DefinitionBody,
+) -> anyhow::Result<HttpResponse> {
+    let request = HttpRequest { method: "PUT", ..HttpRequest::json(path, serde_json::to_vec(definition)?) };
+    let response = client.send(&request)?;
+    if response.status == 200 { Ok(response) } else { Err(response.error()) }
+}
+
+fn create(client: &HttpClient, args: &CreateIndexArgs) -> anyhow::Result<()> {
+    let CreateIndexArgs { index, fields, prefix, per_group, no_wait } = args;
+    let definition = DefinitionBody { fields: fields.clone(), prefix: prefix.clone(), per_group: *per_group };
+    let mut info: IndexInfo = parse_json(&declare(client, &index.path(), &definition)?.body)?;
+    if index.bucket_type == REDIS_TYPE {
+        warn_about_strict_keys(client, &index.bucket);
+    }
+    if !no_wait {
+        info = wait_until_ready(client, &index.path(), info)
+            .context("the index was created, but its state is unknown; run `gramme index list`")?;
+    }
+    if info.skipped > 0 {
+        print_stderr(&format!(
+            "gramme: about {} values were skipped, because they are not JSON, or their field has another type or too \
+             many elements",
+            info.skipped
+        ));
+    }
+    write_stdout(format!("index {} is {}\n", info.name, info.state).as_bytes())
+}
+
+fn warn_about_strict_keys(client: &HttpClient, database: &str) {
+    #[derive(Deserialize)]
+    struct Properties {
+        strict_keys: Option<String>,
+    }
+    let path = format!("/types/{REDIS_TYPE}/buckets/{}/props", encode_segment(database.as_bytes()));
+    // The index exists by now, so a failure to read the properties must not fail the command.
+    if let Ok(PropertiesBody { props }) = client.get_json::<PropertiesBody<Properties>>(&path)
+        && let Some(patterns) = props.strict_keys.filter(|patterns| !patterns.is_empty())
+    {
+        print_stderr(&format!(
+            "gramme: this index does not cover the strict keys of the database ({patterns}); to index them, repeat the \
+             command with `--type strict`"
+        ));
+    }
+}
+
+/// Polls the index at `path` until it can be queried, and prints each change of its progress.
+fn wait_until_ready(client: &HttpClient, path: &str, mut info: IndexInfo) -> anyhow::Result<IndexInfo> {
+    let (mut delay, mut responded_at, mut printed) = (MIN_POLL_DELAY, Instant::now(), String::new());
+    while info.state != IndexState::Ready {
+        std::thread::sleep(delay);
+        delay = MAX_POLL_DELAY.min(2 * delay);
+        let line = match client.get_json::<IndexInfo>(path) {
+            Ok(current) => {
+                (info, responded_at) = (current, Instant::now());
+                match info.state {
+                    IndexState::Ready => break,
+                    IndexState::Building => format!("building: {}", progress(&info.nodes)),
+                    IndexState::Unavailable => {
+                        "the index is unavailable until more nodes are reachable and have \
+                                                recovered; see `gramme status`"
+                            .to_owned()
+                    }
+                }
+            }
+            Err(error) if is_unavailable(&error) && responded_at.elapsed() < POLL_RETRY_TIMEOUT => {
+                format!("gramme: {error:#}; retrying")
+            }
+            Err(error) => return Err(error),
+        };
+        // A short build prints nothing.
+        if delay == MAX_POLL_DELAY && line != printed {
+            print_stderr(&line);
+            printed = line;
+        }
+    }
+    Ok(info)
+}
+
+/// Formats the progress of the nodes that are not ready.
+fn progress(nodes: &[IndexNode]) -> String {
+    let describe = |IndexNode { name, state, percent, .. }: &IndexNode| match state {
+        BuildState::Ready => None,
+        BuildState::Building => Some(format!("{name} {percent}%")),
+        BuildState::Paused => Some(format!("{name} paused at {percent}% (low on disk space)")),
+        BuildState::Stalled => Some(format!("{name} stalled at {percent}% (cannot read its data)")),
+        BuildState::Unknown => Some(format!("{name} not responding")),
+    };
+    Vec::from_iter(nodes.iter().filter_map(describe)).join(", ")
+}
+
+fn list(client: &HttpClient, args: &ListIndexesArgs) -> anyhow::Result<()> {
+    let mut response: IndexesResponse = client.get_json(ALL_PATH)?;
+    // The response encodes a name that contains `%`.
+    let encode =
+        |name: &String| if name.contains('%') { encode_segment(name.as_bytes()) } else { name.clone() };
+    let bucket = args.bucket.as_ref().map(encode);
+    response.indexes.retain(|index| {
+        bucket.as_ref().is_none_or(|only| *only == index.bucket)
+            && args.bucket_type.as_ref().is_none_or(|only| *only == index.bucket_type)
+    });
+    if args.json {
+        write_stdout((escape_json(&serde_json::to_string(&response)?) + "\n").as_bytes())
+    } else if response.indexes.is_empty() {
+        print_stderr("gramme: no matching indexes; create one with `gramme index create`");
+        Ok(())
+    } else {
+        write_stdout(render(&response.indexes).as_bytes())
+    }
+}
+
+fn render(indexes: &[IndexInfo]) -> String {
+    let mut table = Table::new();
+    let header = ["TYPE", "BUCKET", "NAME", "FIELDS", "STATE", "NODES READY", "SKIPPED", ""];
+    table.load_preset(presets::NOTHING).set_header(header);
+    for index in indexes {
+        let ready = index.nodes.iter().filter(|node| node.state == BuildState::Ready).count();
+        table.add_row([
+            index.bucket_type.clone(),
+            printable_name(&index.bucket),
+            index.name.clone(),
+            describe_definition(&index.definition),
+            index.state.to_string(),
+            format!("{ready}/{}", index.nodes.len()),
+            index.skipped.to_string(),
+            escape_json(&progress(&index.nodes)),
+        ]);
+    }
+    format!("{}\n", table.trim_fmt())
+}
+
+/// Formats the fields and options of an index for a terminal.
+pub(super) fn describe_definition(DefinitionBody { fields, prefix, per_group }: &DefinitionBody) -> String {
+    let fields = Vec::from_iter(fields.iter().map(ToString::to_string)).join(", ");
+    let prefix = if prefix.is_empty() { String::new() } else { format!(" (prefix {prefix})") };
+    escape_json(&format!("{fields}{prefix}{}", if *per_group { " (per group)" } else { "" }))
+}

@@ -1,0 +1,496 @@
+//! Answers one page of a query on a secondary index.
+//!
+//! A page alternates between two stages:
+//!
+//! 1. A *round* asks every member for the first rows in the remaining range, or only the owners of a key group. It is complete
+//!    once every partition has replies from R owners, as in a listing. An acknowledged write is then on a node that has replied.
+//!    The candidates are the union of the replies, up to the end of the shortest one.
+//! 2. Each candidate is read with a client's get, on the shard of its key. It becomes an item only if the visible value has the
+//!    candidate's own term. This removes the rows of stale replicas, former partitions, hidden versions and expired values.
+//!
+//! If either stage lacks a quorum, the whole page fails. A page that has too many surplus rows ends early, with a cursor.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use gramme_api::{ClientGet, GetResult, IndexItem, IndexResult, Response, shard_of};
+use gramme_base::{debug_panic, planted};
+use gramme_cluster::{ClusterState, QuorumSpec};
+use gramme_index::{Index, Query, QueryError, RowRange, Term};
+use gramme_object::Key;
+use gramme_quorum::{GetError, GetOptions, Quorum, QuorumNotMet, ReplicaError, ReplicaSet};
+use gramme_ring::{KeyHash, NodeId};
+use gramme_shard::{ShardContext, to_replica_error};
+use gramme_step::{Candidate, ClientRequestId, Input, RequestId, StepContext, Timer, Verdict};
+use gramme_wire::PeerMessage;
+use gramme_wire::peer::{ReplicaStatus, ScanIndex, ScanIndexReply};
+
+use crate::Coordinator;
+use crate::list::{bucket_read_quorum, check_quorum};
+use crate::table::{Request, RequestTable};
+
+/// The maximum number of candidates of one query that are being read, or wait for an earlier one.
+const MAX_CONCURRENT_GETS: usize = 16;
+/// The number of concurrent gets for values of unknown size, most of which a page of large values would discard.
+const INITIAL_VALUE_GETS: usize = 4;
+/// The numbers of rounds and rejected candidates, and the size of the values, at which a page ends.
+const MAX_ROUNDS: u32 = 20;
+const MAX_REJECTED: u32 = 1_000;
+const PAGE_BYTES: usize = 1 << 20;
+/// The first ID of the gets that confirm candidates. The IDs of watches count down from the maximum.
+const FIRST_READ_ID: u64 = 1 << 63;
+
+/// The queries that a shard coordinates, and the candidates that it reads for any shard.
+#[derive(Debug, Default)]
+pub(crate) struct IndexQueries {
+    pages: RequestTable<PendingPage>,
+    /// The candidates that are being read, by the ID of their get.
+    reads: BTreeMap<ClientRequestId, Candidate>,
+    reads_started: u64,
+}
+
+#[derive(Debug)]
+struct PendingPage {
+    request_id: ClientRequestId,
+    query: Query,
+    index: Arc<Index>,
+    r: Quorum,
+    /// The hash of the key group, if the index is per group.
+    group: Option<KeyHash>,
+    /// The rows that no round has covered yet.
+    range: RowRange,
+    stage: Stage,
+    items: Vec<IndexItem>,
+    /// The size of the items' values.
+    value_bytes: usize,
+    rounds: u32,
+    rejected: u32,
+}
+
+impl Request for PendingPage {
+    const DEADLINE_TIMER: Option<fn(RequestId) -> Timer> = Some(Timer::IndexQuery);
+}
+
+#[derive(Debug)]
+enum Stage {
+    Collecting(Round),
+    Confirming(Candidates),
+}
+
+#[derive(Debug, Default)]
+struct Round {
+    /// The nodes that were asked, each with `None` until it has replied or failed.
+    outcomes: BTreeMap<NodeId, Option<Result<(), ReplicaError>>>,
+    /// The number of owner sets that are known to have a quorum.
+    checked: usize,
+    rows: BTreeSet<Bytes>,
+    /// The row up to which all replies are complete, or `None` if they cover the whole range.
+    through: Option<Bytes>,
+}
+
+#[derive(Debug)]
+struct Candidates {
+    /// The undecided rows in the order of the query. The gets of the first `started` rows have been sent.
+    rows: VecDeque<CandidateRow>,
+    started: usize,
+    /// The end of the round that has found the rows.
+    through: Option<Bytes>,
+}
+
+#[derive(Debug)]
+struct CandidateRow {
+    row: Bytes,
+    term: Term,
+    key: Key,
+    /// The [`Verdict::outcome`], once it has arrived.
+    outcome: Option<Option<GetResult>>,
+}
+
+impl IndexQueries {
+    pub(crate) fn len(&self) -> usize {
+        self.pages.len()
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.pages.len() == 0 && self.reads.is_empty()
+    }
+
+    /// Returns the queries whose round waits for `node`.
+    pub(crate) fn waiting_for(&self, node: NodeId) -> Vec<RequestId> {
+        self.pages
+            .ids_where(|page| matches!(&page.stage, Stage::Collecting(round) if round.is_waiting_for(node)))
+    }
+}
+
+impl Round {
+    fn is_waiting_for(&self, node: NodeId) -> bool {
+        self.outcomes.get(&node) == Some(&None)
+    }
+}
+
+impl PendingPage {
+    fn new(cluster: &ClusterState, request_id: ClientRequestId, query: Query) -> Result<Self, GetError> {
+        let name = &query.index;
+        let r = bucket_read_quorum(cluster, &name.bucket_type, Some(&name.bucket));
+        let r = r.ok_or_else(|| GetError::UnknownType(name.bucket_type.clone()))?;
+        let index =
+            cluster.buckets.index(name).cloned().ok_or_else(|| match cluster.buckets.has_records() {
+                true => GetError::UnknownIndex(name.name.clone()),
+                false => GetError::Overloaded,
+            })?;
+        let range = index.range(&query).map_err(|error| match error {
+            QueryError::StaleCursor => GetError::StaleCursor,
+            error => GetError::InvalidQuery(error.to_string()),
+        })?;
+        let group = query.group.as_ref().and_then(|group| name.key(group).ok());
+        Ok(Self {
+            request_id,
+            index,
+            r,
+            group: group.map(|group| cluster.map.hash_key(group).hash),
+            range,
+            stage: Stage::Collecting(Round::default()),
+            items: Vec::new(),
+            value_bytes: 0,
+            rounds: 0,
+            rejected: 0,
+            query,
+        })
+    }
+
+    /// Returns owner set number `at` among those that must each have a quorum, or `None` if there are no more.
+    fn owner_set(&self, cluster: &ClusterState, at: usize) -> Option<ReplicaSet> {
+        let partition = match self.group {
+            Some(hash) => Some(cluster.map.layout().partition_of(hash)).filter(|_| at == 0),
+            None => cluster.map.representative_partitions().get(at).copied(),
+        };
+        let partition = partition.filter(|_| at == 0 || !planted!(IndexOneOwnerSet))?;
+        let owners = cluster.map.read_sets(partition, QuorumSpec::new(self.r, Quorum::Majority)).current;
+        Some(if planted!(IndexOneOwner) { ReplicaSet { required: 1, ..owners } } else { owners })
+    }
+
+    fn missing_items(&self) -> usize {
+        self.query.limit as usize - self.items.len()
+    }
+
+    /// Starts a round, and returns the nodes to ask and the request.
+    fn start_round(&mut self, cluster: &ClusterState) -> (Vec<NodeId>, ScanIndex) {
+        let nodes: Vec<NodeId> = match self.group {
+            Some(_) => self.owner_set(cluster, 0).map(|set| set.owners).unwrap_or_default(),
+            None => cluster.map.members().iter().map(|member| member.id).collect(),
+        };
+        // Surplus rows are often adjacent, so a page that has met some asks for more.
+        let wanted = self.missing_items() + self.rejected as usize;
+        // A node has about N / M of the rows. Twice that rarely leaves the round short.
+        let share = 2 * wanted * usize::from(cluster.map.replication_factor()) / nodes.len().max(1) + 8;
+        let outcomes = nodes.iter().map(|node| (*node, None)).collect();
+        self.stage = Stage::Collecting(Round { outcomes, ..Round::default() });
+        let request = ScanIndex {
+            layout: cluster.map.layout().id(),
+            index: self.index.id,
+            range: self.range.clone(),
+            is_reversed: self.query.is_reversed,
+            limit: wanted.min(share) as u32,
+        };
+        (nodes, request)
+    }
+
+    /// Moves on to the candidates if every partition has a quorum. Returns `false` if the round must wait for more replies.
+    fn try_end_round(&mut self, cluster: &ClusterState) -> Result<bool, GetError> {
+        while let Stage::Collecting(round) = &self.stage
+            && let Some(owners) = self.owner_set(cluster, round.checked)
+        {
+            let outcome = |node| round.outcomes.get(&node).copied().unwrap_or(Some(Err(ReplicaError::Down)));
+            if !check_quorum(&owners, outcome).map_err(unavailable)? {
+                return Ok(false);
+            }
+            if let Stage::Collecting(round) = &mut self.stage {
+                round.checked += 1;
+            }
+        }
+        let Stage::Collecting(Round { rows, through, .. }) = &mut self.stage else { return Ok(true) };
+        let (found, through, searched) = (std::mem::take(rows), through.take(), self.range.clone());
+        match &through {
+            Some(through) => self.range.skip_through(through, self.query.is_reversed),
+            None => self.range.from = self.range.to.clone(),
+        }
+        let candidate = |row: Bytes| {
+            let (term, key) = self.index.split_row(&row)?;
+            Some(CandidateRow { row, term, key, outcome: None })
+        };
+        let covered = found.into_iter().filter(|row| searched.contains(row) && !self.range.contains(row));
+        let rows = covered.filter_map(candidate);
+        let rows = if self.query.is_reversed { rows.rev().collect() } else { rows.collect() };
+        self.rounds += 1;
+        self.stage = Stage::Confirming(Candidates { rows, started: 0, through });
+        Ok(true)
+    }
+
+    /// Turns the leading candidates whose reads have finished into items. Returns the end of the page, if it has ended.
+    fn decide(&mut self) -> Option<PageEnd> {
+        let Stage::Confirming(candidates) = &mut self.stage else { return None };
+        while let Some(CandidateRow { row, term, key, outcome }) =
+            candidates.rows.pop_front_if(|row| row.outcome.is_some())
+        {
+            candidates.started -= 1;
+            match outcome.flatten() {
+                Some(found) => {
+                    let value = self.query.with_values.then_some(found);
+                    self.value_bytes += value.as_ref().map_or(0, value_bytes);
+                    self.items.push(IndexItem { key, term, value });
+                }
+                None => self.rejected += 1,
+            }
+            let is_full = self.items.len() == self.query.limit as usize
+                || self.value_bytes >= PAGE_BYTES
+                || self.rejected >= MAX_REJECTED;
+            if is_full {
+                let last = if candidates.rows.is_empty() { candidates.through.take() } else { Some(row) };
+                return Some(PageEnd(last));
+            }
+        }
+        let is_over = candidates.rows.is_empty() && (self.range.is_empty() || self.rounds == MAX_ROUNDS);
+        is_over.then(|| PageEnd(candidates.through.take().filter(|_| !self.range.is_empty())))
+    }
+
+    /// Returns the number of gets that may be undecided. Each of them can become an item of this page.
+    fn window(&self) -> usize {
+        let by_size = match self.value_bytes.checked_div(self.items.len()) {
+            _ if !self.query.with_values => MAX_CONCURRENT_GETS,
+            Some(mean) => (PAGE_BYTES - self.value_bytes).div_ceil(mean.max(1)),
+            None => INITIAL_VALUE_GETS,
+        };
+        // A rejected candidate pays for another get, so that surplus rows are not read one at a time.
+        by_size.min(self.missing_items() + self.rejected as usize).min(MAX_CONCURRENT_GETS)
+    }
+}
+
+/// The last row that a page has decided, or `None` if no row can follow.
+struct PageEnd(Option<Bytes>);
+
+fn value_bytes(found: &GetResult) -> usize {
+    found.context.len() + found.object.contents().map(|content| content.as_bytes().len()).sum::<usize>()
+}
+
+fn unavailable(not_met: QuorumNotMet) -> GetError {
+    match not_met.failed.iter().any(|(_, failure)| *failure == ReplicaError::IndexBuilding) {
+        true => GetError::IndexBuilding(not_met),
+        false => GetError::Unavailable(not_met),
+    }
+}
+
+impl Coordinator {
+    /// Starts a client's request for one page of an index.
+    pub fn start_index_query(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        request_id: ClientRequestId,
+        query: Query,
+    ) {
+        let deadline = local.cx.deadline_after(query.timeout_ms);
+        let response = match PendingPage::new(local.cluster, request_id, query) {
+            Ok(_) if self.is_overloaded(local.cx) => {
+                local.cx.stats.requests_overloaded += 1;
+                Err(GetError::Overloaded)
+            }
+            Ok(page) if page.range.is_empty() => Ok(IndexResult { items: Vec::new(), next: None }),
+            Ok(page) => {
+                let id =
+                    self.index_queries.pages.insert(local.cx, deadline, self.memory.acquire(0), page).id();
+                return self.start_round(local, id);
+            }
+            Err(error) => Err(error),
+        };
+        local.cx.reply(request_id, Response::IndexQuery(response));
+    }
+
+    /// Starts a round under a new request ID, so that late replies to earlier rounds are ignored.
+    fn start_round(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(page) = self.index_queries.pages.renumber(local.cx, id) else { return };
+        let (nodes, request) = page.start_round(local.cluster);
+        for node in nodes {
+            local.cx.send(
+                node,
+                page.id(),
+                page.remaining_us(local.cx),
+                PeerMessage::ScanIndex(request.clone()),
+            );
+        }
+    }
+
+    /// Restarts the rounds that are waiting for replies, because the replies so far may no longer count.
+    pub(crate) fn restart_index_rounds(&mut self, local: &mut ShardContext<'_>) {
+        for id in self.index_queries.pages.ids_where(|page| matches!(page.stage, Stage::Collecting(_))) {
+            self.start_round(local, id);
+        }
+    }
+
+    /// Handles a node's rows for a round.
+    pub fn on_scan_index_reply(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        from: NodeId,
+        id: RequestId,
+        reply: ScanIndexReply,
+    ) {
+        let Some(page) = self.index_queries.pages.get_mut(id) else { return };
+        let is_reversed = page.query.is_reversed;
+        let Stage::Collecting(round) = &mut page.state.stage else { return };
+        if !round.is_waiting_for(from) {
+            return;
+        }
+        if reply.status == ReplicaStatus::StaleEpoch && reply.layout > local.cluster.map.layout().id() {
+            // The round restarts once this node has the newer layout.
+            return local.cluster.layouts.schedule_request(local.cx, from);
+        }
+        let bytes = reply.rows.iter().map(|row| size_of::<CandidateRow>() + 2 * row.len()).sum();
+        let fits = page.memory.try_grow(bytes, local.cx.limits.in_flight_bytes);
+        let failure = to_replica_error(reply.status).or((!fits).then_some(ReplicaError::Overloaded));
+        if failure.is_none() {
+            round.rows.extend(reply.rows);
+            let ends = round.through.take().into_iter().chain(reply.through);
+            round.through = if is_reversed != planted!(IndexLongestReply) { ends.max() } else { ends.min() };
+        }
+        round.outcomes.insert(from, Some(failure.map_or(Ok(()), Err)));
+        self.advance_index_query(local, id);
+    }
+
+    pub(crate) fn on_index_failure(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        id: RequestId,
+        node: NodeId,
+        failure: ReplicaError,
+    ) {
+        if let Some(page) = self.index_queries.pages.get_mut(id)
+            && let Stage::Collecting(round) = &mut page.stage
+            && round.is_waiting_for(node)
+        {
+            round.outcomes.insert(node, Some(Err(failure)));
+            self.advance_index_query(local, id);
+        }
+    }
+
+    /// Takes the next step of a page after a reply or a verdict: it waits, reads candidates, starts a round, or responds.
+    fn advance_index_query(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(page) = self.index_queries.pages.get_mut(id) else {
+            return debug_panic!("the query has ended");
+        };
+        match page.try_end_round(local.cluster) {
+            Ok(true) => {}
+            Ok(false) => return,
+            Err(error) => return self.complete_index_query(local.cx, id, Err(error)),
+        }
+        if let Some(end) = page.decide() {
+            return self.complete_index_query(local.cx, id, Ok(end));
+        }
+        let (window, timeout_ms) = (page.window(), page.remaining_ms(local.cx));
+        let PendingPage {
+            stage: Stage::Confirming(Candidates { rows, started, .. }), index, query, r, ..
+        } = &mut page.state
+        else {
+            return debug_panic!("the round has not ended");
+        };
+        if rows.is_empty() {
+            return self.start_round(local, id);
+        }
+        let candidate = |CandidateRow { row, key, .. }: &CandidateRow| {
+            let options = GetOptions { r: *r, sloppy: Some(false), timeout_ms, ..GetOptions::default() };
+            let projection = (key.is_crdt() && !query.with_values).then(|| index.projection());
+            let get = ClientGet { key: key.clone(), options, projection };
+            Candidate { query: id, index: Arc::clone(index), row: row.clone(), get }
+        };
+        let candidates: Vec<_> = rows.iter().take(window).skip(*started).map(candidate).collect();
+        *started += candidates.len();
+        local.cx.stats.index_candidates += candidates.len() as u64;
+        candidates.into_iter().for_each(|candidate| self.read_candidate(local, candidate));
+    }
+
+    /// Starts the get of a candidate, or passes the candidate to the shard of its key.
+    pub fn read_candidate(&mut self, local: &mut ShardContext<'_>, candidate: Candidate) {
+        let partition = local.cluster.map.hash_key(candidate.get.key.clone()).partition;
+        if !local.cx.contains(partition) {
+            let shard = shard_of(partition, local.cx.shard_range.depth);
+            return local.cx.forward_to_shard(shard, Input::Candidate(candidate.into()));
+        }
+        let IndexQueries { reads, reads_started, .. } = &mut self.index_queries;
+        let (request_id, get) = (ClientRequestId(FIRST_READ_ID + *reads_started), candidate.get.clone());
+        *reads_started += 1;
+        reads.insert(request_id, candidate);
+        local.cx.capture_reply(request_id);
+        // Only a client's get runs the protocol for strict keys.
+        self.start_client_get(local, request_id, get);
+    }
+
+    /// Handles the response to a get that this node has started for an index query or a watch.
+    pub fn on_captured_reply(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        request_id: ClientRequestId,
+        response: Response,
+    ) {
+        let Some(Candidate { query, index, row, get }) = self.index_queries.reads.remove(&request_id) else {
+            return self.on_watch_read(local, request_id, &response);
+        };
+        let Response::Get(result) = response else { return debug_panic!("a get had another response") };
+        let has_term = |found: &GetResult| {
+            let rows = index.visible_rows(&get.key, &found.object);
+            rows.contains(&row) || planted!(IndexTrustRows) || planted!(IndexAnyTerm) && !rows.is_empty()
+        };
+        let outcome = match result {
+            Err(_) if planted!(IndexSkipFailedGet) => Ok(None),
+            result => result.map(|found| Some(found).filter(has_term)),
+        };
+        self.on_verdict(local, Verdict { query, row, outcome });
+    }
+
+    /// Records the outcome of a candidate's get, or passes it to the shard of its query.
+    pub fn on_verdict(&mut self, local: &mut ShardContext<'_>, verdict: Verdict) {
+        let (id, shard) = (verdict.query, verdict.query.shard(local.cx.shard_range.depth));
+        if shard != local.cx.shard_index() {
+            return local.cx.forward_to_shard(shard, Input::Verdict(verdict.into()));
+        }
+        let Some(page) = self.index_queries.pages.get_mut(id) else { return };
+        let found = match verdict.outcome {
+            Ok(found) => found,
+            Err(error) => return self.complete_index_query(local.cx, id, Err(error)),
+        };
+        if !page.memory.try_grow(
+            found.as_ref().filter(|_| page.state.query.with_values).map_or(0, value_bytes),
+            local.cx.limits.in_flight_bytes,
+        ) {
+            return self.complete_index_query(local.cx, id, Err(GetError::Overloaded));
+        }
+        local.cx.stats.index_candidates_rejected += u64::from(found.is_none());
+        let Stage::Confirming(candidates) = &mut page.stage else {
+            return debug_panic!("a round has no gets");
+        };
+        let Some(candidate) = candidates.rows.iter_mut().find(|candidate| candidate.row == verdict.row)
+        else {
+            return debug_panic!("the candidate was already decided");
+        };
+        candidate.outcome = Some(found);
+        self.advance_index_query(local, id);
+    }
+
+    /// Fails a query whose round is still waiting at the deadline. In the other stage, a get fails at that time.
+    pub fn on_index_query_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(page) = self.index_queries.pages.get_mut(id) else { return };
+        let Stage::Collecting(round) = &mut page.stage else { return };
+        round
+            .outcomes
+            .values_mut()
+            .for_each(|outcome| *outcome = outcome.or(Some(Err(ReplicaError::Timeout))));
+        self.advance_index_query(local, id);
+    }
+
+    fn complete_index_query(&mut self, cx: &mut StepContext, id: RequestId, end: Result<PageEnd, GetError>) {
+        let Some(page) = self.index_queries.pages.remove(cx, id) else {
+            return debug_panic!("the query has ended");
+        };
+        let PendingPage { request_id, index, items, .. } = page.state;
+        let result = end.map(|PageEnd(last)| IndexResult { items, next: last.map(|row| index.cursor(&row)) });
+        cx.reply(request_id, Response::IndexQuery(result));
+    }
+}

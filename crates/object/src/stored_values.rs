@@ -1,0 +1,63 @@
+//! Access to all values that a replica stores for a key, including those that a reader of this replica would not see.
+//!
+//! Secondary indexes need them, because a merge with another replica can expose any of them.
+
+use bytes::Bytes;
+use gramme_base::planted;
+
+use crate::crdt::element::{ElementValue, Kind, assigned_string, field_value};
+use crate::crdt::layout::EncodedState;
+use crate::{Content, Object};
+
+impl Object {
+    /// Returns the plain value or the strings of each version, and the union of strings that were extended concurrently.
+    #[must_use]
+    pub fn stored_strings(&self) -> Vec<Content> {
+        let (mut strings, mut is_extended) = (Vec::new(), false);
+        for content in self.stored_contents() {
+            let Some(state) = EncodedState::from_content(content) else {
+                strings.push(content.clone());
+                continue;
+            };
+            for element in state.key_elements {
+                is_extended |= matches!(element.value, ElementValue::Extended(..));
+                if let ElementValue::String(string) | ElementValue::Extended(_, string) = element.value {
+                    strings.push(string);
+                }
+            }
+        }
+        if is_extended {
+            strings.extend(self.merged_crdt().and_then(|state| assigned_string(&state.elements(None))));
+        }
+        strings
+    }
+
+    /// Returns the values that the bases and patches of a hash assign to the field `name`. If the field has counts, also
+    /// returns the number to which the versions merge. Takes O(log n) time per version for n fields.
+    #[must_use]
+    pub fn stored_field(&self, name: &[u8]) -> Vec<Bytes> {
+        let versions = self.stored_contents().filter_map(EncodedState::from_content);
+        let hashes = versions.filter(|state| {
+            state.kind == Some(Kind::Hash) && !(state.is_patch() && planted!(IndexIgnorePatches))
+        });
+        let (mut values, mut has_counts) = (Vec::new(), false);
+        for element in hashes.filter_map(|state| Some(state.elements(state.find(name)?))).flatten() {
+            match element.value {
+                ElementValue::Field(value) => values.push(value),
+                ElementValue::Count(_) => has_counts = true,
+                _ => {}
+            }
+        }
+        if has_counts {
+            let merged = self.merged_crdt().map(|state| state.elements(Some(name)));
+            values.extend(
+                merged.filter(|elements| !elements.is_empty()).map(|elements| field_value(&elements)),
+            );
+        }
+        values
+    }
+
+    fn stored_contents(&self) -> impl Iterator<Item = &Content> {
+        self.versions().values().filter_map(|sibling| sibling.content.as_ref())
+    }
+}

@@ -1,0 +1,188 @@
+//! Starts and ends this node's builds of secondary indexes, and decides when the node answers queries.
+//!
+//! All of this happens in global steps, so no shard ever stages a write without the rows of a stored build. The shards do the
+//! rest (`shard/src/index/`).
+//!
+//! Readiness belongs to the node and not to a partition. All data that arrives after a build has started is indexed as it is
+//! written, so a new owner or a recovering replica needs no further build.
+
+use gramme_api::{IndexStatus, NodeStatus};
+use gramme_base::{DecodeError, planted};
+use gramme_cluster::QuorumSpec;
+use gramme_coordinator::bucket_read_quorum;
+use gramme_index::Index;
+use gramme_quorum::Quorum;
+use gramme_ring::NodeId;
+use gramme_shard::{Build, Ineligible};
+use gramme_step::{BatchOp, Effect, MetaRecords, RecordKind, WriteWaiter};
+use gramme_wire::peer::{BuildState, IndexProgress, ReplicaStatus};
+
+use crate::global::GlobalStep;
+
+/// The record of this node's builds.
+const BUILDS: RecordKind<Vec<StoredBuild>> = RecordKind::new("index-builds");
+
+/// The durable part of a [`Build`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct StoredBuild {
+    /// The ID of the index.
+    index: u64,
+    number: u64,
+}
+
+gramme_base::structs! { StoredBuild { index: u64, number: u64; } }
+
+/// Returns the builds that were in use when the node stopped.
+pub(crate) fn load_builds(meta: &MetaRecords) -> Result<Vec<StoredBuild>, DecodeError> {
+    BUILDS.find(meta).map(Option::unwrap_or_default)
+}
+
+impl GlobalStep<'_> {
+    /// Resumes the `stored` builds at startup, unless the store has lost anything. Returns the row to store with the loss.
+    pub(crate) fn resume_builds(&mut self, stored: &[StoredBuild], has_losses: bool) -> Option<BatchOp> {
+        let usable = if has_losses && !planted!(IndexKeepAfterLoss) { &[] } else { stored };
+        let builds = self.assign_builds(usable);
+        (builds != stored).then(|| BUILDS.row(&builds))
+    }
+
+    /// Starts a build for each new index, and ends those of dropped indexes.
+    pub(crate) fn on_indexes_changed(&mut self) {
+        if planted!(IndexMatchByName) {
+            let mut builds: Vec<_> = self.shard.store.indexes.builds().cloned().collect();
+            for build in &mut builds {
+                build.index = self.cluster.buckets.index(&build.index.name).unwrap_or(&build.index).clone();
+            }
+            self.for_each_shard(|_, shard| shard.store.indexes.set_builds(&builds));
+        }
+        self.replace_builds(None);
+    }
+
+    /// Replaces the build `number` with a new one, unless that has already happened.
+    pub(crate) fn on_index_damaged(&mut self, number: u64) {
+        let Some(build) = self.shard.store.indexes.builds().find(|build| build.number == number) else {
+            return;
+        };
+        self.shard.cx.out.push(Effect::IndexDamaged(Box::new(build.index.name.clone())));
+        self.replace_builds(Some(number));
+    }
+
+    fn replace_builds(&mut self, damaged: Option<u64>) {
+        let usable = self.shard.store.indexes.builds().filter(|build| Some(build.number) != damaged);
+        let usable: Vec<_> =
+            usable.map(|build| StoredBuild { index: build.index.id, number: build.number }).collect();
+        let builds = self.assign_builds(&usable);
+        self.commit(vec![BUILDS.row(&builds)], WriteWaiter::None);
+        self.shard.store.indexes.start_cleanup(&self.shard.cx);
+        self.for_each_shard(|cluster, shard| shard.context(cluster).drive_indexes());
+    }
+
+    /// Gives each index its build in `usable`, or else a new one. Returns the builds, which the caller must store in this step.
+    fn assign_builds(&mut self, usable: &[StoredBuild]) -> Vec<StoredBuild> {
+        let (cx, current) = (&mut self.shard.cx, &self.shard.store.indexes);
+        let mut builds = Vec::new();
+        for index in self.cluster.buckets.indexes() {
+            let number = usable.iter().find(|stored| stored.index == index.id).map(|stored| stored.number);
+            cx.stats.index_builds += u64::from(number.is_none());
+            let number = number.unwrap_or_else(|| cx.random() >> 1);
+            let is_ready = current.builds().any(|build| build.number == number && build.is_ready);
+            builds.push(Build { number, index: index.clone(), is_ready });
+        }
+        self.for_each_shard(|_, shard| shard.store.indexes.set_builds(&builds));
+        self.update_index_readiness();
+        builds.iter().map(|build| StoredBuild { index: build.index.id, number: build.number }).collect()
+    }
+
+    /// Marks the finished builds as ready, and tells the shards whether the node may answer queries.
+    ///
+    /// A step that makes a partition ineligible or changes the layout must call this. The opposite changes may be noticed later.
+    pub(crate) fn update_index_readiness(&mut self) {
+        let mut builds: Vec<_> = self.shard.store.indexes.builds().cloned().collect();
+        let mut is_changed = false;
+        for build in builds.iter_mut().filter(|build| !build.is_ready) {
+            build.is_ready = self.shards().all(|shard| shard.store.indexes.is_built(&shard.cx, build.number));
+            is_changed |= build.is_ready;
+        }
+        self.shard.cx.stats.indexes_building = builds.iter().filter(|build| !build.is_ready).count() as u64;
+        let refusal =
+            if builds.is_empty() { Some(ReplicaStatus::IndexBuilding) } else { self.index_refusal() };
+        self.for_each_shard(|_, shard| {
+            shard.store.indexes.set_refusal(refusal);
+            if is_changed {
+                shard.store.indexes.set_builds(&builds);
+            }
+        });
+    }
+
+    /// Returns why a partition that is read from this node does not count toward quorums, if there is one.
+    fn index_refusal(&self) -> Option<ReplicaStatus> {
+        let (map, local_id) = (&self.cluster.map, self.shard.cx.local_id());
+        let spec = QuorumSpec::new(Quorum::Majority, Quorum::Majority);
+        map.layout().partitions().find_map(|partition| {
+            let store = &self.shard_of(partition).store;
+            let status = match store.check_eligible(partition) {
+                // This node's old replica of the partition may still be being dropped.
+                _ if !store.owns(partition) => ReplicaStatus::NotOwner,
+                Ok(()) => return None,
+                Err(Ineligible::Recovering) => ReplicaStatus::Recovering,
+                Err(Ineligible::Unverified) => ReplicaStatus::Unverified,
+            };
+            let is_read = map.layout().is_any_owner(partition, local_id)
+                && map.read_sets(partition, spec).current.owners.contains(&local_id);
+            is_read.then_some(status)
+        })
+    }
+
+    /// Returns the state of each of this node's builds.
+    pub(crate) fn index_progress(&self) -> Vec<IndexProgress> {
+        let progress = |build: &Build| {
+            let parts: Vec<_> =
+                self.shards().map(|shard| shard.store.indexes.progress(&shard.cx, build)).collect();
+            IndexProgress {
+                index: build.index.id,
+                state: parts.iter().map(|part| part.state).max().unwrap_or(BuildState::Building),
+                percent: (parts.iter().map(|part| usize::from(part.percent)).sum::<usize>() / parts.len())
+                    as u8,
+                size: parts.iter().map(|part| part.size).sum(),
+            }
+        };
+        self.shard.store.indexes.builds().map(progress).collect()
+    }
+
+    /// Returns the status of each index, given the latest reports of the `nodes`.
+    pub(crate) fn index_statuses(&self, nodes: &[NodeStatus]) -> Vec<IndexStatus> {
+        let map = &self.cluster.map;
+        let is_available = |index: &Index| {
+            let is_ready = |node: &NodeStatus| {
+                node.has_reported && node.is_quorum_eligible && !node.is_building(index.id)
+            };
+            let can_answer = |owner: &&NodeId| nodes.iter().any(|node| node.id == **owner && is_ready(node));
+            let r = bucket_read_quorum(self.cluster, &index.name.bucket_type, Some(&index.name.bucket));
+            let spec = QuorumSpec::new(r.unwrap_or(Quorum::Majority), Quorum::Majority);
+            let mut sets = map.representative_partitions().iter().map(|id| map.read_sets(*id, spec).current);
+            sets.all(|set| set.owners.iter().filter(can_answer).count() >= set.required.into())
+        };
+        let status = |index: &std::sync::Arc<Index>| IndexStatus {
+            index: index.clone(),
+            is_available: is_available(index),
+        };
+        let mut statuses: Vec<_> = self.cluster.buckets.indexes().map(status).collect();
+        statuses.sort_by(|one, other| one.index.name.cmp(&other.index.name));
+        statuses
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn builds_record_matches_golden_file() {
+        let builds = vec![StoredBuild { index: 1, number: 2 }];
+        gramme_step::check_golden(
+            &BUILDS,
+            BUILDS.row(&builds),
+            &builds,
+            include_str!("../tests/golden/index-builds-1.txt"),
+        );
+    }
+}

@@ -1,0 +1,82 @@
+//! Serves a coordinator's request for index rows.
+//!
+//! A reply counts toward the quorum of every partition that this node owns, so the node must have all of them completely. It
+//! checks this before the scan, because the scan could otherwise precede the arrival of the data. It checks again afterward,
+//! because a partition or the build may have been deleted during the scan.
+//!
+//! The scan does not wait for staged batches. A write is acknowledged only once it is written, and the scan then sees it.
+
+use gramme_base::planted;
+use gramme_index::MAX_LIMIT;
+use gramme_ring::NodeId;
+use gramme_ring::change::LayoutId;
+use gramme_step::{IndexPage, IndexRead, IndexRow, LoadFailed, ReplyTo, RequestId};
+use gramme_wire::PeerMessage;
+use gramme_wire::peer::{ReplicaStatus, ScanIndex, ScanIndexReply};
+
+use super::Reader;
+use crate::ShardContext;
+
+/// A request whose rows are being read.
+#[derive(Debug)]
+pub(super) struct PendingScan {
+    reply_to: ReplyTo,
+    layout: LayoutId,
+    index: u64,
+    /// The number of the build that is being read.
+    build: u64,
+}
+
+impl ShardContext<'_> {
+    /// Handles a coordinator's request for index rows.
+    pub fn on_scan_index(&mut self, from: NodeId, id: RequestId, request: ScanIndex) {
+        let ScanIndex { layout, index, range, is_reversed, limit } = request;
+        let reply_to = ReplyTo { node: from, id };
+        let found = match self.answering_build(layout, index) {
+            Err(_) if planted!(IndexCheckAfterOnly) => {
+                let build = self.store.indexes.builds().find(|build| build.index.id == index);
+                build.map(|build| build.number).ok_or(ReplicaStatus::IndexBuilding)
+            }
+            Ok(_) if self.store.is_overloaded(self.cx) => Err(ReplicaStatus::Overloaded),
+            found => found,
+        };
+        let build = match found {
+            Ok(build) => build,
+            Err(status) => return self.send_index_rows(reply_to, Err(status)),
+        };
+        let (from, to) = (IndexRow { build, row: range.from }, IndexRow { build, row: range.to });
+        let rows = IndexRead::Range { from, to, is_reversed, limit: limit.clamp(1, MAX_LIMIT) as usize };
+        self.store.indexes.read(self.cx, rows, Reader::Query(PendingScan { reply_to, layout, index, build }));
+    }
+
+    pub(super) fn respond_index_scan(&mut self, scan: &PendingScan, result: Result<IndexPage, LoadFailed>) {
+        self.cx.stats.index_scans += 1;
+        self.cx.stats.index_rows_read += result.as_ref().map_or(0, |page| page.rows.len() as u64);
+        let checked = match self.answering_build(scan.layout, scan.index) {
+            _ if planted!(IndexCheckBeforeOnly) => Ok(()),
+            Ok(build) if build != scan.build => Err(ReplicaStatus::IndexBuilding),
+            found => found.map(drop),
+        };
+        self.send_index_rows(scan.reply_to, checked.and(result.map_err(|_| ReplicaStatus::DiskError)));
+    }
+
+    /// Returns the number of the build with which this node can answer a query under `layout`, or the reason that it cannot.
+    fn answering_build(&self, layout: LayoutId, index: u64) -> Result<u64, ReplicaStatus> {
+        if layout != self.cluster.map.layout().id() {
+            return Err(ReplicaStatus::StaleEpoch);
+        }
+        let indexes = &self.store.indexes;
+        let build = indexes.builds().find(|build| build.index.id == index);
+        let build = build.filter(|build| build.is_ready || planted!(IndexCountUnready));
+        let number = build.ok_or(ReplicaStatus::IndexBuilding)?.number;
+        indexes.refusal.filter(|_| !planted!(IndexCountRecovering)).map_or(Ok(number), Err)
+    }
+
+    fn send_index_rows(&mut self, reply_to: ReplyTo, result: Result<IndexPage, ReplicaStatus>) {
+        let status = result.as_ref().err().copied().unwrap_or(ReplicaStatus::DoneSynced);
+        let IndexPage { rows, through } = result.unwrap_or_default();
+        let (rows, through) = (rows.into_iter().map(|row| row.row).collect(), through.map(|row| row.row));
+        let reply = ScanIndexReply { status, layout: self.cluster.map.layout().id(), rows, through };
+        self.cx.respond(reply_to, PeerMessage::ScanIndexReply(reply));
+    }
+}

@@ -1,0 +1,55 @@
+//! The parts of inputs and effects that concern secondary indexes.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use gramme_api::{ClientGet, GetResult};
+use gramme_index::Index;
+use gramme_quorum::GetError;
+
+use crate::ids::RequestId;
+
+/// A stored row of a secondary index. Rows are ordered by build, and then by their bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct IndexRow {
+    /// The number of the build to which the row belongs.
+    pub build: u64,
+    /// The encoded term and key.
+    pub row: Bytes,
+}
+
+/// A read of index rows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum IndexRead {
+    /// Returns at most `limit` rows from one end of the range from `from` (inclusive) to `to` (exclusive).
+    Range { from: IndexRow, to: IndexRow, is_reversed: bool, limit: usize },
+    /// Returns those of the given rows that do not exist.
+    Missing(Vec<IndexRow>),
+}
+
+/// The result of an [`IndexRead`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct IndexPage {
+    pub rows: Vec<IndexRow>,
+    /// The row up to which a range was read, if more rows may follow. That row need not exist.
+    pub through: Option<IndexRow>,
+}
+
+/// A row that an index query has found, and that a read of its key must confirm.
+#[derive(Clone, Debug)]
+pub struct Candidate {
+    /// The ID of the query, which also identifies its shard.
+    pub query: RequestId,
+    pub index: Arc<Index>,
+    pub row: Bytes,
+    pub get: ClientGet,
+}
+
+/// The outcome of the read of a [`Candidate`].
+#[derive(Clone, Debug)]
+pub struct Verdict {
+    pub query: RequestId,
+    pub row: Bytes,
+    /// The result of the read, or `None` if the key does not have the row's term.
+    pub outcome: Result<Option<GetResult>, GetError>,
+}

@@ -1,0 +1,112 @@
+//! Tests that scans of index rows agree with a model, wherever the rows and their deletes are.
+
+mod common;
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use common::TestStore;
+use gramme_merkle::Digest;
+use gramme_storage::{BatchOp, EngineKind, IndexRange, Namespace, Range, RowKey};
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt, SeedableRng};
+
+fn row(build: u64, number: u32) -> RowKey {
+    RowKey { namespace: Namespace::Index, hash: build, key: Bytes::copy_from_slice(&number.to_be_bytes()) }
+}
+
+fn put(name: RowKey) -> BatchOp {
+    BatchOp::PutObject { name, digest: Digest::EMPTY, value: Bytes::new() }
+}
+
+/// Returns the rows of all pages of `range`, and the number of pages.
+fn scan(fixture: &TestStore, mut range: IndexRange, limit: usize) -> (Vec<RowKey>, usize) {
+    let mut rows = Vec::new();
+    for pages in 1.. {
+        let page = fixture.store().scan_index(&range, limit).expect("a page");
+        assert!(page.rows.len() <= limit);
+        rows.extend(page.rows.into_iter().map(|(name, _)| name));
+        match page.next {
+            Some(last) if range.is_reversed => range.to = last,
+            Some(last) => range.from = RowKey { key: [&last.key[..], &[0]].concat().into(), ..last },
+            None => return (rows, pages),
+        }
+    }
+    unreachable!()
+}
+
+#[test]
+fn scans_match_model_across_checkpoints_and_restarts() {
+    for &engine in EngineKind::ALL {
+        let (mut fixture, mut model, mut rng) =
+            (TestStore::new(engine), BTreeSet::new(), ChaCha8Rng::seed_from_u64(1));
+        fixture.put("object", 10, true);
+        for round in 0..40 {
+            let (build, first, is_put) =
+                (rng.random_range(0..3), rng.random_range(0..3_000), rng.random_range(0..5) > 1);
+            let names = (first..first + rng.random_range(1..2_500)).map(|number| row(build, number));
+            let change = |name: RowKey| match is_put {
+                true => put(model.replace(name.clone()).unwrap_or(name)),
+                false => BatchOp::DeleteObject { name: model.take(&name).unwrap_or(name) },
+            };
+            fixture.commit(names.map(change).collect(), true);
+            match round % 10 {
+                2 | 6 => fixture.store().checkpoint(),
+                8 => fixture.reopen(),
+                _ => {}
+            }
+            let [from, to] = [(); 2].map(|()| row(rng.random_range(0..3), rng.random_range(0..5_000)));
+            let range = IndexRange {
+                from: from.clone().min(to.clone()),
+                to: from.max(to),
+                is_reversed: rng.random(),
+            };
+            let mut expected: Vec<_> = model.range(range.from.clone()..range.to.clone()).cloned().collect();
+            if range.is_reversed {
+                expected.reverse();
+            }
+            let limit = rng.random_range(100..1_500);
+            let (rows, pages) = scan(&fixture, range, limit);
+            assert!(rows == expected, "{engine:?} in round {round}");
+            assert!(pages <= 1 + expected.len() / limit, "deleted rows have ended a page");
+            let name = row(build, first);
+            assert_eq!(fixture.store().get(&name).expect("a read").is_some(), model.contains(&name));
+        }
+        fixture.check();
+    }
+}
+
+/// A node starts no build after a change of engine, because the store reports no loss.
+#[test]
+fn rows_move_to_another_engine() {
+    let mut fixture = TestStore::new(EngineKind::Fjall);
+    fixture.commit((0..100).map(|number| put(row(1, number))).collect(), true);
+    fixture.close();
+    fixture.options.engine = Some(EngineKind::Sled);
+    fixture.reopen();
+    let has_switched = |_| {
+        fixture.put("object", 10, true);
+        fixture.store().set_stored_bytes(100_000);
+        fixture.store().checkpoint();
+        fixture.store().engine() == EngineKind::Sled.name()
+    };
+    assert!((0..10_000).any(has_switched));
+    fixture.close();
+    let opened = fixture.reopen_unchecked();
+    assert!(!opened.has_losses);
+    fixture.adopt(opened);
+    let range = IndexRange { from: row(0, 0), to: row(2, 0), is_reversed: false };
+    assert_eq!(scan(&fixture, range, 1_000).0.len(), 100);
+}
+
+/// Index rows follow the hints in both the buffer and the engine.
+#[test]
+fn scan_of_last_hints_excludes_index_rows() {
+    let fixture = TestStore::new(EngineKind::Fjall);
+    fixture.commit(vec![put(row(0, 0))], true);
+    for _ in 0..2 {
+        let range = Range::new(Namespace::Hint(u64::MAX), 0, u64::MAX);
+        assert!(fixture.store().scan(&range, 10).expect("a page").rows.is_empty());
+        fixture.store().checkpoint();
+    }
+}
