@@ -104,15 +104,20 @@ pub(super) fn total_cpu_time(processes: &[u32]) -> anyhow::Result<Duration> {
 
 /// Waits until `processes` have finished their background work, such as compactions. Only warns on a timeout.
 pub(super) fn wait_until_idle(processes: &[u32]) -> anyhow::Result<()> {
+    wait_until_idle_within(processes, IDLE_TIMEOUT)
+}
+
+/// Waits up to `timeout` until `processes` have finished their background work. Only warns on a timeout.
+pub(super) fn wait_until_idle_within(processes: &[u32], timeout: Duration) -> anyhow::Result<()> {
     let started_at = Instant::now();
-    while started_at.elapsed() < IDLE_TIMEOUT {
+    while started_at.elapsed() < timeout {
         let before = total_cpu_time(processes)?;
         std::thread::sleep(IDLE_WINDOW);
         if total_cpu_time(processes)? < before + IDLE_CPU_TIME {
             return Ok(());
         }
     }
-    eprintln!("warning: the servers are still busy after {IDLE_TIMEOUT:?} without requests");
+    eprintln!("warning: the servers are still busy after {timeout:?} without requests");
     Ok(())
 }
 

@@ -55,7 +55,7 @@ pub(super) fn verify(
 }
 
 /// Sends a command for each key, and checks its reply. Retries after errors, because the servers are saturated.
-fn pipeline(
+pub(super) fn pipeline(
     addresses: &[&str],
     keys: Range<usize>,
     command: impl Fn(usize) -> String + Sync,

@@ -9,6 +9,7 @@ mod dataset;
 mod engines;
 mod failover;
 mod groups;
+mod indexes;
 mod instructions;
 mod load;
 mod mixed;
@@ -146,6 +147,10 @@ enum BenchCommand {
         #[arg(long, default_value_t = 600)]
         seconds: u64,
     },
+    /// Measure the build time of secondary indexes, and the cost of writes and queries
+    Indexes(indexes::Options),
+    /// Compare the results of index queries with those of SQLite, while nodes are killed, wiped and added
+    IndexesSqlite(indexes::Options),
     /// Measure the delay of watches, and the CPU usage of 10,000 idle watches
     Watch {
         /// Also compare idle watches and puts that nobody watches with this `gramme` binary
@@ -202,6 +207,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             shards::run(&gramme()?, worker_threads, *nodes, *rounds)
         }
         Some(BenchCommand::Groups { seconds }) => groups::run(&gramme()?, *seconds),
+        Some(BenchCommand::Indexes(options)) => indexes::cost::run(&gramme()?, options),
+        Some(BenchCommand::IndexesSqlite(options)) => indexes::differential::run(&gramme()?, options),
         Some(BenchCommand::Watch { against }) => watch::run(&gramme()?, against.as_deref()),
         Some(BenchCommand::Redis) => redis::run(&gramme()?, 3),
         Some(BenchCommand::Tail { comparison, rounds, seconds }) => {

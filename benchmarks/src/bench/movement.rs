@@ -22,7 +22,7 @@ use super::servers::start_configured;
 
 const REPLICAS: usize = 3;
 /// The node that fails and restarts. While it does, clients use the nodes before it.
-const FAILING: usize = 2;
+pub(super) const FAILING: usize = 2;
 /// During the outage, one in this many keys is overwritten, and as many keys are created.
 const KEYS_PER_OVERWRITE: usize = 20;
 /// The number of overwritten keys, and of other keys, whose versions are compared on all owners after each step.
@@ -255,7 +255,7 @@ fn object_bytes(cluster: &TestCluster) -> anyhow::Result<BTreeMap<u32, f64>> {
 }
 
 /// Kills a node, and waits until the others have noticed.
-fn fail(cluster: &mut TestCluster) -> anyhow::Result<()> {
+pub(super) fn fail(cluster: &mut TestCluster) -> anyhow::Result<()> {
     cluster.kill(FAILING)?;
     (0..FAILING).try_for_each(|at| cluster.wait_until_peer_down(at))
 }
@@ -281,7 +281,7 @@ fn recover(cluster: &mut TestCluster) -> anyhow::Result<[f64; 2]> {
 }
 
 /// Waits until every node reports that the cluster is healthy and has no data left to move.
-fn wait_until_healthy(cluster: &TestCluster) -> anyhow::Result<()> {
+pub(super) fn wait_until_healthy(cluster: &TestCluster) -> anyhow::Result<()> {
     let is_healthy = |at: usize| {
         cluster.http(at).status().is_ok_and(|status| {
             status.healthy
@@ -294,7 +294,7 @@ fn wait_until_healthy(cluster: &TestCluster) -> anyhow::Result<()> {
 }
 
 /// Waits until `condition` returns `true`. Fails if a node exits, or after [`STEP_TIMEOUT`].
-fn poll(cluster: &TestCluster, condition: impl Fn() -> bool) -> anyhow::Result<()> {
+pub(super) fn poll(cluster: &TestCluster, condition: impl Fn() -> bool) -> anyhow::Result<()> {
     let started_at = Instant::now();
     let logs = || log_tails((0..cluster.nodes()).map(|at| cluster.log(at)));
     while !condition() {
@@ -306,12 +306,12 @@ fn poll(cluster: &TestCluster, condition: impl Fn() -> bool) -> anyhow::Result<(
 }
 
 /// Returns the process IDs of the running nodes.
-fn running(cluster: &TestCluster) -> Vec<u32> {
+pub(super) fn running(cluster: &TestCluster) -> Vec<u32> {
     (0..cluster.nodes()).filter(|at| !cluster.has_exited(*at)).map(|at| cluster.node_pid(at)).collect()
 }
 
 /// Returns the Redis addresses of the first `count` nodes.
-fn addresses(cluster: &TestCluster, count: usize) -> Vec<&str> {
+pub(super) fn addresses(cluster: &TestCluster, count: usize) -> Vec<&str> {
     (0..count).map(|at| cluster.redis(at).address.as_str()).collect()
 }
 
