@@ -434,6 +434,11 @@ pub enum PropertiesError {
         "the bucket has no index named '{0}'; nothing was changed. `gramme index list` shows all indexes"
     )]
     UnknownIndex(String),
+    /// This node cannot tell whether the other nodes already have an index with this name. Nothing was changed.
+    #[error(
+        "an index can be created only while this node reaches a majority of the members; nothing was changed"
+    )]
+    NoMajority,
 }
 
 fn list(nodes: &[NamedNode]) -> String {

@@ -20,8 +20,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gramme_api::{
     BACKGROUND, BACKUP_MAX_AGE, BucketProperties, DEFAULT_BACKUP_MAX_AGE_SECS, DEFAULT_TYPE, INDEXES,
-    LAST_BACKUP, LWW_TYPE, MAX_BACKGROUND_MIB_PER_SEC, PropertiesChange, PropertiesError, PropertiesPatch,
-    Scope, StrictKeys, USERS, User, Users, backup_age_secs,
+    INTERNAL_BUCKET_PREFIX, LAST_BACKUP, LWW_TYPE, MAX_BACKGROUND_MIB_PER_SEC, PropertiesChange,
+    PropertiesError, PropertiesPatch, Scope, StrictKeys, USERS, User, Users, backup_age_secs,
 };
 use gramme_base::{ClusterVersion, Codec, DecodeError};
 use gramme_index::{Definition, Index, IndexName, MAX_INDEXES, MAX_INDEXES_PER_BUCKET};
@@ -416,7 +416,14 @@ impl Buckets {
             }
             PropertiesChange::User { user: None, .. } if is_user => Content::User(None),
             PropertiesChange::CreateIndex(definition) => {
-                Content::Index(Some(Arc::new(self.new_index(scope, newest, definition, tiebreaker)?)))
+                // The existing record is sent again, because the other nodes may lack it or have dropped the index.
+                let is_equal = |record: &&MetadataRecord| {
+                    record.index().is_some_and(|index| index.definition == *definition)
+                };
+                if let Some(existing) = newest.filter(is_equal) {
+                    return Ok(existing.clone());
+                }
+                Content::Index(Some(Arc::new(self.new_index(scope, newest, definition)?)))
             }
             PropertiesChange::DropIndex if newest.and_then(MetadataRecord::index).is_some() => {
                 Content::Index(None)
@@ -460,7 +467,6 @@ impl Buckets {
         scope: &Scope,
         newest: Option<&MetadataRecord>,
         definition: &Definition,
-        id: u64,
     ) -> Result<Index, PropertiesError> {
         let name = index_name(scope)?;
         let invalid = |reason: &dyn std::fmt::Display| {
@@ -468,6 +474,9 @@ impl Buckets {
         };
         if !self.types.contains_key(&name.bucket_type) {
             return Err(PropertiesError::UnknownType(name.bucket_type));
+        }
+        if name.bucket.starts_with(INTERNAL_BUCKET_PREFIX.as_bytes()) {
+            return Err(invalid(&"the nodes' own buckets cannot have indexes"));
         }
         definition.validate(&name.bucket_type).map_err(|error| invalid(&error))?;
         if newest.and_then(MetadataRecord::index).is_some() {
@@ -479,7 +488,12 @@ impl Buckets {
                 "a bucket can have {MAX_INDEXES_PER_BUCKET} indexes and a cluster {MAX_INDEXES}, so drop another index first"
             )));
         }
-        Ok(Index { name, id, definition: definition.clone() })
+        // Nodes that declare the same index concurrently choose the same ID, so that neither discards the other's build.
+        let mut index =
+            Index { name, id: newest.map_or(0, |record| record.version), definition: definition.clone() };
+        index.id =
+            u64::from_le_bytes(*blake3::hash(&index.to_bytes()).as_bytes().first_chunk().unwrap_or(&[0; 8]));
+        Ok(index)
     }
 }
 
@@ -600,7 +614,6 @@ mod tests {
                     &scope(bucket, MAX_INDEXES),
                     None,
                     &buckets.indexes().next().expect("an index").definition,
-                    1,
                 );
                 assert!(refused.is_err_and(|error| error.to_string().contains("drop another index first")));
             }

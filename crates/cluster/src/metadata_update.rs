@@ -68,18 +68,6 @@ impl ClusterState {
         change: &PropertiesChange,
         timeout: u32,
     ) {
-        if let PropertiesChange::CreateIndex(definition) = change
-            && self
-                .newest(&scope)
-                .and_then(MetadataRecord::index)
-                .is_some_and(|index| index.definition == *definition)
-        {
-            let is_durable = !self.updates.unsynced.contains_key(&scope);
-            return cx.reply(
-                request_id,
-                Response::SetProperties(is_durable.then_some(()).ok_or(PropertiesError::Busy)),
-            );
-        }
         if let Err(error) = self.check_may_change(cx, &scope, change) {
             return cx.reply(request_id, Response::SetProperties(Err(error)));
         }
@@ -112,6 +100,10 @@ impl ClusterState {
         }
         // Nodes that have joined but own no partitions yet also serve clients.
         let mut missing: BTreeSet<NodeId> = self.map.members().iter().map(|member| member.id).collect();
+        if scope.bucket_type == INDEXES && self.reaches_majority(cx) {
+            // The others catch up when they reconnect, and do not answer queries until then.
+            missing.retain(|member| *member == cx.local_id());
+        }
         missing.extend(self.peers.connected());
         let others: Vec<NodeId> = missing.iter().copied().filter(|node| *node != cx.local_id()).collect();
         let (deadline, id) = (cx.deadline_after(timeout), cx.next_request_id());
@@ -150,8 +142,13 @@ impl ClusterState {
         // Dropping an index frees space, and a new one is not built until there is enough.
         let has_space =
             cx.disk_pressure == DiskPressure::Normal || [USERS, INDEXES].contains(&&*scope.bucket_type);
-        // Without the other records, this node could replace an existing index with an equal one, which is built again.
-        let lacks_indexes = scope.bucket_type == INDEXES && !self.buckets.has_records();
+        // A new index is checked against the stored ones, so those must be complete.
+        let is_new_index = matches!(change, PropertiesChange::CreateIndex(_));
+        let lacks_indexes = scope.bucket_type == INDEXES && !self.buckets.has_records()
+            || is_new_index && self.updates.unsynced.keys().any(|other| other.bucket_type == INDEXES);
+        if is_new_index && !self.reaches_majority(cx) {
+            return Err(PropertiesError::NoMajority);
+        }
         // If this node may have lost its records, a change would be built without them and could overwrite
         // them.
         let is_recovering_alone = self.totals.recovering > 0 && self.map.members().len() == 1;
@@ -165,6 +162,11 @@ impl ClusterState {
     fn newest(&self, scope: &Scope) -> Option<&MetadataRecord> {
         let unsynced = self.updates.unsynced.get(scope).map(|unsynced| &unsynced.record);
         unsynced.or_else(|| self.buckets.record(scope))
+    }
+
+    fn reaches_majority(&self, cx: &StepContext) -> bool {
+        let reached = self.map.others(cx.local_id()).filter(|other| self.peers.is_connected(*other)).count();
+        2 * (reached + usize::from(self.map.layout().is_member(cx.local_id()))) > self.map.members().len()
     }
 
     fn store_record(

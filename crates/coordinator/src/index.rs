@@ -8,7 +8,7 @@
 //! 2. Each candidate is read with a client's get, on the shard of its key. It becomes an item only if the visible value has the
 //!    candidate's own term. This removes the rows of stale replicas, former partitions, hidden versions and expired values.
 //!
-//! If either stage lacks a quorum, the whole page fails. A page that has too many surplus rows ends early, with a cursor.
+//! If either stage lacks a quorum, the whole page fails. A page that takes too much work or time ends early, with a cursor.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -38,6 +38,8 @@ const INITIAL_VALUE_GETS: usize = 4;
 const MAX_ROUNDS: u32 = 20;
 const MAX_REJECTED: u32 = 1_000;
 const PAGE_BYTES: usize = 1 << 20;
+/// The [`Verdict::cost_bytes`] at which a page ends. This bounds the time for which local gets can occupy a shard.
+const MAX_COST_BYTES: usize = 4 << 20;
 /// The first ID of the gets that confirm candidates. The IDs of watches count down from the maximum.
 const FIRST_READ_ID: u64 = 1 << 63;
 
@@ -64,6 +66,7 @@ struct PendingPage {
     items: Vec<IndexItem>,
     /// The size of the items' values.
     value_bytes: usize,
+    cost_bytes: usize,
     rounds: u32,
     rejected: u32,
 }
@@ -153,6 +156,7 @@ impl PendingPage {
             stage: Stage::Collecting(Round::default()),
             items: Vec::new(),
             value_bytes: 0,
+            cost_bytes: 0,
             rounds: 0,
             rejected: 0,
             query,
@@ -228,7 +232,9 @@ impl PendingPage {
     }
 
     /// Turns the leading candidates whose reads have finished into items. Returns the end of the page, if it has ended.
-    fn decide(&mut self) -> Option<PageEnd> {
+    fn decide(&mut self, remaining_ms: u32) -> Option<PageEnd> {
+        // A short page lets the client continue, whereas a timeout would discard the work.
+        let is_spent = self.cost_bytes >= MAX_COST_BYTES || remaining_ms < self.query.timeout_ms / 2;
         let Stage::Confirming(candidates) = &mut self.stage else { return None };
         while let Some(CandidateRow { row, term, key, outcome }) =
             candidates.rows.pop_front_if(|row| row.outcome.is_some())
@@ -244,13 +250,15 @@ impl PendingPage {
             }
             let is_full = self.items.len() == self.query.limit as usize
                 || self.value_bytes >= PAGE_BYTES
-                || self.rejected >= MAX_REJECTED;
+                || self.rejected >= MAX_REJECTED
+                || is_spent && candidates.rows.front().is_none_or(|next| next.outcome.is_none());
             if is_full {
                 let last = if candidates.rows.is_empty() { candidates.through.take() } else { Some(row) };
                 return Some(PageEnd(last));
             }
         }
-        let is_over = candidates.rows.is_empty() && (self.range.is_empty() || self.rounds == MAX_ROUNDS);
+        let is_over =
+            candidates.rows.is_empty() && (self.range.is_empty() || self.rounds == MAX_ROUNDS || is_spent);
         is_over.then(|| PageEnd(candidates.through.take().filter(|_| !self.range.is_empty())))
     }
 
@@ -382,10 +390,11 @@ impl Coordinator {
             Ok(false) => return,
             Err(error) => return self.complete_index_query(local.cx, id, Err(error)),
         }
-        if let Some(end) = page.decide() {
+        let timeout_ms = page.remaining_ms(local.cx);
+        if let Some(end) = page.decide(timeout_ms) {
             return self.complete_index_query(local.cx, id, Ok(end));
         }
-        let (window, timeout_ms) = (page.window(), page.remaining_ms(local.cx));
+        let window = page.window();
         let PendingPage {
             stage: Stage::Confirming(Candidates { rows, started, .. }), index, query, r, ..
         } = &mut page.state
@@ -434,15 +443,16 @@ impl Coordinator {
             return self.on_watch_read(local, request_id, &response);
         };
         let Response::Get(result) = response else { return debug_panic!("a get had another response") };
-        let has_term = |found: &GetResult| {
-            let rows = index.visible_rows(&get.key, &found.object);
-            rows.contains(&row) || planted!(IndexTrustRows) || planted!(IndexAnyTerm) && !rows.is_empty()
-        };
+        let rows =
+            result.as_ref().map(|found| index.visible_rows(&get.key, &found.object)).unwrap_or_default();
+        let cost_bytes = result.as_ref().map_or(0, value_bytes) + rows.iter().map(Bytes::len).sum::<usize>();
+        let has_term =
+            rows.contains(&row) || planted!(IndexTrustRows) || planted!(IndexAnyTerm) && !rows.is_empty();
         let outcome = match result {
             Err(_) if planted!(IndexSkipFailedGet) => Ok(None),
-            result => result.map(|found| Some(found).filter(has_term)),
+            result => result.map(|found| has_term.then_some(found)),
         };
-        self.on_verdict(local, Verdict { query, row, outcome });
+        self.on_verdict(local, Verdict { query, row, outcome, cost_bytes });
     }
 
     /// Records the outcome of a candidate's get, or passes it to the shard of its query.
@@ -462,6 +472,7 @@ impl Coordinator {
         ) {
             return self.complete_index_query(local.cx, id, Err(GetError::Overloaded));
         }
+        page.cost_bytes += verdict.cost_bytes;
         local.cx.stats.index_candidates_rejected += u64::from(found.is_none());
         let Stage::Confirming(candidates) = &mut page.stage else {
             return debug_panic!("a round has no gets");

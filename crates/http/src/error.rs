@@ -311,6 +311,7 @@ impl From<PropertiesError> for HttpError {
             }
             PropertiesError::IndexExists(_) => Self::new(StatusCode::CONFLICT, "index-exists", message),
             PropertiesError::UnknownIndex(_) => Self::new(StatusCode::NOT_FOUND, "unknown-index", message),
+            PropertiesError::NoMajority => Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", message),
             PropertiesError::Revoked => gramme_runtime::access::AuthError::WrongSecret.into(),
             PropertiesError::Busy => Self::new(StatusCode::SERVICE_UNAVAILABLE, "properties-busy", message),
         }

@@ -1,6 +1,7 @@
 //! HTTP handlers that declare, describe, query and drop secondary indexes.
 
-use std::time::Duration;
+use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use axum_core::body::Body;
 use axum_core::response::Response;
@@ -33,10 +34,9 @@ use crate::{admin, listing, memory};
 
 /// The maximum body size of a definition.
 const MAX_BODY_BYTES: usize = 16 << 10;
-/// The number of attempts of a change, and the delay between them. Several instances of an application often declare the
-/// same index at once.
-const ATTEMPTS: u32 = 10;
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The range of the delay before a change is tried again, in milliseconds. Several instances of an application often declare
+/// the same index at once.
+const RETRY_DELAY_MS: Range<u64> = 10..100;
 
 fn index_name(IndexPath { bucket, name }: &IndexPath) -> Result<IndexName, HttpError> {
     IndexName::new(&bucket.bucket_type, &bucket.bucket, name).map_err(|error| bad_index(error.to_string()))
@@ -84,7 +84,7 @@ pub(crate) async fn delete(handle: &Handle, path: &IndexPath, parts: &Parts) -> 
     change(handle, path, parts, PropertiesChange::DropIndex).await.map(|()| empty(StatusCode::NO_CONTENT))
 }
 
-/// Applies a change, and waits until all members have it or, at the timeout, a majority.
+/// Applies a change, and waits until all connected nodes have it or, at the timeout, a majority.
 async fn change(
     handle: &Handle,
     path: &IndexPath,
@@ -92,7 +92,7 @@ async fn change(
     change: PropertiesChange,
 ) -> Result<(), HttpError> {
     let (scope, timeout_ms) = (Scope::index(&index_name(path)?), Params::parse(&parts.uri)?.put.timeout_ms);
-    let mut attempts = 1..ATTEMPTS;
+    let deadline = Instant::now() + Duration::from_millis(timeout_ms.into());
     loop {
         let request =
             ClientRequest::SetProperties { scope: scope.clone(), change: change.clone(), timeout_ms };
@@ -100,10 +100,10 @@ async fn change(
             return Err(HttpError::shutting_down(true));
         };
         match result {
-            Err(PropertiesError::Busy | PropertiesError::Conflict) if attempts.next().is_some() => {
-                tokio::time::sleep(RETRY_DELAY).await;
+            Err(PropertiesError::Busy | PropertiesError::Conflict) if Instant::now() < deadline => {
+                tokio::time::sleep(Duration::from_millis(rand::random_range(RETRY_DELAY_MS))).await;
             }
-            // The others catch up when they reconnect, and do not answer queries until then.
+            // A node that is connected but does not respond must not block the change.
             Err(PropertiesError::Unacknowledged { missing })
                 if 2 * missing.len() < handle.shared.members()
                     && missing.iter().all(|node| node.id != handle.node_id()) =>

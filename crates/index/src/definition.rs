@@ -54,7 +54,7 @@ pub enum FieldType {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Index {
     pub name: IndexName,
-    /// A random number that distinguishes this index from earlier ones with the same name.
+    /// A number that distinguishes this index from earlier ones with the same name.
     pub id: u64,
     pub definition: Definition,
 }

@@ -19,6 +19,9 @@ use crate::{Definition, Field, FieldType, Index, Term};
 
 /// The maximum number of elements of an array that are indexed.
 pub const MAX_ARRAY_TERMS: usize = 100;
+/// The maximum size of the rows of one JSON value in one index. Each row repeats the key and the second field, so a small array
+/// could otherwise have rows of hundreds of times its size.
+const MAX_VALUE_ROW_BYTES: usize = 16 << 10;
 
 /// The rows of one key in one index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -100,7 +103,7 @@ impl<'a> RowBuilder<'a> {
     fn add_json(&mut self, members: Option<&Members<'_>>) {
         let Some(members) = members else { return self.rows.is_skipped = true };
         let mut is_cut = false;
-        self.add(|position, field| {
+        let rows = self.combine(|position, field| {
             let Some(value) = members.find(&field.name) else { return Vec::new() };
             let mut values = match position {
                 0 => json::elements(value, MAX_ARRAY_TERMS + 1).unwrap_or_else(|| vec![value]),
@@ -110,17 +113,26 @@ impl<'a> RowBuilder<'a> {
             values.truncate(MAX_ARRAY_TERMS);
             values.into_iter().map(|value| encode_json(field.field_type, value)).collect()
         });
+        let mut bytes = 0;
+        for row in rows {
+            bytes += row.len() + self.name.1.len();
+            if bytes > MAX_VALUE_ROW_BYTES {
+                return self.rows.is_skipped = true;
+            }
+            self.push(&row);
+        }
         self.rows.is_skipped |= is_cut;
     }
 
     fn add_hash(&mut self, values_of: impl Fn(&[u8]) -> Vec<Bytes>) {
-        self.add(|_, field| {
+        let rows = self.combine(|_, field| {
             values_of(field.name.as_bytes()).iter().map(|value| field.field_type.encode(value)).collect()
         });
+        rows.iter().for_each(|row| self.push(row));
     }
 
-    /// Adds a row for each combination of the fields' encoded values, of which those with the wrong type are `None`.
-    fn add(&mut self, mut values_of: impl FnMut(usize, &Field) -> Vec<Option<Vec<u8>>>) {
+    /// Returns the start of a row for each combination of the fields' encoded values. A value of the wrong type is `None`.
+    fn combine(&mut self, mut values_of: impl FnMut(usize, &Field) -> Vec<Option<Vec<u8>>>) -> Vec<Vec<u8>> {
         let mut rows = vec![self.name.0.to_vec()];
         for (position, field) in self.fields.iter().enumerate() {
             let values = values_of(position, field);
@@ -130,10 +142,14 @@ impl<'a> RowBuilder<'a> {
             };
             rows = rows.iter().flat_map(extend).collect();
             if rows.is_empty() {
-                return;
+                break;
             }
         }
-        self.rows.rows.extend(rows.iter().map(|row| Bytes::from([row, self.name.1].concat())));
+        rows
+    }
+
+    fn push(&mut self, start: &[u8]) {
+        self.rows.rows.push([start, self.name.1].concat().into());
     }
 
     fn finish(mut self) -> KeyRows {

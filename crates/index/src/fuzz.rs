@@ -33,7 +33,8 @@ pub fn values(input: &[u8]) {
     let together = stored_rows(&definitions.iter().collect::<Vec<_>>(), &key, &object);
     for (definition, stored) in definitions.into_iter().zip(together) {
         assert_eq!(stored_rows(&[&definition], &key, &object), std::slice::from_ref(&stored));
-        if let Ok(document) = serde_json::from_slice::<Value>(input) {
+        // The rows of a larger input may be cut.
+        if let Some(document) = serde_json::from_slice::<Value>(input).ok().filter(|_| input.len() < 4_096) {
             assert_eq!(stored.rows, expected_rows(&definition.fields[0], &document));
         }
         let name = IndexName::new("default", "b", "i").expect("a valid name");

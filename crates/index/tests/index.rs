@@ -98,6 +98,17 @@ fn documents_have_documented_terms() {
 }
 
 #[test]
+fn rows_of_one_value_are_bounded() {
+    let document = serde_json::json!({ "a": Vec::from_iter((0..100).map(|tag| tag.to_string())), "b": "\0".repeat(256) });
+    let found = rows(
+        &index("default", &["a", "b"]),
+        &"k".repeat(1_024),
+        &version(1, document.to_string().as_bytes(), None),
+    );
+    assert_eq!((found.rows.len(), found.is_skipped), (10, true));
+}
+
+#[test]
 fn deeply_nested_document_is_indexed() {
     let document = format!(r#"{{"b":{}{},"a":"x"}}"#, "[".repeat(500_000), "]".repeat(500_000));
     let index = index("default", &["a"]);
@@ -195,13 +206,14 @@ enum Step {
     Merge { from: usize, to: usize },
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps(increments: u32) -> impl Strategy<Value = Vec<Step>> {
     let field = || prop::sample::select(vec!["a", "b"]).prop_map(Bytes::from);
     let document = |value: u8| Content::from_body(format!(r#"{{"a":"{value}"}}"#).as_bytes());
     let command = prop_oneof![
         4 => (field(), 0..4_u8).prop_map(|(field, value)| Command::SetFields(vec![(field, value.to_string().into())])),
         2 => field().prop_map(|field| Command::RemoveFields(vec![field])),
         2 => (0..4_u8).prop_map(move |value| Command::set(document(value), Expiry::Never)),
+        increments => (1..4_i64).prop_map(|by| Command::Increment { field: Some("a".into()), by }),
         1 => Just(Command::Delete),
         1 => (1..20_u64).prop_map(|after| Command::expire(Expiry::After(after))),
         1 => Just(Command::expire(Expiry::Never)),
@@ -211,6 +223,18 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         prop_oneof![run, (0..3_usize, 0..3_usize).prop_map(|(from, to)| Step::Merge { from, to })],
         0..40,
     )
+}
+
+impl Step {
+    fn apply(self, objects: &mut [Object; 3], now: u64, has_patches: bool) {
+        match self {
+            Self::Run(at, command) => objects[at] = run(&objects[at], at, now, has_patches, command),
+            Self::Merge { from, to } => {
+                let from = objects[from].clone();
+                objects[to].merge(&from);
+            }
+        }
+    }
 }
 
 fn run(object: &Object, at: usize, now: u64, has_patches: bool, command: Command) -> Object {
@@ -274,15 +298,30 @@ proptest! {
         }
     }
 
-    /// Whichever two replicas a read merges, one of them has a row for each term of the result.
+    /// A replica that has all versions has a row for each term that it will ever show, even for a sum.
     #[test]
-    fn merge_shows_only_stored_terms(steps in steps(), has_patches: bool) {
+    fn converged_replica_has_row_at_any_time(steps in steps(6), has_patches: bool) {
         let (index, mut objects) = (index("redis", &["a"]), [(); 3].map(|()| Object::new()));
         for (now, step) in (1..).zip(steps) {
-            match step {
-                Step::Run(at, command) => objects[at] = run(&objects[at], at, now, has_patches, command),
-                Step::Merge { from, to } => { let from = objects[from].clone(); objects[to].merge(&from); }
+            step.apply(&mut objects, now, has_patches);
+            let mut merged = Object::new();
+            objects.iter().for_each(|object| merged.merge(object));
+            let stored = rows(&index, "k", &merged).rows;
+            for time in [0, now, now + 5, now + 10, now + 100].map(TimeBounds::exact) {
+                let visible = merged.clone().visible(ConflictResolution::CrdtMerge, time).expect("no clock skew");
+                for row in index.visible_rows(&key(&index, "k"), &visible) {
+                    prop_assert!(stored.contains(&row), "{row:?} is not in {stored:?}");
+                }
             }
+        }
+    }
+
+    /// Whichever two replicas a read merges, one of them has a row for each term of the result.
+    #[test]
+    fn merge_shows_only_stored_terms(steps in steps(0), has_patches: bool) {
+        let (index, mut objects) = (index("redis", &["a"]), [(); 3].map(|()| Object::new()));
+        for (now, step) in (1..).zip(steps) {
+            step.apply(&mut objects, now, has_patches);
             for (one, other) in [(0, 1), (0, 2), (1, 2)].map(|(one, other)| (&objects[one], &objects[other])) {
                 let stored = [rows(&index, "k", one).rows, rows(&index, "k", other).rows].concat();
                 let mut merged = one.clone();

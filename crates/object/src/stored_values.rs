@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use gramme_base::planted;
 
-use crate::crdt::element::{ElementValue, Kind, assigned_string, field_value};
+use crate::crdt::element::{Element, ElementValue, Kind, assigned_string, field_value};
 use crate::crdt::layout::EncodedState;
 use crate::{Content, Object};
 
@@ -27,13 +27,14 @@ impl Object {
             }
         }
         if is_extended {
-            strings.extend(self.merged_crdt().and_then(|state| assigned_string(&state.elements(None))));
+            strings
+                .extend(self.merged_elements(None).iter().filter_map(|elements| assigned_string(elements)));
         }
         strings
     }
 
     /// Returns the values that the bases and patches of a hash assign to the field `name`. If the field has counts, also
-    /// returns the number to which the versions merge. Takes O(log n) time per version for n fields.
+    /// returns the numbers to which the versions merge. Takes O(log n) time per version for n fields.
     #[must_use]
     pub fn stored_field(&self, name: &[u8]) -> Vec<Bytes> {
         let versions = self.stored_contents().filter_map(EncodedState::from_content);
@@ -49,12 +50,18 @@ impl Object {
             }
         }
         if has_counts {
-            let merged = self.merged_crdt().map(|state| state.elements(Some(name)));
-            values.extend(
-                merged.filter(|elements| !elements.is_empty()).map(|elements| field_value(&elements)),
-            );
+            values.extend(self.merged_elements(Some(name)).iter().map(|elements| field_value(elements)));
         }
         values
+    }
+
+    /// Returns the merged elements of a field or of the key, before and after the key's expiry, unless there are none. A write
+    /// that has not observed the expiry time outlasts it.
+    fn merged_elements(&self, name: Option<&[u8]>) -> Vec<Vec<Element>> {
+        let Some(mut state) = self.merged_crdt() else { return Vec::new() };
+        let before = state.elements(name);
+        state.expire(u64::MAX);
+        [before, state.elements(name)].into_iter().filter(|elements| !elements.is_empty()).collect()
     }
 
     fn stored_contents(&self) -> impl Iterator<Item = &Content> {

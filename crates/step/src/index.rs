@@ -52,4 +52,6 @@ pub struct Verdict {
     pub row: Bytes,
     /// The result of the read, or `None` if the key does not have the row's term.
     pub outcome: Result<Option<GetResult>, GetError>,
+    /// The size of the value that was read, and of the rows that were derived from it.
+    pub cost_bytes: usize,
 }

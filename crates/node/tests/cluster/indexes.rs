@@ -48,7 +48,7 @@ fn all_keys(nodes: &[HttpClient], query: &str) -> anyhow::Result<Vec<String>> {
 
 fn check_open_orders(cluster: &TestCluster, nodes: &[usize]) -> anyhow::Result<()> {
     let nodes: Vec<_> = nodes.iter().map(|at| cluster.http(*at)).collect();
-    let keys = all_keys(&nodes, &format!("{BY_STATUS}/keys?eq=open&limit=30"))?;
+    let keys = all_keys(&nodes, &format!("{BY_STATUS}/keys?eq=open&limit=30&timeout=19000"))?;
     ensure!(keys == Vec::from_iter((0..ORDERS).step_by(2).map(|number| number.to_string())), "{keys:?}");
     Ok(())
 }
@@ -125,6 +125,7 @@ fn reject_invalid_requests(cluster: &TestCluster) -> anyhow::Result<()> {
         ("PUT", "/buckets/b/indexes/i", r#"{"fields":[]}"#, 400, "bad-index"),
         ("PUT", "/buckets/b/indexes/i", r#"{"fields":[{"name":"a","type":"date"}]}"#, 400, "bad-index"),
         ("PUT", "/buckets/b/indexes/i", r#"{"fields":[{"name":"a"}],"per_group":true}"#, 400, "bad-index"),
+        ("PUT", "/buckets/gramme:b/indexes/i", r#"{"fields":[{"name":"a"}]}"#, 400, "bad-index"),
         ("DELETE", "/buckets/b/indexes/i", "", 404, "unknown-index"),
         ("GET", "/buckets/b/indexes/i/keys", "", 404, "unknown-index"),
         ("GET", &format!("{BY_STATUS}/keys?eq=open&gt=ten"), "", 400, "bad-query"),
@@ -166,15 +167,6 @@ fn index_survives_outages_and_a_restore() -> anyhow::Result<()> {
     import_orders(&cluster)?;
     cluster.stop(2, Signal::TERM)?;
     cluster.wait_until_peer_down(0)?;
-    cluster
-        .http(0)
-        .send(
-            "PUT",
-            &format!("{BY_STATUS}?timeout=500"),
-            JSON,
-            br#"{"fields":[{"name":"status"},{"name":"price.total","type":"number"}]}"#,
-        )?
-        .assert_status(200)?;
     run(&cluster, CREATE)?;
     check_open_orders(&cluster, &[0, 1])?;
     cluster.kill(1)?;

@@ -1,7 +1,7 @@
 //! Scripted tests for the rules of secondary indexes (`docs/code-map.md`) that random simulations rarely exercise.
 
 use bytes::Bytes;
-use gramme_api::{ClientPut, ClientRequest, PropertiesChange, Response, Scope};
+use gramme_api::{ClientPut, ClientRequest, PropertiesChange, PropertiesError, Response, Scope};
 use gramme_index::{Condition, Definition, Field, FieldType, IndexName, Query};
 use gramme_object::{Command, Key, Object};
 use gramme_quorum::{GetError, Quorum, ReplicaPosition};
@@ -49,6 +49,7 @@ impl Harness {
     /// Applies `changes` to the index on the bucket of `key` at a peer, and delivers only the last record.
     fn change_index(&mut self, key: &Key, changes: &[PropertiesChange]) {
         let mut peer = harness(3);
+        peer.connect();
         for (number, change) in (1..).zip(changes) {
             let (scope, change) = (Scope::index(&index_name(key)), change.clone());
             let request = ClientRequest::SetProperties { scope, change, timeout_ms: 1_000 };
@@ -429,4 +430,54 @@ fn query_asks_each_member_or_owner_once() {
         expected.retain(|node| *node != LOCAL_ID);
         assert_eq!(effects.iter().filter_map(recipient).collect::<Vec<_>>(), expected);
     }
+}
+
+fn declare_at(harness: &mut Harness, name: &str) {
+    let (scope, change) = (Scope::index(&IndexName::new("default", "b", name).expect("a name")), create("a"));
+    let request = ClientRequest::SetProperties { scope, change, timeout_ms: 1_000 };
+    harness.step(Input::Client { request_id: ClientRequestId(1), request });
+}
+
+/// An isolated node could replace an index that the others use. Concurrent declarations could exceed the limit.
+#[test]
+fn declaration_needs_majority_and_all_earlier_indexes() {
+    let mut harness = harness(3);
+    declare_at(&mut harness, "i");
+    assert!(matches!(harness.take_response(), Response::SetProperties(Err(PropertiesError::NoMajority))));
+    harness.step(Input::PeerUp(B));
+    ["i", "j"].into_iter().for_each(|name| declare_at(&mut harness, name));
+    assert!(matches!(harness.take_response(), Response::SetProperties(Err(PropertiesError::Busy))));
+}
+
+/// This node may have missed a drop, so its own record is no proof that the index exists.
+#[test]
+fn repeated_declaration_waits_for_peers() {
+    let mut harness = with_index(3);
+    declare_at(&mut harness, "i");
+    harness.commit_all();
+    assert!(harness.replies.is_empty() && harness.take_records_to(B).len() == 1);
+    assert_eq!(harness.replica.stats().index_builds, 1);
+}
+
+#[test]
+fn equal_concurrent_declarations_keep_build() {
+    let mut harness = harness(3).restart_with_index(StoredState { position: 5, ..harness(3).disk });
+    harness.connect();
+    declare_at(&mut harness, "i");
+    harness.commit_all();
+    assert_eq!(harness.replica.index_builds()[0].index, with_index(3).replica.index_builds()[0].index);
+}
+
+/// Each of these documents is read once for each of its terms.
+#[test]
+fn page_of_expensive_reads_ends_early() {
+    let mut harness = harness(1);
+    harness.change_index(&key(), &[create("a")]);
+    let terms: Vec<_> = (0..100).map(|term| format!("x{term}")).collect();
+    harness.store(key(), version(1, &format!(r#"{{"a":{terms:?},"b":"{}"}}"#, "b".repeat(500_000))).1);
+    harness.finish_background_work();
+    let request = ClientRequest::IndexQuery(Box::new(Query::new(index_name(&key()))));
+    harness.step(Input::Client { request_id: ClientRequestId(1), request });
+    let Response::IndexQuery(Ok(page)) = harness.take_response() else { panic!("no page") };
+    assert!((1..=16).contains(&page.items.len()) && page.next.is_some(), "{} items", page.items.len());
 }

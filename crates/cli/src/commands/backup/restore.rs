@@ -230,7 +230,7 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     totals.check()?;
     ensure!(
         !lacks_properties && !lacks_indexes,
-        "some bucket properties or indexes were not restored; when all nodes are reachable, restore them with --no-keys \
+        "some bucket properties or indexes were not restored; correct the errors above, and restore them with --no-keys \
          --properties"
     );
     if let Some(key) = selection.key.iter().find(|key| !totals.named_keys.contains(key.as_bytes())) {

@@ -20,7 +20,7 @@ use crate::http_client::{HttpClient, HttpRequest, HttpResponse, parse_json};
 use crate::logging::print_stderr;
 
 pub(super) const ALL_PATH: &str = "/admin/indexes";
-/// The timeout of a request other than a query. A change waits several seconds for a node that is down.
+/// The timeout of a request other than a query. A change waits several seconds for a node that does not respond.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay between two requests for the progress of a build doubles from the minimum to the maximum.
 const MIN_POLL_DELAY: Duration = Duration::from_millis(50);
@@ -63,6 +63,9 @@ fn create(client: &HttpClient, args: &CreateIndexArgs) -> anyhow::Result<()> {
     if !no_wait {
         info = wait_until_ready(client, &index.path(), info)
             .context("the index was created, but its state is unknown; run `gramme index list`")?;
+    }
+    if info.state == IndexState::Ready && info.nodes.iter().all(|node| node.rows == 0) {
+        print_stderr("gramme: the index is empty, because no key of this bucket has the indexed fields yet");
     }
     if info.skipped > 0 {
         print_stderr(&format!(
