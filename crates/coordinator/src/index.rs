@@ -390,11 +390,12 @@ impl Coordinator {
             Ok(false) => return,
             Err(error) => return self.complete_index_query(local.cx, id, Err(error)),
         }
-        let timeout_ms = page.remaining_ms(local.cx);
-        if let Some(end) = page.decide(timeout_ms) {
+        let remaining_ms = page.remaining_ms(local.cx);
+        if let Some(end) = page.decide(remaining_ms) {
             return self.complete_index_query(local.cx, id, Ok(end));
         }
-        let window = page.window();
+        // A get times out before the query does, so that the error can name the replicas.
+        let (window, timeout_ms) = (page.window(), remaining_ms - remaining_ms / 16);
         let PendingPage {
             stage: Stage::Confirming(Candidates { rows, started, .. }), index, query, r, ..
         } = &mut page.state
@@ -485,10 +486,13 @@ impl Coordinator {
         self.advance_index_query(local, id);
     }
 
-    /// Fails a query whose round is still waiting at the deadline. In the other stage, a get fails at that time.
+    /// Fails a query at its deadline.
     pub fn on_index_query_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(page) = self.index_queries.pages.get_mut(id) else { return };
-        let Stage::Collecting(round) = &mut page.stage else { return };
+        let Stage::Collecting(round) = &mut page.stage else {
+            // The gets have earlier deadlines, so the shard of one of them is stalled.
+            return self.complete_index_query(local.cx, id, Err(GetError::Overloaded));
+        };
         round
             .outcomes
             .values_mut()

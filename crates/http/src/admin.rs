@@ -142,7 +142,7 @@ pub(crate) async fn poll_status(handle: &Handle) -> Result<ClusterStatus, HttpEr
         handle.request(ClientRequest::Status).await
     };
     match tokio::time::timeout(STATUS_TIMEOUT, request).await {
-        Ok(Some(NodeResponse::Status(status))) => Ok(status),
+        Ok(Some(NodeResponse::Status(status))) => Ok(*status),
         Ok(_) => Err(HttpError::shutting_down(false)),
         Err(_) => Err(timeout_error()),
     }

@@ -117,7 +117,7 @@ async fn change(
 }
 
 /// Describes the indexes whose names match `is_wanted`, with a current report of each member.
-pub(crate) async fn describe_all(
+async fn describe_all(
     handle: &Handle,
     is_wanted: impl Fn(&IndexName) -> bool,
 ) -> Result<Vec<IndexInfo>, HttpError> {

@@ -369,7 +369,7 @@ impl GlobalStep<'_> {
             }
             ClientRequest::Status => {
                 let status = self.status();
-                self.shard.cx.reply(request_id, Response::Status(status));
+                self.shard.cx.reply(request_id, Response::Status(Box::new(status)));
             }
             ClientRequest::Get(_)
             | ClientRequest::Put(_)

@@ -395,7 +395,7 @@ impl Shard {
                 cx.notify_global(ShardEvent::IndexSliceBuilt);
             }
             Completion::Written { writer: WriteWaiter::Progress { reply_to, progress }, .. } => {
-                local.cx.respond(reply_to, PeerMessage::Progress(*progress));
+                local.cx.respond(reply_to, PeerMessage::Progress(progress));
             }
             Completion::Written { writer: WriteWaiter::Drain { reply_to, partition }, status, .. } => {
                 local.respond_drain(reply_to, partition, status);

@@ -129,6 +129,8 @@ fn regression_seeds_violate_no_invariant() {
         Settings::from_seed(7_412, 5_000),
         // Anti-entropy dropped a superseded version although the merge of its successor had failed.
         Settings::from_seed(1_209, 5_000),
+        // An index query exceeded its timeout while the shard of a candidate was stalled.
+        Settings::from_seed(66_351, 1_560),
     ];
     for settings in found {
         let settings = Settings { has_mixed_versions: false, ..settings };

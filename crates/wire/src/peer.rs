@@ -484,7 +484,7 @@ message_enum! {
         NewLayout(Box<NewLayout>) = 27,
         Paxos(PaxosMessage) = 28,
         GetProgress(GetProgress) = 29,
-        Progress(Progress) = 30,
+        Progress(Box<Progress>) = 30,
         Drain(Drain) = 31,
         DrainReply(DrainReply) = 32,
         LayoutDeltas(LayoutDeltas) = 33,

@@ -436,7 +436,7 @@ fn peer_messages() -> Vec<PeerMessage> {
             message: gramme_paxos::Message::Accept { ballot: ballot(), value: layout_delta().to_bytes() },
         }),
         PeerMessage::GetProgress(GetProgress { layout: LayoutId::new(1, 2), awaits_puts: false }),
-        PeerMessage::Progress(Progress {
+        PeerMessage::Progress(Box::new(Progress {
             layout: LayoutId::new(1, 2),
             complete: vec![header().partition],
             ineligible: vec![header().partition],
@@ -463,7 +463,7 @@ fn peer_messages() -> Vec<PeerMessage> {
                 }),
                 traffic: Some(traffic()),
             },
-        }),
+        })),
         PeerMessage::Drain(Drain { header: header() }),
         PeerMessage::DrainReply(DrainReply { header: reply(ReplicaStatus::DoneSynced) }),
     ]

@@ -150,7 +150,7 @@ pub enum Response {
     Leaves(Result<LeafDigests, GetError>),
     ExportRange(Result<ExportPage, GetError>),
     AllProperties(Vec<(Scope, PropertiesPatch)>),
-    Status(ClusterStatus),
+    Status(Box<ClusterStatus>),
     Explain(Result<ExplainResult, GetError>),
     /// The partitions that may lack data, including any whose data loss was just accepted.
     RecoveryStatus(Vec<RecoveringPartition>),

@@ -43,7 +43,7 @@ pub(crate) fn status(harness: &mut Harness, of_b: Option<Progress>) -> ClusterSt
     for (to, id, message) in std::mem::take(&mut harness.sent) {
         let report = if to == B { of_b.clone() } else { Some(progress()) };
         if let (PeerMessage::GetProgress(_), Some(report)) = (message, report) {
-            harness.step(Input::Message { from: to, id, message: PeerMessage::Progress(report) });
+            harness.step(Input::Message { from: to, id, message: PeerMessage::Progress(Box::new(report)) });
         }
     }
     harness.commit_all();
@@ -54,7 +54,7 @@ pub(crate) fn status(harness: &mut Harness, of_b: Option<Progress>) -> ClusterSt
     harness.replies.clear();
     harness.step(Input::Client { request_id: ClientRequestId(6), request: ClientRequest::Status });
     match harness.take_response() {
-        Response::Status(status) => status,
+        Response::Status(status) => *status,
         other => panic!("{other:?}"),
     }
 }
@@ -220,7 +220,11 @@ fn status_request_during_poll_gets_new_round() {
         harness.replies.clear();
         for (from, id, message) in std::mem::take(&mut harness.sent) {
             if let PeerMessage::GetProgress(_) = message {
-                harness.step(Input::Message { from, id, message: PeerMessage::Progress(progress()) });
+                harness.step(Input::Message {
+                    from,
+                    id,
+                    message: PeerMessage::Progress(Box::new(progress())),
+                });
             }
         }
         harness.commit_all();

@@ -78,7 +78,7 @@ impl Harness {
         self.replies.clear();
         self.step(Input::Client { request_id: ClientRequestId(90), request: ClientRequest::Status });
         let Response::Status(status) = self.take_response() else { panic!("a status") };
-        status
+        *status
     }
 
     /// Returns the hint targets in the next heartbeat to `node`.

@@ -152,7 +152,7 @@ impl Cluster {
         else {
             panic!("a status")
         };
-        status
+        *status
     }
 
     /// Returns how long `node` has considered `peer` alive without interruption.
