@@ -1,4 +1,4 @@
-/* An LD_PRELOAD library that injects disk faults into a node. While the file named by GRAMME_SHIM exists, its
+/* An LD_PRELOAD library that injects disk faults into a node. While the file named by DISK_FAULT_SWITCH exists, its
  * contents select the fault:
  *
  *   sync    fsync and fdatasync fail with EIO
@@ -25,7 +25,7 @@ static const char *mode(void)
 	static __thread char text[256];
 	static int (*real_open)(const char *, int, ...);
 	static ssize_t (*real_read)(int, void *, size_t);
-	const char *path = getenv("GRAMME_SHIM");
+	const char *path = getenv("DISK_FAULT_SWITCH");
 	int fd, saved = errno;
 	ssize_t length;
 

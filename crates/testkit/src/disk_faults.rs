@@ -13,7 +13,7 @@ use crate::TestCluster;
 use crate::programs::{gramme, text};
 
 /// The environment variable that names the control file of a [`Shim`].
-pub const SWITCH_ENV: &str = "GRAMME_SHIM";
+pub const SWITCH_ENV: &str = "DISK_FAULT_SWITCH";
 
 /// The compiled library, and its control file.
 pub struct Shim {
