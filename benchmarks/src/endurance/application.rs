@@ -17,7 +17,7 @@ use rand::seq::IndexedRandom;
 use rand::{SeedableRng, random_bool, random_range};
 use serde::Deserialize;
 
-use super::connections::{Connections, Deployment, Failure, require};
+use super::connections::{Connections, Deployment, Failure, require, retry};
 
 /// The size of the random part of a profile. Profiles make up most of the data.
 pub(super) const PROFILE_BYTES: usize = 4_000;
@@ -206,20 +206,22 @@ impl<'a> Client<'a> {
         let digest = self.connections.redis(&["SCRIPT", "LOAD", RATE_LIMITER])?.strings().concat();
         self.script = String::from_utf8_lossy(&digest).into_owned();
         for table in [Table::Profiles, Table::Orders] {
-            (0..self.len(table)).try_for_each(|entry| self.write(table, entry))?;
+            (0..self.len(table)).try_for_each(|entry| retry(|| self.write(table, entry)))?;
         }
         for first in (0..COLLECTION_MEMBERS).step_by(MEMBERS_PER_COMMAND) {
             let members: Vec<_> = (first..first + MEMBERS_PER_COMMAND).map(member).collect();
             let (hash, sorted_set) = (self.key(Table::Hash, 0), self.key(Table::SortedSet, 0));
             let fields = members.iter().flat_map(|member| [member, "1"]);
-            self.connections.redis(&Vec::from_iter(["HSET", &hash].into_iter().chain(fields)))?;
+            let command = Vec::from_iter(["HSET", &hash].into_iter().chain(fields));
+            retry(|| self.connections.redis(&command))?;
             let scores = members.iter().flat_map(|member| ["1", member]);
-            self.connections.redis(&Vec::from_iter(["ZADD", &sorted_set].into_iter().chain(scores)))?;
+            let command = Vec::from_iter(["ZADD", &sorted_set].into_iter().chain(scores));
+            retry(|| self.connections.redis(&command))?;
         }
         for table in [Table::Hash, Table::SortedSet] {
             self.tables[table as usize].acknowledged.fill(1);
         }
-        (0..CHAT_MESSAGES).try_for_each(|_| self.append_message())
+        (0..CHAT_MESSAGES).try_for_each(|_| retry(|| self.append_message()))
     }
 
     /// Runs a random operation.
@@ -233,10 +235,19 @@ impl<'a> Client<'a> {
     /// Reads everything that the client has written.
     pub(super) fn verify(&mut self) -> Result<(), Failure> {
         for table in TABLES {
-            (0..self.len(table)).try_for_each(|entry| self.read(table, entry).map(drop))?;
+            (0..self.len(table)).try_for_each(|entry| retry(|| self.read(table, entry)).map(drop))?;
         }
-        (0..SESSIONS).try_for_each(|slot| self.read_session(slot))?;
-        self.read_messages(false, 1_000)
+        (0..SESSIONS).try_for_each(|slot| retry(|| self.read_session(slot)))?;
+        for (number, counter) in self.application.counters.iter().enumerate() {
+            let reply = retry(|| self.connections.redis(&["GET", &format!("counter:{number}")]))?;
+            let value = String::from_utf8_lossy(&reply.strings().concat()).parse().unwrap_or(0);
+            self.application.check_counter(
+                number,
+                counter.acknowledged.load(Ordering::SeqCst),
+                Some(value),
+            )?;
+        }
+        retry(|| self.read_messages(false, 1_000))
     }
 
     fn len(&self, table: Table) -> usize {

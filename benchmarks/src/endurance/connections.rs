@@ -10,8 +10,11 @@ use gramme_testkit::{Endpoint, TestCluster};
 use rand::seq::SliceRandom;
 use serde::Deserialize;
 
-/// The clients' timeout, which is above the request timeout, as `docs/consistency-and-durability.md` advises.
-const TIMEOUT: Duration = Duration::from_secs(6);
+/// The timeout of HTTP clients, which is above the request timeout, as `docs/consistency-and-durability.md` advises.
+const HTTP_TIMEOUT: Duration = Duration::from_secs(6);
+/// The socket timeout of the examples in `docs/redis-failover.md`.
+const REDIS_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_ATTEMPTS: u32 = 10;
 
 /// The reason that an operation did not succeed.
 #[derive(Debug, thiserror::Error)]
@@ -56,6 +59,18 @@ macro_rules! require {
 }
 pub(super) use require;
 
+/// Repeats an operation until it succeeds or its reply is wrong. Clients that never pause can overload the nodes.
+pub(super) fn retry<T>(mut operation: impl FnMut() -> Result<T, Failure>) -> Result<T, Failure> {
+    for _ in 1..MAX_ATTEMPTS {
+        match operation() {
+            result @ (Ok(_) | Err(Failure::Wrong(_))) => return result,
+            Err(failure) => println!("{failure}"),
+        }
+        std::thread::sleep(Duration::from_secs(1));
+    }
+    operation()
+}
+
 /// The addresses and credentials of one node.
 struct NodePorts {
     redis: Endpoint,
@@ -68,10 +83,9 @@ pub(super) struct Deployment(RwLock<Arc<[NodePorts]>>);
 
 impl Deployment {
     pub(super) fn update(&self, cluster: &TestCluster, secret: &str) {
-        let configure = |endpoint: &Endpoint| endpoint.with_secret(Some(secret)).with_timeout(TIMEOUT);
         let ports = |at| NodePorts {
-            redis: configure(cluster.redis(at)),
-            http: configure(cluster.http(at).endpoint()),
+            redis: cluster.redis(at).with_secret(Some(secret)).with_timeout(REDIS_TIMEOUT),
+            http: cluster.http(at).endpoint().with_secret(Some(secret)).with_timeout(HTTP_TIMEOUT),
         };
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = (0..cluster.nodes()).map(ports).collect();
     }
@@ -97,6 +111,8 @@ struct ErrorDetail {
 pub(super) struct Connections<'a> {
     deployment: &'a Deployment,
     nodes: Arc<[NodePorts]>,
+    /// The indexes of the nodes, in the order in which they are asked for the master.
+    sentinels: Vec<usize>,
     redis: Option<RawClient>,
     /// The number of Redis connections that have been opened.
     redis_count: u64,
@@ -107,24 +123,24 @@ pub(super) struct Connections<'a> {
 
 impl<'a> Connections<'a> {
     pub(super) fn new(deployment: &'a Deployment) -> Self {
-        let http_node = rand::random_range(0..12);
-        Self { deployment, nodes: deployment.nodes(), redis: None, redis_count: 0, http: None, http_node }
+        let (nodes, http_node) = (deployment.nodes(), rand::random_range(0..12));
+        let mut sentinels = Vec::from_iter(0..nodes.len());
+        sentinels.shuffle(&mut rand::rng());
+        Self { deployment, nodes, sentinels, redis: None, redis_count: 0, http: None, http_node }
     }
 
     /// Closes the connections if the deployment has changed. Call this between operations.
     pub(super) fn follow_deployment(&mut self) {
-        let nodes = self.deployment.nodes();
-        if !Arc::ptr_eq(&nodes, &self.nodes) {
-            (self.nodes, self.redis, self.http) = (nodes, None, None);
+        if !Arc::ptr_eq(&self.deployment.nodes(), &self.nodes) {
+            *self = Self { redis_count: self.redis_count, ..Self::new(self.deployment) };
         }
     }
 
-    /// Connects to the master that the first responding node names.
-    fn connect_to_master(&self) -> Result<RawClient, Failure> {
-        let mut sentinels: Vec<_> = self.nodes.iter().collect();
-        sentinels.shuffle(&mut rand::rng());
+    /// Connects to the master that the first responding node names. Like redis-py, asks that node first from then on.
+    fn connect_to_master(&mut self) -> Result<RawClient, Failure> {
         let mut errors = Vec::new();
-        for sentinel in sentinels {
+        for position in 0..self.sentinels.len() {
+            let sentinel = &self.nodes[self.sentinels[position]];
             let connect = || {
                 let command = ["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster"].map(Vec::from);
                 let reply = RawClient::connect(&sentinel.redis)?.call(&command)?;
@@ -134,7 +150,10 @@ impl<'a> Connections<'a> {
                 RawClient::connect(master)
             };
             match connect() {
-                Ok(client) => return Ok(client),
+                Ok(client) => {
+                    self.sentinels.swap(0, position);
+                    return Ok(client);
+                }
                 Err(error) => errors.push(format!("{error:#}")),
             }
         }
