@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use clap::ValueEnum;
 use gramme_testkit::disk_faults::{Shim, files_below};
 use gramme_testkit::processes::freeze;
@@ -26,8 +26,12 @@ const DEPLOYMENT_TIME: Duration = Duration::from_secs(8);
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// The time for which a node's certificate must stay valid after each jump. It is renewed with a third of a year left.
 const MIN_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(120 * 86_400);
+/// The maximum time from a jump to the renewal of a certificate.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of keys that are deleted and restored.
 const ARCHIVE_KEYS: usize = 200;
+/// The file that fills a disk, relative to the store.
+const FILLER: &str = "lost+found/filler";
 /// The node whose disk is replaced with a file system of its own, which can then fill up.
 const SMALL_DISK_NODE: usize = 1;
 
@@ -55,16 +59,16 @@ pub(super) enum Event {
 
 impl Event {
     pub(super) const fn describe(self) -> (&'static str, Tolerance) {
-        use Tolerance::{Failures, Reconnections};
+        use Tolerance::{Failures, Nothing, Reconnections};
         match self {
             Self::RollingRestart => ("Rolling restart", Reconnections),
             Self::Upgrade => ("Upgrade", Reconnections),
-            Self::AddNode => ("Add a node", Reconnections),
+            Self::AddNode => ("Add a node", Nothing),
             Self::RemoveNode => ("Remove a node", Reconnections),
-            Self::RotateCa => ("Rotate the CA", Reconnections),
-            Self::RotateSecret => ("Rotate a secret", Reconnections),
-            Self::BuildIndex => ("Build an index", Reconnections),
-            Self::BackupAndRestore => ("Back up and restore", Reconnections),
+            Self::RotateCa => ("Rotate the CA", Nothing),
+            Self::RotateSecret => ("Rotate a secret", Nothing),
+            Self::BuildIndex => ("Build an index", Nothing),
+            Self::BackupAndRestore => ("Back up and restore", Nothing),
             Self::Kill => ("Node killed for 30 s", Failures),
             Self::Freeze => ("Node frozen for 30 s", Failures),
             Self::Isolate => ("Node isolated for 30 s", Failures),
@@ -116,6 +120,24 @@ impl Operator<'_> {
             Event::Week => self.jump(7),
             Event::Year => (0..6).try_for_each(|_| self.jump(61)),
         }?;
+        self.wait_until_healthy()
+    }
+
+    /// Ends the faults that a failed event may have left, so that the next event can run.
+    pub(super) fn recover(&mut self) -> anyhow::Result<()> {
+        self.host.isolate(None)?;
+        self.shim.repair_disk();
+        for at in 0..self.cluster.nodes() {
+            let filler = self.store(at).join(FILLER);
+            if filler.exists() {
+                fs::remove_file(filler)?;
+            }
+            if self.cluster.has_exited(at) {
+                self.cluster.restart(at)?;
+            }
+            self.cluster.signal(at, Signal::CONT)?;
+        }
+        self.deploy();
         self.wait_until_healthy()
     }
 
@@ -287,14 +309,23 @@ impl Operator<'_> {
         self.cluster.kill(SMALL_DISK_NODE)?;
         fs::remove_dir_all(&store)?;
         mount_disk(&store, self.disk_bytes)?;
-        self.start(SMALL_DISK_NODE, &["--lost-disk"])
+        let started_at = Instant::now();
+        self.start(SMALL_DISK_NODE, &["--lost-disk"])?;
+        self.wait_until_healthy()?;
+        let seconds = started_at.elapsed().as_secs_f64();
+        let bytes = self.cluster.http(SMALL_DISK_NODE).stat("object_bytes")?;
+        let expected = self.cluster.http(0).stat("object_bytes")?;
+        // Quorum reads would not reveal an incomplete replica. The difference is garbage and concurrent writes.
+        ensure!(bytes >= expected / 100 * 98, "the node is healthy with {bytes} of {expected} bytes");
+        self.recorder.lock().recovery_bytes_per_second = Some(bytes as f64 / seconds);
+        Ok(())
     }
 
     /// Lets another program take all free space. Restarts the node if it exits, as its systemd unit does.
     fn fill_disk(&mut self) -> anyhow::Result<()> {
         let store = self.store(SMALL_DISK_NODE);
         ensure!(store.join("lost+found").exists(), "replace the disk first, so that it is safe to fill");
-        let (filler, filled_at) = (store.join("lost+found/filler"), Instant::now());
+        let (filler, filled_at) = (store.join(FILLER), Instant::now());
         fill_disk(&filler)?;
         let mut was_reported = false;
         while filled_at.elapsed() < 2 * OUTAGE {
@@ -330,17 +361,28 @@ impl Operator<'_> {
         at: usize,
         damage: impl Fn(&Path, u64) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let (http, mut tables) = (self.cluster.http(at), Vec::new());
-        files_below(&self.store(at).join("engine/keyspaces"), &mut tables)?;
-        // Most tables hold profiles. The largest can hold an index that nobody reads.
-        tables.sort_by_cached_key(|table| fs::metadata(table).map_or(0, |table| table.len()));
-        let table = tables.swap_remove(tables.len() * 3 / 4);
+        let http = self.cluster.http(at);
         let before = http.stat("partitions_corrupt_total")?;
-        damage(&table, fs::metadata(&table)?.len() / 2)?;
-        wait_up_to(STEP_TIMEOUT, "the node repairs its store", || {
-            sleep(Duration::from_secs(1));
-            http.stat("partitions_corrupt_total").is_ok_and(|count| count > before)
-        })
+        // Most tables hold profiles. Try another if clients do not read this one, or a compaction has replaced it.
+        for eighths in [6, 5, 4, 3] {
+            let mut tables = Vec::new();
+            files_below(&self.store(at).join("engine/keyspaces"), &mut tables)?;
+            tables.sort_by_cached_key(|table| fs::metadata(table).map_or(0, |table| table.len()));
+            let table = tables.swap_remove(tables.len() * eighths / 8);
+            let length = fs::metadata(&table)?.len() / 2;
+            println!("damaging {length} bytes of {}", table.display());
+            damage(&table, length)?;
+            let repaired = wait_up_to(STEP_TIMEOUT / 4, "the node repairs its store", || {
+                sleep(Duration::from_secs(1));
+                self.cluster.has_exited(at)
+                    || http.stat("partitions_corrupt_total").is_ok_and(|count| count > before)
+            });
+            if repaired.is_ok() {
+                ensure!(!self.cluster.has_exited(at), "the node has exited");
+                return Ok(());
+            }
+        }
+        bail!("the node has not repaired its store")
     }
 
     /// Moves all clocks forward, and waits until every node has renewed its certificate, if that was due.
@@ -349,8 +391,10 @@ impl Operator<'_> {
         let required = (SystemTime::UNIX_EPOCH.elapsed()? + MIN_CERTIFICATE_LIFETIME).as_secs_f64();
         sleep(2 * DEPLOYMENT_TIME);
         for at in 0..self.cluster.nodes() {
-            let expiry = self.cluster.http(at).metric("gramme_certificate_expiry_timestamp_seconds")?;
-            ensure!(expiry > required, "node {at} has not renewed its certificate");
+            wait_up_to(RENEWAL_TIMEOUT, &format!("node {at} renews its certificate"), || {
+                let expiry = self.cluster.http(at).metric("gramme_certificate_expiry_timestamp_seconds");
+                expiry.is_ok_and(|expiry| expiry > required)
+            })?;
         }
         self.wait_until_healthy()
     }

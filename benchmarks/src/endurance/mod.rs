@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use clap::ValueEnum;
 use gramme_testkit::TestCluster;
 use gramme_testkit::disk_faults::{SWITCH_ENV, Shim};
@@ -30,7 +30,7 @@ use self::application::{Application, Client, PROFILE_BYTES, Subscriber, Watcher}
 use self::connections::Failure;
 use self::events::{Event, Operator, STEP_TIMEOUT};
 use self::host::{Host, MONOTONIC_ENV};
-use self::record::{Recorder, SAMPLE_INTERVAL, Tolerance};
+use self::record::{NO_EVENT, Recorder, SAMPLE_INTERVAL, Tolerance};
 use crate::bench::common::wait_until_idle_within;
 
 const CLIENTS: usize = 32;
@@ -85,26 +85,34 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let nodes: Vec<u32> = (0..operator.cluster.nodes()).map(|at| operator.cluster.node_pid(at)).collect();
     wait_until_idle_within(&nodes, STEP_TIMEOUT)?;
     let capacity = measure_capacity(&mut clients).context("cannot measure the capacity")?;
-    let load = format!("{:.0} operations per second, of a capacity of {capacity:.0}", capacity / 3.0);
-    println!("{load}");
-
-    let result =
-        under_load(application, recorder, &mut clients, capacity / 3.0, || run_events(args, &mut operator));
-    let record = recorder.lock();
-    let summary = format!("{} MB per node, {load}.\n\n{}\n", args.megabytes, report::table(&record));
-    println!("{summary}");
-    fs::write(operator.directory.join("endurance.md"), summary)?;
-    report::chart(&record, &operator.directory.join("endurance.svg"))?;
-    let problems = report::problems(&record, MEMORY_MIB << 20);
-    result?;
-    problems.iter().for_each(|problem| println!("{problem}"));
-    println!("reading all keys");
-    concurrently(&mut clients, |client| Ok(client.verify()?)).context("the final read has failed")?;
-    ensure!(
-        problems.is_empty(),
-        "the run has the problems above; the nodes' logs are in {}",
-        operator.directory.display()
+    let (rate, version) = (capacity / 3.0, operator.gramme("--version")?);
+    let title = format!(
+        "{version}, {} MB per node, {rate:.0} operations per second, of a capacity of {capacity:.0}.",
+        args.megabytes
     );
+    println!("{title}");
+
+    let directory = operator.directory.clone();
+    under_load(application, recorder, &directory, &mut clients, rate, || run_events(args, &mut operator));
+    let report = || -> anyhow::Result<bool> {
+        let record = recorder.lock();
+        let problems = report::problems(&record, MEMORY_MIB << 20);
+        let list: String = problems.iter().map(|problem| format!("\nFAILED: {problem}\n")).collect();
+        let summary =
+            format!("{title}\n\n{}\n\n{}\n{list}", report::table(&record), report::resources(&record));
+        println!("{summary}");
+        fs::write(directory.join("endurance.md"), summary)?;
+        Ok(problems.is_empty())
+    };
+    // The final read takes minutes, and may be interrupted.
+    report()?;
+    let chart = report::chart(&recorder.lock(), &directory.join("endurance.svg"));
+    println!("reading all keys");
+    if let Err(error) = concurrently(&mut clients, |client| Ok(client.verify()?)) {
+        recorder.fail(error.context("the final read has failed"));
+    }
+    ensure!(report()?, "the run has the problems above; the nodes' logs are in {}", directory.display());
+    chart?;
     println!("the endurance test passed");
     Ok(())
 }
@@ -170,14 +178,15 @@ fn measure_capacity(clients: &mut [Client<'_>]) -> anyhow::Result<f64> {
     Ok(count.into_inner() as f64 / started_at.elapsed().as_secs_f64())
 }
 
-/// Runs `body` while the clients run `rate` operations per second, and the nodes are sampled.
+/// Runs `body` while the clients run `rate` operations per second, and the nodes are sampled. Records its error.
 fn under_load(
     application: &Application,
     recorder: &Recorder,
+    directory: &Path,
     clients: &mut [Client<'_>],
     rate: f64,
     body: impl FnOnce() -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
+) {
     let stop = AtomicBool::new(false);
     let is_running = || !stop.load(Ordering::Relaxed);
     let listen = |step: &mut dyn FnMut() -> Result<(), Failure>| {
@@ -190,7 +199,7 @@ fn under_load(
             }
         }
     };
-    recorder.begin("No event", Tolerance::Nothing);
+    recorder.begin(NO_EVENT, Tolerance::Nothing);
     std::thread::scope(|scope| {
         for client in clients {
             scope.spawn(|| {
@@ -216,13 +225,15 @@ fn under_load(
             while is_running() {
                 due += SAMPLE_INTERVAL;
                 sleep(due.saturating_duration_since(Instant::now()));
-                recorder.sample();
+                recorder.sample(directory);
             }
         });
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(body));
         stop.store(true, Ordering::Relaxed);
-        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
+        if let Err(error) = result.unwrap_or_else(|_| Err(anyhow!("an event has panicked"))) {
+            recorder.fail(error);
+        }
+    });
 }
 
 fn run_events(args: &Args, operator: &mut Operator<'_>) -> anyhow::Result<()> {
@@ -233,9 +244,12 @@ fn run_events(args: &Args, operator: &mut Operator<'_>) -> anyhow::Result<()> {
         sleep(until(duration * 3 / 4 * number / events.len() as u32).max(MIN_PAUSE));
         let (name, tolerance) = event.describe();
         recorder.begin(name, tolerance);
-        operator.run(*event).with_context(|| format!("the event \"{name}\" has failed"))?;
+        if let Err(error) = operator.run(*event) {
+            recorder.fail(error.context(format!("the event \"{name}\" has failed")));
+            operator.recover().context("the cluster is not healthy, so the remaining events did not run")?;
+        }
         sleep(AFTERMATH);
-        recorder.begin("No event", Tolerance::Nothing);
+        recorder.begin(NO_EVENT, Tolerance::Nothing);
     }
     sleep(until(duration).max(duration / 4));
     operator.wait_until_healthy()

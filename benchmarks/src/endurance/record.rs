@@ -1,18 +1,20 @@
 //! Records the results of operations and the resource usage of the nodes over time.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use gramme_testkit::TestCluster;
 use gramme_testkit::http::HttpClient;
-use gramme_testkit::processes::{disk_usage, rss_bytes};
+use gramme_testkit::processes::{disk_usage, peak_rss_bytes, reset_peak_rss};
 use hdrhistogram::Histogram;
 use serde::Deserialize;
 
 use super::connections::Failure;
 
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+/// The name of the periods between events.
+pub(super) const NO_EVENT: &str = "No event";
 /// The number of failures of each kind that are printed in one period.
 const MAX_PRINTED: u64 = 5;
 
@@ -74,6 +76,7 @@ pub(super) struct Period {
 /// The resources that one node uses.
 #[derive(Clone, Copy, Default, Deserialize)]
 pub(super) struct Usage {
+    /// The peak since the previous sample.
     #[serde(skip)]
     pub(super) memory_bytes: u64,
     #[serde(skip)]
@@ -110,6 +113,12 @@ struct ObservedNode {
 pub(super) struct Record {
     pub(super) periods: Vec<Period>,
     pub(super) samples: Vec<Sample>,
+    /// The highest disk use of the whole test.
+    pub(super) peak_disk_bytes: u64,
+    /// The rate at which a node has recovered from a lost disk.
+    pub(super) recovery_bytes_per_second: Option<f64>,
+    /// The errors of events and of the final read.
+    pub(super) errors: Vec<anyhow::Error>,
     /// The results since the last sample.
     current: Results,
     started_at: Option<Instant>,
@@ -166,10 +175,22 @@ impl Recorder {
         }
     }
 
-    pub(super) fn sample(&self) {
+    /// Records an error that fails the test without ending it.
+    pub(super) fn fail(&self, error: anyhow::Error) {
+        println!("{error:#}");
+        self.lock().errors.push(error);
+    }
+
+    /// Samples the nodes, and the disk use of the test's `directory`.
+    pub(super) fn sample(&self, directory: &Path) {
         let nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        // The files on a mounted disk are also part of its image.
+        let mounted = nodes.iter().filter(|node| node.store.with_extension("img").exists());
+        let mounted_bytes: u64 = mounted.map(|node| disk_usage(&node.store)).sum();
+        let disk_bytes = disk_usage(directory).saturating_sub(mounted_bytes);
         let nodes = nodes.iter().filter_map(|node| node.usage().ok()).collect();
         let mut record = self.lock();
+        record.peak_disk_bytes = record.peak_disk_bytes.max(disk_bytes);
         let sample = Sample { end: record.elapsed(), results: std::mem::take(&mut record.current), nodes };
         println!(
             "{:5} s      {:6} operations  p50 {:7.1} ms  p99 {:7.1} ms  failed {:4}  memory {:4} MB  disk {:5} MB  files {:4}  \
@@ -196,6 +217,8 @@ impl ObservedNode {
         let files =
             std::fs::read_dir(&self.store)?.flatten().filter(|entry| entry.file_name() != "lost+found");
         let disk_bytes = files.map(|entry| disk_usage(&entry.path())).sum();
-        Ok(Usage { memory_bytes: rss_bytes(self.pid)?, disk_bytes, open_files, ..stats })
+        let memory_bytes = peak_rss_bytes(self.pid)?;
+        reset_peak_rss(self.pid)?;
+        Ok(Usage { memory_bytes, disk_bytes, open_files, ..stats })
     }
 }

@@ -8,10 +8,10 @@ use plotters::coord::Shift;
 use plotters::prelude::*;
 use xtask::run::markdown;
 
-use super::record::{Period, Record, Results, Sample, Tolerance, Usage};
+use super::record::{NO_EVENT, Period, Record, Results, Sample, Tolerance, Usage};
 
-/// The maximum ratio of a resource's peak in the second half of the final period to its peak in the first half.
-const MAX_GROWTH_FACTOR: f64 = 1.1;
+/// The shortest final period that shows a trend. In a shorter one, the nodes are still settling after the last event.
+const MIN_FINAL_PERIOD: Duration = Duration::from_secs(600);
 /// The disk space that `docs/capacity-planning.md` asks for, as a multiple of the stored data.
 const MAX_DISK_FACTOR: u64 = 2;
 /// The space for the commit log and the reserve, according to the same page.
@@ -22,15 +22,92 @@ const COLORS: [RGBColor; 3] = [RGBColor(0, 114, 178), RGBColor(230, 159, 0), RGB
 struct Resource {
     name: &'static str,
     measure: fn(&Usage) -> u64,
+    /// Returns the permitted growth, given the earlier level and the number of operations since then.
+    max_growth: fn(u64, u64) -> u64,
 }
 
 const RESOURCES: [Resource; 5] = [
-    Resource { name: "memory", measure: |usage| usage.memory_bytes },
-    Resource { name: "disk use", measure: |usage| usage.disk_bytes },
-    Resource { name: "open files", measure: |usage| usage.open_files },
-    Resource { name: "stored keys and tombstones", measure: |usage| usage.keys },
-    Resource { name: "size of the seen-sets", measure: |usage| usage.seen_set_bytes },
+    Resource {
+        name: "memory, bytes",
+        measure: |usage| usage.memory_bytes,
+        max_growth: |level, _| level / 10,
+    },
+    Resource {
+        name: "disk use, bytes",
+        measure: |usage| usage.disk_bytes,
+        max_growth: |level, _| level / 20,
+    },
+    Resource { name: "open files", measure: |usage| usage.open_files, max_growth: |level, _| level / 10 },
+    // One operation in ten leaves a tombstone or a key that expires. Even all of those are few beside the permanent keys.
+    Resource {
+        name: "keys and tombstones",
+        measure: |usage| usage.keys,
+        max_growth: |_, operations| operations / 40,
+    },
+    Resource {
+        name: "seen-sets, bytes",
+        measure: |usage| usage.seen_set_bytes,
+        max_growth: |level, _| level / 10,
+    },
 ];
+
+/// The medians of a resource in the two halves of the final period. Peaks would depend on the timing of compactions.
+struct Trend {
+    name: &'static str,
+    before: u64,
+    after: u64,
+    limit: u64,
+}
+
+/// Returns the trend of each resource, or nothing if the final period is too short.
+fn trends(record: &Record) -> Vec<Trend> {
+    let is_final = |(period, span): &(&Period, Range<Duration>)| {
+        period.name == NO_EVENT && span.end - span.start >= MIN_FINAL_PERIOD
+    };
+    let Some((_, span)) = spans(record).last().filter(is_final) else { return Vec::new() };
+    let last = &record.samples[record.samples.partition_point(|sample| sample.end <= span.start)..];
+    let (first_half, second_half) = last.split_at(last.len() / 2);
+    let operations: u64 = second_half.iter().map(|sample| sample.results.latencies.len()).sum();
+    let trend = |Resource { name, measure, max_growth }: Resource| {
+        let [before, after] = [first_half, second_half].map(|half| {
+            let mut values: Vec<u64> = half.iter().map(|sample| sample.max(measure)).collect();
+            values.sort_unstable();
+            values.get(values.len() / 2).copied().unwrap_or_default()
+        });
+        Trend { name, before, after, limit: before + max_growth(before, operations) }
+    };
+    RESOURCES.into_iter().map(trend).collect()
+}
+
+/// Returns the highest value of any node in the whole run.
+fn peak(record: &Record, measure: fn(&Usage) -> u64) -> u64 {
+    record.samples.iter().map(|sample| sample.max(measure)).max().unwrap_or_default()
+}
+
+/// Returns the rate of recovery, and the peaks and trends of the resources.
+pub(super) fn resources(record: &Record) -> String {
+    let recovery = record
+        .recovery_bytes_per_second
+        .map(|rate| format!("A lost disk was recovered at {:.1} MB/s. ", rate / 1e6));
+    let peaks = format!(
+        "{}A node used at most {} MB of memory and {} MB of disk space. The whole test used {:.1} GB of disk space.",
+        recovery.unwrap_or_default(),
+        peak(record, |usage| usage.memory_bytes) / 1_000_000,
+        peak(record, |usage| usage.disk_bytes) / 1_000_000,
+        record.peak_disk_bytes as f64 / 1e9,
+    );
+    let trends = trends(record);
+    if trends.is_empty() {
+        return format!(
+            "{peaks}\n\nThe final period was too short to check that the use of resources levels off."
+        );
+    }
+    let mut table = markdown(["median in the final period", "first half", "second half", "limit"]);
+    for Trend { name, before, after, limit } in trends {
+        table.add_row([name.to_owned(), before.to_string(), after.to_string(), limit.to_string()]);
+    }
+    format!("{peaks}\n\n{}", table.trim_fmt())
+}
 
 /// Returns each period with its time span.
 fn spans(record: &Record) -> impl Iterator<Item = (&Period, Range<Duration>)> {
@@ -44,7 +121,7 @@ fn spans(record: &Record) -> impl Iterator<Item = (&Period, Range<Duration>)> {
 }
 
 fn events(record: &Record) -> impl Iterator<Item = (&Period, Range<Duration>)> {
-    spans(record).filter(|(period, _)| period.tolerance != Tolerance::Nothing)
+    spans(record).filter(|(period, _)| period.name != NO_EVENT)
 }
 
 /// Returns a table with one row for each event, and one for the remaining time.
@@ -53,6 +130,7 @@ pub(super) fn table(record: &Record) -> String {
         "",
         "event",
         "seconds",
+        "operations/s",
         "p50 ms",
         "p99 ms",
         "p99.9 ms",
@@ -64,14 +142,14 @@ pub(super) fn table(record: &Record) -> String {
         let latencies = [0.5, 0.99, 0.999].map(|quantile| results.quantile_ms(quantile));
         let latencies = latencies.map(|ms| format!("{ms:.*}", usize::from(ms < 10.0)));
         let counts = [results.reconnected, results.failed(), results.wrong].map(|count| count.to_string());
+        let rate = format!("{:.0}", results.latencies.len() as f64 / duration.as_secs_f64().max(1.0));
         table.add_row(
-            [&[number, name.to_owned(), duration.as_secs().to_string()][..], &latencies, &counts].concat(),
+            [&[number, name.to_owned(), duration.as_secs().to_string(), rate][..], &latencies, &counts]
+                .concat(),
         );
     };
     let (mut rest, mut duration) = (Results::default(), Duration::ZERO);
-    for (Period { results, .. }, span) in
-        spans(record).filter(|(period, _)| period.tolerance == Tolerance::Nothing)
-    {
+    for (Period { results, .. }, span) in spans(record).filter(|(period, _)| period.name == NO_EVENT) {
         rest.latencies += &results.latencies;
         (rest.reconnected, rest.wrong) = (rest.reconnected + results.reconnected, rest.wrong + results.wrong);
         (rest.rejected, rest.unknown) = (rest.rejected + results.rejected, rest.unknown + results.unknown);
@@ -86,38 +164,33 @@ pub(super) fn table(record: &Record) -> String {
 
 /// Returns the violated requirements.
 pub(super) fn problems(record: &Record, memory_budget_bytes: u64) -> Vec<String> {
-    let mut problems = Vec::new();
+    let mut problems: Vec<_> = record.errors.iter().map(|error| format!("{error:#}")).collect();
     for Period { name, tolerance, start, results } in &record.periods {
         let count = match tolerance {
             Tolerance::Nothing => results.wrong + results.failed() + results.reconnected,
             Tolerance::Reconnections => results.wrong + results.failed(),
-            Tolerance::Failures => results.wrong,
+            // The other nodes must keep serving.
+            Tolerance::Failures => {
+                results.wrong + results.failed().saturating_sub(results.latencies.len() / 4)
+            }
         };
         if count > 0 {
             problems
                 .push(format!("{count} operations must not have failed from {} s ({name})", start.as_secs()));
         }
     }
-    let peak = |samples: &[Sample], measure| {
-        samples.iter().map(|sample| sample.max(measure)).max().unwrap_or_default()
-    };
-    let memory = peak(&record.samples, |usage| usage.memory_bytes);
+    let memory = peak(record, |usage| usage.memory_bytes);
     if memory > memory_budget_bytes {
         problems
             .push(format!("a node used {memory} bytes of memory, but its budget is {memory_budget_bytes}"));
     }
-    let (disk, data) =
-        (peak(&record.samples, |usage| usage.disk_bytes), peak(&record.samples, |usage| usage.object_bytes));
+    let (disk, data) = (peak(record, |usage| usage.disk_bytes), peak(record, |usage| usage.object_bytes));
     if disk > MAX_DISK_FACTOR * data + FIXED_DISK_BYTES {
         problems.push(format!("a node used {disk} bytes of disk space for {data} bytes of data"));
     }
-    let start = record.periods.last().map(|last| last.start).unwrap_or_default();
-    let last = &record.samples[record.samples.partition_point(|sample| sample.end <= start)..];
-    let (first_half, second_half) = last.split_at(last.len() / 2);
-    for Resource { name, measure } in RESOURCES {
-        let (before, after) = (peak(first_half, measure), peak(second_half, measure));
-        if after as f64 > before as f64 * MAX_GROWTH_FACTOR {
-            problems.push(format!("the peak of {name} grew from {before} to {after} in the final period"));
+    for Trend { name, before, after, limit } in trends(record) {
+        if after > limit {
+            problems.push(format!("the median grew from {before} to {after} in the final period ({name})"));
         }
     }
     problems
@@ -173,7 +246,8 @@ fn draw_panel(
         |y: &f64| format!("{}", (if is_first { 10_f64.powf(*y) / 10.0 } else { *y } * 10.0).round() / 10.0);
     let values = panel.iter().flat_map(|series| record.samples.iter().map(series.value));
     let top = values.map(scale).fold(1.0, f64::max) * 1.15;
-    let end = record.samples.last().map_or(1.0, |last| minutes(last.end));
+    // The legend needs the space to the right of the data.
+    let end = record.samples.last().map_or(1.0, |last| minutes(last.end)) * 1.22;
     let mut chart = ChartBuilder::on(area)
         .margin(8)
         .x_label_area_size(20)
