@@ -37,8 +37,9 @@ const CLIENTS: usize = 32;
 /// The number of subscribers, and of watchers.
 const LISTENERS: usize = 3;
 const MEMORY_MIB: u64 = 512;
-/// The time for which the clients run without pauses, to measure the capacity.
-const CALIBRATION_TIME: Duration = Duration::from_secs(30);
+/// The time for which the clients run without pauses, to measure the capacity. It must include the compactions and
+/// the garbage collection that the load causes.
+const CALIBRATION_TIME: Duration = Duration::from_secs(90);
 /// The minimum time between events.
 const MIN_PAUSE: Duration = Duration::from_secs(15);
 /// The time after an event in which the requests that it has affected can still fail.
@@ -85,6 +86,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let nodes: Vec<u32> = (0..operator.cluster.nodes()).map(|at| operator.cluster.node_pid(at)).collect();
     wait_until_idle_within(&nodes, STEP_TIMEOUT)?;
     let capacity = measure_capacity(&mut clients).context("cannot measure the capacity")?;
+    // The backlog of that overload is not part of the run. The nodes may close idle connections meanwhile.
+    wait_until_idle_within(&nodes, CALIBRATION_TIME)?;
+    operator.deploy();
     let (rate, version) = (capacity / 3.0, operator.gramme("--version")?);
     let title = format!(
         "{version}, {} MB per node, {rate:.0} operations per second, of a capacity of {capacity:.0}.",
