@@ -7,7 +7,9 @@ use gramme_object::{Command, Key, Object};
 use gramme_quorum::{GetError, Quorum, ReplicaPosition};
 use gramme_replica::Replica;
 use gramme_ring::{Member, NodeId, PlanRequest, plan};
-use gramme_step::{BatchOp, ClientRequestId, Config, Effect, Input, Instant, Now, RequestId, StoredState};
+use gramme_step::{
+    BatchOp, ClientRequestId, Config, Effect, Input, Instant, Limits, Now, RequestId, StoredState,
+};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
     DiskPressure, DrainReply, Repair, ReplicaStatus, RequestHeader, ScanIndex, ScanIndexReply,
@@ -336,6 +338,25 @@ pub(crate) fn recovering_node_returns_no_rows() {
     let mut harness = with_index(3);
     harness.lose_data();
     assert_eq!(harness.scan_index(), Err(ReplicaStatus::Recovering));
+}
+
+#[test]
+fn queued_scans_have_their_own_limit_and_do_not_fail_gets() {
+    let mut harness = start_harness(3, StoredState::default(), Limits { pending_reads: 100, ..LIMITS });
+    harness.verify_startup();
+    harness.connect();
+    harness.change_index(&key(), &[create("a")]);
+    harness.finish_background_work();
+    harness.held_reads = Some(Vec::new());
+    (0..200).for_each(|_| harness.request_rows());
+    assert_eq!(harness.held_reads.as_ref().map(Vec::len), Some(128));
+    assert_eq!(harness.take_rows(), Err(ReplicaStatus::Overloaded));
+    harness.get(1);
+    harness.commit_all();
+    assert!(!harness.replies.iter().any(|(_, response)| matches!(response, Response::Get(Err(_)))));
+    harness.release_reads();
+    harness.sent.clear();
+    assert_eq!(harness.scan_index(), Ok(0));
 }
 
 /// The rows of the dropped build may have been deleted before the scan reached them.

@@ -169,10 +169,6 @@ impl ShardIndexes {
         self.builds.get(bucket_id(key)).map_or(&[], Vec::as_slice)
     }
 
-    pub(crate) fn pending_reads(&self) -> usize {
-        self.readers.len()
-    }
-
     /// Adds the changes of index rows to `changes`, the batch in which a key's object changes from `old` to `new`.
     #[inline]
     pub(crate) fn on_change(

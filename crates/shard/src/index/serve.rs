@@ -17,6 +17,11 @@ use gramme_wire::peer::{ReplicaStatus, ScanIndex, ScanIndexReply};
 use super::Reader;
 use crate::ShardContext;
 
+/// The maximum number of a shard's queued and running reads of index rows, beyond which it rejects scans.
+///
+/// A queued scan runs even if its query has timed out, so a long queue would keep failing queries after an overload has ended.
+const MAX_PENDING_READS: usize = 128;
+
 /// A request whose rows are being read.
 #[derive(Debug)]
 pub(super) struct PendingScan {
@@ -37,6 +42,7 @@ impl ShardContext<'_> {
                 let build = self.store.indexes.builds().find(|build| build.index.id == index);
                 build.map(|build| build.number).ok_or(ReplicaStatus::IndexBuilding)
             }
+            Ok(_) if self.store.indexes.readers.len() >= MAX_PENDING_READS => Err(ReplicaStatus::Overloaded),
             Ok(_) if self.store.is_overloaded(self.cx) => Err(ReplicaStatus::Overloaded),
             found => found,
         };

@@ -238,8 +238,7 @@ impl ShardStore {
 
     /// Returns `true` if too many requests are waiting for a load, scan or commit to accept another.
     pub fn is_overloaded(&self, cx: &StepContext) -> bool {
-        let scans = self.scans.len() + self.indexes.pending_reads();
-        self.cache.queued() + cx.commits.waiter_count() + scans >= cx.limits.pending_reads
+        self.cache.queued() + cx.commits.waiter_count() + self.scans.len() >= cx.limits.pending_reads
     }
 
     /// Returns the newest state of a cached key. A key that was loaded in this step is always cached.
