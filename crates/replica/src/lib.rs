@@ -15,6 +15,6 @@ mod start;
 mod status;
 
 pub use gramme_shard::Build;
-pub use replica::{Replica, ShardGuard};
+pub use replica::{HANDOVER_TIMEOUT_US, Replica, ShardGuard};
 pub use routes::{ClientRoute, ClientRoutes};
 pub use start::{StartError, tolerates_loss};

@@ -27,6 +27,9 @@ use crate::rebalance::plan::PlanManager;
 use crate::rebalance::transfers::Transfers;
 use crate::shard::Shard;
 
+/// The maximum time for which a node that is stopping or being removed waits for its requests, in microseconds.
+pub const HANDOVER_TIMEOUT_US: u64 = 10_000_000;
+
 /// The message for a poisoned lock. A panic may leave a partially applied layout, or a batch that never
 /// reached the log.
 const POISONED: &str = "lock poisoned by a panic in another shard";

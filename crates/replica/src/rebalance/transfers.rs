@@ -22,14 +22,15 @@ use crate::global::GlobalStep;
 use crate::rebalance::plan;
 use crate::rebalance::receiving::GrowthMeter;
 use crate::rebalance::status_poll::{StatusPoll, request_progress};
+use crate::replica::HANDOVER_TIMEOUT_US;
 
 /// The interval between polls of transfer progress, in microseconds.
 const POLL_INTERVAL_US: u64 = 250_000;
 /// How long one member is responsible for proposing the layout changes that advance partition transfers
 /// before the next takes over, in microseconds.
 const TURN_DURATION_US: u64 = 2_000_000;
-/// How long a leaving member that owns no partitions delays its removal, in microseconds. It sends its clients away meanwhile,
-/// because the other members serve none of its requests once it is removed.
+/// The minimum time for which a leaving member that owns no partitions delays its removal, in microseconds. It sends its
+/// clients away meanwhile, because the other members serve none of its requests once it is removed.
 const DEPARTURE_DELAY_US: u64 = 2_000_000;
 
 #[derive(Debug, Default)]
@@ -228,6 +229,13 @@ impl GlobalStep<'_> {
         self.notify_after_barrier(WriteWaiter::Progress { reply_to, progress });
     }
 
+    /// Returns `true` if a departing node must delay its removal, so that its clients can leave and their requests can finish.
+    fn is_waiting_for_clients(&self) -> bool {
+        let has_requests = self.shards().any(|shard| shard.coordinator.in_flight() > 0);
+        let delay = if has_requests { HANDOVER_TIMEOUT_US } else { DEPARTURE_DELAY_US };
+        self.shard.cx.now.monotonic.since(self.transfers.since) < delay
+    }
+
     fn progress(&mut self) -> Progress {
         let mut all = Vec::new();
         self.for_each_shard(|cluster, shard| all.push(shard.progress(cluster)));
@@ -243,8 +251,7 @@ impl GlobalStep<'_> {
         // The host status comes from shard 0.
         let mut progress =
             all.into_iter().reduce(merge).unwrap_or_else(|| unreachable!("a node has at least one shard"));
-        progress.has_pending_handoff |= self.is_departing()
-            && self.shard.cx.now.monotonic.since(self.transfers.since) < DEPARTURE_DELAY_US;
+        progress.has_pending_handoff |= self.is_departing() && self.is_waiting_for_clients();
         // A node that reports that it has recovered must also answer index queries.
         self.update_index_readiness();
         progress.health.indexes = self.index_progress();

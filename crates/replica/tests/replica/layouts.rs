@@ -1,12 +1,13 @@
 //! Tests for layout changes that happen while requests, listings and exchanges are in flight.
 
 use gramme_api::{
-    BucketDurability, ClientPut, ClientRequest, Namespace, PropertiesChange, PropertiesPatch, Response,
+    BucketDurability, ClientGet, ClientPut, ClientRequest, Namespace, PropertiesChange, PropertiesPatch,
+    Response,
 };
 use gramme_object::{Key, Object};
-use gramme_quorum::Quorum;
-use gramme_ring::change::{LayoutDelta, PartitionChange};
-use gramme_ring::{NodeId, PartitionId};
+use gramme_quorum::{GetOptions, Quorum};
+use gramme_ring::change::{LayoutDelta, PartitionChange, Roster};
+use gramme_ring::{Member, NodeId, PartitionId};
 use gramme_step::{ClientRequestId, Effect, Input, Instant, Now, RequestId, StoredState};
 use gramme_vclock::{Actor, Dot, SeenSet};
 use gramme_wire::PeerMessage;
@@ -581,6 +582,30 @@ fn startup_drops_leftover_rows_of_unowned_partitions() {
     assert!(after.objects.is_empty());
     let mut reopened = start_harness(4, after.disk.clone(), LIMITS);
     assert_eq!(has_pending_handoff(&mut reopened), Some(false), "the scan runs only once");
+}
+
+#[test]
+fn departing_node_delays_its_removal_for_requests_up_to_handover_timeout() {
+    let members = Vec::from_iter((1..=4).map(|id| Member::new(NodeId(id))));
+    let layout = gramme_ring::Layout::new(1, 3, 3, members, &[1, 2, 3].repeat(8)).expect("a valid layout");
+    let mut harness = start_with_layout(layout.clone(), StoredState::default());
+    harness.verify_startup();
+    harness.drive(SECOND, |_, _, _| None);
+    let roster = Some(Roster { leaving: vec![LOCAL_ID], ..layout.roster().clone() });
+    let leaving = layout.apply(&LayoutDelta { roster, ..layout.empty_delta() }).expect("a valid delta");
+    harness.receive_layout(B, leaving);
+    harness.commit_all();
+    assert_eq!(has_pending_handoff(&mut harness), Some(true), "the clients have not been sent away");
+    harness.now += 3 * SECOND;
+    assert_eq!(has_pending_handoff(&mut harness), Some(false), "an idle node does not wait longer");
+
+    harness.connect();
+    let options = GetOptions { timeout_ms: 60_000, ..GetOptions::default() };
+    let request = ClientRequest::Get(ClientGet::new(key(), options));
+    harness.step(Input::Client { request_id: ClientRequestId(1), request });
+    assert_eq!(has_pending_handoff(&mut harness), Some(true), "a request is in progress");
+    harness.now += 8 * SECOND;
+    assert_eq!((has_pending_handoff(&mut harness), harness.replica.requests_in_flight()), (Some(false), 1));
 }
 
 /// Completes a transfer of `partition` to the other three nodes.

@@ -36,7 +36,7 @@ use crate::metrics::Interface;
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The maximum time for which a stopping node waits for its requests, its peers and its native clients.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDOVER_TIMEOUT: Duration = Duration::from_micros(gramme_replica::HANDOVER_TIMEOUT_US);
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The maximum time for which a node defers reopening a corrupt store while other nodes are down.

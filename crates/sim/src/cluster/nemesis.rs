@@ -15,8 +15,6 @@ use crate::history::{BucketKind, ChangeRecord, DataLoss, KeyRecord};
 
 /// The time that nodes take to detect a network partition, in microseconds.
 pub(super) const DETECTION_DELAY_US: std::ops::Range<u64> = 200_000..3_000_000;
-/// The time after which a stopping process exits even if it has not handed over, in microseconds.
-const HANDOVER_TIMEOUT_US: u64 = 10_000_000;
 /// The interval at which a stopping process checks whether it has handed over, in microseconds.
 const HANDOVER_POLL_US: u64 = 1_000;
 
@@ -167,7 +165,7 @@ impl Cluster {
         self.counts.record(Fault::PlannedRestart);
         self.nodes[node].is_stopping = true;
         self.input(node, Input::Stop);
-        let (run_id, deadline) = (self.nodes[node].run_id, self.now + HANDOVER_TIMEOUT_US);
+        let (run_id, deadline) = (self.nodes[node].run_id, self.now + gramme_replica::HANDOVER_TIMEOUT_US);
         self.schedule(HANDOVER_POLL_US, Event::Exit { node, run_id, deadline });
     }
 
