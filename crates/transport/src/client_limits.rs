@@ -57,31 +57,58 @@ impl ByteSemaphore {
 /// The connection limit shared by all client connections of an endpoint.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientLimits {
-    open: Arc<Mutex<OpenConnections>>,
+    open: ConnectionLimiter<NodeId>,
     pub(crate) max_connections: Arc<AtomicUsize>,
     /// The number of rejected connections that have not been reported yet.
     pub(crate) rejected: Arc<AtomicU64>,
 }
 
-#[derive(Debug, Default)]
-struct OpenConnections {
+/// A limiter for the number of concurrent connections, in total and per source, such as an IP address or a client.
+#[derive(Clone, Debug)]
+pub(crate) struct ConnectionLimiter<S>(Arc<Mutex<OpenConnections<S>>>);
+
+#[derive(Debug)]
+struct OpenConnections<S> {
     total: usize,
-    by_client: BTreeMap<NodeId, usize>,
+    by_source: BTreeMap<S, usize>,
 }
 
-/// A permit for one client connection, which is released when dropped.
-pub(crate) struct ConnectionPermit {
-    open: Arc<Mutex<OpenConnections>>,
-    client: NodeId,
+impl<S: Ord + Copy> ConnectionLimiter<S> {
+    pub(crate) fn new() -> Self {
+        Self(Arc::new(Mutex::new(OpenConnections { total: 0, by_source: BTreeMap::new() })))
+    }
+
+    /// Acquires a permit for a connection from `source`. Returns `None` if either limit is reached.
+    pub(crate) fn try_acquire(
+        &self,
+        source: S,
+        max_per_source: usize,
+        max_total: usize,
+    ) -> Option<ConnectionPermit<S>> {
+        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = open.by_source.get(&source).copied().unwrap_or(0);
+        if count >= max_per_source || open.total >= max_total {
+            return None;
+        }
+        open.total += 1;
+        open.by_source.insert(source, count + 1);
+        Some(ConnectionPermit { open: Arc::clone(&self.0), source })
+    }
 }
 
-impl Drop for ConnectionPermit {
+/// A permit for one connection, which is released when dropped.
+pub(crate) struct ConnectionPermit<S: Ord> {
+    open: Arc<Mutex<OpenConnections<S>>>,
+    source: S,
+}
+
+impl<S: Ord> Drop for ConnectionPermit<S> {
     fn drop(&mut self) {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         open.total -= 1;
-        match open.by_client.get_mut(&self.client) {
+        match open.by_source.get_mut(&self.source) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => drop(open.by_client.remove(&self.client)),
+            _ => drop(open.by_source.remove(&self.source)),
         }
     }
 }
@@ -114,7 +141,7 @@ impl ClientPools {
 impl ClientLimits {
     pub(crate) fn new() -> Self {
         Self {
-            open: Arc::default(),
+            open: ConnectionLimiter::new(),
             max_connections: Arc::new(AtomicUsize::new(MAX_CLIENTS)),
             rejected: Arc::default(),
         }
@@ -122,16 +149,11 @@ impl ClientLimits {
 
     /// Acquires a permit for one more connection of `client`. Returns `None` if the connection limit is reached, or if the
     /// client has three quarters of it, so that one certificate cannot lock out all others.
-    pub(crate) fn try_acquire_connection(&self, client: NodeId) -> Option<ConnectionPermit> {
+    pub(crate) fn try_acquire_connection(&self, client: NodeId) -> Option<ConnectionPermit<NodeId>> {
         let max = self.max_connections.load(Ordering::Relaxed);
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        if open.total >= max || open.by_client.get(&client).is_some_and(|count| *count >= max - max / 4) {
-            self.rejected.fetch_add(1, Ordering::Relaxed);
-            return None;
-        }
-        open.total += 1;
-        *open.by_client.entry(client).or_default() += 1;
-        Some(ConnectionPermit { open: Arc::clone(&self.open), client })
+        let permit = self.open.try_acquire(client, max - max / 4, max);
+        self.rejected.fetch_add(u64::from(permit.is_none()), Ordering::Relaxed);
+        permit
     }
 }
 

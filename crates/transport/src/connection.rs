@@ -772,7 +772,7 @@ impl Connection {
         &self,
         used: Arc<Credentials>,
         current: watch::Receiver<Arc<Credentials>>,
-        permit: Option<ConnectionPermit>,
+        permit: Option<ConnectionPermit<NodeId>>,
     ) {
         let connection = self.clone();
         let valid_for = Duration::from_secs(self.peer_not_after()).saturating_sub(unix_time());

@@ -1,6 +1,5 @@
 //! A QUIC endpoint: a UDP socket that accepts and initiates connections.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,7 +12,7 @@ use quinn_proto::{ConnectionIdGenerator, HashedConnectionIdGenerator};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
-use crate::client_limits::{ClientLimits, ClientPools};
+use crate::client_limits::{ClientLimits, ClientPools, ConnectionLimiter};
 use crate::connection::{CLOSED, Connection, EventSink, establish};
 use crate::error::{BindError, ConnectError};
 use crate::fault_socket::FaultSocket;
@@ -45,9 +44,8 @@ pub struct Endpoint {
     handshake_permits: Arc<Semaphore>,
     /// The channel that receives join requests from machines without a certificate.
     join_requests: Arc<OnceLock<mpsc::Sender<JoinRequest>>>,
-    /// A semaphore that limits the number of join requests served concurrently.
-    join_permits: Arc<Semaphore>,
-    joins_per_ip: Arc<PerIpLimiter>,
+    /// The limiter for the number of join requests served concurrently.
+    join_limiter: ConnectionLimiter<IpAddr>,
     client_limits: ClientLimits,
     client_pools: Arc<Mutex<ClientPools>>,
     peer_pools: Arc<OnceLock<PeerPools>>,
@@ -129,9 +127,7 @@ impl Endpoint {
         let credentials = watch::Sender::new(credentials);
         let max_client_frame = listen.unwrap_or(0).min(MAX_FRAME_BYTES);
         let listens = listen.is_some();
-        let (join_requests, join_permits) =
-            (Arc::default(), Arc::new(Semaphore::new(join::MAX_CONCURRENT_JOINS)));
-        let (joins_per_ip, client_limits) = (Arc::default(), ClientLimits::new());
+        let (join_limiter, client_limits) = (ConnectionLimiter::new(), ClientLimits::new());
         let bound = Self {
             endpoint,
             credentials,
@@ -140,9 +136,8 @@ impl Endpoint {
             runtimes,
             cid_key,
             handshake_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_HANDSHAKES)),
-            join_requests,
-            join_permits,
-            joins_per_ip,
+            join_requests: Arc::default(),
+            join_limiter,
             client_limits,
             client_pools: Arc::new(Mutex::new(ClientPools::new(CLIENT_MEMORY_BYTES))),
             peer_pools: Arc::default(),
@@ -313,15 +308,10 @@ impl Endpoint {
     }
 
     async fn accept_join(&self, quic: quinn::Connection) -> Result<(), ConnectError> {
-        let (max_per_ip, from) = (join::MAX_JOINS_PER_IP, quic.remote_address().ip());
-        match (
-            self.join_requests.get(),
-            self.join_permits.try_acquire(),
-            self.joins_per_ip.try_acquire(from, max_per_ip),
-        ) {
-            (Some(join_requests), Ok(_permit), Some(_ip_permit)) => {
-                join::serve_join(quic, join_requests.clone()).await
-            }
+        let from = quic.remote_address().ip();
+        let permit = self.join_limiter.try_acquire(from, join::MAX_JOINS_PER_IP, join::MAX_CONCURRENT_JOINS);
+        match (self.join_requests.get(), permit) {
+            (Some(join_requests), Some(_permit)) => join::serve_join(quic, join_requests.clone()).await,
             _ => {
                 quic.close(PROTOCOL_VIOLATION, b"busy");
                 Err(ConnectError::Failed("too many concurrent join requests".to_owned()))
@@ -358,7 +348,7 @@ fn server_config(
 
 async fn accept_loop(endpoint: Endpoint) {
     let in_flight = Arc::new(AtomicUsize::new(0));
-    let per_ip = Arc::new(PerIpLimiter::default());
+    let per_ip = ConnectionLimiter::new();
     let ids = HashedConnectionIdGenerator::from_key(endpoint.cid_key);
     while let Some(incoming) = endpoint.endpoint.accept().await {
         let address = incoming.remote_address();
@@ -376,7 +366,7 @@ async fn accept_loop(endpoint: Endpoint) {
             }
             continue;
         }
-        let Some(permit) = per_ip.try_acquire(address.ip(), MAX_HANDSHAKES_PER_IP) else {
+        let Some(permit) = per_ip.try_acquire(address.ip(), MAX_HANDSHAKES_PER_IP, usize::MAX) else {
             tracing::warn!(%address, "refused a connection: too many concurrent handshakes from this address");
             incoming.refuse();
             continue;
@@ -450,42 +440,4 @@ async fn accept_connection(
     let connection = establish(quic, &credentials, peer, max_frame, Some(&pools), None, sink).await?;
     connection.close_when_untrusted(credentials, later, Some(permit));
     Ok(())
-}
-
-/// A limiter for the number of concurrent connections per IP address.
-#[derive(Debug, Default)]
-struct PerIpLimiter {
-    counts: Mutex<BTreeMap<IpAddr, usize>>,
-}
-
-impl PerIpLimiter {
-    /// Acquires a permit for a connection from `address`. Returns `None` if that address already has `max`
-    /// connections.
-    fn try_acquire(self: &Arc<Self>, address: IpAddr, max: usize) -> Option<IpPermit> {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = counts.entry(address).or_default();
-        if *count >= max {
-            return None;
-        }
-        *count += 1;
-        Some(IpPermit { limiter: Arc::clone(self), address })
-    }
-}
-
-/// A permit for one connection from an IP address, which is released when dropped.
-struct IpPermit {
-    limiter: Arc<PerIpLimiter>,
-    address: IpAddr,
-}
-
-impl Drop for IpPermit {
-    fn drop(&mut self) {
-        let mut counts = self.limiter.counts.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(count) = counts.get_mut(&self.address) {
-            *count -= 1;
-            if *count == 0 {
-                counts.remove(&self.address);
-            }
-        }
-    }
 }
