@@ -5,9 +5,9 @@
 //! connection's latest replies. The window is half of the send buffer, to leave room for a low estimate. Only a
 //! reply that still does not fit is replaced with an error.
 //!
-//! The windows share a fair pool. A connection with an empty window can always start a read, so it never waits for
-//! another connection. The node keeps receiving from a connection whose reads wait, because its writes, cancellations
-//! and pings use the same stream.
+//! The windows share a fair pool, in which all connections with the same certificate name have one share. A connection with
+//! an empty window can always start a read, so it never waits for another connection. The node keeps receiving from a
+//! connection whose reads wait, because its writes, cancellations and pings use the same stream.
 
 use std::collections::VecDeque;
 use std::collections::btree_map::Entry;
@@ -17,6 +17,7 @@ use std::time::Duration;
 use gramme_admission::{FairPool, Permit};
 use gramme_api::{ClientRequest, Response};
 use gramme_quorum::GetError;
+use gramme_ring::NodeId;
 use gramme_transport::raw::{Connection, ConnectionId};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -35,11 +36,11 @@ const MIN_REPLY_BYTES: usize = 1 << 10;
 /// The maximum number of waiting reads per connection, which is the client's limit on concurrent calls.
 const MAX_WAITING_READS: usize = 4_096;
 
-/// The memory that the reads of all native clients share.
+/// The memory that the reads of all native clients share, by the ID of the name in their certificates.
 pub(super) struct ReadPools {
     /// The share of the transport's send memory that the windows may cover.
-    windows: Arc<FairPool<ConnectionId>>,
-    waiting: Arc<FairPool<ConnectionId>>,
+    pub(super) windows: Arc<FairPool<NodeId>>,
+    pub(super) waiting: Arc<FairPool<NodeId>>,
 }
 
 impl ReadPools {
@@ -68,7 +69,7 @@ pub(super) struct ReadQueue {
 struct WaitingRead {
     arrival: Arrival,
     request: ClientRequest,
-    _memory: Permit<ConnectionId>,
+    _memory: Permit<NodeId>,
 }
 
 impl ReadQueue {
@@ -82,6 +83,7 @@ impl ReadQueue {
         };
         let window = Window {
             connection: connection.id(),
+            client: connection.role_id(),
             pool: Arc::clone(&pools.windows),
             worker,
             usage: Mutex::new(usage),
@@ -138,7 +140,7 @@ impl Worker {
         }
         let bytes = (size_of::<WaitingRead>() + arrival.bytes) as u64;
         if queue.waiting.len() < MAX_WAITING_READS
-            && let Some(memory) = pools.waiting.try_acquire(connection.id(), bytes)
+            && let Some(memory) = pools.waiting.try_acquire(connection.role_id(), bytes)
         {
             return queue.waiting.push_back(WaitingRead { arrival, request, _memory: memory });
         }
@@ -168,7 +170,8 @@ impl Worker {
 /// The running reads and unsent replies of one connection. Any thread may finish a read.
 struct Window {
     connection: ConnectionId,
-    pool: Arc<FairPool<ConnectionId>>,
+    client: NodeId,
+    pool: Arc<FairPool<NodeId>>,
     /// The worker that owns the connection's [`ReadQueue`].
     worker: mpsc::UnboundedSender<WorkerMessage>,
     usage: Mutex<Usage>,
@@ -179,7 +182,7 @@ struct Usage {
     unsent_bytes: usize,
     /// The expected size of a reply, in bytes. It rises immediately, and falls gradually.
     estimate: usize,
-    permit: Option<Permit<ConnectionId>>,
+    permit: Option<Permit<NodeId>>,
     /// Whether a read could not start, so that the next change must wake the worker.
     is_blocked: bool,
 }
@@ -204,7 +207,7 @@ impl Window {
     }
 
     /// Resizes `permit` to cover a window of `bytes`. Returns `false` if the pool does not allow that.
-    fn try_reserve(&self, permit: &mut Option<Permit<ConnectionId>>, bytes: usize) -> bool {
+    fn try_reserve(&self, permit: &mut Option<Permit<NodeId>>, bytes: usize) -> bool {
         let pooled = bytes.saturating_sub(UNPOOLED_BYTES) as u64;
         if pooled == 0 {
             *permit = None;
@@ -213,7 +216,7 @@ impl Window {
         if let Some(permit) = permit {
             return permit.resize(pooled);
         }
-        *permit = self.pool.try_acquire(self.connection, pooled);
+        *permit = self.pool.try_acquire(self.client, pooled);
         permit.is_some()
     }
 

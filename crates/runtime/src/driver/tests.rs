@@ -472,6 +472,22 @@ async fn native_reads_wait_until_client_receives_replies() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn connections_with_one_certificate_have_one_share_of_read_memory() {
+    let directory = bootstrap_cluster();
+    let cluster = Cluster::start(directory.path(), 10).await;
+    assert!(is_ok(&cluster.put(1, "large", &vec![7; 50_000], Quorum::All).await));
+    let _clients = [send_reads(&cluster, 98, 0..400).await, send_reads(&cluster, 99, 0..400).await];
+    sleep(SECOND).await;
+    let client = client_credentials(directory.path()).role().id();
+    let pools = &cluster.nodes[&1].handle.shared.read_pools;
+    for pool in [&pools.windows, &pools.waiting] {
+        assert!(pool.used() > 0);
+        assert_eq!(pool.used_by(&client), pool.used());
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn history_counts_failed_requests() {
     let directory = bootstrap_cluster();
     let cluster = Cluster::start(directory.path(), 11).await;
