@@ -26,6 +26,8 @@ use crate::clock::ClusterClock;
 /// The delay before a denied request receives its error, which slows down guessing of secrets and flooding of
 /// the log.
 pub const AUTH_FAILURE_DELAY: Duration = Duration::from_millis(500);
+/// The number of a native connection's denials after which only exponentially fewer are logged.
+const MAX_LOGGED_DENIALS: u64 = 16;
 
 /// The permission that a client request requires: none, a role on a bucket or the cluster, or a node's identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,9 +133,12 @@ impl NativePeer {
         Self { holder, denials: AtomicU64::new(0) }
     }
 
-    /// Counts a denied request, and returns the number so far.
-    pub(crate) fn count_denial(&self) -> u64 {
-        self.denials.fetch_add(1, Ordering::Relaxed) + 1
+    /// Counts a denied request. Returns the number so far if this denial should be logged.
+    ///
+    /// If all were logged, one client could use up the log's rate limit, and hide the denials of others.
+    pub(crate) fn count_denial(&self) -> Option<u64> {
+        let denials = self.denials.fetch_add(1, Ordering::Relaxed) + 1;
+        (denials <= MAX_LOGGED_DENIALS || denials.is_power_of_two()).then_some(denials)
     }
 
     /// Checks that the certificate grants `permission`.
@@ -261,6 +266,13 @@ mod tests {
 
     fn name(login: Option<&Arc<Login>>) -> Option<&str> {
         login.map(|login| &*login.name)
+    }
+
+    #[test]
+    fn repeated_denials_of_native_client_are_logged_exponentially_less_often() {
+        let peer = NativePeer::new(&Identity::Client("app".to_owned()), b"");
+        let logged = Vec::from_iter((0..200).filter_map(|_| peer.count_denial()));
+        assert_eq!(logged, Vec::from_iter((1..=16_u64).chain([32, 64, 128])));
     }
 
     #[test]

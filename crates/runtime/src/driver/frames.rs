@@ -25,8 +25,6 @@ use crate::metrics::Rejection;
 pub(super) const REMOVED: &str = "this node or client was removed from the cluster";
 /// The maximum length of the reason for a denial. It keeps the reply small enough to fit in a full send buffer.
 const MAX_REASON_BYTES: usize = 512;
-/// The number of a native connection's denials after which only exponentially fewer are logged.
-const MAX_LOGGED_DENIALS: u64 = 16;
 
 impl Worker {
     /// Sends a message to a peer. Returns an `Undelivered` input for the replica if a request cannot be sent.
@@ -201,19 +199,18 @@ impl Worker {
 
     /// Replies to a denied request at once, because a native client has no secret to guess, and records it in the audit log.
     ///
-    /// `denials` counts those of the connection. If all were logged, one client could use up the log's rate limit, and hide
-    /// the denials of others.
+    /// `denials` counts those of the connection, and is `None` if this one must not be logged.
     fn deny(
         &self,
         connection: &Connection,
         id: u64,
         message: &ClientMessage,
         error: &NativeAuthError,
-        denials: u64,
+        denials: Option<u64>,
     ) {
         let mut reason = error.to_string();
         reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
-        if denials <= MAX_LOGGED_DENIALS || denials.is_power_of_two() {
+        if let Some(denials) = denials {
             let (peer, request) = (connection.remote_address(), message.name());
             let bucket = match native::required_permission(message) {
                 Permission::Bucket(_, Some(name)) => {
