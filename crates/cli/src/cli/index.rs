@@ -109,25 +109,25 @@ pub(crate) struct QueryIndexArgs {
     #[command(flatten)]
     pub(crate) index: IndexNameArgs,
     /// The value of the first field. Repeat it for the second field
-    #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
+    #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     pub(crate) eq: Vec<String>,
     /// The exclusive lower bound
-    #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
+    #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     pub(crate) gt: Option<String>,
     /// The inclusive lower bound
-    #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
+    #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     pub(crate) gte: Option<String>,
     /// The exclusive upper bound
-    #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
+    #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     pub(crate) lt: Option<String>,
     /// The inclusive upper bound
-    #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
+    #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     pub(crate) lte: Option<String>,
     /// The prefix that a string field must start with
-    #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
+    #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     pub(crate) starts_with: Option<String>,
     /// The key group to query. Required if the index was created with --per-group
-    #[arg(long)]
+    #[arg(long, allow_hyphen_values = true)]
     pub(crate) group: Option<String>,
     /// Print the items in descending order
     #[arg(long)]

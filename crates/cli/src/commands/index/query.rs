@@ -93,8 +93,9 @@ mod tests {
     use crate::cli::{Cli, Command, IndexArgs, IndexCommand};
 
     #[test]
-    fn operands_may_be_negative_and_are_encoded_in_order() {
-        let line = "gramme index query a/b by-x --eq x&y+ --eq -1 --gte -5.5 --after -Ab --reverse";
+    fn operands_may_start_with_hyphen_and_are_encoded_in_order() {
+        let line =
+            "gramme index query a/b by-x --eq x&y+ --eq -1 --eq=-x --eq -y --gte -5e-1 --after -Ab --reverse";
         let cli = Cli::try_parse_from(line.split(' ')).expect("valid arguments");
         let Command::Index(IndexArgs { command: IndexCommand::Query(args), .. }) = cli.command else {
             panic!("expected a query");
@@ -102,7 +103,7 @@ mod tests {
         assert_eq!(
             page_path(&args, 7, args.after.as_deref()),
             "/types/default/buckets/a%2Fb/indexes/by-x/keys?limit=7&reverse=true&values=false&timeout=30000\
-             &eq=x%26y%2B&eq=-1&gte=-5.5&after=-Ab"
+             &eq=x%26y%2B&eq=-1&eq=-x&eq=-y&gte=-5e-1&after=-Ab"
         );
     }
 
