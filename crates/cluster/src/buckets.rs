@@ -32,6 +32,10 @@ use gramme_wire::peer::PropertiesVersion;
 /// The on-disk record kind for bucket property overrides and user accounts.
 pub const PROPERTIES: RecordKind<MetadataRecord> = RecordKind::new("properties/");
 
+/// The maximum number of index names, including those of dropped indexes. Their records are retained, because a node that has
+/// missed the drop would otherwise restore the index.
+const MAX_INDEX_NAMES: usize = 16_384;
+
 /// The reserved bucket types that hold one record about the whole cluster.
 const CLUSTER_TYPES: [&str; 3] = [BACKGROUND, LAST_BACKUP, BACKUP_MAX_AGE];
 
@@ -355,9 +359,9 @@ impl Buckets {
         self.record(&Self::users_marker().scope).is_some()
     }
 
-    /// Returns the number of buckets and index names that have a record.
+    /// Returns the number of buckets that have a record.
     pub(crate) fn count(&self) -> usize {
-        self.types.values().map(|type_entry| type_entry.buckets.len()).sum::<usize>() + self.indexes.len()
+        self.types.values().map(|type_entry| type_entry.buckets.len()).sum()
     }
 
     /// Returns a digest of all bucket property and user records, which is equal on nodes that have the same
@@ -486,6 +490,12 @@ impl Buckets {
         if in_bucket >= MAX_INDEXES_PER_BUCKET || self.indexes().count() >= MAX_INDEXES {
             return Err(invalid(&format_args!(
                 "a bucket can have {MAX_INDEXES_PER_BUCKET} indexes and a cluster {MAX_INDEXES}, so drop another index first"
+            )));
+        }
+        if newest.is_none() && self.indexes.len() >= MAX_INDEX_NAMES {
+            return Err(invalid(&format_args!(
+                "a cluster can use {MAX_INDEX_NAMES} index names, including those of dropped indexes, so reuse the bucket and \
+                 name of a dropped index"
             )));
         }
         // Nodes that declare the same index concurrently choose the same ID, so that neither discards the other's build.
@@ -621,6 +631,29 @@ mod tests {
         let record = buckets.record(&scope(0, 0)).expect("a record");
         let row = PROPERTIES.keyed_row(&record.scope, record);
         gramme_step::check_golden(&PROPERTIES, row, record, include_str!("../tests/golden/index-1.txt"));
+    }
+
+    #[test]
+    fn names_of_dropped_indexes_are_bounded_and_reusable() {
+        let mut buckets = Buckets::initial();
+        let scope = |name: usize| {
+            Scope::index(&IndexName::new(DEFAULT_TYPE, "b", &name.to_string()).expect("a name"))
+        };
+        for name in 0..MAX_INDEX_NAMES {
+            buckets.apply(MetadataRecord {
+                scope: scope(name),
+                version: 2,
+                tiebreaker: 0,
+                content: Content::Index(None),
+            });
+        }
+        assert_eq!(buckets.count(), 0, "indexes must not use up the limit on buckets");
+        let fields =
+            vec![gramme_index::Field { name: "f".to_owned(), field_type: gramme_index::FieldType::Number }];
+        let definition = Definition { fields, ..Definition::default() };
+        let refused = buckets.new_index(&scope(MAX_INDEX_NAMES), None, &definition);
+        assert!(refused.is_err_and(|error| error.to_string().contains("name of a dropped index")));
+        change(&mut buckets, &scope(0), &PropertiesChange::CreateIndex(definition));
     }
 
     #[test]

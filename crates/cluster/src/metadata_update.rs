@@ -71,7 +71,8 @@ impl ClusterState {
         if let Err(error) = self.check_may_change(cx, &scope, change) {
             return cx.reply(request_id, Response::SetProperties(Err(error)));
         }
-        if scope.bucket.is_some()
+        if matches!(change, PropertiesChange::Set(_) | PropertiesChange::Reset)
+            && scope.bucket.is_some()
             && self.newest(&scope).is_none()
             && self.buckets.count() >= MAX_CUSTOM_BUCKETS
         {
