@@ -155,16 +155,6 @@ impl Object {
         filtered
     }
 
-    /// Returns `true` if this object disproves a replica's claim to have seen all of its versions, because it supersedes
-    /// a version that is still live in the replica's state `replica`.
-    ///
-    /// Such a claim is false only for a retired actor, all of whose dots count as seen (`docs/causality.md`).
-    #[must_use]
-    pub fn disproves_seen(&self, replica: &Self, has_seen: impl Fn(Dot) -> bool) -> bool {
-        self.versions.dots().all(has_seen)
-            && replica.versions.dots().any(|dot| self.context().covers(dot) && !self.versions.is_live(dot))
-    }
-
     /// Returns the object after a [purge](Self::purge) at `millis` (Unix milliseconds).
     #[must_use]
     pub fn purged_at(mut self, millis: u64) -> Self {

@@ -80,16 +80,23 @@ impl PartialObject {
         Self { object, missing }
     }
 
-    /// Merges the replies of different replicas.
+    /// Merges the replies of different replicas, and removes the superseded versions. The context still covers
+    /// those, so read repair removes them where they are live.
     ///
     /// A replica that has purged a value does not supply it: it may have missed a change of the expiry.
-    pub fn merge_all<'a>(replies: impl Iterator<Item = &'a Self> + Clone) -> Self {
+    pub fn merge_all<'a>(
+        replies: impl Iterator<Item = &'a Self> + Clone,
+        is_superseded: impl Fn(Dot) -> bool,
+    ) -> Self {
         let mut objects = replies.clone().map(|reply| &reply.object);
         let mut object = objects.next().cloned().unwrap_or_default();
         for other in objects {
             if *other != object {
                 Arc::make_mut(&mut object).merge(other);
             }
+        }
+        if object.versions().dots().any(&is_superseded) {
+            Arc::make_mut(&mut object).versions_mut().retain(|dot, _| !is_superseded(dot));
         }
         let is_missing = |dot: &Dot| {
             replies.clone().any(|reply| reply.missing.contains(dot))
@@ -108,16 +115,6 @@ impl PartialObject {
         Self { object, missing }
     }
 
-    /// Removes the `superseded` versions. The context still covers them, so read repair removes them where they are live.
-    #[must_use]
-    pub fn without(mut self, superseded: &[Dot]) -> Self {
-        if superseded.iter().any(|dot| self.is_live(*dot)) {
-            Arc::make_mut(&mut self.object).versions_mut().retain(|dot, _| !superseded.contains(&dot));
-            self.missing.retain(|dot| !superseded.contains(dot));
-        }
-        self
-    }
-
     /// Merges a later reply of the same replica, and removes the versions that it reports as `superseded`.
     ///
     /// If the replica has purged a missing value in the meantime, the version becomes a tombstone.
@@ -131,13 +128,6 @@ impl PartialObject {
         object.merge(&later.object);
         object.versions_mut().retain(|dot, _| !superseded.contains(&dot));
         self.missing.retain(|dot| object.versions().is_live(*dot));
-    }
-
-    /// Returns `true` if these versions disprove that the replica with the reply `replica` has seen them all, which it
-    /// claims by holding them or by reporting them as `superseded`. See [`Object::disproves_seen`].
-    #[must_use]
-    pub fn disproves_seen(&self, replica: &Self, superseded: &[Dot]) -> bool {
-        self.object.disproves_seen(&replica.object, |dot| replica.is_live(dot) || superseded.contains(&dot))
     }
 
     /// Returns the complete object.

@@ -715,16 +715,8 @@ impl GetFsm {
     }
 
     fn merged(&self) -> PartialObject {
-        let all = PartialObject::merge_all(self.objects());
-        let superseded: Vec<Dot> = self
-            .responses()
-            .map(|(_, response)| response)
-            .filter(|response| {
-                !response.superseded.is_empty() && !all.disproves_seen(&response.object, &response.superseded)
-            })
-            .flat_map(|response| response.superseded.iter().copied())
-            .collect();
-        all.without(&superseded)
+        let is_superseded = |dot| self.responses().any(|(_, response)| response.superseded.contains(&dot));
+        PartialObject::merge_all(self.objects(), is_superseded)
     }
 
     fn quorum_not_met(&self) -> QuorumNotMet {

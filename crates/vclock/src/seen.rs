@@ -29,7 +29,7 @@ pub(crate) struct ActorRanges {
     /// The inclusive ranges of an actor's seen write counters beyond its contiguous prefix (the base).
     /// Sorted, disjoint, and not adjacent to each other or the base.
     pub(crate) ranges: Vec<(u64, u64)>,
-    /// Whether the actor is retired. All of its dots are then treated as seen, and no more are added.
+    /// Whether the actor is retired. Its gaps then no longer keep a context from being included.
     pub(crate) is_retired: bool,
 }
 
@@ -40,10 +40,16 @@ impl SeenSet {
         Self { actors: BTreeMap::new() }
     }
 
-    /// Returns `true` if the replica has seen the write with the ID `dot`, or if its writer is retired.
+    /// Returns `true` if the replica has seen the write with the ID `dot`. This is exact even for a retired actor.
     #[must_use]
     pub fn contains(&self, dot: Dot) -> bool {
-        self.actors.get(&dot.actor).is_some_and(|seen| seen.is_retired || seen.contains(dot.counter))
+        self.actors.get(&dot.actor).is_some_and(|seen| seen.contains(dot.counter))
+    }
+
+    /// Returns `true` if the replica has seen the write with the ID `dot`, or if its actor is retired.
+    #[must_use]
+    pub fn is_settled(&self, dot: Dot) -> bool {
+        self.is_range_settled(dot.actor, dot.counter, dot.counter)
     }
 
     /// Adds one dot to the replica's set of seen writes. Returns `true` if it was not already in the set.
@@ -60,12 +66,9 @@ impl SeenSet {
         self.actors.entry(actor).or_default().insert(first, last)
     }
 
-    /// Marks the writer `actor` as retired in a replica's set of seen writes, so that all of its writes count
-    /// as seen from now on.
+    /// Marks `actor` as retired, so that the replica no longer waits for its missing dots.
     pub fn retire(&mut self, actor: Actor) {
-        let seen = self.actors.entry(actor).or_default();
-        seen.is_retired = true;
-        seen.ranges.clear();
+        self.actors.entry(actor).or_default().is_retired = true;
     }
 
     /// Adds all dots and retired writers of `other` to this set of seen writes.
@@ -85,16 +88,19 @@ impl SeenSet {
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
         other.actors.iter().all(|(actor, theirs)| {
-            let has = |first, last| self.contains_range(*actor, first, last);
+            let ours = self.actors.get(actor);
+            let has = |first: u64, last: u64| {
+                first > last || ours.is_some_and(|ours| ours.contains_range(first, last))
+            };
             let has_all = has(1, theirs.base) && theirs.ranges.iter().all(|&(first, last)| has(first, last));
-            has_all && (!theirs.is_retired || self.actors.get(actor).is_some_and(|ours| ours.is_retired))
+            has_all && (!theirs.is_retired || ours.is_some_and(|ours| ours.is_retired))
         })
     }
 
     /// Returns `true` if the replica has seen every write that the causal context `context` may cover.
     ///
     /// A vector entry gives only an upper bound, so all of that actor's dots up to the bound must have been
-    /// seen.
+    /// seen. The missing dots of retired actors are ignored.
     ///
     /// ```
     /// use gramme_vclock::{Actor, Context, SeenSet};
@@ -108,29 +114,29 @@ impl SeenSet {
     /// ```
     #[must_use]
     pub fn includes_context(&self, context: &Context) -> bool {
-        context.vector().iter().all(|(actor, counter)| self.contains_range(actor, 1, counter))
-            && context.extra_dots().iter().all(|&dot| self.contains(dot))
+        context.vector().iter().all(|(actor, counter)| self.is_range_settled(actor, 1, counter))
+            && context.extra_dots().iter().all(|&dot| self.is_settled(dot))
     }
 
     /// Returns the part of a causal context that the replica has seen: its seen individual dots and its fully
     /// seen version vector entries.
     #[must_use]
     pub fn intersection(&self, context: &Context) -> Context {
-        let dots = context.extra_dots().iter().copied().filter(|&dot| self.contains(dot));
+        let dots = context.extra_dots().iter().copied().filter(|&dot| self.is_settled(dot));
         let mut part: Context = dots.collect();
         let entries =
-            context.vector().iter().filter(|&(actor, counter)| self.contains_range(actor, 1, counter));
+            context.vector().iter().filter(|&(actor, counter)| self.is_range_settled(actor, 1, counter));
         entries.for_each(|(actor, counter)| part.advance(actor, counter));
         part
     }
 
-    /// Returns `true` if `actor` is retired, so that all of its dots are treated as seen.
+    /// Returns `true` if `actor` is retired.
     #[must_use]
     pub fn is_retired(&self, actor: Actor) -> bool {
         self.actors.get(&actor).is_some_and(|seen| seen.is_retired)
     }
 
-    fn contains_range(&self, actor: Actor, first: u64, last: u64) -> bool {
+    fn is_range_settled(&self, actor: Actor, first: u64, last: u64) -> bool {
         first > last
             || self.actors.get(&actor).is_some_and(|seen| seen.is_retired || seen.contains_range(first, last))
     }
@@ -178,7 +184,7 @@ impl ActorRanges {
 
     fn insert(&mut self, first: u64, last: u64) -> bool {
         let first = first.max(self.base.saturating_add(1));
-        if self.is_retired || first > last {
+        if first > last {
             return false;
         }
         if self.ranges.is_empty() && first - 1 == self.base {

@@ -238,14 +238,21 @@ fn advanced_entry_is_sent_with_covered_live_versions() {
 }
 
 #[test]
-fn retired_actor_accepts_no_new_dots() {
-    let mut seen = SeenSet::new();
+fn retirement_settles_missing_dots_but_keeps_set_exact() {
+    let (gap, mut seen) = (Dot::new(Actor(7), 5), SeenSet::new());
     seen.insert_range(Actor(7), 1, 3);
     seen.insert(Dot::new(Actor(7), 9));
-    assert_eq!(seen.gap_count(), 1);
+    let mut context = Context::new();
+    context.advance(Actor(7), 9);
+    assert!(!seen.is_settled(gap) && !seen.includes_context(&context));
     seen.retire(Actor(7));
-    assert!(seen.contains(Dot::new(Actor(7), 1_000)));
-    assert!(!seen.insert(Dot::new(Actor(7), 1_001)));
+    assert!(seen.is_settled(gap) && seen.includes_context(&context));
+    assert!(seen.contains(Dot::new(Actor(7), 9)) && !seen.contains(gap));
+
+    let mut later = seen.clone();
+    assert!(later.insert(gap) && !seen.includes(&later));
+    seen.join(&later);
+    assert!(seen.contains(gap));
 }
 
 /// Counters start at 1. An empty or invalid range does not even add its actor.

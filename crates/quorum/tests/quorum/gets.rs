@@ -35,20 +35,6 @@ fn version_superseded_at_owner_is_not_returned() {
     assert!(repairs[0].object.versions().is_empty());
 }
 
-/// An owner that has retired an actor reports all of its versions as superseded. That cannot be true of a version whose
-/// predecessor the owner still has.
-#[test]
-fn version_is_returned_if_owner_still_has_its_predecessor() {
-    let (old, dot) = (written(1, 1), Dot::new(Actor(2), 1));
-    let sibling = old.siblings()[0].1.clone();
-    let mut get = GetFsm::new(&quorum_sets(2), 0);
-    get.on_reply(A, GetReply::Object(Object::from_write(old.context(), dot, sibling).into()));
-    get.on_reply(B, GetReply::Object(old.clone().into()));
-    let action = get.on_dots_checked(B, GetReply::Object(old.into()), &[dot], &ReplyExtras::default());
-    let GetAction::Respond(Whole(object)) = action else { panic!("expected a response") };
-    assert_eq!(object.versions().dots().collect::<Vec<_>>(), [dot]);
-}
-
 /// If a version was just superseded, the get returns the superseding version instead.
 #[test]
 fn response_contains_superseding_version_from_owner() {

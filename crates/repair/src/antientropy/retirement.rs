@@ -4,7 +4,7 @@
 //! garbage-collected only once every owner has seen all of these dots. Some of A's dots never arrive: their
 //! coordinator crashed before any replica had them, or a fallback superseded its own version before the hint
 //! was delivered. While A's actor epoch lasts, its node can supply them. Afterward, A is *retired*: it is
-//! marked as ended, and all of its dots count as seen.
+//! marked as ended, and tombstone GC no longer waits for its missing dots.
 //!
 //! This is safe only if none of A's dots can still arrive, so retirement takes four steps:
 //!

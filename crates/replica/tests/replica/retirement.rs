@@ -10,7 +10,7 @@ use gramme_step::{Input, RequestId};
 use gramme_vclock::{Actor, Context, Dot, SeenSet};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    Leaves, LeavesReply, PartitionSeenSet, RangeDigest, Repair, ReplicaStatus, RetireActors,
+    Leaves, LeavesReply, PartitionSeenSet, RangeDigest, Read, Repair, ReplicaStatus, RetireActors,
     RetireActorsReply, Roots, RootsReply,
 };
 
@@ -209,8 +209,7 @@ fn actor_retirement_waits_for_every_member() {
     }
 }
 
-/// A write of a retired actor is not acknowledged. All of the actor's dots count as seen, including dots that
-/// never arrived.
+/// A write of a retired actor is not acknowledged, because other replicas may discard it as outdated.
 #[test]
 fn write_of_retired_actor_is_not_acknowledged() {
     let (mut harness, dead) = with_gap();
@@ -233,33 +232,116 @@ fn write_of_retired_actor_is_not_acknowledged() {
     assert_eq!(status, Some(ReplicaStatus::ActorRetired), "the write is not stored on any replica");
 }
 
-/// A copy of a node's directory can confirm that an actor has ended while the original still writes with it. Rejecting
-/// such a version, but merging its context, would delete its predecessor and leave nothing.
-#[test]
-fn version_of_retired_actor_replaces_its_predecessor() {
+/// An acknowledged version.
+const OLD: Dot = Dot::new(Actor(2), 1);
+/// A version that is concurrent with all others.
+const SIBLING: Dot = Dot::new(Actor(3), 1);
+/// A version of the retired actor that the owners have seen, deleted and collected.
+const COLLECTED: Dot = Dot::new(Actor(77), 3);
+/// Versions of the retired actor that no owner has seen, below and above the highest counter that they know.
+const MISSING: [Dot; 2] = [Dot::new(Actor(77), 2), Dot::new(Actor(77), 9)];
+
+/// Returns a node that has retired an actor, a key without a row, and the seen-set of the other owners.
+fn after_retirement() -> (Harness, Key, SeenSet) {
     let (mut harness, dead) = with_gap();
-    let theirs = SeenSet::new();
-    let (other, old) = (harness.key_in_other_leaf(), value(Dot::new(Actor(2), 1)));
+    let mut theirs = SeenSet::new();
+    theirs.insert(dead);
+    theirs.insert(COLLECTED);
     harness.drive(90 * SECOND, |_, _, message| match message {
         PeerMessage::RetireActors(_) => retire_reply(message),
         PeerMessage::Roots(roots) => Some(same_roots_reply(roots, &theirs)),
         _ => None,
     });
     assert_eq!(harness.replica.stats().actors_retired, 1);
-    harness.state_from(B, RequestId(400), &other, &old);
-    let stored = |harness: &Harness| -> Vec<Dot> {
-        Object::decode(&harness.objects[&other]).expect("an object").versions().dots().collect()
-    };
+    theirs.retire(dead.actor);
+    let other = harness.key_in_other_leaf();
+    (harness, other, theirs)
+}
 
-    // This version may have been deleted and collected.
-    let unrelated = Dot::new(dead.actor, 8);
-    let reply = harness.state_from(C, RequestId(401), &other, &value(unrelated)).expect("a reply");
-    assert_eq!(reply.superseded, [unrelated]);
+/// Returns an object with the versions `dots`, whose context also covers [`OLD`].
+fn replacing_old(dots: &[Dot]) -> Object {
+    let mut object = value(OLD).filter_versions(|_| false);
+    dots.iter().for_each(|dot| object.merge(&value(*dot)));
+    object
+}
 
-    let dot = Dot::new(dead.actor, 9);
-    let successor = Object::from_write(old.context(), dot, old.siblings()[0].1.clone());
-    let reply = harness.state_from(C, RequestId(402), &other, &successor).expect("a reply");
-    assert_eq!((stored(&harness), reply.superseded), (vec![dot], vec![]));
+fn stored_dots(harness: &Harness, key: &Key) -> Vec<Dot> {
+    Object::decode(&harness.objects[key]).expect("an object").versions().dots().collect()
+}
+
+/// A copy of a node's directory can confirm that an actor has ended while the original still writes with it. Rejecting
+/// such a version, but merging its context, would delete its predecessor. A replica that lacks the predecessor would
+/// make the sender drop the version.
+#[test]
+fn version_of_retired_actor_replaces_its_predecessor() {
+    let [gap, later] = MISSING;
+    for dots in [&[gap][..], &[later], &[SIBLING, gap], &[SIBLING, later]] {
+        for has_predecessor in [true, false] {
+            let (mut harness, other, _) = after_retirement();
+            if has_predecessor {
+                put_row(&mut harness, &other, &value(OLD), RequestId(400));
+            }
+            let reply = harness.state_from(C, RequestId(401), &other, &replacing_old(dots)).expect("a reply");
+            assert_eq!((stored_dots(&harness, &other), reply.superseded), (dots.to_vec(), vec![]));
+        }
+    }
+}
+
+/// A missing version may have been deleted and collected, and rejecting it is harmless if its object has nothing new.
+#[test]
+fn outdated_version_of_retired_actor_is_rejected() {
+    let (mut harness, other, _) = after_retirement();
+    put_row(&mut harness, &other, &value(OLD), RequestId(400));
+    for dot in MISSING {
+        let reply =
+            harness.state_from(C, RequestId(400 + dot.counter), &other, &value(dot)).expect("a reply");
+        assert_eq!((stored_dots(&harness, &other), reply.superseded), (vec![OLD], vec![dot]));
+    }
+}
+
+#[test]
+fn collected_version_of_retired_actor_does_not_return_with_missing_one() {
+    let (mut harness, other, _) = after_retirement();
+    put_row(&mut harness, &other, &value(OLD), RequestId(400));
+    let object = replacing_old(&[COLLECTED, MISSING[1]]);
+    let reply = harness.state_from(C, RequestId(401), &other, &object).expect("a reply");
+    assert_eq!((stored_dots(&harness, &other), reply.superseded), (vec![MISSING[1]], vec![COLLECTED]));
+}
+
+/// A read would drop a reported version, and read repair would delete its predecessor.
+#[test]
+fn missing_version_of_retired_actor_is_not_reported_superseded() {
+    let (mut harness, other, _) = after_retirement();
+    let extras = dot_query(vec![MISSING[0], COLLECTED, MISSING[1]]);
+    let read = Read { header: harness.header(), key: other, omit_above_bytes: 0, extras };
+    harness.sent.clear();
+    harness.step(Input::Message { from: C, id: RequestId(5), message: PeerMessage::Read(read) });
+    harness.commit_all();
+    let reply = harness.sent.iter().find_map(|(_, _, message)| match message {
+        PeerMessage::ReadReply(reply) => Some(reply.clone()),
+        _ => None,
+    });
+    let reply = reply.expect("a reply");
+    assert_eq!(reply.extras().expect("the requested extras").superseded, [COLLECTED]);
+}
+
+/// Without its context, the other owners would reject the version as outdated, and still drop its predecessor.
+#[test]
+fn context_is_kept_until_every_owner_has_version_of_retired_actor() {
+    let (mut harness, other, mut theirs) = after_retirement();
+    put_row(&mut harness, &other, &value(OLD), RequestId(400));
+    let mut object = Object::decode(&tombstone(SIBLING, &Context::new())).expect("an object");
+    object.merge(&replacing_old(&[MISSING[0]]));
+    put_row(&mut harness, &other, &object, RequestId(401));
+    theirs.insert(OLD);
+    for (seen, stored) in [(SIBLING, vec![SIBLING, MISSING[0]]), (MISSING[0], vec![MISSING[0]])] {
+        theirs.insert(seen);
+        harness.drive(120 * SECOND, |_, _, message| match message {
+            PeerMessage::Roots(roots) => Some(same_roots_reply(roots, &theirs)),
+            _ => None,
+        });
+        assert_eq!(stored_dots(&harness, &other), stored);
+    }
 }
 
 /// If two members know different processes of a third, one of those may still write as the actor.

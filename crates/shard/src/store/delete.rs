@@ -127,7 +127,7 @@ impl ShardStore {
         if !dots.iter().any(|dot| old.object.versions().is_live(*dot)) {
             return cx.notify(writer, done_status(level));
         }
-        if !successors.iter().all(|dot| self.has_seen(hashed_key.partition, *dot)) {
+        if !successors.iter().all(|dot| self.has_seen(hashed_key, *dot)) {
             return cx.notify(writer, ReplicaStatus::Overloaded);
         }
         if hashed_key.key.is_strict() {
@@ -352,8 +352,12 @@ impl ShardStore {
             return self.after_strict_gc(hashed_key.partition, object);
         }
         let owned = self.owned(hashed_key.partition)?;
-        if !self.gc.is_seen_by_all(hashed_key.partition, owned.seen(), object.context()) && !planted!(GcEarly)
-        {
+        // An owner that lacks a version of a retired actor accepts it only together with its context.
+        let has_versions =
+            |report: &OwnerReport| object.versions().dots().all(|dot| report.seen.contains(dot));
+        let is_safe = self.gc.is_seen_by_all(hashed_key.partition, owned.seen(), object.context())
+            && self.gc.reports(hashed_key.partition).flatten().all(has_versions);
+        if !is_safe && !planted!(GcEarly) {
             return None;
         }
         match lww_stable_before.map(|millis| millis.min(self.gc.stable_before(hashed_key.partition))) {

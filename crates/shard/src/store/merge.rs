@@ -27,13 +27,6 @@ pub(super) fn min_level(hashed_key: &HashedKey) -> DurabilityLevel {
     if hashed_key.key.is_strict() { DurabilityLevel::Synced } else { DurabilityLevel::Written }
 }
 
-/// Whether the dots of retired actors count as seen. Unlike other dots in a seen-set, they may never have arrived.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Retired {
-    Seen,
-    Unseen,
-}
-
 /// An incoming object after the replica has supplied its bases and removed its superseded versions.
 struct Accepted {
     object: Object,
@@ -140,7 +133,7 @@ impl ShardStore {
         let (mut object, received) = match incoming {
             IncomingObject::Whole(WholeObject { object, stored }) => (object, Some(stored)),
             IncomingObject::WithoutBases(partial) => {
-                let is_superseded = |dot| self.is_superseded(hashed_key, &old.object, dot, Retired::Unseen);
+                let is_superseded = |dot| self.is_superseded(hashed_key, &old.object, dot, false);
                 (partial.complete(&old.object, is_superseded)?, None)
             }
         };
@@ -170,17 +163,24 @@ impl ShardStore {
         local: &'a Object,
         incoming: &Object,
     ) -> impl Fn(Dot) -> bool + use<'a> {
-        let is_disproved = incoming.disproves_seen(local, |dot| self.has_seen(hashed_key.partition, dot));
-        let retired = if is_disproved { Retired::Unseen } else { Retired::Seen };
-        move |dot| self.is_superseded(hashed_key, local, dot, retired)
+        // A missing version of a retired actor may have been deleted and collected. It may also be the only successor of
+        // an acknowledged version that its context deletes, here or on another replica (`docs/causality.md`).
+        let deletes = |dot: Dot| incoming.context().covers(dot) && !incoming.versions().is_live(dot);
+        let is_outdated = self.owned(hashed_key.partition).is_some_and(|owned| {
+            incoming.versions().dots().any(|dot| owned.seen().is_retired(dot.actor))
+                && owned.seen().includes_context(incoming.context())
+                && !local.versions().dots().any(deletes)
+        });
+        move |dot| self.is_superseded(hashed_key, local, dot, is_outdated)
     }
 
     /// Returns `true` if this replica, whose state of the key is `local`, has seen a version and no longer holds it.
-    fn is_superseded(&self, hashed_key: &HashedKey, local: &Object, dot: Dot, retired: Retired) -> bool {
+    ///
+    /// If the version belongs to an object that `is_outdated`, it also counts as seen if its actor is retired.
+    fn is_superseded(&self, hashed_key: &HashedKey, local: &Object, dot: Dot, is_outdated: bool) -> bool {
         let owned = self.owned(hashed_key.partition).filter(|_| hashed_key.namespace == Namespace::Data);
-        let is_seen = owned.is_some_and(|owned| {
-            owned.has_seen(dot) && (retired == Retired::Seen || !owned.seen().is_retired(dot.actor))
-        });
+        let is_seen = owned
+            .is_some_and(|owned| owned.has_seen(dot) || is_outdated && owned.seen().is_retired(dot.actor));
         (is_seen && !planted!(AcceptSuperseded) || local.context().covers(dot))
             && !local.versions().is_live(dot)
     }

@@ -223,10 +223,14 @@ impl ShardStore {
         self.hints.hint_backlogs()
     }
 
-    /// Returns `true` if this node owns `partition` and has seen the write with the ID `dot`, even if it has
-    /// since been overwritten.
-    pub fn has_seen(&self, partition: PartitionId, dot: Dot) -> bool {
-        self.owned(partition).is_some_and(|owned| owned.has_seen(dot))
+    /// Returns `true` if this node owns the key and has seen its version `dot`, even if it has since been overwritten.
+    ///
+    /// For a strict key, this includes all versions of retired actors. Ballots order its versions, not contexts.
+    fn has_seen(&self, hashed_key: &HashedKey, dot: Dot) -> bool {
+        self.owned(hashed_key.partition).is_some_and(|owned| match hashed_key.key.is_strict() {
+            true => owned.seen().is_settled(dot),
+            false => owned.has_seen(dot),
+        })
     }
 
     /// Returns `true` if the shard cannot accept another write of this priority, because too many are waiting
@@ -536,7 +540,7 @@ impl ShardStore {
     fn snapshot(&self, hashed_key: &HashedKey, cached: CachedObject, reader: &ReadWaiter) -> ObjectSnapshot {
         let extras = reader.extras.as_deref().map(|requested| {
             let versions = cached.object.versions();
-            let is_seen = |dot| self.has_seen(hashed_key.partition, dot) || versions.context().covers(dot);
+            let is_seen = |dot| self.has_seen(hashed_key, dot) || versions.context().covers(dot);
             let is_superseded = |dot: &Dot| is_seen(*dot) && !versions.is_live(*dot);
             let superseded = requested.dots.iter().copied().filter(is_superseded).collect();
             let owned = self.owned(hashed_key.partition);

@@ -406,7 +406,7 @@ impl Partition {
     pub(crate) fn has_new_dots(&self, since: usize, dots: &SeenSet, peer: NodeId) -> bool {
         let mut added = self.dot_log.dots.iter().skip(since);
         self.dot_log.dots.len() >= MAX_DOT_LOG_LEN
-            || added.any(|(dot, from)| *from != Some(peer) && dots.contains(*dot))
+            || added.any(|(dot, from)| *from != Some(peer) && dots.is_settled(*dot))
     }
 
     /// Returns `true` if a version of a strict key with a ballot below `floor` may have been stored after
@@ -488,9 +488,7 @@ impl Partition {
     /// Returns `true` if a write must be rejected because its actor is retired, or is being retired and the
     /// write is new.
     ///
-    /// This is the case if its actor is retired, or is being retired and the write was not accepted before.
-    /// All dots of a retired actor count as seen, even those that never arrived, so the write must not be
-    /// acknowledged.
+    /// Other replicas may discard such a version as outdated, so the write must not be acknowledged.
     pub(crate) fn is_retired(&self, dot: Dot) -> bool {
         self.retiring.contains(&dot.actor) && !self.seen.contains(dot) || self.seen.is_retired(dot.actor)
     }
@@ -504,8 +502,7 @@ impl Partition {
         self.retiring.len() > before
     }
 
-    /// Finishes retiring `actors` by marking all of their dots as seen. All of their writes must be stored
-    /// locally.
+    /// Finishes retiring `actors` by marking them in the seen-set. All of their writes must be stored locally.
     pub(crate) fn finish_retirement(&mut self, actors: &[Actor]) {
         for actor in actors {
             self.retiring.remove(actor);

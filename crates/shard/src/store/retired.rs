@@ -63,8 +63,8 @@ impl ShardStore {
         }
     }
 
-    /// Finishes retiring a partition's unused writer IDs (`actors`) by durably marking all their writes as
-    /// seen, once those are all stored locally.
+    /// Finishes retiring a partition's unused writer IDs (`actors`) by durably marking them in the
+    /// seen-set, once their writes are all stored locally.
     pub fn finish_retirement(&mut self, cx: &mut StepContext, partition: PartitionId, actors: &[Actor]) {
         if let Some(owned) = self.owned_mut(partition) {
             owned.finish_retirement(actors);

@@ -151,7 +151,8 @@ impl ShardStore {
             Some(ours) if ours == rank => return Ok(true),
             Some(ours) => rank < ours,
             None => {
-                owned.has_seen(rank.dot()) || rank.ballot < owned.ballots.floor && !planted!(StrictNoFloor)
+                owned.seen().is_settled(rank.dot())
+                    || rank.ballot < owned.ballots.floor && !planted!(StrictNoFloor)
             }
         };
         if is_out_of_date {
