@@ -16,7 +16,7 @@ use crate::{Actor, Context, Dot};
 /// is violated, two puts are enough to lose an acknowledged value.
 ///
 /// For each actor, the set stores a base (all dots up to it) and the ranges beyond it. A replica that misses
-/// no messages needs 17 bytes per actor.
+/// no messages encodes 21 bytes per actor, and each gap adds 16.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeenSet {
     actors: BTreeMap<Actor, ActorRanges>,

@@ -37,6 +37,24 @@ fn seen_set_encoding_matches_golden_bytes() {
     assert_eq!(SeenSet::decode(&mut bytes(SEEN).as_slice()), Ok(seen));
 }
 
+/// `docs/capacity-planning.md` derives its estimates from these sizes.
+#[test]
+fn seen_set_grows_by_21_bytes_per_actor_and_16_per_gap() {
+    let encoded_len = |seen: &SeenSet| {
+        let mut encoded = Vec::new();
+        seen.encode(&mut encoded);
+        encoded.len()
+    };
+    let mut seen = SeenSet::new();
+    for actor in 1..=240 {
+        seen.insert_range(Actor(actor), 1, 1 << 40);
+    }
+    assert_eq!(encoded_len(&seen), 4 + 240 * 21);
+    seen.insert(Dot::new(Actor(1), 1 << 41));
+    seen.retire(Actor(1));
+    assert_eq!(encoded_len(&seen), 4 + 240 * 21 + 16);
+}
+
 #[test]
 fn length_beyond_input_is_rejected_without_allocation() {
     let huge = [0xff; 4];
