@@ -302,7 +302,11 @@ impl Coordinator {
             }
             (Awaiting::Key(_), PutEvent::Loaded(Ok(()))) => return self.apply_put(local, id),
             (Awaiting::Key(_), PutEvent::Loaded(Err(LoadFailed))) => {
-                return self.end_put(local, id, Exit::Failed(PutError::Disk));
+                let exit = match shares_ownership(local, put.hashed_key.partition) {
+                    true => Exit::Retry { rejection: Some(PutError::Disk) },
+                    false => Exit::Failed(PutError::Disk),
+                };
+                return self.end_put(local, id, exit);
             }
             (Awaiting::CompleteRead, PutEvent::CompleteReadEnded(found)) => {
                 // `apply_mutation` determines whether the owners are unanimous.

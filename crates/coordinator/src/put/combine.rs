@@ -316,7 +316,11 @@ impl Coordinator {
 const fn may_concern_one_put(error: &PutError) -> bool {
     matches!(
         error,
-        PutError::Rejected(_) | PutError::Context(_) | PutError::DiskFull | PutError::NoCoordinator(_)
+        PutError::Rejected(_)
+            | PutError::Context(_)
+            | PutError::DiskFull
+            | PutError::Disk
+            | PutError::NoCoordinator(_)
     )
 }
 

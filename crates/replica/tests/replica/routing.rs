@@ -7,7 +7,7 @@ use gramme_object::{Command, Content, Expiry, Key, Mutation, Object, REDIS_TYPE,
 use gramme_quorum::{GetOptions, PutError, Quorum, QuorumNotMet, ReplicaError};
 use gramme_ring::NodeId;
 use gramme_router::RoutingGroup;
-use gramme_step::{Input, RequestId};
+use gramme_step::{Input, LoadFailed, RequestId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
     Claim, CoordinationState, Forward, ForwardReply, Phase, Put, ReadReply, ReplicaStatus,
@@ -377,6 +377,17 @@ fn put_that_was_not_started_goes_to_next_owner() {
     let (next, id) = owner.take_destination();
     owner.reject_forward(next, id, PutError::DiskFull);
     assert_eq!([to, next, owner.take_destination().0], [B, C, LOCAL_ID]);
+}
+
+#[test]
+fn put_goes_to_another_owner_if_local_read_fails() {
+    let mut owner = ranked([LOCAL_ID, B, C]);
+    owner.blocked_keys.push(key());
+    owner.put(1, client_put("value"));
+    let (load, _) = owner.blocked_loads.pop().expect("a load");
+    owner.step(Input::Loaded { load, result: Err(LoadFailed) });
+    assert_ne!(owner.take_destination().0, LOCAL_ID);
+    assert!(owner.replies.is_empty(), "{:?}", owner.replies);
 }
 
 #[test]
