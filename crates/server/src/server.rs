@@ -35,6 +35,8 @@ const PARENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval at which the node checks for changed certificate files and expired secrets.
 const CREDENTIAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The time for which a node waits for a signal that arrived while the handover blocked its thread.
+const SIGNAL_DELIVERY_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Options that apply to one start of a node and are not part of its configuration.
 #[derive(Clone, Debug, Default)]
@@ -142,7 +144,7 @@ impl Server {
         let orphaned = watch_dev_parent(dev_parent, config.quic_addr);
         tokio::pin!(orphaned);
         on_ready();
-        loop {
+        let is_stop_requested = loop {
             tokio::select! {
                 control = controls.recv() => match control.unwrap_or(Control::Stop("the server's owner was dropped")) {
                     Control::Stop(reason) => tracing::info!("{reason}; shutting down"),
@@ -173,18 +175,40 @@ impl Server {
                     continue;
                 }
                 () = &mut orphaned => tracing::warn!("gramme dev has exited; shutting down"),
-                // `driver.stop()` below returns the cause.
-                _ = &mut driver.exited => {}
+                // In these two cases, stopping the driver returns the cause.
+                () = driver.handle.shared.reopen_due.notified() => {
+                    tracing::warn!("the store needs a repair; shutting down");
+                    break false;
+                }
+                _ = &mut driver.exited => break false,
             }
-            break;
-        }
+            break true;
+        };
         drop(stop);
         // Requests in progress still need the driver.
         while serving.join_next().await.is_some() {}
-        driver.stop()?;
-        tracing::info!("stopped; all data is on disk");
-        Ok(())
+        stop_driver(driver, is_stop_requested, controls).await
     }
+}
+
+/// Stops the driver. A stop command takes precedence over a reopen request, even if it arrives during the handover.
+async fn stop_driver(
+    driver: driver::Driver,
+    is_stop_requested: bool,
+    mut controls: mpsc::Receiver<Control>,
+) -> anyhow::Result<()> {
+    let Err(error) = driver.stop() else {
+        tracing::info!("stopped; all data is on disk");
+        return Ok(());
+    };
+    let stop_command = async { while let Some(Control::ReloadCertificates) = controls.recv().await {} };
+    if is_reopen_request(&error)
+        && (is_stop_requested || tokio::time::timeout(SIGNAL_DELIVERY_TIMEOUT, stop_command).await.is_ok())
+    {
+        tracing::warn!("stopped; the store still needs a repair, which resumes after the next start");
+        return Ok(());
+    }
+    Err(error)
 }
 
 /// Returns `true` if an error shows that the node stopped because its store must be reopened for repair,

@@ -53,6 +53,7 @@ fn unreadable_block_heals_only_when_the_other_owners_can_read() -> anyhow::Resul
     (0..2).try_for_each(|at| wait_for_log(&cluster, at, "has disk errors too"))?;
     shims[1].repair_disk();
     wait_until_healed(&cluster)?;
+    wait_for_log(&cluster, 0, "the store needs a repair; shutting down")?;
     ensure!(!quarantine(&cluster, 1).exists(), "a node has discarded files that became readable again");
     Ok(())
 }

@@ -19,6 +19,7 @@ use gramme_quorum::{GetError, PutError};
 use gramme_replica::{ClientRoutes, Replica};
 use gramme_ring::NodeId;
 use gramme_wire::client::RingReply;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::disk::Commits;
@@ -51,6 +52,9 @@ pub struct Shared {
     /// from its cluster.
     pub is_rescue_mode: bool,
     pub stopping: AtomicBool,
+    /// Notified when the store must be reopened. The server then shuts down gracefully, and stopping the driver returns
+    /// the reason.
+    pub reopen_due: Notify,
     /// Whether the node has closed its Redis port, because it cannot serve any database.
     pub is_redis_port_closed: AtomicBool,
     pub pause_signal: Arc<PauseSignal>,
@@ -128,6 +132,7 @@ impl Shared {
             disk_monitor: DiskMonitor::new(),
             is_rescue_mode,
             stopping: AtomicBool::new(false),
+            reopen_due: Notify::new(),
             is_redis_port_closed: AtomicBool::new(false),
             pause_signal: Arc::new(PauseSignal::new(tokio::time::Instant::now())),
             open_connections: counts,

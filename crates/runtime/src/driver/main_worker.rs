@@ -306,7 +306,11 @@ impl MainWorker {
             }
         }
         let is_ready = self.worker.replica.is_ready();
-        self.reopen_reason = self.due_reopening(stats.members_down + stats.members_suspect == 0 && is_ready);
+        if let Some(reason) = self.due_reopening(stats.members_down + stats.members_suspect == 0 && is_ready)
+        {
+            self.reopen_reason = Some(reason);
+            self.worker.shared.reopen_due.notify_one();
+        }
         self.worker.disk.set_live_bytes(&stats);
         self.worker.shared.set_client_routes(self.worker.replica.client_routes());
         self.worker.shared.set_member_metadata(self.worker.replica.member_metadata());
@@ -353,8 +357,9 @@ pub(super) async fn run(
     loop {
         main_worker.handle_control_events();
         main_worker.worker.process();
+        // A damaged store still commits writes, so the node hands over first. A failed engine may never finish a request.
         if main_worker.fatal.is_some()
-            || main_worker.reopen_reason.is_some()
+            || matches!(main_worker.reopen_reason, Some(ExitReason::ReopenStore(ReopenReason::EngineFailed)))
             || main_worker.removed.is_some()
             || main_worker.too_old.is_some()
         {

@@ -86,7 +86,7 @@ impl Driver {
     /// Hands over the node's keys, stops its event loop and worker threads, and waits until its store is closed.
     ///
     /// # Errors
-    /// Returns an [`ExitReason`] if the driver had already exited on its own.
+    /// Returns an [`ExitReason`] if the driver had already exited on its own, or if the store must be reopened.
     pub fn stop(self) -> anyhow::Result<()> {
         let _ = self.stop.send(());
         drop(self.serving);
