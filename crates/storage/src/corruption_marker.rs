@@ -15,6 +15,7 @@
 //! ```
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use gramme_ring::PartitionId;
 
@@ -27,6 +28,10 @@ pub(crate) struct CorruptionMarker {
     pub(crate) lost_metadata: bool,
     pub(crate) lost_rows: bool,
     pub(crate) partitions: BTreeSet<PartitionId>,
+    /// The key hashes of all objects that lost table blocks can affect, or `None` if the damage is not located.
+    ///
+    /// This is not stored, so the open after an interrupted repair verifies all rows.
+    pub(crate) lost_hashes: Option<Vec<RangeInclusive<u64>>>,
 }
 
 impl CorruptionMarker {

@@ -1,6 +1,6 @@
 //! Startup recovery: opens the engine, replays the log, and checks that they are consistent.
 //!
-//! If that finds corruption, or a corruption marker exists, the whole store is read, corrupt rows are dropped, and the
+//! If that finds corruption, or a corruption marker exists, the affected rows are read, corrupt rows are dropped, and the
 //! losses are recorded in the marker (`corruption_marker.rs`). An I/O error never starts or extends a repair.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ use crate::options::Options;
 use crate::rows;
 use crate::salvage::EngineFiles;
 use crate::shared::RepairCondition;
-use crate::verify::{Corruption, VerifyReport, sum_leaves, verify};
+use crate::verify::{ALL_HASHES, Corruption, VerifyReport, sum_leaves, verify};
 
 /// The time after which a repair that has failed is tried again. Each attempt restarts the node.
 pub const REPAIR_BACKOFF: Duration = Duration::from_secs(600);
@@ -47,7 +47,7 @@ pub(crate) struct RecoveredStore {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Repair {
     NotNeeded,
-    /// All rows were verified, and the marker lists the losses, if there are any.
+    /// The suspect rows were verified, and the marker lists the losses, if there are any.
     Done {
         has_losses: bool,
     },
@@ -112,9 +112,13 @@ impl RecoveredStore {
         let corrupt = load_partitions(engine.as_ref(), &manifest, &mut buffer)?;
         buffer.sequence = manifest.sequence;
         let (log, rewritten) = replay(directory, &manifest, &mut buffer, &mut marker)?;
+        // Lost metadata may mean that batches are missing, which can affect any key.
+        let located = marker.as_ref().filter(|marker| !marker.lost_metadata);
+        let suspect =
+            located.and_then(|marker| marker.lost_hashes.clone()).unwrap_or_else(|| vec![ALL_HASHES]);
         let mut verification = match engine.verifies_checksums() && marker.is_none() {
             true => sum_leaves(engine.as_ref(), &buffer, options.leaf_bits)?,
-            false => verify(engine.as_ref(), &mut buffer, options, marker.is_some())?,
+            false => verify(engine.as_ref(), &mut buffer, options, marker.is_some(), &suspect)?,
         };
         for partition in corrupt.difference(&rewritten) {
             verification.corrupt_partitions.entry(*partition).or_insert(Corruption::Record);

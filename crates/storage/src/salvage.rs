@@ -66,9 +66,14 @@ impl EngineFiles<'_> {
         if !files.is_empty() {
             self.check_space(files.iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum())?;
             tracing::error!(?files, "replacing corrupt tables with copies of their intact blocks");
-            for lost in repair.copy_intact_rows()? {
+            let (had_losses, gaps) = (marker.has_losses(), repair.copy_intact_rows()?);
+            let mut hashes = Vec::new();
+            for lost in &gaps {
                 self.record_loss(marker, &lost.first, lost.last.as_deref());
+                hashes.extend(rows::hashes_between(&lost.first, lost.last.as_deref()));
             }
+            // The keys of earlier losses are unknown, and so is the damage of a table whose blocks all seem intact.
+            marker.lost_hashes = (!had_losses && !gaps.is_empty()).then_some(hashes);
             self.prepare_switch(marker, files)?;
             repair.commit()?;
         }

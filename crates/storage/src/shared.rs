@@ -61,6 +61,8 @@ pub(crate) struct Shared {
     /// The time at which the store was fully verified on opening, if an earlier sign of corruption required
     /// that.
     pub(crate) verified_at: Option<Instant>,
+    /// Whether opening the store has repaired it, so that the corruption marker lists all known losses.
+    pub(crate) is_repaired: bool,
     /// What a repair needs, if the store is corrupt. The lock also guards the marker file.
     repair: Mutex<Option<RepairCondition>>,
     /// The sequence number of the batch whose checkpoint makes the corruption marker obsolete, or `u64::MAX`.
@@ -90,6 +92,7 @@ impl Shared {
     ) -> Self {
         Self {
             verified_at: None,
+            is_repaired: false,
             policy: SpacePolicy::new(&options),
             options,
             store_id,

@@ -80,7 +80,7 @@ pub struct OpenedStore {
     pub has_losses: bool,
     /// The count and digest sum of the stored hints, by target node and the top four hash bits.
     ///
-    /// `None` unless all rows were read. The store has no expected values to compare these with.
+    /// `None` unless the hints were read. The store has no expected values to compare these with.
     pub hints: Option<BTreeMap<(u64, u8), Leaf>>,
 }
 
@@ -217,7 +217,7 @@ impl Store {
     /// Opens the store in `path` and replays its log.
     ///
     /// This also reads all rows if the engine does not verify its own checksums, or if corruption was
-    /// detected.
+    /// detected and cannot be attributed to blocks of a table.
     ///
     /// A corrupt store opens with its readable data, and the result reports what is missing. Call
     /// [`Store::clear_corruption_marker`] after recording the losses. Until then, every open reports the same
@@ -243,7 +243,10 @@ impl Store {
         let mut shared = Shared::new(directory, options, identity.id, engine, buffer, hooks);
         match repair {
             Repair::NotNeeded => {}
-            Repair::Done { .. } => shared.verified_at = Some(Instant::now()),
+            Repair::Done { .. } => {
+                shared.is_repaired = true;
+                shared.verified_at = verification.is_complete.then(Instant::now);
+            }
             Repair::Postponed(condition) => {
                 *shared.repair() = Some(condition);
                 // The cause may be an unreadable block.
@@ -438,7 +441,7 @@ impl Store {
     /// Call this after submitting batches that record the losses reported at open. If one of those batches
     /// was rejected, the marker is kept and the next open reports the corruption again.
     pub fn clear_corruption_marker(&self) {
-        if self.shared.verified_at.is_none() {
+        if !self.shared.is_repaired {
             return;
         }
         let submitted = self.submissions.lock().unwrap_or_else(PoisonError::into_inner).next - 1;

@@ -7,9 +7,13 @@
 //!
 //! Row headers are read in parallel, with one part of the hash space per thread. Chunked objects are read
 //! only after corruption was detected; otherwise they are verified when they are accessed.
+//!
+//! The node is offline meanwhile. If a repair knows the keys that it has dropped, only the leaves around them are
+//! recomputed from their rows. The stored leaves are used for the rest, as in an open without a repair.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use gramme_engine::{Engine, EngineError, scan_prefix};
@@ -35,6 +39,8 @@ pub enum Corruption {
     Record,
 }
 
+pub(crate) const ALL_HASHES: RangeInclusive<u64> = 0..=u64::MAX;
+
 pub(crate) type Leaves = BTreeMap<(PartitionId, u32), Leaf>;
 
 /// The result of verifying a store at startup.
@@ -43,12 +49,14 @@ pub(crate) struct VerifyReport {
     pub(crate) corrupt_partitions: BTreeMap<PartitionId, Corruption>,
     pub(crate) leaves: Leaves,
     /// The count and digest sum of the stored hints, by target node and the top four hash bits. `None` unless
-    /// all rows were read.
+    /// the hints were read.
     pub(crate) hints: Option<BTreeMap<(u64, u8), Leaf>>,
     /// Whether any rows belonged to no partition. Such rows are deleted.
     pub(crate) has_orphan_rows: bool,
     /// Whether any rows were deleted, for whatever reason.
     pub(crate) has_deleted_rows: bool,
+    /// Whether the rows of all objects were read.
+    pub(crate) is_complete: bool,
 }
 
 /// Verifies the partition totals against the stored Merkle leaves, without reading rows. Used for engines
@@ -63,8 +71,10 @@ pub(crate) fn sum_leaves(
     Ok(VerifyReport { corrupt_partitions, leaves, ..VerifyReport::default() })
 }
 
-/// Scans all stored object rows for corruption, builds the Bloom filters, and buffers corrections that delete
-/// bad rows and fix Merkle leaves.
+/// Scans stored object rows for corruption, and buffers corrections that delete bad rows and fix Merkle leaves.
+///
+/// The scan covers the `suspect` key hashes, the partitions whose stored leaves do not add up to their total, and all
+/// hints. If that includes every object, it also builds the Bloom filters.
 ///
 /// Leaves and totals are recomputed from the readable rows, and unreadable rows are deleted. If `is_deep` is
 /// `true`, the chunks of large objects are read too.
@@ -73,6 +83,7 @@ pub(crate) fn verify(
     buffer: &mut Buffer,
     options: &Options,
     is_deep: bool,
+    suspect: &[RangeInclusive<u64>],
 ) -> Result<VerifyReport, EngineError> {
     let stored = load_leaves(engine, buffer)?;
     let leaf_bits = options.leaf_bits;
@@ -86,18 +97,18 @@ pub(crate) fn verify(
         pending.extend(memtable.objects.iter().map(|(name, row)| (name.clone(), row.clone())));
     }
     let validate_object = is_deep.then_some(options.validate_object);
+    let mismatched = compare_totals(buffer, &stored, leaf_bits).into_keys().map(PartitionId::range);
+    let scope =
+        Scope::new(indexer, mismatched.map(|(first, last)| first..=last).chain(suspect.iter().cloned()));
     let reader =
         Reader { engine, indexer, known_partitions: &known_partitions, pending: &pending, validate_object };
-    let mut found = reader.read_all()?;
-    for (name, row) in &pending {
-        if let BufferedRow::Data { digest, .. } = row {
-            found.count(indexer, &known_partitions, name, *digest);
-        }
+    let found = reader.sum(&scope, &stored)?;
+    if scope.is_complete() {
+        let mut known = KeyFilters::with_capacity(found.hashes.len() as u64 + pending.len() as u64);
+        pending.keys().filter_map(RowKey::filter_hash).for_each(|hash| known.add(hash, false));
+        found.hashes.iter().for_each(|(hash, is_chunked)| known.add(*hash, *is_chunked));
+        buffer.filters.finish_rebuild(known);
     }
-    let mut known = KeyFilters::with_capacity(found.hashes.len() as u64 + pending.len() as u64);
-    pending.keys().filter_map(RowKey::filter_hash).for_each(|hash| known.add(hash, false));
-    found.hashes.iter().for_each(|(hash, is_chunked)| known.add(*hash, *is_chunked));
-    buffer.filters.finish_rebuild(known);
 
     let mut corrupt_partitions = compare_totals(buffer, &found.leaves, leaf_bits);
     let mut has_orphan_rows = false;
@@ -134,7 +145,38 @@ pub(crate) fn verify(
         hints: Some(found.hints),
         has_orphan_rows,
         has_deleted_rows,
+        is_complete: scope.is_complete(),
     })
+}
+
+/// The key hashes whose objects are read, as sorted and disjoint ranges that consist of whole Merkle leaves.
+struct Scope(Vec<RangeInclusive<u64>>);
+
+impl Scope {
+    fn new(indexer: LeafIndexer, ranges: impl Iterator<Item = RangeInclusive<u64>>) -> Self {
+        let within_leaf = u64::MAX.checked_shr(u32::from(indexer.depth + indexer.leaf_bits)).unwrap_or(0);
+        let widened: BTreeSet<(u64, u64)> =
+            ranges.map(|range| (*range.start() & !within_leaf, *range.end() | within_leaf)).collect();
+        let mut merged: Vec<RangeInclusive<u64>> = Vec::new();
+        for (first, last) in widened {
+            match merged.last_mut() {
+                Some(previous) if first <= previous.end().saturating_add(1) => {
+                    *previous = *previous.start()..=last.max(*previous.end());
+                }
+                _ => merged.push(first..=last),
+            }
+        }
+        Self(merged)
+    }
+
+    fn contains(&self, hash: u64) -> bool {
+        let at = self.0.partition_point(|range| *range.end() < hash);
+        self.0.get(at).is_some_and(|range| range.contains(&hash))
+    }
+
+    fn is_complete(&self) -> bool {
+        self.0 == [ALL_HASHES]
+    }
 }
 
 /// A mapping from key hashes to Merkle leaves, which are identified by initial partition and leaf index.
@@ -170,9 +212,10 @@ impl KnownPartitions {
     }
 }
 
-/// Returns the first hash of a leaf in a Merkle tree that covers the whole hash space.
-fn first_hash(leaf: u32, leaf_bits: u8) -> u64 {
-    u64::from(leaf).checked_shl(64 - u32::from(leaf_bits)).unwrap_or(0)
+/// Returns the first hash of a leaf in a partition's Merkle tree.
+fn first_hash(partition: PartitionId, leaf: u32, leaf_bits: u8) -> u64 {
+    partition.range().0
+        | u64::from(leaf).checked_shl(64 - u32::from(leaf_bits)).unwrap_or(0) >> partition.depth
 }
 
 /// The Merkle sums, key hashes and unreadable rows collected by scanning part of the engine.
@@ -213,7 +256,7 @@ impl ScanTotals {
     }
 }
 
-/// A parallel scanner that reads and verifies the rows of all objects.
+/// A parallel scanner that reads and verifies the rows of objects.
 struct Reader<'a> {
     engine: &'a dyn Engine,
     indexer: LeafIndexer,
@@ -224,25 +267,39 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Scans and verifies all of the store's object rows. Each spawned thread reads one part of the hash
-    /// space, and the calling thread reads the hints and, during a repair, the index rows.
-    fn read_all(&self) -> Result<ScanTotals, EngineError> {
+    /// Sums the stored and pending rows in `scope`, and takes the other leaves from `stored`.
+    fn sum(&self, scope: &Scope, stored: &Leaves) -> Result<ScanTotals, EngineError> {
+        let mut found = self.read_all(scope)?;
+        for (name, row) in self.pending {
+            if let BufferedRow::Data { digest, .. } = row
+                && (name.namespace != Namespace::Data || scope.contains(name.hash))
+            {
+                found.count(self.indexer, self.known_partitions, name, *digest);
+            }
+        }
+        for (&(partition, number), leaf) in stored {
+            if !scope.contains(first_hash(partition, number, self.indexer.leaf_bits)) {
+                found.leaves.insert((partition, number), *leaf);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Scans and verifies the object rows in `hashes`. Each spawned thread reads one part of the hash
+    /// space, and the calling thread reads the hints and, during a repair of all rows, the index rows.
+    fn read_all(&self, hashes: &Scope) -> Result<ScanTotals, EngineError> {
         const MAX_THREADS: usize = 8;
         let threads = std::thread::available_parallelism().map_or(1, NonZero::get).min(MAX_THREADS) as u64;
-        let width = u64::MAX / threads + 1;
+        let width = u64::MAX / threads;
         std::thread::scope(|scope| {
             let read = |at: u64| {
-                let from = rows::hash_start_key(Namespace::Data, at.wrapping_mul(width));
-                let to = match at + 1 < threads {
-                    true => Some(rows::hash_start_key(Namespace::Data, (at + 1).wrapping_mul(width))),
-                    false => gramme_engine::prefix_end(&rows::namespace_prefix(Namespace::Data)),
-                };
-                self.read(&from, to.as_deref())
+                let last = if at + 1 < threads { (at + 1) * width - 1 } else { u64::MAX };
+                self.read_data(hashes, at * width, last)
             };
             let running: Vec<_> = (0..threads).map(|at| scope.spawn(move || read(at))).collect();
             let read_prefix = |prefix: &[u8]| self.read(prefix, gramme_engine::prefix_end(prefix).as_deref());
             let mut all = read_prefix(&rows::hint_prefix())?;
-            if self.validate_object.is_some() {
+            if self.validate_object.is_some() && hashes.is_complete() {
                 // A corrupt row would also fail the scan that deletes the rest of its index.
                 all.add(read_prefix(&rows::namespace_prefix(Namespace::Index))?);
             }
@@ -252,6 +309,20 @@ impl Reader<'_> {
             }
             Ok(all)
         })
+    }
+
+    /// Reads the data rows in `scope` whose hashes lie between `first` and `last`, inclusive.
+    fn read_data(&self, scope: &Scope, first: u64, last: u64) -> Result<ScanTotals, EngineError> {
+        let mut found = ScanTotals::default();
+        let parts = scope.0.iter().map(|range| (first.max(*range.start()), last.min(*range.end())));
+        for (first, last) in parts.filter(|(first, last)| first <= last) {
+            let to = match last.checked_add(1) {
+                Some(next) => Some(rows::hash_start_key(Namespace::Data, next)),
+                None => gramme_engine::prefix_end(&rows::namespace_prefix(Namespace::Data)),
+            };
+            found.add(self.read(&rows::hash_start_key(Namespace::Data, first), to.as_deref())?);
+        }
+        Ok(found)
     }
 
     fn read(&self, from: &[u8], to: Option<&[u8]>) -> Result<ScanTotals, EngineError> {
@@ -326,7 +397,7 @@ fn partition_totals(buffer: &Buffer, leaves: &Leaves, leaf_bits: u8) -> BTreeMap
     let mut totals: BTreeMap<PartitionId, Leaf> = BTreeMap::new();
     let known_partitions = KnownPartitions::from_buffer(buffer);
     for ((partition, number), leaf) in leaves {
-        let first = partition.range().0 | first_hash(*number, leaf_bits) >> partition.depth;
+        let first = first_hash(*partition, *number, leaf_bits);
         totals.entry(known_partitions.find(first).unwrap_or(*partition)).or_default().add(*leaf);
     }
     totals

@@ -5,7 +5,8 @@ mod common;
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use common::{TestStore, copy_dir, flip, name, object, tables};
 use gramme_storage::{
@@ -320,6 +321,56 @@ fn repair_replaces_only_the_corrupt_table_and_keeps_the_original() {
             && kept.len() == 1
             && fs::read(&kept[0]).expect("a table") == damaged
     );
+}
+
+/// Returns a closed store that is marked as corrupt, its table of 1,000 small values, and its newer table of 100 values of
+/// `size` bytes, half of which replace older ones.
+fn store_with_two_tables(size: usize) -> (TestStore, PathBuf, PathBuf) {
+    let mut fixture = TestStore::new(EngineKind::Fjall);
+    (0..1_000).for_each(|key| fixture.put(&format!("key-{key}"), 400, false));
+    fixture.store().checkpoint();
+    let [old] = tables(&fixture.path()).try_into().expect("one table");
+    (950..1_050).for_each(|key| fixture.put(&format!("key-{key}"), size, false));
+    fixture.store().report_corrupt_file("a checksum does not match");
+    fixture.close();
+    let new = tables(&fixture.path()).into_iter().find(|table| *table != old).expect("a second table");
+    (fixture, old, new)
+}
+
+/// The lost block holds rows in the first case, and a chunk in the second.
+#[test]
+fn repair_reads_only_affected_objects_and_agrees_with_full_verification() {
+    static READ_OBJECTS: AtomicUsize = AtomicUsize::new(0);
+    for size in [400, 10_000] {
+        let (mut fixture, _, new) = store_with_two_tables(size);
+        fixture.options.validate_object = |_| {
+            READ_OBJECTS.fetch_add(1, Ordering::Relaxed);
+            true
+        };
+        flip(&new, |table| if size == 400 { 200 } else { table.len() / 2 });
+        // The marker still lists losses at the second open, which therefore reads everything.
+        let [partial, full] = [0..500, 1_000..1_051].map(|expected| {
+            let opened = fixture.reopen_unchecked();
+            let read = READ_OBJECTS.swap(0, Ordering::Relaxed);
+            assert!(expected.contains(&read), "{read} objects were read");
+            let mut leaves = common::leaves_of(&opened);
+            leaves.retain(|_, leaf| leaf.count > 0);
+            (leaves, Vec::from_iter(opened.corrupt_partitions.keys().copied()))
+        });
+        assert!(!partial.1.is_empty());
+        assert_eq!(partial, full);
+    }
+}
+
+#[test]
+fn mismatch_after_partial_verification_causes_another_repair() {
+    let (mut fixture, _, new) = store_with_two_tables(400);
+    flip(&new, |_| 200);
+    let store = fixture.reopen_unchecked().store;
+    store.clear_corruption_marker();
+    assert!(!fixture.path().join("DAMAGED").exists());
+    store.report_corruption("a scrub found a mismatch elsewhere");
+    assert!(store.repair_need().is_some());
 }
 
 /// Apart from the rows and the log, everything that a store needs exists twice or can be recreated.
