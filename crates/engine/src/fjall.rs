@@ -508,7 +508,7 @@ mod tests {
         engine.clean_up().expect("no leftovers");
         drop(engine);
         fs::write(tree.join("current"), "corrupt").expect("a file");
-        assert_eq!(TableRepair::find(&database).expect("a copy").files().count(), 0);
+        assert_eq!(TableRepair::find(&database, &[]).expect("a copy").files().count(), 0);
         assert!(
             FjallEngine::open(&database, SIZES)
                 .and_then(|engine| engine.get(b"second"))
@@ -524,7 +524,7 @@ mod tests {
         put(&FjallEngine::open(&database, SIZES).expect("an engine"), "key");
         let leftover = fjall_files::table_path(&database.join(ROWS_TREE), 99);
         fs::write(&leftover, "unfinished").expect("a file");
-        TableRepair::find(&database).expect("an intact list");
+        TableRepair::find(&database, &[]).expect("an intact list");
         assert!(!leftover.exists());
     }
 }

@@ -214,13 +214,15 @@ pub struct TableRepair {
 }
 
 impl TableRepair {
-    /// Reads every table, and finds those that are missing or do not match their checksum. Restores the files that
-    /// hold no rows if they are corrupt, and deletes those that an interrupted operation has left.
+    /// Finds the tables that are missing or do not match their checksum. Restores the files that hold no rows if they
+    /// are corrupt, and deletes those that an interrupted operation has left.
+    ///
+    /// Reads the tables whose IDs are in `suspects` first, and all tables only if none of those is corrupt.
     ///
     /// # Errors
     ///
     /// Returns [`EngineError`] if a read fails. [`Fault::Corrupt`] proves damage that this type cannot repair.
-    pub fn find(database: &Path) -> Result<Self, EngineError> {
+    pub fn find(database: &Path, suspects: &[u64]) -> Result<Self, EngineError> {
         let is_corruption = |error: &io::Error| Fault::of(error) == Fault::Corrupt;
         let failed = |error: io::Error| EngineError::io("fjall", "verify its tables", &error);
         let list = match TableList::read(&database.join(ROWS_TREE)) {
@@ -238,7 +240,11 @@ impl TableRepair {
             // A failure to write new files says nothing about the old ones.
             _ => recreate_names(database).map_err(|error| failed(io::Error::other(error)))?,
         }
-        Ok(Self { corrupt: corrupt_tables(&list).map_err(failed)?, list, replacements: Replacements::new() })
+        let mut corrupt = corrupt_among(&list, |id| suspects.contains(&id)).map_err(failed)?;
+        if corrupt.is_empty() {
+            corrupt = corrupt_tables(&list).map_err(failed)?;
+        }
+        Ok(Self { corrupt, list, replacements: Replacements::new() })
     }
 
     /// Returns the files of the corrupt tables. Their copies need at most as much space.
@@ -306,9 +312,27 @@ pub fn verify_tables(database: &Path) -> Result<(), EngineError> {
     })
 }
 
+/// Reads the tables of a fjall database, which may be open, and returns the suspects for [`TableRepair::find`].
+///
+/// # Errors
+///
+/// Returns [`EngineError`] if a read fails, or if the table list is corrupt.
+pub fn suspect_tables(database: &Path) -> Result<Vec<u64>, EngineError> {
+    // A concurrent compaction deletes the list that it replaces.
+    let list =
+        TableList::read(&database.join(ROWS_TREE)).or_else(|_| TableList::read(&database.join(ROWS_TREE)));
+    let corrupt = list.and_then(|list| corrupt_tables(&list));
+    let corrupt = corrupt.map_err(|error| EngineError::io("fjall", "verify its tables", &error))?;
+    Ok(corrupt.iter().map(|table| table.id).collect())
+}
+
 fn corrupt_tables(list: &TableList) -> io::Result<Vec<ListedTable>> {
+    corrupt_among(list, |_| true)
+}
+
+fn corrupt_among(list: &TableList, is_suspect: impl Fn(u64) -> bool) -> io::Result<Vec<ListedTable>> {
     let mut corrupt = Vec::new();
-    for table in list.tables() {
+    for table in list.tables().filter(|table| is_suspect(table.id)) {
         match file_checksum(&list.path_of(table.id)) {
             Ok(checksum) if checksum == table.checksum => {}
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 #[cfg(feature = "fjall")]
-pub use fjall_rewrite::{LostKeys, TableRepair, verify_tables};
+pub use fjall_rewrite::{LostKeys, TableRepair, suspect_tables, verify_tables};
 pub use gramme_log::raw::Fault;
 pub use kind::EngineKind;
 

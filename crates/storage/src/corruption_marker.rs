@@ -32,6 +32,9 @@ pub(crate) struct CorruptionMarker {
     ///
     /// This is not stored, so the open after an interrupted repair verifies all rows.
     pub(crate) lost_hashes: Option<Vec<RangeInclusive<u64>>>,
+    /// The IDs of the tables that were found to be damaged before this open. They are stored in a file of their own,
+    /// because they are no loss, and a repair without them merely reads all tables.
+    pub(crate) suspect_tables: Vec<u64>,
 }
 
 impl CorruptionMarker {

@@ -26,6 +26,7 @@ use crate::versions::open_envelope;
 const MAGIC: &[u8; 8] = b"GRMSTORE";
 const ENGINE_DIR: &str = "engine";
 const CORRUPTION_MARKER_FILE: &str = "DAMAGED";
+const SUSPECT_TABLES_FILE: &str = "SUSPECTS";
 const QUARANTINE_PREFIX: &str = "damaged-";
 /// The maximum size of the reserve file, which gives up its space when the disk is full.
 const MAX_RESERVE_BYTES: u64 = 16 << 20;
@@ -175,6 +176,14 @@ impl Directory {
         write_atomically(&self.path.join(CORRUPTION_MARKER_FILE), marker.encode().as_bytes())
     }
 
+    /// Returns the IDs that [`write_suspect_tables`] has recorded, and deletes them, so that only one repair uses them.
+    pub(crate) fn take_suspect_tables(&self) -> Vec<u64> {
+        let path = self.path.join(SUSPECT_TABLES_FILE);
+        // Without the IDs, the repair reads all tables.
+        let text = fs::read_to_string(&path).and_then(|text| fs::remove_file(&path).map(|()| text));
+        text.unwrap_or_default().lines().filter_map(|line| line.parse().ok()).collect()
+    }
+
     /// Deletes the corruption marker after the caller has recorded the losses.
     pub(crate) fn clear_corruption_marker(&self) -> io::Result<()> {
         fs::remove_file(self.path.join(CORRUPTION_MARKER_FILE))?;
@@ -267,6 +276,12 @@ pub fn quarantine_directories(store: &Path) -> Vec<PathBuf> {
 pub(crate) fn is_needed_to_open(path: &Path) -> bool {
     matches!(file_name(path), "IDENTITY" | "MANIFEST" | "log" | CORRUPTION_MARKER_FILE)
         || engine_number(path).is_some()
+}
+
+/// Records the IDs of the tables that the next repair of the store in `store` reads first, one per line.
+pub(crate) fn write_suspect_tables(store: &Path, ids: &[u64]) -> io::Result<()> {
+    let lines: Vec<String> = ids.iter().map(u64::to_string).collect();
+    write_atomically(&store.join(SUSPECT_TABLES_FILE), lines.join("\n").as_bytes())
 }
 
 pub(crate) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {

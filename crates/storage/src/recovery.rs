@@ -81,7 +81,14 @@ impl RecoveredStore {
                 read(Some(CorruptionMarker { needs_rebuild, ..CorruptionMarker::new(&error.to_string()) }))
             });
         };
-        read(Some(marker)).or_else(|error| {
+        let suspect_tables = directory.take_suspect_tables();
+        let has_suspects = !suspect_tables.is_empty();
+        let repaired = match read(Some(CorruptionMarker { suspect_tables, ..marker })) {
+            // Another table is corrupt too.
+            Err(error) if has_suspects && error.fault() == Fault::Corrupt => read(read_marker()?),
+            repaired => repaired,
+        };
+        repaired.or_else(|error| {
             let condition = match (&error, error.fault()) {
                 (OpenError::NoSpaceToRepair { bytes, .. }, _) => RepairCondition::FreeBytes(*bytes),
                 (_, Fault::NoSpace | Fault::Device) => {

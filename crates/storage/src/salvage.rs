@@ -59,7 +59,9 @@ impl EngineFiles<'_> {
 
     #[cfg(feature = "fjall")]
     fn repair_tables(&mut self, marker: &mut CorruptionMarker) -> Result<Arc<dyn Engine>, OpenError> {
-        let Some(mut repair) = unless_corrupt(gramme_engine::TableRepair::find(&self.path()))? else {
+        let Some(mut repair) =
+            unless_corrupt(gramme_engine::TableRepair::find(&self.path(), &marker.suspect_tables))?
+        else {
             return self.replace(None, marker);
         };
         let files: Vec<PathBuf> = repair.files().collect();

@@ -214,6 +214,25 @@ impl Store {
         }
     }
 
+    /// Reads all tables of the store in `path`, which may be open, and records the corrupt ones. The next repair then
+    /// need not read the others. Does nothing unless the engine is fjall.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`OpenError`] if a file cannot be read or written. The next repair then reads all tables.
+    pub fn locate_corruption(path: &Path, supported: ClusterVersion) -> Result<(), OpenError> {
+        let first = Identity::read(&identity_path(path), supported)?.engine;
+        let number = Manifest::read(&manifest_path(path))?.engine;
+        match crate::defrag::engine_kind(number, first) {
+            #[cfg(feature = "fjall")]
+            Some(gramme_engine::EngineKind::Fjall) => {
+                let ids = gramme_engine::suspect_tables(&crate::directory::engine_path(path, number))?;
+                crate::directory::write_suspect_tables(path, &ids).map_err(OpenError::io(path))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Opens the store in `path` and replays its log.
     ///
     /// This also reads all rows if the engine does not verify its own checksums, or if corruption was

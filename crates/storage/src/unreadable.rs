@@ -13,7 +13,7 @@ use gramme_engine::Fault;
 use gramme_log::raw::{Position, private_options, segment_number, sync_parent};
 
 use crate::corruption_marker::CorruptionMarker;
-use crate::directory::{Directory, is_needed_to_open, list};
+use crate::directory::{Directory, is_needed_to_open, list, write_suspect_tables};
 use crate::error::OpenError;
 use crate::manifest::Manifest;
 use crate::options::Options;
@@ -38,12 +38,18 @@ impl UnreadableFile {
     ///
     /// Returns any other error, after which it is unknown whether the files are readable.
     pub fn find_all(store: &Path) -> io::Result<Vec<Self>> {
+        Self::find(store, |_| true)
+    }
+
+    /// Reads the files for which `is_suspect` returns `true` in full, and the first block of all others.
+    fn find(store: &Path, is_suspect: impl Fn(&Path) -> bool) -> io::Result<Vec<Self>> {
         let mut found = Vec::new();
         let mut pending = list(store)?;
         pending.retain(|path| is_needed_to_open(path));
         while let Some(path) = pending.pop() {
             let mut offset = 0;
-            match read(&path, &mut offset) {
+            let end = if is_suspect(&path) { u64::MAX } else { BLOCK_BYTES as u64 };
+            match read(&path, &mut offset, end) {
                 Ok(children) => pending.extend(children),
                 Err(error) if Fault::of(&error) == Fault::Device => found.push(Self { path, offset, error }),
                 // An open store deletes files.
@@ -57,7 +63,8 @@ impl UnreadableFile {
     /// Repeats the read that failed, and returns `true` if the device still fails.
     #[must_use]
     pub fn persists(&self) -> bool {
-        read(&self.path, &mut self.offset.clone()).is_err_and(|error| Fault::of(&error) == Fault::Device)
+        read(&self.path, &mut self.offset.clone(), u64::MAX)
+            .is_err_and(|error| Fault::of(&error) == Fault::Device)
     }
 
     /// Returns the free space that [`Self::discard_all`] and the following repair need for this file, in bytes.
@@ -69,6 +76,7 @@ impl UnreadableFile {
     /// Gives up the unreadable blocks of the closed store in `store`. The original files are kept in quarantine.
     ///
     /// Does nothing if `is_approved` rejects one of the unreadable files, because the disk then has a new problem.
+    /// Only the first block of a rejected file is read, which detects a failed device without reading the whole store.
     ///
     /// # Errors
     ///
@@ -81,12 +89,18 @@ impl UnreadableFile {
     ) -> Result<(), OpenError> {
         let directory = Directory::lock(store)?;
         crate::versions::check_all(store, options.supported_version)?;
-        let files = Self::find_all(store).map_err(OpenError::io(store))?;
+        let files = Self::find(store, &is_approved).map_err(OpenError::io(store))?;
         let Some(first) = files.first().filter(|_| files.iter().all(|file| is_approved(&file.path))) else {
             return Ok(());
         };
         tracing::error!(files = files.len(), "{first}; discarding the unreadable blocks");
         let marker = directory.read_corruption_marker().unwrap_or_else(|_| Some(CorruptionMarker::parse("")));
+        // An existing marker may concern any table.
+        if marker.is_none() {
+            let table_id = |file: &Self| file.path.file_name()?.to_str()?.parse::<u64>().ok();
+            // If this fails, the repair reads all tables.
+            let _ = write_suspect_tables(store, &Vec::from_iter(files.iter().filter_map(table_id)));
+        }
         let mut marker = marker.unwrap_or_else(|| CorruptionMarker::new(&first.to_string()));
         let replay_from =
             Manifest::read(&directory.manifest()).map(|manifest| manifest.replay_from).unwrap_or_default();
@@ -115,13 +129,15 @@ impl From<UnreadableFile> for OpenError {
     }
 }
 
-/// Lists a directory, or reads a file from `offset` to its end and advances `offset`.
-fn read(path: &Path, offset: &mut u64) -> io::Result<Vec<PathBuf>> {
+/// Lists a directory, or reads a file from `offset` up to `end`, and advances `offset`.
+fn read(path: &Path, offset: &mut u64, end: u64) -> io::Result<Vec<PathBuf>> {
     if fs::metadata(path)?.is_dir() {
         return list(path);
     }
-    let (file, mut bytes) = (File::open(path)?, vec![0; READ_BYTES]);
-    while let count @ 1.. = file.read_at(&mut bytes, *offset)? {
+    let (file, mut bytes) = (File::open(path)?, vec![0; end.min(READ_BYTES as u64) as usize]);
+    while *offset < end
+        && let count @ 1.. = file.read_at(&mut bytes, *offset)?
+    {
         *offset += count as u64;
     }
     Ok(Vec::new())

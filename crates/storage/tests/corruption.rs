@@ -362,6 +362,23 @@ fn repair_reads_only_affected_objects_and_agrees_with_full_verification() {
     }
 }
 
+/// The old table is damaged after the search. That is noticed only if the open needs the damaged part.
+#[test]
+fn repair_reads_other_tables_only_if_located_ones_are_not_enough() {
+    for is_needed in [false, true] {
+        let (mut fixture, old, new) = store_with_two_tables(400);
+        flip(&new, |_| 200);
+        Store::locate_corruption(&fixture.path(), fixture.options.supported_version).expect("a search");
+        flip(&old, |table| if is_needed { table.len() - 20 } else { table.len() / 2 });
+        let opened = fixture.reopen_unchecked();
+        assert!(!opened.lost_metadata && !opened.corrupt_partitions.is_empty());
+        let kept = gramme_storage::quarantine_directories(&fixture.path());
+        let kept = kept.iter().flat_map(|directory| common::files_below(directory));
+        assert_eq!(kept.count(), 1 + usize::from(is_needed));
+        assert!(!fixture.path().join("SUSPECTS").exists());
+    }
+}
+
 #[test]
 fn mismatch_after_partial_verification_causes_another_repair() {
     let (mut fixture, _, new) = store_with_two_tables(400);

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
@@ -70,6 +70,10 @@ pub(super) struct DiskMonitor {
     checking: Mutex<()>,
     /// The corruption that such a check has found, until it is reported to the store.
     corruption: Mutex<Option<String>>,
+    /// Whether the store is corrupt, and could be reopened for its repair.
+    is_repairable: AtomicBool,
+    /// Whether the search for corrupt tables has ended. It runs before the store is reopened, while the node still serves.
+    has_searched: AtomicBool,
     /// The time at which unreadable blocks could not be discarded, unless lack of space explains that.
     discard_failed_at: Mutex<Option<Instant>>,
     /// The last report of each node that could not open its store, and the time of its arrival.
@@ -84,6 +88,8 @@ impl DiskMonitor {
             pending_repair: Mutex::new(Some(PendingRepair::Checking)),
             checking: Mutex::default(),
             corruption: Mutex::default(),
+            is_repairable: AtomicBool::new(false),
+            has_searched: AtomicBool::new(false),
             discard_failed_at: Mutex::default(),
             reports: Mutex::default(),
         }
@@ -131,7 +137,13 @@ impl DiskMonitor {
                 disk.repair_need().map(|need| match need {
                     RepairNeed::Space(bytes) => needs_space(bytes),
                     RepairNeed::Backoff => PendingRepair::Failed,
-                    RepairNeed::Reopen => PendingRepair::NeedsRestart,
+                    RepairNeed::Reopen if self.has_searched.load(Ordering::Acquire) => {
+                        PendingRepair::NeedsRestart
+                    }
+                    RepairNeed::Reopen => {
+                        self.is_repairable.store(true, Ordering::Release);
+                        PendingRepair::Checking
+                    }
                 })
             }
             DiskState::Readable { .. } | DiskState::Suspect => Some(PendingRepair::Checking),
@@ -253,6 +265,13 @@ pub(super) fn run(shared: &Shared) {
     while is_running() {
         thread::sleep(POLL_INTERVAL);
         delete_quarantine_if_needed(shared, &mut owners);
+        if monitor.is_repairable.load(Ordering::Acquire) && !monitor.has_searched.load(Ordering::Acquire) {
+            if let Err(error) = Store::locate_corruption(&config.data_dir, gramme_config::supported_version())
+            {
+                tracing::warn!(%error, "cannot locate the corrupt tables; the repair will read all tables");
+            }
+            monitor.has_searched.store(true, Ordering::Release);
+        }
         let (errors, started_at) = (shared.stats().storage.disk_errors, Instant::now());
         if *monitor.state() == (DiskState::Readable { errors }) || started_at < check_at {
             continue;
