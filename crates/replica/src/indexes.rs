@@ -40,6 +40,8 @@ pub(crate) fn load_builds(meta: &MetaRecords) -> Result<Vec<StoredBuild>, Decode
 impl GlobalStep<'_> {
     /// Resumes the `stored` builds at startup, unless the store has lost anything. Returns the row to store with the loss.
     pub(crate) fn resume_builds(&mut self, stored: &[StoredBuild], has_losses: bool) -> Option<BatchOp> {
+        // A loss of objects alone also requires this. A write changes only the rows that differ from those of the stored
+        // object. If a lost block has exposed an older object, the rows of its terms are assumed to exist, but were deleted.
         let usable = if has_losses && !planted!(IndexKeepAfterLoss) { &[] } else { stored };
         let builds = self.assign_builds(usable);
         (builds != stored).then(|| BUILDS.row(&builds))
