@@ -115,6 +115,7 @@ impl Cluster {
         // An operator may keep either process.
         if self.random.nemesis.random_range(0..2) == 0 {
             self.nodes[node].disk = disk.copied();
+            self.nodes[node].was_recovering |= self.nodes[clone].was_recovering;
             self.stop(node);
             self.start_later(node, 500_000);
         }

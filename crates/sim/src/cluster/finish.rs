@@ -599,7 +599,7 @@ impl Cluster {
     /// Checks that a node whose disk was lost has detected the loss and entered recovery.
     fn assert_data_loss_detected(&mut self) {
         let victim = &self.nodes[self.victim];
-        if self.members() > 1 && victim.has_lost_keys && !victim.was_recovering {
+        if self.members() > 1 && victim.disk.has_lost_keys() && !victim.was_recovering {
             let description = format!("node {} lost its disk but never entered recovery", self.victim);
             self.record_violation(RuntimeViolation::Protocol(description));
         }

@@ -96,8 +96,6 @@ struct Node {
     clock_offset: i64,
     /// Whether the node has ever been recovering.
     was_recovering: bool,
-    /// Whether the node owned any keys when its disk was lost.
-    has_lost_keys: bool,
     is_recovering: bool,
     /// Whether a simulated node's connections to its peers are delayed, by up to 5 seconds, after its next
     /// start.
@@ -451,7 +449,6 @@ impl Node {
             resumed_at: 0,
             clock_offset: 0,
             was_recovering: false,
-            has_lost_keys: false,
             is_recovering: false,
             starts_alone: false,
             has_failed: false,

@@ -315,8 +315,10 @@ impl Cluster {
     fn lose_disk(&mut self) {
         self.counts.record(Fault::DiskLost);
         let is_owned = |key: &KeyRecord| key.owners.contains(&self.victim);
-        self.nodes[self.victim].has_lost_keys = self.history.keys.iter().any(is_owned);
-        self.nodes[self.victim].disk.lose();
+        match self.history.keys.iter().any(is_owned) {
+            true => self.nodes[self.victim].disk.lose_keys(),
+            false => self.nodes[self.victim].disk.lose(),
+        }
         self.replace_data(self.victim);
     }
 
