@@ -74,7 +74,7 @@ pub(super) fn run(gramme: &Path, other: Option<&Path>) -> anyhow::Result<()> {
 
 /// Compares the CPU time of the commands that are not routed between two builds.
 fn plain_commands(ours: &TestCluster, theirs: &TestCluster) -> anyhow::Result<()> {
-    let mut table = markdown(["CPU µs/op", "this build", "other build", "ratio"]);
+    let mut table = markdown(["CPU µs/op", "Gramme", "other build", "ratio"]);
     for (name, command) in [("SET", format!("SET KEY {}", "x".repeat(100))), ("GET", "GET KEY".to_owned())] {
         let samples = take_turns(
             &mut [Load::new(ours, 0, &command)?, Load::new(theirs, 0, &command)?],

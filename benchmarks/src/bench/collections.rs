@@ -166,7 +166,7 @@ fn compare_sizes(
         "CPU µs at 10",
         "CPU µs at 10,000",
         "10,000 / 10",
-        "this build / server, at 10",
+        "Gramme / server, at 10",
     ]);
     let cpu =
         |samples: &[Sample]| format!("{:.0}", median(samples.iter().map(|sample| sample.cpu_us).collect()));

@@ -36,7 +36,7 @@ pub(super) fn run(
     let rows = selection.rows()?;
     // Both clusters run throughout, because an idle cluster has almost no effect on the measured cluster.
     let clusters = [TestCluster::dev(ours, 3)?, TestCluster::dev(theirs, 3)?];
-    let mut table = markdown(["row", "metric", "this build", "other build", "ratio", "min", "max"]);
+    let mut table = markdown(["row", "metric", "Gramme", "other build", "ratio", "min", "max"]);
     let mut add = |row: &str, metric: &str, pairs: Vec<[f64; 2]>| {
         let column = |part: fn([f64; 2]) -> f64| pairs.iter().copied().map(part);
         let ratios = column(|[ours, theirs]| ours / theirs);

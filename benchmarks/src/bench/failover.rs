@@ -35,7 +35,7 @@ struct Request {
 }
 
 pub(super) fn run(gramme: &Path, against: Option<&Path>) -> anyhow::Result<()> {
-    for (build, program) in [("this build", Some(gramme)), ("other build", against)] {
+    for (build, program) in [("Gramme", Some(gramme)), ("other build", against)] {
         let Some(program) = program else { continue };
         let mut table = markdown([
             "third node",

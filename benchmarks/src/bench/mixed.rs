@@ -37,9 +37,9 @@ pub(super) fn run(programs: &[Program<'_>], keys: usize, rounds: usize) -> anyho
     let mut table = markdown([
         "server",
         "CPU µs/op",
-        "this build / server",
+        "Gramme / server",
         "mean CPU µs/op",
-        "means, this build / server",
+        "means, Gramme / server",
         "ops/s",
         "p99 µs",
         "peak MB",

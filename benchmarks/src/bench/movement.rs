@@ -50,7 +50,7 @@ pub(super) struct Options {
 
 pub(super) fn run(gramme: &Path, options: &Options) -> anyhow::Result<()> {
     ensure!((0.001..=1_000.0).contains(&options.gigabytes), "--gigabytes must be between 0.001 and 1000");
-    println!("this build:\n");
+    println!("Gramme:\n");
     measure(gramme, options)?;
     let Some(other) = &options.against else { return Ok(()) };
     println!("other build:\n");

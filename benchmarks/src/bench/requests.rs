@@ -37,7 +37,7 @@ pub(super) fn run(programs: &[Program<'_>], rounds: usize) -> anyhow::Result<()>
     let clusters = programs.iter().map(|program| program.start(3)).collect::<anyhow::Result<Vec<_>>>()?;
     clusters.iter().try_for_each(|cluster| FILL.load(cluster)?.run_once())?;
     super::common::wait_for_quorum_reads();
-    let mut table = markdown(["load", "server", "CPU µs/op", "this build / server", "p50 µs", "wake-ups/op"]);
+    let mut table = markdown(["load", "server", "CPU µs/op", "Gramme / server", "p50 µs", "wake-ups/op"]);
     for row in &ROWS {
         eprintln!("{}", row.name);
         let mut loads =

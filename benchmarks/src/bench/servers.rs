@@ -54,7 +54,7 @@ impl Comparison {
     /// Returns the programs to measure. The first is `gramme`.
     pub(super) fn programs<'a>(&'a self, gramme: &'a Path) -> Vec<Program<'a>> {
         let all = [
-            ("this build", Some(gramme), Kind::Gramme),
+            ("Gramme", Some(gramme), Kind::Gramme),
             ("other build", self.against.as_deref(), Kind::Gramme),
             ("Valkey", self.valkey.as_deref(), Kind::Valkey),
             ("Kvrocks", self.kvrocks.as_deref(), Kind::Kvrocks),

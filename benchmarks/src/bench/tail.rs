@@ -57,7 +57,7 @@ pub(super) fn run(programs: &[Program<'_>], rounds: usize, seconds: u32) -> anyh
         "p99 ms",
         "p99.9 ms",
         "max ms",
-        "p99.9, this build / server",
+        "p99.9, Gramme / server",
         "failed",
         "MB per process",
         "steal %",

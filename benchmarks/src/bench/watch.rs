@@ -47,7 +47,7 @@ pub(super) fn run(gramme: &Path, against: Option<&Path>) -> anyhow::Result<()> {
     if against.is_some() {
         let ratio = median(windows.iter().map(|window| window[0] / window[1]).collect());
         table.add_row(["the same for the other build".to_owned(), format!("{:.1} % of one core", idle(1))]);
-        table.add_row(["CPU with idle watches, this build / other build".to_owned(), format!("{ratio:.2}")]);
+        table.add_row(["CPU with idle watches, Gramme / other build".to_owned(), format!("{ratio:.2}")]);
     }
     println!("{}\n", table.trim_fmt());
     drop(loads);
