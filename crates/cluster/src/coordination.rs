@@ -161,6 +161,11 @@ impl Coordination {
         self.links.values().any(|link| link.is_direct() && link.route.phase == Phase::Stopping)
     }
 
+    /// Returns `true` if a peer is stopping, or has stopped and has not reported a new phase since.
+    pub fn has_peer_in_shutdown(&self) -> bool {
+        self.links.values().any(|link| link.route.phase == Phase::Stopping)
+    }
+
     /// Stores a peer's state. It takes effect in [`Self::update_routes`].
     pub fn on_message(&mut self, from: NodeId, message: peer::Coordination) {
         let link = self.links.entry(from).or_default();

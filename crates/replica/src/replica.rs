@@ -170,6 +170,12 @@ impl Replica {
         self.lock_all().global().is_ready()
     }
 
+    /// Returns `true` if another node is stopping, or has stopped and has not reported a new phase since.
+    #[must_use]
+    pub fn has_peer_in_shutdown(&self) -> bool {
+        self.read().cluster.coordination.has_peer_in_shutdown()
+    }
+
     /// Returns the members to which clients can connect, and their health.
     #[must_use]
     pub fn client_routes(&self) -> crate::ClientRoutes {

@@ -280,6 +280,19 @@ fn put_waits_until_stopping_owner_releases_key() {
 }
 
 #[test]
+fn peer_is_in_shutdown_during_and_after_its_handover() {
+    let mut owner = ranked([B, LOCAL_ID, C]);
+    assert!(!owner.replica.has_peer_in_shutdown());
+    owner.receive(B, |state| state.phase = Phase::Stopping);
+    assert!(owner.replica.has_peer_in_shutdown());
+    owner.receive(B, |state| state.phase = Phase::Starting);
+    assert!(!owner.replica.has_peer_in_shutdown());
+    owner.receive(C, |state| state.phase = Phase::Stopping);
+    owner.step(Input::PeerDown(C));
+    assert!(owner.replica.has_peer_in_shutdown());
+}
+
+#[test]
 fn stopping_node_finishes_started_puts_and_rejects_others() {
     let mut owner = ranked([LOCAL_ID, B, C]);
     owner.start_increment();

@@ -306,9 +306,14 @@ impl MainWorker {
             }
         }
         let is_ready = self.worker.replica.is_ready();
-        if let Some(reason) = self.due_reopening(stats.members_down + stats.members_suspect == 0 && is_ready)
+        // The failure detector reports a stopping node only after its handover, which can outlast `REOPEN_STAGGER`.
+        let are_others_up =
+            stats.members_down + stats.members_suspect == 0 && !self.worker.replica.has_peer_in_shutdown();
+        if let Some(reason) = self.due_reopening(are_others_up && is_ready)
+            && self.reopen_reason.replace(reason).is_none()
         {
-            self.reopen_reason = Some(reason);
+            // Notify the peers before the HTTP and Redis ports are drained, so that they defer their own repairs.
+            self.worker.push_global_input(Input::Stop);
             self.worker.shared.reopen_due.notify_one();
         }
         self.worker.disk.set_live_bytes(&stats);
