@@ -46,6 +46,27 @@ const MAX_REOPEN_DEFERRAL: Duration = Duration::from_secs(3_600);
 const REOPEN_STAGGER: Duration = Duration::from_secs(3);
 const REOPEN_SLOTS: usize = 16;
 
+/// The timer that keeps two nodes from reopening their corrupt stores at the same time. While reopening is deferred, other
+/// replicas serve the corrupt data's keys.
+#[derive(Default)]
+pub(super) struct ReopenTimer {
+    needed_since: Option<Instant>,
+    /// The start of this node's delay. It restarts after an outage, or all nodes that have waited would reopen together.
+    possible_since: Option<Instant>,
+}
+
+impl ReopenTimer {
+    fn update(&mut self, now: Instant, is_needed: bool, are_others_up: bool) {
+        self.needed_since = is_needed.then(|| self.needed_since.unwrap_or(now));
+        self.possible_since = (is_needed && are_others_up).then(|| self.possible_since.unwrap_or(now));
+    }
+
+    fn is_due(&self, now: Instant, delay: Duration) -> bool {
+        self.possible_since.is_some_and(|since| now - since >= delay)
+            || self.needed_since.is_some_and(|since| now - since >= MAX_REOPEN_DEFERRAL)
+    }
+}
+
 /// The worker thread that runs shard 0 and manages process-wide state, such as peer connections, the ring
 /// file and host status.
 pub(super) struct MainWorker {
@@ -71,7 +92,7 @@ pub(super) struct MainWorker {
     /// The reason that the storage engine must now be reopened for repair, set once reopening is no longer
     /// postponed for availability.
     pub(super) reopen_reason: Option<ExitReason>,
-    pub(super) reopen_needed_since: Option<Instant>,
+    pub(super) reopen_timer: ReopenTimer,
     /// The message to log if this node was removed from the cluster.
     pub(super) removed: Option<&'static str>,
     /// The error to exit with if the cluster has a version that this node does not support.
@@ -189,13 +210,9 @@ impl MainWorker {
             return Some(ExitReason::ReopenStore(ReopenReason::EngineFailed));
         }
         let is_repairable = self.host_status.pending_repair == Some(PendingRepair::NeedsRestart);
-        self.reopen_needed_since =
-            is_repairable.then(|| self.reopen_needed_since.unwrap_or_else(Instant::now));
-        // Avoid taking two nodes down at the same time. While reopening is deferred, other replicas serve the
-        // corrupt data's keys.
-        let delay = if are_others_up { self.reopen_delay() } else { MAX_REOPEN_DEFERRAL };
-        (self.reopen_needed_since?.elapsed() >= delay)
-            .then_some(ExitReason::ReopenStore(ReopenReason::Corrupt))
+        let (now, delay) = (Instant::now(), self.reopen_delay());
+        self.reopen_timer.update(now, is_repairable, are_others_up);
+        self.reopen_timer.is_due(now, delay).then_some(ExitReason::ReopenStore(ReopenReason::Corrupt))
     }
 
     /// Passes changes of the disk pressure, the host status and the spare memory to the state machine.
@@ -587,5 +604,25 @@ impl MainWorker {
     fn current_peer(&self, connection: &Connection) -> Option<NodeId> {
         let Role::Node(node) = *connection.role() else { return None };
         self.peers.is_active(node, connection.id()).then_some(node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reopen_delay_restarts_when_other_node_returns() {
+        let (mut timer, start) = (ReopenTimer::default(), Instant::now());
+        let mut is_due = |seconds: u64, are_others_up: bool| {
+            let now = start + Duration::from_secs(seconds);
+            timer.update(now, true, are_others_up);
+            timer.is_due(now, REOPEN_STAGGER)
+        };
+        assert!(!is_due(0, true));
+        assert!(!is_due(10, false));
+        assert!(!is_due(60, true), "the nodes that have waited must still take turns");
+        assert!(is_due(63, true));
+        assert!(is_due(MAX_REOPEN_DEFERRAL.as_secs(), false));
     }
 }

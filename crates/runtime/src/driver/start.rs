@@ -34,7 +34,7 @@ use tokio::time::Instant;
 use super::disk::{self, Disk};
 use super::disk_monitor;
 use super::handle::{Handle, RequestQueues, Shared};
-use super::main_worker::{ExitReason, MainWorker, run};
+use super::main_worker::{ExitReason, MainWorker, ReopenTimer, run};
 use super::peers::Peers;
 use super::readers::ReaderPool;
 use super::reconnect::{ConnectionManager, Target};
@@ -319,7 +319,7 @@ impl MainWorker {
             addresses: ring.addresses,
             fatal: None,
             reopen_reason: None,
-            reopen_needed_since: None,
+            reopen_timer: ReopenTimer::default(),
             removed: None,
             too_old: None,
             disk_pressure: DiskPressure::Normal,
