@@ -5,6 +5,9 @@ use alloc::vec::Vec;
 
 use crate::{Actor, Context, Dot};
 
+/// The maximum number of gaps of a retired actor. A fallback that overwrites its own writes leaves up to one per key.
+const MAX_RETIRED_GAPS: usize = 64;
+
 /// The exact set of dots that a replica has observed, across all of its keys.
 ///
 /// For each dot in the set, the replica has durably merged a state of the dot's key that contains or
@@ -40,7 +43,7 @@ impl SeenSet {
         Self { actors: BTreeMap::new() }
     }
 
-    /// Returns `true` if the replica has seen the write with the ID `dot`. This is exact even for a retired actor.
+    /// Returns `true` if the replica has seen the write with the ID `dot`. See [`Self::retire`] for one exception.
     #[must_use]
     pub fn contains(&self, dot: Dot) -> bool {
         self.actors.get(&dot.actor).is_some_and(|seen| seen.contains(dot.counter))
@@ -67,8 +70,16 @@ impl SeenSet {
     }
 
     /// Marks `actor` as retired, so that the replica no longer waits for its missing dots.
+    ///
+    /// Its gaps are permanent from then on. If there are more than 64, they are filled, so that their dots count as seen.
     pub fn retire(&mut self, actor: Actor) {
-        self.actors.entry(actor).or_default().is_retired = true;
+        let seen = self.actors.entry(actor).or_default();
+        seen.is_retired = true;
+        if let [.., (_, last)] = seen.ranges[..]
+            && seen.ranges.len() > MAX_RETIRED_GAPS
+        {
+            (seen.base, seen.ranges) = (last, Vec::new());
+        }
     }
 
     /// Adds all dots and retired writers of `other` to this set of seen writes.

@@ -255,6 +255,20 @@ fn retirement_settles_missing_dots_but_keeps_set_exact() {
     assert!(seen.contains(gap));
 }
 
+#[test]
+fn retired_actor_keeps_at_most_64_gaps() {
+    for (gaps, kept) in [(64, 64), (65, 0)] {
+        let mut seen = SeenSet::new();
+        (1..=gaps).for_each(|gap| _ = seen.insert(Dot::new(Actor(7), 2 * gap)));
+        let mut peer = seen.clone();
+        seen.retire(Actor(7));
+        assert_eq!(seen.gap_count(), kept);
+        assert!(seen.includes(&peer) && !seen.contains(Dot::new(Actor(7), 2 * gaps + 1)));
+        peer.join(&seen);
+        assert_eq!(peer, seen);
+    }
+}
+
 /// Counters start at 1. An empty or invalid range does not even add its actor.
 #[test]
 fn empty_or_invalid_range_adds_nothing() {
