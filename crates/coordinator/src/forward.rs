@@ -7,7 +7,8 @@
 //!
 //! While a key changes its coordinator, no owner starts its routed puts. Such a put waits at the node that received it
 //! from the client, which chooses again after a growing delay. Owners and relays never choose another node, so a put
-//! cannot travel in a loop.
+//! cannot travel in a loop. A routed put also waits there while its coordinator is overloaded, because no other owner may
+//! take it, and a disk that stalls for a second must not fail it.
 //!
 //! # Late puts
 //!
@@ -43,6 +44,8 @@ const START_WINDOW_US: u64 = 1_000_000;
 /// The first delay before a waiting put is routed again, in microseconds. It doubles with each further one.
 const FIRST_BACKOFF_US: u64 = 500;
 const MAX_BACKOFF_US: u64 = 32_000;
+/// The step by which the delay grows each time a put's coordinator is overloaded, in microseconds.
+const OVERLOAD_BACKOFF_STEP_US: u64 = 25_000;
 
 /// An in-flight put that another node is to coordinate, or that waits for its key to get a coordinator.
 #[derive(Debug)]
@@ -62,6 +65,7 @@ pub(crate) struct PendingForward {
     /// The time within which the next owner must apply the put, in microseconds.
     window_us: u64,
     backoff_us: u64,
+    overload_backoff_us: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -98,6 +102,7 @@ impl PendingForward {
             attempts: 0,
             window_us: START_WINDOW_US,
             backoff_us: FIRST_BACKOFF_US,
+            overload_backoff_us: 0,
         }
     }
 
@@ -180,15 +185,10 @@ impl Coordinator {
         put: peer::Put,
         rejection: Option<&PutError>,
     ) {
-        let forward = PendingForward::new(
-            put_id,
-            hashed_key,
-            put,
-            Vec::from_iter(rejection.map(|_| local.cx.local_id())),
-        );
-        if rejection == Some(&PutError::Overloaded) && forward.ranking(local).is_routed {
-            local.cx.stats.requests_overloaded += 1;
-            return self.complete(local.cx, put_id, Err(PutError::Overloaded));
+        let mut forward = PendingForward::new(put_id, hashed_key, put, Vec::new());
+        let must_wait = rejection == Some(&PutError::Overloaded) && forward.ranking(local).is_routed;
+        if rejection.is_some() && !must_wait {
+            forward.skipped.push(local.cx.local_id());
         }
         self.admit_forward(local, forward);
     }
@@ -245,6 +245,22 @@ impl Coordinator {
         cx.timers.set(at, Timer::Forward(id));
     }
 
+    /// Routes a put again after a delay, because its only possible coordinator is overloaded.
+    ///
+    /// Fails the put if that would be too late, or if waiting puts could crowd out the requests that other nodes can serve.
+    fn wait_for_capacity(&mut self, cx: &mut StepContext, id: RequestId) {
+        let Some(forward) = self.forwards.get_mut(id) else { return debug_panic!("the put has ended") };
+        forward.overload_backoff_us += OVERLOAD_BACKOFF_STEP_US;
+        let remaining_us = forward.remaining_us(cx).min(forward.sender_window_us(cx));
+        if remaining_us <= 2 * forward.overload_backoff_us || cx.open_requests > cx.max_requests() / 2 {
+            cx.stats.requests_overloaded += 1;
+            return self.complete_forward(cx, id, Err(PutError::Overloaded));
+        }
+        let at = cx.now.monotonic + forward.overload_backoff_us;
+        forward.stage = Stage::Waiting(at);
+        cx.timers.set(at, Timer::Forward(id));
+    }
+
     /// Coordinates a put that no owner has accepted as a fallback, or fails it.
     fn end_without_owner(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(forward) = self.forwards.get(id) else { return debug_panic!("the put has ended") };
@@ -296,6 +312,9 @@ impl Coordinator {
                 if let Some((put_id, hashed_key, put)) = self.take_back(local.cx, id) {
                     self.start_or_queue_put(local, put_id, hashed_key, put);
                 }
+            }
+            Err(PutError::Overloaded) if forward.ranking(local).is_routed => {
+                self.wait_for_capacity(local.cx, id)
             }
             Err(PutError::Overloaded) => self.complete_forward(local.cx, id, Err(PutError::Overloaded)),
             Err(_) => {
@@ -422,8 +441,8 @@ impl Coordinator {
         let ranking = forward.ranking(local);
         let must_wait = match failure {
             ReplicaError::Overloaded if ranking.is_routed && !planted!(RouteAroundOverload) => {
-                local.cx.stats.requests_overloaded += 1;
-                return self.complete_forward(local.cx, id, Err(PutError::Overloaded));
+                let Some(id) = self.end_attempt(local.cx, id) else { return };
+                return self.wait_for_capacity(local.cx, id);
             }
             ReplicaError::NotCoordinator => true,
             // Only this link may have failed.

@@ -416,29 +416,52 @@ fn sent_put_is_not_resent_after_lost_connection() {
 }
 
 #[test]
-fn overload_causes_no_failover() {
+fn put_waits_for_overloaded_owner_until_its_deadline() {
     for order in [[B, C, LOCAL_ID], [B, LOCAL_ID, C]] {
         let mut owner = ranked(order);
-        owner.start_increment();
-        let (to, id) = owner.take_destination();
-        owner.reject_forward(to, id, PutError::Overloaded);
-        owner.assert_overloaded();
-
-        owner.start_increment();
+        let (started_at, key) = (owner.now, owner.key.clone());
+        owner.put(1, ClientPut { key, ..commands(vec![INCREMENT]) });
         let (to, id) = owner.take_destination();
         owner.step(Input::Undelivered { to, id, busy: true });
+        let mut attempts = 1;
+        while owner.replies.is_empty() {
+            owner.wait(25_000);
+            for (to, id) in owner.take_forwards() {
+                assert_eq!(to, B, "an overload must not cause a failover");
+                owner.reject_forward(to, id, PutError::Overloaded);
+                attempts += 1;
+            }
+        }
         owner.assert_overloaded();
+        assert!((SECOND / 2..SECOND).contains(&(owner.now - started_at)));
+        assert!(attempts < 10, "{attempts} attempts would add to the overload");
     }
 }
 
 #[test]
-fn first_owner_with_lagging_disk_does_not_forward() {
-    let mut harness = with_owners([LOCAL_ID, B, C]);
-    harness.put(1, ClientPut { options: PutOptions { timeout_ms: 5_000, ..options() }, ..client_put("v") });
-    harness.sent.clear();
-    harness.now += 1_000_000;
-    harness.put(2, commands(vec![INCREMENT]));
-    harness.assert_overloaded();
+fn waiting_puts_leave_half_of_the_requests_to_others() {
+    let mut owner = ranked([B, C, LOCAL_ID]);
+    for number in 1..=51 {
+        assert!(owner.replies.is_empty(), "put {number}");
+        let put = ClientPut { key: owner.key.clone(), ..commands(vec![INCREMENT]) };
+        owner.put(number, put);
+        let (to, id) = owner.take_destination();
+        owner.reject_forward(to, id, PutError::Overloaded);
+    }
+    owner.assert_overloaded();
+}
+
+#[test]
+fn put_waits_until_first_owner_has_caught_up_with_its_disk() {
+    let mut owner = ranked([LOCAL_ID, B, C]);
+    owner.put(2, ClientPut { options: PutOptions { timeout_ms: 5_000, ..options() }, ..client_put("v") });
+    owner.sent.clear();
+    owner.now += SECOND;
+    owner.start_increment();
+    owner.assert_waiting();
+    owner.commit_all();
+    owner.wait(MAX_BACKOFF_US);
+    assert_eq!(owner.take_later_destination().0, LOCAL_ID);
 }
 
 /// A disk error would make the forwarding node try the next owner, while this node still coordinates the key.
