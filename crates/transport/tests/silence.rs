@@ -3,7 +3,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use gramme_transport::raw::{ConnectionEvent, Endpoint, Frame, Kind, MAX_FRAME_BYTES, Protocol, RpcClient};
+use gramme_transport::raw::{
+    Connection, ConnectionEvent, Endpoint, Frame, Kind, MAX_FRAME_BYTES, Protocol, RpcClient,
+};
 use gramme_transport::sim::{Conditions, SimNetwork};
 use gramme_transport::{CertificateAuthority, Credentials, IssuedCertificate};
 use tokio::sync::mpsc;
@@ -90,23 +92,43 @@ async fn connection_survives_timeout_of_large_frame() {
     assert!(received.is_empty() && !connection.is_closed());
 }
 
-/// An acknowledgment that arrives after a pause makes QUIC count the pause as a round trip, and a closed connection
-/// lingers for three round trips.
+/// Connects two nodes, and pauses both for a day, `offset_ms` after a request.
+///
+/// If its acknowledgment arrives after the pause, QUIC counts the pause as a round trip.
+async fn pause_after_request(offset_ms: u64) -> ([(Endpoint, Events); 2], Connection) {
+    let ca = CertificateAuthority::create("test").expect("a CA");
+    let net = SimNetwork::new(1, Conditions { delay: Duration::from_millis(10), ..Conditions::default() });
+    let sides = [1, 2].map(|port| side(&net, port, &ca, &ca.issue_node(&[]).expect("a node")));
+    let connection = sides[1].0.connect(address(1), Protocol::Node, None).await.expect("a connection");
+    sleep(Duration::from_secs(1)).await;
+    connection.send(Frame::control(Kind::Request, 1)).expect("an open connection");
+    sleep(Duration::from_millis(offset_ms)).await;
+    tokio::time::advance(Duration::from_secs(86_400)).await;
+    sleep(Duration::from_millis(100)).await;
+    (sides, connection)
+}
+
+/// A closed connection lingers for three round trips.
 #[tokio::test(start_paused = true)]
 async fn endpoint_closes_promptly_after_a_pause() {
-    let ca = CertificateAuthority::create("test").expect("a CA");
     for offset_ms in (0..60).step_by(5) {
-        let net =
-            SimNetwork::new(1, Conditions { delay: Duration::from_millis(10), ..Conditions::default() });
-        let [(_receiver, _received), (sender, _events)] =
-            [1, 2].map(|port| side(&net, port, &ca, &ca.issue_node(&[]).expect("a node")));
-        let connection = sender.connect(address(1), Protocol::Node, None).await.expect("a connection");
-        sleep(Duration::from_secs(1)).await;
-        connection.send(Frame::control(Kind::Request, 1)).expect("an open connection");
-        sleep(Duration::from_millis(offset_ms)).await;
-        tokio::time::advance(Duration::from_secs(86_400)).await;
-        sleep(Duration::from_millis(100)).await;
+        let ([_receiver, (sender, _events)], _connection) = pause_after_request(offset_ms).await;
         let closed = tokio::time::timeout(Duration::from_secs(60), sender.close()).await;
         assert!(closed.is_ok(), "the pause began {offset_ms} ms after a request");
+    }
+}
+
+/// QUIC spreads each congestion window over a round trip.
+#[tokio::test(start_paused = true)]
+async fn connection_is_usable_or_closed_after_a_pause() {
+    for offset_ms in (0..60).step_by(5) {
+        let ([(_receiver, mut received), _sender], connection) = pause_after_request(offset_ms).await;
+        sleep(Duration::from_secs(1)).await;
+        while received.try_recv().is_ok() {}
+        let _ = connection.send(Frame { body: vec![0; 4 << 20].into(), ..Frame::control(Kind::Request, 2) });
+        let delivery = wait_for(&mut received, |event| matches!(event, ConnectionEvent::Frames { .. }));
+        let is_usable_or_closed =
+            connection.is_closed() || tokio::time::timeout(Duration::from_secs(20), delivery).await.is_ok();
+        assert!(is_usable_or_closed, "the pause began {offset_ms} ms after a request");
     }
 }
