@@ -314,7 +314,7 @@ impl Coordinator {
                 }
             }
             Err(PutError::Overloaded) if forward.ranking(local).is_routed => {
-                self.wait_for_capacity(local.cx, id)
+                self.wait_for_capacity(local.cx, id);
             }
             Err(PutError::Overloaded) => self.complete_forward(local.cx, id, Err(PutError::Overloaded)),
             Err(_) => {
