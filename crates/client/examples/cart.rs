@@ -2,7 +2,7 @@
 //! is lost.
 //!
 //! ```text
-//! cargo run -- dev --dir /tmp/gramme-demo      # in one terminal
+//! cargo dev --dir /tmp/gramme-demo   # in one terminal
 //! cargo run --package gramme-client --example cart -- /tmp/gramme-demo/cluster.json
 //! ```
 #![allow(clippy::print_stdout, reason = "examples print to standard output")]

@@ -67,13 +67,13 @@ fn quick_start_page_works() -> anyhow::Result<()> {
     run_page("docs/quick-start.md")
 }
 
-/// Runs the README's quick start, with the prebuilt binary in place of `cargo run`.
+/// Runs the README's quick start, with the prebuilt binary in place of the one that `cargo dev` builds.
 #[test]
 fn readme_works() -> anyhow::Result<()> {
     supervise!();
     super::redis::require_redis_cli()?;
     let text = std::fs::read_to_string(root().join("README.md"))?;
-    run_page_text(&text.replace("$ cargo run -- ", "$ gramme "), Vec::new())
+    run_page_text(&text.replace("$ cargo dev ", "$ gramme dev "), Vec::new())
 }
 
 fn run_page(page: &str) -> anyhow::Result<()> {
