@@ -24,7 +24,7 @@ use crate::pki::unix_time;
 use crate::send_buffer::{SendBuffer, SendGuard};
 use crate::settings::{
     HANDSHAKE_TIMEOUT, IDLE_TICKS, LARGE_FRAME_THRESHOLD_BYTES, LARGE_FRAME_TIMEOUT, LIVENESS_CHECK_INTERVAL,
-    MAX_CONCURRENT_LARGE_FRAMES, MAX_QUEUED_LARGE_BYTES, MAX_RTT, PROTOCOL_VIOLATION, Protocol,
+    MAX_CONCURRENT_LARGE_FRAMES, MAX_PAUSE, MAX_QUEUED_LARGE_BYTES, PROTOCOL_VIOLATION, Protocol,
     RECV_BUFFER_BYTES, RETIRED_CA_GRACE, SEND_BUFFER_BYTES, SEND_BUFFER_FRAMES, SUSPECT_TIMEOUT,
     UNRESPONSIVE_TIMEOUT,
 };
@@ -719,10 +719,10 @@ async fn monitor_liveness(connection: Connection, sink: EventSink) {
             reason = connection.inner.quic.closed() => reason,
             _ = ticks.tick() => {
                 let is_late = last_tick.elapsed() > 2 * LIVENESS_CHECK_INTERVAL;
-                last_tick = Instant::now();
-                if connection.inner.quic.rtt() > MAX_RTT {
-                    connection.close("the round-trip time is too long, probably because a process was paused");
+                if last_tick.elapsed() > MAX_PAUSE {
+                    connection.close("the process was paused");
                 }
+                last_tick = Instant::now();
                 let is_awaiting_reply = connection.inner.is_awaiting_reply.load(Ordering::Relaxed);
                 let is_used = connection.inner.is_used.swap(false, Ordering::Relaxed) || is_awaiting_reply;
                 idle_ticks = if is_used || awaiting_ack || silence > 0 { 0 } else { idle_ticks + 1 };

@@ -94,10 +94,11 @@ pub(crate) const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 /// On an overloaded machine, a short timeout closes healthy connections, and the resulting handshakes add
 /// more load.
 const IDLE_TIMEOUT_MS: u32 = 5_000;
-/// The estimated round-trip time above which a connection is closed, so that a new one replaces it.
+/// The pause of the process after which its connections are closed, so that new ones replace them.
 ///
-/// QUIC counts a pause of both ends as a round trip. It then sends so slowly that the estimate may never recover.
-pub(crate) const MAX_RTT: Duration = Duration::from_millis(IDLE_TIMEOUT_MS as u64);
+/// A peer that was running has timed out by then. If it was paused too, QUIC can count the pause as a round trip, and then
+/// sends so slowly that its estimate may never recover.
+pub(crate) const MAX_PAUSE: Duration = Duration::from_millis(IDLE_TIMEOUT_MS as u64);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The largest UDP payload size, in bytes, that QUIC's path MTU discovery tries.
 ///

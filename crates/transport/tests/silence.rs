@@ -92,10 +92,10 @@ async fn connection_survives_timeout_of_large_frame() {
     assert!(received.is_empty() && !connection.is_closed());
 }
 
-/// Connects two nodes, and pauses both for a day, `offset_ms` after a request.
+/// Connects two nodes, and pauses both for `seconds`, `offset_ms` after a request.
 ///
 /// If its acknowledgment arrives after the pause, QUIC counts the pause as a round trip.
-async fn pause_after_request(offset_ms: u64) -> ([(Endpoint, Events); 2], Connection) {
+async fn pause_after_request(offset_ms: u64, seconds: u64) -> ([(Endpoint, Events); 2], Connection) {
     let ca = CertificateAuthority::create("test").expect("a CA");
     let net = SimNetwork::new(1, Conditions { delay: Duration::from_millis(10), ..Conditions::default() });
     let sides = [1, 2].map(|port| side(&net, port, &ca, &ca.issue_node(&[]).expect("a node")));
@@ -103,7 +103,7 @@ async fn pause_after_request(offset_ms: u64) -> ([(Endpoint, Events); 2], Connec
     sleep(Duration::from_secs(1)).await;
     connection.send(Frame::control(Kind::Request, 1)).expect("an open connection");
     sleep(Duration::from_millis(offset_ms)).await;
-    tokio::time::advance(Duration::from_secs(86_400)).await;
+    tokio::time::advance(Duration::from_secs(seconds)).await;
     sleep(Duration::from_millis(100)).await;
     (sides, connection)
 }
@@ -112,7 +112,7 @@ async fn pause_after_request(offset_ms: u64) -> ([(Endpoint, Events); 2], Connec
 #[tokio::test(start_paused = true)]
 async fn endpoint_closes_promptly_after_a_pause() {
     for offset_ms in (0..60).step_by(5) {
-        let ([_receiver, (sender, _events)], _connection) = pause_after_request(offset_ms).await;
+        let ([_receiver, (sender, _events)], _connection) = pause_after_request(offset_ms, 86_400).await;
         let closed = tokio::time::timeout(Duration::from_secs(60), sender.close()).await;
         assert!(closed.is_ok(), "the pause began {offset_ms} ms after a request");
     }
@@ -121,14 +121,16 @@ async fn endpoint_closes_promptly_after_a_pause() {
 /// QUIC spreads each congestion window over a round trip.
 #[tokio::test(start_paused = true)]
 async fn connection_is_usable_or_closed_after_a_pause() {
-    for offset_ms in (0..60).step_by(5) {
-        let ([(_receiver, mut received), _sender], connection) = pause_after_request(offset_ms).await;
+    let offsets = (0..60).step_by(5);
+    for (offset_ms, seconds) in offsets.flat_map(|offset_ms| [(offset_ms, 30), (offset_ms, 86_400)]) {
+        let ([(_receiver, mut received), _sender], connection) =
+            pause_after_request(offset_ms, seconds).await;
         sleep(Duration::from_secs(1)).await;
         while received.try_recv().is_ok() {}
-        let _ = connection.send(Frame { body: vec![0; 4 << 20].into(), ..Frame::control(Kind::Request, 2) });
+        let _ = connection.send(Frame { body: vec![0; 1 << 20].into(), ..Frame::control(Kind::Request, 2) });
         let delivery = wait_for(&mut received, |event| matches!(event, ConnectionEvent::Frames { .. }));
         let is_usable_or_closed =
-            connection.is_closed() || tokio::time::timeout(Duration::from_secs(20), delivery).await.is_ok();
-        assert!(is_usable_or_closed, "the pause began {offset_ms} ms after a request");
+            connection.is_closed() || tokio::time::timeout(Duration::from_secs(5), delivery).await.is_ok();
+        assert!(is_usable_or_closed, "a pause of {seconds} s began {offset_ms} ms after a request");
     }
 }
