@@ -903,6 +903,10 @@ impl Coordinator {
         put: peer::Put,
         rejection: Option<PutError>,
     ) {
+        // `check_can_coordinate` does not detect this overload, so the put would start again without a pause.
+        if rejection == Some(PutError::Overloaded) {
+            return self.complete(local.cx, put_id, Err(PutError::Overloaded));
+        }
         let hashed_key = local.cluster.map.hash_key(put.key.clone());
         match rejection.map_or_else(|| self.check_can_coordinate(local, &hashed_key, &put), Err) {
             Ok(()) => self.start_put(local, put_id, hashed_key, put),

@@ -14,7 +14,7 @@ use gramme_object::{
 };
 use gramme_quorum::{GetOptions, Interruption, PutError, RetryClass};
 use gramme_ring::{NodeId, PartitionId};
-use gramme_step::{ClientRequestId, Input, RequestId};
+use gramme_step::{ClientRequestId, Input, RequestId, ScriptJob, ScriptResult};
 use gramme_vclock::{Actor, SeenSet};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
@@ -419,6 +419,20 @@ fn proposer_builds_on_version_that_arrived_during_read() {
     owner.accept(B, None);
     owner.accept(B, None);
     assert_eq!(owner.take_number(), 11);
+}
+
+/// The proposer meets this overload only after its read, so another attempt would repeat the read without a pause.
+#[test]
+fn script_that_meets_overload_is_not_started_again() {
+    let mut owner = Owner::new();
+    owner.node.put(1, ClientPut { key: owner.key.clone(), ..crate::scripts::script() });
+    owner.sync();
+    owner.accept(B, None);
+    let ScriptJob { put, key, .. } = owner.node.script_jobs.pop().expect("a job");
+    let outcome = Err(PutError::Overloaded);
+    owner.node.step(Input::ScriptsFinished(Box::new(ScriptResult { put, key, outcome })));
+    owner.sync();
+    owner.node.assert_overloaded();
 }
 
 /// B and C have chosen a version that the proposer has missed.
