@@ -401,6 +401,23 @@ mod tests {
     }
 
     #[test]
+    fn staged_plan_commands_do_not_fail_over() {
+        // Both ports refuse connections, and the error lists each address that was tried.
+        let error = |command: &str| {
+            let line = format!("gramme plan {command} --endpoint 127.0.0.1:1,127.0.0.1:2");
+            let cli = Cli::try_parse_from(line.split(' ')).expect("a valid command");
+            let Command::Plan(args) = cli.command else { panic!("not a plan command") };
+            run(&args).expect_err("no node is reachable").to_string()
+        };
+        for command in ["add n4", "remove n1", "force-remove n1", "split", "show", "commit", "abort"] {
+            let error = error(command);
+            assert!(error.contains("127.0.0.1:1") && !error.contains("127.0.0.1:2"), "{command}: {error}");
+            assert!(error.contains("--endpoint"), "{command}: {error}");
+        }
+        assert!(error("unsafe-recover").contains("127.0.0.1:2"));
+    }
+
+    #[test]
     fn command_stages_one_change_per_node() {
         let changes = |line: &str| {
             let Command::Plan(args) = Cli::try_parse_from(line.split(' ')).ok()?.command else { return None };
