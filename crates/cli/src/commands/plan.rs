@@ -12,7 +12,7 @@ use gramme_admin::plan::{
 use gramme_admin::ring::{LimitRequest, NodeTransfers, PauseRequest, TransfersResponse};
 use gramme_admin::ring_change::{Change, Changes};
 use gramme_admin::status::{MemberStatus, NodeState};
-use gramme_config::exit::{REJECTED, exit_error, is_unavailable, map_message};
+use gramme_config::exit::{self, OUTCOME_UNKNOWN, REJECTED, exit_error, is_unavailable, map_message};
 
 use crate::cli::{PlanArgs, PlanCommand, RateLimit, TransfersArgs};
 use crate::commands::apply::{self, Outcome};
@@ -28,16 +28,33 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const NEW_MEMBER_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) fn run(args: &PlanArgs) -> anyhow::Result<()> {
-    let client = HttpClient::new(&args.endpoint, COMMIT_TIMEOUT)?;
+    let mut client = HttpClient::new(&args.endpoint, COMMIT_TIMEOUT)?;
+    if client.is_single_node()
+        || matches!(args.command, PlanCommand::Apply(_) | PlanCommand::UnsafeRecover { .. })
+    {
+        return run_with(args, &client);
+    }
+    // Each node has its own staged plan. After a failover, a command would use a plan that the operator has not seen.
+    client.keep_only_first_node();
+    run_with(args, &client).map_err(|error| {
+        if is_unavailable(&error) && exit::code(&error, false) != OUTCOME_UNKNOWN {
+            map_message(error, |text| format!("{text}\n{FIRST_NODE_HINT}"))
+        } else {
+            error
+        }
+    })
+}
+
+fn run_with(args: &PlanArgs, client: &HttpClient) -> anyhow::Result<()> {
     // `apply` fetches the names itself, because it waits for an unavailable node.
     let mut names = match args.command {
         PlanCommand::Apply(_) => NodeNames::default(),
-        _ => names::fetch(&client)?,
+        _ => names::fetch(client)?,
     };
     if let PlanCommand::Change(Change::RevokeClient { client: client_name }) = &args.command {
         names.add_client(client_name);
     }
-    perform(args, &client, &mut names).map_err(|error| map_message(error, |text| names.replace_ids(text)))
+    perform(args, client, &mut names).map_err(|error| map_message(error, |text| names.replace_ids(text)))
 }
 
 fn perform(args: &PlanArgs, client: &HttpClient, names: &mut NodeNames) -> anyhow::Result<()> {
@@ -123,6 +140,8 @@ fn requested_changes(command: &PlanCommand) -> Vec<Change> {
 
 const STAGED_MESSAGE: &str = "\nnothing has changed yet; apply these changes with `gramme plan commit`, or discard them with \
      `gramme plan abort`\n";
+const FIRST_NODE_HINT: &str = "a plan is staged on one node, so only the first address was tried. If that node is down or \
+     stopping, stage, review and commit the changes on another one with `--endpoint HOST:PORT`";
 const UNCHANGED_MESSAGE: &str = "the cluster matches the file\n";
 const COMMITTED_MESSAGE: &str = "\ncommitted; follow the progress with `gramme transfers --watch`\n";
 
