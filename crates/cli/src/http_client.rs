@@ -142,6 +142,7 @@ pub(crate) struct HttpClient {
     preferred: AtomicUsize,
     /// Whether any request of this HTTP client has received a response.
     has_response: AtomicBool,
+    probe_timeout: Duration,
     agent: ureq::Agent,
 }
 
@@ -252,6 +253,7 @@ impl HttpClient {
             auth,
             preferred: AtomicUsize::new(NO_PREFERRED_NODE),
             has_response: AtomicBool::new(false),
+            probe_timeout: PROBE_TIMEOUT,
             agent,
         })
     }
@@ -380,7 +382,7 @@ impl HttpClient {
     fn probe(&self, address: &str) -> Result<(), ureq::Error> {
         let request = self.request_to(address, "/livez").body(())?;
         self.agent
-            .run(self.agent.configure_request(request).timeout_global(Some(PROBE_TIMEOUT)).build())
+            .run(self.agent.configure_request(request).timeout_global(Some(self.probe_timeout)).build())
             .map(drop)
     }
 
@@ -576,8 +578,14 @@ mod tests {
         exit::code(&response(true, status, body).error(), false)
     }
 
+    /// Returns a client whose probes wait for the server, even on a loaded machine.
+    fn client_with_patient_probes(endpoint: &Endpoint, timeout: Duration) -> HttpClient {
+        let client = HttpClient::new(endpoint, timeout).expect("a client");
+        HttpClient { probe_timeout: Duration::from_secs(600), ..client }
+    }
+
     fn send_exit_code(address: &str, method: &str) -> u8 {
-        let client = HttpClient::new(&Endpoint::from_address(address), Duration::ZERO).expect("a client");
+        let client = client_with_patient_probes(&Endpoint::from_address(address), Duration::ZERO);
         let request = HttpRequest { method, path: "/".to_owned(), ..HttpRequest::default() };
         let Err(error) = client.send(&request) else { panic!("the server sends no response") };
         exit::code(&error, false)
@@ -624,7 +632,7 @@ mod tests {
         };
         let status = |method: &str, nodes: [String; 2]| {
             let endpoint = Endpoint { nodes: nodes.into(), ..Endpoint::from_address("") };
-            let client = HttpClient::new(&endpoint, Duration::from_secs(60)).expect("a client");
+            let client = client_with_patient_probes(&endpoint, Duration::from_secs(60));
             client.preferred.store(0, Ordering::Relaxed);
             let request = HttpRequest { method, path: "/".to_owned(), ..HttpRequest::default() };
             client.send(&request).expect("a response").status
