@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -34,6 +35,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::disk_monitor::DiskState;
 use super::handle::Handle;
 use super::main_worker::ExitReason;
 use super::start::{EVENT_QUEUE_CAPACITY, Environment, PreparedDriver, drive, prepare};
@@ -234,6 +236,22 @@ async fn one_way_network_partition_is_treated_as_disconnect() {
     cluster.net.partition_one_way(address(3), address(1), false);
     sleep(3 * SECOND).await;
     assert_eq!(values(&cluster.get(1, "key", Quorum::All).await).len(), 3);
+    cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn embedded_node_restarts_after_stop_while_repair_is_due() {
+    let directory = bootstrap_cluster();
+    let mut cluster = Cluster::start(directory.path(), 3).await;
+    let Node { handle, stop, task, .. } = cluster.nodes.remove(&2).expect("a node");
+    handle.shared.is_embedded.store(true, Ordering::Relaxed);
+    *handle.shared.disk_monitor.state() = DiskState::MayDiscard(Vec::new());
+    handle.shared.reopen_due.notified().await;
+    stop.send(()).expect("a running node");
+    assert!(matches!(task.await.expect("no panic"), Err(ExitReason::DiscardUnreadable(_))));
+    cluster.net.disconnect(address(2));
+    cluster.start_node(2);
+    cluster.wait_until_ready().await;
     cluster.stop().await;
 }
 
