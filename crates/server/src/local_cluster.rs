@@ -8,6 +8,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -364,6 +365,7 @@ impl LocalNode {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             let server = Server::open(config, options)?;
             let handle = server.handle();
+            handle.shared.is_embedded.store(true, Ordering::Relaxed);
             runtime.block_on(server.serve(control_rx, || drop(ready_tx.send(handle))))
         };
         let name = format!("gramme-{}", self.config.name);

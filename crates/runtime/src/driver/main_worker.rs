@@ -412,11 +412,14 @@ pub(super) async fn run(
     }
     main_worker.worker.shared.stopping.store(true, Ordering::Release);
     endpoint.close().await;
-    let MainWorker {
-        worker, readers, stop_workers, reopen_reason, fatal, removed, too_old, ring_path, ..
-    } = main_worker;
-    stop_workers.send_replace(true);
-    stop_workers.closed().await;
+    main_worker.stop_workers.send_replace(true);
+    main_worker.stop_workers.closed().await;
+    close_store(main_worker)
+}
+
+/// Closes the store, or leaves that to the end of the process. Returns the reason that the driver exited.
+fn close_store(main_worker: MainWorker) -> Result<(), ExitReason> {
+    let MainWorker { worker, readers, reopen_reason, fatal, removed, too_old, ring_path, .. } = main_worker;
     let (disk, reads) = (worker.disk, worker.reads);
     // Corruption also causes commits to fail.
     let reopen_reason =
@@ -425,14 +428,18 @@ pub(super) async fn run(
         // After a checkpoint, unreadable frames in the log are no loss.
         disk.checkpoint();
     }
+    // A damaged engine may hang, so a node does not wait for it if the end of its process unlocks the directory.
+    let must_close = worker.shared.is_embedded.load(Ordering::Relaxed)
+        && fatal.is_none()
+        && !matches!(reopen_reason, Some(ExitReason::ReopenStore(ReopenReason::EngineFailed)));
     match reopen_reason.or(fatal.map(|cause| ExitReason::Failed(cause.to_owned()))) {
         // Do not flush anything after a fatal error, because the next run recovers from the data on disk.
         // `forget` also prevents an engine from flushing on drop, which would panic if the disk fails.
-        Some(cause) => {
+        Some(cause) if !must_close => {
             std::mem::forget((disk, reads, readers));
             Err(cause)
         }
-        None => {
+        cause => {
             if let Some(reason) = removed {
                 tracing::warn!("{reason}");
                 gramme_config::removal::record(&ring_path, reason);
@@ -440,7 +447,7 @@ pub(super) async fn run(
             drop(reads);
             readers.stop();
             disk.close();
-            too_old.map_or(Ok(()), |error| Err(ExitReason::TooOld(error)))
+            cause.or(too_old.map(ExitReason::TooOld)).map_or(Ok(()), Err)
         }
     }
 }
