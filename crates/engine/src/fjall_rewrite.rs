@@ -10,6 +10,7 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
 use std::ops::{Bound, RangeInclusive};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -322,12 +323,12 @@ pub fn verify_tables(database: &Path) -> Result<(), EngineError> {
 ///
 /// # Errors
 ///
-/// Returns [`EngineError`] if a read fails, or if the table list is corrupt.
-pub fn suspect_tables(database: &Path) -> Result<Vec<u64>, EngineError> {
+/// Returns [`EngineError`] if a read fails, if the table list is corrupt, or as soon as `stop` is set.
+pub fn suspect_tables(database: &Path, stop: &AtomicBool) -> Result<Vec<u64>, EngineError> {
     // A concurrent compaction deletes the list that it replaces.
     let list =
         TableList::read(&database.join(ROWS_TREE)).or_else(|_| TableList::read(&database.join(ROWS_TREE)));
-    let checksum = |path: &Path| paced_checksum(path, std::thread::sleep);
+    let checksum = |path: &Path| paced_checksum(path, stop, std::thread::sleep);
     let corrupt = list.and_then(|list| corrupt_among(&list, |_| true, checksum));
     let corrupt = corrupt.map_err(|error| EngineError::io("fjall", "verify its tables", &error))?;
     Ok(corrupt.iter().map(|table| table.id).collect())
@@ -358,20 +359,23 @@ fn device_checksum(path: &Path) -> io::Result<u128> {
     // The page cache may still have bytes that the device has lost.
     #[cfg(target_os = "linux")]
     let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
-    file_checksum(file, |_| {})
+    file_checksum(file, |_| Ok(()))
 }
 
-fn paced_checksum(path: &Path, mut sleep: impl FnMut(Duration)) -> io::Result<u128> {
-    let pace = |bytes: usize| sleep(Duration::from_nanos(bytes as u64 * SEARCH_SLEEP_NS_PER_BYTE));
+fn paced_checksum(path: &Path, stop: &AtomicBool, mut sleep: impl FnMut(Duration)) -> io::Result<u128> {
+    let pace = |bytes: usize| {
+        sleep(Duration::from_nanos(bytes as u64 * SEARCH_SLEEP_NS_PER_BYTE));
+        if stop.load(Ordering::Acquire) { Err(io::Error::other("the search was stopped")) } else { Ok(()) }
+    };
     file_checksum(File::open(path)?, pace)
 }
 
 /// Returns the checksum of a file, and calls `on_read` with the size of each read.
-fn file_checksum(file: File, mut on_read: impl FnMut(usize)) -> io::Result<u128> {
+fn file_checksum(file: File, mut on_read: impl FnMut(usize) -> io::Result<()>) -> io::Result<u128> {
     let (mut file, mut hasher) = (BufReader::with_capacity(1 << 20, file), Xxh3::new());
     while !file.fill_buf()?.is_empty() {
         hasher.update(file.buffer());
-        on_read(file.buffer().len());
+        on_read(file.buffer().len())?;
         file.consume(file.buffer().len());
     }
     Ok(hasher.digest128())
@@ -464,9 +468,20 @@ mod tests {
         let path = directory.path().join("table");
         fs::write(&path, vec![7_u8; 3_000_000]).expect("a file");
         let mut sleeps = Vec::new();
-        let checksum = paced_checksum(&path, |time| sleeps.push(time)).expect("a checksum");
+        let checksum =
+            paced_checksum(&path, &AtomicBool::new(false), |time| sleeps.push(time)).expect("a checksum");
         assert_eq!(checksum, device_checksum(&path).expect("a checksum"));
         assert!(sleeps.len() >= 3);
         assert_eq!(sleeps.iter().sum::<Duration>(), Duration::from_millis(30));
+    }
+
+    #[test]
+    fn stopped_search_reads_no_further() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("table");
+        fs::write(&path, vec![7_u8; 3_000_000]).expect("a file");
+        let mut reads = 0;
+        paced_checksum(&path, &AtomicBool::new(true), |_| reads += 1).expect_err("a stopped search");
+        assert_eq!(reads, 1);
     }
 }

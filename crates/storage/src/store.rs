@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
@@ -219,14 +219,20 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Returns [`OpenError`] if a file cannot be read or written. The next repair then reads all tables.
-    pub fn locate_corruption(path: &Path, supported: ClusterVersion) -> Result<(), OpenError> {
+    /// Returns [`OpenError`] if a file cannot be read or written, or if `stop` is set during the search. Nothing is then
+    /// recorded, and the next repair reads all tables.
+    #[cfg_attr(not(feature = "fjall"), expect(unused_variables, reason = "only fjall has tables"))]
+    pub fn locate_corruption(
+        path: &Path,
+        supported: ClusterVersion,
+        stop: &AtomicBool,
+    ) -> Result<(), OpenError> {
         let first = Identity::read(&identity_path(path), supported)?.engine;
         let number = Manifest::read(&manifest_path(path))?.engine;
         match crate::defrag::engine_kind(number, first) {
             #[cfg(feature = "fjall")]
             Some(gramme_engine::EngineKind::Fjall) => {
-                let ids = gramme_engine::suspect_tables(&crate::directory::engine_path(path, number))?;
+                let ids = gramme_engine::suspect_tables(&crate::directory::engine_path(path, number), stop)?;
                 crate::directory::write_suspect_tables(path, &ids).map_err(OpenError::io(path))
             }
             _ => Ok(()),

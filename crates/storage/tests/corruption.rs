@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use common::{TestStore, copy_dir, flip, name, object, tables};
 use gramme_storage::{
@@ -368,7 +368,8 @@ fn repair_reads_other_tables_only_if_located_ones_are_not_enough() {
     for is_needed in [false, true] {
         let (mut fixture, old, new) = store_with_two_tables(400);
         flip(&new, |_| 200);
-        Store::locate_corruption(&fixture.path(), fixture.options.supported_version).expect("a search");
+        Store::locate_corruption(&fixture.path(), fixture.options.supported_version, &AtomicBool::new(false))
+            .expect("a search");
         flip(&old, |table| if is_needed { table.len() - 20 } else { table.len() / 2 });
         let opened = fixture.reopen_unchecked();
         assert!(!opened.lost_metadata && !opened.corrupt_partitions.is_empty());
@@ -377,6 +378,15 @@ fn repair_reads_other_tables_only_if_located_ones_are_not_enough() {
         assert_eq!(kept.count(), 1 + usize::from(is_needed));
         assert!(!fixture.path().join("SUSPECTS").exists());
     }
+}
+
+#[test]
+fn stopped_search_records_no_suspects() {
+    let (fixture, _, new) = store_with_two_tables(400);
+    flip(&new, |_| 200);
+    Store::locate_corruption(&fixture.path(), fixture.options.supported_version, &AtomicBool::new(true))
+        .expect_err("a stopped search");
+    assert!(!fixture.path().join("SUSPECTS").exists());
 }
 
 #[test]

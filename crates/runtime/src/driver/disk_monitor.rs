@@ -76,6 +76,8 @@ pub(super) struct DiskMonitor {
     is_repairable: AtomicBool,
     /// Whether the search for corrupt tables has ended. It runs before the store is reopened, while the node still serves.
     has_searched: AtomicBool,
+    /// The thread of that search, once it has started.
+    search: Mutex<Option<thread::JoinHandle<()>>>,
     /// The time at which unreadable blocks could not be discarded, unless lack of space explains that.
     discard_failed_at: Mutex<Option<Instant>>,
     /// The last report of each node that could not open its store, and the time of its arrival.
@@ -92,6 +94,7 @@ impl DiskMonitor {
             corruption: Mutex::default(),
             is_repairable: AtomicBool::new(false),
             has_searched: AtomicBool::new(false),
+            search: Mutex::default(),
             discard_failed_at: Mutex::default(),
             reports: Mutex::default(),
         }
@@ -99,6 +102,12 @@ impl DiskMonitor {
 
     pub(super) fn state(&self) -> MutexGuard<'_, DiskState> {
         lock(&self.state)
+    }
+
+    /// Waits until the search for corrupt tables has ended. Once the node is stopping, that takes at most one read.
+    pub(super) fn join_search(&self) {
+        // The panic hook has already reported a panic of the thread.
+        let _ = lock(&self.search).take().map(thread::JoinHandle::join);
     }
 
     /// Records another node's report, and closes its connection to confirm that.
@@ -264,17 +273,11 @@ pub(super) fn run(shared: &Arc<Shared>) {
     let (config, monitor) = (&shared.config, &shared.disk_monitor);
     let is_running = || !shared.stopping.load(Ordering::Acquire);
     let (mut owners, mut check_at) = (OtherOwners { ask_at: Instant::now() }, Instant::now());
-    let mut search = None;
     while is_running() {
         thread::sleep(POLL_INTERVAL);
         delete_quarantine_if_needed(shared, &mut owners);
-        if monitor.is_repairable.load(Ordering::Acquire) && search.is_none() {
-            // The search is throttled, and must not delay the other checks. A failure to start it is retried.
-            let shared = Arc::clone(shared);
-            search = thread::Builder::new()
-                .name("table-search".to_owned())
-                .spawn(move || search_tables(&shared))
-                .ok();
+        if monitor.is_repairable.load(Ordering::Acquire) {
+            start_search(shared);
         }
         let (errors, started_at) = (shared.stats().storage.disk_errors, Instant::now());
         if *monitor.state() == (DiskState::Readable { errors }) || started_at < check_at {
@@ -298,10 +301,29 @@ pub(super) fn run(shared: &Arc<Shared>) {
     }
 }
 
-/// Locates the corrupt tables for the next repair.
+/// Starts the search for corrupt tables, unless it has started before or the node is stopping.
+fn start_search(shared: &Arc<Shared>) {
+    // Holding the lock keeps a search from starting after `join_search`.
+    let mut search = lock(&shared.disk_monitor.search);
+    if search.is_none() && !shared.stopping.load(Ordering::Acquire) {
+        // The search is throttled, and must not delay the other checks. A failure to start it is retried.
+        let shared = Arc::clone(shared);
+        *search =
+            thread::Builder::new().name("table-search".to_owned()).spawn(move || search_tables(&shared)).ok();
+    }
+}
+
+/// Locates the corrupt tables for the next repair, unless the node stops first.
 fn search_tables(shared: &Shared) {
-    if let Err(error) = Store::locate_corruption(&shared.config.data_dir, gramme_config::supported_version())
-    {
+    let result = Store::locate_corruption(
+        &shared.config.data_dir,
+        gramme_config::supported_version(),
+        &shared.stopping,
+    );
+    if shared.stopping.load(Ordering::Acquire) {
+        return;
+    }
+    if let Err(error) = result {
         tracing::warn!(%error, "cannot locate the corrupt tables; the repair will read all tables");
     }
     shared.disk_monitor.has_searched.store(true, Ordering::Release);

@@ -446,6 +446,8 @@ fn close_store(main_worker: MainWorker) -> Result<(), ExitReason> {
             }
             drop(reads);
             readers.stop();
+            // The search writes to the directory, so it must not outlast the lock.
+            worker.shared.disk_monitor.join_search();
             disk.close();
             cause.or(too_old.map(ExitReason::TooOld)).map_or(Ok(()), Err)
         }
