@@ -26,6 +26,7 @@ use super::{Engine, EngineError, EngineOp, EngineSizes, Fault, Supervisor, Usage
 
 /// The number of level-0 tables at which writes fail. fjall cannot open a level that has 256 runs.
 const MAX_PENDING_TABLES: usize = 250;
+const _: () = assert!((MAX_PENDING_TABLES as u64) < super::MAX_COMPACTION_FILES);
 /// The estimated maximum number of tables in one compaction below the first two levels.
 const MAX_DEEP_COMPACTION_TABLES: u64 = 32;
 /// The number of tables at which they start to grow. All of them should fit in the cache of open files.

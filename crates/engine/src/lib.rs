@@ -25,7 +25,13 @@ pub use fjall_rewrite::{LostKeys, TableRepair, suspect_tables, verify_tables};
 pub use gramme_log::raw::Fault;
 pub use kind::EngineKind;
 
-/// Returns the maximum number of data files that a storage engine keeps open, which is at most a quarter of
+/// The maximum number of data files that a compaction reads at once, in addition to [`max_engine_files`].
+///
+/// fjall opens one table of each run: up to 250 in level 0, and one in each of the six other levels. A store runs one
+/// compaction at a time.
+pub const MAX_COMPACTION_FILES: u64 = 256;
+
+/// Returns the maximum number of data files that a storage engine keeps open for reads, which is at most a quarter of
 /// the process's limit.
 #[must_use]
 pub fn max_engine_files() -> u64 {

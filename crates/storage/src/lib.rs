@@ -36,7 +36,9 @@ pub use batch::{BatchOp, Namespace, RowKey, WriteBatch};
 pub use directory::{quarantine_directories, space_shortfall};
 pub use error::{CommitError, OpenError, ReadError};
 pub use events::{CommitEvent, DiskPressure, Event, Hooks};
-pub use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, Fault, max_engine_files};
+pub use gramme_engine::{
+    Engine, EngineError, EngineKind, EngineOp, Fault, MAX_COMPACTION_FILES, max_engine_files,
+};
 pub use index_scan::IndexRange;
 pub use options::Options;
 pub use recovery::REPAIR_BACKOFF;

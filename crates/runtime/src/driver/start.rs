@@ -160,8 +160,8 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
     let credentials = certificates::read(config)?;
     let node = node_id_from_cert(config, &credentials, &ring)?;
     let budget = MemoryBudget::from_config(config)?;
-    let connections =
-        max_connections(config.max_connections, budget.connections, gramme_storage::max_engine_files());
+    let store_files = gramme_storage::max_engine_files() + gramme_storage::MAX_COMPACTION_FILES;
+    let connections = max_connections(config.max_connections, budget.connections, store_files);
     let shared = Arc::new(Shared::new(ring.clone(), config, budget, connections));
     let initial_depth = Some(ring.layout.depth() - ring.layout.splits());
     // A row in the format of a later version is not corrupt.
