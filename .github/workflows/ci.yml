@@ -25,6 +25,16 @@ jobs:
       - run: .github/scripts/prepare-ubuntu redis-tools strace
       - run: .ci/run
 
+  # The archives are compiled outside the workspace, so they can share little with the builds of `.ci/run`.
+  crates:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with: { persist-credentials: false }
+      - run: .github/scripts/install-rust
+      - run: cargo xtask archives
+
   # The release workflow runs lintian, because it needs the packages.
   validators:
     runs-on: ubuntu-24.04
