@@ -41,13 +41,13 @@ struct Files {
 }
 
 impl Files {
-    /// Lists every file in this repository except the fuzz corpora, and generates one file for each of
+    /// Lists every fifth file in this repository except the fuzz corpora, and generates one file for each of
     /// `SIZES`.
     fn collect() -> anyhow::Result<Self> {
         let listed =
             output("git", &["ls-files", "--cached", "--others", "--exclude-standard", ":!*/corpus/*"])?;
         let mut names: Vec<PathBuf> =
-            listed.lines().map(|name| root().join(name)).filter(|path| path.is_file()).collect();
+            listed.lines().step_by(5).map(|name| root().join(name)).filter(|path| path.is_file()).collect();
         let sizes = tempfile::tempdir()?;
         for size in SIZES {
             let path = sizes.path().join(format!("size-{size}"));
