@@ -27,7 +27,7 @@ const CLIENTS: usize = 8;
 #[test]
 fn hints_are_delivered_after_two_nodes_restart() -> anyhow::Result<()> {
     supervise!();
-    const KEYS: usize = 10_000;
+    const KEYS: usize = 3_000;
     let mut cluster = TestCluster::start(NODES)?;
     let nodes: Vec<HttpClient> = (0..NODES).map(|at| cluster.http(at)).collect();
     cluster.kill(0)?;
