@@ -26,6 +26,8 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum time for all transfers and handoffs of one layout change, which are throttled on a busy machine.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Long waits poll less often, because most conditions send requests that compete with the nodes for CPU time.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Polls `condition` until it returns `true`. Fails after [`WAIT_TIMEOUT`].
 pub fn wait_for(description: &str, condition: impl FnMut() -> bool) -> anyhow::Result<()> {
@@ -46,7 +48,7 @@ pub fn wait_up_to(
     let started_at = Instant::now();
     while !condition() {
         ensure!(started_at.elapsed() < timeout, "timed out waiting for condition: {description}");
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep((started_at.elapsed() / 20).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL));
     }
     Ok(())
 }
