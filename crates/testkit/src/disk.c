@@ -4,6 +4,8 @@
  *   sync    fsync and fdatasync fail with EIO
  *   write   writes to files fail with EIO
  *   full    writes to files fail with ENOSPC, including log output on standard error
+ *   hang TEXT
+ *           fsync and fdatasync block in the files whose path contains TEXT
  *   read INODE FROM TO TEXT
  *           bytes FROM to TO cannot be read (EIO) in the files whose path contains TEXT, and which have that inode unless it is 0
  *
@@ -74,8 +76,20 @@ static int write_error(int fd)
 	return strncmp(now, "full", 4) == 0 ? ENOSPC : 0;
 }
 
+static int path_contains(int fd, const char *text)
+{
+	char link[32], path[4096] = "";
+
+	snprintf(link, sizeof(link), "/proc/self/fd/%d", fd);
+	return readlink(link, path, sizeof(path) - 1) >= 0 && strstr(path, text);
+}
+
 static int sync_error(int fd)
 {
+	char text[200];
+
+	while (sscanf(mode(), "hang %199s", text) == 1 && path_contains(fd, text))
+		usleep(10000);
 	return is_file(fd) && strncmp(mode(), "sync", 4) == 0 ? EIO : 0;
 }
 
@@ -122,15 +136,14 @@ SYNCER(fdatasync)
 /* Returns how many of the bytes at an offset can be read, or -1 if the first one cannot. */
 static ssize_t readable(int fd, size_t length, off64_t at)
 {
-	char text[200], link[32], path[4096] = "";
+	char text[200];
 	unsigned long inode;
 	long from, to;
 	struct stat status;
 
 	if (!is_file(fd) || sscanf(mode(), "read %lu %ld %ld %199s", &inode, &from, &to, text) != 4)
 		return length;
-	snprintf(link, sizeof(link), "/proc/self/fd/%d", fd);
-	if (readlink(link, path, sizeof(path) - 1) < 0 || !strstr(path, text) || fstat(fd, &status) != 0)
+	if (!path_contains(fd, text) || fstat(fd, &status) != 0)
 		return length;
 	if ((inode && inode != status.st_ino) || at >= to || at + (off64_t)length <= from)
 		return length;

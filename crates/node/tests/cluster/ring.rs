@@ -5,6 +5,8 @@
 //! `--only`, the cluster grows to only five nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
@@ -12,10 +14,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use gramme_admin::ring_change::Change;
+use gramme_testkit::disk_faults::Shim;
 use gramme_testkit::http::{HttpClient, HttpResponse, JSON};
 use gramme_testkit::redis::RawClient;
 use gramme_testkit::{TestCluster, supervise, wait_for};
 use rand::RngExt;
+use rustix::process::Signal;
 
 const WORKERS: usize = 4;
 /// The number of keys per worker. Each key is written by only one worker.
@@ -42,7 +46,12 @@ fn cluster_grows_and_shrinks_without_losing_writes() -> anyhow::Result<()> {
 #[test]
 fn removed_node_sends_its_clients_away_before_it_exits() -> anyhow::Result<()> {
     supervise!();
-    let mut cluster = TestCluster::start(3)?;
+    let (mut cluster, shim) = (TestCluster::start(3)?, Shim::build()?);
+    cluster.stop(2, Signal::TERM)?;
+    shim.restart(&mut cluster, 2, &[])?;
+    cluster.wait_until_ready()?;
+    // The last checkpoint of a large store takes seconds.
+    shim.break_disk("hang /engine/")?;
     let (mut redis, http) = (RawClient::connect(cluster.redis(2))?, cluster.http(2));
     cluster
         .http(0)
@@ -55,6 +64,12 @@ fn removed_node_sends_its_clients_away_before_it_exits() -> anyhow::Result<()> {
     }
     http.put("/buckets/ring/keys/late", &[], b"")?.assert_error(503, "shutting-down")?;
     http.get("/readyz")?.assert_error(503, "not-ready")?;
+    wait_for("the HTTP port is closed", || {
+        TcpStream::connect(cluster.address(2))
+            .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    })?;
+    ensure!(!cluster.has_exited(2), "the node did not wait for its checkpoint");
+    shim.repair_disk();
     ensure!(cluster.wait_for_exit(2)? == Some(0));
     Ok(())
 }
