@@ -23,8 +23,10 @@ use gramme_wire::peer::{DiskPressure, DuplicateIdentity, PendingRepair};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
+use super::disk::Disk;
 use super::disk_monitor::DiskState;
 use super::frames::REMOVED;
+use super::handle::Shared;
 use super::peers::{DUPLICATE_IDENTITY_REASON, IdentityConflict, PeerEvent, PeerSnapshot, Peers};
 use super::readers::ReaderPool;
 use super::reconnect::{ConnectionManager, Target};
@@ -371,14 +373,14 @@ pub enum ExitReason {
     TooOld(#[source] NodeTooOld),
 }
 
-/// Runs the main worker until it has been stopped and has handed over, or cannot continue, and then stops the other workers and closes
-/// the store.
+/// Runs the main worker until it has been stopped and has handed over, or cannot continue, and then stops the other workers.
+/// Returns the store, unless it must not be closed.
 pub(super) async fn run(
     mut main_worker: MainWorker,
     endpoint: Endpoint,
     mut sources: Sources,
     mut stop: oneshot::Receiver<()>,
-) -> Result<(), ExitReason> {
+) -> Result<UnusedStore, ExitReason> {
     let [mut housekeeping, mut handover_poll] =
         [HOUSEKEEPING_INTERVAL, HANDOVER_POLL_INTERVAL].map(crate::clock::interval);
     let mut stopped_at = None;
@@ -414,11 +416,11 @@ pub(super) async fn run(
     endpoint.close().await;
     main_worker.stop_workers.send_replace(true);
     main_worker.stop_workers.closed().await;
-    close_store(main_worker)
+    release_store(main_worker)
 }
 
-/// Closes the store, or leaves that to the end of the process. Returns the reason that the driver exited.
-fn close_store(main_worker: MainWorker) -> Result<(), ExitReason> {
+/// Drops the main worker, and with it all requests in progress. Returns the store, or leaves it to the end of the process.
+fn release_store(main_worker: MainWorker) -> Result<UnusedStore, ExitReason> {
     let MainWorker { worker, readers, reopen_reason, fatal, removed, too_old, ring_path, .. } = main_worker;
     let (disk, reads) = (worker.disk, worker.reads);
     // Corruption also causes commits to fail.
@@ -444,13 +446,30 @@ fn close_store(main_worker: MainWorker) -> Result<(), ExitReason> {
                 tracing::warn!("{reason}");
                 gramme_config::removal::record(&ring_path, reason);
             }
-            drop(reads);
-            readers.stop();
-            // The search writes to the directory, so it must not outlast the lock.
-            worker.shared.disk_monitor.join_search();
-            disk.close();
-            cause.or(too_old.map(ExitReason::TooOld)).map_or(Ok(()), Err)
+            let exit_reason = cause.or(too_old.map(ExitReason::TooOld));
+            Ok(UnusedStore { disk, readers, shared: worker.shared, exit_reason })
         }
+    }
+}
+
+/// The open store of a node whose workers have stopped.
+pub(super) struct UnusedStore {
+    disk: Disk,
+    readers: ReaderPool,
+    shared: Arc<Shared>,
+    exit_reason: Option<ExitReason>,
+}
+
+impl UnusedStore {
+    /// Closes the store, and returns the reason that the driver exited.
+    ///
+    /// The last checkpoint can block the thread for many seconds, so the thread must no longer have client connections.
+    pub(super) fn close(self) -> Result<(), ExitReason> {
+        self.readers.stop();
+        // The search writes to the directory, so it must not outlast the lock.
+        self.shared.disk_monitor.join_search();
+        self.disk.close();
+        self.exit_reason.map_or(Ok(()), Err)
     }
 }
 

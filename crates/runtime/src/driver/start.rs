@@ -34,7 +34,7 @@ use tokio::time::Instant;
 use super::disk::{self, Disk};
 use super::disk_monitor;
 use super::handle::{Handle, RequestQueues, Shared};
-use super::main_worker::{ExitReason, MainWorker, ReopenTimer, run};
+use super::main_worker::{ExitReason, MainWorker, ReopenTimer, UnusedStore, run};
 use super::peers::Peers;
 use super::readers::ReaderPool;
 use super::reconnect::{ConnectionManager, Target};
@@ -406,8 +406,8 @@ fn start_worker(
     Ok((std::thread::Builder::new().name(format!("worker-{index}")).spawn(work)?, slot))
 }
 
-/// Runs the main worker thread, from binding the socket to closing the store. Then signals `exited`, and
-/// serves the remaining clients until `serving` closes.
+/// Runs the main worker thread. After the event loop has ended, signals `exited`, serves the remaining clients until
+/// `serving` closes, and only then closes the store.
 fn run_main_thread(
     main_worker: MainWorker,
     mut resources: ThreadResources,
@@ -457,7 +457,7 @@ fn run_main_thread(
     }
     // Do not wait for an unresponsive DNS resolver, which can block a thread for longer.
     runtime.shutdown_timeout(Duration::from_millis(100));
-    exit
+    exit?.close()
 }
 
 /// Runs the node's driver until it is stopped or cannot continue.
@@ -466,7 +466,7 @@ pub(super) async fn drive(
     resources: ThreadResources,
     endpoint: Endpoint,
     connection_events: mpsc::Receiver<ConnectionEvent>,
-) -> Result<(), ExitReason> {
+) -> Result<UnusedStore, ExitReason> {
     let ThreadResources { node: local_id, inbox, stopped, rng, .. } = resources;
     let mut manager = ConnectionManager {
         endpoint: endpoint.clone(),

@@ -115,7 +115,8 @@ impl Cluster {
             seed,
         );
         let endpoint = endpoint.expect("an endpoint");
-        let task = tokio::spawn(drive(main_worker, resources, endpoint.clone(), events_rx));
+        let driver = drive(main_worker, resources, endpoint.clone(), events_rx);
+        let task = tokio::spawn(async { driver.await?.close() });
         self.nodes.insert(node, Node { handle: Handle::new(request_queues, shared), endpoint, stop, task });
     }
 
