@@ -205,12 +205,10 @@ impl<'a> Client<'a> {
     pub(super) fn fill(&mut self) -> Result<(), Failure> {
         let digest = self.connections.redis(&["SCRIPT", "LOAD", RATE_LIMITER])?.strings().concat();
         self.script = String::from_utf8_lossy(&digest).into_owned();
-        for table in [Table::Profiles, Table::Orders] {
+        // An LSM tree grows until its upper levels are full of overwritten rows. At the rate of the load, that takes hours.
+        for table in [Table::Profiles, Table::Profiles, Table::Orders] {
             (0..self.len(table)).try_for_each(|entry| retry(|| self.write(table, entry)))?;
         }
-        // An LSM tree grows until its upper levels are full of overwritten rows. At the rate of the load, that takes hours.
-        (0..self.len(Table::Profiles) / 2)
-            .try_for_each(|entry| retry(|| self.write(Table::Profiles, entry)))?;
         for first in (0..COLLECTION_MEMBERS).step_by(MEMBERS_PER_COMMAND) {
             let members: Vec<_> = (first..first + MEMBERS_PER_COMMAND).map(member).collect();
             let (hash, sorted_set) = (self.key(Table::Hash, 0), self.key(Table::SortedSet, 0));

@@ -259,8 +259,9 @@ fn draw_panel(
     for (number, (_, span)) in (1..).zip(events(record)) {
         let (left, right) = (minutes(span.start), minutes(span.end));
         chart.draw_series([Rectangle::new([(left, 0.0), (right, top)], BLACK.mix(0.07).filled())])?;
-        chart
-            .draw_series(is_first.then(|| Text::new(format!("{number}"), (left, top), ("sans-serif", 12))))?;
+        // The numbers of short events would overlap in one row.
+        let position = (left, top * (1.0 - 0.08 * f64::from(number % 3)));
+        chart.draw_series(is_first.then(|| Text::new(format!("{number}"), position, ("sans-serif", 12))))?;
     }
     for (series, color) in panel.iter().zip(COLORS) {
         let points = record.samples.iter().map(|sample| (minutes(sample.end), scale((series.value)(sample))));
