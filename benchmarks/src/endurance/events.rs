@@ -11,7 +11,7 @@ use clap::ValueEnum;
 use gramme_testkit::disk_faults::{Shim, files_below};
 use gramme_testkit::processes::freeze;
 use gramme_testkit::programs::text;
-use gramme_testkit::{TestCluster, wait_up_to};
+use gramme_testkit::{TestCluster, plan_id, wait_up_to};
 use rustix::process::Signal;
 
 use super::application::{Application, PLANS, Page, parse};
@@ -200,8 +200,8 @@ impl Operator<'_> {
 
     /// Stages a change, commits it, and waits for its transfers.
     fn commit(&self, change: &str) -> anyhow::Result<()> {
-        self.gramme(change)?;
-        self.gramme("plan commit")?;
+        let staged = self.gramme(change)?;
+        self.gramme(&format!("plan commit --id {}", plan_id(&staged)?))?;
         self.wait_with("transfers --watch")
     }
 

@@ -11,6 +11,8 @@ use crate::status::NodeState;
 /// The admin API's view of a plan: the staged cluster layout changes and their predicted effects.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct PlanResponse {
+    /// Identifies the changes and their outcome. See [`CommitRequest`].
+    pub id: String,
     pub layout: LayoutVersion,
     /// A description of each layout change in the plan.
     pub changes: Vec<String>,
@@ -51,6 +53,14 @@ pub struct PlannedNode {
     pub before: usize,
     /// The number of partitions that the node owns after the staged layout changes are committed.
     pub after: usize,
+}
+
+/// The body of `POST /admin/plan/commit`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CommitRequest {
+    /// The ID that the staged plan must have. Without it, the node commits whichever plan is staged.
+    pub id: Option<String>,
 }
 
 /// The body of `POST /admin/plan/unsafe-recover`, which previews or performs the removal of permanently lost

@@ -391,7 +391,13 @@ pub(crate) enum PlanCommand {
     /// Show the staged changes and their effect
     Show,
     /// Commit the staged changes and start the partition transfers
-    Commit,
+    ///
+    /// Commits only the plan that you have reviewed. Without --id, shows the staged plan and its ID, and fails.
+    Commit {
+        /// The plan's ID, as printed by `gramme plan show` and by the commands that stage changes
+        #[arg(long)]
+        id: Option<String>,
+    },
     /// Discard the staged changes
     ///
     /// After a commit with an unknown outcome, either ensures that it never takes effect or reports that it

@@ -278,11 +278,6 @@ impl HttpClient {
         self.addresses.len() == 1
     }
 
-    /// Disables failover, so that all requests go to the first node. Call it before the first request.
-    pub(crate) fn keep_only_first_node(&mut self) {
-        self.addresses.truncate(1);
-    }
-
     /// Makes the next request start at the node after the one that responded last.
     pub(crate) fn prefer_next_node(&self) {
         let next = (self.first_to_try() + 1).checked_rem(self.addresses.len()).unwrap_or_default();

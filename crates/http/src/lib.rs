@@ -185,7 +185,7 @@ async fn route_others(
         (Resource::Plan, Method::POST) => ring::stage(handle, parts, body).await,
         (Resource::Plan, Method::DELETE) => ring::plan(handle, PlanCommand::Discard).await,
         (Resource::Plan, _) => Err(HttpError::method("GET, HEAD, POST, DELETE")),
-        (Resource::Commit, Method::POST) => ring::plan(handle, PlanCommand::Commit).await,
+        (Resource::Commit, Method::POST) => ring::commit(handle, parts, body).await,
         (Resource::Preview, Method::POST) => ring::preview(handle, parts, body).await,
         (Resource::Apply, Method::POST) => ring::apply(handle, parts, body).await,
         (Resource::Commit | Resource::Preview | Resource::Apply, _) => Err(HttpError::method("POST")),

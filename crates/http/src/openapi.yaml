@@ -364,7 +364,14 @@ paths:
       tags: [cluster]
       summary: Commit the staged plan by a majority vote of the members
       # The JSON content type is required to prevent cross-site request forgery.
-      requestBody: &nothing { required: true, content: { application/json: { schema: { type: object, maxProperties: 0 } } } }
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              properties:
+                id: { type: string, description: "The ID of the reviewed plan. The request fails with plan-changed unless that plan is staged on this node. If omitted, any staged plan is committed" }
       responses: *plan
   /admin/plan/preview:
     post: { operationId: previewChanges, tags: [cluster], summary: Get the effects of layout changes without staging them, requestBody: *changes, responses: *plan }
@@ -475,7 +482,8 @@ paths:
       operationId: acceptDataLoss
       tags: [node]
       summary: Accept the data loss and make the recovering partitions quorum-eligible again
-      requestBody: *nothing
+      # The JSON content type is required to prevent cross-site request forgery.
+      requestBody: { required: true, content: { application/json: { schema: { type: object, maxProperties: 0 } } } }
       responses: *recovery
   /admin/backup/properties:
     get:
@@ -984,8 +992,9 @@ components:
     OneNode: { type: object, required: [node], properties: { node: { $ref: "#/components/schemas/NodeId" } } }
     Plan:
       type: object
-      required: [changes, nodes, n, partition_count, cluster_version, partitions_moved, replicas_moved, estimated_bytes]
+      required: [id, changes, nodes, n, partition_count, cluster_version, partitions_moved, replicas_moved, estimated_bytes]
       properties:
+        id: { type: string, description: Identifies the changes and their outcome. Pass it to /admin/plan/commit }
         changes: { type: array, items: { type: string } }
         nodes:
           type: array

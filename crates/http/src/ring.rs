@@ -4,7 +4,8 @@
 use axum_core::body::Body;
 use axum_core::response::Response;
 use gramme_admin::plan::{
-    BeforeAfter, DataLossResponse, FORCE_REMOVE_PREFIX, PlanResponse, PlannedNode, UnsafeRecoverRequest,
+    BeforeAfter, CommitRequest, DataLossResponse, FORCE_REMOVE_PREFIX, PlanResponse, PlannedNode,
+    UnsafeRecoverRequest,
 };
 use gramme_admin::ring::{
     LayoutVersion, LimitRequest, NodeAddresses, NodeTransfers, PauseRequest, RingMember, RingResponse,
@@ -51,7 +52,7 @@ fn change(change: Change) -> Result<PlanChange, HttpError> {
     })
 }
 
-/// Reads and deserializes the JSON body of an admin request.
+/// Reads and deserializes the JSON body of an admin request. An empty body is an object without fields.
 pub(crate) async fn parse<T: serde::de::DeserializeOwned>(
     handle: &Handle,
     parts: &Parts,
@@ -59,7 +60,8 @@ pub(crate) async fn parse<T: serde::de::DeserializeOwned>(
 ) -> Result<T, HttpError> {
     let (body, _permit) =
         PendingBody::new(&parts.headers, body).read(handle, MAX_BODY_BYTES, Vec::new()).await?;
-    serde_json::from_slice(&body).map_err(|error| HttpError::bad_request("bad-body", error.to_string()))
+    let json: &[u8] = if body.is_empty() { b"{}" } else { &body };
+    serde_json::from_slice(json).map_err(|error| HttpError::bad_request("bad-body", error.to_string()))
 }
 
 /// Adds cluster layout changes to those that an operator has prepared on this node but not yet committed.
@@ -67,6 +69,12 @@ pub(crate) async fn stage(handle: &Handle, parts: &Parts, body: &mut Body) -> Re
     let Changes { changes } = parse(handle, parts, body).await?;
     let changes = changes.into_iter().map(change).collect::<Result<_, _>>()?;
     plan(handle, PlanCommand::Stage(changes)).await
+}
+
+/// Commits the staged plan, unless the request names another one.
+pub(crate) async fn commit(handle: &Handle, parts: &Parts, body: &mut Body) -> Result<Response, HttpError> {
+    let CommitRequest { id } = parse(handle, parts, body).await?;
+    plan(handle, id.map_or(PlanCommand::Commit, PlanCommand::CommitIf)).await
 }
 
 /// Returns the effects of layout changes without staging them.
@@ -255,6 +263,7 @@ pub(crate) fn render_plan(view: &PlanView) -> PlanResponse {
         after: node.after,
     };
     PlanResponse {
+        id: view.id(),
         layout: LayoutVersion { generation: view.layout.generation, version: view.layout.version },
         changes: view.changes.iter().map(render_change).collect(),
         n: BeforeAfter { before: view.replicas.0, after: view.replicas.1 },

@@ -16,7 +16,7 @@ pub mod supervisor;
 
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 pub use builder::Builder;
 pub use cluster::TestCluster;
 pub use endpoint::{Endpoint, Stream};
@@ -28,6 +28,12 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Long waits poll less often, because most conditions send requests that compete with the nodes for CPU time.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns the ID in the last `gramme plan commit` command that `output` suggests.
+pub fn plan_id(output: &str) -> anyhow::Result<&str> {
+    let id = output.rsplit_once("`gramme plan commit --id ").and_then(|(_, rest)| rest.split('`').next());
+    id.with_context(|| format!("the output names no plan: {output}"))
+}
 
 /// Polls `condition` until it returns `true`. Fails after [`WAIT_TIMEOUT`].
 pub fn wait_for(description: &str, condition: impl FnMut() -> bool) -> anyhow::Result<()> {

@@ -53,8 +53,8 @@ pub enum PlanCommand {
     Show,
     /// Commits the staged cluster layout changes by a majority vote of the members.
     Commit,
-    /// Like [`Commit`](Self::Commit), but only if this is still the staged plan.
-    CommitIf(Box<PlanView>),
+    /// Like [`Commit`](Self::Commit), but only if the staged plan has this [ID](PlanView::id).
+    CommitIf(String),
     /// Returns the effects of layout changes without staging them. Ignores the staged plan.
     Preview(Vec<PlanChange>),
     /// Commits exactly these changes without staging them, if the current layout is still `layout`.
@@ -66,8 +66,8 @@ pub enum PlanCommand {
     /// If the outcome of an earlier commit is unknown, either prevents that commit or reports that it
     /// succeeded.
     Discard,
-    /// Like [`Discard`](Self::Discard), but only if this is still the staged plan.
-    DiscardIf(Box<PlanView>),
+    /// Like [`Discard`](Self::Discard), but only if the staged plan has this [ID](PlanView::id).
+    DiscardIf(String),
     /// Cancels partition transfers, returning the partitions that are still being copied to their old owners.
     /// Completed transfers are not reverted.
     Cancel,
@@ -105,6 +105,19 @@ pub struct PlanView {
     /// The number of partitions that lose more than half of their owners to force-removal, and may lose
     /// acknowledged writes.
     pub quorum_lost: usize,
+}
+
+impl PlanView {
+    /// Identifies what an operator reviews: the changes, the cluster that results from them, and the data that they lose.
+    ///
+    /// The ID leaves out the layout version, member states and sizes, so that a force-removal keeps its ID while
+    /// partitions move.
+    pub fn id(&self) -> String {
+        let Self { changes, replicas, partition_count, cluster_version, lost, quorum_lost, .. } = self;
+        let nodes: Vec<_> = self.nodes.iter().map(|node| (node.id, &node.zone, node.weight)).collect();
+        let reviewed = (changes, nodes, replicas, partition_count, cluster_version, lost, quorum_lost);
+        blake3::hash(format!("{reviewed:?}").as_bytes()).to_hex().chars().take(12).collect()
+    }
 }
 
 /// The effect of the staged cluster layout changes on one node.
@@ -248,7 +261,9 @@ pub enum PlanError {
     StalePlan,
     /// The staged plan is not the one that the operator has reviewed. Nothing was changed.
     #[error(
-        "this plan is no longer the staged one; nothing was changed. Reload the page to review the current plan"
+        "this plan is not staged on this node: it has changed, is stale, or was staged on another node; nothing was \
+         changed. Review the current plan with `gramme plan show` or by reloading the console, and stage any missing \
+         changes again"
     )]
     Changed,
     /// A layout change failed because fewer than a majority of the members responded. Nothing was changed,

@@ -7,12 +7,13 @@ use anyhow::ensure;
 use comfy_table::{Table, presets};
 use gramme_admin::names::NodeNames;
 use gramme_admin::plan::{
-    DataLossResponse, FORCE_REMOVE_WARNING, PlanResponse, UnsafeRecoverRequest, render, render_data_loss,
+    CommitRequest, DataLossResponse, FORCE_REMOVE_WARNING, PlanResponse, UnsafeRecoverRequest, render,
+    render_data_loss,
 };
 use gramme_admin::ring::{LimitRequest, NodeTransfers, PauseRequest, TransfersResponse};
 use gramme_admin::ring_change::{Change, Changes};
 use gramme_admin::status::{MemberStatus, NodeState};
-use gramme_config::exit::{self, OUTCOME_UNKNOWN, REJECTED, exit_error, is_unavailable, map_message};
+use gramme_config::exit::{REJECTED, exit_error, is_unavailable, map_message};
 
 use crate::cli::{PlanArgs, PlanCommand, RateLimit, TransfersArgs};
 use crate::commands::apply::{self, Outcome};
@@ -28,33 +29,16 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const NEW_MEMBER_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) fn run(args: &PlanArgs) -> anyhow::Result<()> {
-    let mut client = HttpClient::new(&args.endpoint, COMMIT_TIMEOUT)?;
-    if client.is_single_node()
-        || matches!(args.command, PlanCommand::Apply(_) | PlanCommand::UnsafeRecover { .. })
-    {
-        return run_with(args, &client);
-    }
-    // Each node has its own staged plan. After a failover, a command would use a plan that the operator has not seen.
-    client.keep_only_first_node();
-    run_with(args, &client).map_err(|error| {
-        if is_unavailable(&error) && exit::code(&error, false) != OUTCOME_UNKNOWN {
-            map_message(error, |text| format!("{text}\n{FIRST_NODE_HINT}"))
-        } else {
-            error
-        }
-    })
-}
-
-fn run_with(args: &PlanArgs, client: &HttpClient) -> anyhow::Result<()> {
+    let client = HttpClient::new(&args.endpoint, COMMIT_TIMEOUT)?;
     // `apply` fetches the names itself, because it waits for an unavailable node.
     let mut names = match args.command {
         PlanCommand::Apply(_) => NodeNames::default(),
-        _ => names::fetch(client)?,
+        _ => names::fetch(&client)?,
     };
     if let PlanCommand::Change(Change::RevokeClient { client: client_name }) = &args.command {
         names.add_client(client_name);
     }
-    perform(args, client, &mut names).map_err(|error| map_message(error, |text| names.replace_ids(text)))
+    perform(args, &client, &mut names).map_err(|error| map_message(error, |text| names.replace_ids(text)))
 }
 
 fn perform(args: &PlanArgs, client: &HttpClient, names: &mut NodeNames) -> anyhow::Result<()> {
@@ -86,8 +70,17 @@ fn perform(args: &PlanArgs, client: &HttpClient, names: &mut NodeNames) -> anyho
             (stage(client, resolved.collect::<Result<_, _>>()?)?, STAGED_MESSAGE)
         }
         PlanCommand::Show => (client.admin("GET", "/admin/plan")?, STAGED_MESSAGE),
-        PlanCommand::Commit => {
-            (post_with_retries(client, "/admin/plan/commit", Vec::new())?, COMMITTED_MESSAGE)
+        PlanCommand::Commit { id: None } => {
+            let view = client.admin("GET", "/admin/plan")?;
+            print_plan(args, &view, "\n", names)?;
+            let PlanResponse { id, .. } = parse_json(&view)?;
+            let message =
+                format!("nothing was changed; to commit this plan, run `gramme plan commit --id {id}`");
+            return Err(exit_error(REJECTED, message));
+        }
+        PlanCommand::Commit { id } => {
+            let body = serde_json::to_vec(&CommitRequest { id: id.clone() })?;
+            (post_with_retries(client, "/admin/plan/commit", body)?, COMMITTED_MESSAGE)
         }
         PlanCommand::UnsafeRecover { lost, accept_data_loss: false } => {
             return print_data_loss(client, args.json, &ids(names, lost)?);
@@ -108,8 +101,14 @@ fn print_plan(args: &PlanArgs, view: &[u8], output: &str, names: &NodeNames) -> 
     let view: PlanResponse = parse_json(view)?;
     let is_empty = view.changes.is_empty();
     let is_upgrade = view.cluster_version.before != view.cluster_version.after;
+    let staged = format!(
+        "{STAGED_MESSAGE}; apply these changes with `gramme plan commit --id {}`, or discard them with \
+         `gramme plan abort`\n",
+        view.id
+    );
     let output = match output {
         STAGED_MESSAGE if is_empty => "\nnothing is staged\n",
+        STAGED_MESSAGE => staged.as_str(),
         // An upgrade starts no transfers.
         COMMITTED_MESSAGE if is_upgrade => "\ncommitted\n",
         other => other,
@@ -132,16 +131,13 @@ fn requested_changes(command: &PlanCommand) -> Vec<Change> {
         PlanCommand::Change(change) => vec![change.clone()],
         PlanCommand::Apply(_)
         | PlanCommand::Show
-        | PlanCommand::Commit
+        | PlanCommand::Commit { .. }
         | PlanCommand::Abort
         | PlanCommand::UnsafeRecover { .. } => Vec::new(),
     }
 }
 
-const STAGED_MESSAGE: &str = "\nnothing has changed yet; apply these changes with `gramme plan commit`, or discard them with \
-     `gramme plan abort`\n";
-const FIRST_NODE_HINT: &str = "a plan is staged on one node, so only the first address was tried. If that node is down or \
-     stopping, stage, review and commit the changes on another one with `--endpoint HOST:PORT`";
+const STAGED_MESSAGE: &str = "\nnothing has changed yet";
 const UNCHANGED_MESSAGE: &str = "the cluster matches the file\n";
 const COMMITTED_MESSAGE: &str = "\ncommitted; follow the progress with `gramme transfers --watch`\n";
 
@@ -417,23 +413,6 @@ mod tests {
             let error = parse(value).expect_err("the value is invalid").to_string();
             assert!(error.contains("from 1 to 16384, or `default`"), "{error}");
         }
-    }
-
-    #[test]
-    fn staged_plan_commands_do_not_fail_over() {
-        // Both ports refuse connections, and the error lists each address that was tried.
-        let error = |command: &str| {
-            let line = format!("gramme plan {command} --endpoint 127.0.0.1:1,127.0.0.1:2");
-            let cli = Cli::try_parse_from(line.split(' ')).expect("a valid command");
-            let Command::Plan(args) = cli.command else { panic!("not a plan command") };
-            run(&args).expect_err("no node is reachable").to_string()
-        };
-        for command in ["add n4", "remove n1", "force-remove n1", "split", "show", "commit", "abort"] {
-            let error = error(command);
-            assert!(error.contains("127.0.0.1:1") && !error.contains("127.0.0.1:2"), "{command}: {error}");
-            assert!(error.contains("--endpoint"), "{command}: {error}");
-        }
-        assert!(error("unsafe-recover").contains("127.0.0.1:2"));
     }
 
     #[test]

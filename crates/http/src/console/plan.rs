@@ -25,7 +25,7 @@ pub(crate) const PLAN_PATH: &str = "/console/plan";
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct DecisionRequest {
-    /// The [`digest`] of the plan on the user's page.
+    /// The [ID](PlanView::id) of the plan on the user's page.
     plan: String,
     decision: Decision,
     #[serde(default)]
@@ -45,11 +45,6 @@ pub(super) async fn staged(handle: &Handle) -> Option<PlanView> {
         Some(NodeResponse::Plan(Ok(view))) if !view.changes.is_empty() => Some(view),
         _ => None,
     }
-}
-
-/// Identifies the changes of a plan, and the data that they lose.
-fn digest(view: &PlanView) -> String {
-    blake3::hash(format!("{:?} {} {}", view.changes, view.lost, view.quorum_lost).as_bytes()).to_string()
 }
 
 /// Returns the text that the user must type, or `None` if the plan gives up no copy of any key.
@@ -80,7 +75,7 @@ pub(super) fn render(handle: &Handle, view: &PlanView, status: &StatusResponse) 
             p { "The plan has not been committed, so nothing has changed yet." }
             @if has_role(handle, Role::Admin) {
                 form.plan method="post" action=(PLAN_PATH) {
-                    input type="hidden" name="plan" value=(digest(view));
+                    input type="hidden" name="plan" value=(view.id());
                     @if let Some(text) = &confirmation {
                         label for="confirmation" { "This plan can lose data. To commit it, type " code { (text) } }
                         input #confirmation name="confirmation" autocomplete="off" spellcheck="false" required;
@@ -89,7 +84,9 @@ pub(super) fn render(handle: &Handle, view: &PlanView, status: &StatusResponse) 
                     button name="decision" value="discard" formnovalidate { "Discard" }
                     output {}
                 }
-                noscript { p { "The buttons need JavaScript. Run " code { "gramme plan commit" } " instead." } }
+                noscript {
+                    p { "The buttons need JavaScript. Run " code { "gramme plan commit --id " (view.id()) } " instead." }
+                }
             }
         }
     }
@@ -99,13 +96,13 @@ pub(super) fn render(handle: &Handle, view: &PlanView, status: &StatusResponse) 
 pub(crate) async fn decide(handle: &Handle, parts: &Parts, body: &mut Body) -> Result<Response, HttpError> {
     let request: DecisionRequest = ring::parse(handle, parts, body).await?;
     let names = NodeNames::from_status(&admin::status(handle).await?);
-    let Some(view) = staged(handle).await.filter(|view| digest(view) == request.plan) else {
+    let Some(view) = staged(handle).await.filter(|view| view.id() == request.plan) else {
         return Err(ring::plan_error(&PlanError::Changed));
     };
     let unconfirmed = confirmation(&view, &names).filter(|text| text != request.confirmation.trim());
     let command = match (request.decision, unconfirmed) {
-        (Decision::Discard, _) => PlanCommand::DiscardIf(Box::new(view)),
-        (Decision::Commit, None) => PlanCommand::CommitIf(Box::new(view)),
+        (Decision::Discard, _) => PlanCommand::DiscardIf(request.plan),
+        (Decision::Commit, None) => PlanCommand::CommitIf(request.plan),
         (Decision::Commit, Some(text)) => {
             let message =
                 format!("this plan can lose data; nothing was committed. To confirm it, type '{text}'");

@@ -12,7 +12,7 @@ use gramme_testkit::http::{HttpClient, JSON};
 use gramme_testkit::ports::free_port;
 use gramme_testkit::processes::has_exited;
 use gramme_testkit::programs::{gramme, text};
-use gramme_testkit::{TestCluster, supervise, wait_for, wait_for_transfers};
+use gramme_testkit::{TestCluster, plan_id, supervise, wait_for, wait_for_transfers};
 use serde_json::Value;
 
 const KEYS: usize = 60;
@@ -122,12 +122,24 @@ fn force_remove_two_nodes(cluster: &mut TestCluster) -> anyhow::Result<()> {
     node.stage(&[Change::Remove { node: dead[0].clone() }])?.assert_status(200)?;
     node.commit()?.assert_error(409, "node-unreachable")?;
     node.send("DELETE", "/admin/plan", JSON, b"")?.assert_status(200)?;
-    for id in &dead {
-        node.stage(&[Change::ForceRemove { node: id.clone() }])?.assert_status(200)?;
-    }
-    node.commit()?.assert_status(200)?;
+    only_reviewed_plan_is_committed(cluster, &dead)?;
     wait_until_stable(&node, 3)?;
     read_all(&node)
+}
+
+/// Force-removes both `dead` nodes with commands whose first address is dead, while a second operator changes the plan.
+fn only_reviewed_plan_is_committed(cluster: &TestCluster, dead: &[String]) -> anyhow::Result<()> {
+    let endpoints = [3, 0, 1].map(|at| cluster.address(at)).join(",");
+    let plan = |args: &[&str]| cluster.run(&[&["plan"], args, &["--endpoint", endpoints.as_str()]].concat());
+    let rejection =
+        |args: &[&str]| plan(args).err().map(|error| error.to_string()).context("a plan was committed");
+    let reviewed = plan(&["force-remove", dead[0].as_str()])?;
+    cluster.http(0).stage(&[Change::ForceRemove { node: dead[1].clone() }])?.assert_status(200)?;
+    let changed = rejection(&["commit", "--id", plan_id(&reviewed)?])?;
+    ensure!(changed.contains("plan-changed") && changed.contains("`gramme plan show`"), "{changed}");
+    let (shown, without_id) = (plan(&["show"])?, rejection(&["commit"])?);
+    ensure!(plan_id(&without_id)? == plan_id(&shown)?, "{shown}{without_id}");
+    plan(&["commit", "--id", plan_id(&shown)?]).map(drop)
 }
 
 /// Checks that a removed node cannot restart as a member that lost its disk, but can be backed up in rescue

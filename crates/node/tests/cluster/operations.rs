@@ -1,7 +1,8 @@
 //! Runs the console examples of a documentation page in order, and compares their output with the page.
 //!
 //! In the expected output, a line `…` matches any number of lines, and `…` within a line matches any text. A
-//! command that ends with `&` runs in the background until the end of the page.
+//! command that ends with `&` runs in the background until the end of the page. `--id ID` names the plan that was
+//! shown last.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,7 +12,7 @@ use anyhow::{Context, ensure};
 use gramme_testkit::ports::{environment, free_port};
 use gramme_testkit::programs::gramme;
 use gramme_testkit::supervisor::log_directory;
-use gramme_testkit::{TestCluster, supervise};
+use gramme_testkit::{TestCluster, plan_id, supervise};
 use xtask::run::root;
 
 const BOOTSTRAP_COMMAND: &str = "gramme dev --nodes";
@@ -194,8 +195,12 @@ impl<'a> DocTestRunner<'a> {
     }
 
     fn check_steps(&mut self, commands: &[Step<'_>]) -> anyhow::Result<()> {
+        let mut id_option = String::new();
         for Step { command, expected } in commands {
-            let printed = self.run_command(command)?;
+            let printed = self.run_command(&command.replace("--id ID", &id_option))?;
+            if let Ok(id) = plan_id(&printed) {
+                id_option = format!("--id {id}");
+            }
             let lines: Vec<&str> = printed.lines().map(str::trim_end).collect();
             ensure!(
                 matches(expected, &lines),

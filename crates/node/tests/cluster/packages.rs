@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, ensure};
 use gramme_testkit::ports::free_port;
 use gramme_testkit::programs::gramme;
-use gramme_testkit::{supervise, wait_for};
+use gramme_testkit::{plan_id, supervise, wait_for};
 use xtask::cluster::parameter;
 use xtask::run::{ChildGuard, output, root, succeeds, text};
 
@@ -94,8 +94,8 @@ fn test(gramme: &Path, unit: &str, packaged_config: &str) -> anyhow::Result<()> 
     let plan = |args: &[&str]| output(&gramme, &[&["plan"], args, &["--endpoint", &address]].concat());
     plan(&["add", "n2"])?;
     plan(&["add", "n3"])?;
-    plan(&["set-replicas", "3"])?;
-    plan(&["commit"])?;
+    let staged = plan(&["set-replicas", "3"])?;
+    plan(&["commit", "--id", plan_id(&staged)?])?;
     output(&gramme, &["transfers", "--watch", "--endpoint", &address])?;
     output(&gramme, &["put", "fruit/apple", "red", "--w", "all", "--endpoint", &address]).map(drop)
 }

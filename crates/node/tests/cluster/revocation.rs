@@ -14,7 +14,7 @@ use gramme_client::{Client, Config, Credentials};
 use gramme_testkit::http::HttpClient;
 use gramme_testkit::programs::text;
 use gramme_testkit::redis::{RawClient, subscribe};
-use gramme_testkit::{Stream, TestCluster, supervise, wait_for};
+use gramme_testkit::{Stream, TestCluster, plan_id, supervise, wait_for};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 
@@ -221,6 +221,7 @@ impl Attack {
 fn revoke_certificates(cluster: &TestCluster) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let admin = |at, command: &str| cluster.admin(at, &Vec::from_iter(command.split(' ')));
+    let commit = |staged: &str| admin(0, &format!("plan commit --id {}", plan_id(staged)?));
     let read = |at, name: &str| fs::read_to_string(cluster.node_dir(at).join(name));
     let (trusted, name) = (read(0, "ca.pem")?, cluster.http(0).status()?.cluster);
     let ca = CertificateAuthority::load(&name, &trusted, read(0, "ca.key")?)?;
@@ -237,7 +238,7 @@ fn revoke_certificates(cluster: &TestCluster) -> anyhow::Result<()> {
     };
 
     let client = attack_as_client("thief", "--role read --bucket loot")?;
-    admin(0, "plan revoke-client thief").and_then(|_| admin(0, "plan commit"))?;
+    commit(&admin(0, "plan revoke-client thief")?)?;
     client.check_has_ended(cluster).context("a revoked client")?;
 
     attack_as_client("brief", "--role write --ttl 8s")?
@@ -264,7 +265,7 @@ fn revoke_certificates(cluster: &TestCluster) -> anyhow::Result<()> {
     node.check_is_disconnected().context("a node of the old CA")?;
     stolen.check_is_disconnected().context("a stolen node key")?;
     wait_for("the attacker's node is down", || admin(0, &remove).is_ok())?;
-    admin(0, "plan commit").map(drop)
+    commit(&admin(0, "plan show")?).map(drop)
 }
 
 fn check_token_is_rejected(cluster: &TestCluster, token: &str, directory: &Path) -> anyhow::Result<()> {

@@ -17,7 +17,7 @@ use gramme_admin::ring_change::Change;
 use gramme_testkit::disk_faults::Shim;
 use gramme_testkit::http::{HttpClient, HttpResponse, JSON};
 use gramme_testkit::redis::RawClient;
-use gramme_testkit::{TestCluster, supervise, wait_for};
+use gramme_testkit::{TestCluster, plan_id, supervise, wait_for};
 use rand::RngExt;
 use rustix::process::Signal;
 
@@ -94,12 +94,12 @@ fn grow_and_shrink(cluster: &mut TestCluster, load: &Load) -> anyhow::Result<()>
     finish_change(cluster, load)?;
     add_node(cluster)?;
     finish_change(cluster, load)?;
-    cluster.run(&["plan", "set-replicas", "3"])?;
-    cluster.run(&["plan", "commit"])?;
+    let staged = cluster.run(&["plan", "set-replicas", "3"])?;
+    cluster.run(&["plan", "commit", "--id", plan_id(&staged)?])?;
     cluster.wait_until_stable()?;
     // A split moves no data, and clients do not notice it.
-    cluster.run(&["plan", "split"])?;
-    cluster.run(&["plan", "commit"])?;
+    let staged = cluster.run(&["plan", "split"])?;
+    cluster.run(&["plan", "commit", "--id", plan_id(&staged)?])?;
     while cluster.nodes() < if std::env::var_os("CLUSTER_TEST_LONG").is_some() { 8 } else { 5 } {
         add_node(cluster)?;
         // Kill a node that is transferring data.

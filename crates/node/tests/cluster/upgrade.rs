@@ -13,7 +13,7 @@ use gramme_testkit::http::{HttpResponse, JSON};
 use gramme_testkit::ports::free_port;
 use gramme_testkit::programs::{example, gramme, text};
 use gramme_testkit::redis::RawClient;
-use gramme_testkit::{TestCluster, supervise, wait_for};
+use gramme_testkit::{TestCluster, plan_id, supervise, wait_for};
 use rustix::process::Signal;
 use xtask::cluster::parameter;
 
@@ -62,6 +62,11 @@ impl<'a> Release<'a> {
         Ok(output)
     }
 
+    fn raise_cluster_version(self, dev: &TestCluster) -> anyhow::Result<()> {
+        let staged = String::from_utf8(self.run(dev, &["plan", "upgrade"], 0)?.stdout)?;
+        self.run(dev, &["plan", "commit", "--id", plan_id(&staged)?], 0).map(drop)
+    }
+
     /// Runs a command that must fail with `code`, and name the cluster version `old` and its successor.
     fn assert_refuses(self, dev: &TestCluster, args: &[&str], code: i32, old: u64) -> anyhow::Result<()> {
         let message = String::from_utf8(self.run(dev, args, code)?.stderr)?;
@@ -98,8 +103,7 @@ fn rolling_upgrade_enables_the_next_version() -> anyhow::Result<()> {
         wait_for_check(dev, CheckCode::UpgradePending)?;
         assert_features_refused(dev, client).context("while the upgrade is pending")?;
 
-        new.run(dev, &["plan", "upgrade"], 0)?;
-        new.run(dev, &["plan", "commit"], 0)?;
+        new.raise_cluster_version(dev)?;
         wait_for("every node has the new cluster version", || {
             (0..NODES).all(|at| {
                 dev.http(at).status().is_ok_and(|status| u64::from(status.cluster_version) == version + 1)
@@ -252,9 +256,8 @@ fn assert_restore_needs_upgrade(
     other.stop(0, Signal::TERM)?;
     other.restart_with_environment(0, new.program, &[], new.environment)?;
     other.wait_until_ready()?;
-    for command in [&["plan", "upgrade"], &["plan", "commit"], &restore] {
-        new.run(&other, command, 0)?;
-    }
+    new.raise_cluster_version(&other)?;
+    new.run(&other, &restore, 0)?;
     other.http(0).get(NEW_KEY)?.assert_status(200)?.assert_body(b"new").map(drop)
 }
 

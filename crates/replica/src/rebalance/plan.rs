@@ -70,8 +70,8 @@ impl PlanManager {
         let result = match command {
             PlanCommand::Stage(changes) => self.stage(local, changes),
             PlanCommand::Show => self.staged(local).map(|staged| staged.view.clone()),
-            PlanCommand::CommitIf(view) | PlanCommand::DiscardIf(view)
-                if !self.staged(local).is_ok_and(|staged| staged.view == *view) =>
+            PlanCommand::CommitIf(id) | PlanCommand::DiscardIf(id)
+                if !self.staged(local).is_ok_and(|staged| staged.view.id() == id) =>
             {
                 Err(PlanError::Changed)
             }

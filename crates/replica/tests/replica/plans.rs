@@ -39,13 +39,28 @@ fn preview_and_apply_do_not_touch_staged_plan() {
 #[test]
 fn conditional_commands_reject_changed_plan() {
     let mut harness = harness(3);
-    let reviewed = Box::new(stage(&mut harness, PlanChange::Weight(B, 2)).expect("the plan is valid"));
+    let reviewed = stage(&mut harness, PlanChange::Weight(B, 2)).expect("the plan is valid").id();
     let current = stage(&mut harness, PlanChange::Weight(C, 3)).expect("the plan is valid");
     for command in [PlanCommand::CommitIf(reviewed.clone()), PlanCommand::DiscardIf(reviewed)] {
         assert_eq!(run(&mut harness, command), Err(PlanError::Changed));
     }
-    assert_eq!(run(&mut harness, PlanCommand::DiscardIf(Box::new(current.clone()))), Ok(current));
+    assert_eq!(run(&mut harness, PlanCommand::DiscardIf(current.id())), Ok(current));
     assert_eq!(run(&mut harness, PlanCommand::Show), Err(PlanError::Empty));
+}
+
+#[test]
+fn plan_id_depends_on_outcome_but_not_on_progress() {
+    let view = stage(&mut harness(3), PlanChange::Weight(B, 2)).expect("the plan is valid");
+    let id_after = |change: fn(&mut PlanView)| {
+        let mut view = view.clone();
+        change(&mut view);
+        view.id()
+    };
+    assert_eq!(id_after(|view| view.layout.version += 1), view.id());
+    assert_eq!(id_after(|view| view.bytes += 1), view.id());
+    assert_ne!(id_after(|view| view.partition_count.1 *= 2), view.id());
+    assert_ne!(id_after(|view| view.nodes[0].weight += 1), view.id());
+    assert_ne!(id_after(|view| view.quorum_lost += 1), view.id());
 }
 
 #[test]
