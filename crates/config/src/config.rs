@@ -57,6 +57,9 @@ pub struct Config {
     /// Whether a force-removed node is running in rescue mode, only so that its data can be backed up. Set
     /// only by `--rescue`.
     pub is_rescue_mode: bool,
+    /// Whether the node runs inside an application, whose process continues after the node has stopped. Set only by
+    /// `LocalCluster`.
+    pub is_embedded: bool,
     /// The files or directories whose unreadable blocks the node gives up at this start. Set only on the command line.
     pub discard_unreadable: Vec<PathBuf>,
     /// Whether the HTTP listener uses TLS.
@@ -338,6 +341,7 @@ impl ConfigReader {
             scrub_interval_hours: scrub_interval_hours?,
             insecure_http: insecure_http?,
             is_rescue_mode: false,
+            is_embedded: false,
             discard_unreadable: Vec::new(),
             http_tls: http_tls?,
             tls_cert_file: tls_cert_file?,

@@ -8,7 +8,6 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
 use std::sync::{Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -243,6 +242,7 @@ impl LocalCluster {
         let load = |spec: &NodeSpec| {
             // The application's own `GRAMME_*` variables must not reconfigure the nodes.
             let mut config = Config::load(&directory.join(&spec.name).join("gramme.toml"), &[], |_| None)?;
+            config.is_embedded = true;
             config.worker_threads = 1;
             config.max_memory_mib = Some(NODE_MEMORY_MIB);
             Ok(LocalNode {
@@ -365,7 +365,6 @@ impl LocalNode {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             let server = Server::open(config, options)?;
             let handle = server.handle();
-            handle.shared.is_embedded.store(true, Ordering::Relaxed);
             runtime.block_on(server.serve(control_rx, || drop(ready_tx.send(handle))))
         };
         let name = format!("gramme-{}", self.config.name);
@@ -452,5 +451,17 @@ impl Drop for NodeThread {
         self.request_stop();
         // The panic hook has already reported a panic of the thread.
         let _ = self.join.take().map(JoinHandle::join);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_are_embedded() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let cluster = LocalCluster::create(directory.path(), 1).expect("a cluster");
+        assert!(cluster.node(0).config.is_embedded);
     }
 }

@@ -52,8 +52,6 @@ pub struct Shared {
     /// from its cluster.
     pub is_rescue_mode: bool,
     pub stopping: AtomicBool,
-    /// Whether the node runs inside an application, whose process continues after the node has stopped.
-    pub is_embedded: AtomicBool,
     /// Notified when the store must be reopened. The server then shuts down gracefully, and stopping the driver returns
     /// the reason.
     pub reopen_due: Notify,
@@ -134,7 +132,6 @@ impl Shared {
             disk_monitor: DiskMonitor::new(),
             is_rescue_mode,
             stopping: AtomicBool::new(false),
-            is_embedded: AtomicBool::new(false),
             reopen_due: Notify::new(),
             is_redis_port_closed: AtomicBool::new(false),
             pause_signal: Arc::new(PauseSignal::new(tokio::time::Instant::now())),

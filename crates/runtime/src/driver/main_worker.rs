@@ -431,7 +431,7 @@ fn release_store(main_worker: MainWorker) -> Result<UnusedStore, ExitReason> {
         disk.checkpoint();
     }
     // A damaged engine may hang, so a node does not wait for it if the end of its process unlocks the directory.
-    let must_close = worker.shared.is_embedded.load(Ordering::Relaxed)
+    let must_close = worker.shared.config.is_embedded
         && fatal.is_none()
         && !matches!(reopen_reason, Some(ExitReason::ReopenStore(ReopenReason::EngineFailed)));
     match reopen_reason.or(fatal.map(|cause| ExitReason::Failed(cause.to_owned()))) {

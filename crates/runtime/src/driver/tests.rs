@@ -10,7 +10,6 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -89,12 +88,17 @@ impl Cluster {
     }
 
     fn start_node(&mut self, node: u8) {
+        self.start_node_with(node, |_| {});
+    }
+
+    fn start_node_with(&mut self, node: u8, configure: impl FnOnce(&mut Config)) {
         let file = self.directory.join(format!("n{node}/gramme.toml"));
         let mut config = Config::load(&file, &[], |_| None).expect("settings");
         // A copied directory is started at another address.
         config.quic_addr = address(node);
         // No other thread may work while time is paused.
         config.worker_threads = 1;
+        configure(&mut config);
         let started_at = self.started_at;
         let wall_clock = Arc::new(move || START_TIME_US + started_at.elapsed().as_micros() as u64);
         // Each run needs its own seed, because actor epochs must be unique.
@@ -244,8 +248,10 @@ async fn one_way_network_partition_is_treated_as_disconnect() {
 async fn embedded_node_restarts_after_stop_while_repair_is_due() {
     let directory = bootstrap_cluster();
     let mut cluster = Cluster::start(directory.path(), 3).await;
+    cluster.kill(2).await;
+    cluster.start_node_with(2, |config| config.is_embedded = true);
+    cluster.wait_until_ready().await;
     let Node { handle, stop, task, .. } = cluster.nodes.remove(&2).expect("a node");
-    handle.shared.is_embedded.store(true, Ordering::Relaxed);
     *handle.shared.disk_monitor.state() = DiskState::MayDiscard(Vec::new());
     handle.shared.reopen_due.notified().await;
     stop.send(()).expect("a running node");
