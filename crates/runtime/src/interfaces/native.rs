@@ -228,7 +228,7 @@ pub(crate) fn to_reply(ring: u64, response: Response) -> Option<ClientMessage> {
 
 #[cfg(test)]
 mod tests {
-    use gramme_object::{Expiry, Key};
+    use gramme_object::{Expiry, Key, Program, Script, ScriptClient};
 
     use super::*;
 
@@ -261,5 +261,33 @@ mod tests {
             matches!(backdated, Some(NativeRequest::Request(ClientRequest::Put(put))) if put.options.backdate_to_ms.is_none())
         );
         assert_eq!(context(client::Put { if_match: Some("tag".into()), ..put }), None);
+    }
+
+    /// A client that chose the user could take any share of the script threads, or use up that of another user.
+    #[test]
+    fn scripts_are_charged_to_certificate_holder() {
+        let script = |user| {
+            let source = Bytes::from_static(b"return 1");
+            let program = Program::Lua { source, keys: Vec::new(), arguments: Vec::new() };
+            let client = ScriptClient { user, ..ScriptClient::default() };
+            Command::Script(Script { program, is_resp3: false, client })
+        };
+        let put = client::Put {
+            origin: 1,
+            request: 1,
+            key: Key::new("redis", "0", "k").expect("valid parts"),
+            context: Bytes::new(),
+            change: WriteOp::Commands(vec![script(1), script(2)]),
+            expiry: Expiry::BucketDefault,
+            options: PutOptions::default(),
+            if_match: None,
+            if_absent: false,
+        };
+        let Some(NativeRequest::Request(ClientRequest::Put(put))) =
+            parse_request(ClientMessage::Put(put), 7, 1_024)
+        else {
+            panic!("a put")
+        };
+        assert_eq!(put.change, WriteOp::Commands(vec![script(7), script(7)]));
     }
 }
