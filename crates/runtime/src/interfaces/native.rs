@@ -85,7 +85,8 @@ pub(crate) fn parse_request(message: ClientMessage, client: u64, max_value: usiz
             let watch = ClientWatch { key, key_range, options, precondition, wait_ms, client };
             NativeRequest::Request(ClientRequest::Watch(Box::new(watch)))
         }
-        ClientMessage::Put(put) => {
+        ClientMessage::Put(mut put) => {
+            charge_scripts(&mut put.change, client);
             let largest = match &put.change {
                 WriteOp::Put(content) => content.body().len(),
                 WriteOp::Commands(commands) => commands.iter().map(Command::size).max().unwrap_or(0),
@@ -124,6 +125,16 @@ pub(crate) fn parse_request(message: ClientMessage, client: u64, max_value: usiz
         | ClientMessage::Unsupported(_)
         | ClientMessage::Denied(_) => return None,
     })
+}
+
+/// Charges the scripts in `change` to `client`, instead of the user that the client has named.
+fn charge_scripts(change: &mut WriteOp, client: u64) {
+    let WriteOp::Commands(commands) = change else { return };
+    for command in commands {
+        if let Command::Script(script) = command {
+            script.client.user = client;
+        }
+    }
 }
 
 /// Shrinks a native client reply that does not fit in the send queue: reads become overload errors, and
