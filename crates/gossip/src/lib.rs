@@ -18,7 +18,6 @@ pub use io::MemberState;
 pub use membership::{
     Event, InvalidDatagramError, MemberInfo, Membership, MetadataTooLongError, StartError, UnknownMemberError,
 };
-pub use record::MAX_METADATA_BYTES;
 
 // Re-exported because its types appear in public signatures.
 #[cfg(feature = "tokio")]
@@ -40,4 +39,4 @@ pub use message::Message;
 #[doc(hidden)]
 pub use rand;
 #[doc(hidden)]
-pub use record::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, MemberRecord, NodeMetadata};
+pub use record::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_METADATA_BYTES, MemberRecord, NodeMetadata};
