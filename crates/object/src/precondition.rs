@@ -85,6 +85,7 @@ pub struct Precondition {
 
 /// Error that identifies the precondition that a request did not meet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum PreconditionFailed {
     /// The current state matches none of the ETags in `if_match`.
     #[error("the current version matches none of the ETags in the precondition")]
