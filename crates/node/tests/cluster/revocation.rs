@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use anyhow::{Context, bail, ensure};
 use gramme_client::gramme_transport::CertificateAuthority;
 use gramme_client::gramme_transport::raw::{Connection, ConnectionEvent, Endpoint, Protocol};
-use gramme_client::{Client, Config, Credentials};
+use gramme_client::{Client, Config, ConnectError, Credentials, Error};
 use gramme_testkit::http::HttpClient;
 use gramme_testkit::programs::text;
 use gramme_testkit::redis::{RawClient, subscribe};
@@ -240,6 +240,7 @@ fn revoke_certificates(cluster: &TestCluster) -> anyhow::Result<()> {
     let client = attack_as_client("thief", "--role read --bucket loot")?;
     commit(&admin(0, "plan revoke-client thief")?)?;
     client.check_has_ended(cluster).context("a revoked client")?;
+    client.check_is_told_of_revocation(cluster, &runtime, &cluster.state.path().join("thief"))?;
 
     attack_as_client("brief", "--role write --ttl 8s")?
         .check_has_ended(cluster)
@@ -279,6 +280,7 @@ fn check_token_is_rejected(cluster: &TestCluster, token: &str, directory: &Path)
 /// An idle QUIC connection to each node, and a watch if the connections are those of a client.
 struct NativeAttack {
     connections: Vec<Connection>,
+    client: Option<Client>,
     _events: mpsc::Receiver<ConnectionEvent>,
 }
 
@@ -294,17 +296,44 @@ impl NativeAttack {
         let addresses = (0..3).map(|at| cluster.quic_address(at).parse()).collect::<Result<Vec<_>, _>>()?;
         let connect = |address: &_| runtime.block_on(endpoint.connect(*address, protocol, None));
         let connections = addresses.iter().map(connect).collect::<Result<_, _>>()?;
-        if protocol == Protocol::Client {
-            let client = runtime.block_on(Client::connect(Config::new(credentials()?, addresses)))?;
+        let client = if protocol == Protocol::Client {
+            Some(runtime.block_on(Client::connect(Config::new(credentials()?, addresses)))?)
+        } else {
+            None
+        };
+        if let Some(client) = client.clone() {
             runtime.spawn(async move {
                 let mut watch = client.bucket("loot").watch("a");
                 while watch.next().await.is_ok() {}
-                // Closing the client would end its watch too.
-                std::future::pending::<()>().await;
             });
             wait_for("the watch starts", || watches(cluster).is_some_and(|count| count > 0))?;
         }
-        Ok(Self { connections, _events: events })
+        Ok(Self { connections, client, _events: events })
+    }
+
+    /// Checks the errors of the running client, and of a new one with the certificate in `directory`.
+    ///
+    /// Each request is repeated, because a node may close the connection before it has replied.
+    fn check_is_told_of_revocation(
+        &self,
+        cluster: &TestCluster,
+        runtime: &Runtime,
+        directory: &Path,
+    ) -> anyhow::Result<()> {
+        let explains = |reason: &str| reason.contains("was revoked") && reason.contains("another name");
+        let is_explained = |error: Error| matches!(error, Error::Denied(reason) if explains(&reason));
+        let bucket = self.client.as_ref().context("no client")?.bucket("loot");
+        wait_for("a get is denied", || {
+            runtime.block_on(async { bucket.get("a").await }).is_err_and(is_explained)
+        })?;
+        wait_for("a put is denied", || {
+            runtime.block_on(async { bucket.put("a", "b").await }).is_err_and(is_explained)
+        })?;
+        wait_for("a new client is denied", || {
+            let config = Config::from_dir(directory, [cluster.quic_address(0)]).expect("a certificate");
+            let result = runtime.block_on(Client::connect(config));
+            matches!(result, Err(ConnectError::Denied(reason)) if explains(&reason))
+        })
     }
 
     fn check_is_disconnected(&self) -> anyhow::Result<()> {
