@@ -576,7 +576,7 @@ pub(crate) enum CertificateCommand {
     },
     /// Issue a certificate for a native client. This requires the CA key
     IssueClient {
-        /// The client's name
+        /// The client's name. A revoked name stays revoked, so nodes also reject new certificates with it
         name: String,
         /// The client's role
         #[arg(long, value_parser = gramme_api::Role::ALL.map(gramme_api::Role::name))]

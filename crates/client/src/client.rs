@@ -190,8 +190,8 @@ impl Client {
     /// Connects to a seed node and fetches the ring. Must be called on a tokio runtime.
     ///
     /// # Errors
-    /// Returns [`ConnectError`] if no seed responds, if the certificate's role may not read keys, or if no node is in the
-    /// configured zone.
+    /// Returns [`ConnectError`] if no seed responds, if the certificate was revoked or its role may not read keys, or if
+    /// no node is in the configured zone.
     pub async fn connect(config: Config) -> Result<Self, ConnectError> {
         let connections = Arc::new(Connections::new(Arc::clone(&config.credentials)));
         let (nearest, ring) = fetch_initial_ring(&connections, &config).await?;

@@ -12,7 +12,7 @@ pub enum ConnectError {
     /// The client could not connect because no seed node returned the cluster layout.
     #[error("no node responded: {0}")]
     Unreachable(String),
-    /// The client's certificate has no role that may use the native protocol.
+    /// The client's certificate has no role that may use the native protocol, or its name was revoked.
     #[error("permission denied: {0}")]
     Denied(String),
     /// The client could not connect because no node is in its configured zone.
@@ -33,8 +33,8 @@ pub enum Error {
     /// No node could be reached. Nothing was sent.
     #[error("no node could be reached: {0}")]
     Unreachable(String),
-    /// The role or the buckets in the client's certificate do not permit the request. Nothing was changed, and the
-    /// request is not retried.
+    /// The role or the buckets in the client's certificate do not permit the request, or its name was revoked.
+    /// Nothing was changed, and the request is not retried.
     #[error("permission denied: {0}; nothing was changed")]
     Denied(String),
     /// A read was sent, but timed out.

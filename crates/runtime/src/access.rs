@@ -119,6 +119,11 @@ pub(crate) enum NativeAuthError {
     NoAccess { client: String },
     #[error("the client {client} may only {allowed}")]
     Role { client: String, allowed: String },
+    #[error(
+        "the client name {client} was revoked permanently; issue a certificate with another name with `gramme \
+         certificate issue-client NAME --role ROLE`"
+    )]
+    Revoked { client: String },
 }
 
 impl NativePeer {

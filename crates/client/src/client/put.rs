@@ -10,6 +10,7 @@
 //! set back afterward. A bound that is too low causes a rejection, which a second attempt corrects.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -32,6 +33,9 @@ const START_WINDOW: Duration = Duration::from_secs(1);
 const MAX_SAMPLE_AGE: Duration = Duration::from_secs(60);
 /// The assumed minimum rate of a node's clock relative to the client's. NTP adjusts each by up to 0.05%.
 const MIN_CLOCK_RATE: f64 = 0.999;
+
+/// A node's reply and its latency, or the reason why there is none.
+type CallResult = Result<(ServerMessage, Duration), CallError>;
 
 /// A reading of a node's wall clock.
 #[derive(Clone, Copy, Debug)]
@@ -63,32 +67,36 @@ impl NodeClocks {
     }
 
     /// Returns a recent reading of the clock of the node at the other end of `rpc`, requesting one if needed.
-    async fn get(&self, rpc: &RpcClient, deadline: Instant) -> Result<ClockSample, SendError> {
+    async fn get(&self, rpc: &RpcClient, deadline: Instant) -> ControlFlow<CallResult, ClockSample> {
         let cached = self.samples().get(&rpc.connection().role_id()).copied();
         let is_current = |sample: &ClockSample| {
             sample.connection == rpc.connection().id() && sample.received_at.elapsed() < MAX_SAMPLE_AGE
         };
         match cached.filter(is_current) {
-            Some(sample) => Ok(sample),
+            Some(sample) => Continue(sample),
             None => self.fetch(rpc, deadline).await,
         }
     }
 
     /// Requests and stores a new reading of the clock of the node at the other end of `rpc`.
-    async fn fetch(&self, rpc: &RpcClient, deadline: Instant) -> Result<ClockSample, SendError> {
+    ///
+    /// On failure, breaks with the result of the put that needed the reading: it was denied, or not sent.
+    async fn fetch(&self, rpc: &RpcClient, deadline: Instant) -> ControlFlow<CallResult, ClockSample> {
         let request = ClientMessage::GetTime(GetTime {});
-        let ((method, body), _) = call_node(rpc, &request, deadline).await.map_err(|error| match error {
-            CallError::NotSent(error) => error,
-            _ => SendError::Closed,
-        })?;
-        let Ok(ClientMessage::TimeReply(reply)) = ClientMessage::decode(method, body, ClusterVersion::LATEST)
-        else {
-            return Err(SendError::Closed);
+        let ((method, body), latency) = match call_node(rpc, &request, deadline).await {
+            Ok(reply) => reply,
+            Err(error @ CallError::NotSent(_)) => return Break(Err(error)),
+            Err(_) => return Break(Err(CallError::NotSent(SendError::Closed))),
+        };
+        let reply = match ClientMessage::decode(method, body.clone(), ClusterVersion::LATEST) {
+            Ok(ClientMessage::TimeReply(reply)) => reply,
+            Ok(ClientMessage::Denied(_)) => return Break(Ok(((method, body), latency))),
+            _ => return Break(Err(CallError::NotSent(SendError::Closed))),
         };
         let (connection, wall_clock_ms) = (rpc.connection().id(), reply.wall_clock_ms);
         let sample = ClockSample { connection, wall_clock_ms, received_at: Instant::now() };
         self.samples().insert(rpc.connection().role_id(), sample);
-        Ok(sample)
+        Continue(sample)
     }
 }
 
@@ -96,19 +104,17 @@ impl Client {
     /// Sends a put on a connection, and returns the reply and its latency.
     ///
     /// If the node rejects the put because it arrived too late, sends it again with all the remaining time.
-    pub(super) async fn send_put(
-        &self,
-        rpc: &RpcClient,
-        put: &Put,
-        deadline: Instant,
-    ) -> Result<(ServerMessage, Duration), CallError> {
-        let clock = self.inner.clocks.get(rpc, deadline).await?;
+    pub(super) async fn send_put(&self, rpc: &RpcClient, put: &Put, deadline: Instant) -> CallResult {
+        let clock = match self.inner.clocks.get(rpc, deadline).await {
+            Continue(clock) => clock,
+            Break(result) => return result,
+        };
         // Allow for a transfer at 1 MB/s, so that a large value is rarely sent twice.
         let window = START_WINDOW + Duration::from_micros(put.change.size() as u64);
         let start_by = deadline.min(Instant::now() + window);
         let ((method, body), latency) = attempt(rpc, put.clone(), clock, start_by, deadline).await?;
         if classify_error(method, &body) == Some(AttemptResult::Overloaded)
-            && let Ok(current) = self.inner.clocks.fetch(rpc, deadline).await
+            && let Continue(current) = self.inner.clocks.fetch(rpc, deadline).await
             // A node that forwards the put rounds its limit down.
             && current.lower_bound_ms(current.received_at + START_WINDOW / 2) >= clock.lower_bound_ms(start_by)
         {
@@ -132,7 +138,7 @@ async fn attempt(
     clock: ClockSample,
     start_by: Instant,
     deadline: Instant,
-) -> Result<(ServerMessage, Duration), CallError> {
+) -> CallResult {
     let options = PutOptions { start_by_ms: Some(clock.lower_bound_ms(start_by)), ..put.options };
     let message = ClientMessage::Put(Put { options, ..put });
     let result = call_node(rpc, &message, deadline).await;

@@ -163,15 +163,21 @@ impl Worker {
         frame: Frame,
         received: Instant,
     ) {
-        if self.peer_snapshot.layout.is_removed(connection.role_id()) {
-            // The certificate is still valid, so it must be rejected here.
+        // A revoked certificate is still valid, so it must be rejected here.
+        let is_removed = self.peer_snapshot.layout.is_removed(connection.role_id());
+        let authorize = |message: &ClientMessage| match connection.role() {
+            // Closing the connection now would discard the reply. The main worker closes it shortly.
+            Role::Client(name) if is_removed => Err(NativeAuthError::Revoked { client: name.clone() }),
+            _ => peer.authorize(native::required_permission(message)),
+        };
+        if is_removed && !matches!(connection.role(), Role::Client(_)) {
             return connection.close(REMOVED);
         }
         let arrival = Arrival { id: frame.id, bytes: frame.size(), expires_at: expires_at(&frame, received) };
         let Frame { kind, method, id, body, .. } = frame;
         match kind {
             Kind::Request => match ClientMessage::decode(method, body, self.replica.supported_version()) {
-                Ok(message) => match peer.authorize(native::required_permission(&message)) {
+                Ok(message) => match authorize(&message) {
                     Ok(()) => self.on_client_message(connection, arrival, message),
                     Err(error) => self.deny(connection, id, &message, &error, peer.count_denial()),
                 },
