@@ -271,3 +271,84 @@ fn draw_panel(
     let mut legend = chart.configure_series_labels();
     Ok(legend.position(SeriesLabelPosition::UpperRight).background_style(WHITE.mix(0.8)).draw()?)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MB: u64 = 1_000_000;
+
+    /// Returns a run of 74 minutes with one event, in which a node's disk use follows `disk_bytes` of the second.
+    fn run_with(disk_bytes: fn(u64) -> u64) -> Record {
+        let mut record = Record::default();
+        for (name, tolerance, start) in [
+            (NO_EVENT, Tolerance::Nothing, 0),
+            ("Event", Tolerance::Reconnections, 15),
+            (NO_EVENT, Tolerance::Nothing, 3_550),
+        ] {
+            let (start, results) = (Duration::from_secs(start), Results::default());
+            record.periods.push(Period { name, tolerance, start, results });
+        }
+        for second in (5..=4_450).step_by(5) {
+            let mut results = Results::default();
+            results.latencies.record_n(1_000, 1_730).unwrap();
+            let usage = Usage {
+                memory_bytes: 200 * MB,
+                disk_bytes: disk_bytes(second),
+                open_files: 700,
+                keys: 525_000,
+                object_bytes: 2_100 * MB,
+                seen_set_bytes: 295_000,
+            };
+            record.samples.push(Sample { end: Duration::from_secs(second), results, nodes: vec![usage] });
+        }
+        record
+    }
+
+    /// Returns the disk use of logs and compactions.
+    const fn saw_tooth(second: u64) -> u64 {
+        second % 130 * MB / 2
+    }
+
+    fn assert_problem(record: &Record, expected: &str) {
+        let found = problems(record, u64::MAX);
+        assert!(found.iter().any(|problem| problem.contains(expected)), "{found:?}");
+    }
+
+    #[test]
+    fn disk_use_must_not_grow_with_the_overwrites() {
+        assert_problem(&run_with(|second| 2_300 * MB + second * 110_000 + saw_tooth(second)), "disk use");
+    }
+
+    #[test]
+    fn disk_use_may_settle_and_vary_with_events() {
+        let record = run_with(|second| match second {
+            0..1_800 => 2_600 * MB + second * 110_000,
+            2_700..2_900 => 3_300 * MB,
+            3_000..3_060 => 2_400 * MB,
+            _ => 2_800 * MB + saw_tooth(second),
+        });
+        assert_eq!(problems(&record, u64::MAX), Vec::<String>::new());
+    }
+
+    #[test]
+    fn nodes_must_report_their_usage() {
+        let mut record = run_with(|_| 2_800 * MB);
+        for sample in &mut record.samples[700..] {
+            sample.nodes.clear();
+        }
+        assert_problem(&record, "no node reported");
+    }
+
+    #[test]
+    fn most_operations_must_succeed_without_reconnecting() {
+        for tolerance in [Tolerance::Reconnections, Tolerance::Failures] {
+            let mut record = run_with(|_| 2_800 * MB);
+            let period = &mut record.periods[1];
+            period.tolerance = tolerance;
+            period.results.latencies.record_n(1_000, 100).unwrap();
+            period.results.reconnected = 100;
+            assert_problem(&record, "75 operations must not have failed");
+        }
+    }
+}
