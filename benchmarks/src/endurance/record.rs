@@ -193,7 +193,7 @@ impl Recorder {
         record.peak_disk_bytes = record.peak_disk_bytes.max(disk_bytes);
         let sample = Sample { end: record.elapsed(), results: std::mem::take(&mut record.current), nodes };
         println!(
-            "{:5} s      {:6} operations  p50 {:7.1} ms  p99 {:7.1} ms  failed {:4}  memory {:4} MB  disk {:5} MB  files {:4}  \
+            "{:5} s      {:6} operations  p50 {:7.1} ms  p99 {:7.1} ms  failed {:4}  memory {:4} MB  disk {:?} MB  files {:4}  \
              keys {}",
             sample.end.as_secs(),
             sample.results.latencies.len(),
@@ -201,7 +201,7 @@ impl Recorder {
             sample.results.quantile_ms(0.99),
             sample.results.failed(),
             sample.max(|usage| usage.memory_bytes) / 1_000_000,
-            sample.max(|usage| usage.disk_bytes) / 1_000_000,
+            Vec::from_iter(sample.nodes.iter().map(|usage| usage.disk_bytes / 1_000_000)),
             sample.max(|usage| usage.open_files),
             sample.max(|usage| usage.keys),
         );

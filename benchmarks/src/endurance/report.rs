@@ -8,6 +8,7 @@ use plotters::coord::Shift;
 use plotters::prelude::*;
 use xtask::run::markdown;
 
+use super::application::PROFILE_BYTES;
 use super::record::{NO_EVENT, Period, Record, Results, Sample, Tolerance, Usage};
 
 /// The shortest final period that shows a trend. In a shorter one, the nodes are still settling after the last event.
@@ -24,6 +25,9 @@ struct Resource {
     measure: fn(&Usage) -> u64,
     /// Returns the permitted growth, given the earlier level and the number of operations since then.
     max_growth: fn(u64, u64) -> u64,
+    /// Whether to compare the final period with the time before it, instead of comparing its halves. That suits a resource
+    /// that restarts do not reset, and whose growth in half a period is no larger than its noise.
+    is_durable: bool,
 }
 
 const RESOURCES: [Resource; 5] = [
@@ -31,27 +35,39 @@ const RESOURCES: [Resource; 5] = [
         name: "memory, bytes",
         measure: |usage| usage.memory_bytes,
         max_growth: |level, _| level / 10,
+        is_durable: false,
     },
+    // Two operations in 25 overwrite a profile. At least half of that space must be reclaimed.
     Resource {
         name: "disk use, bytes",
         measure: |usage| usage.disk_bytes,
-        max_growth: |level, _| level / 20,
+        max_growth: |level, operations| {
+            (operations * PROFILE_BYTES as u64 / 25).clamp(level / 100, level / 20)
+        },
+        is_durable: true,
     },
-    Resource { name: "open files", measure: |usage| usage.open_files, max_growth: |level, _| level / 10 },
+    Resource {
+        name: "open files",
+        measure: |usage| usage.open_files,
+        max_growth: |level, _| level / 10,
+        is_durable: false,
+    },
     // One operation in ten leaves a tombstone or a key that expires. Even all of those are few beside the permanent keys.
     Resource {
         name: "keys and tombstones",
         measure: |usage| usage.keys,
         max_growth: |_, operations| operations / 40,
+        is_durable: false,
     },
     Resource {
         name: "seen-sets, bytes",
         measure: |usage| usage.seen_set_bytes,
         max_growth: |level, _| level / 10,
+        is_durable: false,
     },
 ];
 
-/// The medians of a resource in the two halves of the final period. Peaks would depend on the timing of compactions.
+/// The medians of a resource in two consecutive spans at the end of the run. Peaks would depend on the timing of compactions.
 struct Trend {
     name: &'static str,
     before: u64,
@@ -65,12 +81,14 @@ fn trends(record: &Record) -> Vec<Trend> {
         period.name == NO_EVENT && span.end - span.start >= MIN_FINAL_PERIOD
     };
     let Some((_, span)) = spans(record).last().filter(is_final) else { return Vec::new() };
-    let last = &record.samples[record.samples.partition_point(|sample| sample.end <= span.start)..];
-    let (first_half, second_half) = last.split_at(last.len() / 2);
-    let operations: u64 = second_half.iter().map(|sample| sample.results.latencies.len()).sum();
-    let trend = |Resource { name, measure, max_growth }: Resource| {
-        let [before, after] = [first_half, second_half].map(|half| {
-            let mut values: Vec<u64> = half.iter().map(|sample| sample.max(measure)).collect();
+    let final_samples = record.samples.iter().filter(|sample| sample.end > span.start).count();
+    let trend = |Resource { name, measure, max_growth, is_durable }: Resource| {
+        let count = if is_durable { final_samples } else { final_samples / 2 };
+        let (rest, later) = record.samples.split_at(record.samples.len() - count);
+        let earlier = &rest[rest.len().saturating_sub(count)..];
+        let operations: u64 = later.iter().map(|sample| sample.results.latencies.len()).sum();
+        let [before, after] = [earlier, later].map(|samples| {
+            let mut values: Vec<u64> = samples.iter().map(|sample| sample.max(measure)).collect();
             values.sort_unstable();
             values.get(values.len() / 2).copied().unwrap_or_default()
         });
@@ -102,7 +120,7 @@ pub(super) fn resources(record: &Record) -> String {
             "{peaks}\n\nThe final period was too short to check that the use of resources levels off."
         );
     }
-    let mut table = markdown(["median in the final period", "first half", "second half", "limit"]);
+    let mut table = markdown(["median at the end of the run", "earlier", "later", "limit"]);
     for Trend { name, before, after, limit } in trends {
         table.add_row([name.to_owned(), before.to_string(), after.to_string(), limit.to_string()]);
     }
@@ -166,13 +184,12 @@ pub(super) fn table(record: &Record) -> String {
 pub(super) fn problems(record: &Record, memory_budget_bytes: u64) -> Vec<String> {
     let mut problems: Vec<_> = record.errors.iter().map(|error| format!("{error:#}")).collect();
     for Period { name, tolerance, start, results } in &record.periods {
+        // The other nodes must keep serving.
+        let excess = |count: u64| count.saturating_sub(results.latencies.len() / 4);
         let count = match tolerance {
             Tolerance::Nothing => results.wrong + results.failed() + results.reconnected,
-            Tolerance::Reconnections => results.wrong + results.failed(),
-            // The other nodes must keep serving.
-            Tolerance::Failures => {
-                results.wrong + results.failed().saturating_sub(results.latencies.len() / 4)
-            }
+            Tolerance::Reconnections => results.wrong + results.failed() + excess(results.reconnected),
+            Tolerance::Failures => results.wrong + excess(results.failed() + results.reconnected),
         };
         if count > 0 {
             problems
@@ -189,8 +206,10 @@ pub(super) fn problems(record: &Record, memory_budget_bytes: u64) -> Vec<String>
         problems.push(format!("a node used {disk} bytes of disk space for {data} bytes of data"));
     }
     for Trend { name, before, after, limit } in trends(record) {
-        if after > limit {
-            problems.push(format!("the median grew from {before} to {after} in the final period ({name})"));
+        if after == 0 {
+            problems.push(format!("no node reported its usage at the end of the run ({name})"));
+        } else if after > limit {
+            problems.push(format!("the median grew from {before} to {after} at the end of the run ({name})"));
         }
     }
     problems
