@@ -205,8 +205,7 @@ impl<'a> Client<'a> {
     pub(super) fn fill(&mut self) -> Result<(), Failure> {
         let digest = self.connections.redis(&["SCRIPT", "LOAD", RATE_LIMITER])?.strings().concat();
         self.script = String::from_utf8_lossy(&digest).into_owned();
-        // An LSM tree grows until its upper levels are full of overwritten rows. At the rate of the load, that takes hours.
-        for table in [Table::Profiles, Table::Profiles, Table::Orders] {
+        for table in [Table::Profiles, Table::Orders] {
             (0..self.len(table)).try_for_each(|entry| retry(|| self.write(table, entry)))?;
         }
         for first in (0..COLLECTION_MEMBERS).step_by(MEMBERS_PER_COMMAND) {
@@ -223,6 +222,13 @@ impl<'a> Client<'a> {
             self.tables[table as usize].acknowledged.fill(1);
         }
         (0..CHAT_MESSAGES).try_for_each(|_| retry(|| self.append_message()))
+    }
+
+    /// Overwrites one of `parts` equal parts of the client's profiles.
+    pub(super) fn overwrite(&mut self, part: usize, parts: usize) -> Result<(), Failure> {
+        (part..self.len(Table::Profiles))
+            .step_by(parts)
+            .try_for_each(|entry| retry(|| self.write(Table::Profiles, entry)))
     }
 
     /// Runs a random operation.

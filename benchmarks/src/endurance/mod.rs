@@ -40,6 +40,9 @@ const MEMORY_MIB: u64 = 512;
 /// The time for which the clients run without pauses, to measure the capacity. It must include the compactions and
 /// the garbage collection that the load causes.
 const CALIBRATION_TIME: Duration = Duration::from_secs(90);
+/// The number of steps in which the initial data is overwritten, and the maximum wait for compactions after each.
+const OVERWRITE_STEPS: usize = 40;
+const OVERWRITE_PAUSE: Duration = Duration::from_secs(20);
 /// The minimum time between events.
 const MIN_PAUSE: Duration = Duration::from_secs(15);
 /// The time after an event in which the requests that it has affected can still fail.
@@ -85,6 +88,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     // Compactions continue for minutes after the initial data was written, and would halve the measured capacity.
     let nodes: Vec<u32> = (0..operator.cluster.nodes()).map(|at| operator.cluster.node_pid(at)).collect();
     wait_until_idle_within(&nodes, STEP_TIMEOUT)?;
+    overwrite(&mut clients, &nodes).context("cannot overwrite the initial data")?;
     let capacity = measure_capacity(&mut clients).context("cannot measure the capacity")?;
     // The backlog of that overload is not part of the run. The nodes may close idle connections meanwhile.
     wait_until_idle_within(&nodes, CALIBRATION_TIME)?;
@@ -164,6 +168,20 @@ fn start_cluster(binary: &Path, directory: &Path, host: &Host, shim: &Shim) -> a
         .variable(SWITCH_ENV, &text(&shim.switch))
         .variable(MONOTONIC_ENV, "1")
         .start()
+}
+
+/// Overwrites all profiles, because an LSM tree grows until its upper levels are full of overwritten rows. At the rate of the
+/// load, that takes hours.
+///
+/// Without pauses, compactions lag and the upper levels exceed their sizes. Both versions of a row then meet there, and the
+/// tree ends up with as few overwritten rows as a new one.
+fn overwrite(clients: &mut [Client<'_>], nodes: &[u32]) -> anyhow::Result<()> {
+    println!("overwriting the data");
+    for step in 0..OVERWRITE_STEPS {
+        concurrently(&mut *clients, |client| Ok(client.overwrite(step, OVERWRITE_STEPS)?))?;
+        wait_until_idle_within(nodes, OVERWRITE_PAUSE)?;
+    }
+    Ok(())
 }
 
 /// Returns the number of operations per second that the clients complete without pauses.
