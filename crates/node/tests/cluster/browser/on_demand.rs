@@ -64,7 +64,8 @@ impl Browser {
 
 #[test]
 fn console_shows_each_page_and_state_accessibly() -> anyhow::Result<()> {
-    supervise!();
+    // Each of the nearly 40 checks starts a browser, and takes half a minute on a busy machine.
+    supervise!(Duration::from_mins(30));
     let browser = Browser::install()?;
     check_healthy_cluster(&browser)?;
     check_changes_and_failures(&browser)
@@ -74,6 +75,7 @@ fn console_shows_each_page_and_state_accessibly() -> anyhow::Result<()> {
 fn check_healthy_cluster(browser: &Browser) -> anyhow::Result<()> {
     let mut cluster = TestCluster::builder(3).plaintext().setting("slow_log_threshold_ms", 0).start()?;
     write_examples(&cluster)?;
+    cluster.run(&["index", "create", "--type", "redis", "0", "by-town", "--field", "town"])?;
     let clients =
         (0..3).map(|at| RawClient::connect(cluster.redis(at))).collect::<anyhow::Result<Vec<_>>>()?;
     let is_done = &AtomicBool::new(false);
@@ -134,6 +136,7 @@ fn check_pages(browser: &Browser, node: &HttpClient) -> anyhow::Result<()> {
         let name = format!("key-{}", key.replace('/', "-"));
         browser.check(&name, &data, &[&format!("Find a key={key}"), "Find"], expected)?;
     }
+    browser.check("index", &data, &["0", "by-town", "town equals=Oslo", "Query"], "Oslo")?;
     browser.check("slow-requests", &home, &["Slow requests"], "0/<script>alert(1)</script>")?;
     browser.check("slow-key", &home, &["Slow requests", "0/<script>alert(1)</script>"], "Replicas")?;
     browser.check("nodes", &home, &["Nodes"], "free disk")?;
