@@ -16,9 +16,12 @@ pub fn objects(input: &[u8]) {
 fn read(bytes: Bytes) {
     if let Ok(object) = Object::decode(&bytes) {
         assert_eq!(object.encode(), bytes);
-        let mut merged = object.clone();
+        // The format can hold versions that every merge removes.
+        let (mut merged, mut expected) = (object.clone(), object.clone());
+        expected.drop_obsolete_touches();
+        expected.keep_highest_rank();
         merged.merge(&object);
-        assert_eq!(merged, object);
+        assert_eq!(merged, expected);
         let _ = object.gc_crdt(1);
         let visible = object
             .visible(crate::ConflictResolution::CrdtMerge, crate::TimeBounds::exact(1))
