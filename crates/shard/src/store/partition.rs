@@ -151,7 +151,7 @@ impl Partition {
         let half = |at: usize, tree: Tree| Self {
             id: ids[at],
             actor: if planted!(ShareEpochAfterSplit) { self.actor } else { new_epoch[at].actor },
-            started_at_us: new_epoch[at].started_at_us.max(self.started_at_us + 1),
+            started_at_us: new_epoch[at].started_at_us.max(self.started_at_us.saturating_add(1)),
             counter: if planted!(ShareEpochAfterSplit) { self.counter } else { 0 },
             total: tree.total(0, 0),
             buckets: BucketSummary::new(&tree),
@@ -175,7 +175,7 @@ impl Partition {
             role: record.role,
             actor: new_epoch.actor,
             // Later than every earlier actor epoch, even if the clock went backward.
-            started_at_us: new_epoch.started_at_us.max(record.started_at_us + 1),
+            started_at_us: new_epoch.started_at_us.max(record.started_at_us.saturating_add(1)),
             counter: 0,
             disk_id: record.disk_id,
             change_count: record.change_count,
@@ -424,7 +424,7 @@ impl Partition {
     pub(crate) fn on_data_loss(&mut self, new_epoch: NewEpoch) {
         self.disk_id = new_epoch.disk_id;
         (self.actor, self.started_at_us, self.counter) =
-            (new_epoch.actor, new_epoch.started_at_us.max(self.started_at_us + 1), 0);
+            (new_epoch.actor, new_epoch.started_at_us.max(self.started_at_us.saturating_add(1)), 0);
         self.start_recovery();
     }
 
