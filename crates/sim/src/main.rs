@@ -22,6 +22,8 @@ use crate::summary::Summary;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+const SEEDS_PER_PROGRESS_LINE: u64 = 250;
+
 fn main() -> anyhow::Result<ExitCode> {
     let cli = Args::parse();
     if let Some(path) = &cli.check {
@@ -42,6 +44,10 @@ fn main() -> anyhow::Result<ExitCode> {
     run_and_check_all(&all, |result| {
         summary::print_violations(&result, !cli.no_shrink && !summary.has_failures());
         summary.add(&result);
+        let done = result.settings.seed - cli.from + 1;
+        if done.is_multiple_of(SEEDS_PER_PROGRESS_LINE) && done < cli.seeds {
+            eprintln!("{done} of {} seeds after {} s", cli.seeds, started_at.elapsed().as_secs());
+        }
         summary.should_continue()
     });
     println!("{}", summary.render(started_at.elapsed()));
