@@ -162,8 +162,9 @@ impl FullSync {
         }
         let ShardContext { cx, cluster, store } = local;
         let PartitionBallots { promise, floor } = seen.ballots;
+        let mut ballots = PartitionBallots::default();
         if !planted!(StrictSyncKeepsPromise) {
-            store.raise_promise(cx, partition, promise);
+            ballots.promise = promise;
         }
         // A former owner only sends data, so it has not rejected the local versions that are below its floor.
         if cluster.map.layout().is_any_owner(partition, peer) && !planted!(StrictSyncKeepsFloor) {
@@ -173,9 +174,10 @@ impl FullSync {
                 && !planted!(StrictSyncIgnoresStale)
             {
                 cx.stats.anti_entropy_full_syncs_raced += 1;
+                store.raise_ballots(cx, partition, ballots);
                 return None;
             }
-            store.raise_ballots(cx, partition, PartitionBallots { promise: floor, floor });
+            ballots = PartitionBallots { promise: ballots.promise.max(floor), floor };
         }
         let report = |seen: PartitionSeenSet, is_eligible: bool| {
             let ballots = (is_eligible || planted!(StrictFloorFromRecovering)).then_some(seen.ballots);
@@ -184,14 +186,18 @@ impl FullSync {
         let is_usable = |seen: &PartitionSeenSet, store: &ShardStore| {
             !store.has_new_dots(partition, dot_log_start, &seen.dots, peer)
         };
-        if is_usable(&seen, store) {
-            store.merge_seen(cx, partition, peer, report(seen, is_eligible));
+        let report = if is_usable(&seen, store) {
+            report(seen, is_eligible)
         } else {
             cx.stats.anti_entropy_full_syncs_raced += 1;
             previous_seen_sets.insert(partition, seen);
-            let before = before.filter(|before| is_usable(before, store))?;
-            store.merge_seen(cx, partition, peer, report(before, false));
-        }
+            let Some(before) = before.filter(|before| is_usable(before, store)) else {
+                store.raise_ballots(cx, partition, ballots);
+                return None;
+            };
+            report(before, false)
+        };
+        store.finish_full_sync(cx, partition, peer, report, ballots);
         cx.stats.anti_entropy_full_syncs += 1;
         Some(CompletedSync { partition, peer, started_at, is_eligible, fenced })
     }

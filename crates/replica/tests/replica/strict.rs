@@ -625,6 +625,18 @@ fn full_sync_fails_if_version_below_floor_arrives() {
     assert_eq!(owner.node.replica.stats().partitions_recovering, 1);
 }
 
+/// One reply can finish the syncs of all partitions, however many batches are waiting for the disk.
+#[test]
+fn full_sync_commits_one_batch_per_partition() {
+    let (mut owner, requests) = Owner::recovering();
+    owner.sync();
+    let partitions: Vec<_> = owner.node.replica.layout().partitions().collect();
+    let (from, id) = requests[0];
+    let reply = report(&partitions, &seen_up_to(ballot(5).actor, 1), ballots(6, 5));
+    owner.node.step(Input::Message { from, id, message: PeerMessage::RootsReply(reply) });
+    assert_eq!(owner.node.pending.len(), partitions.len());
+}
+
 /// The node has missed a key, and hears from each other owner only while that one is empty after a data loss. A
 /// floor based on those reports would reject the key.
 #[test]

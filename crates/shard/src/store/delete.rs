@@ -15,7 +15,7 @@ use gramme_step::{
     StepContext, Superseded, WriteWaiter, done_status,
 };
 use gramme_vclock::{Dot, SeenSet};
-use gramme_wire::peer::{Priority, ReplicaStatus};
+use gramme_wire::peer::{PartitionBallots, Priority, ReplicaStatus};
 
 use super::gc::{is_single_expired_value, last_change};
 use super::merge::min_level;
@@ -177,20 +177,27 @@ impl ShardStore {
         self.owned(partition).is_none_or(|owned| owned.has_new_dots(since, dots, peer))
     }
 
-    /// Merges another owner's synced seen-set for a partition into the local one.
+    /// Merges another owner's synced seen-set for a partition into the local one, and raises the partition's promise
+    /// and floor to at least `ballots`.
     ///
-    /// All data that the owner had at that time must already have been merged locally.
-    pub fn merge_seen(
+    /// All data that the owner had at that time must already have been merged locally. Commits at most one batch,
+    /// because one exchange may finish the syncs of all partitions at once.
+    pub fn finish_full_sync(
         &mut self,
         cx: &mut StepContext,
         partition: PartitionId,
         peer: NodeId,
         report: OwnerReport,
+        ballots: PartitionBallots,
     ) {
         let Some(owned) = self.owned_mut(partition) else {
             return debug_panic!("the partition is not owned");
         };
-        if owned.merge_seen(&report.seen) {
+        let has_new_dots = owned.merge_seen(&report.seen);
+        if ballots.promise > owned.ballots.promise || ballots.floor > owned.ballots.floor {
+            // The same record holds the seen-set.
+            self.raise_ballots(cx, partition, ballots);
+        } else if has_new_dots {
             let row = owned.record();
             cx.commit(vec![row], DurabilityLevel::Written, Priority::Background);
         }
