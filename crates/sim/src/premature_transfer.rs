@@ -14,8 +14,14 @@ const SECOND: u64 = 1_000_000;
 /// failure, if any.
 #[must_use]
 pub fn check_premature_transfer() -> Option<&'static str> {
+    // Any of the old owners may be the one that the new owners sync from first.
+    (0..3).find_map(transfer_with_lagging_owner)
+}
+
+fn transfer_with_lagging_owner(position: usize) -> Option<&'static str> {
     let mut nodes = Scenario::new(6);
-    let (old, new) = nodes.owners_and_others();
+    let (mut old, new) = nodes.owners_and_others();
+    old.rotate_left(position);
     // Only the second and third owner receive the write, and anti-entropy with them is blocked.
     nodes.hold("Write", old[1], old[0]);
     for (has, lacks) in
