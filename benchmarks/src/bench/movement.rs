@@ -220,7 +220,7 @@ impl<'a> Report<'a> {
     fn start(write_cpu_per_gigabyte: f64, baseline: &'a Step) -> Self {
         let columns =
             "CPU s/GB | relative to writing | objects / data | sent / data | p99 ms | failed | peak MB";
-        println!("| step | GB | seconds | {columns} |\n|{}", "---|".repeat(10));
+        println!("| step | GB | seconds | MB/s | {columns} |\n|{}", "---|".repeat(11));
         Self { write_cpu_per_gigabyte, baseline }
     }
 
@@ -231,9 +231,10 @@ impl<'a> Report<'a> {
         let cpu = (step.cpu_seconds - load * baseline.cpu_seconds).max(0.0) / size;
         let sent = (step.sent_bytes as f64 - load * baseline.sent_bytes as f64).max(0.0) / 1e9 / size;
         let (relative, objects) = (cpu / self.write_cpu_per_gigabyte, step.object_bytes / 1e9 / size);
+        let rate = size * 1e3 / step.seconds;
         let cost = match keys {
-            0 => "- | - | - | -".to_owned(),
-            _ => format!("{cpu:.1} | {relative:.2} | {objects:.2} | {sent:.2}"),
+            0 => "- | - | - | - | -".to_owned(),
+            _ => format!("{rate:.1} | {cpu:.1} | {relative:.2} | {objects:.2} | {sent:.2}"),
         };
         let latency = match step.completions.is_empty() {
             true => "- | -".to_owned(),
