@@ -254,7 +254,23 @@ impl<'a> Client<'a> {
                 Some(value),
             )?;
         }
-        retry(|| self.read_messages(false, 1_000))
+        retry(|| self.read_messages(false, 1_000))?;
+        self.verify_locks()
+    }
+
+    /// Checks that locks are still granted. Mutual exclusion alone also holds if they are not.
+    fn verify_locks(&mut self) -> Result<(), Failure> {
+        if self.lease.is_some() {
+            retry(|| self.use_lock())?;
+        }
+        // There are twice as many locks as clients, so about every second attempt succeeds.
+        for _ in 0..LOCKS {
+            retry(|| self.use_lock())?;
+            if self.lease.is_some() {
+                return Ok(());
+            }
+        }
+        Err(Failure::Wrong(format!("none of {LOCKS} requests for a lock was granted")))
     }
 
     fn len(&self, table: Table) -> usize {
