@@ -1,7 +1,7 @@
 //! Checks that the `no_std` crates do not depend on `std`.
 //!
-//! It builds a `no_std` library that depends on them and defines its own panic handler. If a crate pulls in
-//! `std`, the duplicate panic handler fails the build.
+//! It checks a `no_std` library that depends on them and defines its own panic handler. If a crate pulls in
+//! `std`, the duplicate panic handler is an error.
 
 use std::fs;
 
@@ -43,6 +43,6 @@ pub(crate) fn run() -> anyhow::Result<()> {
     fs::copy(root().join("Cargo.lock"), directory.join("Cargo.lock"))?;
     let manifest = directory.join("Cargo.toml").display().to_string();
     let target = directory.join("target").display().to_string();
-    cargo(&["build", "--quiet", "--manifest-path", &manifest, "--target-dir", &target])
+    cargo(&["check", "--quiet", "--manifest-path", &manifest, "--target-dir", &target])
         .context("a no_std crate pulls in std")
 }
