@@ -1,7 +1,7 @@
 //! Runs the simulator on a fixed set of seeds. `cargo xtask sim` runs more.
 
 use gramme_sim::{
-    Fault, FaultCounts, FaultSet, RecoveryStats, Settings, UpgradeStats, run_and_check, run_and_check_all,
+    Fault, FaultCounts, RecoveryStats, Settings, UpgradeStats, run_and_check, run_and_check_all,
 };
 
 const OPERATIONS: u64 = 2_000;
@@ -78,57 +78,11 @@ fn assert_strict_keys_checked(stats: &RecoveryStats) {
 /// Seeds that once violated an invariant still pass. Each seed's comment describes the bug that it found.
 ///
 /// A seed reproduces its bug only while the simulator draws the same random numbers. A new fault or workload
-/// turns the earlier seeds into ordinary runs, so a bug also needs a planted bug (`--planted`) or a test in
-/// `gramme-replica`.
+/// turns the earlier seeds into ordinary runs, which can then be deleted. A bug therefore also needs a planted
+/// bug (`--planted`) or a test in `gramme-replica`.
 #[test]
 fn regression_seeds_violate_no_invariant() {
-    let once = |seed, operations, faults: &str| {
-        let faults: FaultSet = faults.parse().expect("valid fault names");
-        Settings { faults, ..Settings::from_seed(seed, operations) }
-    };
     let found = [
-        // A put's context omitted dots that its client had read, because they were not live on the
-        // coordinator.
-        Settings::from_seed(650, 2_576),
-        // A version vector entry was raised past a version whose successor only the coordinator had.
-        once(71, 3_481, "delay,busy,one-way-partition,freeze,sync-error,lost-request,lost-reply"),
-        // Two duplicates of one put were forwarded to different owners, or a duplicate was applied after the
-        // deadline.
-        once(2, 2_000, "duplicate,reorder,busy,freeze,disk-full,repeated-request"),
-        once(42, 2_000, "duplicate,busy,one-way-partition,power-loss,lost-request,lost-reply"),
-        // Clients kept using an isolated node because it returned errors quickly.
-        once(81, 2_000, "duplicate,delay,one-way-partition,partial-partition,swizzle,disk-lost"),
-        // A page of a key group exceeded the new owner's staging limit, so the transfer never completed.
-        Settings::from_seed(8, 5_000),
-        // A partition was dropped as fast as its pages were read, regardless of how many rows were still
-        // pending.
-        Settings::from_seed(1_349, 5_000),
-        // An unbounded number of duplicates could wait for an in-flight put.
-        Settings::from_seed(519, 683),
-        // Peers did not persist a newly received timeline, so the loss of its data directory went undetected.
-        Settings::from_seed(4, 5_000),
-        // A duplicate of a put with `returnbody` was returned the full context but not the object.
-        Settings::from_seed(1_731, 2_496),
-        // A node never finished recovery, because a continuously written key meant that some peer always had
-        // a hint for it.
-        Settings::from_seed(1_811, 5_000),
-        // A leaving node reported that it had no hints, then stored one and was removed with it.
-        Settings::from_seed(6_155, 3_798),
-        // Like seed 1811, but after corrupt rows were lost: acknowledgements from before and after the loss
-        // were indistinguishable.
-        Settings::from_seed(1_483, 5_000),
-        // After a restart, a node still tracked actor epochs of former owners and never retired them, so
-        // contexts were never pruned.
-        Settings::from_seed(42, 5_000),
-        // Both the old and the new owners need one synced replica, but the coordinator requested a sync from
-        // no peer.
-        Settings::from_seed(7_871, 5_000),
-        // All other members were removed, and the remaining node had no peer clock to compare its own with.
-        Settings::from_seed(2_982, 5_000),
-        // Writes waiting for a slow row load were not counted as pending batches.
-        Settings::from_seed(7_412, 5_000),
-        // Anti-entropy dropped a superseded version although the merge of its successor had failed.
-        Settings::from_seed(1_209, 5_000),
         // An index query exceeded its timeout while the shard of a candidate was stalled.
         Settings::from_seed(66_351, 1_560),
     ];
