@@ -57,9 +57,9 @@ fn clippy(more: &[&str]) -> anyhow::Result<()> {
 }
 
 /// Runs clippy on the simulator with planted bugs enabled. The `cfg` flag is passed only to clippy, so
-/// dependencies are not rebuilt.
+/// dependencies are not rebuilt. `--workspace` and a test target select the same features as the other run.
 fn check_planted() -> anyhow::Result<()> {
-    let clippy = ["clippy", "--package", "gramme-sim", "--all-targets", "--locked", "--"];
+    let clippy = ["clippy", "--workspace", "--bin", "gramme-sim", "--test", "seeds", "--locked", "--"];
     cargo(&[&clippy[..], &["-D", "warnings", "--cfg", "gramme_planted"]].concat())
 }
 
