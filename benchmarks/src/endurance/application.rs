@@ -33,7 +33,7 @@ const ORDERS_PER_CUSTOMER: usize = 10;
 const CHAT_MESSAGES: u64 = 200;
 const SESSIONS: usize = 64;
 const COUNTERS: usize = 64;
-const LOCKS: usize = 64;
+const LOCKS: usize = 2 * super::CLIENTS;
 const LEASE: Duration = Duration::from_secs(10);
 const DAY: Duration = Duration::from_secs(86_400);
 /// The precision of expiry times, generously.
