@@ -16,9 +16,13 @@
 //!
 //! # Relays
 //!
-//! A node also lists the members that it does not reach. Each peer then sends those a message, and offers itself as a
-//! relay for the ones that respond. A member counts as failed only once no peer reaches it. A node cannot take a
-//! peer's word without this fresh response, because the peer may not have noticed a crash yet.
+//! A node also tells a few peers, its *witnesses*, which members it does not reach. Each witness then sends those a
+//! message, and offers itself as a relay for the ones that respond. A member counts as failed only once no witness
+//! reaches it. A node cannot take a witness's word without this fresh response, because the witness may not have
+//! noticed a crash yet.
+//!
+//! The number of witnesses is fixed, as for the indirect probes of SWIM. If every peer were asked, each node would
+//! process O(S²) messages while a cluster of S nodes starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +39,12 @@ use crate::Peers;
 const DRAIN_POLL_US: u64 = 2_000;
 /// The interval at which an unacknowledged state is sent again and timeouts are checked, in microseconds.
 const RESEND_US: u64 = 100_000;
-/// How long a node waits for its peers to report whether they reach a member, in microseconds.
+/// The number of states that a node sends again per [`RESEND_US`], on average. Peers that are slow to respond may be
+/// overloaded.
+const RESENDS_PER_INTERVAL: usize = 8;
+/// The maximum number of peers that a node asks whether they reach a member.
+const MAX_WITNESSES: usize = 8;
+/// How long a node waits for its witnesses to report whether they reach a member, in microseconds.
 const RELAY_TIMEOUT_US: u64 = 2_000_000;
 /// How long a node respects a claim that refers to an older layout, in microseconds.
 const LAYOUT_TIMEOUT_US: u64 = 5_000_000;
@@ -48,7 +57,7 @@ pub enum Path {
     Direct,
     /// Only through the given peer.
     Via(NodeId),
-    /// Not directly, and some peers have yet to report whether they do.
+    /// Not directly, and some witnesses have yet to report whether they do.
     Unknown,
     #[default]
     None,
@@ -95,6 +104,10 @@ impl Link {
     fn is_direct(&self) -> bool {
         self.route.path == Path::Direct
     }
+
+    fn can_relay(&self, liveness: MemberState) -> bool {
+        liveness == MemberState::Alive && self.state().is_none_or(|state| state.phase != Phase::Stopping)
+    }
 }
 
 /// Returns `true` if `condition` has held for `timeout_us`, where `since` remembers when it began to hold.
@@ -108,6 +121,8 @@ fn has_lasted(since: &mut Option<Instant>, condition: bool, now: Instant, timeou
 pub struct Coordination {
     phase: Phase,
     links: BTreeMap<NodeId, Link>,
+    /// Sorted, and empty while this node reaches all others.
+    witnesses: Vec<NodeId>,
     /// The sequence number of the latest state that was sent to any peer.
     sequence: u64,
     /// The layout for which the routes were computed.
@@ -123,6 +138,7 @@ impl Coordination {
         Self {
             phase: Phase::Starting,
             links: BTreeMap::new(),
+            witnesses: Vec::new(),
             sequence: 0,
             layout,
             has_changed: false,
@@ -200,8 +216,7 @@ impl Coordination {
 
     /// Recomputes the routes and this node's phase. `is_eligible` says whether all local replicas count toward quorums.
     ///
-    /// Returns `true` if some keys may now have another coordinator. Takes O(S) time for S nodes, and O(S) more for
-    /// each node that is unreachable.
+    /// Returns `true` if some keys may now have another coordinator. Takes O(S log S) time for S nodes.
     pub fn update_routes(
         &mut self,
         cx: &StepContext,
@@ -216,16 +231,22 @@ impl Coordination {
         self.links.retain(|node, _| {
             layout.is_member(*node) || peers.is_connected(*node) && !layout.is_removed(*node)
         });
-        let indirect = |(&node, link): (&NodeId, &Link)| {
-            if peers.state(node) != MemberState::Alive {
-                return Some((node, self.find_relay(node, peers)));
-            }
-            // One end of a link can see it heal while the other still drops what it receives.
-            let is_healing = matches!(link.route.path, Path::Via(_)) && !link.has_acked(cx, link.sequence);
-            let relay = is_healing.then(|| self.find_relay(node, peers));
-            relay.filter(|(path, _)| matches!(path, Path::Via(_))).map(|relay| (node, relay))
+        // One end of a link can see it heal while the other still drops what it receives.
+        let is_healing =
+            |link: &Link| matches!(link.route.path, Path::Via(_)) && !link.has_acked(cx, link.sequence);
+        let is_alive = |node: NodeId| peers.state(node) == MemberState::Alive;
+        let in_doubt = self.links.iter().filter(|(node, link)| !is_alive(**node) || is_healing(link));
+        let in_doubt: Vec<NodeId> = in_doubt.map(|(node, _)| *node).collect();
+        self.witnesses = if in_doubt.is_empty() {
+            Vec::new()
+        } else {
+            self.choose_witnesses(cx.local_id(), layout, peers)
         };
-        let indirect: BTreeMap<_, _> = self.links.iter().filter_map(indirect).collect();
+        let indirect: BTreeMap<_, _> = in_doubt
+            .into_iter()
+            .map(|node| (node, self.find_relay(node, peers)))
+            .filter(|(node, (path, _))| !is_alive(*node) || matches!(path, Path::Via(_)))
+            .collect();
         let now = cx.now.monotonic;
         for (node, link) in &mut self.links {
             let (mut path, phase) = match indirect.get(node) {
@@ -253,21 +274,37 @@ impl Coordination {
             | (std::mem::replace(&mut self.layout, layout.id()) != layout.id())
     }
 
+    /// Prefers peers that can relay, and takes them from each zone in turn, because links often break between whole
+    /// zones. Within a zone, the peers that follow this node's ID come first, which spreads the work.
+    fn choose_witnesses(&self, local_id: NodeId, layout: &Layout, peers: &Peers) -> Vec<NodeId> {
+        let mut counts = BTreeMap::new();
+        let mut ranked = Vec::with_capacity(self.links.len());
+        for (&node, link) in self.links.range(local_id..).chain(self.links.range(..local_id)) {
+            let can_relay = link.can_relay(peers.state(node));
+            let count =
+                counts.entry((can_relay, layout.member(node).map(|member| &member.zone))).or_insert(0);
+            *count += 1;
+            ranked.push(((!can_relay, *count), node));
+        }
+        ranked.sort_by_key(|(rank, _)| *rank);
+        let mut witnesses: Vec<_> = ranked.into_iter().take(MAX_WITNESSES).map(|(_, node)| node).collect();
+        witnesses.sort_unstable();
+        witnesses
+    }
+
     /// Returns the path to a node that this one does not reach directly, and its phase if a relay reports it.
     fn find_relay(&self, node: NodeId, peers: &Peers) -> (Path, Option<Phase>) {
         let mut path = Path::None;
-        for (peer, link) in self.links.iter().filter(|_| !planted!(NoRelay)) {
-            let state = link.state();
-            if peers.state(*peer) != MemberState::Alive
-                || state.is_some_and(|state| state.phase == Phase::Stopping)
-            {
+        for &witness in self.witnesses.iter().filter(|_| !planted!(NoRelay)) {
+            let link = &self.links[&witness];
+            if !link.can_relay(peers.state(witness)) {
                 continue;
             }
-            if let Some((_, phase)) = state.and_then(|state| state.relays.iter().find(|(to, _)| *to == node))
-            {
-                return (Path::Via(*peer), Some(*phase));
+            let relays = link.state().map_or(&[][..], |state| &state.relays);
+            if let Ok(at) = relays.binary_search_by_key(&node, |(to, _)| *to) {
+                return (Path::Via(witness), Some(relays[at].1));
             }
-            if state.is_none_or(|state| !state.unreachable.contains(&node)) {
+            if link.state().is_none_or(|state| state.unreachable.binary_search(&node).is_err()) {
                 path = Path::Unknown;
             }
         }
@@ -316,16 +353,26 @@ impl Coordination {
                 let probed = self.links.get(member).filter(|probed| probed.is_direct())?;
                 probed.has_acked(cx, *sequence).then_some((*member, probed.route.phase))
             };
+            // Any other peer learns only what it has asked this node as its witness.
+            let listed = match link.state() {
+                _ if self.witnesses.contains(node) => &unreachable[..],
+                Some(state) => &state.unreachable,
+                None => &[],
+            };
+            let is_unreachable = |member: &NodeId| unreachable.binary_search(member).is_ok();
             CoordinationState {
                 phase: self.phase,
                 claim: if is_drained { claim } else { claim.max(link.sent.claim) },
                 layout: if is_drained { self.layout } else { link.sent.layout },
-                unreachable: unreachable.clone(),
+                unreachable: listed.iter().copied().filter(is_unreachable).collect(),
                 relays: link.probes.iter().filter_map(relay).collect(),
                 awaits_reply: awaited.contains(node),
             }
         };
         let states: Vec<CoordinationState> = self.links.iter().map(state_toward).collect();
+        let unacked = self.links.iter().filter(|(_, link)| !link.has_acked(cx, link.sequence));
+        let unacked = unacked.filter(|(node, _)| peers.is_connected(**node)).count();
+        let resend_us = RESEND_US * unacked.div_ceil(RESENDS_PER_INTERVAL) as u64;
         let (now, mut is_pending) = (cx.now.monotonic, self.connecting_since.is_some());
         for ((node, link), state) in self.links.iter_mut().zip(states) {
             if state != link.sent {
@@ -335,7 +382,7 @@ impl Coordination {
             let needs_ack = peers.is_connected(*node) && !link.has_acked(cx, link.sequence);
             is_pending |= needs_ack || link.route.path == Path::Unknown || link.route.layout < self.layout;
             if peers.is_connected(*node)
-                && link.sent_at.is_none_or(|at| needs_ack && now.since(at) >= RESEND_US)
+                && link.sent_at.is_none_or(|at| needs_ack && now.since(at) >= resend_us)
             {
                 link.sent_at = Some(now);
                 let version = CoordinationVersion { process: cx.first_boot, sequence: link.sequence };

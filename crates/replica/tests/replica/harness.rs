@@ -78,7 +78,8 @@ pub(crate) struct Harness {
     pub(crate) announced: std::collections::BTreeMap<NodeId, Coordination>,
     /// The peers that do not answer coordination messages by themselves.
     pub(crate) silent_peers: Vec<NodeId>,
-    peer_sequence: u64,
+    /// The number of coordination messages that peers have sent.
+    pub(crate) peer_sequence: u64,
 }
 
 pub(crate) const LIMITS: Limits = Limits {

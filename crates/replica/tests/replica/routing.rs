@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 use gramme_api::{ClientPut, CoordinatorScope, Response};
 use gramme_object::{Command, Content, Expiry, Key, Mutation, Object, REDIS_TYPE, Timestamp, WriteOp};
 use gramme_quorum::{GetOptions, PutError, Quorum, QuorumNotMet, ReplicaError};
-use gramme_ring::NodeId;
+use gramme_ring::{Member, NodeId, PlanRequest, plan};
 use gramme_router::RoutingGroup;
 use gramme_step::{Input, LoadFailed, RequestId};
 use gramme_wire::PeerMessage;
@@ -476,4 +476,55 @@ fn slow_load_is_reported_as_overload() {
     harness.now += 1_000_000;
     harness.step(Input::Timer);
     harness.assert_overloaded();
+}
+
+/// Returns a node of a cluster of 40 that is connected to no peer. The last member is alone in its zone.
+fn in_large_cluster() -> Harness {
+    let zone = |id| if id == 40 { "south" } else { "north" }.to_owned();
+    let members: Vec<_> = (1..=40).map(|id| Member { zone: zone(id), ..Member::new(NodeId(id)) }).collect();
+    let layout = plan(&PlanRequest::new(&members, 3, 6)).expect("a plan").layout;
+    start_with_layout(layout, gramme_step::StoredState::default())
+}
+
+#[test]
+fn start_of_large_cluster_takes_few_messages_per_peer() {
+    let mut harness = in_large_cluster();
+    harness.connect();
+    assert!(harness.peer_sequence < 40 * 12, "the peers have answered {} messages", harness.peer_sequence);
+}
+
+#[test]
+fn eight_witnesses_from_all_zones_decide_that_member_has_failed() {
+    let mut harness = in_large_cluster();
+    [40].into_iter().chain(3..40).for_each(|node| harness.step(Input::PeerUp(NodeId(node))));
+    harness.verify_startup();
+    let informed = harness.announced.iter().filter(|(_, message)| message.state.unreachable == [B]);
+    assert_eq!(Vec::from_iter(informed.map(|(node, _)| node.0)), [3, 4, 5, 6, 7, 8, 9, 40]);
+    assert_eq!(harness.announced[&C].state.phase, Phase::Serving);
+}
+
+#[test]
+fn witness_responds_to_peer_that_is_not_its_own_witness() {
+    let (mut harness, peer) = (in_large_cluster(), NodeId(20));
+    harness.connect();
+    [B, C].into_iter().for_each(|node| harness.step(Input::PeerDown(node)));
+    let asking = CoordinationState { unreachable: vec![B, NodeId(30)], ..CoordinationState::default() };
+    harness.peer_states.insert(peer, asking);
+    harness.receive_state(peer);
+    let CoordinationState { unreachable, relays, .. } = &harness.announced[&peer].state;
+    assert_eq!((&unreachable[..], &relays[..]), (&[B][..], &[(NodeId(30), Phase::Starting)][..]));
+}
+
+#[test]
+fn states_are_sent_again_later_if_many_peers_are_silent() {
+    let mut harness = in_large_cluster();
+    harness.silent_peers = (2..=40).map(NodeId).collect();
+    harness.connect();
+    harness.announced.clear();
+    let resent = [100_000, 500_000].map(|now| {
+        harness.now = now;
+        harness.step(Input::Timer);
+        harness.announced.len()
+    });
+    assert_eq!(resent, [0, 39]);
 }

@@ -22,9 +22,10 @@ messages! {
         pub claim: Claim,
         /// The layout to which the claim refers.
         pub layout: LayoutId,
-        /// The members that the sender does not reach directly.
+        /// The members that the sender does not reach directly, sorted. Unless the recipient is one of the sender's
+        /// witnesses, these are only the members that the recipient has listed too.
         pub unreachable: Vec<NodeId>,
-        /// The recipient's unreachable members that have responded to the sender since it learned of them.
+        /// The recipient's unreachable members that have responded to the sender since it learned of them, sorted.
         pub relays: Vec<(NodeId, Phase)>,
         /// Whether the recipient is stopping, and the sender still waits for a put that it has forwarded there.
         pub awaits_reply: bool,
