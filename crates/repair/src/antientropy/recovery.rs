@@ -89,21 +89,17 @@ impl RecoveryProgress {
         let (local_id, layout) = (cx.local_id(), cluster.map.layout());
         let is_recovered = |partition: &PartitionId| {
             // A new owner has no data that the old owners lack.
-            let mut others = layout
+            let others = layout
                 .other_owners(*partition, local_id)
-                .filter(|peer| !is_new_owner(layout, *partition, *peer))
-                .peekable();
-            if others.peek().is_none() {
-                // There is no other replica of the lost data.
-                return false;
-            }
-            let Some(drained_at) = cluster.hints_drained_since(cx.local_id(), *partition) else {
-                return false;
-            };
-            let is_synced = |peer| {
-                self.synced_at.get(&(*partition, peer)).is_some_and(|started_at| *started_at >= drained_at)
-            };
-            others.all(is_synced)
+                .filter(|peer| !is_new_owner(layout, *partition, *peer));
+            // This is also `None` if there is no other replica of the lost data.
+            let synced_at = others.map(|peer| self.synced_at.get(&(*partition, peer))).min().flatten();
+            // The hints come last, because checking them takes up to O(S²) time for S nodes.
+            synced_at.is_some_and(|synced_at| {
+                cluster
+                    .hints_drained_since(local_id, *partition)
+                    .is_some_and(|drained_at| *synced_at >= drained_at)
+            })
         };
         let recovered: Vec<PartitionId> = store
             .recovering_partitions()
