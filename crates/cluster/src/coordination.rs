@@ -84,7 +84,7 @@ struct Link {
     /// The time at which `sent` was last sent, or `None` if it must be sent now.
     sent_at: Option<Instant>,
     received: Option<peer::Coordination>,
-    /// The peer's unreachable members, each with the sequence number that it must acknowledge to get a relay.
+    /// The members that the peer asks about, each with the sequence number that it must acknowledge to get a relay.
     probes: BTreeMap<NodeId, u64>,
     unknown_since: Option<Instant>,
     behind_since: Option<Instant>,
@@ -103,6 +103,11 @@ impl Link {
 
     fn is_direct(&self) -> bool {
         self.route.path == Path::Direct
+    }
+
+    /// Returns the members about which the peer asks this node as its witness.
+    fn asked(&self) -> &[NodeId] {
+        self.state().filter(|state| state.is_asking).map_or(&[], |state| &state.unreachable)
     }
 
     fn can_relay(&self, liveness: MemberState) -> bool {
@@ -195,11 +200,10 @@ impl Coordination {
         if is_outdated {
             return;
         }
-        let mut probes = std::mem::take(&mut link.probes);
-        probes.retain(|member, _| message.state.unreachable.contains(member));
-        let unreachable = message.state.unreachable.clone();
         link.received = Some(message);
-        for member in unreachable {
+        let (asked, mut probes) = (link.asked().to_vec(), std::mem::take(&mut link.probes));
+        probes.retain(|member, _| asked.binary_search(member).is_ok());
+        for member in asked {
             if let Some(probed) = self.links.get_mut(&member).filter(|_| !probes.contains_key(&member)) {
                 self.sequence += 1;
                 (probed.sequence, probed.sent_at) = (self.sequence, None);
@@ -274,15 +278,17 @@ impl Coordination {
             | (std::mem::replace(&mut self.layout, layout.id()) != layout.id())
     }
 
-    /// Prefers peers that can relay, and takes them from each zone in turn, because links often break between whole
-    /// zones. Within a zone, the peers that follow this node's ID come first, which spreads the work.
+    /// Prefers peers that can relay. They are taken in turn from each zone, because links often break between whole
+    /// zones, and from those that serve, because the others may not have connected yet. Within such a group, the peers
+    /// that follow this node's ID come first, which spreads the work.
     fn choose_witnesses(&self, local_id: NodeId, layout: &Layout, peers: &Peers) -> Vec<NodeId> {
         let mut counts = BTreeMap::new();
         let mut ranked = Vec::with_capacity(self.links.len());
         for (&node, link) in self.links.range(local_id..).chain(self.links.range(..local_id)) {
             let can_relay = link.can_relay(peers.state(node));
-            let count =
-                counts.entry((can_relay, layout.member(node).map(|member| &member.zone))).or_insert(0);
+            let is_serving = link.state().is_some_and(|state| state.phase == Phase::Serving);
+            let zone = layout.member(node).map(|member| &member.zone);
+            let count = counts.entry((can_relay, is_serving, zone)).or_insert(0);
             *count += 1;
             ranked.push(((!can_relay, *count), node));
         }
@@ -353,18 +359,15 @@ impl Coordination {
                 let probed = self.links.get(member).filter(|probed| probed.is_direct())?;
                 probed.has_acked(cx, *sequence).then_some((*member, probed.route.phase))
             };
-            // Any other peer learns only what it has asked this node as its witness.
-            let listed = match link.state() {
-                _ if self.witnesses.contains(node) => &unreachable[..],
-                Some(state) => &state.unreachable,
-                None => &[],
-            };
+            let is_asking = self.witnesses.contains(node) && !unreachable.is_empty();
+            let listed = if is_asking { &unreachable } else { link.asked() };
             let is_unreachable = |member: &NodeId| unreachable.binary_search(member).is_ok();
             CoordinationState {
                 phase: self.phase,
                 claim: if is_drained { claim } else { claim.max(link.sent.claim) },
                 layout: if is_drained { self.layout } else { link.sent.layout },
                 unreachable: listed.iter().copied().filter(is_unreachable).collect(),
+                is_asking,
                 relays: link.probes.iter().filter_map(relay).collect(),
                 awaits_reply: awaited.contains(node),
             }

@@ -185,6 +185,7 @@ fn coordination() -> PeerMessage {
         claim: Claim::Share,
         layout: LayoutId::new(1, 9),
         unreachable: vec![NodeId(2)],
+        is_asking: true,
         relays: vec![(NodeId(3), Phase::Stopping)],
         awaits_reply: true,
     };

@@ -208,7 +208,7 @@ fn put_goes_through_peer_that_reaches_first_owner() {
 #[test]
 fn relay_passes_put_and_rejection_on() {
     let mut owner = ranked([B, LOCAL_ID, C]);
-    owner.receive(C, |state| state.unreachable = vec![B]);
+    owner.receive(C, |state| (state.unreachable, state.is_asking) = (vec![B], true));
     assert_eq!(owner.announced[&C].state.relays, [(B, Phase::Serving)]);
     owner.receive_forward(C, B);
     let (to, id) = owner.take_destination();
@@ -221,7 +221,7 @@ fn relay_passes_put_and_rejection_on() {
 fn relay_is_offered_only_after_fresh_response() {
     let mut owner = ranked([B, LOCAL_ID, C]);
     owner.silent_peers.push(B);
-    owner.receive(C, |state| state.unreachable = vec![B]);
+    owner.receive(C, |state| (state.unreachable, state.is_asking) = (vec![B], true));
     assert_eq!(owner.announced[&C].state.relays, []);
     owner.receive_state(B);
     assert_eq!(owner.announced[&C].state.relays, [(B, Phase::Serving)]);
@@ -496,7 +496,7 @@ fn start_of_large_cluster_takes_few_messages_per_peer() {
 #[test]
 fn eight_witnesses_from_all_zones_decide_that_member_has_failed() {
     let mut harness = in_large_cluster();
-    [40].into_iter().chain(3..40).for_each(|node| harness.step(Input::PeerUp(NodeId(node))));
+    (3..=40).for_each(|node| harness.step(Input::PeerUp(NodeId(node))));
     harness.verify_startup();
     let informed = harness.announced.iter().filter(|(_, message)| message.state.unreachable == [B]);
     assert_eq!(Vec::from_iter(informed.map(|(node, _)| node.0)), [3, 4, 5, 6, 7, 8, 9, 40]);
@@ -508,11 +508,41 @@ fn witness_responds_to_peer_that_is_not_its_own_witness() {
     let (mut harness, peer) = (in_large_cluster(), NodeId(20));
     harness.connect();
     [B, C].into_iter().for_each(|node| harness.step(Input::PeerDown(node)));
-    let asking = CoordinationState { unreachable: vec![B, NodeId(30)], ..CoordinationState::default() };
+    let asking = CoordinationState {
+        unreachable: vec![B, NodeId(30)],
+        is_asking: true,
+        phase: Phase::Starting,
+        ..CoordinationState::default()
+    };
     harness.peer_states.insert(peer, asking);
     harness.receive_state(peer);
     let CoordinationState { unreachable, relays, .. } = &harness.announced[&peer].state;
     assert_eq!((&unreachable[..], &relays[..]), (&[B][..], &[(NodeId(30), Phase::Starting)][..]));
+}
+
+/// Two nodes that took each other's responses for questions could exchange them forever.
+#[test]
+fn response_of_former_witness_is_not_answered() {
+    let (mut harness, peer) = (in_large_cluster(), NodeId(20));
+    harness.connect();
+    harness.step(Input::PeerDown(B));
+    let before = harness.announced[&peer].version;
+    harness.peer_states.insert(
+        peer,
+        CoordinationState { unreachable: vec![B], phase: Phase::Starting, ..CoordinationState::default() },
+    );
+    harness.receive_state(peer);
+    assert_eq!(harness.announced[&peer].version, before);
+}
+
+#[test]
+fn starting_node_asks_serving_peer_although_eight_others_are_connected() {
+    let (mut harness, serving) = (in_large_cluster(), NodeId(20));
+    let relaying = CoordinationState { relays: vec![(B, Phase::Serving)], ..CoordinationState::default() };
+    harness.peer_states.insert(serving, relaying);
+    (3..=40).for_each(|node| harness.step(Input::PeerUp(NodeId(node))));
+    harness.verify_startup();
+    assert_eq!(harness.announced[&serving].state.phase, Phase::Starting);
 }
 
 #[test]

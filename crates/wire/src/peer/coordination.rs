@@ -22,10 +22,12 @@ messages! {
         pub claim: Claim,
         /// The layout to which the claim refers.
         pub layout: LayoutId,
-        /// The members that the sender does not reach directly, sorted. Unless the recipient is one of the sender's
-        /// witnesses, these are only the members that the recipient has listed too.
+        /// The members that the sender does not reach directly, sorted. Unless `is_asking`, only those that the recipient
+        /// asks about.
         pub unreachable: Vec<NodeId>,
-        /// The recipient's unreachable members that have responded to the sender since it learned of them, sorted.
+        /// Whether the sender asks the recipient, as one of its witnesses, about the `unreachable` members.
+        pub is_asking: bool,
+        /// The members that the recipient asks about, and that have responded to the sender since it asked, sorted.
         pub relays: Vec<(NodeId, Phase)>,
         /// Whether the recipient is stopping, and the sender still waits for a put that it has forwarded there.
         pub awaits_reply: bool,
