@@ -21,8 +21,12 @@
 //! reaches it. A node cannot take a witness's word without this fresh response, because the witness may not have
 //! noticed a crash yet.
 //!
-//! The number of witnesses is fixed, as for the indirect probes of SWIM. If every peer were asked, each node would
-//! process O(S²) messages while a cluster of S nodes starts.
+//! # Cost
+//!
+//! An overloaded cluster suspects members more often, so these messages must not add to the overload. The number of
+//! witnesses is fixed, as for the indirect probes of SWIM. If every peer were asked, each node would process O(S²)
+//! messages while a cluster of S nodes starts. A node also waits for the acknowledgment of one state before it asks for
+//! the next, so that changes share a message when the peer is slow.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,13 +41,11 @@ use crate::Peers;
 
 /// The interval at which a node checks whether the puts that delay a handover have ended, in microseconds.
 const DRAIN_POLL_US: u64 = 2_000;
-/// The interval at which an unacknowledged state is sent again and timeouts are checked, in microseconds.
+/// The interval at which timeouts are checked, and the initial time after which an unacknowledged state is sent again, in
+/// microseconds.
 const RESEND_US: u64 = 100_000;
-/// The number of states that a node sends again per [`RESEND_US`], on average. Peers that are slow to respond may be
-/// overloaded.
-const RESENDS_PER_INTERVAL: usize = 8;
-/// The maximum number of peers that a node asks whether they reach a member.
-const MAX_WITNESSES: usize = 8;
+/// The limit up to which that time doubles, in microseconds.
+const MAX_RESEND_US: u64 = 800_000;
 /// How long a node waits for its witnesses to report whether they reach a member, in microseconds.
 const RELAY_TIMEOUT_US: u64 = 2_000_000;
 /// How long a node respects a claim that refers to an older layout, in microseconds.
@@ -75,14 +77,25 @@ pub struct Route {
     pub layout: LayoutId,
 }
 
+/// A state that a peer was asked to acknowledge.
+#[derive(Clone, Copy, Debug)]
+struct InFlight {
+    sequence: u64,
+    sent_at: Instant,
+    timeout_us: u64,
+}
+
 /// The exchange of states with one peer.
 #[derive(Debug, Default)]
 struct Link {
     route: Route,
-    sent: CoordinationState,
+    is_connected: bool,
+    is_alive: bool,
+    /// This node's latest state toward the peer, which may still have to be sent.
+    state: CoordinationState,
     sequence: u64,
-    /// The time at which `sent` was last sent, or `None` if it must be sent now.
-    sent_at: Option<Instant>,
+    in_flight: Option<InFlight>,
+    owes_ack: bool,
     received: Option<peer::Coordination>,
     /// The members that the peer asks about, each with the sequence number that it must acknowledge to get a relay.
     probes: BTreeMap<NodeId, u64>,
@@ -97,7 +110,7 @@ impl Link {
         acked.is_some_and(|acked| acked.process == cx.first_boot && acked.sequence >= sequence)
     }
 
-    fn state(&self) -> Option<&CoordinationState> {
+    fn peer_state(&self) -> Option<&CoordinationState> {
         self.received.as_ref().map(|received| &received.state)
     }
 
@@ -107,11 +120,43 @@ impl Link {
 
     /// Returns the members about which the peer asks this node as its witness.
     fn asked(&self) -> &[NodeId] {
-        self.state().filter(|state| state.is_asking).map_or(&[], |state| &state.unreachable)
+        self.peer_state().filter(|state| state.is_asking).map_or(&[], |state| &state.unreachable)
     }
 
-    fn can_relay(&self, liveness: MemberState) -> bool {
-        liveness == MemberState::Alive && self.state().is_none_or(|state| state.phase != Phase::Stopping)
+    fn can_relay(&self) -> bool {
+        self.is_alive && self.peer_state().is_none_or(|state| state.phase != Phase::Stopping)
+    }
+
+    /// Returns the message that is due to the connected peer, if any.
+    fn poll_message(&mut self, cx: &StepContext) -> Option<peer::Coordination> {
+        let now = cx.now.monotonic;
+        self.in_flight = self.in_flight.filter(|sent| !self.has_acked(cx, sent.sequence));
+        let needs_ack = !self.has_acked(cx, self.sequence)
+            && self.in_flight.is_none_or(|sent| now.since(sent.sent_at) >= sent.timeout_us);
+        if needs_ack {
+            let timeout_us = self.in_flight.map_or(RESEND_US, |sent| MAX_RESEND_US.min(2 * sent.timeout_us));
+            self.in_flight = Some(InFlight { sequence: self.sequence, sent_at: now, timeout_us });
+        }
+        (std::mem::take(&mut self.owes_ack) || needs_ack).then(|| peer::Coordination {
+            version: CoordinationVersion { process: cx.first_boot, sequence: self.sequence },
+            acked: self.received.as_ref().map(|received| received.version).unwrap_or_default(),
+            needs_ack,
+            state: self.state.clone(),
+        })
+    }
+}
+
+/// Identifies the state of the rest of the node on which the routes depend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct View {
+    layout: LayoutId,
+    liveness_changes: u64,
+    is_eligible: bool,
+}
+
+impl View {
+    fn new(layout: &Layout, peers: &Peers, is_eligible: bool) -> Self {
+        Self { layout: layout.id(), liveness_changes: peers.liveness_changes(), is_eligible }
     }
 }
 
@@ -126,9 +171,12 @@ fn has_lasted(since: &mut Option<Instant>, condition: bool, now: Instant, timeou
 pub struct Coordination {
     phase: Phase,
     links: BTreeMap<NodeId, Link>,
-    /// Sorted, and empty while this node reaches all others.
     witnesses: Vec<NodeId>,
-    /// The sequence number of the latest state that was sent to any peer.
+    /// The view from which the links and witnesses were derived, or `None` if a peer's phase has changed since.
+    view: Option<View>,
+    /// Whether a message, the timer or a stop awaits [`Self::update_routes`].
+    has_input: bool,
+    /// The sequence number of the latest state toward any peer.
     sequence: u64,
     /// The layout for which the routes were computed.
     layout: LayoutId,
@@ -144,6 +192,8 @@ impl Coordination {
             phase: Phase::Starting,
             links: BTreeMap::new(),
             witnesses: Vec::new(),
+            view: None,
+            has_input: false,
             sequence: 0,
             layout,
             has_changed: false,
@@ -164,15 +214,15 @@ impl Coordination {
 
     /// Begins to hand over this node's keys, for good.
     pub const fn stop(&mut self) {
-        (self.phase, self.has_changed) = (Phase::Stopping, true);
+        (self.phase, self.has_changed, self.has_input) = (Phase::Stopping, true, true);
     }
 
     /// Returns `true` if this node is stopping, and every peer that it reaches has taken over and sends it no more puts.
     pub fn has_handed_over(&self, cx: &StepContext) -> bool {
         let is_released = |link: &Link| {
-            link.sent.claim == Claim::Nothing
+            link.state.claim == Claim::Nothing
                 && link.has_acked(cx, link.sequence)
-                && link.state().is_some_and(|state| !state.awaits_reply)
+                && link.peer_state().is_some_and(|state| !state.awaits_reply)
         };
         self.phase == Phase::Stopping && self.links.values().filter(|link| link.is_direct()).all(is_released)
     }
@@ -190,15 +240,15 @@ impl Coordination {
     /// Stores a peer's state. It takes effect in [`Self::update_routes`].
     pub fn on_message(&mut self, from: NodeId, message: peer::Coordination) {
         let link = self.links.entry(from).or_default();
-        if message.needs_ack {
-            link.sent_at = None;
+        self.has_input = true;
+        link.owes_ack |= message.needs_ack;
+        match &link.received {
+            Some(known) if known.version.process != message.version.process => link.in_flight = None,
+            Some(known) if known.version.sequence > message.version.sequence => return,
+            _ => {}
         }
-        let is_outdated = link.received.as_ref().is_some_and(|known| {
-            known.version.process == message.version.process
-                && known.version.sequence > message.version.sequence
-        });
-        if is_outdated {
-            return;
+        if link.peer_state().is_none_or(|state| state.phase != message.state.phase) {
+            self.view = None;
         }
         link.received = Some(message);
         let (asked, mut probes) = (link.asked().to_vec(), std::mem::take(&mut link.probes));
@@ -206,7 +256,7 @@ impl Coordination {
         for member in asked {
             if let Some(probed) = self.links.get_mut(&member).filter(|_| !probes.contains_key(&member)) {
                 self.sequence += 1;
-                (probed.sequence, probed.sent_at) = (self.sequence, None);
+                probed.sequence = self.sequence;
                 probes.insert(member, self.sequence);
             }
         }
@@ -215,7 +265,12 @@ impl Coordination {
 
     /// Records that [`Timer::Coordination`] has fired.
     pub const fn on_timer(&mut self) {
-        self.timer = None;
+        (self.timer, self.has_input) = (None, true);
+    }
+
+    /// Returns `true` if [`Self::update_routes`] and [`Self::announce`] have anything to do. Takes O(1) time.
+    pub fn needs_update(&self, layout: &Layout, peers: &Peers, is_eligible: bool) -> bool {
+        self.has_input || self.view != Some(View::new(layout, peers, is_eligible))
     }
 
     /// Recomputes the routes and this node's phase. `is_eligible` says whether all local replicas count toward quorums.
@@ -228,40 +283,33 @@ impl Coordination {
         peers: &Peers,
         is_eligible: bool,
     ) -> bool {
-        let members = layout.members().iter().map(|member| member.id);
-        for node in members.chain(peers.connected()).filter(|node| *node != cx.local_id()) {
-            self.links.entry(node).or_default();
+        self.has_input = false;
+        let view = View::new(layout, peers, is_eligible);
+        if self.view.replace(view) != Some(view) {
+            self.update_links(cx.local_id(), layout, peers);
+            self.witnesses = self.choose_witnesses(cx, layout);
         }
-        self.links.retain(|node, _| {
-            layout.is_member(*node) || peers.is_connected(*node) && !layout.is_removed(*node)
-        });
-        // One end of a link can see it heal while the other still drops what it receives.
-        let is_healing =
-            |link: &Link| matches!(link.route.path, Path::Via(_)) && !link.has_acked(cx, link.sequence);
-        let is_alive = |node: NodeId| peers.state(node) == MemberState::Alive;
-        let in_doubt = self.links.iter().filter(|(node, link)| !is_alive(**node) || is_healing(link));
-        let in_doubt: Vec<NodeId> = in_doubt.map(|(node, _)| *node).collect();
-        self.witnesses = if in_doubt.is_empty() {
-            Vec::new()
-        } else {
-            self.choose_witnesses(cx.local_id(), layout, peers)
+        let indirect = |(&node, link): (&NodeId, &Link)| {
+            if !link.is_alive {
+                return Some((node, self.find_relay(node)));
+            }
+            // One end of a link can see it heal while the other still drops what it receives.
+            let is_healing = matches!(link.route.path, Path::Via(_)) && !link.has_acked(cx, link.sequence);
+            let relay = is_healing.then(|| self.find_relay(node));
+            relay.filter(|(path, _)| matches!(path, Path::Via(_))).map(|relay| (node, relay))
         };
-        let indirect: BTreeMap<_, _> = in_doubt
-            .into_iter()
-            .map(|node| (node, self.find_relay(node, peers)))
-            .filter(|(node, (path, _))| !is_alive(*node) || matches!(path, Path::Via(_)))
-            .collect();
+        let indirect: BTreeMap<_, _> = self.links.iter().filter_map(indirect).collect();
         let now = cx.now.monotonic;
         for (node, link) in &mut self.links {
             let (mut path, phase) = match indirect.get(node) {
                 Some(&indirect) => indirect,
-                None => (Path::Direct, link.state().map(|state| state.phase)),
+                None => (Path::Direct, link.peer_state().map(|state| state.phase)),
             };
             if has_lasted(&mut link.unknown_since, path == Path::Unknown, now, RELAY_TIMEOUT_US) {
                 path = Path::None;
             }
             // A claim toward an earlier process of this node may have been raised since.
-            let (claim, claimed_layout) = match link.state().filter(|_| link.has_acked(cx, 0)) {
+            let (claim, claimed_layout) = match link.peer_state().filter(|_| link.has_acked(cx, 0)) {
                 _ if path != Path::Direct => (Claim::Nothing, layout.id()),
                 Some(state) => (state.claim, state.layout),
                 None => (Claim::Everything, layout.id()),
@@ -278,39 +326,53 @@ impl Coordination {
             | (std::mem::replace(&mut self.layout, layout.id()) != layout.id())
     }
 
+    fn update_links(&mut self, local_id: NodeId, layout: &Layout, peers: &Peers) {
+        let members = layout.members().iter().map(|member| member.id);
+        for node in members.chain(peers.connected()).filter(|node| *node != local_id) {
+            self.links.entry(node).or_default();
+        }
+        self.links.retain(|&node, link| {
+            let liveness = (peers.is_connected(node), peers.state(node) == MemberState::Alive);
+            if liveness != (link.is_connected, link.is_alive) {
+                // The peer may have missed the last message, or may respond again.
+                link.in_flight = None;
+            }
+            (link.is_connected, link.is_alive) = liveness;
+            layout.is_member(node) || link.is_connected && !layout.is_removed(node)
+        });
+    }
+
     /// Prefers peers that can relay. They are taken in turn from each zone, because links often break between whole
     /// zones, and from those that serve, because the others may not have connected yet. Within such a group, the peers
     /// that follow this node's ID come first, which spreads the work.
-    fn choose_witnesses(&self, local_id: NodeId, layout: &Layout, peers: &Peers) -> Vec<NodeId> {
-        let mut counts = BTreeMap::new();
+    fn choose_witnesses(&self, cx: &StepContext, layout: &Layout) -> Vec<NodeId> {
+        let (local_id, mut counts) = (cx.local_id(), BTreeMap::new());
         let mut ranked = Vec::with_capacity(self.links.len());
         for (&node, link) in self.links.range(local_id..).chain(self.links.range(..local_id)) {
-            let can_relay = link.can_relay(peers.state(node));
-            let is_serving = link.state().is_some_and(|state| state.phase == Phase::Serving);
+            let can_relay = link.can_relay();
+            let is_serving = link.peer_state().is_some_and(|state| state.phase == Phase::Serving);
             let zone = layout.member(node).map(|member| &member.zone);
             let count = counts.entry((can_relay, is_serving, zone)).or_insert(0);
             *count += 1;
             ranked.push(((!can_relay, *count), node));
         }
         ranked.sort_by_key(|(rank, _)| *rank);
-        let mut witnesses: Vec<_> = ranked.into_iter().take(MAX_WITNESSES).map(|(_, node)| node).collect();
-        witnesses.sort_unstable();
-        witnesses
+        ranked.into_iter().take(cx.config.limits.witnesses).map(|(_, node)| node).collect()
     }
 
     /// Returns the path to a node that this one does not reach directly, and its phase if a relay reports it.
-    fn find_relay(&self, node: NodeId, peers: &Peers) -> (Path, Option<Phase>) {
+    fn find_relay(&self, node: NodeId) -> (Path, Option<Phase>) {
         let mut path = Path::None;
         for &witness in self.witnesses.iter().filter(|_| !planted!(NoRelay)) {
             let link = &self.links[&witness];
-            if !link.can_relay(peers.state(witness)) {
+            if !link.can_relay() {
                 continue;
             }
-            let relays = link.state().map_or(&[][..], |state| &state.relays);
+            let relays = link.peer_state().map_or(&[][..], |state| &state.relays);
             if let Ok(at) = relays.binary_search_by_key(&node, |(to, _)| *to) {
                 return (Path::Via(witness), Some(relays[at].1));
             }
-            if link.state().is_none_or(|state| state.unreachable.binary_search(&node).is_err()) {
+            if link.peer_state().is_none_or(|state| state.unreachable.binary_search(&node).is_err()) {
                 path = Path::Unknown;
             }
         }
@@ -338,13 +400,7 @@ impl Coordination {
     ///
     /// `is_drained` says whether the puts have ended that this node started under earlier routes and no longer
     /// coordinates. `awaited` has the stopping peers to which this node has forwarded puts that have no reply yet.
-    pub fn announce(
-        &mut self,
-        cx: &mut StepContext,
-        peers: &Peers,
-        is_drained: bool,
-        awaited: &BTreeSet<NodeId>,
-    ) {
+    pub fn announce(&mut self, cx: &mut StepContext, is_drained: bool, awaited: &BTreeSet<NodeId>) {
         let unreachable: Vec<NodeId> =
             self.links.iter().filter(|(_, link)| !link.is_direct()).map(|(node, _)| *node).collect();
         let state_toward = |(node, link): (&NodeId, &Link)| {
@@ -364,8 +420,8 @@ impl Coordination {
             let is_unreachable = |member: &NodeId| unreachable.binary_search(member).is_ok();
             CoordinationState {
                 phase: self.phase,
-                claim: if is_drained { claim } else { claim.max(link.sent.claim) },
-                layout: if is_drained { self.layout } else { link.sent.layout },
+                claim: if is_drained { claim } else { claim.max(link.state.claim) },
+                layout: if is_drained { self.layout } else { link.state.layout },
                 unreachable: listed.iter().copied().filter(is_unreachable).collect(),
                 is_asking,
                 relays: link.probes.iter().filter_map(relay).collect(),
@@ -373,24 +429,18 @@ impl Coordination {
             }
         };
         let states: Vec<CoordinationState> = self.links.iter().map(state_toward).collect();
-        let unacked = self.links.iter().filter(|(_, link)| !link.has_acked(cx, link.sequence));
-        let unacked = unacked.filter(|(node, _)| peers.is_connected(**node)).count();
-        let resend_us = RESEND_US * unacked.div_ceil(RESENDS_PER_INTERVAL) as u64;
         let (now, mut is_pending) = (cx.now.monotonic, self.connecting_since.is_some());
         for ((node, link), state) in self.links.iter_mut().zip(states) {
-            if state != link.sent {
+            if state != link.state {
                 self.sequence += 1;
-                (link.sent, link.sequence, link.sent_at) = (state, self.sequence, None);
+                (link.state, link.sequence) = (state, self.sequence);
             }
-            let needs_ack = peers.is_connected(*node) && !link.has_acked(cx, link.sequence);
-            is_pending |= needs_ack || link.route.path == Path::Unknown || link.route.layout < self.layout;
-            if peers.is_connected(*node)
-                && link.sent_at.is_none_or(|at| needs_ack && now.since(at) >= resend_us)
-            {
-                link.sent_at = Some(now);
-                let version = CoordinationVersion { process: cx.first_boot, sequence: link.sequence };
-                let acked = link.received.as_ref().map(|received| received.version).unwrap_or_default();
-                let message = peer::Coordination { version, acked, needs_ack, state: link.sent.clone() };
+            is_pending |= link.route.path == Path::Unknown || link.route.layout < self.layout;
+            if !link.is_connected {
+                continue;
+            }
+            is_pending |= !link.has_acked(cx, link.sequence);
+            if let Some(message) = link.poll_message(cx) {
                 let id = cx.next_request_id();
                 cx.send(*node, id, 0, PeerMessage::Coordination(Box::new(message)));
             }

@@ -49,6 +49,7 @@ impl Peer {
 #[derive(Debug, Default)]
 pub struct Peers {
     peers: BTreeMap<NodeId, Peer>,
+    liveness_changes: u64,
     /// The time at which an operator last paused or resumed partition transfers, and whether they are paused.
     pub transfer_pause: (u64, bool),
     /// This node's hinted handoff progress, as reported in its latest heartbeats.
@@ -92,6 +93,11 @@ impl Peers {
         self.peers.get(&node).is_some_and(|peer| peer.is_connected)
     }
 
+    /// Returns the number of times that a peer's state or connection has changed.
+    pub(crate) const fn liveness_changes(&self) -> u64 {
+        self.liveness_changes
+    }
+
     /// Returns the peers that are currently connected.
     pub fn connected(&self) -> Vec<NodeId> {
         self.peers.iter().filter(|(_, peer)| peer.is_connected).map(|(node, _)| *node).collect()
@@ -124,8 +130,9 @@ impl Peers {
 
     fn update(&mut self, node: NodeId, now: Instant, change: impl FnOnce(&mut Peer)) {
         let peer = self.peers.entry(node).or_default();
-        let before = peer.state();
+        let (before, was_connected) = (peer.state(), peer.is_connected);
         change(peer);
+        self.liveness_changes += u64::from((peer.state(), peer.is_connected) != (before, was_connected));
         if peer.state() != before {
             peer.since = now;
         }

@@ -74,6 +74,9 @@ impl GlobalStep<'_> {
     fn update_coordination(&mut self) {
         let is_eligible = self.all_eligible();
         let ClusterState { coordination, map, peers, .. } = self.cluster;
+        if !coordination.needs_update(map.layout(), peers, is_eligible) {
+            return;
+        }
         let has_changed = coordination.update_routes(&self.shard.cx, map.layout(), peers, is_eligible);
         let (mut is_drained, mut awaited) = (true, BTreeSet::new());
         self.for_each_shard(|cluster, Shard { cx, store, coordinator, .. }| {
@@ -83,7 +86,7 @@ impl GlobalStep<'_> {
                 awaited.extend(coordinator.forwarded_to().filter(is_stopping));
             }
         });
-        self.cluster.coordination.announce(&mut self.shard.cx, &self.cluster.peers, is_drained, &awaited);
+        self.cluster.coordination.announce(&mut self.shard.cx, is_drained, &awaited);
     }
 
     fn next_task(&mut self) -> Option<GlobalTask> {

@@ -81,6 +81,8 @@ pub struct Limits {
     /// The round-trip time below which an owner may confirm local gets, in microseconds. A get that it does not confirm
     /// needs a second round trip.
     pub near_owner_us: u64,
+    /// The maximum number of peers that a node asks whether they reach a member that it does not.
+    pub witnesses: usize,
     /// The size in bytes beyond which no elements can be added to a CRDT hash or set.
     pub collection_bytes: usize,
     /// The size in bytes beyond which no command can extend a string.
@@ -124,6 +126,7 @@ impl Limits {
         large_value_bytes: 8_192,
         read_repair_window_ms: 10_000,
         near_owner_us: 3_000,
+        witnesses: 8,
         collection_bytes: gramme_object::limits::MAX_COLLECTION_BYTES,
         string_bytes: gramme_object::limits::DEFAULT_MAX_VALUE_BYTES,
         patch_base_bytes: 4 << 10,

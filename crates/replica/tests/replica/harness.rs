@@ -99,6 +99,7 @@ pub(crate) const LIMITS: Limits = Limits {
     read_repair_window_ms: 10_000,
     // Most tests script the replies to ordinary reads.
     near_owner_us: 0,
+    witnesses: Limits::DEFAULT.witnesses,
     gc_interval_ms: 10_000,
 };
 

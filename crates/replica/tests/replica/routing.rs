@@ -351,8 +351,12 @@ fn node_serves_only_once_connected_to_all_that_peers_reach() {
         harness.step(Input::PeerUp(B));
         harness.verify_startup();
         assert_eq!(harness.announced[&B].state.phase, Phase::Starting);
-        harness.now += if is_link_broken { 10 * SECOND } else { 0 };
-        harness.step(Input::PeerUp(if is_link_broken { B } else { C }));
+        if is_link_broken {
+            harness.now += 10 * SECOND;
+            harness.receive_state(B);
+        } else {
+            harness.step(Input::PeerUp(C));
+        }
         assert_eq!(harness.announced[&B].state.phase, Phase::Serving);
     }
 }
@@ -367,7 +371,7 @@ fn put_waits_for_owners_to_adopt_layout_but_not_forever() {
     owner.start_increment();
     owner.assert_waiting();
     owner.now += 5 * SECOND;
-    owner.step(Input::PeerUp(C));
+    owner.receive_state(C);
     assert_eq!(owner.take_later_destination().0, LOCAL_ID);
 }
 
@@ -546,15 +550,27 @@ fn starting_node_asks_serving_peer_although_eight_others_are_connected() {
 }
 
 #[test]
-fn states_are_sent_again_later_if_many_peers_are_silent() {
-    let mut harness = in_large_cluster();
-    harness.silent_peers = (2..=40).map(NodeId).collect();
-    harness.connect();
-    harness.announced.clear();
-    let resent = [100_000, 500_000].map(|now| {
-        harness.now = now;
-        harness.step(Input::Timer);
-        harness.announced.len()
-    });
-    assert_eq!(resent, [0, 39]);
+fn unacknowledged_state_is_sent_again_at_growing_intervals() {
+    let mut owner = ranked([LOCAL_ID, B, C]);
+    owner.silent_peers.push(B);
+    owner.step(Input::Stop);
+    let is_resent = |_: &u64| {
+        owner.announced.clear();
+        owner.now += 100_000;
+        owner.step(Input::Timer);
+        owner.announced.contains_key(&B)
+    };
+    assert_eq!(Vec::from_iter((1..=8).filter(is_resent)), [1, 3, 7]);
+}
+
+/// If each response asked for another one, every change would add a message that circulates between slow peers.
+#[test]
+fn changes_wait_for_acknowledgment_of_previous_state() {
+    let mut owner = ranked([LOCAL_ID, B, C]);
+    owner.silent_peers.push(B);
+    owner.step(Input::PeerDown(C));
+    owner.step(Input::Stop);
+    assert_eq!(owner.announced[&B].state.phase, Phase::Serving);
+    owner.receive_state(B);
+    assert_eq!(owner.announced[&B].state.phase, Phase::Stopping);
 }
