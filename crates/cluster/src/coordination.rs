@@ -334,8 +334,9 @@ impl Coordination {
         self.links.retain(|&node, link| {
             let liveness = (peers.is_connected(node), peers.state(node) == MemberState::Alive);
             if liveness != (link.is_connected, link.is_alive) {
-                // The peer may have missed the last message, or may respond again.
-                link.in_flight = None;
+                // Earlier acknowledgments do not show that the link works now.
+                self.sequence += 1;
+                (link.sequence, link.in_flight) = (self.sequence, None);
             }
             (link.is_connected, link.is_alive) = liveness;
             layout.is_member(node) || link.is_connected && !layout.is_removed(node)
@@ -431,6 +432,10 @@ impl Coordination {
         let states: Vec<CoordinationState> = self.links.iter().map(state_toward).collect();
         let (now, mut is_pending) = (cx.now.monotonic, self.connecting_since.is_some());
         for ((node, link), state) in self.links.iter_mut().zip(states) {
+            if state.claim > link.state.claim {
+                // This node may already be running the additional puts.
+                link.in_flight = None;
+            }
             if state != link.state {
                 self.sequence += 1;
                 (link.state, link.sequence) = (state, self.sequence);

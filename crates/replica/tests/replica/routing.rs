@@ -574,3 +574,29 @@ fn changes_wait_for_acknowledgment_of_previous_state() {
     owner.receive_state(B);
     assert_eq!(owner.announced[&B].state.phase, Phase::Stopping);
 }
+
+#[test]
+fn healed_link_to_peer_that_is_no_witness_needs_round_trip() {
+    let mut harness = in_large_cluster();
+    harness.connect();
+    let relays = vec![(B, Phase::Starting)];
+    harness
+        .peer_states
+        .insert(C, CoordinationState { phase: Phase::Starting, relays, ..CoordinationState::default() });
+    harness.step(Input::PeerDown(B));
+    harness.silent_peers.push(B);
+    harness.step(Input::PeerUp(B));
+    assert_eq!(harness.announced[&C].state.unreachable, [B]);
+    harness.receive_state(B);
+    assert_eq!(harness.announced[&C].state.unreachable, []);
+}
+
+/// The peer may only be paused, and should find the claim when it resumes.
+#[test]
+fn raised_claim_does_not_wait_for_acknowledgment_of_previous_state() {
+    let mut owner = ranked([B, LOCAL_ID, C]);
+    owner.silent_peers.push(B);
+    owner.step(Input::PeerSuspect(B));
+    owner.receive(C, |state| state.unreachable = vec![B]);
+    assert_eq!(owner.announced[&B].state.claim, Claim::Everything);
+}
