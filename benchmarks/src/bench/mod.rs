@@ -69,7 +69,7 @@ enum BenchCommand {
     /// Measure the startup time and idle CPU usage of large clusters on this machine
     Nodes {
         /// Cluster sizes to measure, in sequence
-        #[arg(default_values_t = [10, 40, 100])]
+        #[arg(default_values_t = [10, 40, 70])]
         nodes: Vec<usize>,
     },
     /// Measure how evenly a node's work is spread over its worker threads
