@@ -108,6 +108,7 @@ impl Cluster {
                     // Measure the gets of a cluster that has been up for a while.
                     read_repair_window_ms: 0,
                     near_owner_us: Limits::DEFAULT.near_owner_us,
+                    witnesses: Limits::DEFAULT.witnesses,
                     gc_interval_ms: 10_000,
                 },
                 background: ThrottleConfig::DEFAULT,
