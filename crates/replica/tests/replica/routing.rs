@@ -353,7 +353,7 @@ fn node_serves_only_once_connected_to_all_that_peers_reach() {
         assert_eq!(harness.announced[&B].state.phase, Phase::Starting);
         if is_link_broken {
             harness.now += 10 * SECOND;
-            harness.receive_state(B);
+            harness.step(Input::Timer);
         } else {
             harness.step(Input::PeerUp(C));
         }
@@ -370,8 +370,7 @@ fn put_waits_for_owners_to_adopt_layout_but_not_forever() {
     owner.receive(B, |_| {});
     owner.start_increment();
     owner.assert_waiting();
-    owner.now += 5 * SECOND;
-    owner.receive_state(C);
+    owner.wait(5 * SECOND);
     assert_eq!(owner.take_later_destination().0, LOCAL_ID);
 }
 
