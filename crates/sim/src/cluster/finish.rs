@@ -28,6 +28,8 @@ use crate::strict_model::Op;
 const PROGRESS_TIMEOUT_US: u64 = 60_000_000;
 /// The time after which all requests must have completed, in microseconds.
 const DRAIN_TIMEOUT_US: u64 = 20_000_000;
+/// The time without coordination messages that shows that none will be sent again, in microseconds.
+const SETTLED_US: u64 = 1_000_000;
 /// The time in which all replicas must converge after all faults are healed, in microseconds.
 ///
 /// This covers two maximum anti-entropy intervals, because one exchange may be lost.
@@ -457,6 +459,7 @@ impl Cluster {
         }
         // Long after the last deadline, no request may still be in flight.
         self.run_until(self.now + DRAIN_TIMEOUT_US);
+        self.assert_coordination_settled();
         self.assert_data_loss_detected();
         self.compare_replicas();
         self.compare_trees();
@@ -467,6 +470,14 @@ impl Cluster {
         self.assert_all_responded();
         for node in 0..self.members() {
             self.assert_idle(node);
+        }
+    }
+
+    /// Checks that the nodes of a healthy, idle cluster have stopped exchanging their states as coordinators.
+    fn assert_coordination_settled(&mut self) {
+        if self.now - self.last_coordination_at < SETTLED_US {
+            let description = "idle nodes still send coordination messages".to_owned();
+            self.record_violation(RuntimeViolation::Unbounded(description));
         }
     }
 

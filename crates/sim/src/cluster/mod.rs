@@ -212,6 +212,8 @@ pub(crate) struct Cluster {
     crdt_models: Vec<CrdtModel>,
     /// The send time and request ID of the simulator's last read of the CRDT key that tests expiry.
     timed_read: Option<(u64, ClientRequestId)>,
+    /// The time at which any node last sent its state as a coordinator.
+    last_coordination_at: u64,
     /// The peer messages whose delivery a test is holding back in the simulated network.
     held: Vec<Packet>,
     holds: Vec<HoldRule>,
@@ -326,6 +328,7 @@ impl Cluster {
             crash_loop: None,
             crdt_models: CrdtModel::all(),
             timed_read: None,
+            last_coordination_at: 0,
             held: Vec::new(),
             holds: Vec::new(),
         }

@@ -563,6 +563,9 @@ impl Cluster {
             return;
         }
         self.record_repair_message(&message);
+        if matches!(message, PeerMessage::Coordination(_)) {
+            self.last_coordination_at = self.now;
+        }
         match self.network.send(from, to_node, self.now, &mut self.counts) {
             Delivery::Undelivered { busy } => self.notify_undelivered((from, shard), to_node, id, busy),
             Delivery::Lost => {
