@@ -11,7 +11,7 @@ permissions:
 jobs:
   endurance:
     runs-on: ubuntu-24.04
-    timeout-minutes: 270
+    timeout-minutes: 350
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with: { persist-credentials: false }

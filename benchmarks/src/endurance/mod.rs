@@ -43,6 +43,9 @@ const CALIBRATION_TIME: Duration = Duration::from_secs(90);
 /// The number of steps in which the initial data is overwritten, and the maximum wait for compactions after each.
 const OVERWRITE_STEPS: usize = 40;
 const OVERWRITE_PAUSE: Duration = Duration::from_secs(20);
+/// How long the run waits for the disk use to level off, beyond its duration. A node can have few overwritten rows despite
+/// [`overwrite`], and the load takes about this long to fill the upper levels of its tree.
+const MAX_EXTENSION: Duration = Duration::from_secs(3_600);
 /// The minimum time between events.
 const MIN_PAUSE: Duration = Duration::from_secs(15);
 /// The time after an event in which the requests that it has affected can still fail.
@@ -52,7 +55,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Duration of the load. It is longer if the events need more than three quarters of this time
+    /// Duration of the load. It is longer if the events need more than three quarters of this time, or the disk use still grows
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..10_000))]
     minutes: u64,
     /// Size of the data on each node, in MB
@@ -274,5 +277,11 @@ fn run_events(args: &Args, operator: &mut Operator<'_>) -> anyhow::Result<()> {
         recorder.begin(NO_EVENT, Tolerance::Nothing);
     }
     sleep(until(duration).max(duration / 4));
+    let deadline = Instant::now() + MAX_EXTENSION;
+    while report::is_disk_use_growing(&recorder.lock()) && Instant::now() < deadline {
+        println!("the disk use has not leveled off yet, so the run continues");
+        recorder.begin(NO_EVENT, Tolerance::Nothing);
+        sleep(duration / 4);
+    }
     operator.wait_until_healthy()
 }

@@ -17,6 +17,7 @@ const MIN_FINAL_PERIOD: Duration = Duration::from_secs(600);
 const MAX_DISK_FACTOR: u64 = 2;
 /// The space for the commit log and the reserve, according to the same page.
 const FIXED_DISK_BYTES: u64 = 300_000_000;
+const DISK_USE: &str = "disk use, bytes";
 const COLORS: [RGBColor; 3] = [RGBColor(0, 114, 178), RGBColor(230, 159, 0), RGBColor(213, 94, 0)];
 
 /// A resource that must level off.
@@ -39,7 +40,7 @@ const RESOURCES: [Resource; 5] = [
     },
     // Two operations in 25 overwrite a profile. At least half of that space must be reclaimed.
     Resource {
-        name: "disk use, bytes",
+        name: DISK_USE,
         measure: |usage| usage.disk_bytes,
         max_growth: |level, operations| {
             (operations * PROFILE_BYTES as u64 / 25).clamp(level / 100, level / 20)
@@ -95,6 +96,11 @@ fn trends(record: &Record) -> Vec<Trend> {
         Trend { name, before, after, limit: before + max_growth(before, operations) }
     };
     RESOURCES.into_iter().map(trend).collect()
+}
+
+/// Returns `true` if the disk use in the final period exceeds its limit.
+pub(super) fn is_disk_use_growing(record: &Record) -> bool {
+    trends(record).iter().any(|trend| trend.name == DISK_USE && trend.after > trend.limit)
 }
 
 /// Returns the highest value of any node in the whole run.
@@ -299,16 +305,19 @@ mod tests {
 
     /// Returns a run of 74 minutes with one event, in which a node's disk use follows `disk_bytes` of the second.
     fn run_with(disk_bytes: fn(u64) -> u64) -> Record {
+        extended_run_with(0, disk_bytes)
+    }
+
+    /// Returns such a run whose final period is repeated `extensions` times.
+    fn extended_run_with(extensions: u64, disk_bytes: fn(u64) -> u64) -> Record {
         let mut record = Record::default();
-        for (name, tolerance, start) in [
-            (NO_EVENT, Tolerance::Nothing, 0),
-            ("Event", Tolerance::Reconnections, 15),
-            (NO_EVENT, Tolerance::Nothing, 3_550),
-        ] {
+        let first = [(NO_EVENT, Tolerance::Nothing, 0), ("Event", Tolerance::Reconnections, 15)];
+        let last = (0..=extensions).map(|number| (NO_EVENT, Tolerance::Nothing, 3_550 + 900 * number));
+        for (name, tolerance, start) in first.into_iter().chain(last) {
             let (start, results) = (Duration::from_secs(start), Results::default());
             record.periods.push(Period { name, tolerance, start, results });
         }
-        for second in (5..=4_450).step_by(5) {
+        for second in (5..=4_450 + 900 * extensions).step_by(5) {
             let mut results = Results::default();
             results.latencies.record_n(1_000, 1_730).unwrap();
             let usage = Usage {
@@ -336,7 +345,18 @@ mod tests {
 
     #[test]
     fn disk_use_must_not_grow_with_the_overwrites() {
-        assert_problem(&run_with(|second| 2_300 * MB + second * 110_000 + saw_tooth(second)), "disk use");
+        for extensions in 0..=4 {
+            let record =
+                extended_run_with(extensions, |second| 2_300 * MB + second * 110_000 + saw_tooth(second));
+            assert_problem(&record, "disk use");
+        }
+    }
+
+    #[test]
+    fn disk_use_that_settles_late_needs_a_longer_run() {
+        let disk_bytes = |second: u64| 2_300 * MB + second.min(3_700) * 110_000 + saw_tooth(second);
+        assert!(is_disk_use_growing(&run_with(disk_bytes)));
+        assert_eq!(problems(&extended_run_with(1, disk_bytes), u64::MAX), Vec::<String>::new());
     }
 
     #[test]
