@@ -104,10 +104,15 @@ struct Link {
 }
 
 impl Link {
-    /// Returns `true` if the peer has acknowledged the state `sequence` of this node's process, or a later one.
+    /// Returns the sequence number of the latest state of this node's process that the peer has acknowledged.
+    fn acked(&self, cx: &StepContext) -> Option<u64> {
+        let acked = self.received.as_ref()?.acked;
+        (acked.process == cx.process).then_some(acked.sequence)
+    }
+
+    /// Returns `true` if the peer has acknowledged the state `sequence`, or a later one.
     fn has_acked(&self, cx: &StepContext, sequence: u64) -> bool {
-        let acked = self.received.as_ref().map(|received| received.acked);
-        acked.is_some_and(|acked| acked.process == cx.first_boot && acked.sequence >= sequence)
+        self.acked(cx) >= Some(sequence)
     }
 
     fn peer_state(&self) -> Option<&CoordinationState> {
@@ -138,7 +143,7 @@ impl Link {
             self.in_flight = Some(InFlight { sequence: self.sequence, sent_at: now, timeout_us });
         }
         (std::mem::take(&mut self.owes_ack) || needs_ack).then(|| peer::Coordination {
-            version: CoordinationVersion { process: cx.first_boot, sequence: self.sequence },
+            version: CoordinationVersion { process: cx.process, sequence: self.sequence },
             acked: self.received.as_ref().map(|received| received.version).unwrap_or_default(),
             needs_ack,
             state: self.state.clone(),
@@ -436,8 +441,10 @@ impl Coordination {
                 // This node may already be running the additional puts.
                 link.in_flight = None;
             }
-            if state != link.state {
-                self.sequence += 1;
+            // After a virtual machine is reverted to a memory snapshot, the peer ignores the numbers that it has seen.
+            let acked = link.acked(cx).unwrap_or_default();
+            if state != link.state || acked > link.sequence {
+                self.sequence = self.sequence.max(acked) + 1;
                 (link.state, link.sequence) = (state, self.sequence);
             }
             is_pending |= link.route.path == Path::Unknown || link.route.layout < self.layout;

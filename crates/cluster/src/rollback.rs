@@ -372,7 +372,7 @@ mod tests {
             supported_version: gramme_base::ClusterVersion::FIRST,
             cluster_version: gramme_base::ClusterVersion::FIRST,
             boot: 9,
-            first_boot: 1,
+            process: 1,
             wall_clock_us: 0,
             layout: LayoutId::new(1, 1),
             layout_digest: 0,

@@ -107,7 +107,7 @@ impl GlobalStep<'_> {
             supported_version: cx.config.supported_version,
             cluster_version: cluster.map.layout().cluster_version(),
             boot: cx.boot,
-            first_boot: cx.first_boot,
+            process: cx.process,
             wall_clock_us: cx.now.wall_clock_us,
             layout: cluster.map.layout().id(),
             layout_digest: cluster.map.digest(),
@@ -151,7 +151,7 @@ impl GlobalStep<'_> {
         let previous = self.cluster.peers.heartbeat(from);
         let is_new = previous.is_none_or(|previous| previous.boot != heartbeat.boot);
         let is_outdated = previous.is_some_and(|previous| {
-            previous.first_boot == heartbeat.first_boot
+            previous.process == heartbeat.process
                 && (previous.boot, previous.data_loss_count) > (heartbeat.boot, heartbeat.data_loss_count)
         });
         if is_outdated {
@@ -167,7 +167,7 @@ impl GlobalStep<'_> {
             // Sync the record: it is the only way to detect that the peer later loses its disk.
             self.persist_peer_positions(DurabilityLevel::Synced);
         }
-        let loss_state = |heartbeat: &Heartbeat| (heartbeat.first_boot, heartbeat.data_loss_count);
+        let loss_state = |heartbeat: &Heartbeat| (heartbeat.process, heartbeat.data_loss_count);
         let previous = self.cluster.peers.heartbeat(from);
         let peer_lost_data = heartbeat.data_loss_count > 0
             && previous.is_some_and(|previous| loss_state(previous) != loss_state(&heartbeat));
@@ -251,6 +251,9 @@ impl GlobalStep<'_> {
                 false
             }
             RollbackCheck::RolledBack | RollbackCheck::StalePeer => {
+                // If memory was rolled back too, the generators would repeat the timelines and actors of the lost run.
+                self.for_each_shard(|_, shard| shard.cx.reseed(position.boot));
+                let Self { cluster, shard: Shard { cx, .. }, .. } = self;
                 cluster.rollback_detector.record_data_loss(cx.local_id(), position, cx.random());
                 let record = cluster.rollback_detector.record();
                 self.on_data_loss(record, position.boot);

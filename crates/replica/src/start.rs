@@ -172,6 +172,9 @@ fn create_shards(
         rng
     };
     let (mut secret, memory, config) = (stream(1), RequestMemory::default(), Arc::new(config));
+    // If the clock is behind, all runs that find the same record have the same boot time. That happens in a copy of the
+    // directory, and after a run that ended before its record was durable.
+    let process = boot + stream(u64::MAX).random_range(..MAX_EPOCHS_PER_RUN);
     let RecoveredState { mut partitions, mut hints, mut retired_actors, data_loss } = state;
     let open = |prefix| {
         let is_here = |partition: PartitionId| shard_of(partition, bits) == prefix as usize;
@@ -182,8 +185,8 @@ fn create_shards(
             data_loss,
         };
         let shard_range = PartitionId { prefix, depth: bits };
-        let mut cx =
-            StepContext::new(shard_range, Arc::clone(&config), now, boot, stream(2 + u64::from(prefix)));
+        let rng = stream(2 + u64::from(prefix));
+        let mut cx = StepContext::new(shard_range, Arc::clone(&config), now, boot, process, rng);
         let actor_epoch = ActorEpoch { actor: Some(Actor(cx.random())), started_at_us: boot };
         let indexes =
             ShardIndexes::load(meta, shard_range).map_err(corrupt_record("the progress of index builds"))?;

@@ -48,9 +48,8 @@ pub struct StepContext {
     /// The boot time that identifies the node's current incarnation, which is later than that of every
     /// earlier start of the node. A data loss also advances it.
     pub boot: u64,
-    /// The boot time that the node had when its process started, which stays fixed even if a data loss later
-    /// advances the current boot time.
-    pub first_boot: u64,
+    /// The [ID](gramme_wire::peer::Heartbeat::process) of this process, which a data loss does not change.
+    pub process: u64,
     pub stats: Stats,
     /// The adaptive rate limit for background work.
     pub throttle: AdaptiveThrottle,
@@ -135,6 +134,7 @@ impl StepContext {
         config: Arc<Config>,
         now: Now,
         boot: u64,
+        process: u64,
         mut rng: ChaCha8Rng,
     ) -> Self {
         Self {
@@ -146,7 +146,7 @@ impl StepContext {
             config,
             now,
             boot,
-            first_boot: boot,
+            process,
             stats: Stats::default(),
             timers: Timers::default(),
             commits: CommitTracker::default(),
@@ -202,6 +202,12 @@ impl StepContext {
     /// Returns a random number from the shard's seeded generator.
     pub fn random(&mut self) -> u64 {
         self.rng.random()
+    }
+
+    /// Makes all further random numbers depend on `salt`.
+    pub fn reseed(&mut self, salt: u64) {
+        let stream = self.random() ^ salt;
+        self.rng.set_stream(stream);
     }
 
     /// Returns a request ID that this node has not used before, even before a restart. The ID encodes the

@@ -246,10 +246,9 @@ messages! {
         /// The boot timestamp that identifies the current incarnation of the heartbeat's sender. It is later
         /// than that of every earlier run.
         pub boot: u64,
-        /// The boot timestamp that the sender had when its process started, which stays fixed even if its
-        /// current boot timestamp later advances. If two processes share a node identity, the older process
-        /// has the smaller value.
-        pub first_boot: u64,
+        /// The ID of the sender's process: its first boot timestamp, plus a random offset of up to about a second.
+        /// If a running node's directory is copied, the process of the copy therefore has a larger ID.
+        pub process: u64,
         /// The sender's wall clock, as Unix time in microseconds.
         pub wall_clock_us: u64,
         pub layout: LayoutId,
@@ -386,8 +385,8 @@ messages! {
     /// A notification that another process used the recipient's node identity and was rejected. That process
     /// may run on a copied data directory.
     pub struct DuplicateIdentity {
-        /// The boot timestamp of the other process that used the recipient's node identity, if it sent one.
-        pub boot: Option<u64>,
+        /// The ID of the other process that used the recipient's node identity, if it sent one.
+        pub process: Option<u64>,
     }
 
     /// A hinted handoff request, in which a fallback delivers a stored hint to the key's owner.

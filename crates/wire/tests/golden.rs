@@ -231,7 +231,7 @@ fn peer_messages() -> Vec<PeerMessage> {
             supported_version: ClusterVersion::FIRST,
             cluster_version: ClusterVersion::FIRST,
             boot: 1,
-            first_boot: 1,
+            process: 1,
             wall_clock_us: 12,
             layout: LayoutId::new(1, 2),
             layout_digest: 20,
@@ -323,7 +323,7 @@ fn peer_messages() -> Vec<PeerMessage> {
             versions: vec![PropertiesVersion { scope: "b".into(), version: 3, tiebreaker: 4 }],
         }),
         PeerMessage::Unsupported(Unsupported { method: 99 }),
-        PeerMessage::DuplicateIdentity(DuplicateIdentity { boot: Some(9) }),
+        PeerMessage::DuplicateIdentity(DuplicateIdentity { process: Some(9) }),
         publish(StreamEvent::Fragment(Fragment {
             sequence: 8,
             age_ms: 9,

@@ -5,6 +5,7 @@ use gramme_api::{ClientPut, ClientRequest, LWW_TYPE, Response};
 use gramme_object::{Key, Object, Sibling, Timestamp};
 use gramme_quorum::{GetError, Quorum, ReplicaError, ReplicaPosition};
 use gramme_ring::NodeId;
+use gramme_shard::BOOT;
 use gramme_step::{BatchOp, ClientRequestId, Input, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
@@ -23,6 +24,22 @@ fn local_read_failures(harness: &mut Harness, request_id: u64) -> Vec<(NodeId, R
         panic!("the local replica counted toward the quorum")
     };
     not_met.failed
+}
+
+/// A run can end before its boot time is durable. If the clock is behind, the next run then has the same boot time.
+#[test]
+fn runs_from_same_record_have_different_process_ids() {
+    let heartbeat = |position| {
+        let mut disk = StoredState { position, ..harness(3).disk };
+        let BatchOp::Meta { name, value } = BOOT.row(&(2 * WALL_CLOCK_US)) else { unreachable!() };
+        disk.meta.insert(name, value);
+        start_harness(3, disk, LIMITS).sent_heartbeat(B)
+    };
+    // The harness derives the seed from the log position.
+    let [first, second] = [1, 2].map(heartbeat);
+    // Peers discard acknowledgments from a run whose boot time is lower than one that they have seen.
+    assert_eq!(first.boot, second.boot);
+    assert_ne!(first.process, second.process);
 }
 
 #[test]

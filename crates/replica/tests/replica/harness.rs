@@ -758,7 +758,7 @@ pub(crate) fn default_heartbeat() -> Heartbeat {
         supported_version: ClusterVersion::LATEST,
         cluster_version: ClusterVersion::FIRST,
         boot: 7,
-        first_boot: 7,
+        process: 7,
         wall_clock_us: WALL_CLOCK_US,
         layout: LayoutId::new(1, 1),
         layout_digest: 0,

@@ -145,7 +145,7 @@ fn member_data_loss_triggers_anti_entropy() {
     run_exchanges(&mut harness);
     assert!(status(&mut harness, Some(progress())).is_healthy());
     let heartbeat =
-        gramme_wire::peer::Heartbeat { boot: 8, first_boot: 8, data_loss_count: 1, ..default_heartbeat() };
+        gramme_wire::peer::Heartbeat { boot: 8, process: 8, data_loss_count: 1, ..default_heartbeat() };
     harness.step(Input::Message {
         from: C,
         id: RequestId(1),

@@ -261,7 +261,7 @@ fn recovery_waits_only_for_hints_older_than_data_loss() {
     harness.commit_all();
     harness.now += SECOND;
     let (properties, wall_clock_us) = (harness.properties_digest(), WALL_CLOCK_US + harness.now);
-    let heartbeat = Heartbeat { properties, wall_clock_us, boot: 99, first_boot: 99, ..default_heartbeat() };
+    let heartbeat = Heartbeat { properties, wall_clock_us, boot: 99, process: 99, ..default_heartbeat() };
     harness.step(Input::Message {
         from: recovering_node,
         id: RequestId(1),

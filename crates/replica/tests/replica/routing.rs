@@ -599,3 +599,14 @@ fn raised_claim_does_not_wait_for_acknowledgment_of_previous_state() {
     owner.receive(C, |state| state.unreachable = vec![B]);
     assert_eq!(owner.announced[&B].state.claim, Claim::Everything);
 }
+
+/// The peer ignores states with lower numbers than one that the process sent before it was reverted.
+#[test]
+fn process_reverted_to_memory_snapshot_skips_used_sequence_numbers() {
+    let mut owner = ranked([LOCAL_ID, B, C]);
+    let known = &mut owner.announced.get_mut(&B).expect("a message to B").version;
+    known.sequence += 100;
+    let used = known.sequence;
+    owner.receive_state(B);
+    assert!(owner.announced[&B].version.sequence > used);
+}

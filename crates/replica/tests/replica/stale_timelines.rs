@@ -85,3 +85,18 @@ fn lost_timeline_is_persisted_with_data_loss() {
     heartbeat_from_old_snapshot(&mut reopened);
     assert_eq!(recovering_partitions(&reopened), 0);
 }
+
+/// A virtual machine can be reverted to one memory snapshot twice. The second time, its peers report a later boot time.
+#[test]
+fn runs_from_same_memory_snapshot_get_different_timelines_and_actors() {
+    let [first, second] = [WALL_CLOCK_US, WALL_CLOCK_US + DAY].map(|boot| {
+        let mut harness = harness(3);
+        trigger_data_loss(&mut harness, boot);
+        finish_recovery(&mut harness);
+        let timeline = harness.sent_heartbeat(B).log_position.timeline;
+        harness.put(1, client_put("x"));
+        (timeline, harness.take_writes()[0].2.dot.actor)
+    });
+    assert_ne!(first.0, second.0);
+    assert_ne!(first.1, second.1);
+}

@@ -547,7 +547,7 @@ impl MainWorker {
     fn on_message(&mut self, connection: &Connection, id: u64, message: PeerMessage) {
         let Role::Node(node) = *connection.role() else { return };
         if let PeerMessage::Heartbeat(heartbeat) = &message {
-            let peer_event = self.peers.record_process(node, connection, heartbeat.first_boot);
+            let peer_event = self.peers.record_process(node, connection, heartbeat.process);
             let is_rejected = peer_event.is_some();
             self.on_peer_change(peer_event);
             if is_rejected {
@@ -623,7 +623,7 @@ impl MainWorker {
                 .into_iter()
                 .for_each(|input| self.worker.push_global_input(input));
         }
-        let duplicate_identity = PeerMessage::DuplicateIdentity(DuplicateIdentity { boot: *rejected });
+        let duplicate_identity = PeerMessage::DuplicateIdentity(DuplicateIdentity { process: *rejected });
         self.worker.send(*node, 0, 0, &duplicate_identity);
     }
 

@@ -37,7 +37,7 @@ messages! {
 /// Identifies one [`CoordinationState`] of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CoordinationVersion {
-    /// The [`first_boot`](super::Heartbeat::first_boot) of the node's process.
+    /// The [ID](super::Heartbeat::process) of the node's process.
     pub process: u64,
     /// A number that grows with every change of the state in that process.
     pub sequence: u64,
