@@ -179,7 +179,7 @@ impl Broker {
             StreamEvent::Fragment(fragment) => {
                 lock(&self.incoming).on_fragment(from, run, &fragment, self.has_subscribers())
             }
-            StreamEvent::Position(position) => self.on_position(from, run, &position),
+            StreamEvent::Position(position) => Some(self.on_position(from, run, &position)),
             StreamEvent::Ack(ack) => return lock(&self.outgoing).on_ack(from, run, &ack),
         };
         if let Some(ack) = ack {
@@ -190,10 +190,10 @@ impl Broker {
         }
     }
 
-    fn on_position(&self, from: NodeId, run: u64, position: &Position) -> Option<StreamAck> {
+    fn on_position(&self, from: NodeId, run: u64, position: &Position) -> StreamAck {
         // The lock ensures that no message from after a gap reaches a subscriber that the gap affects.
         let mut incoming = lock(&self.incoming);
-        let comparison = incoming.on_position(from, run, position)?;
+        let comparison = incoming.on_position(from, run, position);
         if let Some(lost_until) = comparison.lost_until {
             self.close_subscribers_from_before(lost_until);
         }
@@ -201,7 +201,7 @@ impl Broker {
         if comparison.is_new_run {
             lock(&self.outgoing).on_restart(from);
         }
-        Some(comparison.ack)
+        comparison.ack
     }
 
     fn acknowledge(&self, to: NodeId, run: u64, ack: StreamAck) {

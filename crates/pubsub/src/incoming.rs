@@ -66,7 +66,7 @@ struct Stream {
     sender: Sender,
     /// `None` for a member that has not announced its run.
     run: Option<u64>,
-    previous_run: Option<u64>,
+    run_started_at: Option<Instant>,
     /// The number of the next fragment to accept.
     next: u64,
     partial: Option<Partial>,
@@ -166,18 +166,18 @@ impl Incoming {
         stream.next.is_multiple_of(FRAGMENTS_PER_ACK).then_some(ack)
     }
 
-    /// Compares a stream with its sender's position. Returns `None` if the position is that of an earlier run.
-    pub(crate) fn on_position(&mut self, from: NodeId, run: u64, position: &Position) -> Option<Comparison> {
+    /// Compares a stream with its sender's position.
+    pub(crate) fn on_position(&mut self, from: NodeId, run: u64, position: &Position) -> Comparison {
         let may_have_crashed =
             self.streams.get(&from).is_some_and(|stream| stream.sender != Sender::Finished);
         let stream = self.streams.entry(from).or_default();
-        if stream.previous_run == Some(run) {
-            return None;
-        }
         let (is_new_run, mut lost_until) = (stream.run != Some(run), None);
         if is_new_run {
-            lost_until = may_have_crashed.then(|| ago(position.run_age_ms));
-            *stream = Stream { run: Some(run), previous_run: stream.run, ..Stream::default() };
+            let started_at = ago(position.run_age_ms);
+            // An older run returns if a process on a copy of the sender's directory has taken its place until now.
+            let has_returned = stream.run_started_at > Some(started_at);
+            lost_until = may_have_crashed.then(|| if has_returned { Instant::now() } else { started_at });
+            *stream = Stream { run: Some(run), run_started_at: Some(started_at), ..Stream::default() };
         } else {
             self.missed = self.missed.saturating_add(position.first.saturating_sub(stream.next));
         }
@@ -201,7 +201,7 @@ impl Incoming {
         } else {
             AckStatus::Received
         };
-        Some(Comparison { ack: StreamAck { next: stream.next, status }, is_new_run, lost_until })
+        Comparison { ack: StreamAck { next: stream.next, status }, is_new_run, lost_until }
     }
 
     /// Updates which senders are reachable. Returns `true` if messages of any channel may have been lost until now.

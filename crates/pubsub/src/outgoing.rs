@@ -242,7 +242,12 @@ impl Outgoing {
 
     pub(crate) fn on_ack(&mut self, from: NodeId, run: u64, ack: &StreamAck) {
         let Some(cursor) = self.cursors.get_mut(&from).filter(|_| run == self.log.run) else { return };
-        let next = ack.next.min(self.log.end());
+        let next = ack.next;
+        if next > self.log.end() {
+            // This process was reverted to a memory snapshot, and the node would drop the fragments before `next`.
+            (self.log.run, self.log.started_at) = (run.wrapping_add(next), Instant::now());
+            return self.cursors.values_mut().for_each(|cursor| cursor.announce(&self.log));
+        }
         (cursor.acked, cursor.sent) = match ack.status {
             AckStatus::Resend => (next, next),
             AckStatus::Received | AckStatus::Finished => (cursor.acked.max(next), cursor.sent.max(next)),

@@ -302,6 +302,39 @@ async fn restart_closes_subscribers_unless_node_has_finished() {
     }
 }
 
+/// A process on a copy of a node's directory is accepted only while the original is silent.
+#[tokio::test(start_paused = true)]
+async fn return_of_earlier_run_closes_subscribers_and_resumes_its_stream() {
+    let ([original, there], _) = pair().await;
+    start(&there);
+    let copy = node(3, 1);
+    disconnect([&original, &there]);
+    connect(&copy, &there).await;
+    let subscriber = subscribe(&there, Channel, "a");
+    disconnect([&copy, &there]);
+    connect(&original, &there).await;
+    assert_eq!(gaps([&subscriber]).await, [true]);
+    let later = subscribe(&there, Channel, "a");
+    original.publish(message("a", "new")).await;
+    assert_eq!(next_payload(&later).await, "new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn sender_reverted_to_memory_snapshot_starts_new_run() {
+    let ([here, there], _) = pair().await;
+    start(&there);
+    let subscriber = subscribe(&there, Channel, "a");
+    here.publish(message("a", "old")).await;
+    assert_eq!(next_payload(&subscriber).await, "old");
+    disconnect([&here, &there]);
+    let reverted = node(1, 1);
+    connect(&reverted, &there).await;
+    assert_eq!(gaps([&subscriber]).await, [true]);
+    let later = subscribe(&there, Channel, "a");
+    reverted.publish(message("a", "new")).await;
+    assert_eq!(next_payload(&later).await, "new");
+}
+
 #[tokio::test(start_paused = true)]
 async fn restarted_receiver_gets_messages_from_before_connection() {
     let ([here, old], _) = pair().await;
