@@ -28,8 +28,9 @@ use crate::strict_model::Op;
 const PROGRESS_TIMEOUT_US: u64 = 60_000_000;
 /// The time after which all requests must have completed, in microseconds.
 const DRAIN_TIMEOUT_US: u64 = 20_000_000;
-/// The time without coordination messages that shows that none will be sent again, in microseconds.
-const SETTLED_US: u64 = 1_000_000;
+/// The time without coordination messages that shows that none will be sent again, in microseconds. It is several times the
+/// longest interval at which a node repeats one.
+const SETTLED_US: u64 = 5_000_000;
 /// The time in which all replicas must converge after all faults are healed, in microseconds.
 ///
 /// This covers two maximum anti-entropy intervals, because one exchange may be lost.
