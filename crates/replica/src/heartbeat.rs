@@ -167,7 +167,8 @@ impl GlobalStep<'_> {
             // Sync the record: it is the only way to detect that the peer later loses its disk.
             self.persist_peer_positions(DurabilityLevel::Synced);
         }
-        let loss_state = |heartbeat: &Heartbeat| (heartbeat.process, heartbeat.data_loss_count);
+        let loss_state =
+            |heartbeat: &Heartbeat| (heartbeat.process, heartbeat.boot, heartbeat.data_loss_count);
         let previous = self.cluster.peers.heartbeat(from);
         let peer_lost_data = heartbeat.data_loss_count > 0
             && previous.is_some_and(|previous| loss_state(previous) != loss_state(&heartbeat));
@@ -252,7 +253,7 @@ impl GlobalStep<'_> {
             }
             RollbackCheck::RolledBack | RollbackCheck::StalePeer => {
                 // If memory was rolled back too, the generators would repeat the timelines and actors of the lost run.
-                self.for_each_shard(|_, shard| shard.cx.reseed(position.boot));
+                self.for_each_shard(|_, shard| shard.cx.reseed());
                 let Self { cluster, shard: Shard { cx, .. }, .. } = self;
                 cluster.rollback_detector.record_data_loss(cx.local_id(), position, cx.random());
                 let record = cluster.rollback_detector.record();

@@ -204,9 +204,9 @@ impl StepContext {
         self.rng.random()
     }
 
-    /// Makes all further random numbers depend on `salt`.
-    pub fn reseed(&mut self, salt: u64) {
-        let stream = self.random() ^ salt;
+    /// Makes all further random numbers depend on the current wall-clock time.
+    pub fn reseed(&mut self) {
+        let stream = self.random() ^ self.now.wall_clock_us;
         self.rng.set_stream(stream);
     }
 

@@ -144,16 +144,18 @@ fn member_data_loss_triggers_anti_entropy() {
     harness.connect();
     run_exchanges(&mut harness);
     assert!(status(&mut harness, Some(progress())).is_healthy());
-    let heartbeat =
-        gramme_wire::peer::Heartbeat { boot: 8, process: 8, data_loss_count: 1, ..default_heartbeat() };
-    harness.step(Input::Message {
-        from: C,
-        id: RequestId(1),
-        message: PeerMessage::Heartbeat(Box::new(heartbeat)),
-    });
-    assert!(status(&mut harness, Some(progress())).nodes[0].needs_anti_entropy);
-    run_exchanges(&mut harness);
-    assert!(!status(&mut harness, Some(progress())).nodes[0].needs_anti_entropy);
+    // A process that is reverted to the same memory snapshot again reports the same count.
+    for boot in [8, 9] {
+        let heartbeat = Heartbeat { boot, data_loss_count: 1, ..default_heartbeat() };
+        harness.step(Input::Message {
+            from: C,
+            id: RequestId(1),
+            message: PeerMessage::Heartbeat(Box::new(heartbeat)),
+        });
+        assert!(status(&mut harness, Some(progress())).nodes[0].needs_anti_entropy);
+        run_exchanges(&mut harness);
+        assert!(!status(&mut harness, Some(progress())).nodes[0].needs_anti_entropy);
+    }
 }
 
 /// A put that only one replica has acknowledged makes the cluster unhealthy, because no other replica may

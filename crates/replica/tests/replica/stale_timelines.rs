@@ -86,12 +86,13 @@ fn lost_timeline_is_persisted_with_data_loss() {
     assert_eq!(recovering_partitions(&reopened), 0);
 }
 
-/// A virtual machine can be reverted to one memory snapshot twice. The second time, its peers report a later boot time.
+/// A virtual machine can be reverted to one memory snapshot twice. Only its clock is certain to differ afterward.
 #[test]
 fn runs_from_same_memory_snapshot_get_different_timelines_and_actors() {
-    let [first, second] = [WALL_CLOCK_US, WALL_CLOCK_US + DAY].map(|boot| {
+    let [first, second] = [0, 1].map(|skew| {
         let mut harness = harness(3);
-        trigger_data_loss(&mut harness, boot);
+        harness.skew = skew;
+        trigger_data_loss(&mut harness, WALL_CLOCK_US);
         finish_recovery(&mut harness);
         let timeline = harness.sent_heartbeat(B).log_position.timeline;
         harness.put(1, client_put("x"));
