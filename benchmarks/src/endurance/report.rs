@@ -13,6 +13,9 @@ use super::record::{NO_EVENT, Period, Record, Results, Sample, Tolerance, Usage}
 
 /// The shortest final period that shows a trend. In a shorter one, the nodes are still settling after the last event.
 const MIN_FINAL_PERIOD: Duration = Duration::from_secs(600);
+/// The number of consecutive final periods in which the disk use of an extended run must stay within its limit. In a single
+/// one, a compaction could hide a leak.
+const SETTLED_PERIODS: usize = 2;
 /// The disk space that `docs/capacity-planning.md` asks for, as a multiple of the stored data.
 const MAX_DISK_FACTOR: u64 = 2;
 /// The space for the commit log and the reserve, according to the same page.
@@ -76,29 +79,53 @@ struct Trend {
     limit: u64,
 }
 
-/// Returns the trend of each resource, or nothing if the final period is too short.
-fn trends(record: &Record) -> Vec<Trend> {
-    let is_final = |(period, span): &(&Period, Range<Duration>)| {
-        period.name == NO_EVENT && span.end - span.start >= MIN_FINAL_PERIOD
-    };
-    let Some((_, span)) = spans(record).last().filter(is_final) else { return Vec::new() };
-    let final_samples = record.samples.iter().filter(|sample| sample.end > span.start).count();
-    let trend = |Resource { name, measure, max_growth, is_durable }: Resource| {
-        let count = if is_durable { final_samples } else { final_samples / 2 };
-        let (rest, later) = record.samples.split_at(record.samples.len() - count);
+impl Trend {
+    fn problem(&self) -> Option<String> {
+        let Self { name, before, after, limit } = *self;
+        if after == 0 {
+            return Some(format!("no node reported its usage at the end of the run ({name})"));
+        }
+        (after > limit)
+            .then(|| format!("the median grew from {before} to {after} at the end of the run ({name})"))
+    }
+}
+
+impl Resource {
+    /// Returns the trend in one final period.
+    fn trend(&self, record: &Record, span: &Range<Duration>) -> Trend {
+        let [start, end] =
+            [span.start, span.end].map(|time| record.samples.partition_point(|sample| sample.end <= time));
+        let count = if self.is_durable { end - start } else { (end - start) / 2 };
+        let (rest, later) = record.samples[..end].split_at(end - count);
         let earlier = &rest[rest.len().saturating_sub(count)..];
         let operations: u64 = later.iter().map(|sample| sample.results.latencies.len()).sum();
         let [before, after] = [earlier, later].map(|samples| {
-            let mut values: Vec<u64> = samples.iter().map(|sample| sample.max(measure)).collect();
+            let mut values: Vec<u64> = samples.iter().map(|sample| sample.max(self.measure)).collect();
             values.sort_unstable();
             values.get(values.len() / 2).copied().unwrap_or_default()
         });
-        Trend { name, before, after, limit: before + max_growth(before, operations) }
-    };
-    RESOURCES.into_iter().map(trend).collect()
+        Trend { name: self.name, before, after, limit: before + (self.max_growth)(before, operations) }
+    }
 }
 
-/// Returns `true` if the disk use in the final period exceeds its limit.
+/// Returns each resource's trend in a final period in which it has a problem, or else in the last one. The final periods are
+/// those after the last event. Returns nothing if they are too short.
+fn trends(record: &Record) -> Vec<Trend> {
+    let spans: Vec<_> = spans(record).collect();
+    let is_final = |(period, span): &&(&Period, Range<Duration>)| {
+        period.name == NO_EVENT && span.end - span.start >= MIN_FINAL_PERIOD
+    };
+    let trend = |resource: &Resource| {
+        let periods = if resource.is_durable { SETTLED_PERIODS } else { usize::MAX };
+        let newest_first = spans.iter().rev().take_while(is_final).take(periods);
+        newest_first
+            .map(|(_, span)| resource.trend(record, span))
+            .min_by_key(|trend| trend.problem().is_none())
+    };
+    RESOURCES.iter().filter_map(trend).collect()
+}
+
+/// Returns `true` if the run needs another final period for the disk use to level off.
 pub(super) fn is_disk_use_growing(record: &Record) -> bool {
     trends(record).iter().any(|trend| trend.name == DISK_USE && trend.after > trend.limit)
 }
@@ -211,13 +238,7 @@ pub(super) fn problems(record: &Record, memory_budget_bytes: u64) -> Vec<String>
     if disk > MAX_DISK_FACTOR * data + FIXED_DISK_BYTES {
         problems.push(format!("a node used {disk} bytes of disk space for {data} bytes of data"));
     }
-    for Trend { name, before, after, limit } in trends(record) {
-        if after == 0 {
-            problems.push(format!("no node reported its usage at the end of the run ({name})"));
-        } else if after > limit {
-            problems.push(format!("the median grew from {before} to {after} at the end of the run ({name})"));
-        }
-    }
+    problems.extend(trends(record).iter().filter_map(Trend::problem));
     problems
 }
 
@@ -356,7 +377,24 @@ mod tests {
     fn disk_use_that_settles_late_needs_a_longer_run() {
         let disk_bytes = |second: u64| 2_300 * MB + second.min(3_700) * 110_000 + saw_tooth(second);
         assert!(is_disk_use_growing(&run_with(disk_bytes)));
-        assert_eq!(problems(&extended_run_with(1, disk_bytes), u64::MAX), Vec::<String>::new());
+        assert_eq!(problems(&extended_run_with(2, disk_bytes), u64::MAX), Vec::<String>::new());
+    }
+
+    #[test]
+    fn one_compaction_does_not_hide_a_leak() {
+        let disk_bytes = |second| 2_300 * MB + second * 110_000 - u64::from(second > 4_450) * 90 * MB;
+        for extensions in 0..=2 {
+            assert_problem(&extended_run_with(extensions, disk_bytes), "disk use");
+        }
+    }
+
+    #[test]
+    fn other_resources_must_level_off_in_every_final_period() {
+        let mut record = extended_run_with(2, |_| 2_800 * MB);
+        for sample in record.samples.iter_mut().filter(|sample| sample.end.as_secs() > 4_000) {
+            sample.nodes[0].open_files = 900;
+        }
+        assert_problem(&record, "open files");
     }
 
     #[test]
