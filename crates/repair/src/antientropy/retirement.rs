@@ -96,6 +96,11 @@ impl ActorRetirement {
                 && !self.rounds.contains_key(&partition)
                 && !self.backoff_until.contains_key(&partition)
             {
+                if actors.is_empty() {
+                    request_drain(local, partition);
+                    self.back_off(partition, now);
+                    continue;
+                }
                 let actors = actors.into_iter().take(MAX_ACTORS_PER_ROUND).collect();
                 let (stage, done, deadline) = (Stage::Query, BTreeSet::new(), now + ROUND_TIMEOUT_US);
                 self.rounds
@@ -242,8 +247,8 @@ impl ActorRetirement {
 
 /// Requests that the other owners of `partition` copy all of this node's data for it through anti-entropy.
 ///
-/// The dots that they lack belong to an active actor, and may exist here only in a context. An owner that has
-/// no tombstones to collect would never sync them otherwise.
+/// The dots that they lack belong to an actor that is active or already retired here, and may exist here only in a
+/// context. An owner that has no garbage of its own would never sync them otherwise.
 fn request_drain(local: &mut ShardContext<'_>, partition: PartitionId) {
     let ShardContext { cx, cluster, .. } = local;
     for to in cluster.map.layout().other_owners(partition, cx.local_id()).collect::<Vec<_>>() {

@@ -101,6 +101,19 @@ fn tombstone_is_collected_only_after_every_owner_has_seen_it() {
     assert!(reopened.live().is_empty());
 }
 
+/// An owner with a shorter context for the key may have nothing to collect, and no other reason for a full sync.
+#[test]
+fn owner_that_lacks_dots_of_local_actor_is_asked_to_sync() {
+    let DeletedKey { bench: mut harness, value, tombstone, .. } = deleted_key();
+    let mut requests = 0;
+    harness.drive(90 * SECOND, |_, to, message| {
+        requests += u32::from(to == C && matches!(message, PeerMessage::Drain(_)));
+        let PeerMessage::Roots(roots) = message else { return None };
+        Some(same_roots_reply(roots, &seen(if to == B { tombstone.dot } else { value.dot })))
+    });
+    assert!((1..=3).contains(&requests), "{requests} requests");
+}
+
 /// The seen-sets that owners reported stay valid for tombstone GC while other partitions are transferred.
 #[test]
 fn tombstone_is_collected_while_other_partitions_move() {

@@ -74,7 +74,7 @@ impl ShardStore {
     }
 
     /// Searches a batch of partitions for unused actors that block tombstone GC or are being retired, and
-    /// returns them with where to resume.
+    /// returns them with where to resume. A partition has an empty set if only actors that cannot be retired block it.
     ///
     /// Searches `SEARCH_BATCH_SIZE` partitions starting at `from`, and also returns the partition at which to
     /// continue.
@@ -88,9 +88,10 @@ impl ShardStore {
             self.partitions.iter_from(from).take(SEARCH_BATCH_SIZE).filter(|(_, entry)| entry.is_owned())
         {
             let mut actors = self.gc.blocking_actors(*id, owned.seen());
+            let is_blocked = !actors.is_empty();
             actors.extend(owned.retiring());
             actors.retain(|actor| !owned.is_current_actor(*actor) && !owned.seen().is_retired(*actor));
-            if !actors.is_empty() {
+            if is_blocked || !actors.is_empty() {
                 all.insert(*id, actors);
             }
         }
