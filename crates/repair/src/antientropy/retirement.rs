@@ -245,13 +245,13 @@ impl ActorRetirement {
     }
 }
 
-/// Requests that the other owners of `partition` copy all of this node's data for it through anti-entropy.
+/// Requests that the owners that block tombstone GC of `partition` run a full sync from this node.
 ///
 /// The dots that they lack belong to an actor that is active or already retired here, and may exist here only in a
 /// context. An owner that has no garbage of its own would never sync them otherwise.
 fn request_drain(local: &mut ShardContext<'_>, partition: PartitionId) {
-    let ShardContext { cx, cluster, .. } = local;
-    for to in cluster.map.layout().other_owners(partition, cx.local_id()).collect::<Vec<_>>() {
+    let ShardContext { cx, cluster, store, .. } = local;
+    for to in store.gc_blocking_owners(partition) {
         let id = cx.next_request_id();
         let header = request_header(cluster, partition);
         cx.send(to, id, RETRY_INTERVAL_US, PeerMessage::Drain(Drain { header }));

@@ -101,13 +101,17 @@ fn tombstone_is_collected_only_after_every_owner_has_seen_it() {
     assert!(reopened.live().is_empty());
 }
 
-/// An owner with a shorter context for the key may have nothing to collect, and no other reason for a full sync.
+/// An owner with a shorter context for the key may have nothing to collect, and no other reason for a full sync. Asking
+/// every owner would keep the healthy ones syncing for as long as another is down.
 #[test]
-fn owner_that_lacks_dots_of_local_actor_is_asked_to_sync() {
+fn only_owner_that_lacks_dots_of_local_actor_is_asked_to_sync() {
     let DeletedKey { bench: mut harness, value, tombstone, .. } = deleted_key();
     let mut requests = 0;
     harness.drive(90 * SECOND, |_, to, message| {
-        requests += u32::from(to == C && matches!(message, PeerMessage::Drain(_)));
+        if let PeerMessage::Drain(_) = message {
+            assert_eq!(to, C);
+            requests += 1;
+        }
         let PeerMessage::Roots(roots) = message else { return None };
         Some(same_roots_reply(roots, &seen(if to == B { tombstone.dot } else { value.dot })))
     });

@@ -181,6 +181,13 @@ impl TombstoneGc {
         }
         actors
     }
+
+    /// Returns the other owners that are not known to have seen all writes of the partition's overdue keys.
+    pub(super) fn blocking_owners(&self, partition: PartitionId) -> Vec<NodeId> {
+        let Some(state) = self.partitions.get(&partition) else { return Vec::new() };
+        let blocks = |report| state.schedule.blocked().any(|blocked| !has_seen(report, &blocked.context));
+        state.others.iter().filter(|(_, report)| blocks(report.as_ref())).map(|(node, _)| *node).collect()
+    }
 }
 
 impl PartitionGc {
@@ -223,10 +230,11 @@ impl PartitionGc {
 }
 
 fn is_seen_by_all(others: &Reports, ours: &SeenSet, context: &Context) -> bool {
-    let has = |report: &Option<OwnerReport>| {
-        report.as_ref().is_some_and(|report| report.seen.includes_context(context))
-    };
-    ours.includes_context(context) && others.values().all(has)
+    ours.includes_context(context) && others.values().all(|report| has_seen(report.as_ref(), context))
+}
+
+fn has_seen(report: Option<&OwnerReport>, context: &Context) -> bool {
+    report.is_some_and(|report| report.seen.includes_context(context))
 }
 
 /// Returns the time before which all writes that reached the other owners are also stored locally, as Unix time

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gramme_api::LEAF_BITS;
 use gramme_base::Codec;
-use gramme_ring::PartitionId;
+use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{DurabilityLevel, StepContext, WriteWaiter};
 use gramme_vclock::{Actor, Dot};
 use gramme_wire::peer::Priority;
@@ -96,6 +96,11 @@ impl ShardStore {
             }
         }
         (all, self.partitions.iter_from(from).nth(SEARCH_BATCH_SIZE).map(|(id, _)| *id))
+    }
+
+    /// Returns the other owners for which tombstone GC of a partition is waiting.
+    pub fn gc_blocking_owners(&self, partition: PartitionId) -> Vec<NodeId> {
+        self.gc.blocking_owners(partition)
     }
 
     /// Returns the encoded size of all seen-sets. Takes O(actors) time.
