@@ -1,5 +1,4 @@
-//! Produces the throughput and latency table in `docs/benchmarks.md` by running `gramme bench` against a new
-//! three-node cluster.
+//! Measures throughput and latency by running `gramme bench` against a new three-node cluster.
 
 use std::path::Path;
 use std::process::Child;
