@@ -4,15 +4,15 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use gramme_testkit::TestCluster;
 use gramme_testkit::http::JSON;
 use gramme_testkit::redis::{RawClient, concurrently};
 use serde_json::Value;
 use xtask::run::markdown;
 
-use super::common::{Sample, loopback_bytes, median, ratio, take_turns};
-use super::load::{ClosedLoop, Connections};
+use super::common::{Sample, disk_traffic, loopback_bytes, median, ratio, take_turns, wait_until_idle};
+use super::load::{ClosedLoop, Connections, Request};
 use super::servers::{Cluster, Kind, Program};
 
 const LARGE: usize = 10_000;
@@ -27,6 +27,11 @@ const WRITE_SLICE: Duration = Duration::from_millis(150);
 /// The time after which a node's metrics include a write.
 const METRICS_DELAY: Duration = Duration::from_millis(500);
 const CONTENTION_DURATION: Duration = Duration::from_millis(1_500);
+/// The number of large hashes in the measurement of disk writes.
+const HASHES: usize = 32;
+/// The number of writes to those hashes per second, and their duration, which exceeds the longest checkpoint interval.
+const HASH_WRITE_RATE: u32 = 20;
+const HASH_WRITE_SECONDS: u32 = 90;
 const SCRIPT: &str =
     "redis.call('HGET', KEYS[1], ARGV[1]) return redis.call('HSET', KEYS[1], ARGV[1], ARGV[2])";
 
@@ -72,6 +77,7 @@ pub(super) fn run(programs: &[Program<'_>], rounds: usize) -> anyhow::Result<()>
     drop(clusters);
 
     let builds = programs.iter().filter(|program| program.kind == Kind::Gramme);
+    disk_writes(builds.clone())?;
     let clusters = builds.map(|program| start(program, 5)).collect::<anyhow::Result<Vec<_>>>()?;
     super::common::wait_for_quorum_reads();
     compare_sizes("reads at a non-owner, five nodes", &clusters, &READS[..POINT_READS], false, rounds)
@@ -210,6 +216,51 @@ fn logged_bytes(clusters: &[Cluster]) -> anyhow::Result<()> {
     }
     println!("{}\n", table.trim_fmt());
     Ok(())
+}
+
+/// Prints the bytes that one replica writes to its disk for a write to one of many large hashes, with two memory budgets.
+fn disk_writes<'a>(builds: impl Iterator<Item = &'a Program<'a>>) -> anyhow::Result<()> {
+    let mut table = markdown(["MiB per node", "server", "kB per hash", "kB to disk per write and replica"]);
+    for program in builds {
+        for memory_mib in [512, 4_096] {
+            let cluster = program.with_memory(memory_mib).start(3)?;
+            let mut client = RawClient::connect(cluster.addresses()[0])?;
+            for hash in 0..HASHES {
+                fill(&mut client, &format!("HSET hash{hash}"), "NAME NUMBER", LARGE)?;
+            }
+            let dev = cluster.gramme().context("the cluster is not Gramme")?;
+            let hash_bytes = counter(dev, "gramme_object_bytes")? / (HASHES * dev.nodes()) as f64;
+            table.add_row([
+                memory_mib.to_string(),
+                cluster.name.to_owned(),
+                format!("{:.0}", hash_bytes / 1e3),
+                format!("{:.0}", disk_bytes_per_write(&cluster)? / 1e3),
+            ]);
+        }
+    }
+    println!("{}\n", table.trim_fmt());
+    Ok(())
+}
+
+/// Changes single fields of random hashes, and returns one node's disk writes per change, including its compactions.
+fn disk_bytes_per_write(cluster: &Cluster) -> anyhow::Result<f64> {
+    let (processes, count) = (cluster.process_ids(), HASH_WRITE_RATE * HASH_WRITE_SECONDS);
+    let written_bytes = || {
+        wait_until_idle(&processes)?;
+        anyhow::Ok(disk_traffic(processes[0])?.written_bytes)
+    };
+    let next = |number| {
+        let words = format!("HSET hash{} NAME NUMBER", rand::random_range(0..HASHES));
+        let command = substitute(&words, rand::random_range(0..LARGE));
+        (number < count).then(|| Request::new(&Vec::from_iter(command.split(' '))))
+    };
+    let before = written_bytes()?;
+    let mut connections = Connections::open(&cluster.addresses(), processes.len())?;
+    let completions = connections.run_open_loop(HASH_WRITE_RATE, Instant::now(), next)?;
+    if let Some(error) = completions.into_iter().find_map(|completion| completion.error) {
+        bail!("a write failed: {error}");
+    }
+    Ok((written_bytes()? - before) as f64 / f64::from(count))
 }
 
 /// Prints the network traffic when a writer and a reader at each node use the same large hash.

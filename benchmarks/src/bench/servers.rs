@@ -67,6 +67,11 @@ impl Comparison {
 }
 
 impl Program<'_> {
+    /// Returns the same program with another memory budget.
+    pub(super) const fn with_memory(self, mib: usize) -> Self {
+        Self { max_memory_mib: Some(mib), ..self }
+    }
+
     /// Starts a new cluster of `nodes` processes, and waits until it accepts writes.
     pub(super) fn start(&self, nodes: usize) -> anyhow::Result<Cluster> {
         let processes = match self.kind {

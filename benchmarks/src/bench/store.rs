@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use comfy_table::Table;
 use gramme_testkit::http::HttpClient;
 use gramme_testkit::{TestCluster, wait_for};
@@ -20,7 +20,7 @@ use rustix::fs::Advice;
 use rustix::process::Signal;
 use xtask::run::markdown;
 
-use super::common::BenchResult;
+use super::common::{BenchResult, disk_traffic};
 
 const IN_FLIGHT: &str = "16";
 const PING_INTERVAL: Duration = Duration::from_millis(5);
@@ -114,7 +114,7 @@ fn start_cold(dev: &mut TestCluster) -> anyhow::Result<Table> {
         let http = dev.http(at);
         wait_for("the node responds", || http.get("/ping").is_ok())?;
         let elapsed = started_at.elapsed().as_millis();
-        let (read, cpu) = (disk_read_bytes(dev.node_pid(at))?, cpu_time_ms(&http)?);
+        let (read, cpu) = (disk_traffic(dev.node_pid(at))?.read_bytes, cpu_time_ms(&http)?);
         let cells = [(at as u64 + 1), bytes >> 20, read >> 20, elapsed as u64, cpu];
         table.add_row(cells.map(|cell| cell.to_string()));
     }
@@ -138,13 +138,6 @@ pub(super) fn drop_page_cache(directory: &Path) -> anyhow::Result<u64> {
         }
     }
     Ok(bytes)
-}
-
-/// Returns the number of bytes that a process has read from storage devices.
-fn disk_read_bytes(pid: u32) -> anyhow::Result<u64> {
-    let io = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
-    let bytes = io.lines().find_map(|line| line.strip_prefix("read_bytes: "));
-    Ok(bytes.context("the process I/O statistics have no read_bytes")?.parse()?)
 }
 
 /// Returns the CPU time that a node has used since it started, in milliseconds.
