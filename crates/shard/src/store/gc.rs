@@ -182,7 +182,7 @@ impl TombstoneGc {
         actors
     }
 
-    /// Returns the other owners that are not known to have seen all writes of the partition's overdue keys.
+    /// Returns the other owners that are not known to have seen the newest blocked row of every leaf.
     pub(super) fn blocking_owners(&self, partition: PartitionId) -> Vec<NodeId> {
         let Some(state) = self.partitions.get(&partition) else { return Vec::new() };
         let blocks = |report| state.schedule.blocked().any(|blocked| !has_seen(report, &blocked.context));
