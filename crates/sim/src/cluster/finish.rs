@@ -431,9 +431,8 @@ impl Cluster {
     fn find_undelivered_hints(&self) -> Option<(usize, usize, usize)> {
         let nodes = 0..self.members();
         let pairs = nodes.clone().flat_map(|target| nodes.clone().map(move |node| (node, target)));
-        let hints = |(node, target): (usize, usize)| {
-            (node, target, self.nodes[node].disk.hints_for(id_of(target)).len())
-        };
+        let hints =
+            |(node, target): (usize, usize)| (node, target, self.nodes[node].disk.hint_count(id_of(target)));
         let is_live = |(node, _): &(usize, usize)| !self.nodes[*node].is_removed;
         pairs.filter(is_live).map(hints).find(|(.., hints)| *hints > 0)
     }

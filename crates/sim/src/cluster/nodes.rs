@@ -396,7 +396,7 @@ impl Cluster {
                     self.complete_read((node, shard), result.is_err(), Input::Loaded { load, result });
                 }
                 Effect::Scan { scan, rows, after, limit } => {
-                    let result = self.read_page(node, rows, after.as_ref(), limit);
+                    let result = self.read_page(node, &rows, after.as_ref(), limit);
                     self.complete_read((node, shard), result.is_err(), Input::Scanned { scan, result });
                 }
                 Effect::ReadIndex { read, rows } => {
