@@ -310,15 +310,14 @@ async fn non_reading_client_uses_bounded_memory() {
     for _ in 0..4 {
         let connection = victim.connect_raw(&[b"gramme-client/1"]).await.expect("a connection");
         let mut streams = open_streams(&connection).await;
-        let sending = async {
-            // 128 MiB, all of which would be echoed. The node may stop reading earlier, because of its limits.
-            for _ in 0..4_096 {
-                if streams[1].0.write_all(&request).await.is_err() {
-                    break;
-                }
+        // 128 MiB, all of which would be echoed. The node may stop reading earlier, because of its limits.
+        for _ in 0..4_096 {
+            // With a timeout for the whole loop, a slow machine would send too little to exceed the bound.
+            let sent = tokio::time::timeout(Duration::from_secs(2), streams[1].0.write_all(&request)).await;
+            if !matches!(sent, Ok(Ok(()))) {
+                break;
             }
-        };
-        let _ = tokio::time::timeout(Duration::from_secs(3), sending).await;
+        }
         held.push((connection, streams));
     }
     let grown = resident_bytes().saturating_sub(before);
