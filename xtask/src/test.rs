@@ -25,9 +25,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let named: Vec<_> = args.names.iter().chain(&args.rest).map(String::as_str).collect();
     let skipped = args.skip.as_deref().map_or_else(Vec::new, |name| vec!["--", "--skip", name]);
     if package.is_none() {
-        println!(
-            "Building and running the tests of all crates. The first run takes about 9 minutes on two cores."
-        );
+        println!("Building and running the tests of all crates, which takes many minutes.");
         println!("To test one crate, run for example `cargo xtask test -p ring`.");
     }
     let has_nextest = succeeds("cargo", &["nextest", "--version"]);
