@@ -21,7 +21,7 @@ jobs:
           path: |
             ~/.cargo/registry
             target
-          key: ${{ runner.os }}-${{ hashFiles('Cargo.toml', 'Cargo.lock') }}
+          key: ${{ runner.os }}-${{ hashFiles('Cargo.toml', 'Cargo.lock', '.ci/*') }}
       - run: .github/scripts/prepare-ubuntu redis-tools strace
       - run: .ci/run
 

@@ -4,6 +4,9 @@ use gramme_sim::{
     Fault, FaultCounts, RecoveryStats, Settings, UpgradeStats, run_and_check, run_and_check_all,
 };
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 const OPERATIONS: u64 = 2_000;
 
 #[test]
