@@ -49,7 +49,8 @@ pub(super) fn run() -> anyhow::Result<String> {
     Ok(format!(
         "## Table 2: server-driven and client-driven coordination\n\n\
          Latencies are in milliseconds, with {} requests in flight and {NODES} nodes on one machine. In this setup, an extra\n\
-         network hop is cheap, and puts spend most of their time waiting for the disk.\n\n\
+         network hop is cheap, and puts spend most of their time waiting for the disk. The runs are short, so noise can reverse\n\
+         the order of two rows.\n\n\
          {driven}\n\n\
          ## Figure 5: buffered and synced writes\n\n\
          Latencies are in milliseconds, in the same setup, for each bucket `durability`. In the paper's figure, buffered\n\
