@@ -72,7 +72,6 @@ fn quick_start_page_works() -> anyhow::Result<()> {
 #[test]
 fn readme_works() -> anyhow::Result<()> {
     supervise!();
-    super::redis::require_redis_cli()?;
     let text = std::fs::read_to_string(root().join("README.md"))?;
     run_page_text(&text.replace("$ cargo dev ", "$ gramme dev "), Vec::new())
 }
@@ -87,6 +86,7 @@ fn run_page(page: &str) -> anyhow::Result<()> {
 /// Ports in the page that count up from 6379 and 8098 are replaced with the nodes' Redis and HTTP ports.
 /// Ports that count up from 5001 are replaced with free ports.
 pub(super) fn run_page_text(text: &str, mut exported: Vec<(String, String)>) -> anyhow::Result<()> {
+    super::redis::require_redis_cli()?;
     let bootstrap_step = steps(text).into_iter().find(|step| step.command.starts_with(BOOTSTRAP_COMMAND));
     let words: Vec<_> =
         bootstrap_step.context("the page does not start a cluster")?.command.split(' ').collect();
