@@ -32,7 +32,7 @@ pub use history::{
     BucketKind, ChangeRecord, DataLoss, History, KeyRecord, ReadError, ReadRecord, ReplicaCountRecord,
     RuntimeViolation, WriteId, WriteOutcome, WriteRecord,
 };
-pub use premature_transfer::check_premature_transfer;
+pub use premature_transfer::{check_premature_drop, check_premature_transfer};
 pub use recovery_stats::RecoveryStats;
 pub use restored_value::check_restored_value;
 pub use scenario::Scenario;

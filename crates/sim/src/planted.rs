@@ -5,7 +5,8 @@ use std::process::ExitCode;
 use gramme_base::plant::{Bug, plant};
 use gramme_sim::check::Invariant;
 use gramme_sim::{
-    Settings, check_premature_transfer, check_restored_value, check_scripted_histories, run_and_check_all,
+    Settings, check_premature_drop, check_premature_transfer, check_restored_value, check_scripted_histories,
+    run_and_check_all,
 };
 
 /// The deliberately planted bugs that the simulator does not find with the default number of seeds.
@@ -49,6 +50,7 @@ pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
         plant(bug);
         let is_caught_by_script = match bug {
             Bug::OneSource => check_premature_transfer().is_some(),
+            Bug::DropUnconfirmed => check_premature_drop().is_some(),
             Bug::ReadUncovered => check_restored_value().is_some(),
             _ if RANDOM_ONLY.contains(&bug) => false,
             _ => {

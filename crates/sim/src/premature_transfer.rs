@@ -1,7 +1,7 @@
-//! A scenario in which a partition is transferred while the first old owner to be synced is missing a write.
+//! Scenarios in which a partition is transferred while only some of its old owners have a write.
 //!
-//! Random runs almost never reach this state. The write must be missing on exactly that owner, and the
-//! remaining owners must stay unreachable until reads have switched to the new owners.
+//! Random runs rarely reach these states. The owners that have the write must stay unreachable until reads
+//! have switched to the new owners, and no client may supersede the write.
 
 use gramme_api::{ClientRequest, PlanChange, PlanCommand};
 
@@ -10,8 +10,8 @@ use crate::scenario::Scenario;
 
 const SECOND: u64 = 1_000_000;
 
-/// Transfers a partition to three new owners and checks that no write is lost. Returns a description of the
-/// failure, if any.
+/// Transfers a partition while one old owner is missing a write, and checks that no read misses the write.
+/// Returns a description of the failure, if any.
 #[must_use]
 pub fn check_premature_transfer() -> Option<&'static str> {
     // Any of the old owners may be the one that the new owners sync from first.
@@ -34,24 +34,62 @@ fn transfer_with_lagging_owner(position: usize) -> Option<&'static str> {
     if nodes.wait_for_put(put).is_none() {
         return Some("a write to two owners failed");
     }
+    start_transfer(&mut nodes, &old);
+    if !is_visible(&mut nodes, new[0]) {
+        return Some("a read missed the write during the transfer");
+    }
+    nodes.release();
+    if !is_visible(&mut nodes, new[0]) {
+        return Some("a read missed the write after the transfer");
+    }
+    (!is_owned_by(&mut nodes, &new)).then_some("the partition was not transferred")
+}
+
+/// Transfers a partition while the only owner that has a write is down, and checks that the new owners receive
+/// the write when it returns. Returns a description of the failure, if any.
+#[must_use]
+pub fn check_premature_drop() -> Option<&'static str> {
+    let mut nodes = Scenario::new(6).with_write_quorum(1);
+    let (old, new) = nodes.owners_and_others();
+    let absent = old[2];
+    old[..2].iter().for_each(|to| nodes.hold("Write", absent, *to));
+    let put = nodes.put(absent, "key", b"", 1);
+    if nodes.wait_for_put(put).is_none() {
+        return Some("a write to one owner failed");
+    }
+    nodes.crash(absent);
+    start_transfer(&mut nodes, &old);
+    if is_visible(&mut nodes, new[0]) {
+        return Some("the write reached a second owner");
+    }
+    if !is_owned_by(&mut nodes, &new) {
+        return Some("the partition was not transferred");
+    }
+    nodes.start(absent);
+    if !is_visible(&mut nodes, new[0]) {
+        return Some("the former owner did not hand over the write");
+    }
+    nodes.stats(absent).is_none_or(|stats| stats.keys > 0).then_some("the former owner kept the partition")
+}
+
+/// Starts moving the partition away from the nodes `old`, through the first of them.
+fn start_transfer(nodes: &mut Scenario, old: &[usize]) {
     let changes = old.iter().map(|node| PlanChange::Weight(id_of(*node), 0)).collect();
     for command in [PlanCommand::Stage(changes), PlanCommand::Commit] {
         let request_id = nodes.cluster.send_request(old[0], ClientRequest::Plan(command));
         nodes.wait_for_response(request_id);
     }
-    let is_visible = |nodes: &mut Scenario| {
-        nodes.wait(20 * SECOND);
-        let read = nodes.get(new[0], "key", 2);
-        nodes.wait_for_get(read).is_some_and(|(values, _)| values == [1])
-    };
-    if !is_visible(&mut nodes) {
-        return Some("a read missed the write during the transfer");
-    }
-    nodes.release();
-    if !is_visible(&mut nodes) {
-        return Some("a read missed the write after the transfer");
-    }
+}
+
+/// Waits long enough for a transfer, and returns `true` if a read through `node` then finds the write.
+fn is_visible(nodes: &mut Scenario, node: usize) -> bool {
+    nodes.wait(20 * SECOND);
+    let read = nodes.get(node, "key", 2);
+    nodes.wait_for_get(read).is_some_and(|(values, _)| values == [1])
+}
+
+fn is_owned_by(nodes: &mut Scenario, expected: &[usize]) -> bool {
     let mut owners = nodes.owners_and_others().0;
     owners.sort_unstable();
-    (owners != new).then_some("the partition was not transferred")
+    owners == expected
 }

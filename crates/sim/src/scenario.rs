@@ -37,6 +37,7 @@ const BUCKET: &str = "scenario";
 pub struct Scenario {
     pub(crate) cluster: Cluster,
     bucket_type: &'static str,
+    write_quorum: Quorum,
 }
 
 impl std::fmt::Debug for Scenario {
@@ -96,7 +97,7 @@ impl Scenario {
         };
         let mut cluster = Cluster::new(settings);
         cluster.bootstrap();
-        Self { cluster, bucket_type }
+        Self { cluster, bucket_type, write_quorum: Quorum::Majority }
     }
 
     /// Makes every owner coordinate the puts that it receives, even if they depend on the current value.
@@ -104,6 +105,11 @@ impl Scenario {
     pub fn without_routing(mut self) -> Self {
         self.cluster.set_coordinator(&[(self.bucket_type, BUCKET)], CoordinatorScope::Any);
         self
+    }
+
+    /// Makes puts, deletes and touches wait for `w` replicas instead of a majority.
+    pub(crate) fn with_write_quorum(self, w: u8) -> Self {
+        Self { write_quorum: Quorum::Count(w), ..self }
     }
 
     fn key(&self, name: &str) -> Key {
@@ -135,7 +141,7 @@ impl Scenario {
     }
 
     fn send(&mut self, node: usize, put: ClientPut) -> ClientRequestId {
-        let options = PutOptions { w: Quorum::Majority, timeout_ms: TIMEOUT_MS, ..PutOptions::default() };
+        let options = PutOptions { w: self.write_quorum, timeout_ms: TIMEOUT_MS, ..PutOptions::default() };
         self.cluster.send_request(node, ClientRequest::Put(Box::new(ClientPut { options, ..put })))
     }
 

@@ -250,6 +250,11 @@ fn transfer_does_not_complete_from_single_old_owner() {
     assert_eq!(gramme_sim::check_premature_transfer(), None);
 }
 
+#[test]
+fn former_owner_hands_over_write_before_dropping_partition() {
+    assert_eq!(gramme_sim::check_premature_drop(), None);
+}
+
 /// Commands that wait for one key run as a single put, each exactly once and in order of arrival.
 #[test]
 fn combined_puts_reply_in_order() {
