@@ -36,6 +36,9 @@ pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
         eprintln!("no planted bug has '{only}' in its description");
         return ExitCode::FAILURE;
     }
+    // A scenario that fails without a bug would appear to detect any bug.
+    assert_eq!(check_premature_transfer().or_else(check_premature_drop), None, "no bug is planted yet");
+    assert_eq!(check_restored_value().or_else(check_scripted_histories), None, "no bug is planted yet");
     let mut missed = 0;
     for &bug in Bug::ALL.iter().filter(|bug| bug.description().contains(only)) {
         let is_known_miss = KNOWN_MISSES.contains(&bug);

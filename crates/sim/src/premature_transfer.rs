@@ -35,11 +35,11 @@ fn transfer_with_lagging_owner(position: usize) -> Option<&'static str> {
         return Some("a write to two owners failed");
     }
     start_transfer(&mut nodes, &old);
-    if !is_visible(&mut nodes, new[0]) {
+    if !reads(&mut nodes, new[0], &[1]) {
         return Some("a read missed the write during the transfer");
     }
     nodes.release();
-    if !is_visible(&mut nodes, new[0]) {
+    if !reads(&mut nodes, new[0], &[1]) {
         return Some("a read missed the write after the transfer");
     }
     (!is_owned_by(&mut nodes, &new)).then_some("the partition was not transferred")
@@ -59,14 +59,14 @@ pub fn check_premature_drop() -> Option<&'static str> {
     }
     nodes.crash(absent);
     start_transfer(&mut nodes, &old);
-    if is_visible(&mut nodes, new[0]) {
-        return Some("the write reached a second owner");
+    if !reads(&mut nodes, new[0], &[]) {
+        return Some("a read failed, or the write reached a second owner");
     }
     if !is_owned_by(&mut nodes, &new) {
         return Some("the partition was not transferred");
     }
     nodes.start(absent);
-    if !is_visible(&mut nodes, new[0]) {
+    if !reads(&mut nodes, new[0], &[1]) {
         return Some("the former owner did not hand over the write");
     }
     nodes.stats(absent).is_none_or(|stats| stats.keys > 0).then_some("the former owner kept the partition")
@@ -81,11 +81,11 @@ fn start_transfer(nodes: &mut Scenario, old: &[usize]) {
     }
 }
 
-/// Waits long enough for a transfer, and returns `true` if a read through `node` then finds the write.
-fn is_visible(nodes: &mut Scenario, node: usize) -> bool {
+/// Waits long enough for a transfer, and returns `true` if a read through `node` then returns `expected`.
+fn reads(nodes: &mut Scenario, node: usize, expected: &[u64]) -> bool {
     nodes.wait(20 * SECOND);
     let read = nodes.get(node, "key", 2);
-    nodes.wait_for_get(read).is_some_and(|(values, _)| values == [1])
+    nodes.wait_for_get(read).is_some_and(|(values, _)| values == expected)
 }
 
 fn is_owned_by(nodes: &mut Scenario, expected: &[usize]) -> bool {
