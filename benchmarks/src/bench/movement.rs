@@ -69,8 +69,8 @@ fn measure(gramme: &Path, options: &Options) -> anyhow::Result<()> {
         Ok(())
     })?;
     let report = Report::start(written.cpu_seconds / gigabytes(keys), &baseline);
-    report.row("write through clients", keys, &written);
-    report.row("no movement", 0, &baseline);
+    report.row("write through clients", Keys::Moved(keys), &written);
+    report.row("no movement", Keys::Kept(0), &baseline);
 
     let changed = keys / KEYS_PER_OVERWRITE;
     let data = Data { keys: keys + changed, overwritten: changed };
@@ -80,7 +80,7 @@ fn measure(gramme: &Path, options: &Options) -> anyhow::Result<()> {
     }
     wait_until_idle(&running(&cluster))?;
     let repaired = Step::measure(&mut cluster, data, true, |cluster| cluster.restart(FAILING))?;
-    report.row("repair after an outage", 2 * changed, &repaired);
+    report.row("repair after an outage", Keys::Moved(2 * changed), &repaired);
 
     fail(&mut cluster)?;
     std::fs::remove_dir_all(cluster.node_dir(FAILING).join("data"))?;
@@ -90,20 +90,20 @@ fn measure(gramme: &Path, options: &Options) -> anyhow::Result<()> {
     })?;
     let [first, half] = milestones;
     let name = format!("recover a disk (first partition after {first:.1} s, half after {half:.1} s)");
-    report.row(&name, data.keys, &recovered);
+    report.row(&name, Keys::Moved(data.keys), &recovered);
 
     // The restart precedes the fourth node, so that the node still has all the data.
     let restarted = Step::measure(&mut cluster, data, true, |cluster| {
         cluster.stop(FAILING, Signal::TERM)?;
         cluster.restart(FAILING)
     })?;
-    report.row("restart", data.keys, &restarted);
+    report.row("restart", Keys::Kept(data.keys), &restarted);
 
     let added = Step::measure(&mut cluster, data, true, |cluster| {
         let change = cluster.join_node()?;
         cluster.http(0).change_layout(&[change])
     })?;
-    report.row("add a fourth node", data.keys * REPLICAS / cluster.nodes(), &added);
+    report.row("add a fourth node", Keys::Moved(data.keys * REPLICAS / cluster.nodes()), &added);
 
     dataset::verify(&addresses(&cluster, cluster.nodes()), 0..data.keys, |number| data.value(number))?;
     println!("\nAll {} keys have the expected value.\n", data.keys);
@@ -209,6 +209,14 @@ impl Step {
     }
 }
 
+/// The number of keys of which a step concerns one replica.
+#[derive(Clone, Copy)]
+enum Keys {
+    Moved(usize),
+    /// The keys stay on their node, so the step has no transfer rate.
+    Kept(usize),
+}
+
 /// A Markdown table that is printed row by row, because a step can take many minutes.
 struct Report<'a> {
     write_cpu_per_gigabyte: f64,
@@ -224,17 +232,19 @@ impl<'a> Report<'a> {
         Self { write_cpu_per_gigabyte, baseline }
     }
 
-    /// Prints a step that concerned one replica of `keys` keys.
-    fn row(&self, name: &str, keys: usize, step: &Step) {
+    fn row(&self, name: &str, keys: Keys, step: &Step) {
+        let (keys, rate) = match keys {
+            Keys::Moved(keys) => (keys, format!("{:.1}", gigabytes(keys) * 1e3 / step.seconds)),
+            Keys::Kept(keys) => (keys, "-".to_owned()),
+        };
         let (size, baseline) = (gigabytes(keys), self.baseline);
         let load = step.completions.len() as f64 / baseline.completions.len() as f64;
         let cpu = (step.cpu_seconds - load * baseline.cpu_seconds).max(0.0) / size;
         let sent = (step.sent_bytes as f64 - load * baseline.sent_bytes as f64).max(0.0) / 1e9 / size;
         let (relative, objects) = (cpu / self.write_cpu_per_gigabyte, step.object_bytes / 1e9 / size);
-        let rate = size * 1e3 / step.seconds;
         let cost = match keys {
             0 => "- | - | - | - | -".to_owned(),
-            _ => format!("{rate:.1} | {cpu:.1} | {relative:.2} | {objects:.2} | {sent:.2}"),
+            _ => format!("{rate} | {cpu:.1} | {relative:.2} | {objects:.2} | {sent:.2}"),
         };
         let latency = match step.completions.is_empty() {
             true => "- | -".to_owned(),

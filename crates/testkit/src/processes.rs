@@ -48,12 +48,12 @@ pub fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
 
 /// Returns the resident memory of a process, in bytes.
 pub fn rss_bytes(pid: u32) -> anyhow::Result<u64> {
-    Ok(status_kib(pid, "VmRSS:")? * 1_000)
+    status_bytes(pid, "VmRSS:")
 }
 
 /// Returns the highest resident memory that a process has had, in bytes.
 pub fn peak_rss_bytes(pid: u32) -> anyhow::Result<u64> {
-    Ok(status_kib(pid, "VmHWM:")? << 10)
+    status_bytes(pid, "VmHWM:")
 }
 
 /// Lowers the value of [`peak_rss_bytes`] to the current resident memory.
@@ -61,11 +61,12 @@ pub fn reset_peak_rss(pid: u32) -> anyhow::Result<()> {
     Ok(std::fs::write(format!("/proc/{pid}/clear_refs"), "5")?)
 }
 
-fn status_kib(pid: u32, label: &str) -> anyhow::Result<u64> {
+/// Returns a size from the status of a process. The kernel writes `kB`, but its unit is 1,024 bytes.
+fn status_bytes(pid: u32, label: &str) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let used = status.lines().find_map(|line| line.strip_prefix(label));
     let used = used.and_then(|used| used.split_whitespace().next());
-    Ok(used.with_context(|| format!("the process status has no {label}"))?.parse()?)
+    Ok(used.with_context(|| format!("the process status has no {label}"))?.parse::<u64>()? * 1_024)
 }
 
 /// Returns `true` if a process has exited, even if its parent has not reaped it yet.

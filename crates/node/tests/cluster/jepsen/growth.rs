@@ -72,3 +72,9 @@ impl Growth {
         Ok(text)
     }
 }
+
+#[test]
+fn resident_memory_is_measured_in_whole_pages() -> anyhow::Result<()> {
+    assert_eq!(rss_bytes(std::process::id())? % 4_096, 0);
+    Ok(())
+}
