@@ -22,7 +22,7 @@ jobs:
             ~/.cargo/registry
             target
           key: ${{ runner.os }}-${{ hashFiles('Cargo.toml', 'Cargo.lock', '.ci/*') }}
-      - run: .github/scripts/prepare-ubuntu redis-tools strace
+      - run: .github/scripts/prepare-ubuntu age redis-tools strace valgrind
       - run: .ci/run
 
   # The archives are compiled outside the workspace, so they can share little with the builds of `.ci/run`.
@@ -43,7 +43,7 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with: { persist-credentials: false }
       - run: .github/scripts/install-rust
-      - run: sudo apt-get update
+      - run: .github/scripts/prepare-ubuntu age redis-tools
       - name: Install micromamba
         run: |
           "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/mamba" --override-channels --channel conda-forge micromamba=2.9.0

@@ -63,8 +63,8 @@ pub struct Args {
     /// File to save the history to
     #[arg(long, requires = "jepsen")]
     history: Option<PathBuf>,
-    /// Run only the recipes and the tests of third-party Redis libraries (needs Python, Node.js, their package
-    /// registries, redis-cli, and Debian's PHP packages)
+    /// Run only the recipes and the tests of third-party Redis libraries (needs Node.js 20 or micromamba, and
+    /// installs packages from Debian, PyPI and npm)
     #[arg(long, conflicts_with_all = ["only", "jepsen"])]
     recipes: bool,
     /// Run only the differential test, which compares the replies to random commands and to a corpus of
@@ -77,9 +77,9 @@ pub struct Args {
     /// Run only the backup drill with S3 servers from conda-forge, and measure the size of backups (needs micromamba)
     #[arg(long, conflicts_with_all = ["only", "timed", "recipes", "with_redis", "upgrade_from"])]
     s3: bool,
-    /// Redis or Valkey server to compare with
-    #[arg(long, requires = "with_redis", value_name = "PROGRAM", default_value = "redis-server")]
-    reference: String,
+    /// Redis or Valkey server to compare with (default: redis-server, which is installed if it is missing)
+    #[arg(long, requires = "with_redis", value_name = "PROGRAM")]
+    reference: Option<PathBuf>,
     /// Seed of the random commands (default: a random seed)
     #[arg(long, requires = "differential")]
     seed: Option<u64>,
@@ -95,11 +95,6 @@ pub struct Args {
 impl Args {
     /// Returns the module whose on-demand tests the options select, and adds their parameters to `parameters`.
     fn on_demand(&self, parameters: &mut Vec<Parameter>) -> anyhow::Result<Option<&'static str>> {
-        // The tests run in another directory.
-        let reference = match self.reference.contains('/') {
-            true => path_parameter("REFERENCE", Path::new(&self.reference))?,
-            false => ("REFERENCE", self.reference.clone()),
-        };
         let seconds = ("SECONDS", self.seconds.to_string());
         let keys = |default| ("KEYS", self.keys.unwrap_or(default).to_string());
         Ok(Some(if self.recipes {
@@ -107,11 +102,11 @@ impl Args {
         } else if self.s3 {
             "backup"
         } else if self.differential {
-            parameters.extend([reference, keys(300)]);
+            parameters.extend([self.reference()?, keys(300)]);
             parameters.extend(self.seed.map(|seed| ("SEED", seed.to_string())));
             "redis::differential"
         } else if self.migration {
-            parameters.extend([reference, keys(1_000_000)]);
+            parameters.extend([self.reference()?, keys(1_000_000)]);
             "redis::migration"
         } else if self.jepsen {
             parameters.extend([seconds, ("RATE", self.rate.to_string())]);
@@ -127,6 +122,16 @@ impl Args {
         } else {
             return Ok(None);
         }))
+    }
+
+    /// Returns the parameter that locates the Redis or Valkey server.
+    fn reference(&self) -> anyhow::Result<Parameter> {
+        let program = self.reference.clone().map_or_else(tools::redis_server, Ok)?;
+        match text(&program)? {
+            // The tests run in another directory.
+            path if path.contains('/') => path_parameter("REFERENCE", &program),
+            name => Ok(("REFERENCE", name.to_owned())),
+        }
     }
 
     /// Builds the programs that the tests run, and returns the parameters that locate them.
@@ -175,7 +180,9 @@ pub fn run_on_demand(module: &str, parameters: &[Parameter]) -> anyhow::Result<(
 /// Runs the tests whose name contains `filter`, one at a time and with their output.
 pub(crate) fn run_tests(filter: &str, parameters: &[Parameter]) -> anyhow::Result<()> {
     let names = list(&[filter])?;
-    tools::run(test_command(&["test"], parameters).args(["--nocapture", "--test-threads=1"]).args(names))
+    let mut command = test_command(&["test"], parameters);
+    command.env("PATH", tools::path_with_nodejs()?);
+    tools::run(command.args(["--nocapture", "--test-threads=1"]).args(names))
 }
 
 /// Returns a parameter whose value is the absolute form of `path`.

@@ -49,7 +49,7 @@ enum Command {
     Bench(Forwarded),
     /// Fuzz every decoder (needs a C++ compiler)
     Fuzz(fuzz::Args),
-    /// Test the web console in Chromium and take screenshots (needs Chromium and Node.js)
+    /// Test the web console in Chromium and take screenshots (needs Node.js 20 or micromamba)
     Browser,
     /// Regenerate the figures and the Dynamo paper results in docs/
     Figures,

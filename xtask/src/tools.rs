@@ -3,13 +3,19 @@
 //! A task declares each program as a [`Tool`], which is installed on first use. Python, cargo and conda-forge
 //! packages have pinned versions and go to `target/tools`, so they do not change the rest of the machine.
 
+use std::ffi::OsString;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
 
-use crate::run::{cargo_with, output, require_program, root, succeeds, text, without_package_variables};
+use crate::run::{
+    cargo_with, output, require_packages, require_program, root, succeeds, text, without_package_variables,
+};
+
+/// The conda-forge package for machines without Node.js 20 or later. Debian 12 has only version 18.
+const NODEJS: &str = "nodejs=22.22.3";
 
 /// A program and the package that provides it.
 pub enum Tool {
@@ -62,13 +68,17 @@ impl Tool {
     pub fn command(&self) -> anyhow::Result<Command> {
         let mut command = without_package_variables(Command::new(self.install()?));
         if matches!(self, Self::Python { .. }) {
-            let path = std::env::var_os("PATH").unwrap_or_default();
-            let directories = std::iter::once(python_dir().join("bin")).chain(std::env::split_paths(&path));
-            command.env("PATH", std::env::join_paths(directories)?);
+            command.env("PATH", path_with(&python_dir())?);
         }
         command.current_dir(root());
         Ok(command)
     }
+}
+
+/// Returns the `PATH`, preceded by the programs that are installed in `prefix`.
+fn path_with(prefix: &Path) -> anyhow::Result<OsString> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    Ok(std::env::join_paths(std::iter::once(prefix.join("bin")).chain(std::env::split_paths(&path)))?)
 }
 
 fn unpack_debian(program: &str, packages: &[&str]) -> anyhow::Result<PathBuf> {
@@ -96,9 +106,13 @@ fn unpack_debian(program: &str, packages: &[&str]) -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
-fn install_conda(program: &str, package: &str) -> anyhow::Result<PathBuf> {
+fn conda_dir(package: &str) -> PathBuf {
     // Each version has its own directory, so a change of version takes effect.
-    let directory = root().join("target/tools/conda").join(package.replace('=', "-"));
+    root().join("target/tools/conda").join(package.replace('=', "-"))
+}
+
+fn install_conda(program: &str, package: &str) -> anyhow::Result<PathBuf> {
+    let directory = conda_dir(package);
     let path = directory.join("bin").join(program);
     if !path.exists() {
         ensure!(
@@ -119,10 +133,49 @@ fn python_dir() -> PathBuf {
 pub fn python() -> anyhow::Result<PathBuf> {
     // A failed attempt can leave an interpreter without pip.
     if !python_dir().join("bin/pip").exists() {
-        output("python3", &["-m", "venv", text(&python_dir())?])
-            .context("cannot create a virtual environment; install python3 and python3-venv")?;
+        create_venv(&python_dir())?;
     }
     Ok(python_dir().join("bin/python3"))
+}
+
+/// Creates a Python virtual environment. Installs Python if it is missing.
+pub fn create_venv(directory: &Path) -> anyhow::Result<()> {
+    require_packages("Python with venv", &["python3-venv"], || {
+        succeeds("python3", &["-c", "import ensurepip"])
+    })?;
+    output("python3", &["-m", "venv", text(directory)?]).map(drop)
+}
+
+/// Returns the `PATH` for on-demand tests, which includes the directory to which [`npm_install`] installs Node.js.
+pub(crate) fn path_with_nodejs() -> anyhow::Result<OsString> {
+    path_with(&conda_dir(NODEJS))
+}
+
+/// Runs `npm install` in `directory` for an on-demand test. Installs Node.js if it is missing or too old.
+pub fn npm_install(directory: &Path, args: &[&str]) -> anyhow::Result<()> {
+    let is_recent = succeeds("node", &["--eval", "assert(parseInt(process.versions.node) >= 20)"]);
+    if !is_recent || !succeeds("npm", &["--version"]) {
+        install_conda("node", NODEJS).context("this task needs Node.js 20 or later, with npm")?;
+    }
+    output("npm", &[&["install", "--prefix", text(directory)?], args].concat()).map(drop)
+}
+
+/// Installs `redis-server` if it is missing, and returns the path or name with which to run it.
+pub fn redis_server() -> anyhow::Result<PathBuf> {
+    if succeeds("redis-server", &["--version"]) {
+        return Ok("redis-server".into());
+    }
+    // Debian's `redis-server` package would start a service. Its program is a link to this one, which selects its
+    // function by the name that it runs under.
+    let program = Path::new("/usr/bin/redis-check-rdb");
+    require_packages("redis-server", &["redis-tools"], || program.exists())?;
+    let directory = root().join("target/tools");
+    fs::create_dir_all(&directory)?;
+    let server = directory.join("redis-server");
+    if !server.exists() {
+        std::os::unix::fs::symlink(program, &server)?;
+    }
+    Ok(server)
 }
 
 /// Prints and runs a command. Fails if it exits with an error.

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use xtask::run::{build, markdown, output, root, succeeds};
+use xtask::run::{build, markdown, output, require_program, root};
 
 /// The file that contains the baseline counts.
 const BASELINE_FILE: &str = "docs/benchmarks.md";
@@ -24,10 +24,11 @@ type Counts = BTreeMap<String, u64>;
 pub(super) fn run(is_test_build: bool) -> anyhow::Result<()> {
     let path = build("gramme-replica", &["--example", "path"], !is_test_build)?;
     let mut counted = allocations(&path)?;
-    if succeeds("valgrind", &["--version"]) {
+    if cfg!(target_os = "linux") {
+        require_program("valgrind", "valgrind")?;
         counted.extend(instructions(&path, if is_test_build { " in a test build" } else { "" })?);
     } else {
-        println!("valgrind is not installed; skipping the instruction counts");
+        println!("skipping the instruction counts because they need valgrind on Linux");
     }
     let text = std::fs::read_to_string(root().join(BASELINE_FILE)).context(BASELINE_FILE)?;
     compare(&counted, &parse_baseline(&text))

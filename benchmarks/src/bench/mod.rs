@@ -84,8 +84,7 @@ enum BenchCommand {
         #[arg(long, default_value_t = 3)]
         rounds: usize,
     },
-    /// Compare the Redis interface with the native client, and with Redis and Valkey if installed (needs
-    /// redis-benchmark)
+    /// Compare the Redis interface with the native client, with Redis, and with Valkey if installed
     Redis,
     /// Measure tail latency at 4,000 requests per second, on a new cluster for each run
     Tail {

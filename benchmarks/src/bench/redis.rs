@@ -1,12 +1,11 @@
-//! Measures the CPU time per operation of the Redis interface and the native client, and of Redis and Valkey
-//! if they are installed.
+//! Measures the CPU time per operation of the Redis interface and the native client, of Redis, and of Valkey
+//! if it is installed.
 
 use std::path::Path;
 
-use anyhow::ensure;
 use gramme_testkit::TestCluster;
 use redis::Client;
-use xtask::run::{markdown, output, succeeds};
+use xtask::run::{markdown, output, require_program, text};
 
 use super::common::{BenchResult, median, thread_cpu_times};
 use super::servers::RedisServers;
@@ -16,10 +15,7 @@ const KEYS: &str = "10000";
 const TESTS: [&str; 3] = ["set", "get", "incr"];
 
 pub(super) fn run(gramme: &Path, rounds: usize) -> anyhow::Result<()> {
-    ensure!(
-        succeeds("redis-benchmark", &["--version"]),
-        "this benchmark needs redis-benchmark; install the redis-tools package"
-    );
+    require_program("redis-benchmark", "redis-tools")?;
     let dev = TestCluster::dev(gramme, 3)?;
     let (nodes, address) =
         ((0..3).map(|at| dev.node_pid(at)).collect::<Vec<_>>(), format!("redis://{}", dev.redis(0)));
@@ -37,7 +33,7 @@ pub(super) fn run(gramme: &Path, rounds: usize) -> anyhow::Result<()> {
         ("Gramme, `-P 16 -c 50`, 10,000 keys", Box::new(|test| benchmark(&nodes, &address, test, KEYS))),
         ("Gramme, `-P 16 -c 50`, one key", Box::new(|test| benchmark(&nodes, &address, test, "1"))),
     ];
-    if let Some(redis) = RedisServers::start("redis-server", 1, "everysec")? {
+    if let Some(redis) = RedisServers::start(text(&xtask::tools::redis_server()?)?, 1, "everysec")? {
         let url = format!("redis://{}", redis.address);
         let row = move |test: &str| benchmark(&redis.processes(), &url, test, KEYS);
         rows.push((

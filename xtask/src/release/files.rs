@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-use crate::run::{output, root, text};
+use crate::run::{output, require_program, root, text};
 
 pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The name of the file with the licenses of all third-party code in the binary.
@@ -77,7 +77,10 @@ pub(super) fn unpack(archive: &Path, into: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(into)?;
     let (file, into) = (text(archive)?, text(into)?);
     let extracted = match archive.extension().and_then(|extension| extension.to_str()) {
-        Some("whl") => output("python3", &["-m", "zipfile", "--extract", file, into]),
+        Some("whl") => {
+            require_program("python3", "python3")?;
+            output("python3", &["-m", "zipfile", "--extract", file, into])
+        }
         Some("deb") => output("dpkg-deb", &["--extract", file, into]),
         _ => output(
             TAR,

@@ -86,7 +86,7 @@ fn run_page(page: &str) -> anyhow::Result<()> {
 /// Ports in the page that count up from 6379 and 8098 are replaced with the nodes' Redis and HTTP ports.
 /// Ports that count up from 5001 are replaced with free ports.
 pub(super) fn run_page_text(text: &str, mut exported: Vec<(String, String)>) -> anyhow::Result<()> {
-    super::redis::require_redis_cli()?;
+    require_clients()?;
     let bootstrap_step = steps(text).into_iter().find(|step| step.command.starts_with(BOOTSTRAP_COMMAND));
     let words: Vec<_> =
         bootstrap_step.context("the page does not start a cluster")?.command.split(' ').collect();
@@ -126,9 +126,15 @@ fn security_page_works() -> anyhow::Result<()> {
     run_bootstrap_page("docs/security.md")
 }
 
+/// Installs the clients that the documented commands use, if they are missing.
+pub(super) fn require_clients() -> anyhow::Result<()> {
+    xtask::run::require_program("curl", "curl")?;
+    xtask::run::require_program("redis-cli", "redis-tools")
+}
+
 /// Runs a page whose commands bootstrap their own cluster, with its ports replaced by free ones.
 fn run_bootstrap_page(page: &str) -> anyhow::Result<()> {
-    super::redis::require_redis_cli()?;
+    require_clients()?;
     let mut text = std::fs::read_to_string(root().join(page))?;
     for node in 1..=3 {
         for port in ["809", "709", "639"] {

@@ -10,7 +10,7 @@ use gramme_testkit::ports::free_port;
 use gramme_testkit::processes::log_tails;
 use gramme_testkit::programs::gramme;
 use gramme_testkit::{TestCluster, supervise, wait_for};
-use xtask::run::{ChildGuard, output, succeeds, text};
+use xtask::run::{ChildGuard, output, require_packages, succeeds, text};
 
 /// A shell script that creates a CA in the directory `$0`, and a certificate that expires in three days.
 ///
@@ -25,6 +25,7 @@ fn clients_receive_the_configured_certificate() -> anyhow::Result<()> {
     supervise!();
     let temporary = tempfile::tempdir()?;
     let directory = temporary.path();
+    require_packages("OpenSSL", &["openssl"], || succeeds("openssl", &["version"]))?;
     output("sh", &["-c", ISSUE_SCRIPT, text(directory)?])?;
     // Kubernetes mounts a Secret with this mode if the pod has an `fsGroup`.
     fs::set_permissions(directory.join("tls.key"), Permissions::from_mode(0o440))?;

@@ -23,7 +23,7 @@ const START_SERVICE: &str = "sudo systemctl enable --now gramme";
 #[test]
 fn production_guide_works() -> anyhow::Result<()> {
     supervise!();
-    super::redis::require_redis_cli()?;
+    super::operations::require_clients()?;
     let guide = fs::read_to_string(root().join("docs/production-guide.md"))?;
     let mut files = code_blocks(&guide, "```toml\n");
     let config = files.next().context("the guide has no configuration file")?;

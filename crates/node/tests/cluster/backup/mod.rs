@@ -27,7 +27,7 @@ const TTL_SECONDS: &str = "86400";
 
 /// Installs the programs that the commands on the page about backups need.
 pub(super) fn require_programs() -> anyhow::Result<()> {
-    super::redis::require_redis_cli()?;
+    super::operations::require_clients()?;
     xtask::run::require_program("age-keygen", "age")
 }
 

@@ -91,6 +91,7 @@ impl Drop for Server {
 #[test]
 fn flushed_database_is_restored_from_s3() -> anyhow::Result<()> {
     supervise!();
+    super::require_programs()?;
     let directory = tempfile::tempdir()?;
     let server = Server::seaweedfs(directory.path())?;
     drill::run(LOCATION, server.environment.clone())

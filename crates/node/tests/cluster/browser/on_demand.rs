@@ -17,7 +17,8 @@ use gramme_testkit::http::{HttpClient, JSON};
 use gramme_testkit::programs::gramme;
 use gramme_testkit::redis::RawClient;
 use gramme_testkit::{TestCluster, supervise, wait_for};
-use xtask::run::{ChildGuard, output, root, text};
+use xtask::run::{ChildGuard, output, require_packages, root, text};
+use xtask::tools::npm_install;
 
 use crate::console::{EXAMPLES, HOSTILE_NAMES, write_examples};
 
@@ -40,15 +41,16 @@ struct Browser {
 
 impl Browser {
     fn install() -> anyhow::Result<Self> {
-        let program = BROWSERS.iter().find_map(|name| output("which", &[name]).ok());
-        let program =
-            program.context("Chromium was not found; install it, for example from the chromium package")?;
+        let find = || BROWSERS.iter().find_map(|name| output("which", &[name]).ok());
+        require_packages("Chromium", &["chromium"], || find().is_some())?;
+        let program = find().context("Chromium was not found")?;
         let directory = root().join("target/browser");
         fs::create_dir_all(&directory)?;
         fs::write(directory.join("look.mjs"), include_str!("look.mjs"))?;
-        let install =
-            ["install", "--no-save", "--no-package-lock", "--no-audit", "--prefix", text(&directory)?];
-        output("npm", &[&install[..], &NPM_PACKAGES].concat())?;
+        npm_install(
+            &directory,
+            &[&["--no-save", "--no-package-lock", "--no-audit"], &NPM_PACKAGES[..]].concat(),
+        )?;
         Ok(Self { program, directory })
     }
 
@@ -66,6 +68,8 @@ impl Browser {
 fn console_shows_each_page_and_state_accessibly() -> anyhow::Result<()> {
     // Each of the nearly 40 checks starts a browser, and takes half a minute on a busy machine.
     supervise!(Duration::from_mins(30));
+    output("unshare", &["--map-root-user", "--mount", "true"])
+        .context("this test needs user namespaces to fill a disk; enable them, or run it as root")?;
     let browser = Browser::install()?;
     check_healthy_cluster(&browser)?;
     check_changes_and_failures(&browser)

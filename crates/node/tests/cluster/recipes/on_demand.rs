@@ -12,6 +12,7 @@ use anyhow::ensure;
 use gramme_testkit::programs::gramme;
 use gramme_testkit::{TestCluster, supervise};
 use xtask::run::{output, require_packages, root, succeeds, text};
+use xtask::tools::{create_venv, npm_install};
 
 use crate::operations::run_page_text;
 use crate::redis::strict_lock;
@@ -36,10 +37,9 @@ const NPM_PACKAGES: [&str; 11] = [
 /// Installs the Python and Node.js libraries that are missing, and returns their directory.
 fn install() -> anyhow::Result<String> {
     let packages = root().join("target/recipes");
-    let (bin, at) = (packages.join("bin"), text(&packages)?);
-    output("python3", &["-m", "venv", at])?;
+    create_venv(&packages)?;
     output(
-        text(&bin.join("pip"))?,
+        text(&packages.join("bin/pip"))?,
         &[
             "install",
             "--requirement",
@@ -48,12 +48,9 @@ fn install() -> anyhow::Result<String> {
             "openapi-python-client",
         ],
     )?;
-    output("npm", &[&["install", "--save-exact", "--prefix", at], &NPM_PACKAGES[..]].concat())?;
-    output(
-        "npm",
-        &["install", "--prefix", at, "openapi-typescript", "openapi-fetch", "typescript@5", "@types/node@20"],
-    )?;
-    Ok(at.to_owned())
+    npm_install(&packages, &[&["--save-exact"], &NPM_PACKAGES[..]].concat())?;
+    npm_install(&packages, &["openapi-typescript", "openapi-fetch", "typescript@5", "@types/node@20"])?;
+    Ok(text(&packages)?.to_owned())
 }
 
 fn require_php() -> anyhow::Result<()> {

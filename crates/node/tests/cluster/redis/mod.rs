@@ -17,11 +17,6 @@ pub(super) mod strict_lock;
 use gramme_testkit::TestCluster;
 use gramme_testkit::redis::RawClient;
 
-/// Installs `redis-cli` if it is missing.
-pub(super) fn require_redis_cli() -> anyhow::Result<()> {
-    xtask::run::require_program("redis-cli", "redis-tools")
-}
-
 /// Adds a user with the arguments of `gramme user add`, and connects to a node as that user.
 fn log_in(dev: &TestCluster, at: usize, args: &[&str]) -> anyhow::Result<RawClient> {
     let secret = dev.admin(at, &[&["user", "add"], args].concat())?;

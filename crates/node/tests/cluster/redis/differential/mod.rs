@@ -56,8 +56,8 @@ fn open(server: &Endpoint, version: u8) -> anyhow::Result<RawClient> {
 
 /// Runs the corpus, and random commands on `keys` keys, in both versions of the protocol.
 fn run(reference: &str, seed: u64, keys: usize) -> anyhow::Result<()> {
-    let release = output(reference, &["--version"])
-        .context("this test needs Redis 7 or later; install redis-server, or set --reference")?;
+    let release =
+        output(reference, &["--version"]).context("--reference must be Valkey, or Redis 7 or later")?;
     println!("seed {seed}, reference {}", release.trim());
     let (port, directory) = (free_port()?.to_string(), tempfile::tempdir()?);
     let mut server = Command::new(reference);
