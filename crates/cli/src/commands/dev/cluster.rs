@@ -129,7 +129,7 @@ impl DevCluster {
         fs::write(directory.with_extension(REQUEST_EXTENSION), "")?;
         wait_for("the node to start", START_TIMEOUT, || {
             let node = ClusterFile::read(&self.path).ok()?.nodes.into_iter().find(|node| node.id == id)?;
-            if Some(node.pid) != before && pid(&node).is_none_or(|pid| test_kill_process(pid).is_err()) {
+            if Some(node.pid) != before && has_exited(&node) {
                 return Some(Err(exit_error(
                     REJECTED,
                     format!("{} exited; {}", name(&node), log_tail(directory)),
@@ -214,4 +214,10 @@ pub(super) fn name(node: &NodeEntry) -> &str {
 
 pub(super) fn pid(node: &NodeEntry) -> Option<Pid> {
     i32::try_from(node.pid).ok().and_then(Pid::from_raw)
+}
+
+/// Returns `true` if the process that `gramme dev` started for a node is gone. A node that no longer responds may
+/// still be writing to its directory.
+pub(super) fn has_exited(node: &NodeEntry) -> bool {
+    pid(node).is_none_or(|pid| test_kill_process(pid).is_err())
 }

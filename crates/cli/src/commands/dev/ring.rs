@@ -21,7 +21,9 @@ use gramme_config::ports;
 use gramme_ring::NodeId;
 use rustix::process::{Signal, kill_process};
 
-use super::cluster::{COMMIT_TIMEOUT, DevCluster, NodeList, POLL_INTERVAL, START_TIMEOUT, pid, wait_for};
+use super::cluster::{
+    COMMIT_TIMEOUT, DevCluster, NodeList, POLL_INTERVAL, START_TIMEOUT, has_exited, pid, wait_for,
+};
 use super::directory::{REQUEST_EXTENSION, node_directories};
 use super::topology::is_valid_zone;
 use crate::cli::DevNode;
@@ -122,7 +124,7 @@ pub(crate) fn remove(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()
         change(&client, &Change::Remove { node: node.id.clone() })?;
     }
     wait_until_stable(&client)?;
-    wait_for("the node to exit", START_TIMEOUT, || (!dev.is_responding(node)).then_some(()))?;
+    wait_for("the node to stop serving", START_TIMEOUT, || (!dev.is_responding(node)).then_some(()))?;
     // The wait also ends if the node is down, in which case it is still a member.
     let ring: RingResponse = client.get_json("/admin/ring")?;
     if ring.members.iter().any(|member| member.id == node.id) {
@@ -133,6 +135,7 @@ pub(crate) fn remove(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()
         );
         return Err(exit_error(REJECTED, message));
     }
+    wait_for("the node to exit", START_TIMEOUT, || has_exited(node).then_some(()))?;
     fs::remove_dir_all(&node.dir).with_context(|| format!("cannot remove {}", node.dir.display()))?;
     fs::write(node.dir.with_extension(REQUEST_EXTENSION), "")?;
     wait_for("`gramme dev` to detect the removal", START_TIMEOUT, || {
@@ -154,7 +157,7 @@ pub(crate) fn kill(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> 
         ));
     }
     record_change();
-    wait_for("the node to exit", START_TIMEOUT, || (!dev.is_responding(node)).then_some(()))?;
+    wait_for("the node to exit", START_TIMEOUT, || has_exited(node).then_some(()))?;
     write_stdout(format!("{name} has stopped; restart it with `gramme dev start {name}`\n").as_bytes())
 }
 
