@@ -6,6 +6,9 @@
  *   full    writes to files fail with ENOSPC, including log output on standard error
  *   hang TEXT
  *           fsync and fdatasync block in the files whose path contains TEXT
+ *   delay SYNC READ TEXT
+ *           each sync and each read waits that many microseconds in the files whose path contains TEXT, or until the fault
+ *           ends. A delayed call creates a file whose name is that of the switch, followed by .sync or .read
  *   read INODE FROM TO TEXT
  *           bytes FROM to TO cannot be read (EIO) in the files whose path contains TEXT, and which have that inode unless it is 0
  *
@@ -20,6 +23,7 @@
 #include <sys/stat.h>
 #include <sys/types.h>
 #include <sys/uio.h>
+#include <time.h>
 #include <unistd.h>
 
 static const char *mode(void)
@@ -84,10 +88,48 @@ static int path_contains(int fd, const char *text)
 	return readlink(link, path, sizeof(path) - 1) >= 0 && strstr(path, text);
 }
 
+enum call { SYNC, READ };
+
+/* Returns the current delay of a call on fd, in microseconds. */
+static unsigned long long delay_us(int fd, enum call call)
+{
+	char text[200];
+	unsigned long long delays[2];
+
+	if (!is_file(fd) || sscanf(mode(), "delay %llu %llu %199s", &delays[SYNC], &delays[READ], text) != 3)
+		return 0;
+	return path_contains(fd, text) ? delays[call] : 0;
+}
+
+static unsigned long long monotonic_us(void)
+{
+	struct timespec now;
+
+	clock_gettime(CLOCK_MONOTONIC, &now);
+	return now.tv_sec * 1000000ULL + now.tv_nsec / 1000;
+}
+
+static void delay(int fd, enum call call)
+{
+	char marker[4096];
+	unsigned long long started, waited, total = delay_us(fd, call);
+
+	if (!total)
+		return;
+	started = monotonic_us();
+	snprintf(marker, sizeof(marker), "%s.%s", getenv("DISK_FAULT_SWITCH"), call == SYNC ? "sync" : "read");
+	close(open(marker, O_WRONLY | O_CREAT | O_CLOEXEC, 0600));
+	while ((waited = monotonic_us() - started) < total) {
+		usleep(total - waited < 10000 ? total - waited : 10000);
+		total = delay_us(fd, call);
+	}
+}
+
 static int sync_error(int fd)
 {
 	char text[200];
 
+	delay(fd, SYNC);
 	while (sscanf(mode(), "hang %199s", text) == 1 && path_contains(fd, text))
 		usleep(10000);
 	return is_file(fd) && strncmp(mode(), "sync", 4) == 0 ? EIO : 0;
@@ -141,6 +183,7 @@ static ssize_t readable(int fd, size_t length, off64_t at)
 	long from, to;
 	struct stat status;
 
+	delay(fd, READ);
 	if (!is_file(fd) || sscanf(mode(), "read %lu %ld %ld %199s", &inode, &from, &to, text) != 4)
 		return length;
 	if (!path_contains(fd, text) || fstat(fd, &status) != 0)

@@ -1,16 +1,17 @@
-//! Injects disk errors into nodes, with the `LD_PRELOAD` library in `disk.c`.
+//! Injects disk errors and delays into nodes, with the `LD_PRELOAD` library in `disk.c`.
 
 use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context;
 use tempfile::TempDir;
 use xtask::run::{output, root};
 
 use crate::TestCluster;
-use crate::programs::{gramme, text};
+use crate::programs::text;
 
 /// The environment variable that names the control file of a [`Shim`].
 pub const SWITCH_ENV: &str = "DISK_FAULT_SWITCH";
@@ -37,7 +38,7 @@ impl Shim {
         let (library, switch) = (text(&self.library), text(&self.switch));
         cluster.restart_with_environment(
             at,
-            gramme(),
+            &cluster.options.gramme.clone(),
             args,
             &[("LD_PRELOAD", &library), (SWITCH_ENV, &switch)],
         )
@@ -54,7 +55,33 @@ impl Shim {
         self.break_disk(&format!("read {inode} {} {} /{name}", bytes.start, bytes.end))
     }
 
-    /// Ends the fault.
+    /// Delays each sync and each read in the data directories of all nodes that have the shim, until
+    /// [`Self::repair_disk`]. [`Duration::MAX`] makes the calls hang.
+    pub fn delay(&self, sync: Duration, read: Duration) -> anyhow::Result<()> {
+        self.delay_files("/data/", sync, read)
+    }
+
+    /// Delays each sync and each read in the files whose path contains `part`, which must have no spaces.
+    pub fn delay_files(&self, part: &str, sync: Duration, read: Duration) -> anyhow::Result<()> {
+        for call in ["sync", "read"] {
+            // The file exists only if an earlier fault has delayed such a call.
+            let _ = fs::remove_file(self.switch.with_extension(call));
+        }
+        let [sync, read] = [sync, read].map(|delay| u64::try_from(delay.as_micros()).unwrap_or(u64::MAX));
+        self.break_disk(&format!("delay {sync} {read} {part}"))
+    }
+
+    /// Returns `true` if the latest delay has affected a sync.
+    pub fn has_delayed_sync(&self) -> bool {
+        self.switch.with_extension("sync").exists()
+    }
+
+    /// Returns `true` if the latest delay has affected a read. A node does not read the rows that it has in memory.
+    pub fn has_delayed_read(&self) -> bool {
+        self.switch.with_extension("read").exists()
+    }
+
+    /// Ends the fault, and releases the calls that are waiting.
     pub fn repair_disk(&self) {
         // The file may not exist.
         let _ = fs::remove_file(&self.switch);
