@@ -1,8 +1,11 @@
-//! A QUIC connection with two long-lived streams, a separate stream for each large frame, and liveness
+//! A QUIC connection with a long-lived stream per priority, a separate stream for each large frame, and liveness
 //! detection.
 //!
 //! Background traffic has its own stream. QUIC sends pending foreground data first, so requests do not queue
 //! behind background traffic.
+//!
+//! On a slow link, megabytes of foreground data can wait for many seconds. Connections between nodes therefore have a
+//! third stream for control messages. QUIC sends it first, and it shares no buffer or memory pool with the data.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,10 +26,10 @@ use crate::peer_pools::PeerPools;
 use crate::pki::unix_time;
 use crate::send_buffer::{SendBuffer, SendGuard};
 use crate::settings::{
-    HANDSHAKE_TIMEOUT, IDLE_TICKS, LARGE_FRAME_THRESHOLD_BYTES, LARGE_FRAME_TIMEOUT, LIVENESS_CHECK_INTERVAL,
-    MAX_CONCURRENT_LARGE_FRAMES, MAX_PAUSE, MAX_QUEUED_LARGE_BYTES, PROTOCOL_VIOLATION, Protocol,
-    RECV_BUFFER_BYTES, RETIRED_CA_GRACE, SEND_BUFFER_BYTES, SEND_BUFFER_FRAMES, SUSPECT_TIMEOUT,
-    UNRESPONSIVE_TIMEOUT,
+    CONTROL_BUFFER_BYTES, HANDSHAKE_TIMEOUT, IDLE_TICKS, LARGE_FRAME_THRESHOLD_BYTES, LARGE_FRAME_TIMEOUT,
+    LIVENESS_CHECK_INTERVAL, MAX_CONCURRENT_LARGE_FRAMES, MAX_PAUSE, MAX_QUEUED_LARGE_BYTES,
+    PROTOCOL_VIOLATION, Protocol, RECV_BUFFER_BYTES, RETIRED_CA_GRACE, SEND_BUFFER_BYTES, SEND_BUFFER_FRAMES,
+    SUSPECT_TIMEOUT, UNRESPONSIVE_TIMEOUT,
 };
 
 /// The channel that receives a connection's events.
@@ -41,8 +44,6 @@ pub(crate) struct EventSink {
 
 /// The magic bytes that start each long-lived stream in both directions. The stream's type byte follows them.
 const PREFACE: &[u8; 4] = b"GRM1";
-const FOREGROUND: u8 = 1;
-const BACKGROUND: u8 = 2;
 pub(crate) const CLOSED: VarInt = VarInt::from_u32(0);
 /// The close reason for a peer whose certificate has expired.
 pub const EXPIRED_REASON: &str = "the certificate has expired";
@@ -58,6 +59,9 @@ type QueuedLargeFrame = (Frame, (BytePermit, Option<BytePermit>, Option<SendGuar
 /// The send priority of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
+    /// The frame is sent before all others, unless it is so large that it needs its own stream. On a client's
+    /// connection, this is the same as `Foreground`.
+    Control,
     Foreground,
     /// The frame is sent after all pending foreground frames.
     Background,
@@ -118,6 +122,7 @@ struct Inner {
     attribute: Bytes,
     local_not_after: u64,
     peer_not_after: u64,
+    control: SendBuffer,
     foreground: SendBuffer,
     background: SendBuffer,
     large: mpsc::UnboundedSender<QueuedLargeFrame>,
@@ -128,8 +133,10 @@ struct Inner {
     /// The pools shared by all node connections. `None` for other connections, or if the endpoint has no such limit.
     peer_pools: Option<PeerPools>,
     /// The memory pools for received frames that have not been handled yet: one for the foreground stream,
-    /// and one for all other streams. Inbound client connections all share one pool instead.
+    /// and one for background and large frames. Inbound client connections all share one pool instead.
     recv_memory: [ByteSemaphore; 2],
+    /// The memory pool for received control frames that have not been handled yet.
+    control_recv_memory: ByteSemaphore,
     /// The maximum size of a frame that the peer may send.
     max_frame: usize,
     started_at: Instant,
@@ -279,7 +286,8 @@ impl Connection {
 
     fn send_buffer(&self, priority: Priority) -> &SendBuffer {
         match priority {
-            Priority::Foreground => &self.inner.foreground,
+            Priority::Control if self.protocol() == Protocol::Node => &self.inner.control,
+            Priority::Control | Priority::Foreground => &self.inner.foreground,
             Priority::Background => &self.inner.background,
         }
     }
@@ -381,7 +389,7 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
 /// Opens the streams of a new connection and starts its tasks.
 ///
-/// Returns when the peer has sent its preface on both streams, which proves that it accepted the local
+/// Returns when the peer has sent its preface on all streams, which proves that it accepted the local
 /// certificate.
 pub(crate) async fn establish(
     quic: quinn::Connection,
@@ -392,7 +400,7 @@ pub(crate) async fn establish(
     peer_pools: Option<&PeerPools>,
     sink: EventSink,
 ) -> Result<Connection, ConnectError> {
-    let opened = tokio::time::timeout(HANDSHAKE_TIMEOUT, open_streams(&quic)).await;
+    let opened = tokio::time::timeout(HANDSHAKE_TIMEOUT, open_streams(&quic, peer.protocol)).await;
     let streams = match opened {
         Ok(Ok(streams)) => streams,
         Ok(Err(reason)) => {
@@ -416,6 +424,7 @@ pub(crate) async fn establish(
         attribute: peer.attribute,
         local_not_after: local.not_after(),
         peer_not_after: peer.not_after,
+        control: SendBuffer::new(CONTROL_BUFFER_BYTES, SEND_BUFFER_FRAMES, None),
         foreground: send_buffer(client_limits.map(|client_limits| client_limits.send_memory.clone())),
         background: send_buffer(None),
         large,
@@ -428,6 +437,7 @@ pub(crate) async fn establish(
             Some(client_limits) => client_limits.unhandled_memory.clone(),
             None => ByteSemaphore::new(RECV_BUFFER_BYTES),
         }),
+        control_recv_memory: ByteSemaphore::new(CONTROL_BUFFER_BYTES),
         max_frame,
         started_at: Instant::now(),
         acked_until: AtomicU64::new(0),
@@ -446,61 +456,69 @@ pub(crate) async fn establish(
     Ok(connection)
 }
 
-type Streams = (SendStream, RecvStream);
+/// Both directions of a long-lived stream.
+struct Stream {
+    priority: Priority,
+    send: SendStream,
+    receive: RecvStream,
+}
 
-async fn open_streams(quic: &quinn::Connection) -> Result<[Streams; 2], String> {
-    let mut streams = [None, None];
-    for stream in [FOREGROUND, BACKGROUND] {
+async fn open_streams(quic: &quinn::Connection, protocol: Protocol) -> Result<Vec<Stream>, String> {
+    let control = (protocol == Protocol::Node).then_some(Priority::Control);
+    let mut streams = Vec::new();
+    for priority in [Priority::Foreground, Priority::Background].into_iter().chain(control) {
         let (mut send, mut receive) = match quic.side() {
             Side::Client => quic.open_bi().await,
             Side::Server => quic.accept_bi().await,
         }
         .map_err(|error| error.to_string())?;
-        let _ = send.set_priority(if stream == FOREGROUND { 1 } else { -1 });
+        // The streams of large frames have the QUIC priority 0.
+        let (type_byte, quic_priority) = match priority {
+            Priority::Foreground => (1, 1),
+            Priority::Background => (2, -1),
+            Priority::Control => (3, 2),
+        };
+        let _ = send.set_priority(quic_priority);
         let mut preface = PREFACE.to_vec();
-        preface.push(stream);
+        preface.push(type_byte);
         send.write_all(&preface).await.map_err(|error| error.to_string())?;
         let mut response = [0; 5];
         receive.read_exact(&mut response).await.map_err(|error| error.to_string())?;
         if response != preface[..] {
             return Err("the peer uses a different protocol".to_owned());
         }
-        streams[usize::from(stream == BACKGROUND)] = Some((send, receive));
+        streams.push(Stream { priority, send, receive });
     }
-    match streams {
-        [Some(foreground), Some(background)] => Ok([foreground, background]),
-        _ => Err("a stream is missing".to_owned()),
-    }
+    Ok(streams)
 }
 
 fn start_tasks(
     connection: &Connection,
-    [foreground, background]: [Streams; 2],
+    streams: Vec<Stream>,
     large: mpsc::UnboundedReceiver<QueuedLargeFrame>,
     sink: EventSink,
 ) {
     let events = &sink.events;
-    let [received, received_background] = &connection.inner.recv_memory;
-    connection.inner.quic.set_max_concurrent_bi_streams(VarInt::from_u32(2));
-    tokio::spawn(write_stream(connection.clone(), foreground.0, |inner| &inner.foreground));
-    tokio::spawn(write_stream(connection.clone(), background.0, |inner| &inner.background));
-    tokio::spawn(read_stream(connection.clone(), foreground.1, received.clone(), events.clone()));
-    tokio::spawn(read_stream(connection.clone(), background.1, received_background.clone(), events.clone()));
+    connection.inner.quic.set_max_concurrent_bi_streams(VarInt::from_u32(streams.len() as u32));
+    for Stream { priority, send, receive } in streams {
+        tokio::spawn(write_stream(connection.clone(), send, priority));
+        tokio::spawn(read_stream(connection.clone(), receive, priority, events.clone()));
+    }
     tokio::spawn(send_large(connection.clone(), large));
     tokio::spawn(receive_large(connection.clone(), events.clone()));
     tokio::spawn(monitor_liveness(connection.clone(), sink));
 }
 
-async fn write_stream(connection: Connection, mut stream: SendStream, buffer: fn(&Inner) -> &SendBuffer) {
+async fn write_stream(connection: Connection, mut stream: SendStream, priority: Priority) {
     let mut spare = Vec::new();
-    while let Some((bytes, _held)) = buffer(&connection.inner).take(spare).await {
+    while let Some((bytes, _held)) = connection.send_buffer(priority).take(spare).await {
         // Liveness checks detect a node that stops reading. A client could respond to pings and never read
         // anything else, so it needs a timeout.
         let timeout =
             if connection.inner.client_limits.is_some() { LARGE_FRAME_TIMEOUT } else { Duration::MAX };
         match tokio::time::timeout(timeout, stream.write_all(&bytes)).await {
             Ok(Ok(())) => {}
-            // The peer has stopped the stream or disconnected. A connection needs both streams.
+            // The peer has stopped the stream or disconnected. A connection needs all its streams.
             Ok(Err(_)) => return connection.abort(CLOSED, "a stream ended"),
             Err(_) => return connection.abort(CLOSED, SLOW_READER_REASON),
         }
@@ -514,7 +532,7 @@ const READ_BATCH_CHUNKS: usize = 32;
 async fn read_stream(
     connection: Connection,
     mut stream: RecvStream,
-    semaphore: ByteSemaphore,
+    priority: Priority,
     events: mpsc::Sender<ConnectionEvent>,
 ) {
     let mut decoder = Decoder::new(connection.inner.max_frame.min(LARGE_FRAME_THRESHOLD_BYTES * 2));
@@ -539,7 +557,7 @@ async fn read_stream(
         }
         // Nothing is read while this waits, which applies backpressure to the sender and keeps memory
         // bounded.
-        if deliver(&connection, frames, &semaphore, &events).await.is_err() {
+        if deliver(&connection, frames, priority, &events).await.is_err() {
             return;
         }
     }
@@ -548,18 +566,23 @@ async fn read_stream(
 /// Error returned if the receiver of connection events was dropped.
 struct ReceiverClosed;
 
-/// Sends received frames to the event channel, after waiting for a permit for their size from `semaphore`.
+/// Sends received frames to the event channel, after waiting for memory in the pools for `priority`.
 async fn deliver(
     connection: &Connection,
     frames: Vec<Frame>,
-    semaphore: &ByteSemaphore,
+    priority: Priority,
     events: &mpsc::Sender<ConnectionEvent>,
 ) -> Result<(), ReceiverClosed> {
     let bytes = frames.iter().map(Frame::size).sum::<usize>();
+    let semaphore = match priority {
+        Priority::Control => &connection.inner.control_recv_memory,
+        Priority::Foreground => &connection.inner.recv_memory[0],
+        Priority::Background => &connection.inner.recv_memory[1],
+    };
     let own = semaphore.acquire(bytes).await.ok_or(ReceiverClosed)?;
     let shared = match &connection.inner.peer_pools {
-        Some(pools) => pools.unhandled_memory.acquire(bytes).await,
-        None => None,
+        Some(pools) if priority != Priority::Control => pools.unhandled_memory.acquire(bytes).await,
+        _ => None,
     };
     let permit = RecvPermit { _permits: (own, shared) };
     let event =
@@ -573,7 +596,7 @@ fn handle_control_frame(connection: &Connection, frame: &Frame) -> bool {
     match frame.kind {
         Kind::Ping => {
             // If the send buffer is full, its other frames also show that this side is alive.
-            let _ = connection.inner.foreground.push(&Frame::control(Kind::Pong, frame.id));
+            let _ = connection.send_buffer(Priority::Control).push(&Frame::control(Kind::Pong, frame.id));
             false
         }
         Kind::Pong => {
@@ -639,7 +662,7 @@ async fn receive_large(connection: Connection, events: mpsc::Sender<ConnectionEv
             let _slot = permit;
             match tokio::time::timeout(LARGE_FRAME_TIMEOUT, read_large(&connection, stream)).await {
                 Ok(Ok((frame, _permit))) => {
-                    drop(deliver(&connection, vec![frame], &connection.inner.recv_memory[1], &events).await);
+                    drop(deliver(&connection, vec![frame], Priority::Background, &events).await);
                 }
                 Ok(Err(LargeError::Violation(reason))) => connection.abort(PROTOCOL_VIOLATION, &reason),
                 Ok(Err(LargeError::Broken)) => {}
@@ -750,11 +773,13 @@ async fn monitor_liveness(connection: Connection, sink: EventSink) {
                 // Ping a silent peer, so that detecting its recovery does not depend on QUIC's retransmission
                 // timer.
                 if connection.inner.ping_requested.swap(false, Ordering::Relaxed) || is_awaiting_reply || silence > 0 {
-                    let _ = connection.inner.foreground.push(&Frame::control(Kind::Ping, connection.elapsed_ms()));
+                    let ping = Frame::control(Kind::Ping, connection.elapsed_ms());
+                    let _ = connection.send_buffer(Priority::Control).push(&ping);
                 }
                 continue;
             }
         };
+        connection.inner.control.close();
         connection.inner.foreground.close();
         connection.inner.background.close();
         let closed_locally = matches!(reason, ConnectionError::LocallyClosed);

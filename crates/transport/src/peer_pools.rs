@@ -14,7 +14,7 @@ pub(crate) struct PeerPools {
     pub(crate) send_memory: ByteSemaphore,
     /// The memory pool for received frames that have not been handled yet.
     pub(crate) unhandled_memory: ByteSemaphore,
-    /// The capacity of each of a connection's two send buffers. As much again can be in the process of being written.
+    /// The capacity of each of a connection's two data buffers. As much again can be in the process of being written.
     pub(crate) buffer_bytes: usize,
     /// The limit for the large frames that are queued on one connection.
     pub(crate) large_bytes: usize,

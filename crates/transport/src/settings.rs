@@ -72,6 +72,8 @@ pub(crate) const RETIRED_CA_GRACE: Duration = Duration::from_secs(3);
 /// The capacity of a stream's send buffer, in bytes.
 pub(crate) const SEND_BUFFER_BYTES: usize = 8 << 20;
 pub(crate) const SEND_BUFFER_FRAMES: usize = 8_192;
+/// The limit on a connection's queued control frames, in bytes per direction.
+pub(crate) const CONTROL_BUFFER_BYTES: usize = 1 << 20;
 /// The maximum total size of the large frames queued for sending on one connection, in bytes.
 pub(crate) const MAX_QUEUED_LARGE_BYTES: usize = 64 << 20;
 /// The limit on received but unhandled frames, in bytes per connection. It fits one frame of the maximum size
@@ -108,6 +110,11 @@ const MTU_BOUND: u16 = 5_246;
 const MTU_STEP: u16 = 200;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+// QUIC's flow control ignores priorities, so the control stream needs room while all other streams have filled their
+// windows. quinn may also withhold an eighth of the connection's window before it announces more.
+const _: () = assert!(
+    (3 + MAX_CONCURRENT_LARGE_FRAMES as u32) * STREAM_WINDOW_BYTES <= CONNECTION_WINDOW_BYTES / 8 * 7
+);
 
 pub(crate) fn transport() -> Arc<TransportConfig> {
     let mut acks = AckFrequencyConfig::default();

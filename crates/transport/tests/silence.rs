@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use gramme_transport::raw::{
-    Connection, ConnectionEvent, Endpoint, Frame, Kind, MAX_FRAME_BYTES, Protocol, RpcClient,
+    Connection, ConnectionEvent, Endpoint, Frame, FrameHeader, Kind, MAX_FRAME_BYTES, Priority, Protocol,
+    RpcClient,
 };
 use gramme_transport::sim::{Conditions, SimNetwork};
 use gramme_transport::{CertificateAuthority, Credentials, IssuedCertificate};
@@ -90,6 +91,40 @@ async fn connection_survives_timeout_of_large_frame() {
     }
     sleep(Duration::from_secs(1)).await;
     assert!(received.is_empty() && !connection.is_closed());
+}
+
+/// Queues a request with a body of `size` bytes. Returns `false` if there is no room for it.
+fn try_send(connection: &Connection, priority: Priority, id: u64, size: usize) -> bool {
+    let header = FrameHeader { kind: Kind::Request, method: 1, id, ttl: 0 };
+    connection.send_with(priority, header, |out| out.resize(out.len() + size, 0)).is_ok()
+}
+
+#[tokio::test(start_paused = true)]
+async fn control_frame_arrives_while_data_fills_all_buffers_and_windows() {
+    const CONTROL_ID: u64 = 7;
+    let ca = CertificateAuthority::create("test").expect("a CA");
+    let net = SimNetwork::new(1, Conditions::default());
+    let [(receiver, mut received), (sender, _events)] =
+        [1, 2].map(|port| side(&net, port, &ca, &ca.issue_node(&[]).expect("a node")));
+    receiver.set_peer_memory(1 << 20);
+    sender.set_peer_memory(8 << 20);
+    let connection = sender.connect(address(1), Protocol::Node, None).await.expect("a connection");
+    // These events keep the receiver's pool full.
+    let mut unhandled = Vec::new();
+    for _ in 0..10 {
+        for size in [900 << 10, 20 << 10] {
+            while try_send(&connection, Priority::Foreground, 0, size) {}
+            while try_send(&connection, Priority::Background, 0, size) {}
+        }
+        sleep(Duration::from_secs(1)).await;
+        unhandled.extend(std::iter::from_fn(|| received.try_recv().ok()));
+    }
+    assert!(!try_send(&connection, Priority::Foreground, 0, 20 << 10));
+
+    assert!(try_send(&connection, Priority::Control, CONTROL_ID, 20 << 10));
+    let event = tokio::time::timeout(Duration::from_secs(1), received.recv()).await.expect("an event");
+    assert!(matches!(event, Some(ConnectionEvent::Frames { frames, .. }) if frames[0].id == CONTROL_ID));
+    drop(unhandled);
 }
 
 /// Connects two nodes, and pauses both for `seconds`, `offset_ms` after a request.

@@ -657,6 +657,27 @@ impl PeerMessage {
         }
     }
 
+    /// Returns `true` if this is a control message, which must not wait behind data.
+    ///
+    /// Control messages have their own stream, so they can overtake other messages or be overtaken by them. Bucket
+    /// properties count as data, because there can be enough of them to delay heartbeats.
+    #[must_use]
+    pub const fn is_control(&self) -> bool {
+        matches!(
+            self,
+            Self::Heartbeat(_)
+                | Self::DuplicateIdentity(_)
+                | Self::Gossip(_)
+                | Self::Coordination(_)
+                | Self::GetLayout(_)
+                | Self::NewLayout(_)
+                | Self::LayoutDeltas(_)
+                | Self::Paxos(_)
+                | Self::GetProgress(_)
+                | Self::Progress(_)
+        )
+    }
+
     /// Returns the message's priority. Background messages are sent on a separate stream.
     #[must_use]
     pub const fn priority(&self) -> Priority {
@@ -674,8 +695,6 @@ impl PeerMessage {
             | Self::CompareRangeReply(_)
             | Self::RetireActors(_)
             | Self::RetireActorsReply(_)
-            | Self::GetProgress(_)
-            | Self::Progress(_)
             | Self::Drain(_)
             | Self::DrainReply(_) => Priority::Background,
             Self::Heartbeat(_)
@@ -701,6 +720,8 @@ impl PeerMessage {
             | Self::GetLayout(_)
             | Self::NewLayout(_)
             | Self::Paxos(_)
+            | Self::GetProgress(_)
+            | Self::Progress(_)
             | Self::LayoutDeltas(_)
             | Self::Watch(_)
             | Self::Changed(_)

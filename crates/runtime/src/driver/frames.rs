@@ -35,8 +35,8 @@ impl Worker {
         let kind = if message.is_reply() { Kind::Reply } else { Kind::Request };
         let ttl = u32::try_from(ttl).unwrap_or(u32::MAX);
         let frame_header = FrameHeader { kind, method: message.method(), id, ttl };
-        let (connection, priority) =
-            (self.peer_snapshot.connection(to), transport_priority(message.priority()));
+        let connection = self.peer_snapshot.connection(to);
+        let priority = transport_priority(message);
         // Also send the heartbeat on a duplicate connection. Both ends need it to identify the process at the
         // other end.
         if let (PeerMessage::Heartbeat(_), Some(duplicate)) = (message, self.peer_snapshot.duplicate(to)) {
@@ -310,8 +310,11 @@ impl Worker {
     }
 }
 
-const fn transport_priority(wire_priority: Priority) -> gramme_transport::raw::Priority {
-    match wire_priority {
+const fn transport_priority(message: &PeerMessage) -> gramme_transport::raw::Priority {
+    if message.is_control() {
+        return gramme_transport::raw::Priority::Control;
+    }
+    match message.priority() {
         Priority::Foreground => gramme_transport::raw::Priority::Foreground,
         Priority::Background => gramme_transport::raw::Priority::Background,
     }
