@@ -204,6 +204,8 @@ pub struct MemberStatus {
     /// receive the member's own certificate.
     #[serde(deserialize_with = "Option::deserialize")]
     pub tls_certificate_expires_in_s: Option<u64>,
+    /// The age of the responding node's oldest write that the member may lack, or `None` if it is unknown.
+    pub replication_lag_ms: Option<u64>,
     pub hints: HintStatus,
     pub exchange: Option<ExchangeStatus>,
     /// The progress of the member's recovery and inbound transfers, if it has any and has reported.
@@ -218,6 +220,16 @@ impl MemberStatus {
     #[must_use]
     pub fn coordinator_percent(&self) -> String {
         format!("{:.1}%", 100.0 * self.coordinator_share)
+    }
+
+    /// Formats [`replication_lag_ms`](Self::replication_lag_ms) in whole seconds. Empty for the responding node.
+    #[must_use]
+    pub fn describe_lag(&self) -> String {
+        match self.replication_lag_ms {
+            _ if self.is_self => String::new(),
+            Some(lag_ms) => format_duration(Duration::from_millis(lag_ms)),
+            None => "?".to_owned(),
+        }
     }
 
     /// Returns `true` if the member is alive and reports that some of its replicas do not count toward quorums.
@@ -428,6 +440,7 @@ mod tests {
                 "keys",
                 "last_seen_ago_ms",
                 "receiving",
+                "replication_lag_ms",
                 "supported_version"
             ]
         );

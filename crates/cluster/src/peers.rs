@@ -260,6 +260,11 @@ impl Peers {
         targets.filter(is_older).collect()
     }
 
+    /// Returns the time up to which the hints for `target` have been delivered, or `None` if some may precede this run.
+    pub fn hints_delivered_until(&self, target: NodeId) -> Option<Instant> {
+        self.peers.get(&target)?.delivered
+    }
+
     /// Records that all hints held for `target` at time `at` have been delivered.
     pub fn record_delivered(&mut self, target: NodeId, at: Instant) {
         if let Some(peer) = self.peers.get_mut(&target) {

@@ -40,8 +40,8 @@ use gramme_quorum::{
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{Ineligible, ShardContext, request_header, to_replica_error};
 use gramme_step::{
-    CachedObject, ClientRequestId, DurabilityLevel, LoadFailed, ReplyTo, RequestId, ShardEvent, SpaceUse,
-    StepContext, Timer, WriteOptions, WriteWaiter,
+    CachedObject, ClientRequestId, DurabilityLevel, Instant, LoadFailed, ReplyTo, RequestId, ShardEvent,
+    SpaceUse, StepContext, Timer, WriteOptions, WriteWaiter,
 };
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
@@ -234,6 +234,8 @@ struct PreparedWrite {
     replies: Replies,
     /// The earliest possible time of the write given clock skew, as Unix time in milliseconds.
     applied_at_ms: u64,
+    /// The monotonic time of the write, from which a replica that misses it is behind.
+    written_at: Instant,
 }
 
 impl PreparedWrite {
@@ -418,8 +420,8 @@ impl Coordinator {
         let timeout_ms = put.remaining_ms(local.cx);
         let PendingPut { put_id, hashed_key, params, fsm, stage } = put.state;
         match (stage, exit) {
-            (Stage::Replicating(_, ResponseState::Sent), Exit::Replicated) => {
-                mark_pending_stale(local.cx, &fsm);
+            (Stage::Replicating(write, ResponseState::Sent), Exit::Replicated) => {
+                mark_pending_stale(local.cx, &fsm, &write);
                 for (_, puts) in &mut self.progress_waiters {
                     puts.remove(&put_id);
                 }
@@ -716,6 +718,7 @@ impl Coordinator {
         // Only a faulty peer replies to a write that was never sent.
         let Stage::Replicating(write, _) = &mut put.stage else { return };
         write.is_stored |= is_own;
+        let written_at = write.written_at;
         let has_newer_layout = local.observe_reply(from, partition, &reply.header);
         let status = to_replica_error(reply.header.status);
         // A write applied under a newer layout may have been too late for the transfer to the new owners.
@@ -728,7 +731,7 @@ impl Coordinator {
         let action = match status {
             None => put.fsm.on_ack(to_ack(from, zone, requested, reply.header)),
             Some(failure) => {
-                local.cx.mark_stale(from);
+                local.cx.mark_stale_since(from, written_at);
                 put.fsm.on_failure(from, failure)
             }
         };
@@ -777,8 +780,10 @@ impl Coordinator {
         failure: ReplicaError,
     ) {
         self.resend_after_base(local, id, node);
-        if let Some(put) = self.puts.get_mut(id).filter(|put| put.write().is_some()) {
-            local.cx.mark_stale(node);
+        if let Some(put) = self.puts.get_mut(id)
+            && let Some(write) = put.write()
+        {
+            local.cx.mark_stale_since(node, write.written_at);
             let action = put.fsm.on_failure(node, failure);
             self.on_put_action(local, id, action);
         }
@@ -812,6 +817,12 @@ impl Coordinator {
         }
     }
 
+    /// Returns the time of the oldest write whose put still waits for a reply from `node`.
+    pub fn oldest_pending_write(&self, node: NodeId) -> Option<Instant> {
+        let waiting = self.puts.iter().filter(|put| put.is_waiting_for(node));
+        waiting.filter_map(|put| put.write().map(|write| write.written_at)).min()
+    }
+
     /// Handles the expiry of a put's deadline.
     pub fn on_put_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(put) = self.puts.get_mut(id) else { return self.on_queued_put_deadline(local.cx, id) };
@@ -828,6 +839,7 @@ impl Coordinator {
                 return self.end_put(local, id, Exit::Failed(error));
             }
         };
+        mark_pending_stale(local.cx, fsm, write);
         // The quorum was reached, but the state that the response would expose did not become durable in
         // time.
         if let ResponseState::Delayed(receipt) = *response {
@@ -840,7 +852,6 @@ impl Coordinator {
         }
         self.resend_after_deadline(local, id);
         let Some(put) = self.puts.get_mut(id) else { return debug_panic!("the put has ended") };
-        mark_pending_stale(local.cx, &put.fsm);
         let action = put.fsm.on_deadline();
         self.on_put_action(local, id, action);
         debug_assert!(self.puts.get(id).is_none(), "a put has outlived its deadline");
@@ -980,8 +991,10 @@ fn options_for_read(cluster: &ClusterState, params: &PutParams, mutation: &Mutat
 }
 
 /// Marks the replicas that have not responded as possibly missing the write.
-fn mark_pending_stale(cx: &mut StepContext, fsm: &PutFsm) {
-    fsm.participants().filter(|node| fsm.is_pending(*node)).for_each(|node| cx.mark_stale(node));
+fn mark_pending_stale(cx: &mut StepContext, fsm: &PutFsm, write: &PreparedWrite) {
+    for node in fsm.participants().filter(|node| fsm.is_pending(*node)) {
+        cx.mark_stale_since(node, write.written_at);
+    }
 }
 
 /// Returns `true` if both this node and another node own the partition.
@@ -1015,6 +1028,7 @@ fn store_and_replicate(
         state: Arc::clone(&state),
         replies,
         is_stored: false,
+        written_at: cx.now.monotonic,
         applied_at_ms: cluster.clock.time(cx.now).earliest,
     };
     put.stage = Stage::Replicating(write, ResponseState::AwaitingQuorum);

@@ -295,6 +295,7 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus, handle: &Handle) -> Me
         clock_skew_ms: node.clock_skew_us.map(millis),
         certificate_expires_in_s: seconds_until(cert_expires_at),
         tls_certificate_expires_in_s: seconds_until(tls_cert_expires_at),
+        replication_lag_ms: node.replication_lag_us.map(millis),
         hints: HintStatus {
             count: node.hints.summary.count,
             bytes: node.hints.bytes,

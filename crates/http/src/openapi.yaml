@@ -919,6 +919,9 @@ components:
         disk_free_bytes: { type: [integer, "null"] }
         pending_repair: { enum: [checking, unreadable, needs-space, needs-restart, failed, null] }
         repair_shortfall_bytes: { type: integer }
+        replication_lag_ms:
+          type: [integer, "null"]
+          description: The age of the responding node's oldest write that a member may lack, or null if it is unknown
         zone: { type: string }
         receiving: { $ref: "#/components/schemas/Receiving" }
         index_builds: { $ref: "#/components/schemas/IndexBuilds" }

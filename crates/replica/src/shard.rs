@@ -14,8 +14,8 @@ use gramme_repair::{AntiEntropy, HintedHandoff, Scrub};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_shard::{ShardContext, ShardStore, to_replica_error};
 use gramme_step::{
-    ClientRequestId, Completion, Effect, GlobalTask, Input, LoadFailed, Now, RequestId, ScanPage, ScanWaiter,
-    ShardEvent, StepContext, ThrottledTasks, Timer, WriteWaiter, shard_for,
+    ClientRequestId, Completion, Effect, GlobalTask, Input, Instant, LoadFailed, Now, RequestId, ScanPage,
+    ScanWaiter, ShardEvent, StepContext, ThrottledTasks, Timer, WriteWaiter, shard_for,
 };
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ListKeys, Progress, RequestHeader, ScanIndex};
@@ -138,8 +138,8 @@ impl Shard {
     /// itself and reads of watches and index queries until none remain.
     pub(crate) fn run_until_idle(&mut self, cluster: &ClusterState) {
         loop {
-            if let Some(peer) = self.cx.stale_replicas.pop() {
-                self.on_stale_replica(cluster, peer);
+            if let Some((peer, since)) = self.cx.stale_replicas.pop_first() {
+                self.on_stale_replica(cluster, peer, since);
             } else if let Some(completion) = self.cx.completions.pop_front() {
                 self.dispatch_completion(cluster, completion);
             } else if let Some((id, message)) = self.cx.loopback.pop_front() {
@@ -463,11 +463,11 @@ impl Shard {
     }
 
     /// Schedules an early anti-entropy exchange with a peer that is missing data, and lets reads repair it.
-    fn on_stale_replica(&mut self, cluster: &ClusterState, peer: NodeId) {
+    fn on_stale_replica(&mut self, cluster: &ClusterState, peer: NodeId, since: Instant) {
         let Self { cx, store, coordinator, anti_entropy, .. } = self;
         coordinator.on_stale_replica(cx, peer);
         if peer != cx.local_id() {
-            anti_entropy.on_stale_replica(&mut ShardContext { cx, cluster, store }, peer);
+            anti_entropy.on_stale_replica(&mut ShardContext { cx, cluster, store }, peer, since);
         }
     }
 

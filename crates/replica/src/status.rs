@@ -123,6 +123,20 @@ impl GlobalStep<'_> {
         distinct(owners.chain(members).filter(|node| self.cluster.peers.state(*node) != MemberState::Alive))
     }
 
+    /// Returns [`NodeStatus::replication_lag_us`] for `peer`.
+    fn replication_lag_us(&self, peer: NodeId) -> Option<u64> {
+        let now = self.shard.cx.now.monotonic;
+        let mut oldest = now;
+        for shard in self.shards() {
+            oldest = oldest.min(shard.anti_entropy.synced_until(peer, now)?);
+            oldest = oldest.min(shard.coordinator.oldest_pending_write(peer).unwrap_or(now));
+            if shard.store.hint_backlogs().contains_key(&peer) {
+                oldest = oldest.min(self.cluster.peers.hints_delivered_until(peer)?);
+            }
+        }
+        Some(now.since(oldest))
+    }
+
     fn node_status(&self, id: NodeId, partitions: u32, coordinator_share: f64) -> NodeStatus {
         let Self { cluster, shard: Shard { cx, store, .. }, .. } = self;
         let now = cx.now.monotonic;
@@ -169,12 +183,14 @@ impl GlobalStep<'_> {
             hints: hints.fold(HintBacklog::default(), HintBacklog::merge),
             handoff: pass.reduce(|one, other| (one.0 + other.0, one.1.max(other.1))),
             exchange: exchanges.reduce(ExchangeProgress::merge),
+            replication_lag_us: self.replication_lag_us(id),
         };
         if id != cx.local_id() {
             return reported;
         }
         // Use local state for this node's own entry.
         NodeStatus {
+            replication_lag_us: Some(0),
             state_age_us: now.0,
             heartbeat_age_us: Some(0),
             handoff_confirmed_us: cluster.peers.handoff_confirmed_us(cx.now.wall_clock_us, now),

@@ -76,8 +76,8 @@ pub struct StepContext {
     pub captured_replies: VecDeque<(ClientRequestId, Response)>,
     /// The finished store operations that are waiting to be dispatched to their requests.
     pub completions: VecDeque<Completion>,
-    /// The peers that are missing data. The shard schedules an early anti-entropy exchange with each.
-    pub stale_replicas: Vec<NodeId>,
+    /// The peers that are missing data, and since when. The shard schedules an early anti-entropy exchange with each.
+    pub stale_replicas: BTreeMap<NodeId, Instant>,
     /// The highest commit log position that this shard has received for each peer and timeline, awaiting
     /// node-wide processing.
     pub peer_positions: BTreeMap<(NodeId, u64), u64>,
@@ -160,7 +160,7 @@ impl StepContext {
             capturing: BTreeSet::new(),
             captured_replies: VecDeque::new(),
             completions: VecDeque::new(),
-            stale_replicas: Vec::new(),
+            stale_replicas: BTreeMap::new(),
             peer_positions: BTreeMap::new(),
             tasks: VecDeque::new(),
             out: Vec::new(),
@@ -250,9 +250,13 @@ impl StepContext {
 
     /// Records that `peer` may be missing data, so that anti-entropy runs with it soon.
     pub fn mark_stale(&mut self, peer: NodeId) {
-        if !self.stale_replicas.contains(&peer) {
-            self.stale_replicas.push(peer);
-        }
+        self.mark_stale_since(peer, self.now.monotonic);
+    }
+
+    /// Records that `peer` may be missing a write from the time `written_at`, so that anti-entropy runs with it soon.
+    pub fn mark_stale_since(&mut self, peer: NodeId, written_at: Instant) {
+        let since = self.stale_replicas.entry(peer).or_insert(written_at);
+        *since = written_at.min(*since);
     }
 
     /// Records that the cluster version is at least `version`. Debug builds check sent messages against it.

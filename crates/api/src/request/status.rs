@@ -182,6 +182,10 @@ pub struct NodeStatus {
     pub handoff: Option<(u64, u64)>,
     /// The progress of the running anti-entropy exchange with the member, if any.
     pub exchange: Option<ExchangeProgress>,
+    /// The age of the oldest write that the queried node has coordinated or holds as a hint, and that the member may
+    /// lack, in microseconds. The time for which the member was unreachable also counts. `None` from a restart or a data
+    /// loss until anti-entropy has compared the two nodes.
+    pub replication_lag_us: Option<u64>,
     /// The progress of the member's recovery and inbound transfers, if it has any and has reported.
     pub receiving: Option<Receiving>,
 }

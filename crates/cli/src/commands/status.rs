@@ -87,10 +87,21 @@ fn wait(client: &HttpClient) -> anyhow::Result<()> {
     }
 }
 
-fn render(status: &StatusResponse) -> String {
+fn member_table(status: &StatusResponse) -> Table {
     let mut table = Table::new();
-    let header =
-        ["node", "state", "duration", "keys", "size", "partitions", "coordinates", "http", "id", "version"];
+    let header = [
+        "node",
+        "state",
+        "duration",
+        "keys",
+        "size",
+        "partitions",
+        "coordinates",
+        "lag",
+        "http",
+        "id",
+        "version",
+    ];
     table.load_preset(presets::NOTHING).set_header(header);
     for node in &status.nodes {
         let mut state = node.state.to_string();
@@ -114,11 +125,16 @@ fn render(status: &StatusResponse) -> String {
             node.bytes.map_or_else(unknown, format_size),
             node.partitions.to_string(),
             node.coordinator_percent(),
+            node.describe_lag(),
             node.http.clone(),
             node.id.clone(),
             status.describe_version(node),
         ]);
     }
+    table
+}
+
+fn render(status: &StatusResponse) -> String {
     let mut health = if status.healthy {
         format!(
             "{}\n\n",
@@ -147,6 +163,6 @@ fn render(status: &StatusResponse) -> String {
         status.layout_version,
         status.partitions,
         status.cluster_version,
-        table.trim_fmt(),
+        member_table(status).trim_fmt(),
     )
 }

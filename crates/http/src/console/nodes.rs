@@ -26,7 +26,7 @@ fn members(status: &StatusResponse) -> Markup {
     let has_zones = status.nodes.iter().any(|node| !node.zone.is_empty());
     let mut columns = vec![Text("node"), Text("state")];
     columns.extend(has_zones.then_some(Text("zone")));
-    columns.extend(["keys", "data", "free disk", "partitions", "coordinates"].map(Number));
+    columns.extend(["keys", "data", "free disk", "partitions", "coordinates", "lag"].map(Number));
     columns.extend(["address", "version"].map(Text));
     let rows = html! {
         @for node in &status.nodes { tr {
@@ -38,6 +38,7 @@ fn members(status: &StatusResponse) -> Markup {
             td.number { (size(node.disk_free_bytes)) }
             td.number { (group_digits(node.partitions.into())) }
             td.number { (node.coordinator_percent()) }
+            td.number { (node.describe_lag()) }
             td { (page::node_link(&node.http, &node.http, Tab::Nodes)) }
             td { (status.describe_version(node)) }
         } }

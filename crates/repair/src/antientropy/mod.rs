@@ -19,6 +19,7 @@
 
 mod full_sync;
 mod hot_leaves;
+mod lag;
 mod leaf;
 mod order;
 mod peer;
@@ -50,6 +51,7 @@ use gramme_wire::peer::{
 
 use full_sync::FullSync;
 use hot_leaves::ordinary_leaf_keys;
+use lag::LagTracker;
 use leaf::{LeafComparison, RESPONSE_TIMEOUT_US, compared_key, send_repair};
 use order::Order;
 use peer::{Exchange, PeerSchedule};
@@ -76,6 +78,7 @@ pub struct AntiEntropy {
     token_bucket: TokenBucket,
     /// The anti-entropy schedule and current exchange of each reachable peer.
     peers: BTreeMap<NodeId, PeerSchedule>,
+    lag: LagTracker,
     recovery: RecoveryProgress,
     retirement: ActorRetirement,
     transfers: PartitionTransfers,
@@ -102,6 +105,7 @@ impl Default for AntiEntropy {
         Self {
             token_bucket: TokenBucket::new(INITIAL_BYTES_PER_SECOND),
             peers: BTreeMap::new(),
+            lag: LagTracker::default(),
             recovery: RecoveryProgress::default(),
             retirement: ActorRetirement::default(),
             transfers: PartitionTransfers::default(),
@@ -140,6 +144,11 @@ impl AntiEntropy {
             .any(|other| !self.peers.get(&other).is_some_and(PeerSchedule::is_in_sync))
     }
 
+    /// Returns the time before which `peer` has missed no write, or `None` if that is unknown.
+    pub fn synced_until(&self, peer: NodeId, now: Instant) -> Option<Instant> {
+        self.lag.synced_until(peer, now)
+    }
+
     // Events.
 
     /// Schedules an exchange with a peer that has become reachable and may have missed writes.
@@ -151,6 +160,9 @@ impl AntiEntropy {
 
     /// Discards the exchange state of an unreachable peer, which may return with a different disk.
     pub fn on_peer_down(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
+        // The peer may also miss the writes that this node stores for other coordinators.
+        let now = local.cx.now.monotonic;
+        self.lag.record_miss(peer, now, now);
         self.transfers.on_peer_down(peer);
         if let Some(mut peer) = self.peers.remove(&peer) {
             peer.stop(local.store);
@@ -166,8 +178,9 @@ impl AntiEntropy {
         peers.iter().for_each(|peer| self.on_peer_up(local, *peer));
     }
 
-    /// Schedules an early exchange with a peer that is missing data that this node has.
-    pub fn on_stale_replica(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
+    /// Schedules an early exchange with a peer that is missing data that this node has had `since` that time.
+    pub fn on_stale_replica(&mut self, local: &mut ShardContext<'_>, peer: NodeId, since: Instant) {
+        self.lag.record_miss(peer, since, local.cx.now.monotonic);
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.mark_stale(local.cx.now.monotonic);
         }
@@ -178,6 +191,7 @@ impl AntiEntropy {
     ///
     /// Hints may have been lost with that member, so their owners may be missing writes without knowing it.
     pub fn on_peer_data_loss(&mut self, local: &mut ShardContext<'_>) {
+        self.lag.reset(local.cx.now.monotonic);
         self.peers.values_mut().for_each(|peer| peer.mark_stale(local.cx.now.monotonic));
         self.set_timer(local.cx);
     }
@@ -340,6 +354,7 @@ impl AntiEntropy {
         }
         (exchange.partitions, exchange.awaited, exchange.uncopied) = (partitions.into(), awaited, uncopied);
         if has_skipped {
+            exchange.has_unrepaired = true;
             peer.mark_stale(local.cx.now.monotonic);
         }
         peer.full_sync_cursor = last.or(peer.full_sync_cursor);
@@ -410,6 +425,9 @@ impl AntiEntropy {
             }
             if exchange.is_complete() {
                 local.cx.stats.anti_entropy_exchanges += 1;
+                if !exchange.is_partial && !exchange.has_unrepaired {
+                    self.lag.record_sync(id, exchange.started_at);
+                }
                 peer.finish(local.cx.now.monotonic, local.store);
             }
         }
@@ -630,6 +648,7 @@ impl AntiEntropy {
             return debug_panic!("the comparison has ended");
         };
         local.cx.stats.anti_entropy_leaves_compared += range.leaves.len() as u64;
+        exchange.has_unrepaired |= !is_complete;
         if !range.is_unchanged {
             // A partition that cannot be repaired must not end every exchange before the others get their turn.
             exchange.received_bytes += if is_complete { received_bytes } else { 0 };
@@ -721,8 +740,9 @@ impl AntiEntropy {
     /// Records that an anti-entropy exchange started by a peer found no differences in this shard's
     /// partitions.
     pub fn on_in_sync(&mut self, peer: NodeId, now: Instant) {
-        if let Some(peer) = self.peers.get_mut(&peer) {
-            peer.on_in_sync(now);
+        if let Some(schedule) = self.peers.get_mut(&peer) {
+            schedule.on_in_sync(now);
+            self.lag.record_sync(peer, now);
         }
     }
 }

@@ -94,6 +94,8 @@ pub(super) struct Exchange {
     pub(super) received_bytes: u64,
     /// Whether the exchange has left some partitions to the next one.
     pub(super) is_partial: bool,
+    /// Whether the exchange has found a difference that it could not repair.
+    pub(super) has_unrepaired: bool,
 }
 
 impl PeerSchedule {

@@ -14,7 +14,7 @@ use gramme_wire::peer::{
 };
 
 use crate::harness::*;
-use crate::health::{run_exchanges, status};
+use crate::health::{lags, run_exchanges, status};
 use crate::peers::*;
 
 const MINUTE: u64 = 60_000_000;
@@ -417,4 +417,15 @@ fn invalid_hash_range_is_rejected() {
     harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::CompareRange(range) });
     let Some((.., PeerMessage::CompareRangeReply(reply))) = harness.sent.pop() else { panic!("a reply") };
     assert_eq!(reply.objects.len(), 1);
+}
+
+#[test]
+fn replication_lag_ends_despite_differing_digests_unless_repair_fails() {
+    for (reports_missing, expected) in [(false, Some(0)), (true, None)] {
+        let mut harness = harness(3);
+        harness.receive_write(&key(), large(2, 10));
+        let peer = FakePeer { reports_missing, keys: vec![key()], ..FakePeer::default() };
+        harness.exchange_for(&peer, 5 * SECOND);
+        assert_eq!(lags(&mut harness)[0], expected);
+    }
 }

@@ -7,7 +7,7 @@ use gramme_quorum::Quorum;
 use gramme_ring::{Member, NodeId, PlanRequest, plan};
 use gramme_step::{ClientRequestId, Input, RequestId, StoredState};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Health, Heartbeat, Hint, Progress, RootsReply};
+use gramme_wire::peer::{Health, Heartbeat, Hint, Progress, ReplicaStatus, RootsReply};
 
 use crate::harness::*;
 use crate::hints::version;
@@ -134,6 +134,38 @@ fn cluster_is_healthy_only_if_any_node_can_be_lost() {
     harness.now += 1;
     harness.step(Input::PeerUp(B));
     assert!(!status(&mut harness, None).nodes[1].has_reported);
+}
+
+/// Returns the replication lag of B and C, in microseconds.
+pub(crate) fn lags(harness: &mut Harness) -> [Option<u64>; 2] {
+    harness.replies.clear();
+    harness.step(Input::Client { request_id: ClientRequestId(6), request: ClientRequest::Status });
+    let Response::Status(status) = harness.take_response() else { panic!("no status") };
+    [1, 2].map(|at| status.nodes[at].replication_lag_us)
+}
+
+#[test]
+fn replication_lag_is_age_of_oldest_missed_write() {
+    let mut harness = harness(3);
+    harness.connect();
+    assert_eq!(lags(&mut harness), [None, None], "the writes of earlier runs may be missing");
+    run_exchanges(&mut harness);
+    assert_eq!(lags(&mut harness), [Some(0), Some(0)]);
+
+    harness.put(1, client_put("x"));
+    harness.commit_all();
+    harness.acknowledge(B, harness.last_id("Write"), ReplicaStatus::DoneSynced);
+    // The put stops waiting for C during this time.
+    for seconds in 1..=3 {
+        harness.now += SECOND;
+        harness.step(Input::Timer);
+        assert_eq!(lags(&mut harness), [Some(0), Some(seconds * SECOND)]);
+    }
+    harness.step(Input::PeerDown(C));
+    harness.step(Input::PeerUp(C));
+    assert_eq!(lags(&mut harness), [Some(0), Some(3 * SECOND)]);
+    run_exchanges(&mut harness);
+    assert_eq!(lags(&mut harness), [Some(0), Some(0)]);
 }
 
 /// Data loss on a member triggers anti-entropy, because its hints are lost and the owners cannot detect the

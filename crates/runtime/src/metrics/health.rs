@@ -6,6 +6,7 @@
 //! A gap in a series restarts the timers of its alerts. A node whose status is late therefore repeats its last findings,
 //! together with `node-unresponsive`.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Mutex, PoisonError};
 
@@ -24,6 +25,8 @@ pub enum Health {
         reported: Vec<CheckCode>,
         /// The Unix time in milliseconds at which the last complete backup started.
         last_backup_ms: Option<u64>,
+        /// The replication lag of each other member by its ID, or `None` if the lag is unknown.
+        lag_ms: BTreeMap<String, Option<u64>>,
     },
     /// The node did not produce its status in time.
     #[default]
@@ -39,7 +42,11 @@ impl LastHealth {
     pub(super) fn update(&self, current: Health) -> Health {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match (current, &mut *last) {
-            (Health::Unresponsive, Health::Known { reported, .. }) => {
+            (Health::Unresponsive, Health::Known { reported, lag_ms, .. }) => {
+                // The last values could be too low by now.
+                for lag in lag_ms.values_mut() {
+                    *lag = None;
+                }
                 reported.retain(|code| *code != CheckCode::NodeUnresponsive);
                 reported.push(CheckCode::NodeUnresponsive);
             }
@@ -51,9 +58,11 @@ impl LastHealth {
 
 impl From<StatusResponse> for Health {
     fn from(status: StatusResponse) -> Self {
+        let peers = status.nodes.iter().filter(|node| !node.is_self);
         Self::Known {
             reported: status.checks.iter().map(|check| check.code).collect(),
             last_backup_ms: status.last_backup.map(|backup| backup.started_at_ms),
+            lag_ms: peers.map(|node| (node.id.clone(), node.replication_lag_ms)).collect(),
         }
     }
 }
@@ -62,7 +71,7 @@ impl Collector for Health {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         const UNRESPONSIVE: &[CheckCode] = &[CheckCode::NodeUnresponsive];
         let (known, reported) = match self {
-            Self::Known { reported, last_backup_ms } => {
+            Self::Known { reported, last_backup_ms, lag_ms } => {
                 let help = "Unix time at which the cluster's last complete backup started, or 0 if none is recorded.";
                 let gauge = encoder.encode_descriptor(
                     "last_backup_timestamp_seconds",
@@ -71,6 +80,7 @@ impl Collector for Health {
                     MetricType::Gauge,
                 )?;
                 ConstGauge::new(last_backup_ms.unwrap_or(0) as f64 / 1e3).encode(gauge)?;
+                encode_lag(&mut encoder, lag_ms)?;
                 (CheckCode::ALL, reported.as_slice())
             }
             Self::Unresponsive => (UNRESPONSIVE, UNRESPONSIVE),
@@ -85,4 +95,16 @@ impl Collector for Health {
         }
         Ok(())
     }
+}
+
+fn encode_lag(encoder: &mut DescriptorEncoder<'_>, lag_ms: &BTreeMap<String, Option<u64>>) -> fmt::Result {
+    let help = "Age of this node's oldest write that the peer may lack, or infinity if it is unknown.";
+    let mut family = encoder.encode_descriptor("replication_lag_seconds", help, None, MetricType::Gauge)?;
+    for (peer, lag) in lag_ms {
+        let labels = [("peer", peer.as_str())];
+        let labels = labels.as_slice();
+        let seconds = lag.map_or(f64::INFINITY, |ms| ms as f64 / 1e3);
+        ConstGauge::new(seconds).encode(family.encode_family(&labels)?)?;
+    }
+    Ok(())
 }

@@ -223,7 +223,8 @@ mod tests {
         requests.observe(Interface::Redis, Operation::other, Outcome::ok, Duration::from_millis(1));
         requests.record_stall("timer".to_owned());
         requests.record_unsupported_command("eval".to_owned());
-        let health = Health::Known { reported: vec![CheckCode::NodeDown], last_backup_ms: None };
+        let lag_ms = [("0000000000000002".to_owned(), Some(1_500))].into();
+        let health = Health::Known { reported: vec![CheckCode::NodeDown], last_backup_ms: None, lag_ms };
         encode_text(&requests, sample_metrics(), health).expect("the metrics are encoded")
     }
 
@@ -387,7 +388,11 @@ mod tests {
     #[test]
     fn slow_status_keeps_last_known_checks() {
         let requests = Metrics::default();
-        let known = |reported: Vec<CheckCode>| Health::Known { reported, last_backup_ms: Some(7_000) };
+        let known = |reported: Vec<CheckCode>| Health::Known {
+            reported,
+            last_backup_ms: Some(7_000),
+            lag_ms: [].into(),
+        };
         for (health, expected) in [
             (known(vec![CheckCode::DiskFull]), vec!["disk-full"]),
             (Health::Unresponsive, vec!["disk-full", "node-unresponsive"]),
