@@ -46,7 +46,8 @@ fn run_node(args: &NodeArgs) -> anyhow::Result<()> {
     let server = Server::open(config, StartOptions { lost_disk: args.lost_disk, blocked: None })?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(async { server.serve(forward_signals()?, || ()).await });
-    drop(runtime);
+    // Dropping the runtime would wait for its blocking tasks, which may wait for a hung disk.
+    runtime.shutdown_background();
     logging::flush();
     match result {
         Err(error) if is_reopen_request(&error) => Err(restart_process(&error)),

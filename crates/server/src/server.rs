@@ -20,7 +20,7 @@ use gramme_config::network_partition::{DEV_PARENT_ENV, NetworkPartition};
 use gramme_config::ring_file::RingFile;
 use gramme_connections::registry::raise_fd_limit;
 use gramme_connections::sockets;
-use gramme_runtime::driver::{self, ExitReason};
+use gramme_runtime::driver::{self, ExitReason, StopStage};
 use gramme_runtime::join_server;
 use gramme_runtime::metrics::Rejection;
 use gramme_runtime::node_info::NodeInfo;
@@ -117,7 +117,7 @@ impl Server {
     /// loop exits, and then shuts down. Calls `on_ready` once all ports accept requests.
     ///
     /// # Errors
-    /// Fails if a port cannot be bound, or if the node cannot continue. See [`is_reopen_request`].
+    /// Fails if a port cannot be bound, or if the node cannot continue or stop in time. See [`is_reopen_request`].
     pub async fn serve(
         self,
         mut controls: mpsc::Receiver<Control>,
@@ -129,9 +129,9 @@ impl Server {
             .transpose()?
             .map(Arc::new);
         let stop = watch::Sender::new(());
-        let mut serving = match listen(config, &driver, &redis, tls.as_ref(), &stop) {
+        let serving = match listen(config, &driver, &redis, tls.as_ref(), &stop) {
             Ok(serving) => serving,
-            Err(error) => return driver.stop().and(Err(error)),
+            Err(error) => return driver.stop(Instant::now()).and(Err(error)),
         };
         check_redis_address(config, tls.as_ref());
         let (join_tx, join_rx) = mpsc::channel(join_server::QUEUE_CAPACITY);
@@ -185,19 +185,22 @@ impl Server {
             break true;
         };
         drop(stop);
-        // Requests in progress still need the driver.
-        while serving.join_next().await.is_some() {}
-        stop_driver(driver, is_stop_requested, controls).await
+        stop_driver(driver, serving, is_stop_requested, controls).await
     }
 }
 
-/// Stops the driver. A stop command takes precedence over a reopen request, even if it arrives during the handover.
+/// Waits for the client ports to drain, and stops the driver. A stop command takes precedence over a reopen request,
+/// even if it arrives during the handover.
 async fn stop_driver(
     driver: driver::Driver,
+    mut serving: JoinSet<()>,
     is_stop_requested: bool,
     mut controls: mpsc::Receiver<Control>,
 ) -> anyhow::Result<()> {
-    let Err(error) = driver.stop() else {
+    let started_at = Instant::now();
+    // Requests in progress still need the driver. Each port limits its wait for them.
+    while serving.join_next().await.is_some() {}
+    let Err(error) = driver.stop(started_at) else {
         tracing::info!("stopped; all data is on disk");
         return Ok(());
     };
@@ -215,7 +218,14 @@ async fn stop_driver(
 /// which requires a new process.
 #[must_use]
 pub fn is_reopen_request(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(ExitReason::ReopenStore(_) | ExitReason::DiscardUnreadable(_)))
+    matches!(
+        error.downcast_ref(),
+        Some(
+            ExitReason::ReopenStore(_)
+                | ExitReason::DiscardUnreadable(_)
+                | ExitReason::StopTimedOut(StopStage::RepairCheckpoint)
+        )
+    )
 }
 
 /// Returns the files whose unreadable blocks the new process of a [reopen request](is_reopen_request) may discard.

@@ -5,9 +5,12 @@
 //!
 //! The test runs with every storage engine.
 
+use std::time::Duration;
+
 use anyhow::{Context, ensure};
 use gramme_testkit::disk_faults::Shim;
 use gramme_testkit::{TestCluster, supervise, wait_for};
+use rustix::process::Signal;
 
 /// The number of keys written in each phase.
 const KEYS: usize = 30;
@@ -144,4 +147,27 @@ fn read(cluster: &TestCluster, at: usize, phase: &str) -> anyhow::Result<()> {
         cluster.http(at).get(&path)?.assert_status(200)?.assert_body(phase.as_bytes())?;
     }
     Ok(())
+}
+
+#[test]
+fn node_with_hung_disk_stops_and_starts_again() -> anyhow::Result<()> {
+    const HANG: Duration = Duration::from_secs(3_600);
+    supervise!();
+    let shim = Shim::build()?;
+    let mut cluster = TestCluster::start(3)?;
+    cluster.kill(0)?;
+    [1, 2].into_iter().try_for_each(|at| cluster.wait_until_peer_down(at))?;
+    shim.restart(&mut cluster, 0, &[])?;
+    cluster.wait_until_ready()?;
+    write(&cluster, 0, "before", "w=3")?;
+    shim.delay(HANG, HANG)?;
+    cluster.signal(0, Signal::TERM)?;
+    let code = cluster.wait_for_exit(0)?;
+    ensure!(code.is_some_and(|code| code != 0), "expected a failure exit code, got {code:?}");
+    let log = std::fs::read_to_string(cluster.log(0))?;
+    ensure!(log.contains("the node is still waiting for"), "the log does not report the cause: {log}");
+    shim.repair_disk();
+    cluster.restart(0)?;
+    cluster.wait_until_ready()?;
+    read(&cluster, 0, "before")
 }

@@ -30,6 +30,7 @@ use super::read_queue::ReadPools;
 use super::request_queue::{self, RequestQueue};
 use super::scripts::ScriptRunner;
 use super::slow_requests::Subject;
+use super::stop::StopProgress;
 use crate::access::Authorizer;
 use crate::clock::ClusterClock;
 use crate::history::History;
@@ -52,6 +53,7 @@ pub struct Shared {
     /// from its cluster.
     pub is_rescue_mode: bool,
     pub stopping: AtomicBool,
+    pub(super) stop_progress: StopProgress,
     /// Notified when the store must be reopened. The server then shuts down gracefully, and stopping the driver returns
     /// the reason.
     pub reopen_due: Notify,
@@ -132,6 +134,7 @@ impl Shared {
             disk_monitor: DiskMonitor::new(),
             is_rescue_mode,
             stopping: AtomicBool::new(false),
+            stop_progress: StopProgress::default(),
             reopen_due: Notify::new(),
             is_redis_port_closed: AtomicBool::new(false),
             pause_signal: Arc::new(PauseSignal::new(tokio::time::Instant::now())),

@@ -31,6 +31,7 @@ use super::peers::{DUPLICATE_IDENTITY_REASON, IdentityConflict, PeerEvent, PeerS
 use super::readers::ReaderPool;
 use super::reconnect::{ConnectionManager, Target};
 use super::ring_file_writer::RingFileWriter;
+use super::stop::StopStage;
 use super::worker::{ControlEvent, Sources, Worker};
 use crate::metrics::Interface;
 
@@ -356,7 +357,7 @@ fn send_go_away(client: &Connection) {
     }
 }
 
-/// The reason that the node's driver exited without being asked to stop.
+/// The reason that the node's driver exited without being asked to stop, or did not stop cleanly.
 #[derive(Debug, thiserror::Error)]
 pub enum ExitReason {
     #[error("the node cannot continue: {0}; restart it to recover from its disk")]
@@ -371,6 +372,11 @@ pub enum ExitReason {
     /// The node learned of a cluster version that it does not support. Its store was closed cleanly.
     #[error("the node has stopped")]
     TooOld(#[source] NodeTooOld),
+    /// The stop has exceeded its deadline. The data directory stays locked until the remaining work or the process ends.
+    #[error(
+        "the stop timed out while the node waited for {0}; check its disk. The next start recovers from the commit log"
+    )]
+    StopTimedOut(StopStage),
 }
 
 /// Runs the main worker until it has been stopped and has handed over, or cannot continue, and then stops the other workers.
@@ -428,6 +434,7 @@ fn release_store(main_worker: MainWorker) -> Result<UnusedStore, ExitReason> {
         reopen_reason.or_else(|| fatal.and_then(|_| disk.reopen_reason()).map(ExitReason::ReopenStore));
     if fatal.is_none() && matches!(reopen_reason, Some(ExitReason::DiscardUnreadable(_))) {
         // After a checkpoint, unreadable frames in the log are no loss.
+        worker.shared.stop_progress.enter(StopStage::RepairCheckpoint);
         disk.checkpoint();
     }
     // A damaged engine may hang, so a node does not wait for it if the end of its process unlocks the directory.
@@ -465,9 +472,11 @@ impl UnusedStore {
     ///
     /// The last checkpoint can block the thread for many seconds, so the thread must no longer have client connections.
     pub(super) fn close(self) -> Result<(), ExitReason> {
+        self.shared.stop_progress.enter(StopStage::Reads);
         self.readers.stop();
         // The search writes to the directory, so it must not outlast the lock.
         self.shared.disk_monitor.join_search();
+        self.shared.stop_progress.enter(StopStage::Checkpoint);
         self.disk.close();
         self.exit_reason.map_or(Ok(()), Err)
     }

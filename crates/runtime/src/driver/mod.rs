@@ -20,6 +20,7 @@ mod ring_file_writer;
 mod scripts;
 mod slow_requests;
 mod start;
+mod stop;
 #[cfg(test)]
 mod tests;
 mod watchdog;
@@ -30,3 +31,4 @@ pub use handle::{Handle, Shared, StatsSnapshot};
 pub use main_worker::ExitReason;
 pub use scripts::{ScriptCompletion, ScriptRunner};
 pub use start::{Driver, start};
+pub use stop::StopStage;

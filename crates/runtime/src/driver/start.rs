@@ -40,6 +40,7 @@ use super::readers::ReaderPool;
 use super::reconnect::{ConnectionManager, Target};
 use super::request_queue::{self, RequestQueue};
 use super::ring_file_writer::RingFileWriter;
+use super::stop::STOP_TIMEOUT;
 use super::worker::{ControlEvent, Inbox, Sources, WallClock, Worker, WorkerMessage};
 use crate::interfaces::threads::WorkerRuntimes;
 use crate::memory::MemoryBudget;
@@ -86,10 +87,15 @@ impl Driver {
     /// Hands over the node's keys, stops its event loop and worker threads, and waits until its store is closed.
     ///
     /// # Errors
-    /// Returns an [`ExitReason`] if the driver had already exited on its own, or if the store must be reopened.
-    pub fn stop(self) -> anyhow::Result<()> {
+    /// Returns an [`ExitReason`] if the driver had already exited on its own, if the store must be reopened, or if the
+    /// stop that began at `started_at` takes too long.
+    pub fn stop(self, started_at: std::time::Instant) -> anyhow::Result<()> {
         let _ = self.stop.send(());
         drop(self.serving);
+        if let Err(stage) = self.handle.shared.stop_progress.wait(&self.thread, started_at + STOP_TIMEOUT) {
+            tracing::error!("the node is still waiting for {stage}; stopping without closing the store");
+            return Err(ExitReason::StopTimedOut(stage).into());
+        }
         self.thread.join().map_or_else(|_| bail!("the node's thread panicked"), |exit| Ok(exit?))
     }
 }
