@@ -43,9 +43,15 @@ impl ByteSemaphore {
         Arc::clone(&self.semaphore).acquire_many_owned(self.permits(bytes)).await.ok()
     }
 
-    /// Returns `true` if no permit is held.
-    pub(crate) fn is_unused(&self) -> bool {
-        self.semaphore.available_permits() == self.capacity_kib
+    /// Acquires a permit for `bytes` without waiting, unless the caller's queue of `queued_bytes` is already as large as
+    /// the free capacity.
+    pub(crate) fn try_acquire_share(&self, bytes: usize, queued_bytes: usize) -> Option<BytePermit> {
+        if queued_bytes / 1024 < self.semaphore.available_permits() { self.try_acquire(bytes) } else { None }
+    }
+
+    /// Returns the total size of the permits that are held.
+    pub(crate) fn used_bytes(&self) -> usize {
+        (self.capacity_kib - self.semaphore.available_permits()) * 1024
     }
 
     fn permits(&self, bytes: usize) -> u32 {

@@ -298,15 +298,17 @@ impl Connection {
             return Err(SendError::TooLarge);
         }
         let size = frame.size();
-        let is_first = self.inner.large_send_memory.is_unused();
+        let queued = self.inner.large_send_memory.used_bytes();
         let own = self.inner.large_send_memory.try_acquire(size).ok_or(SendError::Busy)?;
         let shared = match (&self.inner.client_limits, &self.inner.peer_pools) {
             (Some(pools), _) => Some(pools.send_memory.try_acquire(size).ok_or(SendError::Busy)?),
-            (None, Some(pools)) => match pools.send_memory.try_acquire(size.min(pools.large_bytes)) {
-                // An empty queue accepts the frame even if slow peers have filled the pool.
-                None if !is_first => return Err(SendError::Busy),
-                permit => permit,
-            },
+            (None, Some(pools)) => {
+                match pools.send_memory.try_acquire_share(size.min(pools.large_bytes), queued) {
+                    // An empty queue accepts the frame even if slow peers have filled the pool.
+                    None if queued > 0 => return Err(SendError::Busy),
+                    permit => permit,
+                }
+            }
             (None, None) => None,
         };
         self.inner.large.send((frame, (own, shared, guard))).map_err(|_| SendError::Closed)

@@ -1,8 +1,9 @@
 //! The memory that the queues of all connections to other nodes share.
 //!
-//! A peer that stops reading can fill at most three quarters of the send pool. Several such peers can fill all of it,
-//! so an empty queue accepts a frame even then. The receive pool needs no such rule, because it holds only complete
-//! frames, which the local node handles without waiting for their sender.
+//! The peers behind a slow link must not fill the send pool, or requests to nearby peers would fail. A queue therefore
+//! grows only while it is smaller than the free part of the pool, and an empty queue always accepts a frame. The receive
+//! pool needs no such rule, because it holds only complete frames, which the local node handles without waiting for
+//! their sender.
 
 use crate::client_limits::ByteSemaphore;
 use crate::settings::{MAX_QUEUED_LARGE_BYTES, SEND_BUFFER_BYTES};

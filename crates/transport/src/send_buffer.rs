@@ -32,6 +32,13 @@ struct Buffer {
     closed: bool,
 }
 
+/// The memory pool that a send buffer shares with others.
+#[derive(Debug)]
+enum SharedPool {
+    Clients(ByteSemaphore),
+    Peers(ByteSemaphore),
+}
+
 /// A bounded buffer that one task writes to a stream.
 #[derive(Debug)]
 pub(crate) struct SendBuffer {
@@ -40,9 +47,7 @@ pub(crate) struct SendBuffer {
     max_bytes: usize,
     max_frames: usize,
     /// The memory pool shared with other send buffers, if any.
-    shared: Option<ByteSemaphore>,
-    /// The number of buffered bytes from which further frames need memory from `shared`.
-    unshared_bytes: usize,
+    shared: Option<SharedPool>,
 }
 
 /// The size in bytes up to which a reply counts as small and is still queued until the send buffer reaches
@@ -60,15 +65,14 @@ impl SendBuffer {
             filled: Notify::new(),
             max_bytes,
             max_frames,
-            shared,
-            unshared_bytes: 0,
+            shared: shared.map(SharedPool::Clients),
         }
     }
 
     /// Creates a buffer for a connection to another node, which accepts some frames even if the pool is full.
     pub(crate) fn for_peer(pools: &PeerPools) -> Self {
-        let buffer = Self::new(pools.buffer_bytes, SEND_BUFFER_FRAMES, Some(pools.send_memory.clone()));
-        Self { unshared_bytes: LARGE_FRAME_THRESHOLD_BYTES, ..buffer }
+        let buffer = Self::new(pools.buffer_bytes, SEND_BUFFER_FRAMES, None);
+        Self { shared: Some(SharedPool::Peers(pools.send_memory.clone())), ..buffer }
     }
 
     fn buffer(&self) -> MutexGuard<'_, Buffer> {
@@ -117,11 +121,13 @@ impl SendBuffer {
         let times = if is_small { 2 } else { 1 };
         let is_full = buffer.bytes.len() > times * self.max_bytes || frames >= times * self.max_frames;
         // An empty buffer accepts a frame of any size.
-        let acquired = self
-            .shared
-            .as_ref()
-            .filter(|_| length > MAX_SMALL_REPLY_BYTES && start >= self.unshared_bytes)
-            .map(|semaphore| semaphore.try_acquire(length));
+        let acquired = match self.shared.as_ref().filter(|_| length > MAX_SMALL_REPLY_BYTES) {
+            Some(SharedPool::Clients(pool)) => Some(pool.try_acquire(length)),
+            Some(SharedPool::Peers(pool)) if start >= LARGE_FRAME_THRESHOLD_BYTES => {
+                Some(pool.try_acquire_share(length, start))
+            }
+            Some(SharedPool::Peers(_)) | None => None,
+        };
         if is_full && frames > 0 || matches!(acquired, Some(None)) {
             buffer.bytes.truncate(start);
             return Err(SendError::Busy);

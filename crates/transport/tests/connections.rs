@@ -333,7 +333,8 @@ async fn peers_share_send_memory_without_blocking_each_other() {
         let count = |to: &Connection| (0..100).take_while(|id| to.send(request(*id, size)).is_ok()).count();
         connections.iter().map(count).collect()
     };
-    assert_eq!(fill(127 << 10), [4, 4, 1]);
+    assert_eq!(fill(127 << 10), [4, 2, 1], "each queue leaves half of the free memory");
+    // The pool is nearly full, but an empty buffer still accepts a frame.
     assert_eq!(fill(60 << 10), [1, 1, 1]);
 }
 
