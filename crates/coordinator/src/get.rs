@@ -21,12 +21,12 @@ use gramme_vclock::Context;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{self, KeyRange, Read, ReadReply, ReadReplyDecoder, Repair, ReplicaStatus};
 
+use crate::Coordinator;
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
 use crate::put::{CurrentValue, PutEvent};
 use crate::range::{RangeEvent, ReplicaRows, rows_bytes};
 use crate::read_router::ReadRoute;
 use crate::table::{Entry, Request};
-use crate::{Coordinator, LINGER_US};
 
 /// The time to live of a read repair message, in microseconds.
 const READ_REPAIR_TTL_US: u64 = 5_000_000;
@@ -303,6 +303,7 @@ impl Coordinator {
         if self.gets.get(id).is_some_and(|get| get.fsm.needs_reserves()) {
             self.read_from_reserves(local, id);
         }
+        let linger_us = self.linger_us(local.cx);
         let Some(get) = self.gets.get_mut(id) else { return debug_panic!("the get has ended") };
         let cx = &mut *local.cx;
         match action {
@@ -325,7 +326,7 @@ impl Coordinator {
                 return self.send_queries(local, id, queries, true);
             }
             GetAction::Respond(object) => {
-                get.limit_deadline(cx, LINGER_US);
+                get.limit_deadline(cx, linger_us);
                 get.memory.release();
                 if get.key_range.is_none() {
                     cx.stats.record_siblings(object.sibling_count());

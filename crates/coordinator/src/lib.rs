@@ -148,6 +148,14 @@ impl Coordinator {
         cx.open_requests > max || self.in_flight() >= 4 * max || is_full
     }
 
+    /// Returns the time for which a request that responds now may wait for late replies, in microseconds.
+    ///
+    /// Behind a slow link, every request waits for the whole time. They stop waiting before their number
+    /// [overloads](Self::is_overloaded) the shard, and leave the slow replicas to anti-entropy.
+    fn linger_us(&self, cx: &StepContext) -> u64 {
+        if self.in_flight() < 3 * cx.max_requests() { LINGER_US } else { 0 }
+    }
+
     /// Continues the get, put or strict operation `id`, whose key has been loaded.
     pub fn on_loaded(&mut self, local: &mut ShardContext<'_>, id: RequestId, result: Result<(), LoadFailed>) {
         match self.proposals.key_of(id) {

@@ -61,7 +61,7 @@ use crate::get::GetRequester;
 use crate::route::{Choice, Ranking};
 use crate::strict::{check_can_propose, is_strict_read};
 use crate::table::{Entry, Request};
-use crate::{Coordinator, LINGER_US, failed_at};
+use crate::{Coordinator, failed_at};
 
 /// The time for which a put stays in the deduplication table after its deadline, in microseconds. A duplicate
 /// may arrive late.
@@ -803,6 +803,7 @@ impl Coordinator {
 
     /// Responds to a put that has reached its quorum, once the state that the response exposes is durable.
     fn respond_put(&mut self, cx: &mut StepContext, id: RequestId) {
+        let linger_us = self.linger_us(cx);
         let Some(put) = self.puts.get_mut(id) else { return debug_panic!("the put has ended") };
         let PendingPut { put_id, hashed_key, params, fsm, stage } = &mut put.state;
         if let Stage::Replicating(write, response) = stage
@@ -812,7 +813,7 @@ impl Coordinator {
             let (put_id, done) = (*put_id, build_result(&hashed_key.key, params, fsm, write, receipt));
             *response = ResponseState::Sent;
             put.memory.release();
-            put.limit_deadline(cx, LINGER_US);
+            put.limit_deadline(cx, linger_us);
             self.complete(cx, put_id, Ok(done));
         }
     }

@@ -406,6 +406,21 @@ fn in_flight_requests_are_bounded_in_bytes() {
     assert!(!harness.replies.iter().any(|(_, response)| busy(response)), "the earlier puts have timed out");
 }
 
+#[test]
+fn puts_that_wait_for_slow_replica_do_not_overload_node() {
+    let mut harness = harness(3);
+    harness.connect();
+    for number in 0..500 {
+        let key = Key::new("default", "b", number.to_string()).expect("valid parts");
+        harness.put(number, ClientPut { key, put_id: Some((9, number)), ..client_put("x") });
+        harness.commit_all();
+        harness.acknowledge(B, harness.last_id("Write"), ReplicaStatus::DoneSynced);
+        let response = harness.take_response();
+        assert!(matches!(response, Response::Put(Ok(_))), "put {number}: {response:?}");
+        harness.step(Input::Timer);
+    }
+}
+
 /// Each small write to a key with large siblings stages all the siblings, so writes that waited for the row
 /// are rejected at the staging limit.
 #[test]
