@@ -39,6 +39,8 @@ pub(crate) const DEFAULT_N: u8 = 3;
 const EXPIRY_WARNING_SECS: u64 = 30 * 86_400;
 /// How long after a secret has expired the health checks warn. The warning ends because the user may have been temporary.
 const EXPIRED_WARNING_SECS: u64 = 7 * 86_400;
+/// The clock offset above which the `clock-offset` warning appears.
+const CLOCK_OFFSET_WARNING_MS: u64 = 1_000;
 /// The disk usage at which the `disk-filling-up` warning starts.
 const DISK_WARNING_PERCENT: u8 = 85;
 /// The garbage collection lag at which the `gc-falling-behind` warning starts.
@@ -111,6 +113,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
     }
     checks.extend(expired_secret(status));
     checks.extend(expiring_soon(status));
+    checks.extend(status.nodes.iter().filter_map(clock_offset));
     checks.extend(overdue_backup(status));
     checks.extend(lagging_gc(status));
     checks.extend(status.nodes.iter().filter_map(blocked_index_build));
@@ -417,6 +420,22 @@ fn node_problems(node: &MemberStatus) -> Vec<HealthCheck> {
         )
     });
     repair.into_iter().chain(full).chain(skew).chain(unresponsive).collect()
+}
+
+/// Reports a clock that is wrong, but not enough for its node to stop coordinating writes.
+fn clock_offset(node: &MemberStatus) -> Option<HealthCheck> {
+    let offset_ms = node.clock_offset_ms.filter(|offset| offset.unsigned_abs() > CLOCK_OFFSET_WARNING_MS)?;
+    if node.clock_skew_ms.is_some() || node.state == NodeState::Down {
+        return None;
+    }
+    let direction = if offset_ms > 0 { "ahead" } else { "behind" };
+    let message = format!(
+        "the clock of {} is {} {direction}, so an earlier write can win over a later one. Synchronize the \
+         clock with NTP.",
+        node.id,
+        format_millis(offset_ms.unsigned_abs())
+    );
+    Some(HealthCheck::new(CheckCode::ClockOffset, message))
 }
 
 fn describe_repair(repair: PendingRepair, shortfall_bytes: u64) -> String {
@@ -834,11 +853,12 @@ mod tests {
 
     #[test]
     fn member_problem_sets_code_and_health() {
-        let cases: [(Mutation, CheckCode, bool); 11] = [
+        let cases: [(Mutation, CheckCode, bool); 12] = [
             (|node| node.split_brain = true, CheckCode::SplitBrain, false),
             (|node| node.disk_pressure = Some(DiskPressure::Low), CheckCode::DiskLow, false),
             (|node| node.disk_pressure = Some(DiskPressure::Full), CheckCode::DiskFull, false),
             (|node| node.clock_skew_ms = Some(5_000), CheckCode::ClockSkew, false),
+            (|node| node.clock_offset_ms = Some(-1_500), CheckCode::ClockOffset, true),
             (|node| node.pending_repair = Some(PendingRepair::Unreadable), CheckCode::RepairPending, false),
             (|node| node.unresponsive = true, CheckCode::NodeUnresponsive, false),
             (|node| node.certificate_expires_in_s = Some(0), CheckCode::CertificateExpired, false),

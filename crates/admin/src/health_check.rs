@@ -103,6 +103,7 @@ check_codes! {
     NotSafeToStop => Error,
     CertificateExpiring => Warning,
     DiskFillingUp => Warning,
+    ClockOffset => Warning,
     SecretExpiring => Warning,
     SecretExpired => Warning,
     SharedSecret => Warning,

@@ -194,6 +194,9 @@ pub struct MemberStatus {
     pub repair_shortfall_bytes: u64,
     /// Whether the member cannot vote on layout changes because it lost its Paxos state.
     pub non_voting: bool,
+    /// The offset of the member's clock from the median in milliseconds, or `None` if it has not been measured. It is
+    /// positive if the clock is ahead, and excludes any part that network delay could explain.
+    pub clock_offset_ms: Option<i64>,
     /// The member's clock skew in milliseconds, or `None` if it is within the limit.
     #[serde(deserialize_with = "Option::deserialize")]
     pub clock_skew_ms: Option<u64>,

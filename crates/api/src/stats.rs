@@ -212,7 +212,7 @@ gramme_base::stats! {
             commitlog_pending_bytes,
             /// Write batches that are waiting for the commit log.
             commitlog_pending_batches,
-            /// Absolute offset of this node's clock from the median of its peers' clocks, or 0 if it is within tolerance.
+            /// Absolute offset of this node's clock from the median of its peers' clocks, excluding any part that network delay could explain.
             clock_skew_us,
         }
     }

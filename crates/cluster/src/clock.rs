@@ -4,9 +4,13 @@
 //! an hour. Its peers reject its timestamps, but by then it has stored its own write, and repair would spread
 //! that write. The node must therefore detect the skew itself before it writes.
 //!
-//! Each heartbeat carries the sender's wall clock. This node stores the offset from its own *monotonic*
-//! clock, so a jump of the local wall clock is detected immediately instead of at the next heartbeat. A
-//! delayed heartbeat makes its sender look slow, never fast, so the greatest of the last few offsets is used.
+//! Each heartbeat carries the sender's wall clock, but a delayed heartbeat looks like one from a slow clock.
+//! A heartbeat therefore also echoes the recipient's monotonic time, which bounds its age. As in NTP, a sample
+//! is an interval whose width is the round trip. The *offset* of a clock is its distance from that interval,
+//! so delay can hide an offset but cannot cause one.
+//!
+//! Samples advance with the local *monotonic* clock, so a jump of the local wall clock is detected immediately.
+//! They remain in use while a peer is unreachable, because an isolated node must not trust its own clock.
 //! Skew is measured against the median of the peers, so that one peer with a wrong clock does not cause
 //! healthy nodes to report skew.
 
@@ -15,30 +19,61 @@ use std::collections::BTreeMap;
 use gramme_base::planted;
 use gramme_object::TimeBounds;
 use gramme_ring::NodeId;
-use gramme_step::Now;
+use gramme_step::{Instant, Now};
 
-/// The maximum tolerated clock skew, in microseconds. This is half the skew at which replicas reject a
-/// timestamp.
-const MAX_SKEW_US: i64 = 5_000_000;
-/// The number of recent clock samples kept for each peer.
-const SAMPLES_PER_PEER: usize = 3;
+/// The longest round trip that yields a sample, in microseconds. A longer one could hide a skew at which
+/// replicas reject this node's timestamps.
+const MAX_ROUND_TRIP_US: u64 = Now::MAX_SKEW_US;
+
+/// Returns the maximum amount by which two clocks drift apart in `elapsed_us`. NTP changes the rate of each by
+/// up to 0.05%.
+pub(crate) const fn max_drift_us(elapsed_us: u64) -> u64 {
+    elapsed_us / 1_000
+}
 
 /// Tracks the wall clocks reported by peers to detect clock skew.
 #[derive(Debug)]
 pub struct ClockMonitor {
     /// Whether this node is the only member of the cluster.
     is_alone: bool,
-    peers: BTreeMap<NodeId, Samples>,
+    peers: BTreeMap<NodeId, Sample>,
 }
 
-#[derive(Debug)]
-struct Samples {
-    /// The peer's wall clock minus the local monotonic clock, in microseconds, for its most recent
-    /// heartbeats.
-    last: [i64; SAMPLES_PER_PEER],
-    /// Whether the peer has been down since its clock was last sampled. If so, its next heartbeat replaces
-    /// all samples, because its clock may have changed.
-    is_stale: bool,
+/// Bounds on a peer's wall clock at the local time `at`, as Unix time in microseconds.
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    at: Instant,
+    earliest_us: u64,
+    latest_us: u64,
+}
+
+impl Sample {
+    /// Returns the bounds at another local time.
+    const fn extrapolate(self, at: Instant) -> Self {
+        let elapsed_us = at.0.wrapping_sub(self.at.0).cast_signed();
+        Self {
+            at,
+            earliest_us: self.earliest_us.saturating_add_signed(elapsed_us),
+            latest_us: self.latest_us.saturating_add_signed(elapsed_us),
+        }
+    }
+
+    /// Intersects this sample with an older one, so that a delayed heartbeat does not reduce the precision.
+    ///
+    /// If the two are disjoint, a clock has jumped, and only this sample counts.
+    fn narrow(self, older: Self) -> Self {
+        let drift_us = max_drift_us(self.at.since(older.at));
+        let older = older.extrapolate(self.at);
+        let earliest_us = self.earliest_us.max(older.earliest_us.saturating_sub(drift_us));
+        let latest_us = self.latest_us.min(older.latest_us.saturating_add(drift_us));
+        if earliest_us <= latest_us { Self { earliest_us, latest_us, ..self } } else { self }
+    }
+
+    /// Returns the offset of the peer's clock from `now` in microseconds, which is positive if the peer is ahead.
+    fn offset(self, now: Now) -> i64 {
+        let Self { earliest_us, latest_us, .. } = self.extrapolate(now.monotonic);
+        now.wall_clock_us.clamp(earliest_us, latest_us).wrapping_sub(now.wall_clock_us).cast_signed()
+    }
 }
 
 impl ClockMonitor {
@@ -46,25 +81,15 @@ impl ClockMonitor {
         Self { is_alone, peers: BTreeMap::new() }
     }
 
-    /// Records the wall clock time reported in a peer's heartbeat.
-    pub fn record_sample(&mut self, from: NodeId, wall_clock_us: u64, now: Now) {
-        let sample = wall_clock_us.cast_signed().wrapping_sub(now.monotonic.0.cast_signed());
-        let samples =
-            self.peers.entry(from).or_insert(Samples { last: [sample; SAMPLES_PER_PEER], is_stale: false });
-        if std::mem::take(&mut samples.is_stale) {
-            samples.last = [sample; SAMPLES_PER_PEER];
+    /// Records that a peer's wall clock showed `wall_clock_us` between the local times `not_before` and `now`.
+    pub fn record_sample(&mut self, from: NodeId, wall_clock_us: u64, not_before: Instant, now: Instant) {
+        let round_trip_us = now.since(not_before);
+        if round_trip_us > MAX_ROUND_TRIP_US {
+            return;
         }
-        samples.last.rotate_left(1);
-        samples.last[SAMPLES_PER_PEER - 1] = sample;
-    }
-
-    /// Marks the clock samples of an unreachable peer as stale.
-    ///
-    /// The samples remain in use, because an isolated node must not fall back to trusting its own clock.
-    pub fn on_peer_down(&mut self, node: NodeId) {
-        if let Some(samples) = self.peers.get_mut(&node) {
-            samples.is_stale = true;
-        }
+        let latest_us = wall_clock_us.saturating_add(round_trip_us);
+        let sample = Sample { at: now, earliest_us: wall_clock_us, latest_us };
+        self.peers.entry(from).and_modify(|known| *known = sample.narrow(*known)).or_insert(sample);
     }
 
     /// Drops the clock samples of removed nodes.
@@ -81,26 +106,24 @@ impl ClockMonitor {
     /// Returns `None` unless a majority of these nodes, counting this one, have reported their clocks during
     /// this run. The clock of an unreachable node is extrapolated from its last samples.
     pub fn slowest_ms(&self, nodes: impl Iterator<Item = NodeId>, now: Now) -> Option<u64> {
-        let latest = |node| self.peers.get(&node).and_then(|samples| samples.last.iter().max());
-        let ours = now.wall_clock_us.min(self.range(now).0 * 1_000);
+        let ours = (now.wall_clock_us / 1_000).min(self.range(now).0);
         let (mut slowest, mut unreported, mut reported) = (ours, 0, 1);
         for node in nodes {
-            match latest(node) {
-                Some(ahead) => {
-                    slowest = slowest.min(now.monotonic.0.checked_add_signed(*ahead).unwrap_or_default());
+            match self.peer_ms(node, now) {
+                Some(theirs) => {
+                    slowest = slowest.min(theirs);
                     reported += 1;
                 }
                 None => unreported += 1,
             }
         }
-        (reported > unreported).then_some(slowest / 1_000)
+        (reported > unreported).then_some(slowest)
     }
 
     /// Returns a lower bound on the current reading of a peer's wall clock, as Unix time in milliseconds, or
     /// `None` if the peer has not reported its clock.
     pub fn peer_ms(&self, node: NodeId, now: Now) -> Option<u64> {
-        let latest = self.peers.get(&node)?.last.iter().max()?;
-        Some(now.monotonic.0.checked_add_signed(*latest)? / 1_000)
+        Some(self.peers.get(&node)?.extrapolate(now.monotonic).earliest_us / 1_000)
     }
 
     /// Returns `true` if a peer has reported its clock since this node started, or if there are no peers.
@@ -110,9 +133,7 @@ impl ClockMonitor {
 
     /// Returns how far each peer's clock is ahead of the local clock, in microseconds.
     fn offsets(&self, now: Now) -> impl Iterator<Item = i64> {
-        let ours = now.wall_clock_us.cast_signed().wrapping_sub(now.monotonic.0.cast_signed());
-        let latest = self.peers.values().filter_map(|samples| samples.last.iter().max());
-        latest.map(move |theirs| theirs.wrapping_sub(ours))
+        self.peers.values().map(move |sample| sample.offset(now))
     }
 
     /// Returns the median of the peers' clock offsets and the extra offset `more`, in microseconds, or `None`
@@ -122,12 +143,29 @@ impl ClockMonitor {
         if !self.offsets(now).any(exceeds_max_skew) {
             return None;
         }
+        self.median(now, more).filter(|median| exceeds_max_skew(*median))
+    }
+
+    /// Returns the median of the peers' clock offsets and the extra offset `more`, in microseconds.
+    fn median(&self, now: Now, more: Option<i64>) -> Option<i64> {
         let mut ahead: Vec<i64> = self.offsets(now).chain(more).collect();
         ahead.sort_unstable();
         // Of the two middle values, use the one closer to the local clock.
-        let (lower, upper) = (ahead[(ahead.len() - 1) / 2], ahead[ahead.len() / 2]);
-        let median = if lower.unsigned_abs() < upper.unsigned_abs() { lower } else { upper };
-        exceeds_max_skew(median).then_some(median)
+        let (lower, upper) = (ahead[ahead.len().checked_sub(1)? / 2], ahead[ahead.len() / 2]);
+        Some(if lower.unsigned_abs() < upper.unsigned_abs() { lower } else { upper })
+    }
+
+    /// Returns the offset of the local clock from the median of the peers in microseconds, or `None` without
+    /// samples. It is positive if the local clock is ahead.
+    pub fn local_offset(&self, now: Now) -> Option<i64> {
+        self.median(now, None).map(i64::saturating_neg)
+    }
+
+    /// Returns the offset of a peer's clock from the median of all nodes in microseconds, or `None` without a
+    /// sample. It is positive if the peer is ahead.
+    pub fn peer_offset(&self, node: NodeId, now: Now) -> Option<i64> {
+        let wall_clock_us = now.wall_clock_us.saturating_add_signed(self.median(now, Some(0))?);
+        Some(self.peers.get(&node)?.offset(Now { wall_clock_us, ..now }))
     }
 
     /// Returns lower and upper bounds on the current time that allow for clock skew, as Unix time in
@@ -166,9 +204,7 @@ impl ClockMonitor {
     /// Returns the offset of a peer's clock from this node's skew-corrected time, in microseconds, if it
     /// exceeds the tolerated skew.
     pub fn peer_skew(&self, node: NodeId, now: Now) -> Option<i64> {
-        let latest = self.peers.get(&node).and_then(|samples| samples.last.iter().max())?;
-        let theirs = now.monotonic.0.cast_signed().wrapping_add(*latest) / 1_000;
-        let skew_us = theirs.wrapping_sub(self.now_ms(now).cast_signed()).wrapping_mul(1_000);
+        let skew_us = self.peers.get(&node)?.offset(Now { wall_clock_us: self.now_us(now), ..now });
         exceeds_max_skew(skew_us).then_some(skew_us)
     }
 
@@ -187,22 +223,25 @@ impl ClockMonitor {
 }
 
 fn exceeds_max_skew(ahead: i64) -> bool {
-    ahead.unsigned_abs() > MAX_SKEW_US.unsigned_abs() && !planted!(TrustClock)
+    ahead.unsigned_abs() > Now::MAX_SKEW_US && !planted!(TrustClock)
 }
 
 #[cfg(test)]
 mod tests {
-    use gramme_step::Instant;
-
     use super::*;
 
+    const SECOND_US: u64 = 1_000_000;
     const HOUR_US: u64 = 3_600_000_000;
     const NOW: Now = Now { monotonic: Instant(7_000_000), wall_clock_us: 100 * HOUR_US };
+
+    fn after(micros: u64) -> Now {
+        Now { monotonic: NOW.monotonic + micros, wall_clock_us: NOW.wall_clock_us + micros }
+    }
 
     fn monitor_with(walls: &[u64]) -> ClockMonitor {
         let mut clock = ClockMonitor::new(false);
         for (node, wall_clock_us) in (1..).zip(walls) {
-            clock.record_sample(NodeId(node), *wall_clock_us, NOW);
+            clock.record_sample(NodeId(node), *wall_clock_us, NOW.monotonic, NOW.monotonic);
         }
         clock
     }
@@ -246,13 +285,12 @@ mod tests {
     }
 
     #[test]
-    fn isolated_node_still_reports_clock_skew() {
-        let mut clock = monitor_with(&[NOW.wall_clock_us - HOUR_US, NOW.wall_clock_us - HOUR_US]);
-        [1, 2].into_iter().for_each(|node| clock.on_peer_down(NodeId(node)));
-        assert!(clock.skew(NOW).is_some() && clock.has_samples() && !monitor_with(&[]).has_samples());
-        // When the peers reconnect with different clocks, the new samples apply immediately.
-        [1, 2].into_iter().for_each(|node| clock.record_sample(NodeId(node), NOW.wall_clock_us, NOW));
-        assert_eq!(clock.skew(NOW), None);
+    fn skew_lasts_until_a_sample_contradicts_it() {
+        let mut clock = monitor_with(&[NOW.wall_clock_us - HOUR_US]);
+        let later = after(HOUR_US);
+        assert!(clock.skew(later).is_some());
+        clock.record_sample(NodeId(1), later.wall_clock_us, later.monotonic, later.monotonic);
+        assert_eq!(clock.skew(later), None);
     }
 
     #[test]
@@ -268,12 +306,32 @@ mod tests {
     }
 
     #[test]
-    fn two_delayed_heartbeats_do_not_report_skew() {
+    fn delayed_heartbeats_cause_no_offset_and_keep_precision() {
         let mut clock = monitor_with(&[NOW.wall_clock_us]);
-        clock.record_sample(NodeId(1), NOW.wall_clock_us - HOUR_US, NOW);
-        clock.record_sample(NodeId(1), NOW.wall_clock_us - HOUR_US, NOW);
-        assert_eq!(clock.skew(NOW), None);
-        clock.record_sample(NodeId(1), NOW.wall_clock_us - HOUR_US, NOW);
-        assert!(clock.skew(NOW).is_some());
+        for seconds in 1..30 {
+            let sent = after(seconds * SECOND_US);
+            let now = after(2 * seconds * SECOND_US);
+            clock.record_sample(NodeId(1), sent.wall_clock_us, sent.monotonic, now.monotonic);
+            assert_eq!(clock.local_offset(now), Some(0));
+            let now_ms = now.wall_clock_us / 1_000;
+            assert!((now_ms - 10..=now_ms).contains(&clock.peer_ms(NodeId(1), now).expect("a sample")));
+        }
+    }
+
+    #[test]
+    fn clock_is_skewed_only_if_whole_interval_is() {
+        let now = after(3 * SECOND_US);
+        for (lag_us, skew) in [(4 * SECOND_US, None), (6 * SECOND_US, Some(-6_000_000))] {
+            let mut clock = ClockMonitor::new(false);
+            clock.record_sample(NodeId(1), NOW.wall_clock_us - lag_us, NOW.monotonic, now.monotonic);
+            assert_eq!(clock.skew(now), skew);
+        }
+    }
+
+    #[test]
+    fn long_round_trip_does_not_verify_clock() {
+        let mut clock = ClockMonitor::new(false);
+        clock.record_sample(NodeId(1), NOW.wall_clock_us, NOW.monotonic, NOW.monotonic + 20 * SECOND_US);
+        assert!(!clock.has_samples());
     }
 }

@@ -10,7 +10,9 @@ use gramme_gossip::MemberState;
 use gramme_quorum::ActorEpoch;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{Instant, StepContext};
-use gramme_wire::peer::{HandoffWatermark, Heartbeat};
+use gramme_wire::peer::{ClockEcho, HandoffWatermark, Heartbeat};
+
+use crate::clock::max_drift_us;
 
 /// The time for which a peer's last heartbeat remains valid, in microseconds.
 pub const HEARTBEAT_TTL_US: u64 = 5_000_000;
@@ -203,6 +205,14 @@ impl Peers {
         let peer = self.peers.get(&node);
         let received_at = peer.and_then(|peer| peer.heartbeat.as_ref()).map(|(_, at)| *at);
         (peer.map_or(Instant(0), |peer| peer.since), received_at)
+    }
+
+    /// Returns the echo of the last heartbeat from `node`, for a heartbeat that this node sends at `now`.
+    pub fn echo(&self, node: NodeId, now: Instant) -> Option<ClockEcho> {
+        let (heartbeat, received_at) = self.peers.get(&node)?.heartbeat.as_ref()?;
+        let held_us = now.since(*received_at);
+        let not_before_us = heartbeat.monotonic_us.saturating_add(held_us - max_drift_us(held_us));
+        Some(ClockEcho { process: heartbeat.process, not_before_us })
     }
 
     /// Returns each node's last reported boot time as a lower bound on the actor epochs under which it

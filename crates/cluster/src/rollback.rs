@@ -374,6 +374,8 @@ mod tests {
             boot: 9,
             process: 1,
             wall_clock_us: 0,
+            monotonic_us: 0,
+            echo: None,
             layout: LayoutId::new(1, 1),
             layout_digest: 0,
             properties: 0,

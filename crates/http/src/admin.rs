@@ -292,6 +292,7 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus, handle: &Handle) -> Me
             _ => 0,
         },
         non_voting: node.lost_acceptor_state,
+        clock_offset_ms: node.clock_offset_us.map(|micros| micros / 1_000),
         clock_skew_ms: node.clock_skew_us.map(millis),
         certificate_expires_in_s: seconds_until(cert_expires_at),
         tls_certificate_expires_in_s: seconds_until(tls_cert_expires_at),

@@ -876,6 +876,7 @@ components:
             - not-safe-to-stop
             - certificate-expiring
             - disk-filling-up
+            - clock-offset
             - secret-expiring
             - secret-expired
             - shared-secret

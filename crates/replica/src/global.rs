@@ -446,7 +446,6 @@ impl GlobalStep<'_> {
     pub(crate) fn on_peer_down(&mut self, peer: NodeId) {
         let Self { cluster, shard, .. } = self;
         cluster.peers.set_connected(peer, false, shard.cx.now.monotonic);
-        cluster.clock.on_peer_down(peer);
         cluster.gossip(&mut shard.cx, GossipInput::RequestFailed(peer));
         self.for_each_shard(|cluster, shard| shard.on_peer_down(cluster, peer));
     }

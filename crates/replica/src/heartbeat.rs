@@ -8,7 +8,7 @@ use gramme_base::planted;
 use gramme_cluster::{HEARTBEAT_TTL_US, RollbackCheck, VERIFY_TIMEOUT_US};
 use gramme_gossip::{Input as GossipInput, MemberState};
 use gramme_ring::NodeId;
-use gramme_step::{DurabilityLevel, Effect, ShardEvent, Timer, WriteWaiter};
+use gramme_step::{DurabilityLevel, Effect, Instant, ShardEvent, Timer, WriteWaiter};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Heartbeat, Priority, SignedPosition};
 
@@ -76,7 +76,7 @@ impl GlobalStep<'_> {
         (cx.stats.gossip_sent_messages, cx.stats.gossip_sent_bytes) = cluster.members.sent_totals();
         cx.stats.cluster_version = cluster.map.layout().cluster_version().0.into();
         cx.stats.supported_cluster_version = cx.config.supported_version.0.into();
-        cx.stats.clock_skew_us = cluster.clock.skew(cx.now).map_or(0, i64::unsigned_abs);
+        cx.stats.clock_skew_us = cluster.clock.local_offset(cx.now).map_or(0, i64::unsigned_abs);
     }
 
     fn broadcast_heartbeat(&mut self) {
@@ -109,6 +109,8 @@ impl GlobalStep<'_> {
             boot: cx.boot,
             process: cx.process,
             wall_clock_us: cx.now.wall_clock_us,
+            monotonic_us: cx.now.monotonic.0,
+            echo: cluster.peers.echo(to, cx.now.monotonic),
             layout: cluster.map.layout().id(),
             layout_digest: cluster.map.digest(),
             properties: cluster.buckets.digest(),
@@ -201,7 +203,10 @@ impl GlobalStep<'_> {
     /// differ.
     fn compare_with(&mut self, from: NodeId, heartbeat: &Heartbeat) {
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
-        cluster.clock.record_sample(from, heartbeat.wall_clock_us, cx.now);
+        if let Some(echo) = heartbeat.echo.as_ref().filter(|echo| echo.process == cx.process) {
+            let not_before = Instant(echo.not_before_us);
+            cluster.clock.record_sample(from, heartbeat.wall_clock_us, not_before, cx.now.monotonic);
+        }
         if heartbeat.properties != cluster.buckets.digest() {
             cluster.send_all_records(cx, from);
         }

@@ -244,6 +244,12 @@ impl Replica {
         self.shard(0).cx.boot
     }
 
+    /// Returns the ID of this process, which peers echo in their heartbeats.
+    #[must_use]
+    pub fn process(&self) -> u64 {
+        self.shard(0).cx.process
+    }
+
     /// Returns the number of in-flight client requests, including requests that have responded and are
     /// waiting for late replies.
     #[must_use]

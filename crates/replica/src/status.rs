@@ -177,6 +177,7 @@ impl GlobalStep<'_> {
             zone: cluster.map.layout().member(id).map(|member| member.zone.clone()).unwrap_or_default(),
             is_quorum_eligible: cluster.peers.is_quorum_eligible(id, now),
             lost_acceptor_state: heartbeat.is_some_and(|heartbeat| heartbeat.lost_acceptor_state),
+            clock_offset_us: cluster.clock.peer_offset(id, cx.now),
             clock_skew_us: cluster.clock.peer_skew(id, cx.now).map(i64::unsigned_abs),
             partitions,
             coordinator_share,
@@ -201,6 +202,7 @@ impl GlobalStep<'_> {
             sees_split_brain: cluster.peers.sees_split_brain(),
             is_quorum_eligible: totals.all_eligible,
             lost_acceptor_state: store.has_lost_acceptor_state(),
+            clock_offset_us: cluster.clock.local_offset(cx.now),
             clock_skew_us: cluster.clock.skew(cx.now).map(i64::unsigned_abs),
             ..reported
         }

@@ -29,6 +29,12 @@ pub struct Now {
     pub wall_clock_us: u64,
 }
 
+impl Now {
+    /// The maximum tolerated skew of the wall clock, in microseconds. This is half the skew at which replicas
+    /// reject a timestamp.
+    pub const MAX_SKEW_US: u64 = 5_000_000;
+}
+
 /// The ID of a client request, chosen by the I/O layer that drives the replica state machine and valid until
 /// the response is sent. The upper half of the range is reserved for the reads of watches and index queries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

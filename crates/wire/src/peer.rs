@@ -251,6 +251,10 @@ messages! {
         pub process: u64,
         /// The sender's wall clock, as Unix time in microseconds.
         pub wall_clock_us: u64,
+        /// The sender's monotonic clock, in microseconds.
+        pub monotonic_us: u64,
+        /// The echo of the recipient's latest heartbeat, if the sender has received one.
+        pub echo: Option<ClockEcho>,
         pub layout: LayoutId,
         /// A digest of the sender's layout, which distinguishes two layouts that have the same layout ID.
         pub layout_digest: u64,
@@ -304,6 +308,15 @@ messages! {
         /// Whether the sender's forced (unsafe) layout recovery overrides the recipient's lost Paxos votes,
         /// because the recipient had already lost its acceptor state by then.
         pub waives_lost_votes: bool,
+    }
+
+    /// The part of a [`Heartbeat`] that refers to the monotonic clock of its recipient.
+    pub struct ClockEcho {
+        /// The recipient's [process](Heartbeat::process). Each process has its own monotonic clock.
+        pub process: u64,
+        /// The earliest time at which the heartbeat may have been sent, in microseconds: the recipient's latest
+        /// `monotonic_us`, plus the time since the sender received it.
+        pub not_before_us: u64,
     }
 
     /// The time up to which a node has delivered its hints. Times are Unix time in milliseconds.

@@ -24,13 +24,13 @@ use gramme_wire::client::{
 };
 use gramme_wire::join::{Join, JoinError, JoinReply};
 use gramme_wire::peer::{
-    AckStatus, ChannelMessage, CompareRange, CompareRangeReply, ComparedKey, DiskPressure, Drain, DrainReply,
-    DuplicateIdentity, Durability, Forward, ForwardReply, Fragment, GetLayout, GetProgress, Gossip,
-    HandoffWatermark, Health, Heartbeat, Hint, HintReply, LayoutDeltas, Leaves, LeavesReply, ListKeys,
-    ListKeysReply, ListedRow, LogPosition, NewLayout, PartitionLeaves, PartitionSeenSet, PaxosMessage,
-    Position, Progress, Properties, PropertiesReply, PropertiesVersion, Put, PutOutput, RangeDigest, Read,
-    ReadDigests, ReadDigestsReply, ReadExtras, ReadReply, ReadReplyExtras, Repair, ReplicaStatus,
-    ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Roots, RootsReply, ScanIndex,
+    AckStatus, ChannelMessage, ClockEcho, CompareRange, CompareRangeReply, ComparedKey, DiskPressure, Drain,
+    DrainReply, DuplicateIdentity, Durability, Forward, ForwardReply, Fragment, GetLayout, GetProgress,
+    Gossip, HandoffWatermark, Health, Heartbeat, Hint, HintReply, LayoutDeltas, Leaves, LeavesReply,
+    ListKeys, ListKeysReply, ListedRow, LogPosition, NewLayout, PartitionLeaves, PartitionSeenSet,
+    PaxosMessage, Position, Progress, Properties, PropertiesReply, PropertiesVersion, Put, PutOutput,
+    RangeDigest, Read, ReadDigests, ReadDigestsReply, ReadExtras, ReadReply, ReadReplyExtras, Repair,
+    ReplicaStatus, ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Roots, RootsReply, ScanIndex,
     ScanIndexReply, SignedPosition, StreamAck, StreamEvent, StrictReply, StrictRequest, Timeline,
     Unsupported, WatchedHash, Write, WriteReply,
 };
@@ -233,6 +233,8 @@ fn peer_messages() -> Vec<PeerMessage> {
             boot: 1,
             process: 1,
             wall_clock_us: 12,
+            monotonic_us: 21,
+            echo: Some(ClockEcho { process: 22, not_before_us: 23 }),
             layout: LayoutId::new(1, 2),
             layout_digest: 20,
             properties: 3,

@@ -169,6 +169,9 @@ pub struct NodeStatus {
     /// Whether the member may have lost its Paxos vote on the next cluster layout, and therefore abstains
     /// from that vote.
     pub lost_acceptor_state: bool,
+    /// The offset of the member's clock from the median in microseconds, or `None` if it has not been measured. It is
+    /// positive if the clock is ahead, and excludes any part that network delay could explain.
+    pub clock_offset_us: Option<i64>,
     /// The member's clock skew in microseconds, or `None` if the skew is within tolerance.
     pub clock_skew_us: Option<u64>,
     /// The number of partitions that the member owns.

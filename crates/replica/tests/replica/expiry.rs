@@ -349,8 +349,8 @@ fn listing_includes_keys_with_uncertain_expiry() {
     alone.list("default", Some("b"), None);
     // The owners disagree on whether the key has expired, so this node reads it and decides.
     harness.skew = 3_600_000_000;
-    (0..3).for_each(|_| harness.receive_heartbeat(B, None, WALL_CLOCK_US + 3_600_000_000));
-    (0..3).for_each(|_| harness.receive_heartbeat(C, None, WALL_CLOCK_US + 3_600_000_000));
+    harness.receive_heartbeat(B, None, WALL_CLOCK_US + 3_600_000_000);
+    harness.receive_heartbeat(C, None, WALL_CLOCK_US + 3_600_000_000);
     alone.serve_reads_from(&mut harness);
     assert_eq!(alone.take_page().keys, [key()]);
 }
@@ -359,7 +359,7 @@ fn listing_includes_keys_with_uncertain_expiry() {
 fn extreme_peer_clock_does_not_break_puts() {
     let mut harness = harness(3);
     harness.connect();
-    (0..3).for_each(|_| harness.receive_heartbeat(B, None, WALL_CLOCK_US + (1 << 63)));
+    harness.receive_heartbeat(B, None, WALL_CLOCK_US + (1 << 63));
     put_acknowledged(&mut harness, put_with_ttl(60));
 }
 

@@ -19,9 +19,9 @@ use gramme_step::{
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    Coordination, CoordinationState, CoordinationVersion, DiskPressure, Durability, HandoffWatermark,
-    Heartbeat, LogPosition, NewLayout, Phase, ReadExtras, Repair, ReplicaStatus, ReplyHeader, RequestHeader,
-    SignedPosition, Timeline, Write, WriteReply,
+    ClockEcho, Coordination, CoordinationState, CoordinationVersion, DiskPressure, Durability,
+    HandoffWatermark, Heartbeat, LogPosition, NewLayout, Phase, ReadExtras, Repair, ReplicaStatus,
+    ReplyHeader, RequestHeader, SignedPosition, Timeline, Write, WriteReply,
 };
 
 pub(crate) const LOCAL_ID: NodeId = NodeId(1);
@@ -279,6 +279,7 @@ impl Harness {
             acked_boot,
             acked_data_loss_count,
             wall_clock_us,
+            echo: Some(self.echo()),
             handoff_watermark,
             ..default_heartbeat()
         };
@@ -287,6 +288,11 @@ impl Harness {
             id: RequestId(1),
             message: PeerMessage::Heartbeat(Box::new(heartbeat)),
         });
+    }
+
+    /// Returns the echo in a heartbeat that a peer sends now.
+    pub(crate) fn echo(&self) -> ClockEcho {
+        ClockEcho { process: self.replica.process(), not_before_us: self.now }
     }
 
     pub(crate) fn properties_digest(&mut self) -> u64 {
@@ -760,6 +766,8 @@ pub(crate) fn default_heartbeat() -> Heartbeat {
         boot: 7,
         process: 7,
         wall_clock_us: WALL_CLOCK_US,
+        monotonic_us: 0,
+        echo: None,
         layout: LayoutId::new(1, 1),
         layout_digest: 0,
         properties: 0,

@@ -74,7 +74,7 @@ impl Harness {
         self.step(Input::Message { from, id, message: PeerMessage::HintReply(reply) });
     }
 
-    fn status(&mut self) -> ClusterStatus {
+    pub(crate) fn status(&mut self) -> ClusterStatus {
         self.replies.clear();
         self.step(Input::Client { request_id: ClientRequestId(90), request: ClientRequest::Status });
         let Response::Status(status) = self.take_response() else { panic!("a status") };
@@ -619,7 +619,7 @@ fn fallback_restored_from_snapshot_uses_new_actor() {
     harness.commit_all();
     let heartbeat = harness.sent_heartbeat(others[0]);
     let beyond = harness.signed_position(&heartbeat, 100);
-    harness.receive_heartbeat(others[0], Some(beyond), WALL_CLOCK_US);
+    harness.receive_heartbeat(others[0], Some(beyond), WALL_CLOCK_US + harness.now);
     harness.commit_all();
     // The node assigns no dots while it may be missing some of its own writes.
     harness.replies.clear();

@@ -90,7 +90,7 @@ impl Harness {
     pub(crate) fn lose_owned_data(&mut self) {
         let heartbeat = self.sent_heartbeat(B);
         let beyond = self.signed_position(&heartbeat, 100);
-        self.receive_heartbeat(B, Some(beyond), WALL_CLOCK_US);
+        self.receive_heartbeat(B, Some(beyond), WALL_CLOCK_US + self.now);
         self.commit_all();
     }
 

@@ -194,7 +194,7 @@ fn proposal_aborts_when_proposer_loses_vote() {
     assert!(harness.sent.iter().any(|(.., message)| message.name() == "Paxos"));
     let heartbeat = harness.sent_heartbeat(B);
     let beyond = harness.signed_position(&heartbeat, 100);
-    harness.receive_heartbeat(B, Some(beyond), WALL_CLOCK_US);
+    harness.receive_heartbeat(B, Some(beyond), WALL_CLOCK_US + harness.now);
     let started_at = harness.now;
     for _ in 0..1_000 {
         harness.now = harness.now.max(harness.timer);

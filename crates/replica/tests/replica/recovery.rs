@@ -37,6 +37,7 @@ impl Harness {
             acked_data_loss_count,
             hint_targets,
             wall_clock_us,
+            echo: Some(self.echo()),
             ..default_heartbeat()
         };
         self.step(Input::Message {
@@ -218,7 +219,7 @@ fn second_data_loss_restarts_recovery() {
     harness.reply_roots(requests[0], Vec::new());
     let heartbeat = harness.sent_heartbeat(C);
     let beyond = harness.signed_position(&heartbeat, 100);
-    harness.receive_heartbeat(C, Some(beyond), WALL_CLOCK_US);
+    harness.receive_heartbeat(C, Some(beyond), WALL_CLOCK_US + harness.now);
     // This reply is to a request from before the loss, and the peers have sent no heartbeat since.
     harness.reply_roots(requests[1], Vec::new());
     assert_eq!(harness.recovering_partitions(), 8);

@@ -23,9 +23,9 @@ fn recovering_partitions(harness: &Harness) -> u64 {
 }
 
 fn trigger_data_loss(harness: &mut Harness, boot: u64) {
-    harness.receive_heartbeat(C, None, WALL_CLOCK_US);
+    harness.receive_heartbeat(C, None, WALL_CLOCK_US + harness.now);
     let lost = position_of_timeline(harness, 2, boot);
-    harness.receive_heartbeat(B, Some(lost), WALL_CLOCK_US);
+    harness.receive_heartbeat(B, Some(lost), WALL_CLOCK_US + harness.now);
     harness.commit_all();
     assert!(recovering_partitions(harness) > 0);
 }

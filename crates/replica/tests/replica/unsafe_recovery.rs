@@ -32,7 +32,8 @@ impl Harness {
     pub(crate) fn heartbeat_from(&mut self, from: NodeId, heartbeat: Heartbeat) {
         let (acked_boot, properties, wall_clock_us) =
             (self.replica.boot(), self.properties_digest(), WALL_CLOCK_US + self.now);
-        let heartbeat = Heartbeat { acked_boot, properties, wall_clock_us, ..heartbeat };
+        let heartbeat =
+            Heartbeat { acked_boot, properties, wall_clock_us, echo: Some(self.echo()), ..heartbeat };
         self.step(Input::Message {
             from,
             id: RequestId(1),

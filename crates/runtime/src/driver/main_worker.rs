@@ -320,7 +320,7 @@ impl MainWorker {
         }
         let now = self.worker.now(Instant::now());
         self.worker.shared.clock.set_correction_ms(self.worker.replica.clock_correction_ms(now));
-        let is_skewed = stats.clock_skew_us > 0;
+        let is_skewed = stats.clock_skew_us > gramme_step::Now::MAX_SKEW_US;
         if std::mem::replace(&mut self.has_clock_skew, is_skewed) != is_skewed {
             let seconds = stats.clock_skew_us / 1_000_000;
             match is_skewed {
