@@ -212,7 +212,10 @@ impl Peers {
         let (heartbeat, received_at) = self.peers.get(&node)?.heartbeat.as_ref()?;
         let held_us = now.since(*received_at);
         let not_before_us = heartbeat.monotonic_us.saturating_add(held_us - max_drift_us(held_us));
-        Some(ClockEcho { process: heartbeat.process, not_before_us })
+        let handoff_confirmed_us = self
+            .handed_off_until
+            .map_or(0, |until| heartbeat.monotonic_us.saturating_sub(received_at.since(until)));
+        Some(ClockEcho { process: heartbeat.process, not_before_us, handoff_confirmed_us })
     }
 
     /// Returns each node's last reported boot time as a lower bound on the actor epochs under which it
@@ -302,12 +305,18 @@ impl Peers {
         self.watermark = HandoffWatermark { until_ms, exceptions: targets.iter().map(exception).collect() };
     }
 
-    /// Returns a time on some wall clock such that this node has delivered all writes that it held then for other nodes, or 0
-    /// if there is none. That clock has shown at least `wall_clock_us` (Unix microseconds) at the local time `at`.
+    /// Returns a local time such that `node`, which may be this node, has delivered all writes that it held then for
+    /// other nodes.
     ///
-    /// The result does not depend on clocks that agree, so a backup can rely on it without a margin.
-    pub fn handoff_confirmed_us(&self, wall_clock_us: u64, at: Instant) -> u64 {
-        self.handed_off_until.map_or(0, |until| wall_clock_us.saturating_sub(at.since(until)))
+    /// The result depends on no wall clock, so a backup can rely on it without a margin.
+    pub fn handoff_confirmed_at(&self, node: NodeId, cx: &StepContext) -> Option<Instant> {
+        if node == cx.local_id() {
+            return self.handed_off_until;
+        }
+        let (heartbeat, received_at) = self.peers.get(&node)?.heartbeat.as_ref()?;
+        let echo = heartbeat.echo.as_ref().filter(|echo| echo.process == cx.process)?;
+        // A process that resumes from a memory snapshot can receive echoes of times that it has not reached again.
+        (echo.handoff_confirmed_us <= received_at.0).then_some(Instant(echo.handoff_confirmed_us))
     }
 
     /// Discards the peers' reports that they hold no hints. After a local data loss, they must report again.

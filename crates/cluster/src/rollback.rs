@@ -392,7 +392,6 @@ mod tests {
             ineligible: Vec::new(),
             hint_targets: Vec::new(),
             handoff_watermark: gramme_wire::peer::HandoffWatermark::default(),
-            handoff_confirmed_us: 0,
             transfer_pause: (0, false),
             lost_acceptor_state: false,
             has_not_voted: true,

@@ -88,11 +88,14 @@ fn partition(uri: &Uri) -> Result<PartitionId, HttpError> {
 pub(crate) async fn start(handle: &Handle, parts: &Parts) -> Result<Response, HttpError> {
     let timeout = Duration::from_millis(Params::parse(&parts.uri)?.get.timeout_ms.into());
     let (started_at, deadline) = (handle.shared.clock.unix_time(), tokio::time::Instant::now() + timeout);
+    let mut first_status_us = None;
     loop {
         let Some(NodeResponse::Status(status)) = handle.request(ClientRequest::Status).await else {
             return Err(HttpError::shutting_down(false));
         };
-        let is_pending = |node: &&NodeStatus| u128::from(node.handoff_confirmed_us) < started_at.as_micros();
+        // Wall clocks can be wrong or jump, so only monotonic time proves that a confirmation follows the start.
+        let start_us = *first_status_us.get_or_insert(status.monotonic_us);
+        let is_pending = |node: &&NodeStatus| node.handoff_confirmed_us <= start_us;
         let (undelivered, unreachable): (Vec<_>, Vec<_>) =
             status.nodes.iter().filter(is_pending).partition(|node| node.state == MemberState::Alive);
         if undelivered.is_empty() || !unreachable.is_empty() || tokio::time::Instant::now() >= deadline {

@@ -129,9 +129,6 @@ impl GlobalStep<'_> {
             ineligible,
             hint_targets: cluster.peers.hint_targets_before_restart(to, targets.into_iter()),
             handoff_watermark: cluster.peers.watermark.clone(),
-            handoff_confirmed_us: theirs
-                .zip(cluster.peers.times(to).1)
-                .map_or(0, |(theirs, at)| cluster.peers.handoff_confirmed_us(theirs.wall_clock_us, at)),
             transfer_pause: cluster.peers.transfer_pause,
             lost_acceptor_state: store.has_lost_acceptor_state(),
             has_not_voted: !consensus.has_voted(cluster.map.layout()),

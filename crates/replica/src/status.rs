@@ -72,6 +72,7 @@ impl GlobalStep<'_> {
         let nodes: Vec<_> = layout.members().iter().map(|member| node_status(member.id)).collect();
         ClusterStatus {
             node: cx.local_id(),
+            monotonic_us: now.0,
             replicas: layout.replication_factor(),
             r: default.map(|properties| properties.r).unwrap_or_default(),
             w: default.map(|properties| properties.w).unwrap_or_default(),
@@ -160,7 +161,7 @@ impl GlobalStep<'_> {
             disk_pressure: heartbeat.map_or(DiskPressure::Full, |heartbeat| heartbeat.disk_pressure),
             has_reported: health.is_some(),
             has_pending_handoff: health.is_some_and(|(has_pending_handoff, _)| *has_pending_handoff),
-            handoff_confirmed_us: heartbeat.map_or(0, |heartbeat| heartbeat.handoff_confirmed_us),
+            handoff_confirmed_us: cluster.peers.handoff_confirmed_at(id, cx).map_or(0, |at| at.0),
             needs_anti_entropy: health.is_some_and(|(_, health)| health.needs_anti_entropy),
             sees_split_brain: health.is_some_and(|(_, health)| health.sees_split_brain),
             host: health.map_or_else(HostStatus::default, |(_, health)| HostStatus {
@@ -194,7 +195,6 @@ impl GlobalStep<'_> {
             replication_lag_us: Some(0),
             state_age_us: now.0,
             heartbeat_age_us: Some(0),
-            handoff_confirmed_us: cluster.peers.handoff_confirmed_us(cx.now.wall_clock_us, now),
             supported_version: Some(cx.config.supported_version),
             keys: totals.keys,
             bytes: totals.bytes,

@@ -294,9 +294,6 @@ messages! {
         pub hint_targets: Vec<NodeId>,
         /// The sender's progress in delivering hints.
         pub handoff_watermark: HandoffWatermark,
-        /// A time on the recipient's wall clock, in Unix microseconds. The sender has delivered to their owners all
-        /// writes that it held at that time, as hints or as a former owner. 0 if unknown.
-        pub handoff_confirmed_us: u64,
         /// The time at which an operator last paused or resumed partition transfers, and whether they are
         /// paused. The latest timestamp wins.
         pub transfer_pause: (u64, bool),
@@ -317,6 +314,9 @@ messages! {
         /// The earliest time at which the heartbeat may have been sent, in microseconds: the recipient's latest
         /// `monotonic_us`, plus the time since the sender received it.
         pub not_before_us: u64,
+        /// A time in microseconds, or 0 if there is none. The sender has delivered to their owners all writes that it
+        /// held at that time, as hints or as a former owner.
+        pub handoff_confirmed_us: u64,
     }
 
     /// The time up to which a node has delivered its hints. Times are Unix time in milliseconds.

@@ -234,7 +234,7 @@ fn peer_messages() -> Vec<PeerMessage> {
             process: 1,
             wall_clock_us: 12,
             monotonic_us: 21,
-            echo: Some(ClockEcho { process: 22, not_before_us: 23 }),
+            echo: Some(ClockEcho { process: 22, not_before_us: 23, handoff_confirmed_us: 19 }),
             layout: LayoutId::new(1, 2),
             layout_digest: 20,
             properties: 3,
@@ -259,7 +259,6 @@ fn peer_messages() -> Vec<PeerMessage> {
             lost_acceptor_state: true,
             has_not_voted: false,
             waives_lost_votes: true,
-            handoff_confirmed_us: 19,
         })),
         PeerMessage::Read(Read {
             header: header(),

@@ -16,6 +16,8 @@ use crate::Scope;
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClusterStatus {
     pub node: NodeId,
+    /// The time of this status on the node's monotonic clock, in microseconds.
+    pub monotonic_us: u64,
     /// The replication factor N.
     pub replicas: u8,
     /// The read quorum R of the default bucket type.
@@ -154,7 +156,7 @@ pub struct NodeStatus {
     pub has_reported: bool,
     /// Whether the member holds hints or partitions that it must hand off to other nodes.
     pub has_pending_handoff: bool,
-    /// A time on the queried node's wall clock, in Unix microseconds. The member has delivered to their owners all writes
+    /// A time on the queried node's monotonic clock, in microseconds. The member has delivered to their owners all writes
     /// that it held at that time.
     pub handoff_confirmed_us: u64,
     /// Whether the member has not completed anti-entropy with all its peers since one of them was down or

@@ -66,3 +66,19 @@ fn small_offset_is_reported_only_for_wrong_clock() {
     harness.receive_heartbeat(B, None, WALL_CLOCK_US + harness.now - 2 * SECOND);
     assert_eq!(offsets(&mut harness), [Some(0), Some(-2_000_000), Some(0)]);
 }
+
+#[test]
+fn handoff_confirmation_counts_only_for_past_of_this_process() {
+    let mut harness = harness(3);
+    harness.skew = 60_000_000;
+    harness.now = 2 * SECOND;
+    let valid = ClockEcho { handoff_confirmed_us: SECOND, ..harness.echo() };
+    let of_other_process = ClockEcho { process: 1, ..valid };
+    let of_future = ClockEcho { handoff_confirmed_us: 3 * SECOND, ..valid };
+    for (echo, expected_us) in [(valid, SECOND), (of_other_process, 0), (of_future, 0)] {
+        receive(&mut harness, B, Heartbeat { echo: Some(echo), ..default_heartbeat() });
+        let status = harness.status();
+        assert_eq!(status.monotonic_us, 2 * SECOND);
+        assert_eq!(status.nodes[1].handoff_confirmed_us, expected_us);
+    }
+}

@@ -292,7 +292,7 @@ impl Harness {
 
     /// Returns the echo in a heartbeat that a peer sends now.
     pub(crate) fn echo(&self) -> ClockEcho {
-        ClockEcho { process: self.replica.process(), not_before_us: self.now }
+        ClockEcho { process: self.replica.process(), not_before_us: self.now, handoff_confirmed_us: 0 }
     }
 
     pub(crate) fn properties_digest(&mut self) -> u64 {
@@ -788,7 +788,6 @@ pub(crate) fn default_heartbeat() -> Heartbeat {
         lost_acceptor_state: false,
         has_not_voted: true,
         waives_lost_votes: false,
-        handoff_confirmed_us: 0,
     }
 }
 

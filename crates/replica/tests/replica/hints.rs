@@ -203,7 +203,7 @@ fn hint_is_deleted_only_after_owner_syncs_it() {
     assert_eq!(harness.replica.stats().hints_delivered, 1);
 }
 
-/// A backup waits for this confirmation. It uses the recipient's clock, which is an hour behind here.
+/// A backup waits for this confirmation. It uses the recipient's monotonic clock, which is an hour ahead here.
 #[test]
 fn handoff_is_confirmed_only_up_to_oldest_hint() {
     let mut harness = harness(8);
@@ -211,9 +211,9 @@ fn handoff_is_confirmed_only_up_to_oldest_hint() {
     let key = harness.foreign_key();
     let owner = harness.owners_of(&key)[0];
     let is_confirmed = |harness: &mut Harness| {
-        let started_at = WALL_CLOCK_US + harness.now - 3_600 * SECOND;
-        harness.receive_heartbeat(B, None, started_at);
-        harness.next_heartbeat(B).handoff_confirmed_us >= started_at
+        let monotonic_us = harness.now + 3_600 * SECOND;
+        harness.heartbeat_from(B, Heartbeat { monotonic_us, ..default_heartbeat() });
+        harness.next_heartbeat(B).echo.expect("an echo").handoff_confirmed_us >= monotonic_us
     };
     assert!(is_confirmed(&mut harness));
     harness.now += 1_000;
