@@ -39,8 +39,8 @@ pub(crate) enum PutRequester {
     Client(ClientRequestId, Key),
     /// A client of this node whose read of a strict key runs as a put.
     StrictReader(ClientRequestId, Key),
-    /// A node that forwarded the put and is waiting for its outcome.
-    Peer(NodeId, RequestId),
+    /// A node that forwarded the put and is waiting for its outcome, with the key whose timestamp it receives.
+    Peer(NodeId, RequestId, Key),
 }
 
 /// The unique ID that deduplicates a put: its originating node or client, the node's boot time, and a request

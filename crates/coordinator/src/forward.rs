@@ -18,13 +18,13 @@
 //! before that time. The time is derived from the owner's heartbeats, so clock skew does not affect it. It is
 //! never later than the limit that a native client has set for the same reason.
 //!
-//! The two nodes also exchange their hybrid logical clocks. The puts that enter through one node are therefore
-//! ordered correctly even if different owners coordinate them.
+//! The two nodes also exchange their hybrid logical clocks for the put's key. The puts to one key that enter through
+//! one node are therefore ordered correctly even if different owners coordinate them.
 
 use gramme_api::HashedKey;
 use gramme_base::{debug_panic, planted};
 use gramme_cluster::{ClusterState, Path};
-use gramme_object::Timestamp;
+use gramme_object::{Key, Timestamp};
 use gramme_quorum::{PutError, QuorumNotMet, ReplicaError, ReplicaPosition};
 use gramme_ring::NodeId;
 use gramme_shard::{Ineligible, ShardContext, request_header};
@@ -150,7 +150,8 @@ impl Entry<PendingForward> {
         self.attempts += 1;
         self.stage =
             Stage::Sent(Attempt { owner, next_hop, start_by, start_by_ms, gives_up_at: self.deadline() });
-        let (header, timestamp) = (request_header(cluster, self.hashed_key.partition), cx.timestamp());
+        let header = request_header(cluster, self.hashed_key.partition);
+        let timestamp = cx.hybrid_clock.latest(&put.key);
         let mut skipped = self.skipped.clone();
         // If several links are broken, the owner may keep deferring to one that this node cannot reach at all.
         if self.backoff_us == MAX_BACKOFF_US {
@@ -349,9 +350,9 @@ impl Coordinator {
         forward: peer::Forward,
     ) {
         let peer::Forward { header, origin, boot, request, timestamp, owner, skipped, put } = forward;
-        observe(local, timestamp);
+        observe(local, &put.key, timestamp);
         let hashed_key = local.cluster.map.hash_key(put.key.clone());
-        let requester = PutRequester::Peer(from, id);
+        let requester = PutRequester::Peer(from, id, put.key.clone());
         let put_id = PutId { origin, boot, request };
         // Check for duplicates first. Responding to a duplicate with `Overloaded` would claim that nothing
         // was written, which may be false.
@@ -385,19 +386,8 @@ impl Coordinator {
         id: RequestId,
         reply: ForwardReply,
     ) {
-        observe(local, reply.timestamp);
         let Some(forward) = self.forwards.get_mut(id) else { return };
         let Some(attempt) = forward.attempt_at(from) else { return };
-        if forward.relay_to.is_some() {
-            return self.complete_forward(local.cx, id, reply.outcome);
-        }
-        // A slow link or a long queue can exceed the window although the owner is healthy.
-        let may_be_late = attempt.start_by.since(local.cx.now.monotonic) < START_WINDOW_US / 2;
-        if reply.outcome == Err(PutError::Overloaded) && may_be_late && forward.window_us == START_WINDOW_US {
-            forward.window_us = u64::MAX;
-            let Some(id) = self.end_attempt(local.cx, id) else { return };
-            return self.route_forward(local, id);
-        }
         let not_started = match &reply.outcome {
             Err(PutError::Overloaded) => Some(ReplicaError::Overloaded),
             Err(PutError::DiskFull) => Some(ReplicaError::DiskFull),
@@ -408,6 +398,21 @@ impl Coordinator {
             }
             _ => None,
         };
+        // The clock of an owner that has written nothing must not affect the key.
+        let is_unchanged = reply.outcome.as_ref().is_ok_and(|output| output.dot.is_none());
+        if not_started.is_none() && !is_unchanged {
+            observe(local, &forward.put.key, reply.timestamp);
+        }
+        if forward.relay_to.is_some() {
+            return self.complete_forward(local.cx, id, reply.outcome);
+        }
+        // A slow link or a long queue can exceed the window although the owner is healthy.
+        let may_be_late = attempt.start_by.since(local.cx.now.monotonic) < START_WINDOW_US / 2;
+        if reply.outcome == Err(PutError::Overloaded) && may_be_late && forward.window_us == START_WINDOW_US {
+            forward.window_us = u64::MAX;
+            let Some(id) = self.end_attempt(local.cx, id) else { return };
+            return self.route_forward(local, id);
+        }
         match (not_started, reply.outcome) {
             (Some(failure), _) => self.on_forward_not_started(local, id, from, failure),
             (None, outcome) => self.complete_forward(local.cx, id, outcome),
@@ -476,7 +481,7 @@ impl Coordinator {
             }
             Stage::Waiting(at) if at <= now => self.route_forward(local, id),
             Stage::Sent(Attempt { next_hop, start_by_ms, gives_up_at, .. }) if gives_up_at <= now => {
-                observe(local, Timestamp::from_millis(start_by_ms));
+                observe(local, &forward.put.key, Timestamp::from_millis(start_by_ms));
                 local.cx.stats.puts_forwarded_unknown += 1;
                 self.complete_forward(local.cx, id, Err(PutError::OutcomeUnknown(next_hop.into())));
             }
@@ -521,6 +526,7 @@ pub(crate) fn not_coordinator(owner: NodeId) -> PutError {
     PutError::NoCoordinator(failed_at(owner, ReplicaError::NotCoordinator))
 }
 
-fn observe(local: &mut ShardContext<'_>, timestamp: Timestamp) {
-    local.cx.observe_timestamp(timestamp, local.cluster.clock.now_ms(local.cx.now));
+fn observe(local: &mut ShardContext<'_>, key: &Key, timestamp: Timestamp) {
+    let wall = Timestamp::from_micros(local.cluster.clock.now_us(local.cx.now));
+    local.cx.hybrid_clock.observe(key, timestamp, wall);
 }

@@ -212,7 +212,6 @@ impl ShardContext<'_> {
         if timestamp.exceeds_max_skew(millis) {
             return Err(ReplicaStatus::Rejected);
         }
-        self.cx.observe_timestamp(timestamp, millis);
         let level = match write.durability {
             Durability::Synced => DurabilityLevel::Synced,
             Durability::Buffered => DurabilityLevel::Written,

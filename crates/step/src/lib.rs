@@ -3,6 +3,7 @@
 
 mod commit_tracker;
 mod config;
+mod hybrid_clock;
 mod ids;
 mod index;
 mod io;
@@ -15,6 +16,7 @@ mod timers;
 
 pub use commit_tracker::CommitTracker;
 pub use config::{Config, Limits};
+pub use hybrid_clock::HybridClock;
 pub use ids::{BatchSeq, Instant, RequestId};
 pub use index::{Candidate, IndexPage, IndexRead, IndexRow, Verdict};
 pub use io::{

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use gramme_admission::AdaptiveThrottle;
 use gramme_api::{HostStatus, MAX_SHARDS, Response, Stats, is_within, shard_of};
 use gramme_base::{ClusterVersion, planted};
-use gramme_object::{Object, Timestamp};
+use gramme_object::Object;
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{DiskPressure, Priority, ReplicaStatus};
@@ -16,6 +16,7 @@ use rand::rngs::ChaCha8Rng;
 
 use crate::commit_tracker::CommitTracker;
 use crate::config::{Config, Limits};
+use crate::hybrid_clock::HybridClock;
 use crate::ids::{BatchSeq, Instant, RequestId};
 use crate::io::{BatchOp, ClientRequestId, Effect, Input, Now, ShardEvent};
 use crate::ops::{CommitWaiter, Completion, DurabilityLevel, ReplyTo, Superseded, WriteWaiter, done_status};
@@ -64,8 +65,8 @@ pub struct StepContext {
     pub spare_memory_bytes: u64,
     /// The size of the rows that recovering partitions have stored since the disk pressure was last normal.
     recovery_bytes: u64,
-    /// The latest hybrid logical clock timestamp that this shard issued or observed.
-    pub(crate) timestamp: Timestamp,
+    /// The source of the timestamps of this shard's writes.
+    pub hybrid_clock: HybridClock,
     /// Submission time of the oldest foreground batch not yet durable, sampled at the start of the step.
     pub oldest_unsynced_at: Option<Instant>,
     /// The number of client requests that have not received a response yet.
@@ -154,7 +155,7 @@ impl StepContext {
             recovery_bytes: 0,
             host: HostStatus::default(),
             spare_memory_bytes: 0,
-            timestamp: Timestamp::default(),
+            hybrid_clock: HybridClock::default(),
             oldest_unsynced_at: None,
             open_requests: 0,
             capturing: BTreeSet::new(),
@@ -310,31 +311,6 @@ impl StepContext {
         debug_assert!(self.open_requests > 0, "responded to {request_id:?}, but no request is open");
         self.open_requests = self.open_requests.saturating_sub(1);
         self.out.push(Effect::Reply { request_id, response });
-    }
-
-    // Timestamps.
-
-    /// Returns the latest timestamp that this shard has issued or observed.
-    pub const fn timestamp(&self) -> Timestamp {
-        self.timestamp
-    }
-
-    /// Advances the hybrid logical clock to `timestamp`, unless that is too far ahead of `wall_millis`.
-    ///
-    /// A timestamp that is too far ahead may arrive through repair and is stored, but does not advance the
-    /// local clock.
-    pub fn observe_timestamp(&mut self, timestamp: Timestamp, wall_millis: u64) {
-        if !timestamp.is_ahead(wall_millis) {
-            self.timestamp = self.timestamp.max(timestamp);
-        }
-    }
-
-    /// Returns a new timestamp that is at least `wall`. It is also later than all observed ones, unless those are
-    /// too far ahead of `wall`.
-    pub fn next_timestamp(&mut self, wall: Timestamp) -> Timestamp {
-        let next = self.timestamp.next().max(wall);
-        self.timestamp = if next.is_ahead(wall.millis()) { wall } else { next };
-        self.timestamp
     }
 
     // Storage.

@@ -199,7 +199,7 @@ messages! {
         /// The forwarded put's request number, which is unique within one incarnation of the node where the
         /// put originated.
         pub request: u64,
-        /// The sender's hybrid logical clock. The write gets a later timestamp.
+        /// The sender's hybrid logical clock for the key. The write gets a later timestamp.
         pub timestamp: Timestamp,
         /// The owner that is to coordinate the put. Any other recipient relays the put to it.
         pub owner: NodeId,
@@ -231,7 +231,7 @@ messages! {
         /// The reply header with the status and partition state reported by the owner that coordinated the
         /// forwarded put.
         pub header: ReplyHeader,
-        /// The coordinator's hybrid logical clock, which is at least the timestamp of the write.
+        /// The coordinator's hybrid logical clock for the key, which is at least the timestamp of the write.
         pub timestamp: Timestamp,
         pub outcome: Result<PutOutput, PutError>,
     }

@@ -138,9 +138,10 @@ pub(super) fn apply_mutation(
         *is_unanimous = copies > 0;
     }
     let time = cluster.clock.time(cx.now);
-    cx.observe_timestamp(object.newest_timestamp(), time.now);
     let (dot, now) = (store.next_dot(cx, partition), Timestamp::from_micros(cluster.clock.now_us(cx.now)));
-    let mut new_version = NewVersion { dot, stamp: cx.next_timestamp(now), random: cx.random() };
+    cx.hybrid_clock.observe(&hashed_key.key, object.newest_timestamp(), now);
+    let stamp = cx.hybrid_clock.issue(&hashed_key.key, now);
+    let mut new_version = NewVersion { dot, stamp, random: cx.random() };
     if let Some(complete_at_ms) = params.options.backdate_to_ms {
         new_version.stamp = backdate(local, partition, &object, complete_at_ms, new_version.stamp);
     }

@@ -90,13 +90,13 @@ pub(super) fn send_outcome(
             let response = crate::strict::get_response(cx, &key, outcome);
             cx.reply(request_id, response);
         }
-        PutRequester::Peer(node, id) => {
+        PutRequester::Peer(node, id, key) => {
             let status = if outcome.is_ok() { ReplicaStatus::DoneBuffered } else { ReplicaStatus::Rejected };
             // The owner's partition state is reported in replies to reads and writes instead.
             let header = empty_header(status);
             let message = PeerMessage::ForwardReply(Box::new(ForwardReply {
                 header,
-                timestamp: cx.timestamp(),
+                timestamp: cx.hybrid_clock.latest(&key),
                 outcome,
             }));
             cx.send(node, id, REPLY_TTL_US, message);

@@ -1,14 +1,20 @@
 //! Tests that delay is not taken for clock skew, and that a wrong clock does not affect other nodes' writes.
 
 use gramme_api::{ClientPut, LWW_TYPE};
-use gramme_object::Key;
+use gramme_object::{Key, Object, Sibling, Timestamp};
+use gramme_quorum::{PutError, ReplicaPosition};
 use gramme_ring::NodeId;
 use gramme_step::{Input, RequestId, StoredState};
+use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{ClockEcho, Heartbeat};
+use gramme_wire::peer::{ClockEcho, Durability, ForwardReply, Heartbeat, PutOutput, ReplicaStatus, Write};
 
 use crate::harness::*;
 use crate::peers::SECOND;
+use crate::start_limits::take_forward;
+
+/// A timestamp from a clock that is three seconds ahead.
+const AHEAD: Timestamp = Timestamp::from_micros(WALL_CLOCK_US + 3 * SECOND);
 
 fn receive(harness: &mut Harness, from: NodeId, heartbeat: Heartbeat) {
     let heartbeat = Heartbeat { acked_boot: harness.replica.boot(), ..heartbeat };
@@ -81,4 +87,83 @@ fn handoff_confirmation_counts_only_for_past_of_this_process() {
         assert_eq!(status.monotonic_us, 2 * SECOND);
         assert_eq!(status.nodes[1].handoff_confirmed_us, expected_us);
     }
+}
+
+/// Starts a put that the node coordinates, and returns its timestamp.
+fn coordinate(harness: &mut Harness, request_id: u64, key: Key) -> Timestamp {
+    harness.put(request_id, ClientPut { key, ..client_put("x") });
+    let (_, _, write) = harness.take_writes().pop().expect("a write");
+    Object::decode(&write.object).expect("an object").single_version(write.dot).newest_timestamp()
+}
+
+/// Asserts that a put to a new key gets the time of the wall clock.
+fn assert_other_key_is_unaffected(harness: &mut Harness) {
+    let mut keys =
+        (0..100).map(|number| Key::new(LWW_TYPE, "other", format!("{number}")).expect("valid parts"));
+    let key = keys.find(|key| harness.owners_of(key).contains(&LOCAL_ID)).expect("an owned key");
+    harness.now += 10;
+    assert_eq!(coordinate(harness, 9, key), Timestamp::from_micros(WALL_CLOCK_US + harness.now));
+}
+
+#[test]
+fn write_from_fast_clock_affects_only_its_key() {
+    let mut harness = harness(3);
+    let sibling = Sibling {
+        timestamp: AHEAD,
+        write_id: 1,
+        expires_at_ms: None,
+        content: None,
+        origin: Default::default(),
+        strict: None,
+    };
+    let dot = Dot::new(Actor(2), 1);
+    let write = Write {
+        header: harness.header(),
+        key: key(),
+        position: ReplicaPosition::default(),
+        durability: Durability::Synced,
+        dot,
+        object: Object::from_write(&Context::new(), dot, sibling).encode().into(),
+    };
+    harness.step(Input::Message { from: B, id: RequestId(1), message: PeerMessage::Write(write) });
+    harness.commit_all();
+    assert!(coordinate(&mut harness, 1, key()) > AHEAD);
+    assert_other_key_is_unaffected(&mut harness);
+}
+
+#[test]
+fn reply_from_fast_clock_affects_only_key_that_it_wrote() {
+    let written = PutOutput { dot: Some(Dot::new(Actor(2), 1)), ..PutOutput::default() };
+    let cases = [(Ok(written), true), (Ok(PutOutput::default()), false), (Err(PutError::DiskFull), false)];
+    for (outcome, is_written) in cases {
+        let mut harness = harness(8);
+        harness.connect();
+        harness.put(1, ClientPut { key: harness.foreign_key(), ..client_put("x") });
+        let (from, id, _) = take_forward(&mut harness).expect("a forward");
+        let reply = ForwardReply { header: header(ReplicaStatus::DoneBuffered), timestamp: AHEAD, outcome };
+        harness.step(Input::Message { from, id, message: PeerMessage::ForwardReply(Box::new(reply)) });
+        harness.put(2, ClientPut { key: harness.foreign_key(), ..client_put("y") });
+        let (_, _, next) = take_forward(&mut harness).expect("a forward");
+        assert_eq!(next.timestamp >= AHEAD, is_written);
+        assert_other_key_is_unaffected(&mut harness);
+    }
+}
+
+#[test]
+fn unknown_outcome_at_fast_clock_affects_only_its_key() {
+    let mut harness = harness(8);
+    harness.connect();
+    let key = harness.foreign_key();
+    for owner in harness.owners_of(&key) {
+        harness.receive_heartbeat(owner, None, WALL_CLOCK_US + 3 * SECOND);
+    }
+    harness.put(1, ClientPut { key: key.clone(), ..client_put("x") });
+    let (_, _, first) = take_forward(&mut harness).expect("a forward");
+    harness.now += SECOND;
+    harness.step(Input::Timer);
+    harness.commit_all();
+    harness.put(2, ClientPut { key, ..client_put("y") });
+    let (_, _, second) = take_forward(&mut harness).expect("a forward");
+    assert_eq!(Some(second.timestamp.millis()), first.put.options.start_by_ms);
+    assert_other_key_is_unaffected(&mut harness);
 }

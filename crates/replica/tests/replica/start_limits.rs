@@ -18,7 +18,7 @@ fn limited_put(key: Key, start_by_ms: Option<u64>) -> ClientPut {
 }
 
 /// Drains the sent messages and returns the forwarded put, if there is one.
-fn take_forward(harness: &mut Harness) -> Option<(NodeId, RequestId, Forward)> {
+pub(crate) fn take_forward(harness: &mut Harness) -> Option<(NodeId, RequestId, Forward)> {
     std::mem::take(&mut harness.sent).into_iter().find_map(|(to, id, message)| match message {
         PeerMessage::Forward(forward) => Some((to, id, *forward)),
         _ => None,
