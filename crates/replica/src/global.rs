@@ -47,8 +47,7 @@ impl GlobalStep<'_> {
         out.append(&mut self.shard.cx.out);
         std::mem::swap(&mut self.shard.cx.out, out);
         // Other shards may have run since `now` was read, and this step must be ordered after them.
-        let monotonic = self.shards().map(|shard| shard.cx.now.monotonic).fold(now.monotonic, Ord::max);
-        let now = Now { monotonic, ..now };
+        let now = self.shards().map(|shard| shard.cx.now).fold(now, Now::advance_to);
         self.cluster.totals = self.totals();
         self.for_each_shard(|cluster, shard| {
             shard.cx.begin_step(now);

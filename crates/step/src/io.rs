@@ -33,6 +33,26 @@ impl Now {
     /// The maximum tolerated skew of the wall clock, in microseconds. This is half the skew at which replicas
     /// reject a timestamp.
     pub const MAX_SKEW_US: u64 = 5_000_000;
+
+    /// Advances both clocks to `other` if that is a later reading.
+    ///
+    /// Advancing only the monotonic clock would make a delayed thread's wall clock appear slow.
+    ///
+    /// ```
+    /// use gramme_step::{Instant, Now};
+    /// let delayed = Now { monotonic: Instant(1), wall_clock_us: 101 };
+    /// let later = Now { monotonic: Instant(7), wall_clock_us: 107 };
+    /// assert_eq!(delayed.advance_to(later), later);
+    /// let set_back = Now { monotonic: Instant(8), wall_clock_us: 50 };
+    /// assert_eq!(set_back.advance_to(later), set_back);
+    /// ```
+    #[must_use]
+    pub fn advance_to(self, other: Self) -> Self {
+        if other.monotonic <= self.monotonic {
+            return self;
+        }
+        Self { wall_clock_us: self.wall_clock_us.max(other.wall_clock_us), ..other }
+    }
 }
 
 /// The ID of a client request, chosen by the I/O layer that drives the replica state machine and valid until

@@ -176,7 +176,7 @@ impl StepContext {
     /// The monotonic time never moves backward, even if another thread has already run a step with a later
     /// reading.
     pub fn begin_step(&mut self, now: Now) {
-        self.now = Now { monotonic: self.now.monotonic.max(now.monotonic), ..now };
+        self.now = now.advance_to(self.now);
         self.oldest_unsynced_at = self.commits.oldest_foreground();
     }
 

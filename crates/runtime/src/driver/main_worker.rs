@@ -318,7 +318,7 @@ impl MainWorker {
                 false => tracing::info!("all partitions count toward quorums again"),
             }
         }
-        let now = self.worker.now(Instant::now());
+        let now = self.worker.now();
         self.worker.shared.clock.set_correction_ms(self.worker.replica.clock_correction_ms(now));
         let is_skewed = stats.clock_skew_us > gramme_step::Now::MAX_SKEW_US;
         if std::mem::replace(&mut self.has_clock_skew, is_skewed) != is_skewed {

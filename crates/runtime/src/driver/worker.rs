@@ -393,7 +393,7 @@ impl Worker {
             return;
         }
         // The clock is read after the whole batch has arrived, so no write gets a timestamp from before its arrival.
-        let (now, replica, timer) = (self.now(started_at), Arc::clone(&self.replica), io_state.timer);
+        let (now, replica, timer) = (self.now(), Arc::clone(&self.replica), io_state.timer);
         let (mut guard, mut effects) = (replica.lock_shard(shard), std::mem::take(&mut self.effects));
         self.watchdog.before_steps();
         while let Some(input) = inputs.pop_front() {
@@ -421,9 +421,10 @@ impl Worker {
         }
     }
 
-    pub(super) fn now(&self, now: Instant) -> Now {
+    /// Reads both clocks together, because a delay between the readings would look like clock skew.
+    pub(super) fn now(&self) -> Now {
         Now {
-            monotonic: gramme_step::Instant((now - self.started_at).as_micros() as u64),
+            monotonic: gramme_step::Instant(self.started_at.elapsed().as_micros() as u64),
             wall_clock_us: (self.wall_clock)(),
         }
     }
