@@ -65,11 +65,24 @@ tests:
         eval_time: 20m
         exp_samples:
           - { labels: '{alertname="GrammeScrapeFailing",severity="warning"}', value: 1 }
-          - { labels: '{alertname="GrammeDegraded",severity="warning",code="node-down"}', value: 1 }
+          - { labels: '{alertname="GrammeToleratedError",severity="warning",code="node-down"}', value: 1 }
       - { expr: *firing, eval_time: 6h, exp_samples: [] }
       - expr: *firing
         eval_time: 7h
         exp_samples: [{ labels: '{alertname="GrammeNotConverging",severity="warning",code="not-safe-to-stop"}', value: 1 }]
+
+  - name: a node is degraded
+    interval: 1m
+    input_series:
+      - *up
+      - *ready
+      - { series: 'gramme_degraded{instance="n1"}', values: 1x30 }
+      - { series: 'gramme_health_check{code="node-degraded",severity="warning"}', values: 1x30 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 4m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: [{ labels: '{alertname="GrammeNodeDegraded",severity="warning"}', value: 1 }]
 
   - name: half of the writes fail
     interval: 1m

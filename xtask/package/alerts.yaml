@@ -66,7 +66,7 @@ groups:
           severity: critical
         annotations: *check
       # The cluster serves requests despite these errors.
-      - alert: GrammeDegraded
+      - alert: GrammeToleratedError
         expr: gramme_health_check{code=~"node-down|partitions-recovering|repair-pending|clock-skew|no-redundancy|rescue-mode"} == 1
         for: 10m
         labels:
@@ -86,8 +86,16 @@ groups:
           severity: warning
         annotations:
           summary: The last complete backup is too old
+      # Every node reports the check `node-degraded`, but only the slow one sets this gauge.
+      - alert: GrammeNodeDegraded
+        expr: gramme_degraded == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is much slower than its peers; `gramme status` shows why"
       - alert: GrammeHealthWarning
-        expr: gramme_health_check{severity="warning",code!="backup-overdue"} == 1
+        expr: gramme_health_check{severity="warning",code!~"backup-overdue|node-degraded"} == 1
         for: 15m
         labels:
           severity: warning

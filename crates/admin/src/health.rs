@@ -17,8 +17,8 @@ use crate::health_check::{CheckCode, HealthCheck, Severity};
 use crate::index::BuildState;
 use crate::names::NodeNames;
 use crate::status::{
-    DiskPressure, ExcessiveQuorum, HintStatus, IndexBuilds, LargeCollection, LargeGroup, MemberStatus,
-    NodeState, PendingRepair, StatusResponse, UnassignedNode,
+    Degradation, DiskPressure, ExcessiveQuorum, HintStatus, IndexBuilds, LargeCollection, LargeGroup,
+    MemberStatus, NodeState, PendingRepair, StatusResponse, UnassignedNode,
 };
 
 /// The prefix of the health check message that tells operators not to stop a node yet. `gramme status --wait`
@@ -111,6 +111,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
     if !is_stable && !checks.iter().any(is_error) {
         checks.insert(0, HealthCheck::new(CheckCode::NotSafeToStop, not_ready_message(status)));
     }
+    checks.extend(status.nodes.iter().filter_map(degraded_node));
     checks.extend(expired_secret(status));
     checks.extend(expiring_soon(status));
     checks.extend(status.nodes.iter().filter_map(clock_offset));
@@ -302,34 +303,64 @@ fn down_nodes(status: &StatusResponse) -> Option<HealthCheck> {
     ))
 }
 
+/// Reports a member that is much slower than its peers.
+fn degraded_node(node: &MemberStatus) -> Option<HealthCheck> {
+    let (operations, suspects) = match node.degraded? {
+        Degradation::DiskWrites => ("disk writes", "its disk"),
+        Degradation::DiskReads => ("disk reads", "its disk"),
+        Degradation::Network => ("network responses", "its network and its CPU load"),
+    };
+    let name = &node.id;
+    let message = format!(
+        "the {operations} of {name} are, or recently were, much slower than those of its peers. Other nodes are \
+         preferred until it has recovered. Check {suspects}. If the fault persists, stop or replace {name}."
+    );
+    Some(HealthCheck::new(CheckCode::NodeDegraded, message))
+}
+
 /// Builds the `not-safe-to-stop` message, which lists conditions that resolve without operator action.
 fn not_ready_message(status: &StatusResponse) -> String {
     let moves = status.partitions_transferring > 0 || status.under_replicated;
     let reasons = [
         "no response from",
         "replicas are not quorum-eligible yet on",
+        "writes are not yet acknowledged by",
         "handoff is pending on",
         "anti-entropy after an outage is pending on",
         "voting on layout changes is not yet possible on",
         "an index is still being built on",
     ];
+    let degraded = member_ids(status, |node| node.degraded.is_some());
+    let has_late_member = !degraded.is_empty() || status.nodes.iter().any(|node| node.unacknowledged_writes);
     let reason = |node: &MemberStatus| {
         let is = [
             node.state == NodeState::Suspect || !node.responded,
             node.quorum_eligible == Some(false),
-            node.pending_handoff,
-            node.needs_anti_entropy,
+            node.unacknowledged_writes,
+            // All members have these while one of them is late, so naming them would point away from the cause.
+            node.pending_handoff && !has_late_member,
+            node.needs_anti_entropy && !has_late_member,
             node.non_voting,
             node.index_builds.as_ref().is_some_and(|builds| builds.in_use),
         ];
         is.iter().position(|is| *is)
     };
+    let are_others_ready = status.nodes.iter().all(|node| node.degraded.is_some() || reason(node).is_none());
+    if let [name] = degraded[..]
+        && are_others_ready
+    {
+        return format!(
+            "do not stop a node other than {name}, which is degraded and may lack recent writes."
+        );
+    }
     let messages = reasons.iter().enumerate().filter_map(|(at, text)| {
         let node_ids = member_ids(status, |node| reason(node) == Some(at));
         (!node_ids.is_empty()).then(|| format!("{text} {}", node_ids.join(", ")))
     });
+    let late =
+        (!degraded.is_empty()).then(|| format!("recent writes may be missing on {}", degraded.join(", ")));
     let text: Vec<String> =
-        messages.chain(moves.then(|| "partitions are being transferred".to_owned())).collect();
+        messages.chain(late).chain(moves.then(|| "partitions are being transferred".to_owned())).collect();
     format!("{NOT_READY_PREFIX}{}{WAIT_HINT}", text.join("; "))
 }
 
@@ -367,13 +398,19 @@ fn recovering_partitions(status: &StatusResponse) -> Option<HealthCheck> {
         ));
     }
     let waits_for = status.recovery_waiting_for.join(", ");
+    let degraded = member_ids(status, |node| node.degraded.is_some() && !node.is_self).join(", ");
+    let delay = if degraded.is_empty() {
+        degraded
+    } else {
+        format!(" It also waits for degraded owners: {degraded}.")
+    };
     Some(HealthCheck::new(
         CheckCode::PartitionsRecovering,
         match waits_for.is_empty() {
             true => {
                 format!(
                     "{lacks}. Recovery finishes once they have synchronized with all other owners, \
-                     which must be quorum-eligible."
+                     which must be quorum-eligible.{delay}"
                 )
             }
             false => format!(
@@ -634,12 +671,12 @@ fn lagging_gc(status: &StatusResponse) -> Option<HealthCheck> {
         .then(|| HealthCheck::new(CheckCode::GcFallingBehind, text()))
 }
 
-/// Reports members that block tombstone GC because they are unreachable or low on disk space.
+/// Reports members that block tombstone GC because they are unreachable, degraded or low on disk space.
 fn blocked_gc(status: &StatusResponse) -> Option<HealthCheck> {
     let waiting = Some(status.gc_keys_pending).filter(|waiting| *waiting > 0)?;
     let mut conditions = Vec::new();
     if !status.gc_blocked_by.is_empty() {
-        conditions.push(format!("{} can be reached", status.gc_blocked_by.join(", ")));
+        conditions.push(format!("{} can be reached without delay", status.gc_blocked_by.join(", ")));
     }
     let low: Vec<&str> = status
         .nodes
@@ -800,6 +837,22 @@ mod tests {
             evaluate(&mut status, true);
             assert_eq!((codes(&status), status.healthy), (expected, true));
         }
+    }
+
+    #[test]
+    fn degraded_member_is_named_and_may_be_stopped() {
+        let mut status = three_nodes();
+        status.nodes[0].needs_anti_entropy = true;
+        status.nodes[2].responded = false;
+        status.nodes[2].degraded = Some(Degradation::DiskReads);
+        evaluate(&mut status, false);
+        assert_eq!(codes(&status), [CheckCode::NotSafeToStop, CheckCode::NodeDegraded]);
+        assert!(status.checks[0].message.starts_with("do not stop a node other than n3"), "{status:?}");
+        assert!(status.checks[1].message.starts_with("the disk reads of n3"), "{status:?}");
+
+        status.nodes[1].quorum_eligible = Some(false);
+        evaluate(&mut status, false);
+        assert!(status.checks[0].message.starts_with(NOT_READY_PREFIX), "quorums need n3 now: {status:?}");
     }
 
     #[test]

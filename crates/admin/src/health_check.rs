@@ -101,6 +101,7 @@ check_codes! {
     NoRedundancy => Error,
     SingleReplicaPartitions => Error,
     NotSafeToStop => Error,
+    NodeDegraded => Warning,
     CertificateExpiring => Warning,
     DiskFillingUp => Warning,
     ClockOffset => Warning,

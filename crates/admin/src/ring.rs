@@ -84,6 +84,8 @@ pub struct NodeTransfers {
     pub state: NodeState,
     /// Whether the node is being removed from the cluster.
     pub leaving: bool,
+    /// Whether the node is much slower than its peers.
+    pub degraded: bool,
     /// Whether the node reported its partition transfer progress for this request.
     pub responded: bool,
     /// Whether the node has persisted the current cluster layout.

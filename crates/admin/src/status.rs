@@ -187,6 +187,11 @@ pub struct MemberStatus {
     pub split_brain: bool,
     /// Whether the member is running but does not respond to clients.
     pub unresponsive: bool,
+    /// The reason that the member is much slower than its peers, or `None` if it is not.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub degraded: Option<Degradation>,
+    /// Whether the member is late in acknowledging writes that began before this status request.
+    pub unacknowledged_writes: bool,
     /// What the repair of the member's store is waiting for, or `None` if it needs no repair.
     #[serde(deserialize_with = "Option::deserialize")]
     pub pending_repair: Option<PendingRepair>,
@@ -279,6 +284,16 @@ pub enum DiskPressure {
     Low,
     /// The disk pressure level at which a node is out of space and accepts no writes.
     Full,
+}
+
+/// The reason that a node is much slower than its peers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Degradation {
+    DiskWrites,
+    DiskReads,
+    /// Its messages are late, because of packet loss, congestion or pauses of its process.
+    Network,
 }
 
 /// What the repair of a node's store is waiting for.

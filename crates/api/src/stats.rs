@@ -44,6 +44,8 @@ gramme_base::stats! {
             puts_forwarded_unknown,
             /// Puts and deletes that this node relayed for a node that cannot reach the key's coordinator.
             puts_relayed,
+            /// Times that this node has become degraded.
+            degradations,
             /// Puts and deletes that waited at this node while their key changed its coordinator.
             puts_awaited_coordinator,
             /// Puts that were rejected because the key has too many siblings.
@@ -200,6 +202,8 @@ gramme_base::stats! {
             members_suspect,
             /// Other members that this node considers down.
             members_down,
+            /// 1 if this node is degraded, which means much slower than its peers, and otherwise 0.
+            degraded,
             /// Cluster version of this node's layout, which selects the formats that nodes send and store.
             cluster_version,
             /// Highest cluster version that this node supports.

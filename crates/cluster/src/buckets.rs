@@ -19,9 +19,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_api::{
-    BACKGROUND, BACKUP_MAX_AGE, BucketProperties, DEFAULT_BACKUP_MAX_AGE_SECS, DEFAULT_TYPE, INDEXES,
-    INTERNAL_BUCKET_PREFIX, LAST_BACKUP, LWW_TYPE, MAX_BACKGROUND_MIB_PER_SEC, PropertiesChange,
-    PropertiesError, PropertiesPatch, Scope, StrictKeys, USERS, User, Users, backup_age_secs,
+    BACKGROUND, BACKUP_MAX_AGE, BucketProperties, CoordinatorScope, DEFAULT_BACKUP_MAX_AGE_SECS,
+    DEFAULT_TYPE, INDEXES, INTERNAL_BUCKET_PREFIX, LAST_BACKUP, LWW_TYPE, MAX_BACKGROUND_MIB_PER_SEC,
+    PropertiesChange, PropertiesError, PropertiesPatch, Scope, StrictKeys, USERS, User, Users,
+    backup_age_secs,
 };
 use gramme_base::{ClusterVersion, Codec, DecodeError};
 use gramme_index::{Definition, Index, IndexName, MAX_INDEXES, MAX_INDEXES_PER_BUCKET};
@@ -312,6 +313,12 @@ impl Buckets {
     pub fn excessive_quorum(&self, replicas: u8) -> Option<&Scope> {
         let is_excessive = |patch: &PropertiesPatch| patch.quorum_above(replicas).is_some();
         self.records().find(|record| record.patch().is_some_and(is_excessive)).map(|record| &record.scope)
+    }
+
+    /// Returns `true` if any bucket has one coordinator per zone, which shows that the zones are separate sites.
+    pub(crate) fn has_zone_coordinators(&self) -> bool {
+        let mut patches = self.records().filter_map(MetadataRecord::patch);
+        patches.any(|patch| patch.coordinator == Some(CoordinatorScope::Zone))
     }
 
     /// Returns the property overrides of every bucket and bucket type.

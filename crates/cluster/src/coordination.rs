@@ -14,6 +14,11 @@
 //! (`coordinator/src/route.rs`). The claims of unreachable nodes are ignored, which is what gives up atomicity in a
 //! failover.
 //!
+//! # Degraded nodes
+//!
+//! A [degraded](crate::degradation) node hands over its keys in the same way. If the cause is its network, its messages may
+//! not arrive in time. Its peers then assume its phase, and respect its claim only briefly.
+//!
 //! # Relays
 //!
 //! A node also tells a few peers, its *witnesses*, which members it does not reach. Each witness then sends those a
@@ -35,7 +40,7 @@ use gramme_gossip::MemberState;
 use gramme_ring::{Layout, NodeId, change::LayoutId};
 use gramme_step::{Instant, StepContext, Timer};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{self, Claim, CoordinationState, CoordinationVersion, Phase};
+use gramme_wire::peer::{self, Claim, CoordinationState, CoordinationVersion, Degradation, Phase};
 
 use crate::Peers;
 
@@ -50,6 +55,8 @@ const MAX_RESEND_US: u64 = 800_000;
 const RELAY_TIMEOUT_US: u64 = 2_000_000;
 /// How long a node respects a claim that refers to an older layout, in microseconds.
 const LAYOUT_TIMEOUT_US: u64 = 5_000_000;
+/// How long a node respects the claim of a peer whose network is degraded, in microseconds.
+const LOSSY_TIMEOUT_US: u64 = 2_000_000;
 /// How long a starting node waits for connections to the members that its peers reach, in microseconds.
 const CONNECT_TIMEOUT_US: u64 = 10_000_000;
 
@@ -69,7 +76,7 @@ pub enum Path {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Route {
     pub path: Path,
-    /// The last phase that the node is known to have had.
+    /// The last phase that the node is known to have had, and at least `Degraded` if its network is.
     pub phase: Phase,
     /// The node's claim toward this one, or `Nothing` unless the path is direct.
     pub claim: Claim,
@@ -101,6 +108,8 @@ struct Link {
     probes: BTreeMap<NodeId, u64>,
     unknown_since: Option<Instant>,
     behind_since: Option<Instant>,
+    /// The time since which the peer's network has been degraded.
+    lossy_since: Option<Instant>,
 }
 
 impl Link {
@@ -313,20 +322,23 @@ impl Coordination {
             if has_lasted(&mut link.unknown_since, path == Path::Unknown, now, RELAY_TIMEOUT_US) {
                 path = Path::None;
             }
+            let is_lossy = peers.degradation(*node) == Some(Degradation::Network);
+            let is_ignored = has_lasted(&mut link.lossy_since, is_lossy, now, LOSSY_TIMEOUT_US);
             // A claim toward an earlier process of this node may have been raised since.
             let (claim, claimed_layout) = match link.peer_state().filter(|_| link.has_acked(cx, 0)) {
-                _ if path != Path::Direct => (Claim::Nothing, layout.id()),
+                _ if path != Path::Direct || is_ignored => (Claim::Nothing, layout.id()),
                 Some(state) => (state.claim, state.layout),
                 None => (Claim::Everything, layout.id()),
             };
             let is_stuck =
                 has_lasted(&mut link.behind_since, claimed_layout < layout.id(), now, LAYOUT_TIMEOUT_US);
-            let (phase, layout) =
-                (phase.unwrap_or(link.route.phase), if is_stuck { layout.id() } else { claimed_layout });
+            let layout = if is_stuck { layout.id() } else { claimed_layout };
+            let phase = phase.unwrap_or(link.route.phase);
+            let phase = if is_lossy { phase.max(Phase::Degraded) } else { phase };
             self.has_changed |= (path, phase) != (link.route.path, link.route.phase);
             link.route = Route { path, phase, claim, layout };
         }
-        self.update_phase(cx, is_eligible);
+        self.update_phase(cx, is_eligible, peers.is_degraded(cx.local_id()));
         std::mem::take(&mut self.has_changed)
             | (std::mem::replace(&mut self.layout, layout.id()) != layout.id())
     }
@@ -385,7 +397,7 @@ impl Coordination {
         (path, None)
     }
 
-    fn update_phase(&mut self, cx: &StepContext, is_eligible: bool) {
+    fn update_phase(&mut self, cx: &StepContext, is_eligible: bool, is_degraded: bool) {
         // An owner that this node has not connected to may still be coordinating its keys.
         let is_connected =
             |link: &Link| link.route.path == Path::None || link.is_direct() && link.has_acked(cx, 0);
@@ -394,10 +406,11 @@ impl Coordination {
             has_lasted(&mut self.connecting_since, is_connecting, cx.now.monotonic, CONNECT_TIMEOUT_US);
         let phase = match self.phase {
             Phase::Stopping => Phase::Stopping,
+            _ if is_degraded => Phase::Degraded,
             _ if planted!(ServeAtOnce) => Phase::Serving,
             _ if !is_eligible => Phase::Starting,
             Phase::Starting if !is_overdue && !self.links.values().all(is_connected) => Phase::Starting,
-            Phase::Starting | Phase::Serving => Phase::Serving,
+            Phase::Starting | Phase::Serving | Phase::Degraded => Phase::Serving,
         };
         self.has_changed |= std::mem::replace(&mut self.phase, phase) != phase;
     }
@@ -412,7 +425,7 @@ impl Coordination {
         let state_toward = |(node, link): (&NodeId, &Link)| {
             let claim = match (self.phase, link.route) {
                 (Phase::Stopping, _) => Claim::Nothing,
-                (_, Route { path: Path::None, .. }) => Claim::Everything,
+                (_, Route { path: Path::None, .. }) => Claim::Failover,
                 (ours, Route { phase: theirs, .. }) if ours == theirs => Claim::Share,
                 (ours, Route { phase: theirs, .. }) if ours < theirs => Claim::Everything,
                 _ => Claim::Nothing,
@@ -448,6 +461,7 @@ impl Coordination {
                 (link.state, link.sequence) = (state, self.sequence);
             }
             is_pending |= link.route.path == Path::Unknown || link.route.layout < self.layout;
+            is_pending |= link.lossy_since.is_some() && link.route.claim != Claim::Nothing;
             if !link.is_connected {
                 continue;
             }

@@ -4,6 +4,7 @@
 mod buckets;
 mod clock;
 mod coordination;
+mod degradation;
 mod layout_sync;
 mod members;
 mod metadata_update;
@@ -20,11 +21,13 @@ use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{Effect, Instant, StepContext};
 use gramme_wire::peer::HandoffWatermark;
 
+use degradation::LatencyMonitor;
 use metadata_update::PendingUpdates;
 
 pub use buckets::{Buckets, MetadataRecord, PROPERTIES};
 pub use clock::ClockMonitor;
 pub use coordination::{Coordination, Path, Route};
+pub use degradation::LatencySamples;
 pub use layout_sync::{LAYOUT, LayoutSync};
 pub use members::Members;
 pub use partition_map::{PartitionMap, QuorumSpec};
@@ -64,6 +67,7 @@ pub struct ClusterState {
     pub layouts: LayoutSync,
     pub peers: Peers,
     pub coordination: Coordination,
+    latencies: LatencyMonitor,
     updates: PendingUpdates,
 }
 
@@ -89,6 +93,7 @@ impl ClusterState {
             layouts,
             peers,
             coordination,
+            latencies: LatencyMonitor::default(),
             updates,
         }
     }

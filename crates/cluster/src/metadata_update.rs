@@ -101,11 +101,11 @@ impl ClusterState {
         }
         // Nodes that have joined but own no partitions yet also serve clients.
         let mut missing: BTreeSet<NodeId> = self.map.members().iter().map(|member| member.id).collect();
-        if scope.bucket_type == INDEXES && self.reaches_majority(cx) {
-            // The others catch up when they reconnect, and do not answer queries until then.
-            missing.retain(|member| *member == cx.local_id());
-        }
         missing.extend(self.peers.connected());
+        if scope.bucket_type == INDEXES && self.reaches_majority(cx) {
+            // The others catch up after a heartbeat, and do not answer queries until then.
+            missing.retain(|node| *node == cx.local_id() || self.can_confirm(*node));
+        }
         let others: Vec<NodeId> = missing.iter().copied().filter(|node| *node != cx.local_id()).collect();
         let (deadline, id) = (cx.deadline_after(timeout), cx.next_request_id());
         let step = version_step(&scope, change);
@@ -168,8 +168,13 @@ impl ClusterState {
     }
 
     fn reaches_majority(&self, cx: &StepContext) -> bool {
-        let reached = self.map.others(cx.local_id()).filter(|other| self.peers.is_connected(*other)).count();
+        let reached = self.map.others(cx.local_id()).filter(|other| self.can_confirm(*other)).count();
         2 * (reached + usize::from(self.map.layout().is_member(cx.local_id()))) > self.map.members().len()
+    }
+
+    /// Returns `true` if a peer is likely to store a record promptly.
+    fn can_confirm(&self, node: NodeId) -> bool {
+        self.peers.is_connected(node) && !self.peers.is_degraded(node)
     }
 
     fn store_record(

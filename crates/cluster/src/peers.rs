@@ -10,7 +10,7 @@ use gramme_gossip::MemberState;
 use gramme_quorum::ActorEpoch;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{Instant, StepContext};
-use gramme_wire::peer::{ClockEcho, HandoffWatermark, Heartbeat};
+use gramme_wire::peer::{ClockEcho, Degradation, HandoffWatermark, Heartbeat};
 
 use crate::clock::max_drift_us;
 
@@ -52,6 +52,8 @@ impl Peer {
 pub struct Peers {
     peers: BTreeMap<NodeId, Peer>,
     liveness_changes: u64,
+    /// The members that are much slower than their peers. They may include this node.
+    degraded: BTreeMap<NodeId, Degradation>,
     /// The time at which an operator last paused or resumed partition transfers, and whether they are paused.
     pub transfer_pause: (u64, bool),
     /// This node's hinted handoff progress, as reported in its latest heartbeats.
@@ -95,7 +97,32 @@ impl Peers {
         self.peers.get(&node).is_some_and(|peer| peer.is_connected)
     }
 
-    /// Returns the number of times that a peer's state or connection has changed.
+    /// Returns the reason that a member, which may be this node, is degraded.
+    pub fn degradation(&self, node: NodeId) -> Option<Degradation> {
+        self.degraded.get(&node).copied()
+    }
+
+    /// Returns `true` if a member, which may be this node, is much slower than its peers.
+    pub fn is_degraded(&self, node: NodeId) -> bool {
+        self.degraded.contains_key(&node)
+    }
+
+    /// Returns `true` if a peer is alive and not degraded.
+    pub fn is_responsive(&self, node: NodeId) -> bool {
+        self.state(node) == MemberState::Alive && !self.is_degraded(node)
+    }
+
+    /// Returns the number of degraded members.
+    pub fn degraded_count(&self) -> usize {
+        self.degraded.len()
+    }
+
+    pub(crate) fn set_degraded(&mut self, degraded: BTreeMap<NodeId, Degradation>) {
+        self.liveness_changes += u64::from(self.degraded != degraded);
+        self.degraded = degraded;
+    }
+
+    /// Returns the number of times that a peer's state or connection, or the set of degraded members, has changed.
     pub(crate) const fn liveness_changes(&self) -> u64 {
         self.liveness_changes
     }

@@ -396,6 +396,7 @@ mod tests {
             lost_acceptor_state: false,
             has_not_voted: true,
             waives_lost_votes: false,
+            latencies: None,
         }
     }
 

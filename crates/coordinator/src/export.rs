@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use gramme_api::{ExportPage, LeafDigests, Response, ScanBound};
+use gramme_api::{ExportPage, ExportSources, LeafDigests, Response, ScanBound};
 use gramme_base::debug_panic;
 use gramme_gossip::MemberState;
 use gramme_object::{Key, Object};
@@ -44,8 +44,7 @@ pub struct ClientExport {
     pub after: Option<Key>,
     pub partition: PartitionId,
     pub kind: ExportKind,
-    /// Whether a response from one owner is enough for the partition export, instead of a quorum.
-    pub is_partial: bool,
+    pub sources: ExportSources,
     /// The client's timeout, in milliseconds.
     pub timeout_ms: u32,
 }
@@ -68,7 +67,7 @@ impl Coordinator {
         request_id: ClientRequestId,
         request: ClientExport,
     ) {
-        let ClientExport { partition, kind, is_partial, timeout_ms, .. } = request;
+        let ClientExport { partition, kind, sources, timeout_ms, .. } = request;
         let exists = local.cluster.map.layout().assignment(partition).is_some();
         // Reject the request if throttling would delay the response by more than half of the timeout.
         let is_late = self.next_export_at > local.cx.now.monotonic + u64::from(timeout_ms) * 500;
@@ -82,7 +81,7 @@ impl Coordinator {
             request_id,
             partition,
             kind,
-            is_partial,
+            sources,
             waiting: owners.iter().copied().collect(),
             parts: BTreeMap::new(),
             failed: Vec::new(),
@@ -108,7 +107,8 @@ impl Coordinator {
     ) -> bool {
         let Some(export) = self.exports.get(id) else { return false };
         // A force-removed node can never verify that its data is complete.
-        let is_accepted = !reply.is_corrupt || export.is_partial && from == local.cx.local_id();
+        let is_accepted =
+            !reply.is_corrupt || export.sources == ExportSources::Partial && from == local.cx.local_id();
         match to_replica_error(reply.header.status) {
             Some(reason) => self.on_export_failure(local, id, from, reason),
             None if !is_accepted => self.on_export_failure(local, id, from, ReplicaError::Recovering),
@@ -136,7 +136,10 @@ impl Coordinator {
         let found = reply.leaves.iter().find(|leaves| leaves.partition == export.partition);
         // An owner with a new disk would report no leaves.
         let is_eligible = match from == local.cx.local_id() {
-            true => export.is_partial || local.store.check_eligible(export.partition).is_ok(),
+            true => {
+                export.sources == ExportSources::Partial
+                    || local.store.check_eligible(export.partition).is_ok()
+            }
             false => local.cluster.peers.is_eligible_for(from, export.partition, local.cx.now.monotonic),
         };
         match found.filter(|_| is_eligible) {
@@ -188,18 +191,18 @@ impl Coordinator {
             self.exports.remove(local.cx, id);
             return local.cx.reply(request_id, response);
         }
-        let unresponsive = std::mem::take(&mut export.waiting);
-        export.failed.extend(unresponsive.into_iter().map(|node| (node, ReplicaError::Timeout)));
+        export.give_up_waiting();
         self.complete_export(local, id);
     }
 
-    /// Responds to an export once every owner has responded or failed, throttled to the background rate
+    /// Responds to an export once its sources have responded or failed, throttled to the background rate
     /// limit.
-    fn complete_export(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+    pub(crate) fn complete_export(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
-        if !export.waiting.is_empty() || export.throttled_response.is_some() {
+        if export.throttled_response.is_some() || export.must_wait(local) {
             return;
         }
+        export.give_up_waiting();
         // The owners read concurrently, so only the largest part is charged.
         let bytes = export.parts.values().map(ExportPart::bytes).max().unwrap_or_default();
         let response = export.response(local);
@@ -243,8 +246,7 @@ pub(crate) struct PendingExport {
     request_id: ClientRequestId,
     partition: PartitionId,
     kind: ExportKind,
-    /// Whether a response from one owner is enough for the partition export, instead of a quorum.
-    is_partial: bool,
+    sources: ExportSources,
     pub(crate) waiting: BTreeSet<NodeId>,
     parts: BTreeMap<NodeId, ExportPart>,
     failed: Vec<(NodeId, ReplicaError)>,
@@ -257,11 +259,26 @@ impl Request for PendingExport {
 }
 
 impl PendingExport {
+    /// Returns `true` if an owner has not responded, unless it is degraded and the export can do without it.
+    fn must_wait(&self, local: &ShardContext<'_>) -> bool {
+        let has_enough = match self.sources {
+            ExportSources::All => false,
+            ExportSources::Healthy => self.parts.len() >= local.cluster.map.quorum(self.partition),
+            ExportSources::Partial => !self.parts.is_empty(),
+        };
+        self.waiting.iter().any(|owner| !has_enough || !local.cluster.peers.is_degraded(*owner))
+    }
+
+    fn give_up_waiting(&mut self) {
+        let unresponsive = std::mem::take(&mut self.waiting);
+        self.failed.extend(unresponsive.into_iter().map(|node| (node, ReplicaError::Timeout)));
+    }
+
     fn response(&mut self, local: &ShardContext<'_>) -> Response {
         let required = local.cluster.map.quorum(self.partition);
         let responded: Vec<NodeId> = self.parts.keys().copied().collect();
         let missing: Vec<NodeId> = self.failed.iter().map(|(node, _)| *node).collect();
-        if responded.len() < if self.is_partial { 1 } else { required } {
+        if responded.len() < if self.sources == ExportSources::Partial { 1 } else { required } {
             let failed = std::mem::take(&mut self.failed);
             let required = u8::try_from(required).unwrap_or(u8::MAX);
             return error_response(

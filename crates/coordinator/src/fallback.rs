@@ -59,7 +59,9 @@ pub(crate) fn assign_fallback(
     let ShardContext { cx, cluster, .. } = local;
     let fallbacks = cluster.map.fallbacks(partition);
     let is_alive = |id: NodeId| id == cx.local_id() || cluster.peers.state(id) == MemberState::Alive;
-    let next = fallbacks.iter().copied().find(|&id| is_alive(id) && request.position_of(id).is_none())?;
+    let mut unused =
+        fallbacks.iter().copied().filter(|&id| is_alive(id) && request.position_of(id).is_none());
+    let next = unused.clone().find(|&id| !cluster.peers.is_degraded(id)).or_else(|| unused.next())?;
     request.assign_fallback(position, next).then_some(next)
 }
 

@@ -25,7 +25,7 @@ use gramme_api::HashedKey;
 use gramme_base::{debug_panic, planted};
 use gramme_cluster::{ClusterState, Path};
 use gramme_object::{Key, Timestamp};
-use gramme_quorum::{PutError, QuorumNotMet, ReplicaError, ReplicaPosition};
+use gramme_quorum::{Interruption, PutError, QuorumNotMet, ReplicaError, ReplicaPosition};
 use gramme_ring::NodeId;
 use gramme_shard::{Ineligible, ShardContext, request_header};
 use gramme_step::{Instant, RequestId, ShardEvent, StepContext, Timer};
@@ -66,6 +66,8 @@ pub(crate) struct PendingForward {
     window_us: u64,
     backoff_us: u64,
     overload_backoff_us: u64,
+    /// The other node that was the last to reject the put because of overload.
+    overloaded_owner: Option<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -103,6 +105,7 @@ impl PendingForward {
             window_us: START_WINDOW_US,
             backoff_us: FIRST_BACKOFF_US,
             overload_backoff_us: 0,
+            overloaded_owner: None,
         }
     }
 
@@ -187,7 +190,11 @@ impl Coordinator {
         rejection: Option<&PutError>,
     ) {
         let mut forward = PendingForward::new(put_id, hashed_key, put, Vec::new());
-        let must_wait = rejection == Some(&PutError::Overloaded) && forward.ranking(local).is_routed;
+        // The next owner would ignore the claim of a skipped one.
+        let must_wait = rejection.is_some_and(|rejection| match rejection {
+            PutError::Overloaded => forward.ranking(local).is_routed,
+            other => *other == not_coordinator(local.cx.local_id()),
+        });
         if rejection.is_some() && !must_wait {
             forward.skipped.push(local.cx.local_id());
         }
@@ -216,7 +223,10 @@ impl Coordinator {
             None => forward.ranking(local).choose(&forward.skipped),
         };
         match choice {
-            Choice::Local => self.coordinate_as_next_owner(local, id),
+            Choice::Local => {
+                forward.overloaded_owner = None;
+                self.coordinate_as_next_owner(local, id);
+            }
             Choice::Remote { owner, next_hop } => forward.send(local, owner, next_hop),
             Choice::Wait(owner) => self.wait_for_coordinator(local.cx, id, owner),
             Choice::Unavailable(owner) => {
@@ -406,6 +416,7 @@ impl Coordinator {
         if forward.relay_to.is_some() {
             return self.complete_forward(local.cx, id, reply.outcome);
         }
+        forward.overloaded_owner = (reply.outcome == Err(PutError::Overloaded)).then_some(attempt.owner);
         // A slow link or a long queue can exceed the window although the owner is healthy.
         let may_be_late = attempt.start_by.since(local.cx.now.monotonic) < START_WINDOW_US / 2;
         if reply.outcome == Err(PutError::Overloaded) && may_be_late && forward.window_us == START_WINDOW_US {
@@ -415,7 +426,13 @@ impl Coordinator {
         }
         match (not_started, reply.outcome) {
             (Some(failure), _) => self.on_forward_not_started(local, id, from, failure),
-            (None, outcome) => self.complete_forward(local.cx, id, outcome),
+            (None, outcome) => {
+                self.complete_forward(
+                    local.cx,
+                    id,
+                    outcome.map_err(|error| with_origin(error, attempt.owner)),
+                );
+            }
         }
     }
 
@@ -446,6 +463,7 @@ impl Coordinator {
         let ranking = forward.ranking(local);
         let must_wait = match failure {
             ReplicaError::Overloaded if ranking.is_routed && !planted!(RouteAroundOverload) => {
+                forward.overloaded_owner = Some(owner);
                 let Some(id) = self.end_attempt(local.cx, id) else { return };
                 return self.wait_for_capacity(local.cx, id);
             }
@@ -468,6 +486,10 @@ impl Coordinator {
         outcome: Result<peer::PutOutput, PutError>,
     ) {
         let Some(forward) = self.forwards.remove(cx, id) else { return debug_panic!("the put has ended") };
+        let outcome = match (outcome, forward.overloaded_owner) {
+            (Err(PutError::Overloaded), Some(owner)) => Err(PutError::CoordinatorOverloaded(owner.into())),
+            (outcome, _) => outcome,
+        };
         self.complete(cx, forward.put_id, outcome);
     }
 
@@ -518,6 +540,17 @@ impl Coordinator {
                 local.cx.timers.set(attempt.start_by, Timer::Forward(forward.id()));
             }
         }
+    }
+}
+
+/// Returns the error of `owner` in a form that names that node, if the node itself is the cause.
+fn with_origin(error: PutError, owner: NodeId) -> PutError {
+    match error {
+        PutError::Interrupted(Interruption::Proposer(failure)) => {
+            PutError::NoCoordinator(failed_at(owner, failure))
+        }
+        PutError::Unconfirmed(Interruption::Proposer(_)) => PutError::OutcomeUnknown(owner.into()),
+        other => other,
     }
 }
 

@@ -199,6 +199,17 @@ impl Coordinator {
         self.reroute_strict_reads(local, node);
     }
 
+    /// Releases the requests that wait for a degraded node, which may be this one.
+    pub fn on_degraded_timer(&mut self, local: &mut ShardContext<'_>) {
+        if local.cluster.peers.is_degraded(local.cx.local_id()) {
+            self.hand_over_reading_puts(local);
+            self.hand_over_reading_proposals(local);
+        }
+        for id in self.exports.ids_where(|_| true) {
+            self.complete_export(local, id);
+        }
+    }
+
     /// Fails all replica requests pending at a node that is down. Writes sent to it may still have been
     /// applied.
     pub fn on_peer_down(&mut self, local: &mut ShardContext<'_>, node: NodeId) {

@@ -57,6 +57,7 @@ use self::response::{build_result, send_outcome, should_shorten_context};
 pub(crate) use self::script::ScriptLocks;
 use crate::dedup::{DedupResult, DedupWindow, PutId, PutRequester};
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
+use crate::forward::not_coordinator;
 use crate::get::GetRequester;
 use crate::route::{Choice, Ranking};
 use crate::strict::{check_can_propose, is_strict_read};
@@ -70,8 +71,6 @@ const DEDUP_GRACE_US: u64 = 5_000_000;
 const SHORT_CONTEXT_TIMEOUT_US: u64 = 100_000;
 /// How long an awaited disk sync may lag before new puts are rejected, in microseconds.
 const MAX_DISK_LAG_US: u64 = 1_000_000;
-/// How long an awaited disk sync may lag before routed puts go to the next owner, in microseconds.
-const STALLED_DISK_US: u64 = 5_000_000;
 /// How long a put waits for a read from every owner before it continues without it, in milliseconds.
 const COMPLETE_READ_TIMEOUT_MS: u32 = 500;
 
@@ -189,6 +188,12 @@ impl PendingPut {
     /// Returns `true` if the put has sent its write to `node`, and has no reply.
     pub(crate) fn is_waiting_for(&self, node: NodeId) -> bool {
         self.write().is_some() && self.fsm.is_pending(node)
+    }
+
+    /// Returns `true` if the put has reached its quorum or failed, and waits for no replica but `local_id`.
+    pub(crate) fn is_replicated_elsewhere(&self, local_id: NodeId) -> bool {
+        self.fsm.has_responded()
+            && self.fsm.participants().all(|node| node == local_id || !self.fsm.is_pending(node))
     }
 
     /// Assigns fallbacks, possibly including this node, to the positions of unresponsive owners.
@@ -577,12 +582,7 @@ impl Coordinator {
         }
         // If the disk is more than a second behind, reject the put now with `Overloaded`, so that another
         // owner or a retry can serve it.
-        let lag_us = cx.oldest_unsynced_at.map_or(0, |since| cx.now.monotonic.since(since));
-        // A routed put waits for an overloaded owner, but must not wait for a disk that has stopped.
-        if lag_us >= STALLED_DISK_US && (put.mutation.depends_on_value() || put.key.is_strict()) {
-            return Err(PutError::Disk);
-        }
-        if lag_us >= MAX_DISK_LAG_US || store.is_full(cx, Priority::Foreground) {
+        if cx.commit_lag_us() >= MAX_DISK_LAG_US || store.is_full(cx, Priority::Foreground) {
             return Err(PutError::Overloaded);
         }
         let properties = cluster.properties(&put.key);
@@ -888,6 +888,17 @@ impl Coordinator {
         self.notify_puts_ended(cx);
     }
 
+    /// Stops delaying the reply to a peer's progress request, and returns the replicas for which it was waiting.
+    pub fn cancel_progress_wait(&mut self, peer: NodeId) -> Vec<NodeId> {
+        let mut awaited = Vec::new();
+        for (_, put_ids) in self.progress_waiters.extract_if(.., |(reply_to, _)| reply_to.node == peer) {
+            for put in self.puts.iter().filter(|put| put_ids.contains(&put.put_id)) {
+                awaited.extend(put.fsm.participants().filter(|node| put.fsm.is_pending(*node)));
+            }
+        }
+        awaited
+    }
+
     fn notify_puts_ended(&mut self, cx: &mut StepContext) {
         let ended = self.progress_waiters.extract_if(.., |(_, puts)| puts.is_empty());
         ended.for_each(|(reply_to, _)| cx.notify_global(ShardEvent::PutsEnded(reply_to.node, reply_to.id)));
@@ -903,6 +914,20 @@ impl Coordinator {
                 Stage::Replicating(_, ResponseState::Sent) => self.end_put(local, id, Exit::Replicated),
                 Stage::Replicating(..) => self.restart_put(local, id),
             }
+        }
+    }
+
+    /// Leaves the puts that are still reading to their keys' new coordinators, which wait for them.
+    pub(crate) fn hand_over_reading_puts(&mut self, local: &mut ShardContext<'_>) {
+        let is_reading = |put: &PendingPut| {
+            matches!(
+                put.stage,
+                Stage::Preparing(_, Awaiting::Read | Awaiting::CompleteRead | Awaiting::Key(None))
+            )
+        };
+        for id in self.puts.ids_where(|put| is_reading(put) && self.draining.contains(&Some(put.put_id))) {
+            let rejection = Some(not_coordinator(local.cx.local_id()));
+            self.end_put(local, id, Exit::Retry { rejection });
         }
     }
 

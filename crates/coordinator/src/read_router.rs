@@ -17,11 +17,11 @@
 use std::collections::BTreeMap;
 
 use gramme_cluster::ClusterState;
-use gramme_gossip::MemberState;
 use gramme_quorum::{GetFsm, ReplicaSet};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::ShardContext;
 use gramme_step::{Instant, StepContext, Timer};
+use gramme_wire::peer::Degradation;
 
 use crate::get::CheckedGet;
 
@@ -140,8 +140,7 @@ impl ReadRoute {
     pub(crate) fn release_reserves(&mut self, cluster: &ClusterState, get: &mut GetFsm) -> Vec<NodeId> {
         let released = get.release_reserves();
         if !self.value_source.is_some_and(|source| get.has_versions_from(source)) {
-            let is_suitable =
-                |node: &NodeId| get.is_owner(*node) && cluster.peers.state(*node) == MemberState::Alive;
+            let is_suitable = |node: &NodeId| get.is_owner(*node) && cluster.peers.is_responsive(*node);
             self.value_source = released.iter().copied().find(is_suitable).or(self.value_source);
         }
         released
@@ -189,11 +188,19 @@ impl ReadRouter {
             };
             if is_usable {
                 let observed = self.nodes.get(&node).copied().unwrap_or_default();
-                needs_repair |= now < observed.repair_until;
                 let steps = observed.latency.map_or(0, |(mean, _)| mean / LATENCY_STEP_US);
+                // The local replica needs no network.
+                let is_degraded = cluster
+                    .peers
+                    .degradation(node)
+                    .is_some_and(|cause| node != local_id || cause != Degradation::Network);
+                needs_repair |= now < observed.repair_until && !is_degraded;
                 self.candidates.push(Candidate {
                     node,
-                    rank: (observed.is_avoided, steps + distance),
+                    rank: (
+                        observed.is_avoided || is_degraded,
+                        if is_degraded { u64::MAX } else { steps + distance },
+                    ),
                     hedge_delay: observed.hedge_delay(),
                     is_near: observed.fastest_us.is_some_and(|fastest| fastest < cx.limits.near_owner_us),
                 });

@@ -22,7 +22,7 @@ use gramme_object::Key;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_router::RoutingGroup;
 use gramme_shard::ShardContext;
-use gramme_wire::peer::{Claim, Phase, Put};
+use gramme_wire::peer::{Claim, Degradation, Phase, Put};
 
 use crate::Coordinator;
 use crate::dedup::PutId;
@@ -100,9 +100,14 @@ impl<'a> Ranking<'a> {
     /// Returns the position of an owner among those in the same phase.
     fn position(&self, owner: NodeId) -> impl Ord + use<> {
         let serves_reads = self.cluster.map.read_owners(self.partition).any(|other| other == owner);
-        let is_remote =
-            |zone| self.cluster.map.layout().member(owner).is_none_or(|member| member.zone != zone);
-        (!serves_reads, self.zone.is_some_and(is_remote), self.group.rank(owner))
+        (!serves_reads, self.is_remote(owner), self.group.rank(owner))
+    }
+
+    /// Returns `true` if each zone has its own coordinator, and `owner` is not in the zone of the put.
+    fn is_remote(&self, owner: NodeId) -> bool {
+        self.zone.is_some_and(|zone| {
+            self.cluster.map.layout().member(owner).is_none_or(|member| member.zone != zone)
+        })
     }
 
     /// Returns `true` if `owner` appears to have failed, or is a peer that is stopping.
@@ -134,14 +139,24 @@ impl<'a> Ranking<'a> {
                 layout < self.cluster.map.epoch(self.partition) && !planted!(IgnoreClaimedLayout)
                     || self.position(owner) < self.position(self.local_id)
             }
+            // Each interruption of a bad link between sites causes such a claim, which must not stop the other site.
+            Claim::Failover => !self.is_remote(owner),
             Claim::Everything => true,
         }
+    }
+
+    /// Returns `true` if this node's disk is degraded, and an owner that is not `skipped` is a better choice.
+    fn avoids_local_disk(&self, skipped: &[NodeId]) -> bool {
+        self.cluster.peers.degradation(self.local_id).is_some_and(|cause| cause != Degradation::Network)
+            && self
+                .first(skipped)
+                .is_some_and(|owner| owner != self.local_id && self.route(owner).phase < Phase::Degraded)
     }
 
     /// Chooses the coordinator among the owners that are not `skipped`.
     pub(crate) fn choose(&self, skipped: &[NodeId]) -> Choice {
         let mut owners = self.cluster.map.all_owners(self.partition).filter(|owner| !skipped.contains(owner));
-        if !self.is_routed && owners.any(|owner| owner == self.local_id) {
+        if !self.is_routed && owners.any(|owner| owner == self.local_id) && !self.avoids_local_disk(skipped) {
             return Choice::Local;
         }
         let Some(owner) = self.first(skipped) else { return Choice::None };
@@ -213,10 +228,10 @@ pub(crate) fn coordinator_of(local: &ShardContext<'_>, origin: u64, key: &Key) -
 impl Coordinator {
     /// Returns the puts that this shard is running for keys that have another coordinator, and `None` for any rewrites.
     ///
-    /// A put counts until all owners have replied. The next coordinator may read from itself and a fallback only.
+    /// A put counts until all other owners have replied. The next coordinator may read from itself and a fallback only.
     fn foreign_puts(&self, local: &ShardContext<'_>) -> BTreeSet<Option<PutId>> {
-        let puts =
-            self.puts.iter().map(|put| (put.put_id, &put.hashed_key.key)).chain(self.put_queues.puts());
+        let running = self.puts.iter().filter(|put| !put.is_replicated_elsewhere(local.cx.local_id()));
+        let puts = running.map(|put| (put.put_id, &put.hashed_key.key)).chain(self.put_queues.puts());
         let all = puts.map(|(put_id, key)| (Some(put_id), key)).chain(self.proposals.operations());
         let is_foreign = |(put_id, key): &(Option<PutId>, &Key)| {
             let origin = put_id.map_or(0, |put_id| put_id.origin);

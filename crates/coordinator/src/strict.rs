@@ -30,6 +30,7 @@ use gramme_wire::peer::{Put, PutOutput, StrictReply, StrictRequest};
 
 use self::decide::{Decision, decide};
 use crate::dedup::{PutId, PutRequester};
+use crate::forward::not_coordinator;
 use crate::route::is_proposer;
 use crate::table::{Entry, Request, RequestTable};
 use crate::{Coordinator, failed_at};
@@ -608,6 +609,18 @@ impl Coordinator {
         }
     }
 
+    /// Leaves the operations that are still reading to their keys' new proposers, which wait for them.
+    pub(crate) fn hand_over_reading_proposals(&mut self, local: &mut ShardContext<'_>) {
+        let is_reading = |proposal: &Proposal| {
+            matches!(proposal.stage, Stage::Reading | Stage::Loading)
+                && proposal.writes.is_empty()
+                && self.draining.contains(&proposal.put_id)
+        };
+        for id in self.proposals.running.ids_where(is_reading) {
+            self.fail_proposal(local, id, Some(not_coordinator(local.cx.local_id())));
+        }
+    }
+
     fn answer_proposal(&mut self, local: &mut ShardContext<'_>, id: RequestId, answer: Answer) {
         let Some(proposal) = self.remove_proposal(local, id) else {
             return debug_panic!("the operation has ended");
@@ -752,6 +765,9 @@ pub(crate) fn get_response(cx: &mut StepContext, key: &Key, outcome: Answer) -> 
 fn read_error(error: PutError) -> GetError {
     match error {
         PutError::Overloaded => GetError::Overloaded,
+        PutError::CoordinatorOverloaded(node) => {
+            GetError::Unavailable(failed_at(node.id, ReplicaError::Overloaded))
+        }
         PutError::ClockSkew => GetError::ClockSkew,
         PutError::NoCoordinator(not_met)
         | PutError::ReadQuorumNotMet(not_met)

@@ -12,9 +12,9 @@ use axum_core::response::Response;
 use gramme_admin::health;
 use gramme_admin::recovery::{RecoveryGroup, RecoveryStatus};
 use gramme_admin::status::{
-    BackgroundRate, BackupStatus, DiskPressure, ExcessiveQuorum, ExchangeStatus, HintStatus, LargeCollection,
-    LargeGroup, MemberStatus, NodeState, PendingRepair, ReceivingStatus, ScrubStatus, StatusResponse,
-    UnassignedNode,
+    BackgroundRate, BackupStatus, Degradation, DiskPressure, ExcessiveQuorum, ExchangeStatus, HintStatus,
+    LargeCollection, LargeGroup, MemberStatus, NodeState, PendingRepair, ReceivingStatus, ScrubStatus,
+    StatusResponse, UnassignedNode,
 };
 use gramme_api::{
     ClientRequest, ClusterStatus, Login, NodeStatus, RecoveringPartition, Response as NodeResponse,
@@ -79,11 +79,14 @@ async fn scrape(handle: &Handle, headers: &HeaderMap) -> Result<Response, HttpEr
 }
 
 fn ready(handle: &Handle) -> Result<Response, HttpError> {
-    if handle.shared.is_ready() {
+    let sheds_clients = handle.shared.client_routes().is_some_and(|routes| routes.should_shed_clients());
+    if handle.shared.is_ready() && !sheds_clients {
         return Ok(text("text/plain; charset=utf-8", "OK\n".to_owned()));
     }
     let message = if handle.shared.stopping.load(Ordering::Acquire) || handle.shared.is_departing() {
         "the node is shutting down"
+    } else if sheds_clients {
+        "this node is much slower than its peers; use another node, and run `gramme status` for details"
     } else {
         "this node's replicas are not quorum-eligible yet, or some keys have no quorum of reachable, \
          eligible owners; run `gramme status` for details"
@@ -286,6 +289,8 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus, handle: &Handle) -> Me
         needs_anti_entropy: node.needs_anti_entropy,
         split_brain: node.sees_split_brain,
         unresponsive: node.host.is_unresponsive,
+        degraded: node.degradation.filter(|_| node.state != MemberState::Down).map(degradation),
+        unacknowledged_writes: node.has_unacknowledged_writes,
         pending_repair: repair.map(pending_repair),
         repair_shortfall_bytes: match repair {
             Some(peer::PendingRepair::NeedsSpace(bytes)) => bytes,
@@ -311,6 +316,14 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus, handle: &Handle) -> Me
             keys: exchange.keys,
             elapsed_ms: millis(exchange.elapsed_us),
         }),
+    }
+}
+
+const fn degradation(cause: peer::Degradation) -> Degradation {
+    match cause {
+        peer::Degradation::DiskWrites => Degradation::DiskWrites,
+        peer::Degradation::DiskReads => Degradation::DiskReads,
+        peer::Degradation::Network => Degradation::Network,
     }
 }
 

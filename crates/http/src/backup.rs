@@ -12,7 +12,9 @@ use gramme_admin::backup::{
 };
 use gramme_admin::rows::{LAST_HASH_HEADER, MISSING_REPLICAS_HEADER, NEXT_AFTER_HEADER, Row};
 use gramme_admin::sanitize::encode_segment;
-use gramme_api::{ClientRequest, NodeStatus, PropertiesPatch, Response as NodeResponse, Scope};
+use gramme_api::{
+    ClientRequest, ExportSources, NodeStatus, PropertiesPatch, Response as NodeResponse, Scope,
+};
 use gramme_gossip::MemberState;
 use gramme_object::{Key, limits};
 use gramme_ring::{MAX_DEPTH, NodeId, PartitionId};
@@ -51,6 +53,14 @@ fn choice_param<T: Copy>(uri: &Uri, wanted: &str, choices: &[(&str, T)]) -> Resu
 
 fn bool_param(uri: &Uri, wanted: &str) -> Result<bool, HttpError> {
     choice_param(uri, wanted, &[("false", false), ("true", true)])
+}
+
+fn sources(uri: &Uri) -> Result<ExportSources, HttpError> {
+    Ok(match (bool_param(uri, "partial")?, bool_param(uri, "skip_degraded")?) {
+        (true, _) => ExportSources::Partial,
+        (false, true) => ExportSources::Healthy,
+        (false, false) => ExportSources::All,
+    })
 }
 
 /// Parses the hexadecimal query parameter `wanted`, if present.
@@ -118,9 +128,8 @@ pub(crate) async fn start(handle: &Handle, parts: &Parts) -> Result<Response, Ht
 
 /// Handles a backup's HTTP request for the digests of the leaves of a partition's Merkle tree.
 pub(crate) async fn leaves(handle: &Handle, parts: &Parts) -> Result<Response, HttpError> {
-    let (timeout, is_partial) =
-        (Params::parse(&parts.uri)?.get.timeout_ms, bool_param(&parts.uri, "partial")?);
-    let found = export::leaves(handle, partition(&parts.uri)?, is_partial, timeout).await?;
+    let (timeout, sources) = (Params::parse(&parts.uri)?.get.timeout_ms, sources(&parts.uri)?);
+    let found = export::leaves(handle, partition(&parts.uri)?, sources, timeout).await?;
     let digest = |RangeDigest { count, sum }| LeafDigest { count, sum };
     let leaves = found.leaves.into_iter().map(|(index, agreed)| Leaf { index, digest: agreed.map(digest) });
     let mut response = json_response(&DigestsResponse { leaves: leaves.collect() });
@@ -133,11 +142,11 @@ pub(crate) async fn rows(handle: &Handle, parts: &Parts) -> Result<Response, Htt
     let Params { get: read_options, after, .. } = Params::parse(&parts.uri)?;
     let after = after.map(|after| Key::from_bytes(after.into())).transpose()?;
     let (first, last) = (hex_param(&parts.uri, "first")?, hex_param(&parts.uri, "last")?);
-    let (partition, is_partial) = (partition(&parts.uri)?, bool_param(&parts.uri, "partial")?);
+    let (partition, sources) = (partition(&parts.uri)?, sources(&parts.uri)?);
     let (after, read_options) = (&after, &read_options);
     let read = || async move {
         let range = (first, after.clone(), last);
-        let mut exported = export::export_rows(handle, partition, range, is_partial, read_options).await?;
+        let mut exported = export::export_rows(handle, partition, range, sources, read_options).await?;
         let mut body = Vec::new();
         std::mem::take(&mut exported.rows).iter().for_each(|row| row.write_to(&mut body));
         Ok::<_, HttpError>((body, exported))

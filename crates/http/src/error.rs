@@ -251,7 +251,7 @@ impl From<PutError> for HttpError {
             PutError::NoCoordinator(not_met) | PutError::ReadQuorumNotMet(not_met) => {
                 unavailable().with_detail(quorum_detail(&not_met, false))
             }
-            PutError::Overloaded => Self::busy(message),
+            PutError::Overloaded | PutError::CoordinatorOverloaded(_) => Self::busy(message),
             PutError::DiskFull | PutError::Disk | PutError::ClockSkew | PutError::Interrupted(_) => {
                 unavailable()
             }

@@ -551,6 +551,7 @@ paths:
           description: The number of partitions in hexadecimal
           schema: { type: string, pattern: "^[0-9a-f]+$" }
         - { name: partial, in: query, description: Whether a response from one owner is sufficient instead of a quorum, schema: { type: boolean } }
+        - { name: skip_degraded, in: query, description: Whether to respond without degraded owners if the others are sufficient. Implied by `partial`, schema: { type: boolean } }
       responses:
         "200": { description: The digest of each non-empty Merkle leaf, content: { application/json: { schema: { type: object } } } }
         default: { $ref: "#/components/responses/error" }
@@ -566,6 +567,7 @@ paths:
         - { name: last, in: query, description: The last key hash of the range, schema: *hexadecimal }
         - { name: after, in: query, description: "The X-Gramme-Next-After header of the previous page, if that page ended among the keys with the first hash", schema: { type: string } }
         - { name: partial, in: query, description: Whether a response from one owner is sufficient instead of a quorum, schema: { type: boolean } }
+        - { name: skip_degraded, in: query, description: Whether to respond without degraded owners if the others are sufficient. Implied by `partial`, schema: { type: boolean } }
       responses:
         "200": { description: Rows in the backup format, content: { application/octet-stream: *bytes } }
         default: { $ref: "#/components/responses/error" }
@@ -871,6 +873,7 @@ components:
             - disk-full
             - clock-skew
             - node-unresponsive
+            - node-degraded
             - no-redundancy
             - single-replica-partitions
             - not-safe-to-stop
@@ -920,6 +923,9 @@ components:
         disk_free_bytes: { type: [integer, "null"] }
         pending_repair: { enum: [checking, unreadable, needs-space, needs-restart, failed, null] }
         repair_shortfall_bytes: { type: integer }
+        degraded:
+          enum: [disk-writes, disk-reads, network, null]
+          description: The reason that a member is much slower than its peers, or null if it is not
         replication_lag_ms:
           type: [integer, "null"]
           description: The age of the responding node's oldest write that a member may lack, or null if it is unknown

@@ -303,6 +303,7 @@ fn render_transfers(view: &TransfersView) -> TransfersResponse {
         id: node.id.to_string(),
         state: node_state(node.state),
         leaving: node.is_leaving,
+        degraded: node.is_degraded,
         responded: node.has_responded,
         has_layout: node.has_layout,
         inbound: node.inbound,

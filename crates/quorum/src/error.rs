@@ -343,6 +343,9 @@ pub enum PutError {
     /// The node is overloaded. Nothing was changed.
     #[error("this node is overloaded and did not start the request; try again later")]
     Overloaded,
+    /// The node to which the write was forwarded is overloaded. Nothing was changed.
+    #[error("the write's coordinator, {0}, is overloaded and did not start the request; try again later")]
+    CoordinatorOverloaded(NamedNode),
     /// The coordinator's disk is nearly full. Nothing was changed.
     #[error("the node's disk is nearly full, so it rejects writes; nothing was changed")]
     DiskFull,
@@ -455,6 +458,7 @@ gramme_base::enums! {
         KeyIsStrict = 19,
         Interrupted(reason) = 20,
         Unconfirmed(reason) = 21,
+        CoordinatorOverloaded(node) = 22,
         Other = 255,
     } | Other
 }
@@ -561,7 +565,7 @@ impl PutError {
             Self::ReadQuorumNotMet(not_met) | Self::Unavailable(not_met) | Self::NoCoordinator(not_met) => {
                 not_met.name_nodes(name_of);
             }
-            Self::OutcomeUnknown(node) => node.name = name_of(node.id),
+            Self::OutcomeUnknown(node) | Self::CoordinatorOverloaded(node) => node.name = name_of(node.id),
             Self::ReadFailed(error) => error.name_nodes(name_of),
             _ => {}
         }
@@ -572,7 +576,7 @@ impl PutError {
     #[must_use]
     pub const fn retry_class(&self) -> RetryClass {
         match self {
-            Self::Overloaded => RetryClass::Overloaded,
+            Self::Overloaded | Self::CoordinatorOverloaded(_) => RetryClass::Overloaded,
             Self::NoCoordinator(_)
             | Self::ReadQuorumNotMet(_)
             | Self::Interrupted(_)
@@ -627,7 +631,7 @@ impl PutError {
             Self::Unavailable(_) => "unavailable",
             Self::OutcomeUnknown(_) | Self::Unconfirmed(_) => "outcome-unknown",
             Self::NoCoordinator(_) => "no-coordinator",
-            Self::Overloaded => "busy",
+            Self::Overloaded | Self::CoordinatorOverloaded(_) => "busy",
             Self::DiskFull => "disk-full",
             Self::Disk => "disk-error",
             Self::ClockSkew => "clock-skew",

@@ -82,6 +82,7 @@ mod tests {
         let others = is_peer_healthy.map(|is_healthy| route(2, is_healthy)).into_iter().collect();
         monitor
             .poll(Some(Arc::new(ClientRoutes {
+                degradation: None,
                 is_connected: true,
                 is_departing: false,
                 local: route(1, true),

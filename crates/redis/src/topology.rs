@@ -153,6 +153,7 @@ mod tests {
             ClientRoute { node: NodeId(at as u64 + 1), is_healthy: health[at], metadata }
         };
         let routes = ClientRoutes {
+            degradation: None,
             is_connected: true,
             is_departing: false,
             local: route(1),

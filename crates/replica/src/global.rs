@@ -80,6 +80,9 @@ impl GlobalStep<'_> {
         let (mut is_drained, mut awaited) = (true, BTreeSet::new());
         self.for_each_shard(|cluster, Shard { cx, store, coordinator, .. }| {
             is_drained &= coordinator.is_drained(&ShardContext { cx, cluster, store }, has_changed);
+            if has_changed && cluster.peers.degraded_count() > 0 {
+                cx.timers.set(cx.now.monotonic, Timer::Degraded);
+            }
             if cluster.coordination.has_stopping_peer() {
                 let is_stopping = |node: &NodeId| cluster.coordination.route(*node).phase == Phase::Stopping;
                 awaited.extend(coordinator.forwarded_to().filter(is_stopping));
@@ -277,7 +280,7 @@ impl GlobalStep<'_> {
             ShardEvent::HintsDelivered(to) => self.record_delivered(to),
             ShardEvent::PutsEnded(from, id) => {
                 if let Some(reply_to) = self.transfers.on_puts_ended(from, id) {
-                    self.send_progress(reply_to);
+                    self.send_progress(reply_to, BTreeSet::new());
                 }
             }
             ShardEvent::IndexSliceBuilt => self.update_index_readiness(),
@@ -475,6 +478,7 @@ impl GlobalStep<'_> {
                 self.propose(delta);
             }
             Timer::Paxos => consensus.on_timer(&mut shard.context(cluster)),
+            Timer::ReportDeadline => self.on_report_deadline(),
             Timer::ProgressTimeout => transfers.on_progress_timeout(&mut shard.context(cluster)),
             _ => debug_panic!("shard timer reached a global step"),
         }

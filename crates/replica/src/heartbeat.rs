@@ -5,7 +5,7 @@
 //! not in the recipient's timeline history, its data directory has lost data (`cluster/src/rollback.rs`).
 
 use gramme_base::planted;
-use gramme_cluster::{HEARTBEAT_TTL_US, RollbackCheck, VERIFY_TIMEOUT_US};
+use gramme_cluster::{HEARTBEAT_TTL_US, LatencySamples, RollbackCheck, VERIFY_TIMEOUT_US};
 use gramme_gossip::{Input as GossipInput, MemberState};
 use gramme_ring::NodeId;
 use gramme_step::{DurabilityLevel, Effect, Instant, ShardEvent, Timer, WriteWaiter};
@@ -48,6 +48,7 @@ impl GlobalStep<'_> {
         self.try_resume_voting();
         self.finish_pending_decision();
         self.update_gauges();
+        self.sample_latencies();
         self.propagate_eligibility();
         let (targets, now) = (self.hint_targets(), self.shard.cx.now);
         let has_former_partitions =
@@ -59,6 +60,20 @@ impl GlobalStep<'_> {
         let interval = (HEARTBEAT_INTERVAL_US * members / SMALL_CLUSTER_SIZE)
             .clamp(HEARTBEAT_INTERVAL_US, MAX_HEARTBEAT_INTERVAL_US);
         self.shard.cx.timers.set(self.shard.cx.now.monotonic + interval, Timer::Heartbeat);
+    }
+
+    fn sample_latencies(&mut self) {
+        let now = self.shard.cx.now.monotonic;
+        let mut samples =
+            LatencySamples { links_us: self.shard.probes.take_samples(now), ..LatencySamples::default() };
+        self.for_each_shard(|_, shard| {
+            samples.write_us = samples.write_us.max(shard.cx.take_write_latency());
+            samples.read_us = samples.read_us.max(shard.store.take_read_latency(now));
+            samples.is_active |= std::mem::take(&mut shard.is_active);
+        });
+        let Self { cluster, shard: Shard { cx, probes, .. }, .. } = self;
+        cluster.record_latencies(cx, &samples);
+        probes.select_peers(cx, cluster);
     }
 
     fn update_gauges(&mut self) {
@@ -133,6 +148,7 @@ impl GlobalStep<'_> {
             lost_acceptor_state: store.has_lost_acceptor_state(),
             has_not_voted: !consensus.has_voted(cluster.map.layout()),
             waives_lost_votes: cluster.peers.is_waived(to),
+            latencies: cluster.latency_report().cloned(),
         };
         // A heartbeat never expires: the log position that it echoes must reach the recipient, however late.
         let id = cx.next_request_id();
@@ -230,6 +246,7 @@ impl GlobalStep<'_> {
         let known_nodes: Vec<NodeId> =
             cluster.map.all_known_nodes().filter(|_| is_current && cluster.totals.recovering > 0).collect();
         cluster.peers.record_heartbeat(from, heartbeat, cx.now.monotonic, &known_nodes);
+        cluster.update_degraded(cx);
     }
 
     /// Checks whether this node's data was rolled back, using its log position as echoed by a peer. Returns

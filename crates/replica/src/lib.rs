@@ -7,6 +7,7 @@ pub mod fuzz;
 mod global;
 mod heartbeat;
 mod indexes;
+mod probes;
 mod rebalance;
 mod replica;
 mod routes;

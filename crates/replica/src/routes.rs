@@ -11,7 +11,7 @@ use gramme_gossip::MemberState;
 use gramme_object::REDIS_TYPE;
 use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
-use gramme_wire::peer::DiskPressure;
+use gramme_wire::peer::{Degradation, DiskPressure};
 
 use crate::global::GlobalStep;
 use crate::shard::Shard;
@@ -25,16 +25,27 @@ pub struct ClientRoutes {
     /// Whether this node is leaving and owns no partitions anymore. It can be removed at any time, so it must send its clients
     /// to other nodes.
     pub is_departing: bool,
+    /// The reason that this node is degraded, if it is.
+    pub degradation: Option<Degradation>,
     pub local: ClientRoute,
     /// The other members that this node can reach, in the order of their IDs.
     pub others: Vec<ClientRoute>,
+}
+
+impl ClientRoutes {
+    /// Returns `true` if this node is degraded, and most reachable members are healthy and can take its clients.
+    #[must_use]
+    pub fn should_shed_clients(&self) -> bool {
+        let healthy = self.others.iter().filter(|other| other.is_healthy).count();
+        self.degradation.is_some() && 2 * healthy > self.others.len() + 1
+    }
 }
 
 /// A member to which clients can connect.
 #[derive(Clone, Debug)]
 pub struct ClientRoute {
     pub node: NodeId,
-    /// Whether the member is quorum-eligible, has enough disk space, and is neither leaving nor without weight.
+    /// Whether the member is quorum-eligible, has enough disk space, and is not degraded, leaving or without weight.
     pub is_healthy: bool,
     /// The metadata that the member has published through gossip.
     pub metadata: Bytes,
@@ -49,6 +60,7 @@ impl GlobalStep<'_> {
             node,
             is_healthy: is_eligible
                 && disk_pressure == DiskPressure::Normal
+                && !cluster.peers.is_degraded(node)
                 && layout.member(node).is_some_and(|member| member.weight > 0)
                 && !layout.roster().leaving.contains(&node),
             metadata: metadata.remove(&node).unwrap_or_default(),
@@ -68,7 +80,8 @@ impl GlobalStep<'_> {
         }
         let reachable = others.len() + 1;
         let is_connected = 2 * reachable >= layout.members().len() || self.has_any_redis_quorum(reachable);
-        ClientRoutes { is_connected, is_departing: self.is_departing(), local, others }
+        let degradation = cluster.peers.degradation(cx.local_id());
+        ClientRoutes { is_connected, is_departing: self.is_departing(), degradation, local, others }
     }
 
     pub(crate) fn is_departing(&self) -> bool {

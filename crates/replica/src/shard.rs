@@ -20,6 +20,7 @@ use gramme_step::{
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ListKeys, Progress, RequestHeader, ScanIndex};
 
+use crate::probes::Probes;
 use crate::rebalance::cleanup::{PartitionCleanup, progress};
 use crate::rebalance::deferred::DeferredRequests;
 
@@ -33,6 +34,9 @@ pub(crate) struct Shard {
     pub(crate) cleanup: PartitionCleanup,
     pub(crate) scrub: Scrub,
     pub(crate) deferred: DeferredRequests,
+    pub(crate) probes: Probes,
+    /// Whether a client has sent a get or put since the last heartbeat.
+    pub(crate) is_active: bool,
 }
 
 impl Shard {
@@ -47,6 +51,8 @@ impl Shard {
             cleanup: PartitionCleanup::default(),
             scrub: Scrub::default(),
             deferred: DeferredRequests::default(),
+            probes: Probes::default(),
+            is_active: false,
         }
     }
 
@@ -77,6 +83,7 @@ impl Shard {
         match input {
             Input::Client { request_id, request } => {
                 cx.open_requests += 1;
+                self.is_active |= matches!(request, ClientRequest::Get(_) | ClientRequest::Put(_));
                 self.on_client(cluster, request_id, request);
             }
             Input::CancelWatch(request_id) => {
@@ -191,16 +198,16 @@ impl Shard {
             ClientRequest::Explain { key, timeout_ms } => {
                 coordinator.start_explain(local, request_id, key, timeout_ms);
             }
-            ClientRequest::Leaves { partition, is_partial, timeout_ms } => {
+            ClientRequest::Leaves { partition, sources, timeout_ms } => {
                 let export =
-                    ClientExport { partition, kind: ExportKind::Leaves, after: None, is_partial, timeout_ms };
+                    ClientExport { partition, kind: ExportKind::Leaves, after: None, sources, timeout_ms };
                 coordinator.start_export(local, request_id, export);
             }
-            ClientRequest::ExportRange { partition, first, last, after, is_partial, timeout_ms } => {
+            ClientRequest::ExportRange { partition, first, last, after, sources, timeout_ms } => {
                 match hash_range_in(partition, first, last) {
                     Some((first, last)) => {
                         let kind = ExportKind::Rows(first, last);
-                        let export = ClientExport { partition, kind, after, is_partial, timeout_ms };
+                        let export = ClientExport { partition, kind, after, sources, timeout_ms };
                         coordinator.start_export(local, request_id, export);
                     }
                     None => cx.reply(request_id, Response::ExportRange(Err(GetError::Other))),
@@ -330,11 +337,10 @@ impl Shard {
                 }
             }
             PeerMessage::RetireActors(request) => local.on_retire_actors(from, id, &request),
-            PeerMessage::RetireActorsReply(reply) => {
-                anti_entropy.on_retire_actors_reply(local, from, id, &reply);
-            }
+            PeerMessage::RetireActorsReply(reply) => anti_entropy.on_retire_reply(local, from, id, &reply),
             PeerMessage::Drain(drain) => anti_entropy.on_drain(local, from, id, &drain),
             PeerMessage::DrainReply(reply) => cleanup.on_drain_reply(local, from, id, &reply),
+            PeerMessage::Probe(probe) => self.probes.on_message(cx, from, id, &probe),
             PeerMessage::Unsupported(_) => self.on_failed(cluster, from, id, ReplicaError::Unsupported),
             PeerMessage::Heartbeat(_)
             | PeerMessage::Gossip(_)
@@ -578,6 +584,8 @@ impl Shard {
             Timer::Sweep => scrub.drive(local),
             Timer::AntiEntropy => anti_entropy.on_timer(local),
             Timer::Handoff => handoff.on_timer(local),
+            Timer::Probe => self.probes.on_timer(cx),
+            Timer::Degraded => coordinator.on_degraded_timer(local),
             Timer::Hedge => coordinator.on_hedge_timer(local),
             Timer::GetValue(id) => coordinator.on_get_value_timeout(local, id),
             Timer::GetRetry(id) => coordinator.on_get_retry(local, id),
@@ -600,6 +608,7 @@ impl Shard {
             | Timer::Plan
             | Timer::Transfer
             | Timer::Paxos
+            | Timer::ReportDeadline
             | Timer::ProgressTimeout => cx.tasks.push_back(GlobalTask::Timer(timer)),
         }
     }

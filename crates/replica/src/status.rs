@@ -115,13 +115,13 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// Returns the unreachable members that are blocking tombstone GC.
+    /// Returns the unreachable or degraded members that are blocking tombstone GC.
     fn gc_blockers(&self) -> Vec<NodeId> {
         let owners =
             self.shards().flat_map(|shard| shard.store.gc_partitions()).flat_map(|(_, others)| others);
         let waits_for_all = self.shards().any(|shard| shard.store.is_lww_gc_blocked());
         let members = self.cluster.map.others(self.shard.cx.local_id()).filter(|_| waits_for_all);
-        distinct(owners.chain(members).filter(|node| self.cluster.peers.state(*node) != MemberState::Alive))
+        distinct(owners.chain(members).filter(|node| !self.cluster.peers.is_responsive(*node)))
     }
 
     /// Returns [`NodeStatus::replication_lag_us`] for `peer`.
@@ -164,6 +164,8 @@ impl GlobalStep<'_> {
             handoff_confirmed_us: cluster.peers.handoff_confirmed_at(id, cx).map_or(0, |at| at.0),
             needs_anti_entropy: health.is_some_and(|(_, health)| health.needs_anti_entropy),
             sees_split_brain: health.is_some_and(|(_, health)| health.sees_split_brain),
+            degradation: cluster.peers.degradation(id),
+            has_unacknowledged_writes: self.transfers.status_poll.is_awaited(id),
             host: health.map_or_else(HostStatus::default, |(_, health)| HostStatus {
                 is_unresponsive: health.is_unresponsive,
                 disk_used_percent: health.disk_used_percent,

@@ -68,7 +68,9 @@ pub struct StepContext {
     /// The source of the timestamps of this shard's writes.
     pub hybrid_clock: HybridClock,
     /// Submission time of the oldest foreground batch not yet durable, sampled at the start of the step.
-    pub oldest_unsynced_at: Option<Instant>,
+    oldest_unsynced_at: Option<Instant>,
+    /// The longest foreground commit since [`Self::take_write_latency`], in microseconds.
+    longest_commit_us: u64,
     /// The number of client requests that have not received a response yet.
     pub open_requests: usize,
     /// The client requests whose next response is queued in `captured_replies` instead of being sent.
@@ -157,6 +159,7 @@ impl StepContext {
             spare_memory_bytes: 0,
             hybrid_clock: HybridClock::default(),
             oldest_unsynced_at: None,
+            longest_commit_us: 0,
             open_requests: 0,
             capturing: BTreeSet::new(),
             captured_replies: VecDeque::new(),
@@ -400,9 +403,21 @@ impl StepContext {
     /// throttle.
     pub fn on_committed(&mut self, written: BatchSeq, synced: BatchSeq) {
         let now = self.now.monotonic;
-        self.commits
-            .on_committed(written, synced, |started_at| self.throttle.record_latency(now.since(started_at)));
+        self.commits.on_committed(written, synced, |started_at| {
+            self.throttle.record_latency(now.since(started_at));
+            self.longest_commit_us = self.longest_commit_us.max(now.since(started_at));
+        });
         (self.stats.commitlog_pending_bytes, self.stats.commitlog_pending_batches) = self.commits.staged();
+    }
+
+    /// Returns the time for which the oldest foreground batch has been waiting for the disk, in microseconds.
+    pub fn commit_lag_us(&self) -> u64 {
+        self.oldest_unsynced_at.map_or(0, |since| self.now.monotonic.since(since))
+    }
+
+    /// Returns the longest foreground commit since the previous call, including unfinished ones, in microseconds.
+    pub fn take_write_latency(&mut self) -> u64 {
+        std::mem::take(&mut self.longest_commit_us).max(self.commit_lag_us())
     }
 
     // Notifying writers.

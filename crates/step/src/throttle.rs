@@ -34,8 +34,7 @@ pub type ThrottledTasks<'a> = (&'a mut StepContext, [&'a mut dyn Throttled; 4]);
 ///
 /// All shards share one disk, so the throttle of the first shard decides for all of them.
 pub fn adapt(shards: &mut [ThrottledTasks<'_>]) {
-    let pending_us = shards.iter().filter_map(|(cx, _)| Some(cx.now.monotonic.since(cx.oldest_unsynced_at?)));
-    let oldest_pending_us = pending_us.max().unwrap_or(0);
+    let oldest_pending_us = shards.iter().map(|(cx, _)| cx.commit_lag_us()).max().unwrap_or(0);
     let [(first, _), others @ ..] = &mut *shards else { return };
     for (cx, _) in &mut *others {
         first.throttle.take_latencies(&mut cx.throttle);

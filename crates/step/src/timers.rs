@@ -15,6 +15,12 @@ pub enum Timer {
     Gossip,
     /// Continue the agreement with other nodes on which owner coordinates a key.
     Coordination,
+    /// Measure the delay of the links to other members.
+    Probe,
+    /// Release the requests that wait for a degraded node, which may be this one.
+    Degraded,
+    /// Send the status reports that still wait for this node's puts.
+    ReportDeadline,
     /// Start or time out anti-entropy exchanges.
     AntiEntropy,
     /// Adapt the rate limit for background work.
@@ -83,6 +89,9 @@ impl Timer {
             Self::Heartbeat
             | Self::Gossip
             | Self::Coordination
+            | Self::Probe
+            | Self::Degraded
+            | Self::ReportDeadline
             | Self::AntiEntropy
             | Self::Throttle
             | Self::Gc
@@ -112,6 +121,9 @@ impl Timer {
             Self::Heartbeat
             | Self::Gossip
             | Self::Coordination
+            | Self::Probe
+            | Self::Degraded
+            | Self::ReportDeadline
             | Self::AntiEntropy
             | Self::Throttle
             | Self::Gc

@@ -5,6 +5,7 @@ mod coordination;
 mod exchange;
 mod header;
 mod index;
+mod latency;
 mod pubsub;
 mod read_reply;
 mod strict;
@@ -29,6 +30,7 @@ pub use header::{
     DiskPressure, Durability, LogPosition, Priority, RangeDigest, ReplicaStatus, ReplyHeader, RequestHeader,
 };
 pub use index::{BuildState, IndexProgress, IndexSize, ScanIndex, ScanIndexReply};
+pub use latency::{Degradation, LatencyReport, Probe, SlowLink};
 pub use pubsub::{
     AckStatus, ChannelMessage, CountSubscribers, CountSubscribersReply, Fragment, Position, Publish,
     StreamAck, StreamEvent, SubscriptionFilter, SubscriptionKind,
@@ -305,6 +307,8 @@ messages! {
         /// Whether the sender's forced (unsafe) layout recovery overrides the recipient's lost Paxos votes,
         /// because the recipient had already lost its acceptor state by then.
         pub waives_lost_votes: bool,
+        /// The sender's measurements of its disk and links, or `None` if it has just started.
+        pub latencies: Option<LatencyReport>,
     }
 
     /// The part of a [`Heartbeat`] that refers to the monotonic clock of its recipient.
@@ -512,6 +516,7 @@ message_enum! {
         ReadDigestsReply(ReadDigestsReply) = 43,
         ScanIndex(ScanIndex) = 44,
         ScanIndexReply(ScanIndexReply) = 45,
+        Probe(Probe) = 46,
     }
 }
 
@@ -560,6 +565,7 @@ impl PeerMessage {
             | Self::DrainReply(_)
             | Self::LayoutDeltas(_)
             | Self::Watch(_)
+            | Self::Probe(_)
             | Self::Changed(_)
             | Self::StrictReply(_)
             | Self::Publish(_)
@@ -612,6 +618,7 @@ impl PeerMessage {
             | Self::Drain(_)
             | Self::LayoutDeltas(_)
             | Self::Watch(_)
+            | Self::Probe(_)
             | Self::Changed(_)
             | Self::Strict(_)
             | Self::Publish(_)
@@ -664,6 +671,7 @@ impl PeerMessage {
             | Self::DrainReply(_)
             | Self::LayoutDeltas(_)
             | Self::Watch(_)
+            | Self::Probe(_)
             | Self::Changed(_)
             | Self::Strict(_)
             | Self::StrictReply(_) => false,
@@ -737,6 +745,7 @@ impl PeerMessage {
             | Self::Progress(_)
             | Self::LayoutDeltas(_)
             | Self::Watch(_)
+            | Self::Probe(_)
             | Self::Changed(_)
             | Self::Strict(_)
             | Self::StrictReply(_) => Priority::Foreground,
@@ -788,6 +797,7 @@ impl PeerMessage {
             | Self::Drain(_)
             | Self::LayoutDeltas(_)
             | Self::Watch(_)
+            | Self::Probe(_)
             | Self::Changed(_)
             | Self::Strict(_)
             | Self::Publish(_)

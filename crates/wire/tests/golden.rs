@@ -24,15 +24,15 @@ use gramme_wire::client::{
 };
 use gramme_wire::join::{Join, JoinError, JoinReply};
 use gramme_wire::peer::{
-    AckStatus, ChannelMessage, ClockEcho, CompareRange, CompareRangeReply, ComparedKey, DiskPressure, Drain,
-    DrainReply, DuplicateIdentity, Durability, Forward, ForwardReply, Fragment, GetLayout, GetProgress,
-    Gossip, HandoffWatermark, Health, Heartbeat, Hint, HintReply, LayoutDeltas, Leaves, LeavesReply,
-    ListKeys, ListKeysReply, ListedRow, LogPosition, NewLayout, PartitionLeaves, PartitionSeenSet,
-    PaxosMessage, Position, Progress, Properties, PropertiesReply, PropertiesVersion, Put, PutOutput,
-    RangeDigest, Read, ReadDigests, ReadDigestsReply, ReadExtras, ReadReply, ReadReplyExtras, Repair,
-    ReplicaStatus, ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Roots, RootsReply, ScanIndex,
-    ScanIndexReply, SignedPosition, StreamAck, StreamEvent, StrictReply, StrictRequest, Timeline,
-    Unsupported, WatchedHash, Write, WriteReply,
+    AckStatus, ChannelMessage, ClockEcho, CompareRange, CompareRangeReply, ComparedKey, Degradation,
+    DiskPressure, Drain, DrainReply, DuplicateIdentity, Durability, Forward, ForwardReply, Fragment,
+    GetLayout, GetProgress, Gossip, HandoffWatermark, Health, Heartbeat, Hint, HintReply, LatencyReport,
+    LayoutDeltas, Leaves, LeavesReply, ListKeys, ListKeysReply, ListedRow, LogPosition, NewLayout,
+    PartitionLeaves, PartitionSeenSet, PaxosMessage, Position, Probe, Progress, Properties, PropertiesReply,
+    PropertiesVersion, Put, PutOutput, RangeDigest, Read, ReadDigests, ReadDigestsReply, ReadExtras,
+    ReadReply, ReadReplyExtras, Repair, ReplicaStatus, ReplyHeader, RequestHeader, RetireActors,
+    RetireActorsReply, Roots, RootsReply, ScanIndex, ScanIndexReply, SignedPosition, SlowLink, StreamAck,
+    StreamEvent, StrictReply, StrictRequest, Timeline, Unsupported, WatchedHash, Write, WriteReply,
 };
 use gramme_wire::{ClientMessage, JoinMessage, PeerMessage, WireError};
 use proptest::prelude::*;
@@ -259,6 +259,13 @@ fn peer_messages() -> Vec<PeerMessage> {
             lost_acceptor_state: true,
             has_not_voted: false,
             waives_lost_votes: true,
+            latencies: Some(LatencyReport {
+                write_us: 1,
+                read_us: 2,
+                disk: Some(Degradation::DiskReads),
+                slow_links: vec![SlowLink { node: NodeId(3), process: 4 }],
+                is_active: true,
+            }),
         })),
         PeerMessage::Read(Read {
             header: header(),
@@ -317,6 +324,7 @@ fn peer_messages() -> Vec<PeerMessage> {
             put: put(),
         })),
         coordination(),
+        PeerMessage::Probe(Probe { sent_at_us: 7, is_echo: true }),
         forward_reply(Ok(done)),
         forward_reply(Err(PutError::Unavailable(quorum_not_met()))),
         PeerMessage::Properties(Properties { records: vec!["p".into(), "q".into()] }),
@@ -459,6 +467,7 @@ fn peer_messages() -> Vec<PeerMessage> {
                 needs_anti_entropy: true,
                 sees_split_brain: true,
                 is_unresponsive: true,
+                awaited_replicas: vec![NodeId(3)],
                 disk_used_percent: 70,
                 large_collections: vec![gramme_wire::peer::CollectionSize { key: key(), bytes: 3, limit: 4 }],
                 disk_free_bytes: 5,
@@ -549,6 +558,7 @@ fn put_errors() -> Vec<PutError> {
         PutError::OutcomeUnknown(NodeId(1).into()),
         PutError::NoCoordinator(quorum_not_met()),
         PutError::Overloaded,
+        PutError::CoordinatorOverloaded(NodeId(2).into()),
         PutError::DiskFull,
         PutError::Disk,
         PutError::Rejected(gramme_object::MutationError::SiblingsTooLarge { bytes: 1, limit: 2 }),

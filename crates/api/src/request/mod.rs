@@ -63,8 +63,7 @@ pub enum ClientRequest {
     /// Reads the digest of each Merkle leaf of a partition from the partition's owners.
     Leaves {
         partition: PartitionId,
-        /// Whether a response from one owner is sufficient, instead of a quorum.
-        is_partial: bool,
+        sources: ExportSources,
         /// The timeout for responses from owners, in milliseconds.
         timeout_ms: u32,
     },
@@ -76,8 +75,7 @@ pub enum ClientRequest {
         last: Option<u64>,
         /// The key after which the export starts, among the keys with the hash `first`.
         after: Option<Key>,
-        /// Whether a response from one owner is sufficient, instead of a quorum.
-        is_partial: bool,
+        sources: ExportSources,
         /// The timeout for responses from owners, in milliseconds.
         timeout_ms: u32,
     },
@@ -184,4 +182,15 @@ impl Response {
             _ => {}
         }
     }
+}
+
+/// The owners whose responses a backup or export waits for. The response lists the owners that are missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExportSources {
+    /// All reachable owners, and at least a quorum.
+    All,
+    /// The reachable owners that are not degraded, and at least a quorum.
+    Healthy,
+    /// The reachable owners that are not degraded, and at least one owner.
+    Partial,
 }

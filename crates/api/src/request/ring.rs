@@ -351,6 +351,8 @@ pub struct TransferNode {
     pub state: MemberState,
     /// Whether the member is leaving the cluster.
     pub is_leaving: bool,
+    /// Whether the member is much slower than its peers.
+    pub is_degraded: bool,
     /// Whether the member has reported its partition transfer progress in the last few seconds.
     pub has_responded: bool,
     /// Whether the member has persisted the current layout.

@@ -8,7 +8,9 @@ use gramme_gossip::MemberState;
 use gramme_merkle::Leaf;
 use gramme_quorum::Quorum;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_wire::peer::{BuildState, DiskPressure, IndexProgress, PendingRepair, Receiving, Traffic};
+use gramme_wire::peer::{
+    BuildState, Degradation, DiskPressure, IndexProgress, PendingRepair, Receiving, Traffic,
+};
 
 use crate::Scope;
 
@@ -94,6 +96,7 @@ impl ClusterStatus {
                 && is_eligible
                 && !node.lost_acceptor_state
                 && !node.has_pending_handoff
+                && !node.has_unacknowledged_writes
                 && !node.needs_anti_entropy
                 && !node.sees_split_brain
                 && !node.host.is_unresponsive
@@ -164,6 +167,10 @@ pub struct NodeStatus {
     pub needs_anti_entropy: bool,
     /// Whether the member is connected to a node with a divergent layout history (split brain).
     pub sees_split_brain: bool,
+    /// The reason that the member is chosen last, if it is much slower than its peers.
+    pub degradation: Option<Degradation>,
+    /// Whether any member has reported that this one is late in acknowledging its writes.
+    pub has_unacknowledged_writes: bool,
     pub host: HostStatus,
     /// Whether all of the member's partitions count toward quorums, meaning that none is recovering or
     /// unverified.

@@ -263,9 +263,10 @@ fn render_rates(view: &TransfersResponse, names: &NodeNames) -> String {
     rates.chain(limit).collect()
 }
 
-/// Returns `true` if no transfer or handoff is pending. Ignores nodes that are down, which may never return.
+/// Returns `true` if no transfer or handoff is pending. Ignores nodes that are down, which may never return, and the
+/// former partitions of a degraded member.
 pub(crate) fn is_stable(view: &TransfersResponse) -> bool {
-    let has_pending_work = |node: &NodeTransfers| node.pending_handoff || node.leaving;
+    let has_pending_work = |node: &NodeTransfers| node.pending_handoff && !node.degraded || node.leaving;
     let is_refilled = !view.under_replicated || view.nodes.iter().any(|node| node.state == NodeState::Down);
     view.write_both_read_old + view.write_both_read_new == 0
         && is_refilled
@@ -341,6 +342,8 @@ fn render_transfers(view: &TransfersResponse, names: &NodeNames) -> String {
 fn transfer_note(node: &NodeTransfers) -> String {
     let note = if node.state == NodeState::Down {
         "unreachable; start it, or continue without it (`gramme plan force-remove`)"
+    } else if node.degraded {
+        "degraded; see `gramme status`, or continue without it (`gramme plan force-remove`)"
     } else if !node.responded {
         "has not reported yet"
     } else if !node.has_layout {
@@ -370,6 +373,7 @@ mod tests {
             id: "a".to_owned(),
             state: NodeState::Alive,
             leaving: false,
+            degraded: false,
             responded: true,
             has_layout: true,
             inbound: 4,

@@ -108,6 +108,9 @@ fn member_table(status: &StatusResponse) -> Table {
         if node.is_self {
             state += " (this node)";
         }
+        if node.degraded.is_some() {
+            state += ", degraded";
+        }
         if node.is_alive_but_ineligible() {
             state += ", not quorum-eligible";
         }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use gramme_api::HashedKey;
 use gramme_base::{debug_panic, planted};
 use gramme_cluster::{ClusterState, MAX_WRITE_DELAY_MS};
-use gramme_gossip::MemberState;
 use gramme_object::{
     CommandContext, CommandOutcome, CrdtOutcome, CrdtWrite, Freshness, Mutation, MutationError,
     MutationResult, NewVersion, Object, PatchPolicy, Replies, TimeBounds, Timestamp,
@@ -80,7 +79,7 @@ pub(super) fn can_read_completely(local: &ShardContext<'_>, partition: Partition
     let mut others = cluster.map.layout().other_owners(partition, local_id);
     local.store.owns(partition)
         && cluster.map.is_stable(partition)
-        && others.all(|owner| cluster.peers.state(owner) == MemberState::Alive)
+        && others.all(|owner| cluster.peers.is_responsive(owner))
         && cluster.is_handoff_complete(local_id, local.cx.boot, partition)
         && !local.has_pending_handoff(partition)
 }

@@ -1,7 +1,7 @@
 //! Reads the Merkle leaves and rows of a partition from its owners, for backups and exports.
 
 use gramme_admin::rows::Row;
-use gramme_api::{ClientGet, ClientRequest, ExportPage, LeafDigests, Response, ScanBound};
+use gramme_api::{ClientGet, ClientRequest, ExportPage, ExportSources, LeafDigests, Response, ScanBound};
 use gramme_object::Key;
 use gramme_quorum::{GetError, GetOptions, Quorum};
 use gramme_ring::{NodeId, PartitionId};
@@ -26,10 +26,10 @@ pub(super) struct ExportedRows {
 pub(crate) async fn leaves(
     handle: &Handle,
     partition: PartitionId,
-    is_partial: bool,
+    sources: ExportSources,
     timeout_ms: u32,
 ) -> Result<LeafDigests, RequestError> {
-    match handle.request(ClientRequest::Leaves { partition, is_partial, timeout_ms }).await {
+    match handle.request(ClientRequest::Leaves { partition, sources, timeout_ms }).await {
         Some(Response::Leaves(result)) => result.map_err(to_request_error),
         _ => Err(SHUTTING_DOWN),
     }
@@ -42,7 +42,7 @@ pub(crate) async fn export_rows(
     handle: &Handle,
     partition: PartitionId,
     (first, after, last): (Option<u64>, Option<Key>, Option<u64>),
-    is_partial: bool,
+    sources: ExportSources,
     read_options: &GetOptions,
 ) -> Result<ExportedRows, RequestError> {
     let request = ClientRequest::ExportRange {
@@ -50,7 +50,7 @@ pub(crate) async fn export_rows(
         first,
         last,
         after,
-        is_partial,
+        sources,
         timeout_ms: read_options.timeout_ms,
     };
     let Some(Response::ExportRange(result)) = handle.request(request).await else {

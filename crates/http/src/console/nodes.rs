@@ -31,7 +31,7 @@ fn members(status: &StatusResponse) -> Markup {
     let rows = html! {
         @for node in &status.nodes { tr {
             th scope="row" { (node.name) " " small { (node.id) } }
-            td { (page::node_state(node.state)) @if node.is_alive_but_ineligible() { ", not quorum-eligible yet" } }
+            td { (page::node_state(node.state)) @if node.is_alive_but_ineligible() { ", not quorum-eligible yet" } @if node.degraded.is_some() { ", degraded" } }
             @if has_zones { td { (node.zone) } }
             td.number { (count(node.keys)) }
             td.number { (size(node.bytes)) }

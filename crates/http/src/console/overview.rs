@@ -101,7 +101,7 @@ fn requests(reports: &ClusterStatus, status: &StatusResponse) -> Markup {
             @let sample = traffic_of(reports, node).map(|traffic| Sample::of(&[traffic]));
             tr {
                 th scope="row" { (page::node_link(&node.name, &node.http, Tab::Overview)) }
-                td { (page::node_state(node.state)) }
+                td { (page::node_state(node.state)) @if node.degraded.is_some() { ", degraded" } }
                 @for metric in &METRICS {
                     td.number {
                         @if let Some(sample) = &sample { (metric.format(sample)) " " small { (metric.unit) } } @else { "?" }

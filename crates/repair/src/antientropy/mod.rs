@@ -416,7 +416,7 @@ impl AntiEntropy {
         self.token_bucket.refill(local.cx.now.monotonic.0);
         let running = self.peers.iter().filter(|(_, peer)| peer.exchange.is_some());
         for id in running.map(|(id, _)| *id).collect::<Vec<_>>() {
-            let active = self.active_partitions_except(id);
+            let active = self.active_partitions_except(local.cluster, id);
             let Some(peer) = self.peers.get_mut(&id) else { continue };
             let Some(exchange) = &mut peer.exchange else { continue };
             exchange.start_pages(local, id, &self.token_bucket);
@@ -434,13 +434,14 @@ impl AntiEntropy {
         self.set_timer(local.cx);
     }
 
-    /// Returns the partitions that other exchanges are comparing, if the exchange with `peer` has to avoid them.
-    fn active_partitions_except(&self, peer: NodeId) -> BTreeSet<PartitionId> {
+    /// Returns the partitions that other exchanges are comparing, if the exchange with `peer` has to avoid them. An
+    /// exchange with a degraded peer holds back no other.
+    fn active_partitions_except(&self, cluster: &ClusterState, peer: NodeId) -> BTreeSet<PartitionId> {
         let own = self.peers.get(&peer).and_then(|peer| peer.exchange.as_ref());
         if own.is_none_or(|own| own.awaited.is_empty() || own.partitions.is_empty()) {
             return BTreeSet::new();
         }
-        let others = self.peers.iter().filter(|(id, _)| **id != peer);
+        let others = self.peers.iter().filter(|(id, _)| **id != peer && !cluster.peers.is_degraded(**id));
         others
             .filter_map(|(_, other)| other.exchange.as_ref())
             .flat_map(Exchange::active_partitions)
@@ -713,7 +714,7 @@ impl AntiEntropy {
     // Actor retirement.
 
     /// Handles a member's reply to a request to retire actors that are no longer used.
-    pub fn on_retire_actors_reply(
+    pub fn on_retire_reply(
         &mut self,
         local: &mut ShardContext<'_>,
         from: NodeId,

@@ -112,7 +112,7 @@ impl PartitionTransfers {
         self.read_errors.entry((peer, partition)).or_insert(now);
     }
 
-    /// Returns `true` if `node` can supply its complete replica of `partition`.
+    /// Returns `true` if `node` can promptly supply its complete replica of `partition`.
     ///
     /// After a read error the node is retried, and is abandoned only if the errors persist for
     /// `DRAIN_TTL_US`.
@@ -120,12 +120,14 @@ impl PartitionTransfers {
         let now = local.cx.now.monotonic;
         let is_abandoned =
             self.read_errors.get(&(node, partition)).is_some_and(|since| *since + DRAIN_TTL_US <= now);
-        local.cluster.peers.is_eligible_for(node, partition, now) && !is_abandoned
+        local.cluster.peers.is_eligible_for(node, partition, now)
+            && !is_abandoned
+            && !local.cluster.peers.is_degraded(node)
     }
 
     /// Returns `true` if `node` may be the initial source for a transfer of `partition`.
     ///
-    /// A node with persistent read errors is used only if there is no other source.
+    /// A node that is degraded or has persistent read errors is used only if there is no other source.
     fn is_source(&self, local: &ShardContext<'_>, node: NodeId, partition: PartitionId) -> bool {
         let is_other = |other: NodeId| other != node && self.is_available(local, other, partition);
         let is_last = || !local.cluster.map.read_owners(partition).any(is_other);

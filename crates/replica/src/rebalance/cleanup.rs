@@ -192,6 +192,7 @@ pub(crate) fn progress(local: &ShardContext<'_>, anti_entropy: &AntiEntropy) -> 
         receiving: None,
         traffic,
         indexes: Vec::new(),
+        awaited_replicas: Vec::new(),
     };
     Progress {
         layout: fenced,

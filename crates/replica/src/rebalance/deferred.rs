@@ -97,6 +97,7 @@ fn size(message: &PeerMessage) -> usize {
         | PeerMessage::DrainReply(_)
         | PeerMessage::LayoutDeltas(_)
         | PeerMessage::Watch(_)
+        | PeerMessage::Probe(_)
         | PeerMessage::Changed(_)
         | PeerMessage::StrictReply(_)
         | PeerMessage::Publish(_)

@@ -16,6 +16,8 @@ use gramme_wire::peer::{GetProgress, Health, Progress};
 const MESSAGE_TTL_US: u64 = 5_000_000;
 /// The time that a poll for cluster or transfer status waits for a member's report, in microseconds.
 const POLL_TIMEOUT_US: u64 = 500_000;
+/// The time for which a member delays its report until its puts have reached all replicas, in microseconds.
+pub(super) const MAX_REPORT_DELAY_US: u64 = POLL_TIMEOUT_US / 2;
 /// The time after a poll starts during which its reports can show that a node is safe to stop, in
 /// microseconds.
 const REPORT_TTL_US: u64 = 1_000_000;
@@ -83,6 +85,11 @@ impl StatusPoll {
             self.start(local);
         }
         clients
+    }
+
+    /// Returns `true` if any report of the last poll was still waiting for `node` to acknowledge a write.
+    pub(crate) fn is_awaited(&self, node: NodeId) -> bool {
+        self.last.1.values().any(|(_, health)| health.awaited_replicas.contains(&node))
     }
 
     /// Returns a member's health and pending handoff status from the last poll of all members, if that poll

@@ -4,7 +4,7 @@
 //!
 //! While partitions move, the members take turns as proposer. The proposer polls all other members for their
 //! progress a few times per second and proposes the next layout delta. After each decision, the turn starts
-//! at the lowest node ID. After [`TURN_DURATION_US`] it passes to the next member, because an isolated member
+//! at the lowest ID that is not degraded. After [`TURN_DURATION_US`] it passes to the next member, because an isolated member
 //! cannot propose anything. If two members both act as proposer, Paxos decides between them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ use gramme_wire::peer::{GetProgress, Progress};
 use crate::global::GlobalStep;
 use crate::rebalance::plan;
 use crate::rebalance::receiving::GrowthMeter;
-use crate::rebalance::status_poll::{StatusPoll, request_progress};
+use crate::rebalance::status_poll::{MAX_REPORT_DELAY_US, StatusPoll, request_progress};
 use crate::replica::HANDOVER_TIMEOUT_US;
 
 /// The interval between polls of transfer progress, in microseconds.
@@ -33,14 +33,22 @@ const TURN_DURATION_US: u64 = 2_000_000;
 /// clients away meanwhile, because the other members serve none of its requests once it is removed.
 const DEPARTURE_DELAY_US: u64 = 2_000_000;
 
+/// A status report that waits for the puts that were in flight when it was requested.
+#[derive(Debug)]
+struct DelayedReport {
+    id: RequestId,
+    /// The number of shards whose puts have not finished.
+    shard_count: usize,
+    deadline: Instant,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     tracker: TransferTracker,
     pub(crate) status_poll: StatusPoll,
     pub(crate) growth: GrowthMeter,
-    /// The peers waiting for this node's partition transfer progress, each with the number of shards whose
-    /// in-flight puts must finish first.
-    progress_waiters: BTreeMap<NodeId, (RequestId, usize)>,
+    /// The delayed reports, by the peer that has requested them.
+    progress_waiters: BTreeMap<NodeId, DelayedReport>,
     is_timer_set: bool,
     /// The time at which the current layout was adopted.
     since: Instant,
@@ -91,23 +99,26 @@ impl Transfers {
         self.tracker.on_report(now.0, local_id, to_report(own));
         request_progress(local, local.cluster.map.others(local_id).collect(), false);
         let peers = &local.cluster.peers;
-        let is_alive = |node| node == local_id || peers.state(node) == MemberState::Alive;
+        let is_available =
+            |node| if node == local_id { !peers.is_degraded(node) } else { peers.is_responsive(node) };
         self.tracker
-            .next_delta(now.0, local.cluster.map.layout(), is_alive)
+            .next_delta(now.0, local.cluster.map.layout(), is_available)
             .or_else(|| plan::replace_lost_owners(local))
     }
 
     /// Delays a report of partition transfer progress until the in-flight puts of all shards have finished.
-    fn await_puts(&mut self, reply_to: ReplyTo, shard_count: usize) {
-        self.progress_waiters.insert(reply_to.node, (reply_to.id, shard_count));
+    fn await_puts(&mut self, cx: &mut StepContext, reply_to: ReplyTo, shard_count: usize) {
+        let deadline = cx.now.monotonic + MAX_REPORT_DELAY_US;
+        self.progress_waiters.insert(reply_to.node, DelayedReport { id: reply_to.id, shard_count, deadline });
+        cx.timers.set(deadline, Timer::ReportDeadline);
     }
 
     /// Records that one shard's in-flight puts, which delay a report of partition transfer progress, have
     /// finished. Returns the reply address if it was the last shard.
     pub(crate) fn on_puts_ended(&mut self, node: NodeId, id: RequestId) -> Option<ReplyTo> {
-        let (_, shard_count) = self.progress_waiters.get_mut(&node).filter(|(pending, _)| *pending == id)?;
-        *shard_count -= 1;
-        (*shard_count == 0).then(|| self.progress_waiters.remove(&node)).map(|_| ReplyTo { node, id })
+        let report = self.progress_waiters.get_mut(&node).filter(|report| report.id == id)?;
+        report.shard_count -= 1;
+        (report.shard_count == 0).then(|| self.progress_waiters.remove(&node)).map(|_| ReplyTo { node, id })
     }
 
     /// Returns `true` if it is this node's turn, in a rotation among the members, to propose the layout
@@ -120,7 +131,8 @@ impl Transfers {
         };
         let others: Vec<NodeId> = cluster.map.others(cx.local_id()).filter(has_vote).collect();
         let turn = cx.now.monotonic.since(self.since) / TURN_DURATION_US % (others.len() as u64 + 1);
-        local.can_vote() && turn == others.iter().filter(|id| **id < cx.local_id()).count() as u64
+        let rank = |id: NodeId| (cluster.peers.is_degraded(id), id);
+        local.can_vote() && turn == others.iter().filter(|id| rank(**id) < rank(cx.local_id())).count() as u64
     }
 
     pub(crate) fn on_progress(
@@ -177,6 +189,7 @@ impl Transfers {
                 id,
                 state: if id == cx.local_id() { MemberState::Alive } else { cluster.peers.state(id) },
                 is_leaving: layout.roster().leaving.contains(&id),
+                is_degraded: cluster.peers.is_degraded(id),
                 has_responded: report.is_some(),
                 has_layout: report.is_some_and(|report| report.layout_id == layout.id()),
                 inbound: inbound.len(),
@@ -217,15 +230,28 @@ impl GlobalStep<'_> {
             self.cluster.layouts.schedule_request(&mut self.shard.cx, from);
         }
         if !request.awaits_puts {
-            return self.send_progress(reply_to);
+            return self.send_progress(reply_to, BTreeSet::new());
         }
-        self.transfers.await_puts(reply_to, 1 + self.other_shards.len());
+        self.transfers.await_puts(&mut self.shard.cx, reply_to, 1 + self.other_shards.len());
         self.for_each_shard(|_, shard| shard.coordinator.on_get_progress(&mut shard.cx, reply_to));
     }
 
+    /// Sends the reports whose puts take too long. The poll would otherwise blame this node for a slow replica.
+    pub(crate) fn on_report_deadline(&mut self) {
+        let now = self.shard.cx.now.monotonic;
+        let due: Vec<_> =
+            self.transfers.progress_waiters.extract_if(.., |_, report| report.deadline <= now).collect();
+        for (node, DelayedReport { id, .. }) in due {
+            let mut awaited = BTreeSet::new();
+            self.for_each_shard(|_, shard| awaited.extend(shard.coordinator.cancel_progress_wait(node)));
+            self.send_progress(ReplyTo { node, id }, awaited);
+        }
+    }
+
     /// Sends this node's partition transfer progress once all data that it reports is durable.
-    pub(crate) fn send_progress(&mut self, reply_to: ReplyTo) {
-        let progress = Box::new(self.progress());
+    pub(crate) fn send_progress(&mut self, reply_to: ReplyTo, awaited_replicas: BTreeSet<NodeId>) {
+        let mut progress = Box::new(self.progress());
+        progress.health.awaited_replicas.extend(awaited_replicas);
         self.notify_after_barrier(WriteWaiter::Progress { reply_to, progress });
     }
 

@@ -1,7 +1,7 @@
 //! Tests for partition export, which backups use to read the data of all owners.
 
 use bytes::Bytes;
-use gramme_api::{ClientRequest, ExportPage, LeafDigests, Response};
+use gramme_api::{ClientRequest, ExportPage, ExportSources, LeafDigests, Response};
 use gramme_object::{Key, Object, REDIS_TYPE, Sibling};
 use gramme_quorum::GetError;
 use gramme_ring::{NodeId, PartitionId};
@@ -17,11 +17,10 @@ use crate::peers::*;
 
 impl Harness {
     fn export(&mut self, partition: PartitionId) {
-        self.export_with(partition, false);
+        self.export_with(partition, ExportSources::All);
     }
 
-    /// Requests an export page. If `is_partial` is set, one owner is enough.
-    fn export_with(&mut self, partition: PartitionId, is_partial: bool) {
+    fn export_with(&mut self, partition: PartitionId, sources: ExportSources) {
         // Let the previous request time out.
         self.now += SECOND;
         self.sent.clear();
@@ -30,7 +29,7 @@ impl Harness {
             partition,
             first: None,
             last: None,
-            is_partial,
+            sources,
             timeout_ms: 1_000,
         };
         self.step(Input::Client { request_id: ClientRequestId(50), request });
@@ -146,7 +145,7 @@ fn export_needs_quorum_unless_partial_and_lists_missing_owners() {
     let (_, response) = harness.replies.pop().expect("a response");
     harness.replies.clear();
     assert!(matches!(response, Response::ExportRange(Err(GetError::Unavailable(_)))), "{response:?}");
-    harness.export_with(partition, true);
+    harness.export_with(partition, ExportSources::Partial);
     let page = harness.take_export_page();
     assert_eq!((page.rows.len(), page.missing.len()), (1, 2));
     let request = ClientRequest::ExportRange {
@@ -154,7 +153,7 @@ fn export_needs_quorum_unless_partial_and_lists_missing_owners() {
         partition,
         first: Some(1),
         last: Some(0),
-        is_partial: false,
+        sources: ExportSources::All,
         timeout_ms: 1_000,
     };
     harness.step(Input::Client { request_id: ClientRequestId(51), request });
@@ -167,7 +166,7 @@ fn leaf_sum_is_returned_only_if_all_owners_agree() {
     for is_same in [true, false] {
         harness.now += SECOND;
         harness.sent.clear();
-        let request = ClientRequest::Leaves { partition, is_partial: false, timeout_ms: 1_000 };
+        let request = ClientRequest::Leaves { partition, sources: ExportSources::All, timeout_ms: 1_000 };
         harness.step(Input::Client { request_id: ClientRequestId(50), request });
         let own = harness.leaves_of(partition);
         // A suspect owner may only be slow, so it is still queried.
@@ -184,5 +183,20 @@ fn leaf_sum_is_returned_only_if_all_owners_agree() {
             panic!("no leaves")
         };
         assert_eq!((leaves[0].1.is_some(), missing.len()), (is_same, 0));
+    }
+}
+
+#[test]
+fn export_skips_degraded_owner_only_if_requested() {
+    for sources in [ExportSources::All, ExportSources::Healthy, ExportSources::Partial] {
+        let (mut harness, partition, row) = stored();
+        harness.degrade_peer(C);
+        harness.export_with(partition, sources);
+        assert!(harness.replies.is_empty(), "B is not degraded");
+        harness.reply_rows(B, vec![row], u64::MAX);
+        match sources {
+            ExportSources::All => assert!(harness.replies.is_empty()),
+            _ => assert_eq!(harness.take_export_page().missing, [C]),
+        }
     }
 }

@@ -372,8 +372,8 @@ impl Harness {
         let mut informed = Vec::new();
         for effect in effects {
             match effect {
-                // Gossip has its own tests.
-                Effect::Send { message: PeerMessage::Gossip(_), .. }
+                // Gossip has its own tests, and the simulator covers probes.
+                Effect::Send { message: PeerMessage::Gossip(_) | PeerMessage::Probe(_), .. }
                 | Effect::Addresses { .. }
                 | Effect::IndexDamaged(_)
                 | Effect::StrictKeys(_)
@@ -788,6 +788,7 @@ pub(crate) fn default_heartbeat() -> Heartbeat {
         lost_acceptor_state: false,
         has_not_voted: true,
         waives_lost_votes: false,
+        latencies: None,
     }
 }
 

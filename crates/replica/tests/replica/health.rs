@@ -20,6 +20,7 @@ const fn progress() -> Progress {
         needs_anti_entropy: false,
         sees_split_brain: false,
         is_unresponsive: false,
+        awaited_replicas: Vec::new(),
         pending_repair: None,
         disk_used_percent: 50,
         disk_free_bytes: 1 << 30,
@@ -108,6 +109,7 @@ fn cluster_is_healthy_only_if_any_node_can_be_lost() {
         needs_anti_entropy: true,
         sees_split_brain: false,
         is_unresponsive: false,
+        awaited_replicas: Vec::new(),
         pending_repair: None,
         disk_used_percent: 50,
         disk_free_bytes: 1 << 30,
@@ -134,6 +136,19 @@ fn cluster_is_healthy_only_if_any_node_can_be_lost() {
     harness.now += 1;
     harness.step(Input::PeerUp(B));
     assert!(!status(&mut harness, None).nodes[1].has_reported);
+}
+
+#[test]
+fn status_names_slow_replica_instead_of_node_that_waits_for_it() {
+    let mut harness = harness(3);
+    harness.connect();
+    run_exchanges(&mut harness);
+    harness.put(1, client_put("x"));
+    harness.commit_all();
+    harness.acknowledge(B, harness.last_id("Write"), ReplicaStatus::DoneSynced);
+    let status = status(&mut harness, Some(progress()));
+    assert!(status.nodes[0].has_reported && !status.is_healthy());
+    assert!(status.nodes.iter().map(|node| node.has_unacknowledged_writes).eq([false, false, true]));
 }
 
 /// Returns the replication lag of B and C, in microseconds.

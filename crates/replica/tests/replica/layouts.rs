@@ -716,7 +716,7 @@ fn transfer_from_b(
 /// A transfer waits for an old owner with a read error, because its unsent leaves may hold writes that only
 /// that owner acknowledged.
 #[test]
-fn transfer_waits_for_old_owner_with_read_error() {
+fn transfer_waits_for_old_owner_with_read_error_unless_it_is_degraded() {
     let mut harness = harness(3);
     harness.connect();
     let partition = harness.partition();
@@ -734,15 +734,36 @@ fn transfer_waits_for_old_owner_with_read_error() {
     // Keep this short, or B would be marked down.
     transfer_from_b(&mut harness, SECOND, 2, || statuses.pop());
     assert!(statuses.is_empty());
+    assert_eq!(completed_transfers(&mut harness), Some(Vec::new()));
+    harness.degrade_peer(B);
+    harness.sent.clear();
+    harness.now += SECOND;
+    for _ in 0..10 {
+        harness.step(Input::PeerUp(B));
+        harness.step(Input::PeerUp(C));
+        harness.now += SECOND / 4;
+        harness.step(Input::Timer);
+        for (to, id, message) in std::mem::take(&mut harness.sent) {
+            if let (C, PeerMessage::Roots(roots)) = (to, message)
+                && let PeerMessage::RootsReply(mut reply) = same_roots_reply(&roots, &SeenSet::new())
+            {
+                reply.fenced = harness.replica.layout().id();
+                harness.step(Input::Message { from: C, id, message: PeerMessage::RootsReply(reply) });
+            }
+        }
+    }
+    assert_eq!(completed_transfers(&mut harness), Some(vec![partition]));
+}
+
+fn completed_transfers(harness: &mut Harness) -> Option<Vec<gramme_ring::PartitionId>> {
     harness.sent.clear();
     let request = GetProgress { layout: harness.replica.layout().id(), awaits_puts: false };
     harness.step(Input::Message { from: B, id: RequestId(77), message: PeerMessage::GetProgress(request) });
     harness.commit_all();
-    let complete = harness.sent.iter().find_map(|(.., message)| match message {
+    harness.sent.iter().find_map(|(.., message)| match message {
         PeerMessage::Progress(progress) => Some(progress.complete.clone()),
         _ => None,
-    });
-    assert_eq!(complete, Some(Vec::new()));
+    })
 }
 
 #[test]

@@ -112,6 +112,12 @@ impl Owner {
         self.take_destination()
     }
 
+    fn assert_overloaded_at(&mut self, node: NodeId) {
+        assert!(self.take_forwards().is_empty() && self.take_writes().is_empty());
+        let Response::Put(Err(error)) = self.take_response() else { panic!("the put has not failed") };
+        assert_eq!(error, PutError::CoordinatorOverloaded(node.into()));
+    }
+
     fn claim_toward(&mut self, peer: NodeId) -> Claim {
         self.wait(MAX_BACKOFF_US);
         self.announced[&peer].state.claim
@@ -435,7 +441,7 @@ fn put_waits_for_overloaded_owner_until_its_deadline() {
                 attempts += 1;
             }
         }
-        owner.assert_overloaded();
+        owner.assert_overloaded_at(B);
         assert!((SECOND / 2..SECOND).contains(&(owner.now - started_at)));
         assert!(attempts < 10, "{attempts} attempts would add to the overload");
     }
@@ -451,7 +457,7 @@ fn waiting_puts_leave_half_of_the_requests_to_others() {
         let (to, id) = owner.take_destination();
         owner.reject_forward(to, id, PutError::Overloaded);
     }
-    owner.assert_overloaded();
+    owner.assert_overloaded_at(B);
 }
 
 #[test]
@@ -479,6 +485,39 @@ fn slow_load_is_reported_as_overload() {
     harness.now += 1_000_000;
     harness.step(Input::Timer);
     harness.assert_overloaded();
+}
+
+#[test]
+fn next_owner_waits_for_claim_of_node_with_degraded_disk() {
+    let mut owner = ranked([B, LOCAL_ID, C]);
+    owner.receive(B, |state| state.phase = Phase::Degraded);
+    owner.start_increment();
+    owner.assert_waiting();
+    owner.receive(B, |state| (state.phase, state.claim) = (Phase::Degraded, Claim::Nothing));
+    assert_eq!(owner.take_later_destination().0, LOCAL_ID);
+}
+
+#[test]
+fn degraded_node_hands_over_put_that_waits_for_its_disk() {
+    let mut owner = ranked([LOCAL_ID, B, C]);
+    owner.harness.blocked_keys.push(owner.key.clone());
+    owner.start_increment();
+    owner.run_beside_peers(3, 0);
+    assert_eq!(owner.announced[&B].state.phase, Phase::Degraded);
+    owner.wait(1);
+    let (to, _, forward) = crate::start_limits::take_forward(&mut owner).expect("a forward");
+    assert_eq!((to, forward.skipped), (B, Vec::new()), "B must still wait for this node's claim");
+    assert_eq!(owner.claim_toward(B), Claim::Nothing);
+    owner.put(2, client_put("v"));
+    assert_ne!(owner.take_destination().0, LOCAL_ID, "a plain put needs the disk too");
+}
+
+#[test]
+fn failover_at_other_site_does_not_block_coordinator_of_zone() {
+    let mut owner = ranked([C, LOCAL_ID, B]);
+    owner.set_coordinator(&crdt_key(), CoordinatorScope::Zone);
+    owner.receive(C, |state| state.claim = Claim::Failover);
+    assert_eq!(owner.route_increment(), LOCAL_ID);
 }
 
 /// Returns a node of a cluster of 40 that is connected to no peer. The last member is alone in its zone.

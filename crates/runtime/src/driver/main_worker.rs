@@ -19,7 +19,7 @@ use gramme_transport::raw::{
     RETIRED_CA_REASON,
 };
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{DiskPressure, DuplicateIdentity, PendingRepair};
+use gramme_wire::peer::{Degradation, DiskPressure, DuplicateIdentity, PendingRepair};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
@@ -110,6 +110,7 @@ pub(super) struct MainWorker {
     pub(super) spare_memory_bytes: u64,
     /// Whether some partitions were recovering at the last check, tracked so that only changes are logged.
     pub(super) is_recovering: bool,
+    pub(super) degradation: Option<Degradation>,
     pub(super) has_clock_skew: bool,
     /// The stop signal for the other workers. Each drops its receiver once it no longer uses the store.
     pub(super) stop_workers: watch::Sender<bool>,
@@ -285,6 +286,19 @@ impl MainWorker {
         is_late || has_published_all && self.clients.is_empty() && self.worker.replica.has_handed_over()
     }
 
+    fn publish_client_routes(&mut self) {
+        let routes = self.worker.replica.client_routes();
+        if std::mem::replace(&mut self.degradation, routes.degradation) != routes.degradation {
+            match routes.degradation {
+                Some(cause) => tracing::warn!(
+                    "this node is degraded: its {cause} are much slower than those of its peers; other nodes are preferred"
+                ),
+                None => tracing::info!("this node is no longer degraded"),
+            }
+        }
+        self.worker.shared.set_client_routes(routes);
+    }
+
     fn housekeeping(&mut self) {
         self.resolve_duplicate_connections();
         self.publish();
@@ -343,7 +357,7 @@ impl MainWorker {
             self.worker.shared.reopen_due.notify_one();
         }
         self.worker.disk.set_live_bytes(&stats);
-        self.worker.shared.set_client_routes(self.worker.replica.client_routes());
+        self.publish_client_routes();
         self.worker.shared.set_member_metadata(self.worker.replica.member_metadata());
         let is_eligible = stats.partitions_recovering + stats.partitions_unverified == 0;
         self.worker.shared.publish(stats, self.worker.disk.stats(), is_ready && is_eligible);

@@ -332,6 +332,7 @@ impl MainWorker {
             host_status: HostStatus::default(),
             spare_memory_bytes: 0,
             is_recovering: false,
+            degradation: None,
             has_clock_skew: false,
             stop_workers: watch::Sender::new(false),
         };
@@ -339,12 +340,8 @@ impl MainWorker {
         main_worker.handle_control_events();
         main_worker.worker.disk.ack_startup_corruption();
         let inbox = inboxes.pop_front().context("the replica has no shards")?;
-        Ok(StartedWorkers {
-            main_worker,
-            inbox,
-            other_workers: workers.zip(inboxes).collect(),
-            request_queues,
-        })
+        let other_workers = workers.zip(inboxes).collect();
+        Ok(StartedWorkers { main_worker, inbox, other_workers, request_queues })
     }
 }
 

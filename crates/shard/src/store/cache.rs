@@ -280,6 +280,11 @@ impl ObjectCache {
         }
     }
 
+    /// Returns the start time of the oldest unfinished load.
+    pub(super) fn oldest_load(&self) -> Option<Instant> {
+        self.loads.values().next().map(|(_, started_at)| *started_at)
+    }
+
     /// Returns `true` if the key is neither cached nor being loaded.
     pub(super) fn is_absent(&self, hashed_key: &HashedKey) -> bool {
         self.entries.get(hashed_key).is_none()

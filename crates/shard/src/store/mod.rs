@@ -36,7 +36,7 @@ use gramme_object::Object;
 use gramme_quorum::ActorEpoch;
 use gramme_ring::{KeyHash, Layout, NodeId, PartitionId};
 use gramme_step::{
-    BatchSeq, CachedObject, CommitWaiter, Completion, DurabilityLevel, Effect, KeyOp, LoadFailed,
+    BatchSeq, CachedObject, CommitWaiter, Completion, DurabilityLevel, Effect, Instant, KeyOp, LoadFailed,
     ObjectSnapshot, ReadWaiter, RequestId, ScanPage, ScanRange, ScanWaiter, StepContext, WriteOptions,
 };
 use gramme_vclock::Dot;
@@ -58,6 +58,9 @@ pub use partition::{Ineligible, NewEpoch, Partition};
 pub(crate) use record::RetiredActors;
 pub use record::{BOOT, DATA_LOSS, DataLossState, MAX_EPOCHS_PER_RUN, Role, load_retired_actors};
 pub(crate) use summary::BucketFilter;
+
+/// The number of point reads that the scan of one page is assumed to cost.
+const READS_PER_SCAN: u64 = 10;
 
 /// The data of one shard: its partitions, hints, object cache and tombstone GC state.
 #[derive(Debug)]
@@ -88,8 +91,23 @@ pub struct ShardStore {
     cache: ObjectCache,
     watched: Watched,
     pub indexes: ShardIndexes,
-    scans: BTreeMap<u64, ScanWaiter>,
+    scans: BTreeMap<u64, PendingScan>,
     next_scan: u64,
+    /// The longest read since [`Self::take_read_latency`], in microseconds.
+    longest_read_us: u64,
+}
+
+#[derive(Debug)]
+struct PendingScan {
+    scanner: ScanWaiter,
+    started_at: Instant,
+}
+
+impl PendingScan {
+    /// Returns the scan's duration on the scale of a point read, in microseconds.
+    const fn latency_us(&self, now: Instant) -> u64 {
+        now.since(self.started_at) / READS_PER_SCAN
+    }
 }
 
 /// The shard state that was loaded from disk at startup.
@@ -133,6 +151,7 @@ impl ShardStore {
             indexes,
             scans: BTreeMap::new(),
             next_scan: 0,
+            longest_read_us: 0,
         }
     }
 
@@ -255,6 +274,13 @@ impl ShardStore {
         self.cache.cached(hashed_key).is_some_and(|cached| cached.is_staged(cx))
     }
 
+    /// Returns the longest disk read since the previous call, including unfinished ones, in microseconds.
+    pub fn take_read_latency(&mut self, now: Instant) -> u64 {
+        let load_us = self.cache.oldest_load().map_or(0, |started_at| now.since(started_at));
+        let scan_us = self.scans.values().next().map_or(0, |oldest| oldest.latency_us(now));
+        std::mem::take(&mut self.longest_read_us).max(load_us).max(scan_us)
+    }
+
     // Events.
 
     /// Handles the result of loading a row, and runs or fails the operations that were waiting for it.
@@ -264,8 +290,10 @@ impl ShardStore {
         };
         let hashed_key = self.with_current_partition(hashed_key);
         let is_foreground = std::iter::once(&first).chain(&others).any(KeyOp::is_foreground);
+        let latency_us = cx.now.monotonic.since(started_at);
+        self.longest_read_us = self.longest_read_us.max(latency_us);
         if is_foreground {
-            cx.throttle.record_latency(cx.now.monotonic.since(started_at));
+            cx.throttle.record_latency(latency_us);
         }
         let operations = std::iter::once(first).chain(others);
         match result.and_then(|stored| decode_cached(stored.unwrap_or_default())) {
@@ -282,8 +310,9 @@ impl ShardStore {
 
     /// Queues the result of a disk range scan for the operation that is waiting for it.
     pub fn on_scanned(&mut self, cx: &mut StepContext, scan: u64, result: Result<ScanPage, LoadFailed>) {
-        if let Some(scanner) = self.scans.remove(&scan) {
-            cx.completions.push_back(Completion::Scanned { scanner, result });
+        if let Some(pending) = self.scans.remove(&scan) {
+            self.longest_read_us = self.longest_read_us.max(pending.latency_us(cx.now.monotonic));
+            cx.completions.push_back(Completion::Scanned { scanner: pending.scanner, result });
         }
     }
 
@@ -383,7 +412,7 @@ impl ShardStore {
     ) {
         self.next_scan += 1;
         let (scan, limit) = (self.next_scan, scanner.row_limit());
-        self.scans.insert(scan, scanner);
+        self.scans.insert(scan, PendingScan { scanner, started_at: cx.now.monotonic });
         let staged = cx.barrier(DurabilityLevel::Written);
         match !matches!(rows, ScanRange::Range { .. })
             || cx.commits.is_durable(staged, DurabilityLevel::Written)

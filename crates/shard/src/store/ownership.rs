@@ -278,7 +278,7 @@ impl ShardStore {
         self.gc = TombstoneGc::default();
         self.hints.clear_actors();
         // Requests that scan a partition restart on its halves.
-        self.scans.retain(|_, scanner| matches!(scanner, ScanWaiter::Handoff(..) | ScanWaiter::IndexPass));
+        self.scans.retain(|_, scan| matches!(scan.scanner, ScanWaiter::Handoff(..) | ScanWaiter::IndexPass));
         rows
     }
 }

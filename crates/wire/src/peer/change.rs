@@ -1,7 +1,7 @@
 //! Messages for layout changes and partition transfers.
 
 use gramme_ring::{
-    Layout, PartitionId,
+    Layout, NodeId, PartitionId,
     change::{LayoutDelta, LayoutId},
 };
 
@@ -103,6 +103,8 @@ messages! {
         pub traffic: Option<Traffic>,
         /// The state of each secondary index that the sender knows.
         pub indexes: Vec<super::IndexProgress>,
+        /// The replicas that have not acknowledged the sender's earlier writes in time for this report.
+        pub awaited_replicas: Vec<NodeId>,
     }
 
     /// The client requests of one node in one sampling interval.

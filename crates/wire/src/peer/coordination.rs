@@ -52,6 +52,8 @@ pub enum Phase {
     Serving,
     /// The node has not connected to all its peers yet, or some of its replicas are not quorum-eligible.
     Starting,
+    /// The node is much slower than its peers.
+    Degraded,
     /// The node is about to exit.
     Stopping,
 }
@@ -63,10 +65,13 @@ pub enum Claim {
     Nothing,
     /// The keys for which the node ranks before the other one while both are in the same phase.
     Share,
+    /// All keys, because the node does not reach the other one.
+    Failover,
+    /// All keys, because the node is in an earlier phase.
     Everything,
 }
 
 gramme_base::enums! {
-    Phase { Serving = 0, Starting = 1, Stopping = 2 }
-    Claim { Nothing = 0, Share = 1, Everything = 2 }
+    Phase { Serving = 0, Starting = 1, Stopping = 2, Degraded = 3 }
+    Claim { Nothing = 0, Share = 1, Everything = 2, Failover = 3 }
 }

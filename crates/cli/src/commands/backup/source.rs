@@ -219,7 +219,7 @@ impl Source {
 
     /// Requests a `resource` of a partition from all its owners. Returns `None` if a partial backup skips the partition.
     ///
-    /// Waits for an owner that is restarting or recovering, unless it is already a gap.
+    /// Waits for an owner that is restarting, recovering or degraded, unless it is already a gap.
     fn get_from_owners(
         &self,
         resource: &str,
@@ -232,8 +232,11 @@ impl Source {
              &partial={is_partial}"
         );
         let mut wait = Wait::new(self.patience);
+        // A degraded owner that is already a gap must not delay every page. If another one is skipped, the retry waits for it.
+        let mut skips_degraded = !lock(&self.gaps).missing_nodes.is_empty();
         loop {
-            let response = self.get(&path)?;
+            let response =
+                self.get(&format!("{path}&skip_degraded={}", std::mem::take(&mut skips_degraded)))?;
             if response.status == UNAVAILABLE {
                 let mut gaps = lock(&self.gaps);
                 gaps.missing_partitions.insert(partition);

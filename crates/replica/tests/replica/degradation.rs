@@ -1,0 +1,115 @@
+//! Tests for the decision that a node is much slower than its peers. The tests of each role cover its consequences.
+
+use gramme_api::CoordinatorScope;
+use gramme_ring::{Member, NodeId, PlanRequest, plan};
+use gramme_step::{Input, StoredState};
+use gramme_wire::peer::{Degradation, Heartbeat, LatencyReport, SlowLink};
+
+use crate::harness::*;
+use crate::peers::SECOND;
+
+impl Harness {
+    pub(crate) fn receive_report(&mut self, from: NodeId, report: LatencyReport) {
+        self.heartbeat_from(from, Heartbeat { latencies: Some(report), ..default_heartbeat() });
+    }
+
+    /// Delivers a heartbeat in which `node` reports that its reads are slow.
+    pub(crate) fn degrade_peer(&mut self, node: NodeId) {
+        self.receive_report(
+            node,
+            LatencyReport { disk: Some(Degradation::DiskReads), ..LatencyReport::default() },
+        );
+    }
+
+    /// Lets `seconds` pass in which all peers are alive and report disk operations of `latency_us`.
+    pub(crate) fn run_beside_peers(&mut self, seconds: u64, latency_us: u64) {
+        let report = LatencyReport { write_us: latency_us, read_us: latency_us, ..LatencyReport::default() };
+        // In a longer step, gossip would suspect a peer.
+        for _ in 0..4 * seconds {
+            for peer in (2..=self.nodes).map(NodeId) {
+                self.step(Input::PeerUp(peer));
+                self.receive_report(peer, report.clone());
+            }
+            self.now += SECOND / 4;
+            self.step(Input::Timer);
+        }
+    }
+}
+
+/// Returns a report that names the link to one process of `node` as slow.
+pub(crate) fn slow_link(node: NodeId, process: u64) -> LatencyReport {
+    LatencyReport { slow_links: vec![SlowLink { node, process }], ..LatencyReport::default() }
+}
+
+fn in_zones(zones: &str) -> Harness {
+    let member = |(id, zone): (u64, char)| Member { zone: zone.to_string(), ..Member::new(NodeId(id)) };
+    let members: Vec<_> = (1..).zip(zones.chars()).map(member).collect();
+    let layout = plan(&PlanRequest::new(&members, 2, 3)).expect("a plan").layout;
+    let mut harness = start_with_layout(layout, StoredState::default());
+    harness.verify_startup();
+    harness.connect();
+    harness
+}
+
+#[test]
+fn stalled_disk_degrades_node_only_if_its_peers_are_fast() {
+    for (nodes, peer_latency_us, expected) in
+        [(3, 0, Some(Degradation::DiskWrites)), (3, 3 * SECOND, None), (1, 0, None)]
+    {
+        let mut harness = harness(nodes);
+        harness.put(1, client_put("v"));
+        harness.run_beside_peers(4, peer_latency_us);
+        let routes = harness.replica.client_routes();
+        assert_eq!(routes.degradation, expected, "{nodes} nodes, {peer_latency_us} us");
+        assert_eq!(routes.local.is_healthy, expected.is_none());
+        assert_eq!(routes.should_shed_clients(), expected.is_some());
+    }
+}
+
+#[test]
+fn degraded_node_keeps_its_clients_unless_most_members_are_healthy() {
+    let mut harness = harness(3);
+    harness.put(1, client_put("v"));
+    harness.run_beside_peers(4, 0);
+    harness.degrade_peer(B);
+    assert!(!harness.replica.client_routes().should_shed_clients());
+}
+
+#[test]
+fn slow_links_degrade_node_unless_link_between_sites_explains_them() {
+    for (zones, reporters, is_degraded) in [
+        ("aaa", &[2, 3][..], true),
+        ("aaa", &[2], false),
+        ("abc", &[2, 3], true),
+        ("abb", &[2, 3], false),
+        ("ab", &[2], false),
+        ("aabb", &[3, 4], false),
+        ("aabb", &[2, 3], true),
+        ("aabbcc", &[3, 4, 5, 6], false),
+    ] {
+        let mut harness = in_zones(zones);
+        for reporter in reporters {
+            harness.receive_report(NodeId(*reporter), slow_link(LOCAL_ID, harness.replica.process()));
+        }
+        assert_eq!(harness.replica.stats().degraded == 1, is_degraded, "{zones}, {reporters:?}");
+    }
+}
+
+#[test]
+fn only_node_of_site_keeps_coordinating_behind_slow_uplink() {
+    let mut harness = in_zones("abc");
+    harness.set_coordinator(&crdt_key(), CoordinatorScope::Zone);
+    for reporter in [B, C] {
+        harness.receive_report(reporter, slow_link(LOCAL_ID, harness.replica.process()));
+    }
+    assert_eq!(harness.replica.stats().degraded, 0);
+}
+
+#[test]
+fn slow_links_to_earlier_process_do_not_count() {
+    let mut harness = in_zones("aaa");
+    for reporter in [B, C] {
+        harness.receive_report(reporter, slow_link(LOCAL_ID, 1));
+    }
+    assert_eq!(harness.replica.stats().degraded, 0);
+}
