@@ -39,6 +39,7 @@ mod redis;
 mod revocation;
 mod riak;
 mod ring;
+mod slow_disk;
 mod small_disk;
 mod split_brain;
 mod strict_http;
