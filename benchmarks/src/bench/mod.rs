@@ -7,8 +7,10 @@ pub(crate) mod common;
 mod compare;
 mod dataset;
 mod engines;
+mod etcd;
 mod failover;
 mod groups;
+mod grpc;
 mod indexes;
 mod instructions;
 mod load;
@@ -156,12 +158,8 @@ enum BenchCommand {
         #[arg(long, value_name = "PROGRAM")]
         against: Option<PathBuf>,
     },
-    /// Measure client latency and errors when one of three nodes is killed or paused
-    Failover {
-        /// Also measure this `gramme` binary
-        #[arg(long, value_name = "PROGRAM")]
-        against: Option<PathBuf>,
-    },
+    /// Measure client latency and errors when one node is dead, has a slow disk or loses packets, beside etcd
+    Failover(failover::Options),
     /// Measure inserts, cold reads and node startup with a large data set
     Store {
         /// Number of keys
@@ -226,7 +224,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Some(BenchCommand::Atomic { against }) => atomic::run(&gramme()?, against.as_deref()),
         Some(BenchCommand::Strict { etcd }) => strict::run(&gramme()?, etcd),
         Some(BenchCommand::Pipelines) => pipelines::run(&gramme()?),
-        Some(BenchCommand::Failover { against }) => failover::run(&gramme()?, against.as_deref()),
+        Some(BenchCommand::Failover(options)) => failover::run(&gramme()?, options),
         Some(BenchCommand::Store { keys }) => store::run(&gramme()?, *keys),
         Some(BenchCommand::Engines { keys, only }) => engines::run(&gramme()?, *keys, only.as_deref()),
         Some(BenchCommand::Against { program, own_load, rounds, rows }) => {

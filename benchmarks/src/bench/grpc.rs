@@ -6,6 +6,7 @@
 
 use std::io::{BufReader, Read, Write};
 use std::net::TcpStream;
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use gramme_testkit::WAIT_TIMEOUT;
@@ -37,9 +38,14 @@ pub(super) struct EtcdClient {
 
 impl EtcdClient {
     pub(super) fn connect(address: &str) -> anyhow::Result<Self> {
+        Self::with_timeout(address, WAIT_TIMEOUT)
+    }
+
+    /// Opens a connection whose calls fail if the member sends nothing for `timeout`.
+    pub(super) fn with_timeout(address: &str, timeout: Duration) -> anyhow::Result<Self> {
         let socket = TcpStream::connect(address)?;
         socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
+        socket.set_read_timeout(Some(timeout))?;
         let unsent = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
         let mut client = Self { socket: BufReader::new(socket), next_stream: 1, unsent };
         client.queue(SETTINGS, 0, 0, &[]);

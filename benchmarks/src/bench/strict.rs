@@ -3,9 +3,6 @@
 //! Both clusters run at the same time and sync every write. The speed of a shared machine varies from second to
 //! second, so the loads take turns in short slices. Only the servers' CPU time is counted.
 
-mod etcd;
-mod grpc;
-
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -15,9 +12,9 @@ use gramme_testkit::redis::{RawClient, set_strict_keys};
 use gramme_testkit::{TestCluster, WAIT_TIMEOUT, wait_for};
 use xtask::run::{markdown, output, text};
 
-use self::etcd::Etcd;
-use self::grpc::EtcdClient;
 use super::common::{Sample, median, ratio, take_turns};
+use super::etcd::Etcd;
+use super::grpc::EtcdClient;
 
 const NODES: usize = 3;
 const CLIENTS: usize = 48;
@@ -61,7 +58,7 @@ pub(super) fn run(gramme: &Path, etcd: &Path) -> anyhow::Result<()> {
     let version =
         output(text(etcd)?, &["--version"]).context("install etcd, or pass its path with --etcd")?;
     println!("{}\n", version.lines().next().unwrap_or_default());
-    let mut etcd = Etcd::start(etcd)?;
+    let mut etcd = Etcd::start(etcd, NODES)?;
     let mut dev = TestCluster::dev(gramme, NODES)?;
     dev.wait_until_ready()?;
     set_strict_keys(&dev.http(0), "strict:*")?;

@@ -1,4 +1,4 @@
-//! A three-member etcd cluster with default settings.
+//! An etcd cluster with default settings.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -10,7 +10,6 @@ use gramme_testkit::wait_for;
 use tempfile::TempDir;
 use xtask::run::ChildGuard;
 
-use super::NODES;
 use super::grpc::EtcdClient;
 
 /// A running etcd cluster. Its processes are killed on drop.
@@ -25,9 +24,9 @@ pub(super) struct Etcd {
 }
 
 impl Etcd {
-    pub(super) fn start(program: &Path) -> anyhow::Result<Self> {
+    pub(super) fn start(program: &Path, members: usize) -> anyhow::Result<Self> {
         let addresses = |prefix: &str| -> anyhow::Result<Vec<String>> {
-            (0..NODES).map(|_| Ok(format!("{prefix}127.0.0.1:{}", free_port()?))).collect()
+            (0..members).map(|_| Ok(format!("{prefix}127.0.0.1:{}", free_port()?))).collect()
         };
         let mut etcd = Self {
             program: program.to_owned(),
@@ -36,7 +35,7 @@ impl Etcd {
             members: Vec::new(),
             directory: tempfile::tempdir()?,
         };
-        etcd.members = (0..NODES).map(|at| etcd.spawn(at)).collect::<anyhow::Result<_>>()?;
+        etcd.members = (0..members).map(|at| etcd.spawn(at)).collect::<anyhow::Result<_>>()?;
         etcd.wait_until_ready()?;
         Ok(etcd)
     }
