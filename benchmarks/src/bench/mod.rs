@@ -160,6 +160,15 @@ enum BenchCommand {
     },
     /// Measure client latency and errors when one node is dead, has a slow disk or loses packets, beside etcd
     Failover(failover::Options),
+    /// Measure the throughput of three saturated nodes without a fault, and how often they become degraded
+    Saturation {
+        /// Also measure this `gramme` binary
+        #[arg(long, value_name = "PROGRAM")]
+        against: Option<PathBuf>,
+        /// Duration of the load for each build
+        #[arg(long, default_value = "10")]
+        minutes: NonZeroU32,
+    },
     /// Measure inserts, cold reads and node startup with a large data set
     Store {
         /// Number of keys
@@ -225,6 +234,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Some(BenchCommand::Strict { etcd }) => strict::run(&gramme()?, etcd),
         Some(BenchCommand::Pipelines) => pipelines::run(&gramme()?),
         Some(BenchCommand::Failover(options)) => failover::run(&gramme()?, options),
+        Some(BenchCommand::Saturation { against, minutes }) => {
+            failover::saturation::run(&gramme()?, against.as_deref(), minutes.get())
+        }
         Some(BenchCommand::Store { keys }) => store::run(&gramme()?, *keys),
         Some(BenchCommand::Engines { keys, only }) => engines::run(&gramme()?, *keys, only.as_deref()),
         Some(BenchCommand::Against { program, own_load, rounds, rows }) => {

@@ -6,6 +6,7 @@
 mod clients;
 mod faults;
 mod network;
+pub(super) mod saturation;
 mod systems;
 
 use std::num::NonZeroU64;
