@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
 use clap::ValueEnum;
 use gramme_testkit::disk_faults::{Shim, files_below};
 use gramme_testkit::processes::freeze;
@@ -48,6 +48,9 @@ pub(super) enum Event {
     Kill,
     Freeze,
     Isolate,
+    SlowDisk,
+    HungReads,
+    PacketLoss,
     LostDisk,
     FullDisk,
     ReadErrors,
@@ -72,6 +75,9 @@ impl Event {
             Self::Kill => ("Node killed for 30 s", Failures),
             Self::Freeze => ("Node frozen for 30 s", Failures),
             Self::Isolate => ("Node isolated for 30 s", Failures),
+            Self::SlowDisk => ("Syncs take 2 s for 60 s", Failures),
+            Self::HungReads => ("Reads hang for 60 s", Failures),
+            Self::PacketLoss => ("30 % packet loss for 60 s", Failures),
             Self::LostDisk => ("Disk lost", Failures),
             Self::FullDisk => ("Disk full for 60 s", Failures),
             Self::ReadErrors => ("Read errors", Failures),
@@ -112,6 +118,9 @@ impl Operator<'_> {
             Event::Kill => self.kill(),
             Event::Freeze => self.freeze(),
             Event::Isolate => self.isolate(),
+            Event::SlowDisk => self.delay_disk(0, Duration::from_secs(2), Duration::ZERO),
+            Event::HungReads => self.delay_disk(1, Duration::ZERO, Duration::MAX),
+            Event::PacketLoss => self.lose_packets(),
             Event::LostDisk => self.replace_disk(),
             Event::FullDisk => self.fill_disk(),
             Event::ReadErrors => self.break_table(),
@@ -125,7 +134,7 @@ impl Operator<'_> {
 
     /// Ends the faults that a failed event may have left, so that the next event can run.
     pub(super) fn recover(&mut self) -> anyhow::Result<()> {
-        self.host.isolate(None)?;
+        self.host.repair_network()?;
         self.shim.repair_disk();
         for at in 0..self.cluster.nodes() {
             let filler = self.store(at).join(FILLER);
@@ -293,11 +302,42 @@ impl Operator<'_> {
 
     fn isolate(&self) -> anyhow::Result<()> {
         let address: std::net::SocketAddr = self.cluster.quic_address(2).parse()?;
-        self.host.isolate(Some(address.port()))?;
+        self.host.drop_datagrams(address.port(), 100)?;
         let isolated_at = Instant::now();
         self.cluster.wait_until_peer_down(0)?;
         sleep(OUTAGE.saturating_sub(isolated_at.elapsed()));
-        self.host.isolate(None)
+        self.host.repair_network()
+    }
+
+    /// Delays the disk calls of one node, and checks that the status at another node reports it.
+    fn delay_disk(&self, at: usize, sync: Duration, read: Duration) -> anyhow::Result<()> {
+        let directory = self.cluster.node_dir(at);
+        let name = directory.file_name().context("the node's directory has no name")?.display().to_string();
+        self.shim.delay_files(&format!("/{name}/data/"), sync, read)?;
+        let delayed_at = Instant::now();
+        self.cluster.http(at + 1).wait_for_status("the status names the degraded node", |status| {
+            status
+                .checks
+                .iter()
+                .any(|check| check.label().ends_with(" node-degraded") && check.message.contains(&name))
+        })?;
+        sleep((2 * OUTAGE).saturating_sub(delayed_at.elapsed()));
+        self.shim.repair_disk();
+        self.wait_until_not_degraded(at)
+    }
+
+    fn lose_packets(&self) -> anyhow::Result<()> {
+        let address: std::net::SocketAddr = self.cluster.quic_address(2).parse()?;
+        self.host.drop_datagrams(address.port(), 30)?;
+        sleep(2 * OUTAGE);
+        self.host.repair_network()?;
+        self.wait_until_not_degraded(2)
+    }
+
+    fn wait_until_not_degraded(&self, at: usize) -> anyhow::Result<()> {
+        wait_up_to(STEP_TIMEOUT, "the node is no longer degraded", || {
+            self.cluster.http(at).metric("gramme_degraded").is_ok_and(|value| value < 1.0)
+        })
     }
 
     fn store(&self, at: usize) -> PathBuf {

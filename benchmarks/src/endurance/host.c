@@ -1,4 +1,4 @@
-/* An LD_PRELOAD library that moves a process's clocks forward, and isolates a node from the network.
+/* An LD_PRELOAD library that moves a process's clocks forward, and drops a node's datagrams.
  *
  * All processes map the file that ENDURANCE_HOST names, so a change applies to them at the same instant. The monotonic clock
  * moves only in processes that have ENDURANCE_HOST_MONOTONIC. */
@@ -19,8 +19,10 @@
 static const struct state {
 	/* The number of days by which the clocks are ahead. */
 	uint16_t days;
-	/* The UDP port to and from which all datagrams are dropped, or 0. */
-	uint16_t isolated_port;
+	/* The UDP port to and from which datagrams are dropped, or 0. */
+	uint16_t lossy_port;
+	/* The share of those datagrams that is dropped. */
+	uint16_t loss_percent;
 } initial;
 
 static const volatile struct state *state = &initial;
@@ -34,6 +36,7 @@ __attribute__((constructor)) static void map_state(void)
 	if (state == MAP_FAILED)
 		abort();
 	close(fd);
+	srandom(getpid());
 	moves_monotonic = getenv("ENDURANCE_HOST_MONOTONIC") != NULL;
 }
 
@@ -79,9 +82,9 @@ long syscall(long number, ...)
 }
 
 /* The port has the same position in IPv4 and IPv6 addresses. */
-static int is_isolated(int fd, const struct sockaddr_in *to)
+static int is_lossy(int fd, const struct sockaddr_in *to)
 {
-	uint16_t port = htons(state->isolated_port);
+	uint16_t port = htons(state->lossy_port);
 	struct sockaddr_in6 from;
 	socklen_t length = sizeof(from);
 
@@ -92,7 +95,7 @@ ssize_t sendmsg(int fd, const struct msghdr *message, int flags)
 {
 	static ssize_t (*real)(int, const struct msghdr *, int);
 
-	if (is_isolated(fd, message->msg_name))
+	if (is_lossy(fd, message->msg_name) && random() % 100 < state->loss_percent)
 		return message->msg_iov[0].iov_len;
 	if (!real)
 		real = dlsym(RTLD_NEXT, "sendmsg");

@@ -37,7 +37,7 @@ impl Host {
     pub(super) fn enter(directory: &Path, args: &[String]) -> anyhow::Result<Infallible> {
         let (library, state) = (directory.join("host.so"), directory.join("host"));
         compile_library("benchmarks/src/endurance/host.c", &library)?;
-        fs::write(&state, [0; 4])?;
+        fs::write(&state, [0; 6])?;
         let error = Command::new(if rustix::process::geteuid().is_root() { "env" } else { "sudo" })
             .args(["unshare", "--mount", "env"])
             .args([format!("LD_PRELOAD={}", text(&library)), format!("{STATE_ENV}={}", text(&state))])
@@ -53,9 +53,14 @@ impl Host {
         Ok(self.state.write_all_at(&self.days.to_ne_bytes(), 0)?)
     }
 
-    /// Drops all datagrams to and from a UDP port, or none.
-    pub(super) fn isolate(&self, port: Option<u16>) -> anyhow::Result<()> {
-        Ok(self.state.write_all_at(&port.unwrap_or(0).to_ne_bytes(), 2)?)
+    /// Drops `percent` of the datagrams to and from a UDP port.
+    pub(super) fn drop_datagrams(&self, port: u16, percent: u16) -> anyhow::Result<()> {
+        Ok(self.state.write_all_at(&[port.to_ne_bytes(), percent.to_ne_bytes()].concat(), 2)?)
+    }
+
+    /// Stops dropping datagrams.
+    pub(super) fn repair_network(&self) -> anyhow::Result<()> {
+        self.drop_datagrams(0, 0)
     }
 }
 
