@@ -13,6 +13,17 @@ use crate::network::Packet;
 pub(crate) enum Event {
     /// A peer message arrives at its node.
     Arrive(Packet),
+    /// A slow link can transmit again.
+    Transmit {
+        from: usize,
+        to: usize,
+    },
+    /// A reader thread has finished a slow read.
+    ReaderIdle {
+        node: usize,
+        run_id: u64,
+        pool: usize,
+    },
     /// A simulator event that delivers an input originating on the node itself, such as a disk read result or
     /// a failed-send notification.
     Local {
@@ -104,6 +115,7 @@ pub(crate) enum Heal {
     NetworkPartition(Vec<(usize, usize)>),
     SlowNode(usize),
     SlowDisk(usize),
+    Slowdowns,
     Wake(usize),
     ReadErrors(usize),
     DiskFull(usize),

@@ -104,9 +104,23 @@ faults! {
     PlannedRestart = "planned-restart",
     /// The link between two nodes breaks for a long time.
     BrokenLink = "broken-link",
+    /// Each sync of a disk is slow, for up to minutes.
+    SlowSyncs = "slow-syncs",
+    /// Each read of a disk is slow and occupies a reader thread, for up to minutes.
+    SlowReads = "slow-reads",
+    /// No read of a disk completes, for up to minutes.
+    HungReads = "hung-reads",
+    /// A node's links lose packets for up to minutes, so that messages wait for retransmissions.
+    PacketLoss = "packet-loss",
+    /// A node's links have a low bandwidth, for up to minutes.
+    SlowLink = "slow-link",
 }
 
 impl Fault {
+    /// The faults that slow one node down, and that can outlast every timeout.
+    pub(crate) const SLOWDOWNS: [Self; 5] =
+        [Self::SlowSyncs, Self::SlowReads, Self::HungReads, Self::PacketLoss, Self::SlowLink];
+
     /// Returns `true` if the fault destroys synced data.
     ///
     /// Only one node per run gets such faults, because with two an acknowledged write could legitimately be

@@ -12,6 +12,7 @@ mod fault;
 mod history;
 mod interpreter;
 pub mod linearizability;
+mod link;
 mod network;
 mod premature_transfer;
 mod random;

@@ -10,6 +10,7 @@ use gramme_wire::PeerMessage;
 use rand::RngExt;
 
 use crate::fault::{Fault, FaultCounts, FaultSet};
+use crate::link::{Link, LinkConfig};
 use crate::random::Rng;
 
 /// An encoded peer message in flight.
@@ -92,6 +93,7 @@ pub(crate) struct Network {
     last_arrival: Vec<u64>,
     /// The delay of messages to each node, in microseconds.
     delays_us: Vec<u64>,
+    links: Vec<Link>,
 }
 
 impl Network {
@@ -104,11 +106,23 @@ impl Network {
             connected: vec![false; nodes * nodes],
             last_arrival: vec![0; nodes * nodes],
             delays_us: vec![0; nodes],
+            links: vec![Link::default(); nodes * nodes],
         }
     }
 
     const fn at(&self, from: usize, to: usize) -> usize {
         from * self.nodes + to
+    }
+
+    pub(crate) fn link(&mut self, from: usize, to: usize) -> &mut Link {
+        let at = self.at(from, to);
+        &mut self.links[at]
+    }
+
+    /// Sets the properties of both directions between two nodes.
+    pub(crate) fn configure_links(&mut self, a: usize, b: usize, config: LinkConfig) {
+        self.link(a, b).config = config;
+        self.link(b, a).config = config;
     }
 
     pub(crate) fn is_connected(&self, from: usize, to: usize) -> bool {

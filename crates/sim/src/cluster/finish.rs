@@ -16,6 +16,7 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::nemesis::{scope_of, set_properties};
+use super::slowdown::Slowdown;
 use super::{Cluster, clients, id_of};
 use crate::clients::OpKind;
 use crate::event::Event;
@@ -154,6 +155,7 @@ impl Cluster {
             )
         });
         self.network.heal_all(except);
+        self.end_slowdowns();
         for node in (0..self.members()).filter(|node| Some(*node) != except) {
             let disk = &mut self.nodes[node].disk;
             (disk.fails_reads, disk.fails_next_write, disk.fails_next_sync, disk.delay_us) =
@@ -194,7 +196,7 @@ impl Cluster {
         ];
         let may =
             |fault: &Fault| self.has(*fault) && !(*fault == Fault::Freeze && self.has(Fault::ClockJump));
-        let enabled: Vec<_> = permanent_faults.into_iter().filter(may).collect();
+        let enabled: Vec<_> = permanent_faults.into_iter().chain(Fault::SLOWDOWNS).filter(may).collect();
         let Some(fault) = enabled.choose(&mut self.random.nemesis).copied() else { return };
         let node = self.victim;
         let others = (0..self.members()).filter(|other| *other != node).collect::<Vec<_>>();
@@ -226,6 +228,10 @@ impl Cluster {
             Fault::ReadError => self.nodes[node].disk.fails_reads = true,
             Fault::DiskFull if self.nodes[node].replica.is_some() => {
                 self.input(node, Input::DiskPressure(DiskPressure::Low));
+            }
+            _ if Fault::SLOWDOWNS.contains(&fault) => {
+                let slowdown = Slowdown::random(fault, &mut self.random.nemesis);
+                self.slow_down(node, slowdown);
             }
             _ => {}
         }

@@ -22,6 +22,7 @@ mod race;
 mod ring;
 mod sequential;
 mod sessions;
+mod slowdown;
 mod split_brain;
 mod strict;
 mod traffic;
@@ -44,6 +45,7 @@ use self::indexes::IndexWorkload;
 use self::pending::{
     ClonedNode, CrashLoop, ExpiringCounter, Group, Listing, PendingRequest, Register, Sessions,
 };
+use self::slowdown::{ReaderPool, Slowdown};
 use self::strict::StrictWorkload;
 use self::upgrade::Upgrade;
 use self::versions::Versions;
@@ -83,6 +85,8 @@ pub struct Outcome {
 struct Node {
     replica: Option<Replica>,
     disk: Disk,
+    slowdown: Option<Slowdown>,
+    readers: [ReaderPool; 2],
     /// A number that identifies a simulated node's current process and changes whenever the node starts or
     /// stops. Events for earlier processes are dropped.
     run_id: u64,
@@ -142,6 +146,7 @@ struct Rngs {
     sequential: Rng,
     scripts: Rng,
     strict: Rng,
+    links: Rng,
 }
 
 pub(crate) struct Cluster {
@@ -265,6 +270,7 @@ impl Rngs {
             sequential: fork(seed, "sequential"),
             scripts: fork(seed, "scripts"),
             strict: fork(seed, "strict"),
+            links: fork(seed, "links"),
         }
     }
 }
@@ -372,6 +378,8 @@ impl Cluster {
         self.trace.update(&at.to_le_bytes());
         match event {
             Event::Arrive(packet) => self.arrive(packet),
+            Event::Transmit { from, to } => self.transmit(from, to),
+            Event::ReaderIdle { node, run_id, pool } => self.on_reader_idle(node, run_id, pool),
             Event::Local { node, run_id, shard, input } => {
                 if self.is_alive(node, run_id) {
                     self.input_at(node, shard, *input);
@@ -446,6 +454,8 @@ impl Node {
         Self {
             replica: None,
             disk: Disk::default(),
+            slowdown: None,
+            readers: Default::default(),
             run_id: 0,
             timers: [None; MAX_SHARDS],
             frozen: None,

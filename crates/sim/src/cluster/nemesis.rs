@@ -56,6 +56,7 @@ impl Cluster {
             Fault::RingChange => 300_000..6_000_000,
             // Injected once per run.
             Fault::DiskLost | Fault::RolledBack | Fault::Cloned | Fault::CrashLoop => 100_000..1_500_000,
+            _ if Fault::SLOWDOWNS.contains(&fault) => 200_000..6_000_000,
             _ => return,
         };
         let after = self.random.nemesis.random_range(range);
@@ -129,6 +130,7 @@ impl Cluster {
             Fault::Overload if is_running => self.flood(node),
             Fault::PropertyChange => self.change_properties(node),
             Fault::RingChange if is_running => self.change_ring(node),
+            _ if Fault::SLOWDOWNS.contains(&fault) => self.inject_slowdown(fault, node),
             _ => {}
         }
         self.maybe_start_register(fault, node);
@@ -145,6 +147,7 @@ impl Cluster {
             }
             Heal::SlowNode(node) => self.network.set_delay(node, 0),
             Heal::SlowDisk(node) => self.nodes[node].disk.delay_us = 0,
+            Heal::Slowdowns => self.end_slowdowns(),
             Heal::Wake(node) => self.wake(node),
             Heal::ReadErrors(node) => self.nodes[node].disk.fails_reads = false,
             Heal::DiskFull(node) => self.input(node, Input::DiskPressure(DiskPressure::Normal)),

@@ -10,11 +10,13 @@ use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ReplicaStatus, Unsupported};
 use rand::RngExt;
 
+use super::slowdown::Slowdown;
 use super::{Cluster, HoldRule, MAX_SHARDS, id_of};
 use crate::event::Event;
 use crate::fault::Fault;
 use crate::history::{DataLoss, RuntimeViolation};
 use crate::interpreter;
+use crate::link::StreamKind;
 use crate::network::{Delivery, Packet};
 use crate::settings::{START_TIME_US, Settings, partitioner};
 
@@ -155,12 +157,14 @@ impl Cluster {
         let this = &mut self.nodes[node];
         this.replica = None;
         this.frozen = None;
+        this.readers = Default::default();
         this.fatal = None;
         (this.raised_at, this.is_too_old, this.is_stopping) = (None, false, false);
         this.run_id += 1;
         self.pending_requests.retain(|_, pending| !pending.is_at(node));
         for other in (0..self.members()).filter(|other| *other != node) {
             self.network.set_connected(node, other, false);
+            self.network.link(node, other).close();
             // Peers detect this after a delay, or when the node restarts.
             let after = self.random.nemesis.random_range(1_000..3_000_000);
             self.schedule(after, Event::DetectDisconnect { between: (node, other) });
@@ -175,6 +179,7 @@ impl Cluster {
             return;
         }
         for (from, to) in [(a, b), (b, a)] {
+            self.network.link(from, to).close();
             if self.network.set_connected(from, to, false) {
                 self.input(from, Input::PeerDown(self.id(to)));
             }
@@ -193,6 +198,7 @@ impl Cluster {
         for (from, to) in [(a, b), (b, a)] {
             // A new connection closes the old one.
             for process in self.processes(to) {
+                self.network.link(from, process).close();
                 if self.network.set_connected(from, process, false) {
                     self.input(from, Input::PeerDown(self.id(to)));
                 }
@@ -457,11 +463,7 @@ impl Cluster {
     /// A transient error is only counted. A corrupt row makes the process exit, and the next startup repairs
     /// the disk.
     fn complete_read(&mut self, (node, shard): (usize, usize), has_failed: bool, result: Input) {
-        let after = self.random.disk.random_range(5..200) + self.nodes[node].disk.delay_us;
-        self.schedule(
-            after,
-            Event::Local { node, run_id: self.nodes[node].run_id, shard, input: Box::new(result) },
-        );
+        self.queue_read(node, shard, result);
         let this = &mut self.nodes[node];
         if !has_failed {
         } else if this.disk.fails_reads {
@@ -518,7 +520,10 @@ impl Cluster {
         // Batches that no request waits for are synced within a second, or with the next urgent sync.
         let is_urgent = disk.begin_sync();
         let range = if is_urgent { 200..3_000 } else { 300_000..1_000_000 };
-        let after = self.random.disk.random_range(range) + disk.delay_us * 4;
+        let mut after: u64 = self.random.disk.random_range(range) + disk.delay_us * 4;
+        if let Some(Slowdown::Syncs { delay_us }) = self.nodes[node].slowdown {
+            after += delay_us;
+        }
         let sync = self.nodes[node].disk.sync;
         self.schedule(after, Event::Synced { node, run_id, sync });
     }
@@ -578,6 +583,9 @@ impl Cluster {
                 if self.holds.contains(&HoldRule { name: message.name(), from, to: to_node }) {
                     return self.held.push(packet);
                 }
+                if !self.network.link(from, to_node).is_transparent(self.now) {
+                    return self.queue_packet(shard, StreamKind::of(&message), packet, first);
+                }
                 if let Some(duplicate_at) = duplicate_at {
                     let copy = if planted!(ApplyTwice) {
                         Packet::new(
@@ -619,7 +627,13 @@ impl Cluster {
         }
     }
 
-    fn notify_undelivered(&mut self, (from, shard): (usize, usize), to: usize, id: RequestId, busy: bool) {
+    pub(super) fn notify_undelivered(
+        &mut self,
+        (from, shard): (usize, usize),
+        to: usize,
+        id: RequestId,
+        busy: bool,
+    ) {
         let input = Box::new(Input::Undelivered { to: self.id(to), id, busy });
         self.schedule(5, Event::Local { node: from, run_id: self.nodes[from].run_id, shard, input });
     }
