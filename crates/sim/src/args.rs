@@ -11,7 +11,7 @@ use clap::Parser;
 /// Exits with 0 if no invariant was violated, 1 if the simulator could not run, and otherwise with the code
 /// of the first violated invariant: 10 durability, 11 freshness, 12 causality, 13 integrity, 14 siblings, 15
 /// dot-uniqueness, 16 stability, 17 convergence, 18 bounds, 19 liveness, 20 protocol, 21 panic, 22
-/// properties, 23 clocks, 24 sessions, 25 expiry, 26 linearizability.
+/// properties, 23 clocks, 24 sessions, 25 expiry, 26 linearizability, 27 availability.
 #[derive(Debug, Parser)]
 pub(crate) struct Args {
     /// Run only this seed and print its settings
@@ -23,7 +23,7 @@ pub(crate) struct Args {
     /// First seed to run
     #[arg(long, default_value_t = 1)]
     pub(crate) from: u64,
-    /// Client operations per seed
+    /// Client operations per seed; with 0, only the availability phase runs
     #[arg(long, default_value_t = 5_000)]
     pub(crate) operations: u64,
     /// Faults to enable instead of those derived from the seed: comma-separated names, all, or none

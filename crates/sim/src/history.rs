@@ -197,6 +197,9 @@ pub enum RuntimeViolation {
     /// The operations on a strict key were not linearizable or had wrong fencing tokens, or the routed puts on a
     /// key were not atomic although no node suspected another.
     NotLinearizable(String),
+    /// A slow or dead node or link affected requests that did not need it, was taken for clock skew, or degraded
+    /// the wrong node, too often or for too long.
+    Unavailable(String),
 }
 
 /// One JSON line of a saved history.

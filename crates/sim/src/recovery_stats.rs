@@ -53,6 +53,8 @@ pub struct RecoveryStats {
     pub broken_link_races: u64,
     /// The number of races that were checked while the layout moved their key's coordinator.
     pub layout_races: u64,
+    /// The number of requests in the availability phase that had to succeed promptly, and did.
+    pub prompt_requests: u64,
     /// The number of strict keys that were used.
     pub strict_keys: u64,
     /// The number of operations on strict keys that were checked and found to be linearizable.
@@ -95,6 +97,7 @@ impl RecoveryStats {
         self.restart_races += other.restart_races;
         self.broken_link_races += other.broken_link_races;
         self.layout_races += other.layout_races;
+        self.prompt_requests += other.prompt_requests;
         self.strict_keys += other.strict_keys;
         self.strict_linearized += other.strict_linearized;
         self.strict_exempt += other.strict_exempt;
@@ -141,13 +144,14 @@ impl fmt::Display for RecoveryStats {
              including {} races with a restart, {} with a broken link and {} with a layout change; \
              {strict_linearized} strict operations linearized and {strict_exempt} exempt, \
              {strict_undecided} of {strict_keys} strict keys undecided; {} keys compared with index queries, \
-             {} indexes repaired; {}",
+             {} indexes repaired; {} requests succeeded promptly as required; {}",
             self.linearized,
             self.restart_races,
             self.broken_link_races,
             self.layout_races,
             self.index_claims,
             self.indexes_repaired,
+            self.prompt_requests,
             self.upgrades
         )
     }

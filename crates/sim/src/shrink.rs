@@ -16,6 +16,10 @@ pub fn shrink(
     invariant: Invariant,
     violates: impl Fn(Settings) -> Option<Invariant>,
 ) -> Settings {
+    if invariant == Invariant::Availability {
+        // This skips the other phases. No other reduction affects the availability phase.
+        return Settings { operations: 0, ..settings };
+    }
     let mut search = Search {
         best: settings,
         left: MAX_ATTEMPTS,

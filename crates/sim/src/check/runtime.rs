@@ -13,6 +13,7 @@ pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
             RuntimeViolation::NoProgress(description) => (Invariant::Liveness, description),
             RuntimeViolation::Protocol(description) => (Invariant::Protocol, description),
             RuntimeViolation::NotLinearizable(description) => (Invariant::Linearizability, description),
+            RuntimeViolation::Unavailable(description) => (Invariant::Availability, description),
         };
         violations.push(Violation { invariant, at: None, description: description.clone() });
     }

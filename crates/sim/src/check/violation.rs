@@ -48,6 +48,9 @@ pub enum Invariant {
     /// The operations on a strict key were not linearizable or had wrong fencing tokens, or the routed puts on a
     /// key were not atomic although no node suspected another.
     Linearizability,
+    /// A slow or dead node or link affected requests that did not need it, was taken for clock skew, or degraded
+    /// the wrong node, too often or for too long.
+    Availability,
 }
 
 impl Invariant {
@@ -78,6 +81,7 @@ impl Invariant {
             Self::Sessions => "sessions",
             Self::Expiry => "expiry",
             Self::Linearizability => "linearizability",
+            Self::Availability => "availability",
         }
     }
 }

@@ -100,7 +100,7 @@ impl Cluster {
         self.schedule(2 * duration, Event::Heal(Heal::Clone));
     }
 
-    fn block_between(&mut self, a: usize, b: usize) {
+    pub(super) fn block_between(&mut self, a: usize, b: usize) {
         self.network.block(a, b);
         self.network.block(b, a);
     }

@@ -140,7 +140,7 @@ impl Cluster {
     }
 
     /// Stops injecting faults and heals all current faults, except on the node `except`.
-    fn end_faults(&mut self, except: Option<usize>) {
+    pub(super) fn end_faults(&mut self, except: Option<usize>) {
         self.ops_left = 0;
         self.end_clone();
         // Otherwise, a node could restart in the middle of a later phase.

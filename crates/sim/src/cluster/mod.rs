@@ -4,7 +4,9 @@
 //! but one are healed, that node keeps a permanent fault, and every client must complete its work within a
 //! time limit (liveness). Finally all faults that can be healed are healed, every key is read from all its
 //! replicas, and the replicas are compared. Half of the runs end with a race on a new cluster (`race.rs`).
+//! Every run also checks availability on a new cluster (`availability.rs`).
 
+mod availability;
 mod clones;
 mod coordinators;
 mod crash_loop;
@@ -237,18 +239,23 @@ const MAX_CLOCK_SKEW_US: u64 = 12_000_000;
 const CLOCK_RESOLUTION_US: u64 = 1_000;
 
 /// Runs a complete simulation, from cluster bootstrap to the final comparison of replicas.
+///
+/// A run without client operations consists only of the availability phase.
 #[must_use]
 pub fn run(settings: Settings) -> Outcome {
     let mut cluster = Cluster::new(settings);
-    cluster.bootstrap();
-    cluster.choose_coordinators();
-    cluster.maybe_enable_watchers();
-    cluster.inject_faults();
-    cluster.assert_progress();
-    cluster.heal_all();
-    cluster.read_all();
-    cluster.assert_routed_puts_atomic();
-    cluster.assert_watchers_are_woken();
+    if settings.operations > 0 {
+        cluster.bootstrap();
+        cluster.choose_coordinators();
+        cluster.maybe_enable_watchers();
+        cluster.inject_faults();
+        cluster.assert_progress();
+        cluster.heal_all();
+        cluster.read_all();
+        cluster.assert_routed_puts_atomic();
+        cluster.assert_watchers_are_woken();
+    }
+    cluster.assert_available();
     cluster.outcome()
 }
 
