@@ -327,7 +327,7 @@ impl Coordinator {
             }
             GetAction::Respond(object) => {
                 get.limit_deadline(cx, linger_us);
-                get.memory.release();
+                self.memory.mark_lingering(&mut get.memory);
                 if get.key_range.is_none() {
                     cx.stats.record_siblings(object.sibling_count());
                 }

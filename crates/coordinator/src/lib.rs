@@ -151,9 +151,11 @@ impl Coordinator {
     /// Returns the time for which a request that responds now may wait for late replies, in microseconds.
     ///
     /// Behind a slow link, every request waits for the whole time. They stop waiting before their number
-    /// [overloads](Self::is_overloaded) the shard, and leave the slow replicas to anti-entropy.
+    /// [overloads](Self::is_overloaded) the shard or their values exhaust its memory, and leave the slow
+    /// replicas to anti-entropy.
     fn linger_us(&self, cx: &StepContext) -> u64 {
-        if self.in_flight() < 3 * cx.max_requests() { LINGER_US } else { 0 }
+        let has_memory = self.memory.lingering_bytes() < cx.limits.in_flight_bytes / 2;
+        if has_memory && self.in_flight() < 3 * cx.max_requests() { LINGER_US } else { 0 }
     }
 
     /// Continues the get, put or strict operation `id`, whose key has been loaded.

@@ -3,7 +3,8 @@
 //! The number of requests is limited, but a value can be anything from a byte to a megabyte. While a disk or
 //! replica is slow, thousands of requests for large values would exhaust memory. The bytes of client writes
 //! and read replies are therefore tracked until the response is sent. After that, a request waits at most two
-//! seconds for the remaining replicas.
+//! seconds for the remaining replicas. Its bytes then count toward a second limit, which shortens that wait instead of
+//! rejecting requests.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -21,19 +22,34 @@ const WATCH_BYTES: u64 = 1 << 10;
 #[derive(Clone, Debug, Default)]
 pub struct RequestMemory {
     requests: Arc<AtomicU64>,
+    /// The bytes of the requests that have responded, and wait for late replies.
+    lingering: Arc<AtomicU64>,
     watches: Arc<OnceLock<Arc<FairPool<u64>>>>,
 }
 
 impl RequestMemory {
     /// Returns `true` if no request or watch holds any memory.
     pub(crate) fn is_unused(&self) -> bool {
-        self.requests.load(Ordering::Relaxed) == 0 && self.watches.get().is_none_or(|pool| pool.used() == 0)
+        self.requests.load(Ordering::Relaxed) == 0
+            && self.lingering_bytes() == 0
+            && self.watches.get().is_none_or(|pool| pool.used() == 0)
     }
 
     /// Returns `true` if in-flight requests hold at least `max_bytes` of memory.
     #[must_use]
     pub(crate) fn is_full(&self, max_bytes: u64) -> bool {
         self.requests.load(Ordering::Relaxed) >= max_bytes
+    }
+
+    pub(crate) fn lingering_bytes(&self) -> u64 {
+        self.lingering.load(Ordering::Relaxed)
+    }
+
+    /// Stops counting the memory of a request that has responded toward the limit for new requests.
+    pub(crate) fn mark_lingering(&self, permit: &mut MemoryPermit) {
+        let bytes = permit.bytes;
+        *permit = MemoryPermit { total: Arc::clone(&self.lingering), bytes: 0 };
+        permit.add(bytes);
     }
 
     /// Counts `bytes` of memory as held by one request until the returned permit is dropped.

@@ -404,7 +404,7 @@ impl Coordinator {
                 debug_assert_eq!(*response, ResponseState::AwaitingQuorum);
                 *response = ResponseState::Sent;
                 local.cx.stats.puts_failed += 1;
-                put.memory.release();
+                self.memory.mark_lingering(&mut put.memory);
                 self.complete(local.cx, put_id, Err(PutError::Unavailable(not_met)));
             }
         }
@@ -812,7 +812,7 @@ impl Coordinator {
         {
             let (put_id, done) = (*put_id, build_result(&hashed_key.key, params, fsm, write, receipt));
             *response = ResponseState::Sent;
-            put.memory.release();
+            self.memory.mark_lingering(&mut put.memory);
             put.limit_deadline(cx, linger_us);
             self.complete(cx, put_id, Ok(done));
         }

@@ -421,6 +421,21 @@ fn puts_that_wait_for_slow_replica_do_not_overload_node() {
     }
 }
 
+#[test]
+fn puts_that_wait_for_slow_replica_are_bounded_in_bytes() {
+    let mut harness = start_harness(3, StoredState::default(), Limits { in_flight_bytes: 1 << 20, ..LIMITS });
+    harness.verify_startup();
+    for number in 0..20 {
+        let key = Key::new("default", "b", number.to_string()).expect("valid parts");
+        harness.put(number, ClientPut { key, ..client_put(&"v".repeat(200_000)) });
+        harness.commit_all();
+        harness.acknowledge(B, harness.last_id("Write"), ReplicaStatus::DoneSynced);
+        assert!(matches!(harness.take_response(), Response::Put(Ok(_))));
+        harness.step(Input::Timer);
+    }
+    assert_eq!(harness.replica.requests_in_flight(), 3);
+}
+
 /// Each small write to a key with large siblings stages all the siblings, so writes that waited for the row
 /// are rejected at the staging limit.
 #[test]
