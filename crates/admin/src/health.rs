@@ -100,7 +100,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
         checks.push(HealthCheck::new(CheckCode::RedisPortClosed, message.to_owned()));
     }
     checks.extend(expired_certificates(status));
-    checks.extend(down_nodes(status));
+    checks.extend(down_nodes(status).map(|check| with_restart_advice(check, status)));
     checks.extend(ineligible_nodes(status));
     checks.extend(recovering_partitions(status));
     checks.extend(status.nodes.iter().flat_map(node_problems));
@@ -282,7 +282,7 @@ fn down_nodes(status: &StatusResponse) -> Option<HealthCheck> {
             CheckCode::NoMajority,
             format!(
                 "only {voters} of {all} members can vote, so the layout cannot be changed.\nIf this is \
-                 a network partition, wait. Both sides keep running and exchange their writes when \
+                 a network partition, wait. Both sides exchange their writes when \
                  they reconnect.\nIf nodes are stopped, start them (add `--seed HOST:PORT` if \
                  addresses changed).\nOnly if nodes or their disks are permanently lost, run `gramme \
                  plan unsafe-recover{lost}{node_ids}` to preview the data loss of a recovery."
@@ -301,6 +301,18 @@ fn down_nodes(status: &StatusResponse) -> Option<HealthCheck> {
             down.join(", ")
         ),
     ))
+}
+
+/// Extends a check about unreachable members if the responding node is unverified without them.
+fn with_restart_advice(mut check: HealthCheck, status: &StatusResponse) -> HealthCheck {
+    let is_ineligible = |node: &MemberStatus| node.id == status.node && node.quorum_eligible == Some(false);
+    let has_down_member = status.nodes.iter().any(|node| node.state == NodeState::Down);
+    if has_down_member && status.partitions_recovering == 0 && status.nodes.iter().any(is_ineligible) {
+        check.message += "\nThis node's replicas are unverified until another owner responds. They serve at most reads \
+             with r=1 and writes with w=1. Updates of values from before the restart, such as INCR, also need the \
+             setting `allow_provisional_updates` (docs/troubleshooting.md).";
+    }
+    check
 }
 
 /// Reports a member that is much slower than its peers.
@@ -936,6 +948,18 @@ mod tests {
             let mut status = StatusResponse { identity_conflict: Some(message.to_owned()), ..three_nodes() };
             evaluate(&mut status, true);
             assert_eq!(codes(&status), [code]);
+        }
+    }
+
+    #[test]
+    fn isolated_node_says_what_it_serves_after_restart() {
+        for is_verified in [false, true] {
+            let mut status = three_nodes();
+            status.node.clone_from(&status.nodes[0].id);
+            status.nodes[0].quorum_eligible = Some(is_verified);
+            status.nodes[1..].iter_mut().for_each(|node| node.state = NodeState::Down);
+            evaluate(&mut status, false);
+            assert_eq!(status.checks[0].message.contains("unverified"), !is_verified);
         }
     }
 

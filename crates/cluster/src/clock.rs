@@ -13,13 +13,21 @@
 //! They remain in use while a peer is unreachable, because an isolated node must not trust its own clock.
 //! Skew is measured against the median of the peers, so that one peer with a wrong clock does not cause
 //! healthy nodes to report skew.
+//!
+//! A node that restarts during a network partition has no samples. It serves requests by its own clock, unless
+//! that clock precedes the last stored time. Purges and tombstone GC still wait for samples.
 
 use std::collections::BTreeMap;
 
-use gramme_base::planted;
+use gramme_base::{DecodeError, planted};
 use gramme_object::TimeBounds;
 use gramme_ring::NodeId;
-use gramme_step::{Instant, Now};
+use gramme_step::{BatchOp, Instant, MetaRecords, Now, RecordKind};
+
+/// The on-disk record kind for a recent Unix time in milliseconds.
+const STORED_TIME: RecordKind<u64> = RecordKind::new("clock");
+/// The age at which the stored time is outdated, in milliseconds.
+const STORED_TIME_MAX_AGE_MS: u64 = 10_000;
 
 /// The longest round trip that yields a sample, in microseconds. A longer one could hide a skew at which
 /// replicas reject this node's timestamps.
@@ -37,6 +45,10 @@ pub struct ClockMonitor {
     /// Whether this node is the only member of the cluster.
     is_alone: bool,
     peers: BTreeMap<NodeId, Sample>,
+    /// Whether this node has stopped waiting for a first response from a peer.
+    is_isolated: bool,
+    /// The value of [`STORED_TIME`].
+    stored_ms: u64,
 }
 
 /// Bounds on a peer's wall clock at the local time `at`, as Unix time in microseconds.
@@ -78,7 +90,37 @@ impl Sample {
 
 impl ClockMonitor {
     pub(crate) const fn new(is_alone: bool) -> Self {
-        Self { is_alone, peers: BTreeMap::new() }
+        Self { is_alone, peers: BTreeMap::new(), is_isolated: false, stored_ms: 0 }
+    }
+
+    /// Loads the time that an earlier run has stored, or else uses that run's boot time.
+    pub fn load_stored_time(&mut self, meta: &MetaRecords, last_boot_us: u64) -> Result<(), DecodeError> {
+        self.stored_ms = STORED_TIME.find(meta)?.unwrap_or(last_boot_us / 1_000);
+        Ok(())
+    }
+
+    /// Returns the row that stores the current time, or `None` if that time is unknown.
+    pub fn store_time(&mut self, now: Now) -> Option<BatchOp> {
+        if !self.has_samples() && !self.is_trusted(now) {
+            return None;
+        }
+        self.stored_ms = self.time(now).earliest;
+        Some(STORED_TIME.row(&self.stored_ms))
+    }
+
+    /// Returns `true` if the time should be stored again.
+    pub fn is_stored_time_outdated(&self, now: Now) -> bool {
+        self.time(now).earliest.abs_diff(self.stored_ms) >= STORED_TIME_MAX_AGE_MS
+    }
+
+    /// Sets whether this node serves requests although no peer has responded since it started.
+    pub const fn set_isolated(&mut self, is_isolated: bool) {
+        self.is_isolated = is_isolated;
+    }
+
+    /// Returns `true` if requests use the local clock even without samples.
+    pub const fn is_trusted(&self, now: Now) -> bool {
+        self.is_isolated && now.wall_clock_us / 1_000 >= self.stored_ms
     }
 
     /// Records that a peer's wall clock showed `wall_clock_us` between the local times `not_before` and `now`.
@@ -184,9 +226,9 @@ impl ClockMonitor {
     }
 
     /// Returns the skew-corrected current time together with its lower and upper bounds, as Unix time in
-    /// milliseconds.
+    /// milliseconds. Unlike [`Self::range`], the result relies on a [trusted](Self::is_trusted) clock.
     pub fn time(&self, now: Now) -> TimeBounds {
-        if self.has_samples() && !self.offsets(now).any(exceeds_max_skew) {
+        if (self.has_samples() || self.is_trusted(now)) && !self.offsets(now).any(exceeds_max_skew) {
             return TimeBounds::exact(now.wall_clock_us / 1_000);
         }
         let (earliest, latest) = self.range(now);
@@ -326,6 +368,17 @@ mod tests {
             clock.record_sample(NodeId(1), NOW.wall_clock_us - lag_us, NOW.monotonic, now.monotonic);
             assert_eq!(clock.skew(now), skew);
         }
+    }
+
+    #[test]
+    fn trusted_clock_serves_requests_but_allows_no_purge() {
+        let mut clock = ClockMonitor::new(false);
+        clock.set_isolated(true);
+        assert_eq!(clock.time(NOW), TimeBounds::exact(NOW.wall_clock_us / 1_000));
+        assert_eq!(clock.slowest_ms(std::iter::empty(), NOW), Some(0));
+        assert!(clock.store_time(after(HOUR_US)).is_some());
+        assert!(!clock.is_trusted(NOW));
+        assert!(clock.store_time(NOW).is_none(), "a slow clock must not replace the stored time");
     }
 
     #[test]

@@ -32,7 +32,7 @@ pub use layout_sync::{LAYOUT, LayoutSync};
 pub use members::Members;
 pub use partition_map::{PartitionMap, QuorumSpec};
 pub use peers::{HEARTBEAT_TTL_US, Peers};
-pub use rollback::{RollbackCheck, RollbackDetector, VERIFY_TIMEOUT_US};
+pub use rollback::{PROVISIONAL_DELAY_US, RollbackCheck, RollbackDetector, VERIFY_TIMEOUT_US};
 
 /// The assumed maximum time from a write's timestamp to its arrival at a fallback node, in milliseconds.
 ///

@@ -26,6 +26,9 @@
 //! enough, so that a node can serve while another is down. A rollback that only an unreachable node can
 //! detect is found when that node reconnects.
 //!
+//! If no other owner responds within [`PROVISIONAL_DELAY_US`], the replica becomes *provisional*. It stays
+//! unverified, but its own node counts it for the gets and puts that need no other replica (`docs/causality.md`).
+//!
 //! The reporting peer can also be out of date. If it was restored from a snapshot, it echoes a timeline from
 //! before a data loss that this node has already recovered from. This is not treated as a new loss
 //! ([`RollbackCheck::StalePeer`]), because one old snapshot would otherwise remove two nodes from the
@@ -56,6 +59,8 @@ const LOST_TIMELINE_END: u64 = u64::MAX - 1;
 /// How long, in microseconds from the first confirmation, a restarted node waits for the remaining owners to
 /// confirm that its data was not rolled back.
 pub const VERIFY_TIMEOUT_US: u64 = 2_000_000;
+/// How long, in microseconds, a restarted node waits for another owner before its replicas become provisional.
+pub const PROVISIONAL_DELAY_US: u64 = 3_000_000;
 
 /// The result of checking whether this node's data was rolled back, by comparing a log position that a peer
 /// remembers with the local history.
@@ -114,6 +119,8 @@ pub struct RollbackDetector {
     /// Whether the timeout for peers to verify that this node's data was not rolled back
     /// ([`VERIFY_TIMEOUT_US`]) has elapsed.
     deadline_passed: bool,
+    /// Whether [`PROVISIONAL_DELAY_US`] has elapsed.
+    has_waited_for_peers: bool,
 }
 
 impl RollbackDetector {
@@ -138,6 +145,7 @@ impl RollbackDetector {
             is_dirty: false,
             confirmed_by: BTreeSet::new(),
             deadline_passed: false,
+            has_waited_for_peers: false,
         })
     }
 
@@ -237,6 +245,21 @@ impl RollbackDetector {
     /// enough.
     pub const fn on_deadline(&mut self) {
         self.deadline_passed = true;
+    }
+
+    /// Returns `true` if the data directory has been in contact with a peer, unlike a new or wiped one.
+    pub fn has_known_peers(&self) -> bool {
+        !self.peer_positions.is_empty()
+    }
+
+    /// Records that [`PROVISIONAL_DELAY_US`] has elapsed.
+    pub const fn on_provisional_delay(&mut self) {
+        self.has_waited_for_peers = true;
+    }
+
+    /// Returns `true` if none of `others` has confirmed this run, although [`PROVISIONAL_DELAY_US`] has elapsed.
+    pub fn is_isolated_from(&self, mut others: impl Iterator<Item = NodeId>) -> bool {
+        self.has_waited_for_peers && !others.any(|node| self.confirmed_by.contains(&node))
     }
 
     /// Returns `true` if enough of the other owners have confirmed that this node was not rolled back.

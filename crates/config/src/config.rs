@@ -53,6 +53,8 @@ pub struct Config {
     pub worker_threads: u8,
     pub background: ThrottleConfig,
     pub scrub_interval_hours: usize,
+    /// Whether a provisional replica may update values from before the restart, which is unsafe after a rollback.
+    pub allow_provisional_updates: bool,
     pub insecure_http: bool,
     /// Whether a force-removed node is running in rescue mode, only so that its data can be backed up. Set
     /// only by `--rescue`.
@@ -127,6 +129,7 @@ const SETTINGS: &[Setting] = &[
     setting("background_max_mib_per_sec", "64"),
     setting("disk_latency_target_ms", "20"),
     setting("scrub_interval_hours", "24"),
+    setting("allow_provisional_updates", "false"),
     setting("insecure_http", "false"),
     setting("http_tls", ""),
     setting("tls_cert_file", "node.pem"),
@@ -296,6 +299,7 @@ impl ConfigReader {
             self.parse("background_max_mib_per_sec", |value| number(value, 1, 1 << 14));
         let disk_latency_target_ms = self.parse("disk_latency_target_ms", |value| number(value, 1, 10_000));
         let scrub_interval_hours = self.parse("scrub_interval_hours", |value| number(value, 1, 24 * 366));
+        let allow_provisional_updates = self.parse("allow_provisional_updates", boolean);
         let redis_addr =
             self.parse("redis_addr", |value| (!value.is_empty()).then(|| address(value)).transpose());
         let redis_advertise_addr = self.parse("redis_advertise_addr", |value| match advertised(value)? {
@@ -339,6 +343,7 @@ impl ConfigReader {
                 ..ThrottleConfig::DEFAULT
             },
             scrub_interval_hours: scrub_interval_hours?,
+            allow_provisional_updates: allow_provisional_updates?,
             insecure_http: insecure_http?,
             is_rescue_mode: false,
             is_embedded: false,

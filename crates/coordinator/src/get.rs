@@ -514,6 +514,10 @@ impl Coordinator {
             // The get restarts once this node has the newer layout.
             return;
         }
+        let is_unverified = reply.header.status == ReplicaStatus::Unverified;
+        if is_unverified && from == local.cx.local_id() && self.is_provisional_get(local, get) {
+            reply.header.status = ReplicaStatus::DoneSynced;
+        }
         let counts = to_replica_error(reply.header.status).is_none();
         self.read_router.on_reply(local.cx.now.monotonic, &get.route, &get.fsm, from, counts);
         if !self.reserve_memory(local.cx, id, reply_bytes(&reply)) {
@@ -529,6 +533,19 @@ impl Coordinator {
         let (reply, extras) = to_get_reply(reply, &mut get.decoder);
         let action = get.fsm.on_reply_with(from, reply, to_reply_extras(extras.as_deref()));
         self.on_get(local, id, action);
+    }
+
+    /// Returns `true` if the local replica is provisional, and `get` needs no other reply.
+    fn is_provisional_get(&self, local: &ShardContext<'_>, get: &PendingGet) -> bool {
+        let is_allowed = match get.requester {
+            GetRequester::Client(_) | GetRequester::Range(_) | GetRequester::Item(_) => true,
+            GetRequester::PendingPut(put) => self.puts.get(put).is_some_and(|put| put.state.is_provisional()),
+            GetRequester::CompleteRead(_) | GetRequester::Listing(_) => false,
+        };
+        let partition = get.hashed_key.partition;
+        let sets = local.cluster.map.read_sets(partition, get.r);
+        let required = sets.current.required.max(sets.zones.required).max(get.pr);
+        is_allowed && required == 1 && local.is_provisional(partition)
     }
 
     /// Counts the `bytes` of a replica's reply to a get against the request memory limit. Returns `false` if

@@ -41,7 +41,7 @@ use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{Ineligible, ShardContext, request_header, to_replica_error};
 use gramme_step::{
     CachedObject, ClientRequestId, DurabilityLevel, Instant, LoadFailed, ReplyTo, RequestId, ShardEvent,
-    SpaceUse, StepContext, Timer, WriteOptions, WriteWaiter,
+    SpaceUse, StepContext, Timer, WriteOptions, WriteWaiter, done_status,
 };
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
@@ -109,6 +109,8 @@ struct PutParams {
     properties: BucketProperties,
     quorum: QuorumSpec,
     durability: PutDurability,
+    /// The result of [`is_provisional`] when the put started.
+    is_provisional: bool,
 }
 
 /// The stage of a put. Each variant has the put's data, and its progress within the stage.
@@ -183,6 +185,11 @@ impl PendingPut {
             Stage::Preparing(..) => None,
             Stage::Replicating(write, _) => Some(write),
         }
+    }
+
+    /// Returns `true` if the put may read from and write to a provisional replica alone.
+    pub(crate) const fn is_provisional(&self) -> bool {
+        self.params.is_provisional
     }
 
     /// Returns `true` if the put has sent its write to `node`, and has no reply.
@@ -589,9 +596,12 @@ impl Coordinator {
         let depends_on_clock = properties.is_some_and(|properties| {
             !properties.allow_mult || has_value && put.mutation.expiry.expires_at(properties.ttl, 0).is_some()
         });
-        // A node that has not reached any peer since it started cannot check its clock. Its replica is not
-        // quorum-eligible anyway.
-        if depends_on_clock && (!cluster.clock.has_samples() || cluster.clock.skew(cx.now).is_some()) {
+        // A node that has not reached any peer since it started cannot check its clock. It relies on that clock
+        // only for the puts that can succeed without a peer.
+        let has_time = cluster.clock.has_samples()
+            || cluster.clock.is_trusted(cx.now)
+                && is_provisional(local, cluster.map.hash_key(put.key.clone()).partition, put);
+        if depends_on_clock && (!has_time || cluster.clock.skew(cx.now).is_some()) {
             return Err(PutError::ClockSkew);
         }
         Ok(())
@@ -621,6 +631,7 @@ impl Coordinator {
                 local.cluster.map.hint_key(&hashed_key, ReplicaPosition::default()).unwrap_or(hashed_key)
             }
         };
+        let is_provisional = is_provisional(local, hashed_key.partition, &request);
         let peer::Put { mutation, options, read_options, .. } = request;
         // During a transfer, each owner set needs a synced replica, and this node may be in only one of the
         // sets.
@@ -640,7 +651,7 @@ impl Coordinator {
         let fsm = PutFsm::new(&local.cluster.map.write_sets(hashed_key.partition, quorum), requirements);
         let (deadline, memory) =
             (local.cx.deadline_after(options.timeout_ms), self.memory.acquire(mutation.size()));
-        let params = PutParams { options, read_options, properties, quorum, durability };
+        let params = PutParams { options, read_options, properties, quorum, durability, is_provisional };
         let read =
             must_read(&hashed_key, &mutation).then(|| options_for_read(local.cluster, &params, &mutation));
         let draft = Draft { mutation, current: None, freshness: Freshness::Quorum };
@@ -704,7 +715,7 @@ impl Coordinator {
         local: &mut ShardContext<'_>,
         from: NodeId,
         id: RequestId,
-        reply: WriteReply,
+        mut reply: WriteReply,
     ) {
         let id = if planted!(OldReply) { self.other_put(id, from) } else { id };
         if reply.header.status == ReplicaStatus::MissingBase && self.supply_base(local, id, from) {
@@ -720,6 +731,10 @@ impl Coordinator {
         write.is_stored |= is_own;
         let written_at = write.written_at;
         let has_newer_layout = local.observe_reply(from, partition, &reply.header);
+        let counts_unverified = is_own && put.is_provisional() && local.is_provisional(partition);
+        if counts_unverified && reply.header.status == ReplicaStatus::Unverified {
+            reply.header.status = done_status(put.params.durability.own);
+        }
         let status = to_replica_error(reply.header.status);
         // A write applied under a newer layout may have been too late for the transfer to the new owners.
         let is_void = has_newer_layout && matches!(status, None | Some(ReplicaError::StaleEpoch));
@@ -994,6 +1009,21 @@ fn put_requirements(
     let synced = put.options.dw.resolve(replicas, Quorum::Count(0))?;
     let min = u8::from(properties.durability == BucketDurability::OneOfN);
     Ok(PutRequirements { pw, dw: synced.max(min) })
+}
+
+/// Returns `true` if the local replica is provisional, and `put` needs no other acknowledgment.
+fn is_provisional(local: &ShardContext<'_>, partition: PartitionId, put: &peer::Put) -> bool {
+    if !local.is_provisional(partition) || put.key.is_strict() || put.options.zones > 1 {
+        return false;
+    }
+    let map = &local.cluster.map;
+    let Some(properties) = local.cluster.properties(&put.key) else { return false };
+    let Ok(PutRequirements { pw, dw }) = put_requirements(put, &properties, map, partition) else {
+        return false;
+    };
+    let sets = map.write_sets(partition, QuorumSpec::new(put.options.w, properties.w));
+    let pending = sets.pending.map_or(0, |set| set.required);
+    pw.into_iter().chain([dw, sets.current.required, pending]).all(|required| required <= 1)
 }
 
 /// Returns the options for the quorum read of the value that a put depends on.

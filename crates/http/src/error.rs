@@ -252,9 +252,11 @@ impl From<PutError> for HttpError {
                 unavailable().with_detail(quorum_detail(&not_met, false))
             }
             PutError::Overloaded | PutError::CoordinatorOverloaded(_) => Self::busy(message),
-            PutError::DiskFull | PutError::Disk | PutError::ClockSkew | PutError::Interrupted(_) => {
-                unavailable()
-            }
+            PutError::DiskFull
+            | PutError::Disk
+            | PutError::UnverifiedValue
+            | PutError::ClockSkew
+            | PutError::Interrupted(_) => unavailable(),
             PutError::Unconfirmed(_) | PutError::Other => {
                 unavailable().with_detail(ErrorDetail::outcome_unknown())
             }

@@ -149,6 +149,31 @@ impl Mutation {
         }
     }
 
+    /// Returns `true` if the new version can contain data of the versions that it supersedes.
+    #[must_use]
+    pub fn can_copy_value(&self) -> bool {
+        // `GETSET` and `GETDEL` keep the counts of a counter, and subtract them.
+        let replaces_or_skips = |command: &Command| {
+            matches!(
+                command,
+                Command::Set { return_previous: false, .. }
+                    | Command::SetIfEqual { return_previous: false, .. }
+                    | Command::Delete
+                    | Command::DeleteIfEqual(_)
+            )
+        };
+        match &self.op {
+            WriteOp::Put(_) | WriteOp::Delete => false,
+            WriteOp::Touch => true,
+            WriteOp::Commands(commands) => {
+                let starts_empty =
+                    self.op.starts_with_overwrite() || commands.first() == Some(&Command::Delete);
+                let only_replaces = commands.iter().all(replaces_or_skips) && !self.has_expiry_for_commands();
+                !starts_empty && !only_replaces
+            }
+        }
+    }
+
     /// Returns `true` if the write contains a script, which only an interpreter can run.
     #[must_use]
     pub fn has_scripts(&self) -> bool {

@@ -391,6 +391,14 @@ pub enum PutError {
     /// An operation on a strict key was interrupted after it had sent its write, which may take effect.
     #[error("{0}; the write may have taken effect, or still may. Read the key to find out")]
     Unconfirmed(Interruption),
+    /// The write updates a value from before the coordinator's restart, and no other owner has confirmed that the
+    /// coordinator's data directory is current. Nothing was changed.
+    #[error(
+        "the node has reached no other owner since it restarted, and updating this key could restore deleted data \
+         if its data directory is an old copy; nothing was changed. Overwrite or delete the key, wait for another \
+         owner, or accept the risk by starting the node with `--set allow_provisional_updates=true`"
+    )]
+    UnverifiedValue,
     /// The node returned an error that this version does not recognize. The write may still be stored.
     #[error(
         "the node returned an error that this version does not recognize; the write may still be stored \
@@ -459,6 +467,7 @@ gramme_base::enums! {
         Interrupted(reason) = 20,
         Unconfirmed(reason) = 21,
         CoordinatorOverloaded(node) = 22,
+        UnverifiedValue = 23,
         Other = 255,
     } | Other
 }
@@ -582,6 +591,7 @@ impl PutError {
             | Self::Interrupted(_)
             | Self::DiskFull
             | Self::Disk
+            | Self::UnverifiedValue
             | Self::ClockSkew => RetryClass::Retryable,
             Self::ReadFailed(error) => error.retry_class(),
             Self::Unavailable(_) | Self::OutcomeUnknown(_) | Self::Unconfirmed(_) | Self::Other => {
@@ -635,6 +645,7 @@ impl PutError {
             Self::DiskFull => "disk-full",
             Self::Disk => "disk-error",
             Self::ClockSkew => "clock-skew",
+            Self::UnverifiedValue => "unverified-value",
             Self::ReadOnly => "read-only",
             Self::KeyIsStrict => "key-is-strict",
             Self::Unsupported => "unsupported",

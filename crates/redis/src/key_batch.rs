@@ -157,7 +157,8 @@ impl<'a> KeyBatch<'a> {
                 MutationError::TooLarge { .. }
                 | MutationError::ScriptTimeout { .. }
                 | MutationError::RepliesTooLarge { .. },
-            ) => true,
+            )
+            | PutError::UnverifiedValue => true,
             PutError::ReadOnly => self.has_scripts(),
             other => is_disk_full(other),
         };

@@ -116,6 +116,7 @@ impl Cluster {
                 metadata: Default::default(),
                 is_lost: false,
                 has_had_users: false,
+                allow_provisional_updates: false,
             };
             let (seed, mut effects) = ([at as u8; 32], Vec::new());
             let replica = Replica::start(config, StoredState::default(), seed, cluster.time(), &mut effects)?;

@@ -123,6 +123,7 @@ impl Pair {
                 metadata: Default::default(),
                 is_lost: false,
                 has_had_users: false,
+                allow_provisional_updates: false,
             };
             let mut effects = Vec::new();
             let replica =

@@ -225,6 +225,20 @@ impl GlobalStep<'_> {
         self.shards().all(|shard| shard.store.all_eligible())
     }
 
+    /// Returns `true` if any local replica is provisional.
+    pub(crate) fn has_provisional_replicas(&self) -> bool {
+        self.shards().any(|Shard { cx, store, .. }| {
+            store.ineligible_partitions().any(|id| store.is_provisional(self.cluster, cx.local_id(), id))
+        })
+    }
+
+    /// Returns `true` if the local replica of `partition` counts for a request that needs `required` replicas.
+    pub(crate) fn can_count(&self, partition: PartitionId, required: usize) -> bool {
+        let Shard { cx, store, .. } = self.shard_of(partition);
+        store.check_eligible(partition).is_ok()
+            || required == 1 && store.is_provisional(self.cluster, cx.local_id(), partition)
+    }
+
     /// Informs each shard whether the partitions of the other shards are quorum-eligible.
     pub(crate) fn propagate_eligibility(&mut self) {
         let reasons: Vec<_> = self.shards().map(|shard| shard.store.first_ineligible()).collect();
@@ -466,6 +480,7 @@ impl GlobalStep<'_> {
                 self.record_growth();
             }
             Timer::VerifyDeadline => self.on_verify_deadline(),
+            Timer::Provisional => self.on_provisional_delay(),
             Timer::Gossip => cluster.gossip(&mut shard.cx, GossipInput::Timer),
             Timer::Coordination => cluster.coordination.on_timer(),
             Timer::Properties(id) => cluster.on_property_change_deadline(&mut shard.cx, id),

@@ -201,6 +201,7 @@ impl GlobalStep<'_> {
         }
         if acks_this_run {
             if self.cluster.rollback_detector.record_confirmation(from) {
+                self.cluster.clock.set_isolated(false);
                 // The timeout starts at the first confirmation, because a node that starts isolated has not
                 // reached any peer yet.
                 self.shard
@@ -346,6 +347,15 @@ impl GlobalStep<'_> {
         self.verify_partitions();
     }
 
+    /// Makes the replicas provisional for which no other owner has responded.
+    pub(crate) fn on_provisional_delay(&mut self) {
+        self.cluster.rollback_detector.on_provisional_delay();
+        let local_id = self.shard.cx.local_id();
+        let is_isolated = self.cluster.rollback_detector.is_isolated_from(self.cluster.map.others(local_id))
+            && self.has_provisional_replicas();
+        self.cluster.clock.set_isolated(is_isolated);
+    }
+
     /// Marks partitions as verified once enough of their other owners have confirmed that this node's data
     /// was not rolled back.
     pub(crate) fn verify_partitions(&mut self) {
@@ -366,10 +376,16 @@ impl GlobalStep<'_> {
     }
 
     /// Persists the latest write-ahead log positions seen from peers, if they have changed, so that a later
-    /// rollback of a peer's data can be detected.
+    /// rollback of a peer's data can be detected. Stores the current time with them.
     fn persist_peer_positions(&mut self, level: DurabilityLevel) {
-        if let Some(row) = self.cluster.rollback_detector.take_dirty_row(&self.cluster.map) {
-            self.shard.cx.commit_and_notify(vec![row], level, WriteWaiter::None);
+        let Self { cluster, shard: Shard { cx, .. }, .. } = self;
+        let mut rows = Vec::from_iter(cluster.rollback_detector.take_dirty_row(&cluster.map));
+        // Writes change the positions only while peers are reachable.
+        if !rows.is_empty() || cx.stats.members_down > 0 && cluster.clock.is_stored_time_outdated(cx.now) {
+            rows.extend(cluster.clock.store_time(cx.now));
+        }
+        if !rows.is_empty() {
+            cx.commit_and_notify(rows, level, WriteWaiter::None);
         }
     }
 

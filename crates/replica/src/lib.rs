@@ -15,6 +15,7 @@ mod shard;
 mod start;
 mod status;
 
+pub use gramme_cluster::PROVISIONAL_DELAY_US;
 pub use gramme_shard::Build;
 pub use replica::{HANDOVER_TIMEOUT_US, Replica, ShardGuard};
 pub use routes::{ClientRoute, ClientRoutes};

@@ -163,11 +163,17 @@ impl Replica {
 
     /// Returns `true` if every partition has enough reachable, quorum-eligible owners to serve requests.
     ///
-    /// The threshold is the R and W of the `default` bucket type, usually a majority. Takes O(partitions)
-    /// time.
+    /// The threshold is the R and W of the `default` bucket type, usually a majority. If it is 1, a provisional
+    /// replica is enough. Takes O(partitions) time.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.lock_all().global().is_ready()
+    }
+
+    /// Returns `true` if unverified replicas serve requests by themselves, because no other owner has responded.
+    #[must_use]
+    pub fn has_provisional_replicas(&self) -> bool {
+        self.lock_all().global().has_provisional_replicas()
     }
 
     /// Returns `true` if every other member has recently reported that all its partitions count toward quorums.

@@ -102,6 +102,7 @@ impl GlobalStep<'_> {
             layout.read_owners(partition).filter(is_eligible).count()
         };
         let owners: BTreeSet<usize> = layout.partitions().map(eligible_owners).collect();
+        let is_provisional = self.has_provisional_replicas();
         let count = |quorum: Quorum| {
             quorum.resolve(layout.replication_factor(), Quorum::Majority).map_or(usize::MAX, usize::from)
         };
@@ -111,7 +112,8 @@ impl GlobalStep<'_> {
             let required = count(r).max(count(w));
             let owners = if required == 1 { owners.last() } else { owners.first() }.copied().unwrap_or(0);
             let replicas = if sloppy { reachable } else { owners };
-            replicas >= required && owners >= count(pr).max(count(pw)).max(1)
+            let primaries = count(pr).max(count(pw)).max(1);
+            replicas >= required && owners >= primaries || is_provisional && required.max(primaries) == 1
         })
     }
 }

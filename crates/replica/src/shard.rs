@@ -602,6 +602,7 @@ impl Shard {
             Timer::Heartbeat
             | Timer::Throttle
             | Timer::VerifyDeadline
+            | Timer::Provisional
             | Timer::Gossip
             | Timer::Coordination
             | Timer::Properties(_)

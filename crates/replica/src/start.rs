@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use gramme_api::{HintBacklog, MAX_SHARDS, NodeTooOld, leaf_bits, shard_of};
 use gramme_base::{Codec, DecodeError, NewerFormatError, planted};
-use gramme_cluster::{Buckets, ClusterState, LAYOUT, Members, PROPERTIES, PartitionMap, RollbackDetector};
+use gramme_cluster::{
+    Buckets, ClusterState, LAYOUT, Members, PROPERTIES, PROVISIONAL_DELAY_US, PartitionMap, RollbackDetector,
+};
 use gramme_coordinator::RequestMemory;
 use gramme_merkle::{Leaf, Tree};
 use gramme_quorum::ActorEpoch;
@@ -101,6 +103,7 @@ impl Replica {
         let is_bootstrap = last == 0 && !is_lost && !config.is_lost && config.layout.is_member(config.node);
         let user_rows = add_user_records(&mut buckets, is_bootstrap, config.has_had_users);
         let mut cluster = ClusterState::new(map, buckets, rollback_detector, members);
+        cluster.clock.load_stored_time(meta, last).map_err(corrupt_record("the last known time"))?;
         // If the record is corrupt, assume that votes were lost.
         let data_loss = match DATA_LOSS.find(meta) {
             Err(error @ DecodeError::UnsupportedVersion(_)) => {
@@ -218,6 +221,9 @@ impl GlobalStep<'_> {
         let now = self.shard.cx.now.monotonic;
         self.shard.cx.timers.set(now, Timer::Heartbeat);
         self.shard.cx.timers.set(now, Timer::Throttle);
+        if self.cluster.rollback_detector.has_known_peers() {
+            self.shard.cx.timers.set(now + PROVISIONAL_DELAY_US, Timer::Provisional);
+        }
         self.for_each_shard(|cluster, shard| {
             shard.on_layout(cluster, &[], false);
             shard.on_fenced(cluster);

@@ -34,14 +34,14 @@ impl GlobalStep<'_> {
         all_eligible && required.is_none()
             || layout.partitions().all(|partition| {
                 let owners = layout.read_owners(partition);
+                let required = required.unwrap_or_else(|| cluster.map.quorum(partition));
                 let is_eligible = |owner: &NodeId| match *owner == cx.local_id() {
-                    true => self.shard_of(partition).store.check_eligible(partition).is_ok(),
+                    true => self.can_count(partition, required),
                     false => ineligible_by_node
                         .get(owner)
                         .is_some_and(|exceptions| !exceptions.contains(&partition)),
                 };
-                owners.filter(is_eligible).count()
-                    >= required.unwrap_or_else(|| cluster.map.quorum(partition))
+                owners.filter(is_eligible).count() >= required
             })
     }
 

@@ -46,6 +46,11 @@ impl ShardContext<'_> {
             && !self.cluster.map.is_leaving(local_id)
     }
 
+    /// Returns `true` if the local replica of `partition` is [provisional](ShardStore::is_provisional).
+    pub fn is_provisional(&self, partition: PartitionId) -> bool {
+        self.store.is_provisional(self.cluster, self.cx.local_id(), partition)
+    }
+
     /// Returns `true` if this node may take part in deciding the next layout.
     ///
     /// Other members must have confirmed this run, and this node must not have lost any votes. A node that

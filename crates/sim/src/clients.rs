@@ -405,7 +405,17 @@ impl Client {
                     SavedContext { context: found.context.clone(), read: valid_writes(values.clone()) };
                 let (client, sent, by_fallbacks) = (self.number, pending.sent, found.owners == 0);
                 let session = pending.session.clone();
-                let read = ReadRecord { client, key, r, by_fallbacks, session, values, sent, responded: now };
+                let read = ReadRecord {
+                    client,
+                    key,
+                    r,
+                    by_fallbacks,
+                    by_one_owner: found.owners == 1,
+                    session,
+                    values,
+                    sent,
+                    responded: now,
+                };
                 history.reads.push(read);
                 true
             }

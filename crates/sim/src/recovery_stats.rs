@@ -11,6 +11,8 @@ pub struct RecoveryStats {
     pub fallback_writes: u64,
     /// The number of writes that only fallbacks acknowledged.
     pub fallback_only_writes: u64,
+    /// The number of writes with one acknowledgment at nodes that have provisional replicas.
+    pub provisional_writes: u64,
     /// The number of hints delivered.
     pub hints_delivered: u64,
     /// The number of key ranges compared by anti-entropy.
@@ -76,6 +78,7 @@ impl RecoveryStats {
     pub const fn add(&mut self, other: &Self) {
         self.fallback_writes += other.fallback_writes;
         self.fallback_only_writes += other.fallback_only_writes;
+        self.provisional_writes += other.provisional_writes;
         self.hints_delivered += other.hints_delivered;
         self.exchanges += other.exchanges;
         self.objects_transferred += other.objects_transferred;
@@ -144,7 +147,7 @@ impl fmt::Display for RecoveryStats {
              including {} races with a restart, {} with a broken link and {} with a layout change; \
              {strict_linearized} strict operations linearized and {strict_exempt} exempt, \
              {strict_undecided} of {strict_keys} strict keys undecided; {} keys compared with index queries, \
-             {} indexes repaired; {} requests succeeded promptly as required; {}",
+             {} indexes repaired; {} requests succeeded promptly as required; {} provisional writes; {}",
             self.linearized,
             self.restart_races,
             self.broken_link_races,
@@ -152,6 +155,7 @@ impl fmt::Display for RecoveryStats {
             self.index_claims,
             self.indexes_repaired,
             self.prompt_requests,
+            self.provisional_writes,
             self.upgrades
         )
     }

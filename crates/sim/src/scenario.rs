@@ -20,7 +20,7 @@
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, CoordinatorScope, Response, Stats};
-use gramme_object::{Command, Content, Expiry, Key, REDIS_TYPE, Replies, WriteOp};
+use gramme_object::{Command, Content, Expiry, Key, REDIS_TYPE, Replies, Value, WriteOp};
 use gramme_quorum::{GetOptions, PutError, PutOptions, Quorum};
 use gramme_step::ClientRequestId;
 
@@ -154,6 +154,27 @@ impl Scenario {
         self.cluster.send_request(node, ClientRequest::Put(Box::new(put)))
     }
 
+    /// Applies `change` through `node` with R = W = 1, and returns the result of [`Self::wait_for_replies`].
+    pub fn write_one(
+        &mut self,
+        node: usize,
+        key: &str,
+        change: WriteOp,
+    ) -> Option<Result<Replies, PutError>> {
+        let options = PutOptions { w: Quorum::One, timeout_ms: TIMEOUT_MS, ..PutOptions::default() };
+        let read_options = GetOptions { r: Quorum::One, ..GetOptions::default() };
+        let put = ClientPut { change, options, read_options, ..ClientPut::new(self.key(key), None) };
+        let request_id = self.cluster.send_request(node, ClientRequest::Put(Box::new(put)));
+        self.wait_for_replies(request_id)
+    }
+
+    /// Reads `key` through `node` with read quorum `r`. Returns its values, or `None` if the get failed.
+    pub fn read_values(&mut self, node: usize, key: &str, r: u8) -> Option<Vec<Value>> {
+        let request_id = self.get(node, key, r);
+        let Response::Get(Ok(found)) = self.wait_for_response(request_id)? else { return None };
+        Some(found.object.contents().map(Content::value).collect())
+    }
+
     /// Waits for the response to a put of CRDT commands. Returns their replies or the put's error, or `None` if
     /// no response arrives.
     pub fn wait_for_replies(&mut self, request_id: ClientRequestId) -> Option<Result<Replies, PutError>> {
@@ -251,6 +272,23 @@ impl Scenario {
     pub fn start(&mut self, node: usize) {
         self.cluster.start(node);
         self.wait(100_000);
+    }
+
+    /// Starts a stopped node during a network partition, and waits until it no longer waits for its peers.
+    pub fn start_isolated(&mut self, node: usize) {
+        self.cluster.isolate(node);
+        self.start(node);
+        self.wait(gramme_replica::PROVISIONAL_DELAY_US);
+    }
+
+    /// Ends the network partition of [`Self::start_isolated`].
+    pub fn reconnect(&mut self, node: usize) {
+        self.cluster.reconnect(node);
+    }
+
+    /// Enables the setting `allow_provisional_updates` from a node's next start.
+    pub fn allow_provisional_updates(&mut self, node: usize) {
+        self.cluster.accept_rollback_risk(node);
     }
 
     /// Returns a node's statistics, or `None` if the node is not running.

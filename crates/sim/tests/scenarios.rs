@@ -1,6 +1,6 @@
 //! Tests that reproduce specific interleavings of messages and faults.
 
-use gramme_object::{Command, MutationError, Replies, Reply, limits};
+use gramme_object::{Command, Content, Expiry, MutationError, Replies, Reply, Value, WriteOp, limits};
 use gramme_quorum::PutError;
 use gramme_sim::Scenario;
 
@@ -403,4 +403,162 @@ fn second_attempt_of_slow_forward_succeeds() {
 #[test]
 fn restored_replica_does_not_return_collected_value() {
     assert_eq!(gramme_sim::check_restored_value(), None);
+}
+
+/// Enough time for recovery, anti-entropy and tombstone GC, in microseconds.
+const SETTLE_US: u64 = 180_000_000;
+
+fn put_text(text: &str) -> WriteOp {
+    WriteOp::Put(Content::from_body(text.as_bytes()))
+}
+
+fn add_member(member: &'static str) -> WriteOp {
+    WriteOp::Commands(vec![Command::AddMembers(vec![member.into()])])
+}
+
+#[track_caller]
+fn assert_written(cluster: &mut Scenario, node: usize, key: &str, change: WriteOp) {
+    let result = cluster.write_one(node, key, change);
+    assert!(matches!(result, Some(Ok(_))), "{key}: {result:?}");
+}
+
+/// Checks the sorted strings or set members that a read with R = 1 returns at each of `nodes`.
+#[track_caller]
+fn assert_texts(cluster: &mut Scenario, nodes: std::ops::Range<usize>, key: &str, expected: &[&str]) {
+    for node in nodes {
+        let mut texts = Vec::new();
+        for value in cluster.read_values(node, key, 1).expect("one replica is enough") {
+            match value {
+                Value::String(content) => texts.push(content.body()),
+                Value::Set(members) => texts.extend(members),
+                other => panic!("unexpected value {other:?}"),
+            }
+        }
+        texts.sort();
+        assert_eq!(texts, expected, "{key} at node {node}");
+    }
+}
+
+/// Restarts node 0 in isolation, from a snapshot in which `keys` have a `value` that was since deleted and collected.
+fn roll_back_deletes(cluster: &mut Scenario, keys: &[&str], value: &WriteOp) {
+    for key in keys {
+        assert_written(cluster, 0, key, value.clone());
+    }
+    cluster.wait(3_000_000);
+    cluster.take_snapshot(0);
+    for key in keys {
+        assert_written(cluster, 0, key, WriteOp::Delete);
+    }
+    cluster.wait(SETTLE_US);
+    assert_eq!(cluster.stats(1).expect("the node is running").keys, 0);
+    cluster.roll_back(0);
+    cluster.start_isolated(0);
+}
+
+#[test]
+fn provisional_updates_of_intact_disk_merge_with_other_side() {
+    let increment = || WriteOp::Commands(vec![INCREMENT]);
+    let mut cluster = Scenario::crdts(3);
+    assert_written(&mut cluster, 0, "count", increment());
+    assert_written(&mut cluster, 0, "set", add_member("old"));
+    cluster.wait(3_000_000);
+    cluster.lose_power(0);
+    cluster.allow_provisional_updates(0);
+    cluster.start_isolated(0);
+    assert_written(&mut cluster, 1, "set", WriteOp::Delete);
+    cluster.wait(SETTLE_US);
+    assert_written(&mut cluster, 0, "set", add_member("new"));
+    for node in 0..2 {
+        assert_eq!(cluster.write_one(node, "count", increment()), replied(2));
+    }
+    cluster.reconnect(0);
+    cluster.wait(SETTLE_US);
+    assert_texts(&mut cluster, 0..3, "count", &["3"]);
+    assert_texts(&mut cluster, 0..3, "set", &["new"]);
+}
+
+#[test]
+fn provisional_writes_survive_recovery_and_restore_nothing() {
+    for new in [Scenario::new, Scenario::last_write_wins, Scenario::crdts] {
+        let mut cluster = new(3);
+        roll_back_deletes(&mut cluster, &["read", "put", "deleted"], &put_text("old"));
+        assert_texts(&mut cluster, 0..1, "read", &["old"]);
+        assert!(cluster.read_values(0, "read", 2).is_none());
+        assert_written(&mut cluster, 0, "put", put_text("new"));
+        assert_written(&mut cluster, 0, "deleted", WriteOp::Delete);
+        cluster.wait(1_000_000);
+        assert_written(&mut cluster, 1, "deleted", put_text("other"));
+        cluster.reconnect(0);
+        cluster.wait(SETTLE_US);
+        let stats = cluster.stats(0).expect("the node is running");
+        assert!(stats.data_loss_events > 0 && stats.partitions_recovering == 0, "{stats:?}");
+        assert_texts(&mut cluster, 0..3, "read", &[]);
+        assert_texts(&mut cluster, 0..3, "put", &["new"]);
+        assert_texts(&mut cluster, 0..3, "deleted", &["other"]);
+    }
+}
+
+#[test]
+fn provisional_increments_add_to_count_that_rollback_lost() {
+    let increment = || WriteOp::Commands(vec![INCREMENT]);
+    let mut cluster = Scenario::crdts(3).without_routing();
+    cluster.wait(3_000_000);
+    cluster.take_snapshot(0);
+    assert_written(&mut cluster, 0, "key", increment());
+    cluster.wait(3_000_000);
+    cluster.roll_back(0);
+    cluster.start_isolated(0);
+    for number in 1..=2 {
+        assert_eq!(cluster.write_one(0, "key", increment()), replied(number));
+    }
+    cluster.reconnect(0);
+    cluster.wait(SETTLE_US);
+    assert_texts(&mut cluster, 0..3, "key", &["3"]);
+}
+
+/// This is the first reason for `PutError::UnverifiedValue`.
+#[test]
+fn update_after_rollback_restores_deleted_data_only_if_allowed() {
+    for is_allowed in [false, true] {
+        for (mut cluster, value, update, restored) in [
+            (Scenario::new(3), put_text("old"), WriteOp::Touch, vec!["old"]),
+            (Scenario::crdts(3), add_member("old"), add_member("new"), vec!["new", "old"]),
+            (Scenario::crdts(3), put_text("7"), WriteOp::Commands(vec![INCREMENT]), vec!["8"]),
+        ] {
+            if is_allowed {
+                cluster.allow_provisional_updates(0);
+            }
+            roll_back_deletes(&mut cluster, &["key"], &value);
+            let error = cluster.write_one(0, "key", update).expect("a response").err();
+            assert_eq!(error, (!is_allowed).then_some(PutError::UnverifiedValue));
+            cluster.reconnect(0);
+            cluster.wait(SETTLE_US);
+            let expected = if is_allowed { restored } else { Vec::new() };
+            assert_texts(&mut cluster, 0..3, "key", &expected);
+        }
+    }
+}
+
+/// This is the second reason for `PutError::UnverifiedValue`.
+#[test]
+fn update_after_rollback_applies_outdated_expiry_only_if_allowed() {
+    let expire = |expiry| WriteOp::Commands(vec![Command::expire(expiry)]);
+    for (is_allowed, expected) in [(false, "old"), (true, "new")] {
+        let mut cluster = Scenario::crdts(3);
+        if is_allowed {
+            cluster.allow_provisional_updates(0);
+        }
+        assert_written(&mut cluster, 0, "key", add_member("old"));
+        assert_written(&mut cluster, 0, "key", expire(Expiry::After(10_000)));
+        cluster.wait(3_000_000);
+        cluster.take_snapshot(0);
+        assert_written(&mut cluster, 0, "key", expire(Expiry::Never));
+        cluster.wait(10_000_000);
+        cluster.roll_back(0);
+        cluster.start_isolated(0);
+        assert_eq!(cluster.write_one(0, "key", add_member("new")).expect("a response").is_ok(), is_allowed);
+        cluster.reconnect(0);
+        cluster.wait(SETTLE_US);
+        assert_texts(&mut cluster, 0..3, "key", &[expected]);
+    }
 }

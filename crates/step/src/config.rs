@@ -49,6 +49,8 @@ pub struct Config {
     pub is_lost: bool,
     /// Whether the cluster is known to have had a user, so that it requires credentials even if the store has no users.
     pub has_had_users: bool,
+    /// Whether a provisional replica may update values from before the restart, which is unsafe after a rollback.
+    pub allow_provisional_updates: bool,
 }
 
 /// Limits on the data that a replica holds in memory or accepts before it is durable.

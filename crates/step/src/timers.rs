@@ -44,6 +44,8 @@ pub enum Timer {
     Handoff,
     /// A timer that ends a restarted node's wait for all owners to confirm that its data was not rolled back.
     VerifyDeadline,
+    /// A timer that ends a restarted node's wait for any other owner.
+    Provisional,
     /// Send the gets whose replies are late to the replicas that they have not queried yet.
     Hedge,
     Get(RequestId),
@@ -103,6 +105,7 @@ impl Timer {
             | Self::HandoffRound
             | Self::Handoff
             | Self::VerifyDeadline
+            | Self::Provisional
             | Self::Hedge => false,
         }
     }
@@ -135,6 +138,7 @@ impl Timer {
             | Self::HandoffRound
             | Self::Handoff
             | Self::VerifyDeadline
+            | Self::Provisional
             | Self::Hedge
             | Self::GetRetry(_)
             | Self::GetValue(_)

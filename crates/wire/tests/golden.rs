@@ -569,6 +569,7 @@ fn put_errors() -> Vec<PutError> {
         PutError::Unsupported,
         PutError::NeedsUpgrade(ClusterVersion(7)),
         PutError::KeyIsStrict,
+        PutError::UnverifiedValue,
         PutError::Interrupted(Interruption::Proposer(ReplicaError::Disk)),
         PutError::Unconfirmed(Interruption::Conflict),
         PutError::Other,

@@ -13,6 +13,7 @@ use gramme_quorum::{GetFsm, PutError};
 use gramme_ring::PartitionId;
 use gramme_shard::ShardContext;
 use gramme_step::StepContext;
+use gramme_vclock::Actor;
 use gramme_wire::peer::DiskPressure;
 
 use super::{Draft, PutParams, ScriptOutcome};
@@ -165,6 +166,9 @@ pub(super) fn apply_mutation(
         result.map(|result| Applied::Changed(result, Vec::new()))
     };
     let applied = match applied {
+        Ok(Applied::Changed(..)) if copies_unverified(local.cx, params, mutation, &object, dot.actor) => {
+            Err(PutError::UnverifiedValue)
+        }
         Ok(Applied::Changed(result, _)) if !local.cx.has_disk_space_to_replace(&stored, &result.state) => {
             Err(PutError::DiskFull)
         }
@@ -176,6 +180,24 @@ pub(super) fn apply_mutation(
         local.store.release_dot(partition);
     }
     applied
+}
+
+/// Returns `true` if a provisional put by `actor` must be rejected, because it copies data from before the restart.
+///
+/// After a rollback, the other owners may have deleted that data and collected its tombstone. They would not
+/// recognize it under a new dot. An outdated expiry time would delete their later writes.
+fn copies_unverified(
+    cx: &StepContext,
+    params: &PutParams,
+    mutation: &Mutation,
+    object: &Object,
+    actor: Actor,
+) -> bool {
+    let mut earlier = object.siblings().iter().filter(|(dot, _)| dot.actor != actor);
+    params.is_provisional
+        && !cx.config.allow_provisional_updates
+        && mutation.can_copy_value()
+        && earlier.any(|(_, sibling)| sibling.content.is_some() || sibling.expires_at_ms.is_some())
 }
 
 /// Returns the time before which this node has received every write to `partition`, in Unix milliseconds.

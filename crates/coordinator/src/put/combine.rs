@@ -319,6 +319,7 @@ const fn may_concern_one_put(error: &PutError) -> bool {
         PutError::Rejected(_)
             | PutError::Context(_)
             | PutError::DiskFull
+            | PutError::UnverifiedValue
             | PutError::Disk
             | PutError::NoCoordinator(_)
     )

@@ -186,6 +186,7 @@ pub(crate) fn config(nodes: u64, limits: Limits) -> Config {
         metadata: Default::default(),
         is_lost: false,
         has_had_users: false,
+        allow_provisional_updates: false,
     }
 }
 

@@ -25,6 +25,7 @@ mod patches;
 mod peers;
 mod plans;
 mod properties;
+mod provisional;
 mod puts;
 mod recovery;
 mod retirement;

@@ -359,8 +359,9 @@ impl MainWorker {
         self.worker.disk.set_live_bytes(&stats);
         self.publish_client_routes();
         self.worker.shared.set_member_metadata(self.worker.replica.member_metadata());
-        let is_eligible = stats.partitions_recovering + stats.partitions_unverified == 0;
-        self.worker.shared.publish(stats, self.worker.disk.stats(), is_ready && is_eligible);
+        let is_serving = stats.partitions_recovering == 0
+            && (stats.partitions_unverified == 0 || self.worker.replica.has_provisional_replicas());
+        self.worker.shared.publish(stats, self.worker.disk.stats(), is_ready && is_serving);
     }
 }
 

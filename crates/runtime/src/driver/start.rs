@@ -204,6 +204,7 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
         scrub_interval_us: config.scrub_interval_hours as u64 * 3_600_000_000,
         is_lost: config.data_dir.join(LOST_DISK_MARKER).try_exists()?,
         has_had_users: gramme_config::auth_marker::exists(&config.ring_file)?,
+        allow_provisional_updates: config.allow_provisional_updates,
     };
     let rng = StdRng::from_seed(env.seed);
     let started =

@@ -1,8 +1,9 @@
 //! Tracks which local replicas count toward R and W across restarts, verification, data loss and recovery.
 
 use gramme_base::planted;
+use gramme_cluster::ClusterState;
 use gramme_quorum::ActorEpoch;
-use gramme_ring::PartitionId;
+use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{BatchOp, DurabilityLevel, StepContext};
 use gramme_vclock::Actor;
 use gramme_wire::peer::Priority;
@@ -21,6 +22,17 @@ impl ShardStore {
         let any = || self.ineligible_reason.or(self.ineligible_elsewhere);
         let result = own.unwrap_or_else(|| any().map_or(Ok(()), Err));
         if planted!(CountRecovering) { Ok(()) } else { result }
+    }
+
+    /// Returns `true` if the local replica of `partition` is unverified because no other owner responds. It then
+    /// counts for this node's gets and puts that need no other replica.
+    pub fn is_provisional(&self, cluster: &ClusterState, local_id: NodeId, partition: PartitionId) -> bool {
+        !self.all_eligible()
+            && self.owned(partition).map(Partition::check_eligible) == Some(Err(Ineligible::Unverified))
+            && cluster.map.is_in_all_sets(partition, local_id)
+            && cluster
+                .rollback_detector
+                .is_isolated_from(cluster.map.layout().other_owners(partition, local_id))
     }
 
     /// Returns why the first of this shard's partitions that does not count toward quorums is excluded

@@ -185,6 +185,21 @@ impl<'a> CausalIndex<'a> {
         })
     }
 
+    /// Returns `true` if a read may have been served only by a provisional replica that has lost data.
+    ///
+    /// That replica can have a version that new contexts no longer cover, because the other owners collected it.
+    pub(super) fn may_be_from_rolled_back_owner(&self, read: &ReadRecord) -> bool {
+        let owners = &self.history.keys[read.key].owners;
+        let is_open = |loss: &DataLoss| {
+            let is_whole_disk = loss.synced && loss.key.is_none();
+            is_whole_disk
+                && owners.contains(&loss.node)
+                && loss.at <= read.responded
+                && !is_repaired(loss, read)
+        };
+        read.by_one_owner && owners.len() > 1 && self.history.data_losses.iter().any(is_open)
+    }
+
     /// Returns `true` if a replica of `id` may have been lost by `end`, through a disk loss or power failure.
     pub(super) fn may_be_lost(&self, id: WriteId, end: u64) -> bool {
         let write = self.write(id);

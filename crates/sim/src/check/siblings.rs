@@ -19,7 +19,7 @@ pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
             // pruned the context that links the two, the fallback cannot order them.
             continue;
         }
-        if index.has_cloned_owner(read) {
+        if index.has_cloned_owner(read) || index.may_be_from_rolled_back_owner(read) {
             continue;
         }
         let known: Vec<_> =

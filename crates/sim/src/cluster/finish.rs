@@ -511,6 +511,7 @@ impl Cluster {
                     key,
                     r,
                     by_fallbacks,
+                    by_one_owner: found.owners == 1,
                     session: Vec::new(),
                     values,
                     sent,

@@ -45,6 +45,10 @@ impl Cluster {
         self.nodes[node].disk.delay_us = micros;
     }
 
+    pub(crate) fn accept_rollback_risk(&mut self, node: usize) {
+        self.nodes[node].accepts_rollback_risk = true;
+    }
+
     pub(crate) fn lose_power_now(&mut self, node: usize) {
         self.nodes[node].disk.lose_power(&mut self.random.disk);
         self.stop(node);

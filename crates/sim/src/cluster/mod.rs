@@ -106,6 +106,8 @@ struct Node {
     /// Whether a simulated node's connections to its peers are delayed, by up to 5 seconds, after its next
     /// start.
     starts_alone: bool,
+    /// Whether the node starts with `allow_provisional_updates` even if its disk can be rolled back.
+    accepts_rollback_risk: bool,
     /// Whether a disk operation of the current process has failed, so that the process must exit.
     has_failed: bool,
     /// Whether a simulated node starts with the `--lost-disk` flag, which declares that its disk was replaced
@@ -471,6 +473,7 @@ impl Node {
             was_recovering: false,
             is_recovering: false,
             starts_alone: false,
+            accepts_rollback_risk: false,
             has_failed: false,
             is_new_disk: false,
             layout_id: LayoutId::default(),

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use gramme_api::{ClientRequest, PropertiesChange, PropertiesPatch, Scope};
+use gramme_replica::{PROVISIONAL_DELAY_US, Replica};
 use gramme_step::Input;
 use gramme_wire::peer::DiskPressure;
 use rand::RngExt;
@@ -17,6 +18,8 @@ use crate::history::{BucketKind, ChangeRecord, DataLoss, KeyRecord};
 pub(super) const DETECTION_DELAY_US: std::ops::Range<u64> = 200_000..3_000_000;
 /// The interval at which a stopping process checks whether it has handed over, in microseconds.
 const HANDOVER_POLL_US: u64 = 1_000;
+/// The largest clock offset that any node may have, in microseconds.
+const SMALL_OFFSET_US: i64 = 2_000_000;
 
 impl Cluster {
     /// Runs the workload while injecting faults, until all client operations have started, and the crash loop and
@@ -161,6 +164,16 @@ impl Cluster {
         self.counts.record(fault);
         self.kill(node);
         self.start_later(node, max_delay);
+        if fault == Fault::Crash && self.random.nemesis.random_range(0..16) == 0 {
+            self.isolate_during_restart(node);
+        }
+    }
+
+    /// Isolates a stopped node for long enough that its replicas become provisional after it has started.
+    fn isolate_during_restart(&mut self, node: usize) {
+        let others = (0..self.members()).filter(|other| *other != node);
+        let directions = others.flat_map(|other| [(node, other), (other, node)]).collect();
+        self.block_directions(directions, PROVISIONAL_DELAY_US + 3_000_000);
     }
 
     /// Asks a node's process to hand over its keys and exit. It is then started again.
@@ -331,6 +344,9 @@ impl Cluster {
         // In half of the cases, the node commits new batches before any peer connects.
         self.nodes[node].starts_alone = self.random.nemesis.random_range(0..2) == 0;
         self.replace_data(node);
+        if self.nodes[node].starts_alone && self.random.nemesis.random_range(0..2) == 0 {
+            self.isolate_during_restart(node);
+        }
     }
 
     /// Stops a simulated node whose disk was wiped or rolled back, records the data loss, and schedules a
@@ -372,9 +388,20 @@ impl Cluster {
         self.nodes[node].clock_offset = match rng.random_range(0..8) {
             0 | 1 if is_alone => rng.random_range(-3_600_000_000..3_600_000_000),
             2..5 if is_alone => rng.random_range(11_000_000..90_000_000),
-            _ => rng.random_range(-2_000_000..2_000_000),
+            _ => rng.random_range(-SMALL_OFFSET_US..SMALL_OFFSET_US),
         };
         self.schedule(duration, Event::Heal(Heal::Clock(node)));
+        self.limit_trusted_clock(node);
+    }
+
+    /// Corrects a large clock offset of a node with provisional replicas, which has no means to detect it.
+    pub(super) fn limit_trusted_clock(&mut self, node: usize) {
+        let this = &mut self.nodes[node];
+        if this.clock_offset.abs() > SMALL_OFFSET_US
+            && this.replica.as_ref().is_some_and(Replica::has_provisional_replicas)
+        {
+            this.clock_offset = 0;
+        }
     }
 
     /// Changes the properties of some buckets concurrently, through one or more nodes. Acknowledged changes

@@ -54,6 +54,9 @@ impl Cluster {
             metadata: Default::default(),
             is_lost: self.nodes[node].is_new_disk,
             has_had_users: false,
+            // The setting must be safe with intact disks. Scenarios have the seed 0.
+            allow_provisional_updates: self.nodes[node].accepts_rollback_risk
+                || self.settings.seed % 3 == 1 && !self.has_destructive_faults(),
         };
         let now = self.time(node);
         if self.nodes[node].disk.check_version(config.supported_version).is_err() {
@@ -296,6 +299,7 @@ impl Cluster {
             }
             self.run_effects(node, shard, &mut effects);
             self.check_bounds(node);
+            self.limit_trusted_clock(node);
         }
         self.is_stepping = false;
         self.stop_exiting_nodes();

@@ -4,6 +4,7 @@ use gramme_api::{ClientGet, ClientRequest, LWW_TYPE, Response};
 use gramme_base::planted;
 use gramme_object::limits;
 use gramme_quorum::{GetOptions, PutError, Quorum};
+use gramme_replica::Replica;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_router::Action;
 use gramme_step::{ClientRequestId, Input};
@@ -275,6 +276,9 @@ impl Cluster {
             let receipt = stored.receipt;
             self.recovery.fallback_writes += u64::from(receipt.fallbacks > 0);
             self.recovery.fallback_only_writes += u64::from(receipt.fallbacks > 0 && receipt.primaries == 0);
+            let replica = self.nodes[pending.node].replica.as_ref();
+            self.recovery.provisional_writes +=
+                u64::from(receipt.acks == 1 && replica.is_some_and(Replica::has_provisional_replicas));
         }
         if let Some(change) = self.changes.remove(&request_id) {
             let is_done = matches!(response, Response::SetProperties(Ok(())));

@@ -176,7 +176,7 @@ pub(crate) fn start(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()>
     let caveat = match (dev.wait_until_verified(), dev.network_partition.sides.is_empty()) {
         (true, _) => "",
         (false, true) => "; reads of some keys may fail until you start another node",
-        (false, false) => "; requests may fail until it can reach another node (run `gramme dev heal`)",
+        (false, false) => "; some requests fail until it can reach another node (run `gramme dev heal`)",
     };
     write_stdout(format!("{name} is running again{caveat}\n").as_bytes())
 }

@@ -98,6 +98,36 @@ fn clients_leave_isolated_node() -> anyhow::Result<()> {
 }
 
 #[test]
+fn node_that_restarts_alone_serves_quorums_of_one() -> anyhow::Result<()> {
+    const ADVICE: &str = "allow_provisional_updates=true";
+    supervise!();
+    let mut cluster = TestCluster::start(3)?;
+    for bucket_type in ["default", "redis"] {
+        cluster.run(&["props", "--type", bucket_type, "r=1", "w=1", "coordinator=zone"])?;
+    }
+    RawClient::connect(cluster.redis(0))?.expect("SET old 7 EX 3600", "+OK|")?;
+    cluster.wait_until_stable()?;
+    (0..3).try_for_each(|at| cluster.kill(at))?;
+    cluster.restart(0)?;
+    wait_until_master(&cluster, 0)?;
+    let http = cluster.http(0);
+    wait_for("the node is ready", || http.get("/readyz").and_then(|reply| reply.assert_status(200)).is_ok())?;
+    http.put("/buckets/b/keys/k", &[], b"x")?.assert_status(204)?;
+    http.get("/buckets/b/keys/k")?.assert_body(b"x")?;
+    http.get("/buckets/b/keys/k?r=2")?.assert_error(503, "unavailable")?;
+    let mut client = RawClient::connect(cluster.redis(0))?;
+    client.expect("GET old\nSET new 1 EX 3600\nHSET hash f v", "$1|7|+OK|:1|")?;
+    client.expect("INCR new\nDEL hash", ":2|:1|")?;
+    let error = client.query("INCR old")?;
+    ensure!(error.contains(&format!("--set {ADVICE}")), "{error}");
+
+    cluster.kill(0)?;
+    cluster.restart_with(0, &["--set", ADVICE])?;
+    wait_until_master(&cluster, 0)?;
+    RawClient::connect(cluster.redis(0))?.expect("INCR old", ":8|")
+}
+
+#[test]
 fn sentinel_needs_authentication_once_a_user_exists() -> anyhow::Result<()> {
     supervise!();
     let dev = TestCluster::builder(3).plaintext().start()?;

@@ -1,0 +1,100 @@
+//! Tests for a node that reaches no other owner after a restart.
+
+use gramme_api::{ClientPut, Response};
+use gramme_object::Command;
+use gramme_quorum::{PutError, Quorum};
+use gramme_replica::PROVISIONAL_DELAY_US;
+use gramme_step::{ClientRequestId, Input, StoredState};
+use gramme_wire::peer::ReplicaStatus;
+
+use crate::harness::*;
+
+fn restart(before: &Harness) -> Harness {
+    let mut node = start_harness(3, before.disk.clone(), LIMITS);
+    node.objects.clone_from(&before.objects);
+    node
+}
+
+fn after_delay(mut node: Harness) -> Harness {
+    node.now = PROVISIONAL_DELAY_US;
+    node.step(Input::Timer);
+    node.commit_all();
+    node
+}
+
+/// Returns the response to a request whose messages to both peers fail.
+fn finish_alone(node: &mut Harness) -> Response {
+    node.step(Input::PeerDown(B));
+    node.step(Input::PeerDown(C));
+    node.commit_all();
+    node.take_response()
+}
+
+fn can_read(node: &mut Harness, r: Quorum) -> bool {
+    node.step(Input::Client { request_id: ClientRequestId(1), request: get_request_with_r(key(), r) });
+    matches!(finish_alone(node), Response::Get(Ok(_)))
+}
+
+fn with_one_ack(put: ClientPut) -> ClientPut {
+    ClientPut { options: PutOptions { w: Quorum::One, ..options() }, ..put }
+}
+
+fn run_alone(node: &mut Harness, command: Command) -> Result<(), PutError> {
+    node.put(1, with_one_ack(commands(vec![command])));
+    let Response::Put(result) = finish_alone(node) else { panic!("not the response to a put") };
+    result.map(drop)
+}
+
+#[test]
+fn restarted_node_serves_quorums_of_one_after_delay() {
+    let mut node = restart(&harness(3));
+    assert!(!can_read(&mut node, Quorum::One));
+    let mut node = after_delay(node);
+    assert!(can_read(&mut node, Quorum::One));
+    assert!(!can_read(&mut node, Quorum::Majority));
+    assert!(!node.replica.is_ready(), "the default quorums are majorities");
+    node.put(1, with_one_ack(client_put("x")));
+    assert!(node.replies.is_empty(), "the write is not durable yet");
+    assert!(matches!(finish_alone(&mut node), Response::Put(Ok(stored)) if stored.receipt.synced == 1));
+}
+
+#[test]
+fn provisional_replica_does_not_count_toward_larger_quorum() {
+    let mut node = after_delay(restart(&harness(3)));
+    node.put(1, client_put("x"));
+    let (_, id, _) = node.take_writes().pop().expect("a write");
+    node.commit_all();
+    node.acknowledge(B, id, ReplicaStatus::DoneSynced);
+    assert!(matches!(finish_alone(&mut node), Response::Put(Err(PutError::Unavailable(_)))));
+}
+
+#[test]
+fn empty_or_recovering_node_does_not_serve() {
+    let mut recovering = with_lost_disk(3);
+    recovering.verify_startup();
+    for node in [start_harness(3, StoredState::default(), LIMITS), restart(&recovering)] {
+        assert!(!can_read(&mut after_delay(node), Quorum::One));
+    }
+}
+
+#[test]
+fn value_from_before_restart_can_be_deleted_but_not_updated() {
+    let mut before = after_delay(restart(&harness(3)));
+    assert_eq!(run_alone(&mut before, INCREMENT), Ok(()));
+    let mut node = after_delay(restart(&before));
+    assert_eq!(run_alone(&mut node, INCREMENT), Err(PutError::UnverifiedValue));
+    for command in [Command::Delete, INCREMENT, INCREMENT] {
+        assert_eq!(run_alone(&mut node, command), Ok(()));
+    }
+}
+
+#[test]
+fn clock_before_stored_time_is_not_trusted() {
+    let mut node = after_delay(restart(&harness(3)));
+    node.skew = -60_000_000;
+    node.put(1, with_one_ack(commands(vec![INCREMENT])));
+    assert_eq!(node.replica.stats().puts_coordinated, 0);
+    node.skew = 0;
+    node.put(2, with_one_ack(commands(vec![INCREMENT])));
+    assert_eq!(node.replica.stats().puts_coordinated, 1);
+}
