@@ -519,10 +519,12 @@ fn provisional_increments_add_to_count_that_rollback_lost() {
 /// This is the first reason for `PutError::UnverifiedValue`.
 #[test]
 fn update_after_rollback_restores_deleted_data_only_if_allowed() {
+    // A short member would be written as a patch, which copies nothing.
+    let long: &str = "new".repeat(200).leak();
     for is_allowed in [false, true] {
         for (mut cluster, value, update, restored) in [
             (Scenario::new(3), put_text("old"), WriteOp::Touch, vec!["old"]),
-            (Scenario::crdts(3), add_member("old"), add_member("new"), vec!["new", "old"]),
+            (Scenario::crdts(3), add_member("old"), add_member(long), vec![long, "old"]),
             (Scenario::crdts(3), put_text("7"), WriteOp::Commands(vec![INCREMENT]), vec!["8"]),
         ] {
             if is_allowed {

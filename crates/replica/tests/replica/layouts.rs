@@ -735,12 +735,12 @@ fn transfer_waits_for_old_owner_with_read_error_unless_it_is_degraded() {
     transfer_from_b(&mut harness, SECOND, 2, || statuses.pop());
     assert!(statuses.is_empty());
     assert_eq!(completed_transfers(&mut harness), Some(Vec::new()));
-    harness.degrade_peer(B);
-    harness.sent.clear();
-    harness.now += SECOND;
-    for _ in 0..10 {
+    // This ends before B would be abandoned for its read error.
+    for _ in 0..80 {
         harness.step(Input::PeerUp(B));
         harness.step(Input::PeerUp(C));
+        harness.degrade_peer(B);
+        harness.commit_all();
         harness.now += SECOND / 4;
         harness.step(Input::Timer);
         for (to, id, message) in std::mem::take(&mut harness.sent) {

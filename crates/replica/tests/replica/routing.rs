@@ -636,7 +636,7 @@ fn raised_claim_does_not_wait_for_acknowledgment_of_previous_state() {
     owner.silent_peers.push(B);
     owner.step(Input::PeerSuspect(B));
     owner.receive(C, |state| state.unreachable = vec![B]);
-    assert_eq!(owner.announced[&B].state.claim, Claim::Everything);
+    assert_eq!(owner.announced[&B].state.claim, Claim::Failover);
 }
 
 /// The peer ignores states with lower numbers than one that the process sent before it was reverted.

@@ -51,7 +51,10 @@ fn forwarded_put_keeps_client_limit() {
     harness.now += 300_000;
     reject_forward(&mut harness, owner, id);
     assert!(take_forward(&mut harness).is_none(), "the client may have given up");
-    assert!(matches!(harness.take_response(), Response::Put(Err(PutError::Overloaded))));
+    let Response::Put(Err(PutError::CoordinatorOverloaded(origin))) = harness.take_response() else {
+        panic!("the error names the owner");
+    };
+    assert_eq!(origin.id, owner);
 }
 
 #[test]

@@ -116,7 +116,7 @@ fn puts_are_forwarded_while_own_disk_stalls() {
         };
         harness.step(Input::Message { from: to, id, message: PeerMessage::ForwardReply(Box::new(reply)) });
     }
-    assert!(matches!(harness.take_response(), Response::Put(Err(PutError::Overloaded))));
+    assert!(matches!(harness.take_response(), Response::Put(Err(PutError::CoordinatorOverloaded(_)))));
     // A read does not depend on the stalled disk.
     harness.sent.clear();
     harness.get(5);
