@@ -32,6 +32,8 @@ const STORED_TIME_MAX_AGE_MS: u64 = 10_000;
 /// The longest round trip that yields a sample, in microseconds. A longer one could hide a skew at which
 /// replicas reject this node's timestamps.
 const MAX_ROUND_TRIP_US: u64 = Now::MAX_SKEW_US;
+/// The offset up to which clocks count as synchronized, in microseconds.
+const SYNCHRONIZED_US: i64 = 10_000;
 
 /// Returns the maximum amount by which two clocks drift apart in `elapsed_us`. NTP changes the rate of each by
 /// up to 0.05%.
@@ -261,6 +263,20 @@ impl ClockMonitor {
     /// Returns the same time as [`now_ms`](Self::now_ms), in microseconds.
     pub fn now_us(&self, now: Now) -> u64 {
         now.wall_clock_us.saturating_add_signed(self.skewed_median(now, Some(0)).unwrap_or_default())
+    }
+
+    /// Returns the time for the timestamps of new writes, in Unix microseconds.
+    ///
+    /// A TTL starts at the timestamp, so a slow clock would end locks early at all other nodes. The time therefore
+    /// follows the clocks that are ahead within the tolerated skew, as far as half of all nodes have reached.
+    pub fn write_time_us(&self, now: Now) -> u64 {
+        let is_ahead = |offset: &i64| *offset > SYNCHRONIZED_US && !exceeds_max_skew(*offset);
+        let mut ahead: Vec<i64> = self.offsets(now).filter(is_ahead).collect();
+        ahead.sort_unstable();
+        match ahead.iter().nth_back(self.peers.len() / 2) {
+            Some(offset) => now.wall_clock_us.saturating_add_signed(*offset),
+            None => self.now_us(now),
+        }
     }
 }
 

@@ -560,6 +560,6 @@ pub(crate) fn not_coordinator(owner: NodeId) -> PutError {
 }
 
 fn observe(local: &mut ShardContext<'_>, key: &Key, timestamp: Timestamp) {
-    let wall = Timestamp::from_micros(local.cluster.clock.now_us(local.cx.now));
+    let wall = Timestamp::from_micros(local.cluster.clock.write_time_us(local.cx.now));
     local.cx.hybrid_clock.observe(key, timestamp, wall);
 }

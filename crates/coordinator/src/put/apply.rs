@@ -138,7 +138,8 @@ pub(super) fn apply_mutation(
         *is_unanimous = copies > 0;
     }
     let time = cluster.clock.time(cx.now);
-    let (dot, now) = (store.next_dot(cx, partition), Timestamp::from_micros(cluster.clock.now_us(cx.now)));
+    let dot = store.next_dot(cx, partition);
+    let now = Timestamp::from_micros(cluster.clock.write_time_us(cx.now));
     cx.hybrid_clock.observe(&hashed_key.key, object.newest_timestamp(), now);
     let stamp = cx.hybrid_clock.issue(&hashed_key.key, now);
     let mut new_version = NewVersion { dot, stamp, random: cx.random() };

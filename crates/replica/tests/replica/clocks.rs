@@ -167,3 +167,15 @@ fn unknown_outcome_at_fast_clock_affects_only_its_key() {
     assert_eq!(Some(second.timestamp.millis()), first.put.options.start_by_ms);
     assert_other_key_is_unaffected(&mut harness);
 }
+
+#[test]
+fn timestamps_follow_half_of_nodes_if_they_are_ahead() {
+    for (peers_ahead, expected) in [(&[3, 2][..], 2), (&[3, 0], 0), (&[3], 3)] {
+        let mut harness = harness(1 + peers_ahead.len() as u64);
+        for (peer, seconds) in [B, C].into_iter().zip(peers_ahead) {
+            harness.receive_heartbeat(peer, None, WALL_CLOCK_US + seconds * SECOND);
+        }
+        let expected = Timestamp::from_micros(WALL_CLOCK_US + expected * SECOND);
+        assert_eq!(coordinate(&mut harness, 1, key()), expected, "{peers_ahead:?}");
+    }
+}
