@@ -245,6 +245,12 @@ impl ClockMonitor {
         self.skewed_median(now, None)
     }
 
+    /// Returns the result of [`Self::now_ms`], or `None` if the clock is skewed and no majority corrects it.
+    pub fn agreed_ms(&self, now: Now) -> Option<u64> {
+        let is_disputed = self.skew(now).is_some() && self.skewed_median(now, Some(0)).is_none();
+        (!is_disputed).then(|| self.now_ms(now))
+    }
+
     /// Returns the offset of a peer's clock from this node's skew-corrected time, in microseconds, if it
     /// exceeds the tolerated skew.
     pub fn peer_skew(&self, node: NodeId, now: Now) -> Option<i64> {

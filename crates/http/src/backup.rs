@@ -21,7 +21,7 @@ use gramme_ring::{MAX_DEPTH, NodeId, PartitionId};
 use gramme_runtime::driver::Handle;
 use gramme_wire::peer::RangeDigest;
 use hyper::http::request::Parts;
-use hyper::http::{HeaderValue, Uri};
+use hyper::http::{HeaderValue, StatusCode, Uri};
 
 use crate::admin::json_response;
 use crate::body::PendingBody;
@@ -97,21 +97,26 @@ fn partition(uri: &Uri) -> Result<PartitionId, HttpError> {
 /// A backup reads only the owners, but fallbacks and former owners may have the only copies of an acknowledged write.
 pub(crate) async fn start(handle: &Handle, parts: &Parts) -> Result<Response, HttpError> {
     let timeout = Duration::from_millis(Params::parse(&parts.uri)?.get.timeout_ms.into());
-    let (started_at, deadline) = (handle.shared.clock.unix_time(), tokio::time::Instant::now() + timeout);
-    let mut first_status_us = None;
+    let deadline = tokio::time::Instant::now() + timeout;
+    let mut first_status_times = None;
     loop {
         let Some(NodeResponse::Status(status)) = handle.request(ClientRequest::Status).await else {
             return Err(HttpError::shutting_down(false));
         };
+        let Some(unix_ms) = status.unix_ms else {
+            let message = "this node's clock is skewed against half of the members, so it is unknown which values have \
+                 expired. Correct the clocks, and try again";
+            return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "clock-skew", message));
+        };
         // Wall clocks can be wrong or jump, so only monotonic time proves that a confirmation follows the start.
-        let start_us = *first_status_us.get_or_insert(status.monotonic_us);
+        let (start_us, started_at_ms) = *first_status_times.get_or_insert((status.monotonic_us, unix_ms));
         let is_pending = |node: &&NodeStatus| node.handoff_confirmed_us <= start_us;
         let (undelivered, unreachable): (Vec<_>, Vec<_>) =
             status.nodes.iter().filter(is_pending).partition(|node| node.state == MemberState::Alive);
         if undelivered.is_empty() || !unreachable.is_empty() || tokio::time::Instant::now() >= deadline {
             let ids = |nodes: Vec<&NodeStatus>| nodes.iter().map(|node| node.id.to_string()).collect();
             return Ok(json_response(&StartResponse {
-                started_at_ms: started_at.as_millis() as u64,
+                started_at_ms,
                 unreachable_for_ms: unreachable
                     .iter()
                     .map(|node| node.state_age_us / 1_000)

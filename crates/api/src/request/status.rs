@@ -20,6 +20,8 @@ pub struct ClusterStatus {
     pub node: NodeId,
     /// The time of this status on the node's monotonic clock, in microseconds.
     pub monotonic_us: u64,
+    /// The same time in Unix milliseconds, or `None` if the node's clock is skewed and no majority corrects it.
+    pub unix_ms: Option<u64>,
     /// The replication factor N.
     pub replicas: u8,
     /// The read quorum R of the default bucket type.

@@ -179,3 +179,15 @@ fn timestamps_follow_half_of_nodes_if_they_are_ahead() {
         assert_eq!(coordinate(&mut harness, 1, key()), expected, "{peers_ahead:?}");
     }
 }
+
+/// A backup leaves out the values that have expired by this time.
+#[test]
+fn status_has_no_time_until_skewed_clock_is_outvoted_or_corrected() {
+    for (nodes, expected) in [(2, None), (3, Some(WALL_CLOCK_US / 1_000))] {
+        let mut harness = harness(nodes);
+        harness.skew = 3_600_000_000;
+        assert_eq!(harness.status().unix_ms, expected);
+        harness.skew = 0;
+        assert_eq!(harness.status().unix_ms, Some(WALL_CLOCK_US / 1_000));
+    }
+}
