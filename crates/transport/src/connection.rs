@@ -26,10 +26,10 @@ use crate::peer_pools::PeerPools;
 use crate::pki::unix_time;
 use crate::send_buffer::{SendBuffer, SendGuard};
 use crate::settings::{
-    CONTROL_BUFFER_BYTES, HANDSHAKE_TIMEOUT, IDLE_TICKS, LARGE_FRAME_THRESHOLD_BYTES, LARGE_FRAME_TIMEOUT,
+    CLIENT_FRAME_TIMEOUT, CONTROL_BUFFER_BYTES, HANDSHAKE_TIMEOUT, IDLE_TICKS, LARGE_FRAME_THRESHOLD_BYTES,
     LIVENESS_CHECK_INTERVAL, MAX_CONCURRENT_LARGE_FRAMES, MAX_PAUSE, MAX_QUEUED_LARGE_BYTES,
-    PROTOCOL_VIOLATION, Protocol, RECV_BUFFER_BYTES, RETIRED_CA_GRACE, SEND_BUFFER_BYTES, SEND_BUFFER_FRAMES,
-    SUSPECT_TIMEOUT, UNRESPONSIVE_TIMEOUT,
+    NODE_FRAME_TIMEOUT, PROTOCOL_VIOLATION, Protocol, RECV_BUFFER_BYTES, RETIRED_CA_GRACE, SEND_BUFFER_BYTES,
+    SEND_BUFFER_FRAMES, SUSPECT_TIMEOUT, UNRESPONSIVE_TIMEOUT,
 };
 
 /// The channel that receives a connection's events.
@@ -517,7 +517,7 @@ async fn write_stream(connection: Connection, mut stream: SendStream, priority: 
         // Liveness checks detect a node that stops reading. A client could respond to pings and never read
         // anything else, so it needs a timeout.
         let timeout =
-            if connection.inner.client_limits.is_some() { LARGE_FRAME_TIMEOUT } else { Duration::MAX };
+            if connection.inner.client_limits.is_some() { CLIENT_FRAME_TIMEOUT } else { Duration::MAX };
         match tokio::time::timeout(timeout, stream.write_all(&bytes)).await {
             Ok(Ok(())) => {}
             // The peer has stopped the stream or disconnected. A connection needs all its streams.
@@ -526,6 +526,10 @@ async fn write_stream(connection: Connection, mut stream: SendStream, priority: 
         }
         spare = bytes;
     }
+}
+
+fn large_frame_timeout(connection: &Connection) -> Duration {
+    if connection.inner.client_limits.is_some() { CLIENT_FRAME_TIMEOUT } else { NODE_FRAME_TIMEOUT }
 }
 
 /// The maximum number of chunks read from a stream in one call.
@@ -625,8 +629,11 @@ async fn send_large(connection: Connection, mut frames: mpsc::UnboundedReceiver<
         // If a node does not accept the frame in time, only the stream is reset. The connection stays open,
         // and the requester has its own timeout. A client is disconnected instead.
         let mut stream = None;
-        let sent =
-            tokio::time::timeout(LARGE_FRAME_TIMEOUT, send_one(&connection, &mut stream, &bytes)).await;
+        let sent = tokio::time::timeout(
+            large_frame_timeout(&connection),
+            send_one(&connection, &mut stream, &bytes),
+        )
+        .await;
         if !matches!(sent, Ok(Ok(()))) {
             // A dropped stream ends normally, and the peer would take the partial frame for a protocol violation.
             let _ = stream.map(|mut stream| stream.reset(CLOSED));
@@ -662,7 +669,9 @@ async fn receive_large(connection: Connection, events: mpsc::Sender<ConnectionEv
         let (connection, events) = (connection.clone(), events.clone());
         tokio::spawn(async move {
             let _slot = permit;
-            match tokio::time::timeout(LARGE_FRAME_TIMEOUT, read_large(&connection, stream)).await {
+            match tokio::time::timeout(large_frame_timeout(&connection), read_large(&connection, stream))
+                .await
+            {
                 Ok(Ok((frame, _permit))) => {
                     drop(deliver(&connection, vec![frame], Priority::Background, &events).await);
                 }

@@ -65,8 +65,10 @@ pub(crate) const IDLE_TICKS: usize = 3;
 pub(crate) const LARGE_FRAME_THRESHOLD_BYTES: usize = 64 << 10;
 /// The maximum number of large frames per connection that are being received or waiting to be handled.
 pub(crate) const MAX_CONCURRENT_LARGE_FRAMES: usize = 4;
-/// Timeout for sending or receiving a large frame.
-pub(crate) const LARGE_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for sending a large frame to a client, or receiving one from it.
+pub(crate) const CLIENT_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same timeout for a node, whose connection may share a narrow link between sites with many others.
+pub(crate) const NODE_FRAME_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a connection between nodes outlasts the trust in its CA, so that a node can replace it first.
 pub(crate) const RETIRED_CA_GRACE: Duration = Duration::from_secs(3);
 /// The capacity of a stream's send buffer, in bytes.

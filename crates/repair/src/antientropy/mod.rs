@@ -239,7 +239,7 @@ impl AntiEntropy {
         for id in self.peers.keys().copied().collect::<Vec<_>>() {
             let Some(peer) = self.peers.get_mut(&id) else { continue };
             if peer.exchange.as_ref().and_then(Exchange::deadline).is_some_and(|deadline| deadline <= now) {
-                peer.fail(local.cx, local.store);
+                peer.time_out(local.cx, local.store);
             } else if peer.is_due(now) {
                 self.start_exchange(local, id);
             }

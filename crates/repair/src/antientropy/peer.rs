@@ -27,6 +27,8 @@ const MIN_BACKOFF_US: u64 = 1_000_000;
 const URGENT_DELAY_US: u64 = 200_000;
 /// The maximum interval between anti-entropy exchanges with a peer, in microseconds.
 const MAX_BACKOFF_US: u64 = 60_000_000;
+/// The maximum time that is added to the timeouts of an exchange, in microseconds.
+const MAX_EXTENSION_US: u64 = 15 * RESPONSE_TIMEOUT_US;
 
 /// The maximum number of ranges of Merkle leaves that one anti-entropy exchange compares concurrently.
 const MAX_COMPARISONS: usize = 4;
@@ -46,6 +48,8 @@ pub(super) struct PeerSchedule {
     /// Whether this node must run its own anti-entropy exchange, instead of relying on the peer's.
     is_needed: bool,
     has_failed: bool,
+    /// The value of [`Exchange::extension_us`] for the next exchange.
+    extension_us: u64,
     /// The latest time at which the peer was suspected of missing data, or `None` if an anti-entropy exchange
     /// has covered it since.
     stale_since: Option<Instant>,
@@ -67,6 +71,8 @@ pub(super) struct PeerSchedule {
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
     pub(super) started_at: Instant,
+    /// The time that is added to each timeout, because earlier pages have timed out, in microseconds.
+    pub(super) extension_us: u64,
     /// The partitions that differ from the peer's in this anti-entropy exchange and whose Merkle leaves have
     /// not been compared yet.
     pub(super) partitions: VecDeque<PartitionId>,
@@ -106,6 +112,7 @@ impl PeerSchedule {
             backoff: MIN_BACKOFF_US,
             is_needed: false,
             has_failed: false,
+            extension_us: 0,
             stale_since: Some(now),
             exchange: None,
             previous_digests: BTreeMap::new(),
@@ -170,7 +177,8 @@ impl PeerSchedule {
 
     pub(super) fn start(&mut self, exchange: Exchange) {
         self.hot_leaves.start_exchange(exchange.started_at);
-        (self.is_needed, self.exchange) = (false, Some(exchange));
+        self.is_needed = false;
+        self.exchange = Some(Exchange { extension_us: self.extension_us, ..exchange });
     }
 
     /// Finishes a completed anti-entropy exchange and schedules the next one, backing off if nothing was
@@ -180,6 +188,7 @@ impl PeerSchedule {
             return debug_panic!("no exchange is running");
         };
         self.has_failed = false;
+        self.extension_us = 0;
         if is_partial {
             let delay = if received_bytes >= MAX_RECEIVED_BYTES { 0 } else { URGENT_DELAY_US };
             (self.is_needed, self.backoff, self.next_exchange_at) = (true, MIN_BACKOFF_US, now + delay);
@@ -190,6 +199,17 @@ impl PeerSchedule {
             return self.backoff(now);
         }
         (self.backoff, self.next_exchange_at) = (MIN_BACKOFF_US, now + MIN_BACKOFF_US);
+    }
+
+    /// Aborts the current exchange because its deadline has passed.
+    ///
+    /// A narrow link may need longer for the pages than their timeout, and would then carry only replies that are
+    /// discarded. The next exchange therefore has one page in flight, and waits twice as long for it.
+    pub(super) fn time_out(&mut self, cx: &mut StepContext, store: &mut ShardStore) {
+        if self.exchange.as_ref().is_some_and(|exchange| !exchange.requests.is_empty()) {
+            self.extension_us = MAX_EXTENSION_US.min(2 * self.extension_us + RESPONSE_TIMEOUT_US);
+        }
+        self.fail(cx, store);
     }
 
     /// Aborts the current anti-entropy exchange with the peer and schedules a retry with exponential backoff.
@@ -279,7 +299,8 @@ impl Exchange {
     /// Returns the earliest deadline among the exchange's in-flight requests.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let pending = self.pending_request.iter().map(|(_, deadline)| *deadline);
-        pending.chain(self.comparisons.values().filter_map(|comparison| comparison.deadline)).min()
+        let pages = self.comparisons.values().filter_map(|comparison| comparison.deadline);
+        pending.chain(pages).min().map(|deadline| deadline + self.extension_us)
     }
 
     /// Returns `true` if the next step is to request the Merkle leaves of more partitions.
@@ -303,8 +324,9 @@ impl Exchange {
     }
 
     fn has_page_to_start(&self) -> bool {
+        let limit = if self.extension_us == 0 { MAX_COMPARISONS } else { 1 };
         self.comparisons.values().any(|comparison| comparison.deadline.is_none())
-            || !self.leaves.is_empty() && self.comparisons.len() < MAX_COMPARISONS
+            || !self.leaves.is_empty() && self.comparisons.len() < limit
     }
 
     /// Continues waiting comparisons and then starts new ones, as far as the rate and concurrency limits allow.

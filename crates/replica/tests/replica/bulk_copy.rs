@@ -1,6 +1,6 @@
 //! Tests of the order in which a recovering node copies partitions, and that no value is sent in vain.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use gramme_admission::ThrottleConfig;
@@ -120,6 +120,36 @@ fn recovery_at_rate_limit_requests_no_bursts() {
     });
     assert!(copies_at.values().sum::<usize>() > 64, "{copies_at:?}");
     assert!(copies_at.values().all(|copies| *copies <= 2), "{copies_at:?}");
+}
+
+#[test]
+fn link_that_needs_longer_than_timeout_for_each_page_carries_few_in_vain() {
+    const PAGE_US: u64 = 12 * SECOND;
+    const PAGES: u64 = 60;
+    let mut harness = without_data(ThrottleConfig::DEFAULT);
+    let rows = rows_for(&harness);
+    let mut link = VecDeque::new();
+    for _ in 0..PAGES {
+        for _ in 0..PAGE_US / (SECOND / 4) {
+            harness.step(Input::PeerUp(B));
+            harness.receive_heartbeat(B, None, WALL_CLOCK_US + harness.now);
+            harness.now += SECOND / 4;
+            harness.step(Input::Timer);
+            harness.commit_all();
+            for (from, id, request) in std::mem::take(&mut harness.sent) {
+                let Some(message) = reply_with(&rows, &request).filter(|_| from == B) else { continue };
+                match request {
+                    PeerMessage::CompareRange(_) => link.push_back(Input::Message { from, id, message }),
+                    _ => harness.step(Input::Message { from, id, message }),
+                }
+            }
+        }
+        if let Some(page) = link.pop_front() {
+            harness.step(page);
+        }
+    }
+    let keys = harness.replica.stats().keys;
+    assert!(keys >= PAGES / 2, "{keys} keys");
 }
 
 /// At this rate, one page in progress reserves all that the token bucket can hold.
