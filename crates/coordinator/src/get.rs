@@ -23,7 +23,7 @@ use gramme_wire::peer::{self, KeyRange, Read, ReadReply, ReadReplyDecoder, Repai
 
 use crate::Coordinator;
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
-use crate::put::{CurrentValue, PutEvent};
+use crate::put::{COMPLETE_READ_BACKOFF_US, CurrentValue, PutEvent};
 use crate::range::{RangeEvent, ReplicaRows, rows_bytes};
 use crate::read_router::ReadRoute;
 use crate::table::{Entry, Request};
@@ -671,6 +671,9 @@ impl Coordinator {
             }
             GetRequester::CompleteRead(put) => {
                 let found = result.and_then(whole).ok().map(|object| CurrentValue::new(object, &get.fsm));
+                if found.is_none() {
+                    self.next_complete_read_at = local.cx.now.monotonic + COMPLETE_READ_BACKOFF_US;
+                }
                 self.on_put(local, put, PutEvent::CompleteReadEnded(found));
             }
             GetRequester::Client(request_id) => {

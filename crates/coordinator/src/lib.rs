@@ -81,6 +81,8 @@ pub struct Coordinator {
     exports: RequestTable<PendingExport>,
     /// The earliest time at which the background throttle allows the next export response.
     next_export_at: Instant,
+    /// The earliest time at which a put may read from every owner to compact its key.
+    next_complete_read_at: Instant,
     dedup: DedupTable,
     /// The peers that requested this node's replication progress, each with the puts that must finish first.
     progress_waiters: Vec<(ReplyTo, BTreeSet<PutId>)>,

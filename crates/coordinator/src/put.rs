@@ -73,6 +73,8 @@ const SHORT_CONTEXT_TIMEOUT_US: u64 = 100_000;
 const MAX_DISK_LAG_US: u64 = 1_000_000;
 /// How long a put waits for a read from every owner before it continues without it, in milliseconds.
 const COMPLETE_READ_TIMEOUT_MS: u32 = 500;
+/// How long no put waits for such a read after one has failed, in microseconds. A congested link degrades no owner.
+pub(crate) const COMPLETE_READ_BACKOFF_US: u64 = 60_000_000;
 
 /// An event that advances a put that has written nothing yet.
 pub(crate) enum PutEvent {
@@ -699,7 +701,8 @@ impl Coordinator {
     /// Starts a read from every owner, which lets a put compact the metadata of a CRDT key.
     fn read_completely(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(put) = self.puts.get(id) else { return debug_panic!("the put has ended") };
-        if !can_read_completely(local, put.hashed_key.partition) {
+        let is_due = local.cx.now.monotonic >= self.next_complete_read_at;
+        if !is_due || !can_read_completely(local, put.hashed_key.partition) {
             return self.on_put(local, id, PutEvent::CompleteReadEnded(None));
         }
         let remaining_ms = put.remaining_ms(local.cx);

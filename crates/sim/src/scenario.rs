@@ -291,6 +291,12 @@ impl Scenario {
         self.cluster.accept_rollback_risk(node);
     }
 
+    /// Returns the simulated time, in microseconds.
+    #[must_use]
+    pub const fn now_us(&self) -> u64 {
+        self.cluster.now()
+    }
+
     /// Returns a node's statistics, or `None` if the node is not running.
     #[must_use]
     pub fn stats(&self, node: usize) -> Option<Stats> {

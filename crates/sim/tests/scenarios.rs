@@ -344,6 +344,23 @@ fn retried_removal_is_replicated_before_it_is_acknowledged() {
     }
 }
 
+#[test]
+fn only_one_put_waits_for_optional_read_from_late_owner() {
+    let mut cluster = Scenario::crdts(3).without_routing();
+    let increment = || WriteOp::Commands(vec![INCREMENT]);
+    assert_written(&mut cluster, 0, "key", increment());
+    cluster.wait(3_000_000);
+    cluster.lose_power(0);
+    cluster.start(0);
+    cluster.wait(10_000_000);
+    cluster.hold("Read", 0, 2);
+    for is_prompt in [false, true] {
+        let started_at = cluster.now_us();
+        assert_written(&mut cluster, 0, "key", increment());
+        assert_eq!(cluster.now_us() - started_at < 100_000, is_prompt);
+    }
+}
+
 /// A put whose deadline passes while it waits for its key is reported as not started, and never runs.
 #[test]
 fn queued_put_times_out_as_not_started() {
