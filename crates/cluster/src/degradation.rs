@@ -32,6 +32,8 @@ const WINDOW: usize = 5;
 const SLOW_FACTOR: u64 = 4;
 /// The latency below which a disk does not become slow, in microseconds.
 const DISK_FLOOR_US: u64 = 100_000;
+/// The write latency above which a disk is compared with the fastest other one, in microseconds. Its node then rejects puts.
+const STALLED_DISK_US: u64 = 1_000_000;
 /// The delay below which a link does not become slow, in microseconds. A routed put needs three round trips.
 const LINK_FLOOR_US: u64 = 50_000;
 /// The first quiet period, and the limit up to which it doubles, in microseconds.
@@ -87,17 +89,16 @@ impl Resource {
         matches!(self.stage, Stage::Marked { .. })
     }
 
-    /// Compares the samples with `usual_us`, which is `None` if there is no other resource of this kind.
+    /// Compares the samples with `limit_us`, which is `None` if there is no other resource of this kind.
     ///
     /// `is_needed` ends a quiet period early.
-    fn judge(&mut self, now: Instant, floor_us: u64, usual_us: Option<u64>, is_needed: bool) {
-        let limit_us = usual_us.map_or(u64::MAX, |usual| floor_us.max(usual.saturating_mul(SLOW_FACTOR)));
+    fn judge(&mut self, now: Instant, limit_us: Option<u64>, is_needed: bool) {
         let count_above = |limit_us| self.samples.iter().filter(|sample| **sample > limit_us).count();
         // A degraded node has less work, so the same fault causes fewer and shorter delays.
-        let is_slow = match self.is_marked() {
-            true => usual_us.is_some() && count_above(limit_us / 2) >= WINDOW / 2,
+        let is_slow = limit_us.is_some_and(|limit_us| match self.is_marked() {
+            true => count_above(limit_us / 2) >= WINDOW / 2,
             false => count_above(limit_us) > WINDOW / 2,
-        };
+        });
         let marked = |quiet_us| Stage::Marked { last_slow_at: now, quiet_us };
         self.stage = match self.stage {
             Stage::Marked { quiet_us, .. } if is_slow => marked(quiet_us),
@@ -118,6 +119,11 @@ fn upper_median(values: impl Iterator<Item = u64>) -> Option<u64> {
     let mut values: Vec<u64> = values.collect();
     let middle = values.len() / 2;
     (!values.is_empty()).then(|| *values.select_nth_unstable(middle).1)
+}
+
+/// Returns the latency above which a resource is much slower than one that takes `other_us`.
+fn limit_us(floor_us: u64, other_us: u64) -> u64 {
+    floor_us.max(other_us.saturating_mul(SLOW_FACTOR))
 }
 
 /// The link to one process of a member.
@@ -176,13 +182,18 @@ impl ClusterState {
         // The disk of a member without weight is always idle.
         let owners = self.map.members().iter().filter(|member| member.weight > 0);
         let reports = owners.filter_map(|member| self.recent_report(cx, member.id));
-        let usual_write_us = upper_median(reports.clone().map(|report| report.write_us));
+        let writes_us = reports.clone().map(|report| report.write_us);
+        let against_most = upper_median(writes_us.clone()).map(|usual_us| limit_us(DISK_FLOOR_US, usual_us));
+        // Stalled disks must not hide each other. This would not work for reads, because one node may have none.
+        let against_fastest = writes_us.min().map(|fastest_us| limit_us(STALLED_DISK_US, fastest_us));
+        let write_limit_us = against_most.min(against_fastest);
         let usual_read_us = upper_median(reports.map(|report| report.read_us));
+        let read_limit_us = usual_read_us.map(|usual_us| limit_us(DISK_FLOOR_US, usual_us));
         let LatencyMonitor { writes, reads, .. } = &mut self.latencies;
         writes.record(samples.write_us);
-        writes.judge(cx.now.monotonic, DISK_FLOOR_US, usual_write_us, is_needed);
+        writes.judge(cx.now.monotonic, write_limit_us, is_needed);
         reads.record(samples.read_us);
-        reads.judge(cx.now.monotonic, DISK_FLOOR_US, usual_read_us, is_needed);
+        reads.judge(cx.now.monotonic, read_limit_us, is_needed);
     }
 
     fn judge_links(&mut self, cx: &StepContext, samples: &LatencySamples, is_needed: bool) {
@@ -206,7 +217,11 @@ impl ClusterState {
         for (node, link) in &mut self.latencies.links {
             let others = worst_of_alive.iter().filter(|(other, _)| other != node);
             let usual_us = upper_median(others.map(|(_, worst_us)| *worst_us));
-            link.resource.judge(cx.now.monotonic, LINK_FLOOR_US, usual_us, is_needed);
+            link.resource.judge(
+                cx.now.monotonic,
+                usual_us.map(|usual_us| limit_us(LINK_FLOOR_US, usual_us)),
+                is_needed,
+            );
         }
     }
 
@@ -268,7 +283,11 @@ mod tests {
         let mut resource = Resource::default();
         let verdict = |(second, sample_ms): (u64, u64)| {
             resource.record(sample_ms * 1_000);
-            resource.judge(Instant(second * SECOND), DISK_FLOOR_US, usual_ms.map(|ms| ms * 1_000), false);
+            resource.judge(
+                Instant(second * SECOND),
+                usual_ms.map(|ms| limit_us(DISK_FLOOR_US, ms * 1_000)),
+                false,
+            );
             resource.is_marked()
         };
         (0..).zip(samples_ms).map(verdict).collect()

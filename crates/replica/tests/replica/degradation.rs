@@ -67,6 +67,21 @@ fn stalled_disk_degrades_node_only_if_its_peers_are_fast() {
 }
 
 #[test]
+fn stalled_disk_of_peer_does_not_hide_own() {
+    let mut harness = harness(3);
+    harness.put(1, client_put("v"));
+    for _ in 0..24 {
+        for (peer, write_us) in [(B, 0), (C, 60 * SECOND)] {
+            harness.step(Input::PeerUp(peer));
+            harness.receive_report(peer, LatencyReport { write_us, ..LatencyReport::default() });
+        }
+        harness.now += SECOND / 4;
+        harness.step(Input::Timer);
+    }
+    assert_eq!(harness.replica.stats().degraded, 1);
+}
+
+#[test]
 fn degraded_node_keeps_its_clients_unless_most_members_are_healthy() {
     let mut harness = harness(3);
     harness.put(1, client_put("v"));
