@@ -110,6 +110,8 @@ struct Link {
     behind_since: Option<Instant>,
     /// The time since which the peer's network has been degraded.
     lossy_since: Option<Instant>,
+    /// The peer's process to which that applies.
+    lossy_process: Option<u64>,
 }
 
 impl Link {
@@ -251,6 +253,12 @@ impl Coordination {
         self.links.values().any(|link| link.route.phase == Phase::Stopping)
     }
 
+    /// Returns `true` if `peer` last said that this node's network is degraded. It then claims this node's keys.
+    pub(crate) fn is_considered_lossy_by(&self, cx: &StepContext, peer: NodeId) -> bool {
+        let state = self.links.get(&peer).and_then(Link::peer_state);
+        state.is_some_and(|state| state.lossy_process == Some(cx.process))
+    }
+
     /// Stores a peer's state. It takes effect in [`Self::update_routes`].
     pub fn on_message(&mut self, from: NodeId, message: peer::Coordination) {
         let link = self.links.entry(from).or_default();
@@ -323,6 +331,8 @@ impl Coordination {
                 path = Path::None;
             }
             let is_lossy = peers.degradation(*node) == Some(Degradation::Network);
+            link.lossy_process =
+                peers.heartbeat(*node).filter(|_| is_lossy).map(|heartbeat| heartbeat.process);
             let is_ignored = has_lasted(&mut link.lossy_since, is_lossy, now, LOSSY_TIMEOUT_US);
             // A claim toward an earlier process of this node may have been raised since.
             let (claim, claimed_layout) = match link.peer_state().filter(|_| link.has_acked(cx, 0)) {
@@ -445,6 +455,7 @@ impl Coordination {
                 is_asking,
                 relays: link.probes.iter().filter_map(relay).collect(),
                 awaits_reply: awaited.contains(node),
+                lossy_process: link.lossy_process,
             }
         };
         let states: Vec<CoordinationState> = self.links.iter().map(state_toward).collect();

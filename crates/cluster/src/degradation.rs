@@ -15,7 +15,8 @@
 //!
 //! A node judges its own disk against the samples in the other members' heartbeats. It cannot judge its own network,
 //! because a lossy node would report that too late. Each node therefore reports its slow links, and a node is degraded if
-//! most other members name it. All nodes apply this rule to the same reports, so they agree without that node's help.
+//! most other members name it. Each node applies this rule itself, so they agree without that node's help.
+//! The node may lack some of the reports, so it also accepts the verdict of any peer.
 
 use std::collections::BTreeMap;
 
@@ -41,6 +42,8 @@ const MIN_QUIET_US: u64 = 10_000_000;
 const MAX_QUIET_US: u64 = 160_000_000;
 /// The time after a quiet period during which slowness is a relapse, in microseconds.
 const RELAPSE_US: u64 = 300_000_000;
+/// How long the report of a silent member counts, in microseconds. A lossy node receives few reports.
+const REPORT_TTL_US: u64 = 15_000_000;
 
 /// A node's longest delays since its previous heartbeat, in microseconds. They include unfinished operations.
 #[derive(Debug, Default)]
@@ -235,10 +238,13 @@ impl ClusterState {
         let mut degraded = BTreeMap::new();
         let mut reporters: BTreeMap<NodeId, Vec<&Member>> = BTreeMap::new();
         for member in self.map.members() {
-            // An old report counts too, because a lossy node receives few.
+            let heartbeat = self.peers.heartbeat_within(member.id, cx.now.monotonic, REPORT_TTL_US);
+            if heartbeat.is_some() && self.coordination.is_considered_lossy_by(cx, member.id) {
+                degraded.insert(local_id, Degradation::Network);
+            }
             let report = match member.id == local_id {
                 true => self.latency_report(),
-                false => self.peers.heartbeat(member.id).and_then(|heartbeat| heartbeat.latencies.as_ref()),
+                false => heartbeat.and_then(|heartbeat| heartbeat.latencies.as_ref()),
             };
             let Some(report) = report else { continue };
             degraded.extend(report.disk.map(|cause| (member.id, cause)));

@@ -172,6 +172,12 @@ impl Peers {
         self.peers.get(&node)?.heartbeat.as_ref().map(|(heartbeat, _)| heartbeat)
     }
 
+    /// Returns the last heartbeat from `node` if it is younger than `max_age_us`.
+    pub(crate) fn heartbeat_within(&self, node: NodeId, now: Instant, max_age_us: u64) -> Option<&Heartbeat> {
+        let (heartbeat, at) = self.peers.get(&node)?.heartbeat.as_ref()?;
+        (now.since(*at) < max_age_us).then_some(heartbeat)
+    }
+
     /// Returns the peer's last heartbeat if it shows that the peer knows of this node's latest restart and
     /// latest data loss.
     pub fn current_heartbeat(&self, node: NodeId, cx: &StepContext) -> Option<&Heartbeat> {

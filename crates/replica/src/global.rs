@@ -415,7 +415,10 @@ impl GlobalStep<'_> {
             PeerMessage::Gossip(gossip) => {
                 cluster.gossip(&mut shard.cx, GossipInput::Message { from, message: gossip.message });
             }
-            PeerMessage::Coordination(message) => cluster.coordination.on_message(from, *message),
+            PeerMessage::Coordination(message) => {
+                cluster.coordination.on_message(from, *message);
+                cluster.update_degraded(&mut shard.cx);
+            }
             PeerMessage::Properties(properties) => cluster.on_properties(&mut shard.cx, from, id, properties),
             PeerMessage::PropertiesReply(reply) => cluster.on_properties_reply(&mut shard.cx, from, reply),
             PeerMessage::NewLayout(new) => {

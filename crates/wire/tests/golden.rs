@@ -188,6 +188,7 @@ fn coordination() -> PeerMessage {
         is_asking: true,
         relays: vec![(NodeId(3), Phase::Stopping)],
         awaits_reply: true,
+        lossy_process: Some(9),
     };
     let [version, acked] = [4, 5].map(|sequence| CoordinationVersion { process: 6, sequence });
     PeerMessage::Coordination(Box::new(Coordination { version, acked, needs_ack: true, state }))

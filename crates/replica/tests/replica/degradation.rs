@@ -128,3 +128,17 @@ fn slow_links_to_earlier_process_do_not_count() {
     }
     assert_eq!(harness.replica.stats().degraded, 0);
 }
+
+#[test]
+fn reports_of_failed_members_expire() {
+    let mut harness = in_zones("aaa");
+    for reporter in [B, C] {
+        harness.receive_report(reporter, slow_link(LOCAL_ID, harness.replica.process()));
+        harness.step(Input::PeerDown(reporter));
+    }
+    for expected in [1, 0] {
+        harness.now += 10 * SECOND;
+        harness.step(Input::Timer);
+        assert_eq!(harness.replica.stats().degraded, expected);
+    }
+}

@@ -649,3 +649,14 @@ fn process_reverted_to_memory_snapshot_skips_used_sequence_numbers() {
     owner.receive_state(B);
     assert!(owner.announced[&B].version.sequence > used);
 }
+
+/// The node would otherwise wait for keys that its peer claims.
+#[test]
+fn node_that_lacks_reports_accepts_verdict_of_peer() {
+    let mut owner = ranked([LOCAL_ID, B, C]);
+    let process = owner.replica.process();
+    for (lossy_process, phase) in [(Some(process), Phase::Degraded), (Some(1), Phase::Serving)] {
+        owner.receive(B, |state| state.lossy_process = lossy_process);
+        assert_eq!(owner.announced[&B].state.phase, phase);
+    }
+}

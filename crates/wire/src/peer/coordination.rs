@@ -31,6 +31,8 @@ messages! {
         pub relays: Vec<(NodeId, Phase)>,
         /// Whether the recipient is stopping, and the sender still waits for a put that it has forwarded there.
         pub awaits_reply: bool,
+        /// The recipient's process, if the sender considers its network degraded and assumes that phase for it.
+        pub lossy_process: Option<u64>,
     }
 }
 
