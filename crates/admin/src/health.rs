@@ -111,7 +111,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
     if !is_stable && !checks.iter().any(is_error) {
         checks.insert(0, HealthCheck::new(CheckCode::NotSafeToStop, not_ready_message(status)));
     }
-    checks.extend(status.nodes.iter().filter_map(degraded_node));
+    checks.extend(status.nodes.iter().filter_map(|node| degraded_node(status, node)));
     checks.extend(expired_secret(status));
     checks.extend(expiring_soon(status));
     checks.extend(status.nodes.iter().filter_map(clock_offset));
@@ -316,18 +316,27 @@ fn with_restart_advice(mut check: HealthCheck, status: &StatusResponse) -> Healt
 }
 
 /// Reports a member that is much slower than its peers.
-fn degraded_node(node: &MemberStatus) -> Option<HealthCheck> {
+fn degraded_node(status: &StatusResponse, node: &MemberStatus) -> Option<HealthCheck> {
     let (operations, suspects) = match node.degraded? {
         Degradation::DiskWrites => ("disk writes", "its disk"),
         Degradation::DiskReads => ("disk reads", "its disk"),
         Degradation::Network => ("network responses", "its network and its CPU load"),
     };
     let name = &node.id;
+    let remedy = if has_spare_owner(status) { "stop or replace" } else { "replace" };
     let message = format!(
         "the {operations} of {name} are, or recently were, much slower than those of its peers. Other nodes are \
-         preferred until it has recovered. Check {suspects}. If the fault persists, stop or replace {name}."
+         preferred until it has recovered. Check {suspects}. If the fault persists, {remedy} {name}."
     );
     Some(HealthCheck::new(CheckCode::NodeDegraded, message))
+}
+
+/// Returns `true` if every key has a majority of healthy owners, because at most one member has a fault.
+fn has_spare_owner(status: &StatusResponse) -> bool {
+    let faulty = member_ids(status, |node| {
+        node.degraded.is_some() || node.state != NodeState::Alive || node.quorum_eligible == Some(false)
+    });
+    status.n >= 3 && status.nodes.len() >= 3 && !status.under_replicated && faulty.len() <= 1
 }
 
 /// Builds the `not-safe-to-stop` message, which lists conditions that resolve without operator action.
@@ -360,6 +369,8 @@ fn not_ready_message(status: &StatusResponse) -> String {
     let are_others_ready = status.nodes.iter().all(|node| node.degraded.is_some() || reason(node).is_none());
     if let [name] = degraded[..]
         && are_others_ready
+        && has_spare_owner(status)
+        && !moves
     {
         return format!(
             "do not stop a node other than {name}, which is degraded and may lack recent writes."
@@ -865,6 +876,22 @@ mod tests {
         status.nodes[1].quorum_eligible = Some(false);
         evaluate(&mut status, false);
         assert!(status.checks[0].message.starts_with(NOT_READY_PREFIX), "quorums need n3 now: {status:?}");
+    }
+
+    #[test]
+    fn stop_of_degraded_member_is_not_advised_if_quorums_need_it() {
+        for (n, state, is_advised) in
+            [(3, NodeState::Alive, true), (2, NodeState::Alive, false), (3, NodeState::Down, false)]
+        {
+            let mut status = StatusResponse { n, ..three_nodes() };
+            status.nodes[1].state = state;
+            status.nodes[2].degraded = Some(Degradation::DiskWrites);
+            evaluate(&mut status, false);
+            for advice in ["stop or replace n3", "other than n3"] {
+                let has_advice = status.checks.iter().any(|check| check.message.contains(advice));
+                assert_eq!(has_advice, is_advised, "{status:?}");
+            }
+        }
     }
 
     #[test]

@@ -71,6 +71,13 @@ impl Source {
         let patience = if is_partial { Duration::ZERO } else { max_wait };
         let (start, started_at) = wait_for_handoff(&client, patience, max_wait)?;
         let status: StatusResponse = get_json(&client, "/admin/status", patience)?;
+        let names = NodeNames::from_status(&status);
+        for node in status.nodes.iter().filter(|node| node.degraded.is_some()) {
+            let name = names.replace_ids(&node.id);
+            print_stderr(&format!(
+                "gramme: {name} is degraded; waiting for it, because it may hold acknowledged writes"
+            ));
+        }
         let properties: Vec<SavedProperties> = get_json(&client, properties::ALL_PATH, patience)?;
         let mut all = properties.clone();
         for path in [DEFAULT_TYPE, LWW_TYPE, GROUPED_TYPE].map(|name| properties::path(name, None)) {
@@ -85,7 +92,7 @@ impl Source {
         }
         Ok(Self {
             client,
-            names: NodeNames::from_status(&status),
+            names,
             cluster: Cluster { name: status.cluster, id: status.cluster_id },
             partitions: status.partitions,
             leaf_bits: status.leaves_per_partition.trailing_zeros() as u8,
