@@ -49,7 +49,10 @@ impl Monitor {
             let new = routes.others.iter().find(|new| new.node == old.node);
             new.is_none_or(|new| old.is_healthy && !new.is_healthy)
         };
-        if let Some(failed) = before.others.iter().find(has_failed) {
+        // A client with one Sentinel connection listens at its master.
+        let has_local_failed = before.local.is_healthy && !routes.local.is_healthy;
+        let local = has_local_failed.then_some(&before.local);
+        if let Some(failed) = local.or_else(|| before.others.iter().find(has_failed)) {
             self.repetition = Some(Repetition { failed: failed.clone(), remaining_polls: REPEAT_POLLS });
             return Some(failed.clone());
         }
@@ -100,6 +103,15 @@ mod tests {
             assert_eq!(polls, [0, REPEAT_POLLS], "{state:?}");
         }
         assert!(!announces(&mut monitor, Some(true)));
+    }
+
+    #[test]
+    fn own_degradation_is_announced() {
+        let mut monitor = Monitor::default();
+        announces(&mut monitor, Some(true));
+        let mut routes = monitor.routes.as_deref().cloned().expect("routes");
+        routes.local.is_healthy = false;
+        assert_eq!(monitor.poll(Some(Arc::new(routes))).map(|failed| failed.node), Some(NodeId(1)));
     }
 
     #[test]

@@ -30,6 +30,9 @@ const MIN_HEDGE_DELAY_US: u64 = 1_000;
 /// The time without a request after which a node is ranked as twice as fast, in microseconds. A node that was slow gets
 /// no reads, so nothing else would show that it has recovered.
 const LATENCY_HALF_LIFE_US: u64 = 30_000_000;
+/// A coordinator is bypassed if its latency exceeds this floor, in microseconds, and this multiple of another node's.
+const SLOW_FLOOR_US: u64 = 50_000;
+const SLOW_FACTOR: u64 = 4;
 
 /// The kind of a request, read or write, which determines whether it can be retried and hedged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,6 +86,11 @@ impl Health {
     /// Returns the time since the node's last outcome, in whole half-lives.
     fn age(&self, now: u64) -> u32 {
         u32::try_from(now.saturating_sub(self.tried_at) / LATENCY_HALF_LIFE_US).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the latency, halved for each half-life since it was measured.
+    fn decayed_latency(&self, now: u64) -> u64 {
+        self.latency.unbounded_shr(self.age(now))
     }
 }
 
@@ -174,16 +182,26 @@ impl Router {
     /// Returns all nodes in the order in which to try them for a request that the coordinator of `key` must run. Any
     /// other node would forward it.
     ///
-    /// Nodes that failed recently come last, and latency is ignored. Unless the key is strict, the owners in a
-    /// [pinned zone](Self::pin_zone) come first, because its bucket may have one coordinator per zone.
+    /// Nodes that failed recently come last. A much slower owner follows the others, because it is probably degraded.
+    /// Unless the key is strict, the owners in a [pinned zone](Self::pin_zone) come first, because its bucket may
+    /// have one coordinator per zone.
     #[must_use]
     pub fn coordinators(&self, key: &Key, hash: KeyHash, now: u64) -> Vec<NodeId> {
         let partition = self.layout.partition_of(hash);
         let (group, mut nodes) = (RoutingGroup::of(key, partition), self.layout.preference_list(partition));
+        let latencies = self.health.values().map(|health| health.latency).filter(|latency| *latency > 0);
+        let slow_us = SLOW_FLOOR_US.max(latencies.min().unwrap_or(0).saturating_mul(SLOW_FACTOR));
         nodes.sort_by_cached_key(|node| {
+            let is_slow = self.health.get(node).is_some_and(|health| health.decayed_latency(now) > slow_us);
             let has_failed = self.health.get(node).is_some_and(|health| health.avoid_until > now);
             let is_owner = self.layout.read_owners(partition).any(|owner| owner == *node);
-            (has_failed, !is_owner, !key.is_strict() && self.is_last_resort(*node), group.rank(*node))
+            (
+                has_failed,
+                !is_owner,
+                !key.is_strict() && self.is_last_resort(*node),
+                is_slow,
+                group.rank(*node),
+            )
         });
         nodes
     }
@@ -271,6 +289,19 @@ mod tests {
         assert_eq!(respond(&list[1..3], 1_000, minute), list[1]);
         assert_eq!(respond(&list[1..3], 1_000, 5 * minute), list[0]);
         assert_eq!(respond(&list[..1], 1_000, 5 * minute), list[0], "one fast response is enough");
+    }
+
+    #[test]
+    fn much_slower_coordinator_is_bypassed_temporarily() {
+        let key = Key::new("redis", "0", "k").expect("valid parts");
+        for (own_us, other_us, position) in [(40_000, 1_000, 0), (90_000, 1_000, 2), (90_000, 30_000, 0)] {
+            let mut router = router();
+            let list = router.coordinators(&key, KeyHash(0), 0);
+            router.on_outcome(list[0], AttemptResult::Success(own_us), 0);
+            router.on_outcome(list[1], AttemptResult::Success(other_us), 0);
+            assert_eq!(router.coordinators(&key, KeyHash(0), 0)[position], list[0]);
+            assert_eq!(router.coordinators(&key, KeyHash(0), LATENCY_HALF_LIFE_US), list);
+        }
     }
 
     #[test]
