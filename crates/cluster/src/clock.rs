@@ -101,9 +101,10 @@ impl ClockMonitor {
         Ok(())
     }
 
-    /// Returns the row that stores the current time, or `None` if that time is unknown.
+    /// Returns the row that stores the current time, or `None` without samples. If an unchecked clock were stored
+    /// while it is ahead, it would not be trusted after its correction.
     pub fn store_time(&mut self, now: Now) -> Option<BatchOp> {
-        if !self.has_samples() && !self.is_trusted(now) {
+        if !self.has_samples() {
             return None;
         }
         self.stored_ms = self.time(now).earliest;
@@ -123,6 +124,11 @@ impl ClockMonitor {
     /// Returns `true` if requests use the local clock even without samples.
     pub const fn is_trusted(&self, now: Now) -> bool {
         self.is_isolated && now.wall_clock_us / 1_000 >= self.stored_ms
+    }
+
+    /// Returns `true` if the clock would be [trusted](Self::is_trusted), but precedes the last stored time.
+    pub const fn has_gone_back(&self, now: Now) -> bool {
+        self.is_isolated && !self.is_trusted(now)
     }
 
     /// Records that a peer's wall clock showed `wall_clock_us` between the local times `not_before` and `now`.
@@ -398,9 +404,8 @@ mod tests {
         clock.set_isolated(true);
         assert_eq!(clock.time(NOW), TimeBounds::exact(NOW.wall_clock_us / 1_000));
         assert_eq!(clock.slowest_ms(std::iter::empty(), NOW), Some(0));
-        assert!(clock.store_time(after(HOUR_US)).is_some());
-        assert!(!clock.is_trusted(NOW));
-        assert!(clock.store_time(NOW).is_none(), "a slow clock must not replace the stored time");
+        assert!(clock.store_time(after(HOUR_US)).is_none());
+        assert!(clock.is_trusted(NOW), "the clock was corrected");
     }
 
     #[test]

@@ -189,6 +189,10 @@ impl Coordinator {
         put: peer::Put,
         rejection: Option<&PutError>,
     ) {
+        if rejection == Some(&PutError::ClockSkew) && local.cluster.clock.has_gone_back(local.cx.now) {
+            // No other owner has responded, and an error that names them would hide the cause.
+            return self.complete(local.cx, put_id, Err(PutError::ClockSkew));
+        }
         let mut forward = PendingForward::new(put_id, hashed_key, put, Vec::new());
         // The next owner would ignore the claim of a skipped one.
         let must_wait = rejection.is_some_and(|rejection| match rejection {

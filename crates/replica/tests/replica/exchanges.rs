@@ -360,6 +360,7 @@ fn missed_write_triggers_early_exchange() {
         }
         harness.now = harness.now.max(harness.timer);
         harness.step(Input::Timer);
+        harness.commit_all();
     }
     harness.sent.clear();
     harness.put(1, client_put("x"));

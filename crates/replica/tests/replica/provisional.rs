@@ -92,9 +92,7 @@ fn value_from_before_restart_can_be_deleted_but_not_updated() {
 fn clock_before_stored_time_is_not_trusted() {
     let mut node = after_delay(restart(&harness(3)));
     node.skew = -60_000_000;
-    node.put(1, with_one_ack(commands(vec![INCREMENT])));
-    assert_eq!(node.replica.stats().puts_coordinated, 0);
+    assert_eq!(run_alone(&mut node, INCREMENT), Err(PutError::ClockSkew));
     node.skew = 0;
-    node.put(2, with_one_ack(commands(vec![INCREMENT])));
-    assert_eq!(node.replica.stats().puts_coordinated, 1);
+    assert_eq!(run_alone(&mut node, INCREMENT), Ok(()));
 }
