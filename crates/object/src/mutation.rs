@@ -60,7 +60,8 @@ impl WriteOp {
     }
 
     /// Returns `true` if the operation begins by replacing a CRDT key, whatever its value.
-    pub(crate) fn starts_with_overwrite(&self) -> bool {
+    #[must_use]
+    pub fn starts_with_overwrite(&self) -> bool {
         match self {
             Self::Commands(commands) => commands.first().is_some_and(Command::overwrites),
             Self::Put(_) => true,

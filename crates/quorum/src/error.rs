@@ -394,8 +394,8 @@ pub enum PutError {
     /// The write updates a value from before the coordinator's restart, and no other owner has confirmed that the
     /// coordinator's data directory is current. Nothing was changed.
     #[error(
-        "the node has reached no other owner since it restarted, and updating this key could restore deleted data \
-         if its data directory is an old copy; nothing was changed. Overwrite or delete the key, wait for another \
+        "the node has reached no other owner since it restarted, and this write could spread outdated data \
+         if its data directory is an old copy; nothing was changed. Overwrite the key, wait for another \
          owner, or accept the risk by starting the node with `--set allow_provisional_updates=true`"
     )]
     UnverifiedValue,

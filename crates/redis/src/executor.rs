@@ -265,8 +265,17 @@ impl<'a> Executor<'a> {
         }
     }
 
+    /// Fails if the data that a command copies between keys may have been deleted at the other owners.
+    fn check_can_copy(&self) -> Outcome<()> {
+        if self.handle.shared.client_routes().is_some_and(|routes| routes.forbids_copies) {
+            return Err(from_request_error(&RequestError::Put(PutError::UnverifiedValue)));
+        }
+        Ok(())
+    }
+
     /// Renames a key by writing `new` and then deleting `old`.
     pub(crate) async fn rename(&mut self, old: Key, new: Key) -> Outcome {
+        self.check_can_copy()?;
         let Entry { value, expires, .. } =
             self.read_whole(&old).await?.ok_or_else(|| error("no such key"))?;
         let commands = Command::replace(value.to_value(), expires.map_or(Expiry::Never, Expiry::At));
@@ -285,6 +294,9 @@ impl<'a> Executor<'a> {
 
     /// Reads the sources of a command, and returns its effect without applying it.
     pub(crate) async fn compute(&mut self, derived: &Derived) -> Outcome<Effect> {
+        if derived.destination.is_some() {
+            self.check_can_copy()?;
+        }
         let mut entries = Vec::with_capacity(derived.sources.len());
         for key in &derived.sources {
             entries.push(self.read_whole(key).await?);

@@ -86,6 +86,7 @@ mod tests {
         monitor
             .poll(Some(Arc::new(ClientRoutes {
                 degradation: None,
+                forbids_copies: false,
                 is_connected: true,
                 is_departing: false,
                 local: route(1, true),

@@ -154,6 +154,7 @@ mod tests {
         };
         let routes = ClientRoutes {
             degradation: None,
+            forbids_copies: false,
             is_connected: true,
             is_departing: false,
             local: route(1),

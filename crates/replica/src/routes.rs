@@ -27,6 +27,8 @@ pub struct ClientRoutes {
     pub is_departing: bool,
     /// The reason that this node is degraded, if it is.
     pub degradation: Option<Degradation>,
+    /// Whether reads may come from a provisional replica, whose values must not be copied to other keys.
+    pub forbids_copies: bool,
     pub local: ClientRoute,
     /// The other members that this node can reach, in the order of their IDs.
     pub others: Vec<ClientRoute>,
@@ -81,7 +83,17 @@ impl GlobalStep<'_> {
         let reachable = others.len() + 1;
         let is_connected = 2 * reachable >= layout.members().len() || self.has_any_redis_quorum(reachable);
         let degradation = cluster.peers.degradation(cx.local_id());
-        ClientRoutes { is_connected, is_departing: self.is_departing(), degradation, local, others }
+        // Without a response from any peer, the replicas can become provisional before these routes are replaced.
+        let may_be_provisional = self.has_provisional_replicas() || !cluster.clock.has_samples();
+        let forbids_copies = may_be_provisional && !cx.config.allow_provisional_updates;
+        ClientRoutes {
+            is_connected,
+            is_departing: self.is_departing(),
+            degradation,
+            forbids_copies,
+            local,
+            others,
+        }
     }
 
     pub(crate) fn is_departing(&self) -> bool {

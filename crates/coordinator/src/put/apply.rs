@@ -6,7 +6,7 @@ use gramme_api::HashedKey;
 use gramme_base::{debug_panic, planted};
 use gramme_cluster::{ClusterState, MAX_WRITE_DELAY_MS};
 use gramme_object::{
-    CommandContext, CommandOutcome, CrdtOutcome, CrdtWrite, Freshness, Mutation, MutationError,
+    CommandContext, CommandOutcome, CrdtOutcome, CrdtWrite, Freshness, Key, Mutation, MutationError,
     MutationResult, NewVersion, Object, PatchPolicy, Replies, TimeBounds, Timestamp,
 };
 use gramme_quorum::{GetFsm, PutError};
@@ -167,7 +167,9 @@ pub(super) fn apply_mutation(
         result.map(|result| Applied::Changed(result, Vec::new()))
     };
     let applied = match applied {
-        Ok(Applied::Changed(..)) if copies_unverified(local.cx, params, mutation, &object, dot.actor) => {
+        Ok(Applied::Changed(..))
+            if copies_unverified(local.cx, &hashed_key.key, params, mutation, &object, dot.actor) =>
+        {
             Err(PutError::UnverifiedValue)
         }
         Ok(Applied::Changed(result, _)) if !local.cx.has_disk_space_to_replace(&stored, &result.state) => {
@@ -189,16 +191,24 @@ pub(super) fn apply_mutation(
 /// recognize it under a new dot. An outdated expiry time would delete their later writes.
 fn copies_unverified(
     cx: &StepContext,
+    key: &Key,
     params: &PutParams,
     mutation: &Mutation,
     object: &Object,
     actor: Actor,
 ) -> bool {
+    if !params.is_provisional || cx.config.allow_provisional_updates {
+        return false;
+    }
+    // Even a delete keeps the expiry time of a CRDT key, for concurrent writes.
+    let can_copy_expiry = key.is_crdt() && !mutation.op.starts_with_overwrite();
+    let can_copy_value = mutation.can_copy_value();
     let mut earlier = object.siblings().iter().filter(|(dot, _)| dot.actor != actor);
-    params.is_provisional
-        && !cx.config.allow_provisional_updates
-        && mutation.can_copy_value()
-        && earlier.any(|(_, sibling)| sibling.content.is_some() || sibling.expires_at_ms.is_some())
+    earlier.any(|(_, sibling)| {
+        let has_data = sibling.content.is_some() || sibling.expires_at_ms.is_some();
+        let will_expire = sibling.expires_at_ms > Some(cx.now.wall_clock_us / 1_000);
+        can_copy_value && has_data || can_copy_expiry && will_expire
+    })
 }
 
 /// Returns the time before which this node has received every write to `partition`, in Unix milliseconds.

@@ -118,8 +118,11 @@ fn node_that_restarts_alone_serves_quorums_of_one() -> anyhow::Result<()> {
     let mut client = RawClient::connect(cluster.redis(0))?;
     client.expect("GET old\nSET new 1 EX 3600\nHSET hash f v", "$1|7|+OK|:1|")?;
     client.expect("INCR new\nDEL hash", ":2|:1|")?;
-    let error = client.query("INCR old")?;
-    ensure!(error.contains(&format!("--set {ADVICE}")), "{error}");
+    for command in ["INCR old", "DEL old", "SET old 1 KEEPTTL", "RENAME old new", "COPY old new REPLACE"] {
+        let error = client.query(command)?;
+        ensure!(error.contains(&format!("--set {ADVICE}")), "{command}: {error}");
+    }
+    client.expect("SET old 7", "+OK|")?;
 
     cluster.kill(0)?;
     cluster.restart_with(0, &["--set", ADVICE])?;
