@@ -70,6 +70,19 @@ pub(crate) struct PendingOp {
 }
 
 impl PendingOp {
+    /// Changes an operation that has not been sent, so that it goes to `node` and needs only one replica.
+    pub(crate) fn require_only(&mut self, node: NodeId) {
+        if let ClientRequest::Get(get) = &mut self.request {
+            get.options.r = Quorum::One;
+            get.options.sloppy = Some(false);
+            self.phase = OpPhase::Reading { r: Quorum::One, pr: get.options.pr };
+            self.call = RequestState::new(Operation::Read, vec![node]);
+        } else if let ClientRequest::Put(put) = &mut self.request {
+            put.options.w = Quorum::One;
+            self.call = RequestState::new(Operation::Write, vec![node]);
+        }
+    }
+
     /// Records that a request of the simulated client's pending operation was sent to `node`. Returns `true`
     /// if the request is a retry or hedge.
     pub(crate) fn record_request(&mut self, request_id: ClientRequestId, node: NodeId, now: u64) -> bool {

@@ -26,7 +26,7 @@ fn fixed_seeds_violate_no_invariant_and_fire_every_fault() {
     assert!(succeeded > 120 * OPERATIONS / 2, "only {succeeded} operations succeeded");
     assert!(stats.linearized > 1_000, "too few routed puts were checked for linearizability: {stats}");
     assert!(stats.prompt_requests > 5_000, "availability was checked too little: {stats}");
-    assert!(stats.provisional_writes > 0, "no node served while isolated after a restart: {stats}");
+    assert!(stats.provisional_writes > 100, "too few writes at isolated nodes after a restart: {stats}");
     let races = [stats.restart_races, stats.broken_link_races, stats.layout_races];
     assert!(races.iter().all(|count| *count >= 3), "too few handovers were checked: {stats}");
     assert!(

@@ -178,6 +178,8 @@ pub(crate) struct Cluster {
     victim: usize,
     /// The number of client operations that remain to be started.
     ops_left: u64,
+    /// The time until which the clients save their operations for a node that restarts in isolation.
+    clients_paused_until: u64,
     history: History,
     counts: FaultCounts,
     succeeded: u64,
@@ -315,6 +317,7 @@ impl Cluster {
             next_request_id: 0,
             victim,
             ops_left: 0,
+            clients_paused_until: 0,
             history: History { replicas, skew, keys: records, ..History::default() },
             counts: FaultCounts::default(),
             succeeded: 0,

@@ -164,7 +164,10 @@ impl Cluster {
         self.counts.record(fault);
         self.kill(node);
         self.start_later(node, max_delay);
-        if fault == Fault::Crash && self.random.nemesis.random_range(0..16) == 0 {
+        if fault == Fault::Crash
+            && self.clients_paused_until == 0
+            && self.random.nemesis.random_range(0..16) == 0
+        {
             self.isolate_during_restart(node);
         }
     }
@@ -174,6 +177,7 @@ impl Cluster {
         let others = (0..self.members()).filter(|other| *other != node);
         let directions = others.flat_map(|other| [(node, other), (other, node)]).collect();
         self.block_directions(directions, PROVISIONAL_DELAY_US + 3_000_000);
+        self.clients_paused_until = self.now + PROVISIONAL_DELAY_US + 500_000;
     }
 
     /// Asks a node's process to hand over its keys and exit. It is then started again.

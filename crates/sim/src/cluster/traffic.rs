@@ -12,7 +12,7 @@ use rand::RngExt;
 
 use super::indexes::MAX_KEYS;
 use super::pending::{PendingRequest, Requester};
-use super::{Cluster, node_of};
+use super::{Cluster, id_of, node_of};
 use crate::clients::{self, OpKind};
 use crate::event::Event;
 use crate::fault::Fault;
@@ -33,6 +33,8 @@ impl Cluster {
     pub(super) fn client(&mut self, client: usize) {
         if let Some(&(number, op_kind)) = self.clients[client].required_ops.front() {
             self.start_op(client, number, op_kind);
+        } else if self.ops_left > 0 && self.now < self.clients_paused_until {
+            self.schedule(self.clients_paused_until - self.now, Event::Client(client));
         } else if self.ops_left > 0 {
             self.ops_left -= 1;
             self.maybe_advance_upgrade();
@@ -49,9 +51,17 @@ impl Cluster {
         }
     }
 
+    /// Returns a node that has provisional replicas while faults are injected.
+    fn provisional_node(&self) -> Option<NodeId> {
+        let is_provisional =
+            |node: &usize| self.nodes[*node].replica.as_ref().is_some_and(Replica::has_provisional_replicas);
+        (0..self.members()).find(is_provisional).filter(|_| self.ops_left > 0).map(id_of)
+    }
+
     fn start_op(&mut self, client: usize, number: usize, op_kind: OpKind) {
         let (op_id, wants_new_option) = (self.new_request_id(), self.wants_new_option());
         let wanted = (number, self.keys[number].clone(), op_kind);
+        let provisional_node = self.provisional_node().filter(|_| client.is_multiple_of(2));
         let (history, rng) = (&mut self.history, &mut self.random.clients);
         let pending = self.clients[client].start_op(
             op_id,
@@ -63,6 +73,9 @@ impl Cluster {
             history,
             rng,
         );
+        if let Some(node) = provisional_node {
+            pending.require_only(node);
+        }
         if let ClientRequest::Put(put) = &mut pending.request {
             put.options.test_next = wants_new_option;
         }
