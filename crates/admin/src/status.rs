@@ -453,6 +453,7 @@ mod tests {
             optional_fields("/nodes/0"),
             [
                 "bytes",
+                "clock_offset_ms",
                 "disk_free_bytes",
                 "exchange",
                 "keys",
