@@ -398,12 +398,12 @@ impl Cluster {
         self.limit_trusted_clock(node);
     }
 
-    /// Corrects a large clock offset of a node with provisional replicas, which has no means to detect it.
+    /// Corrects a large clock offset of a node that has no peer with which to detect it.
     pub(super) fn limit_trusted_clock(&mut self, node: usize) {
         let this = &mut self.nodes[node];
-        if this.clock_offset.abs() > SMALL_OFFSET_US
-            && this.replica.as_ref().is_some_and(Replica::has_provisional_replicas)
-        {
+        let is_alone =
+            |replica: &Replica| replica.has_provisional_replicas() || replica.layout().members().len() == 1;
+        if this.clock_offset.abs() > SMALL_OFFSET_US && this.replica.as_ref().is_some_and(is_alone) {
             this.clock_offset = 0;
         }
     }
