@@ -51,6 +51,9 @@ pub const EXPIRED_REASON: &str = "the certificate has expired";
 pub const RETIRED_CA_REASON: &str = "the certificate's CA is no longer trusted";
 /// The close reason for a client that does not read its replies.
 const SLOW_READER_REASON: &str = "the client is not reading its replies";
+/// The QUIC priorities of large frames. A partial frame is useless, so each has a lower one than its predecessor. Disabling
+/// quinn's `send_fairness` would not do: it then finishes the current stream even before one of a higher priority.
+const LARGE_FRAME_PRIORITIES: std::ops::Range<i32> = 0..1 << 30;
 
 /// A large frame queued for sending, with its permits from the connection's memory pool and the pool shared
 /// with other connections, and the sender's guard.
@@ -474,11 +477,10 @@ async fn open_streams(quic: &quinn::Connection, protocol: Protocol) -> Result<Ve
             Side::Server => quic.accept_bi().await,
         }
         .map_err(|error| error.to_string())?;
-        // The streams of large frames have the QUIC priority 0.
         let (type_byte, quic_priority) = match priority {
-            Priority::Foreground => (1, 1),
-            Priority::Background => (2, -1),
-            Priority::Control => (3, 2),
+            Priority::Foreground => (1, LARGE_FRAME_PRIORITIES.end),
+            Priority::Background => (2, LARGE_FRAME_PRIORITIES.start - 1),
+            Priority::Control => (3, LARGE_FRAME_PRIORITIES.end + 1),
         };
         let _ = send.set_priority(quic_priority);
         let mut preface = PREFACE.to_vec();
@@ -614,7 +616,7 @@ fn handle_control_frame(connection: &Connection, frame: &Frame) -> bool {
 }
 
 async fn send_large(connection: Connection, mut frames: mpsc::UnboundedReceiver<QueuedLargeFrame>) {
-    loop {
+    for priority in LARGE_FRAME_PRIORITIES.rev().cycle() {
         // This task holds the connection, which holds the channel's sender, so the channel alone never ends
         // this loop.
         let frame = tokio::select! {
@@ -631,7 +633,7 @@ async fn send_large(connection: Connection, mut frames: mpsc::UnboundedReceiver<
         let mut stream = None;
         let sent = tokio::time::timeout(
             large_frame_timeout(&connection),
-            send_one(&connection, &mut stream, &bytes),
+            send_one(&connection, &mut stream, priority, &bytes),
         )
         .await;
         if !matches!(sent, Ok(Ok(()))) {
@@ -650,8 +652,14 @@ async fn send_large(connection: Connection, mut frames: mpsc::UnboundedReceiver<
     }
 }
 
-async fn send_one(connection: &Connection, stream: &mut Option<SendStream>, bytes: &[u8]) -> Result<(), ()> {
+async fn send_one(
+    connection: &Connection,
+    stream: &mut Option<SendStream>,
+    priority: i32,
+    bytes: &[u8],
+) -> Result<(), ()> {
     let stream = stream.insert(connection.inner.quic.open_uni().await.map_err(drop)?);
+    stream.set_priority(priority).map_err(drop)?;
     stream.write_all(bytes).await.map_err(drop)?;
     stream.finish().map_err(drop)
 }

@@ -3,6 +3,7 @@
 
 mod client;
 mod client_limits;
+mod congestion;
 mod connection;
 mod connector;
 mod endpoint;

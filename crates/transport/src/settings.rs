@@ -5,10 +5,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quinn::congestion::CubicConfig;
 use quinn::{AckFrequencyConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 use quinn_proto::HashedConnectionIdGenerator;
 use socket2::{Domain, Protocol as SocketProtocol, Socket, Type};
+
+use crate::congestion::MinRateCubicFactory;
 
 /// The QUIC error code with which a connection is closed if the peer violates the protocol.
 pub(crate) const PROTOCOL_VIOLATION: VarInt = VarInt::from_u32(1);
@@ -139,7 +140,7 @@ pub(crate) fn transport() -> Arc<TransportConfig> {
         .max_concurrent_uni_streams(VarInt::from_u32(MAX_CONCURRENT_LARGE_FRAMES as u32))
         .datagram_receive_buffer_size(None)
         .datagram_send_buffer_size(0)
-        .congestion_controller_factory(Arc::new(CubicConfig::default()));
+        .congestion_controller_factory(Arc::new(MinRateCubicFactory));
     Arc::new(transport)
 }
 

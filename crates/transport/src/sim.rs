@@ -44,6 +44,35 @@ impl Default for Conditions {
     }
 }
 
+/// A link with limited bandwidth and a queue that drops the datagrams that do not fit.
+#[derive(Clone, Copy, Debug)]
+pub struct Bottleneck {
+    /// The bandwidth, which must not be zero.
+    pub bytes_per_second: u32,
+    /// The time that the link needs to send a full queue.
+    pub max_delay: Duration,
+}
+
+/// The queue of a bottleneck that several senders share.
+struct Queue {
+    senders: Vec<SocketAddr>,
+    bottleneck: Bottleneck,
+    empty_at: Instant,
+}
+
+impl Queue {
+    /// Returns the time at which a datagram leaves the queue, or `None` if it is dropped.
+    fn push(&mut self, now: Instant, bytes: usize) -> Option<Instant> {
+        let duration = Duration::from_secs(bytes as u64) / self.bottleneck.bytes_per_second;
+        let leaves_at = self.empty_at.max(now) + duration;
+        if leaves_at > now + self.bottleneck.max_delay {
+            return None;
+        }
+        self.empty_at = leaves_at;
+        Some(leaves_at)
+    }
+}
+
 /// A record of one sent datagram: time, sender, recipient and size.
 pub type TraceEntry = (Duration, SocketAddr, SocketAddr, usize);
 
@@ -67,6 +96,7 @@ struct Inner {
     /// socket is dropped with its endpoint.
     sockets: BTreeMap<SocketAddr, Weak<SimSocket>>,
     paths: BTreeMap<(SocketAddr, SocketAddr), SimPath>,
+    queues: Vec<Queue>,
     /// The sequence number of the next datagram, which orders datagrams that are due at the same time.
     next: u64,
     trace: Vec<TraceEntry>,
@@ -121,6 +151,7 @@ impl SimNetwork {
             started_at: Instant::now(),
             sockets,
             paths,
+            queues: Vec::new(),
             next: 0,
             trace: Vec::new(),
         };
@@ -150,6 +181,11 @@ impl SimNetwork {
         self.inner().path(from, to).conditions = conditions;
     }
 
+    /// Passes all datagrams from `senders` through one shared bottleneck.
+    pub fn add_bottleneck(&self, senders: &[SocketAddr], bottleneck: Bottleneck) {
+        self.inner().queues.push(Queue { senders: senders.to_vec(), bottleneck, empty_at: Instant::now() });
+    }
+
     /// Blocks or unblocks traffic in one direction. Datagrams that were already sent still arrive.
     pub fn partition_one_way(&self, from: SocketAddr, to: SocketAddr, is_partitioned: bool) {
         self.inner().path(from, to).is_partitioned = is_partitioned;
@@ -176,13 +212,16 @@ impl SimNetwork {
         }
         let at = now - inner.started_at;
         inner.trace.push((at, from.address, to, bytes.len()));
+        let queue = inner.queues.iter_mut().find(|queue| queue.senders.contains(&from.address));
+        let Some(sent_at) = queue.map_or(Some(now), |queue| queue.push(now, bytes.len())) else { return };
         let delays = inner.path(from.address, to).delivery_delays(bytes.len());
         let Some(socket) = inner.sockets.get(&to).and_then(Weak::upgrade) else { return };
         let first = inner.next;
         inner.next += delays.len() as u64;
         drop(inner);
         for (number, delay) in (first..).zip(delays) {
-            socket.put((now + delay, number), Datagram { from: from.address, ecn, bytes: bytes.to_vec() });
+            socket
+                .put((sent_at + delay, number), Datagram { from: from.address, ecn, bytes: bytes.to_vec() });
         }
     }
 }

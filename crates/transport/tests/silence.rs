@@ -7,7 +7,7 @@ use gramme_transport::raw::{
     Connection, ConnectionEvent, Endpoint, Frame, FrameHeader, Kind, MAX_FRAME_BYTES, Priority, Protocol,
     RpcClient,
 };
-use gramme_transport::sim::{Conditions, SimNetwork};
+use gramme_transport::sim::{Bottleneck, Conditions, SimNetwork};
 use gramme_transport::{CertificateAuthority, Credentials, IssuedCertificate};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -96,7 +96,7 @@ async fn connection_survives_timeout_of_large_frame() {
 /// Queues a request with a body of `size` bytes. Returns `false` if there is no room for it.
 fn try_send(connection: &Connection, priority: Priority, id: u64, size: usize) -> bool {
     let header = FrameHeader { kind: Kind::Request, method: 1, id, ttl: 0 };
-    connection.send_with(priority, header, |out| out.resize(out.len() + size, 0)).is_ok()
+    connection.send_with(priority, header, |out| out.extend_from_slice(&vec![0; size])).is_ok()
 }
 
 #[tokio::test(start_paused = true)]
@@ -125,6 +125,75 @@ async fn control_frame_arrives_while_data_fills_all_buffers_and_windows() {
     let event = tokio::time::timeout(Duration::from_secs(1), received.recv()).await.expect("an event");
     assert!(matches!(event, Some(ConnectionEvent::Frames { frames, .. }) if frames[0].id == CONTROL_ID));
     drop(unhandled);
+}
+
+/// What the nodes of two sites observe while they saturate the link between them.
+#[derive(Debug)]
+struct Saturation {
+    /// The share of the link's capacity that arrived in complete frames.
+    useful_percent: usize,
+    /// The number of times that a peer was reported as unresponsive or disconnected.
+    outages: usize,
+    max_control_delay_ms: u64,
+}
+
+/// Connects two sites with two nodes each, which all send more than the link carries.
+async fn saturate(bottleneck: Bottleneck) -> Saturation {
+    const SECONDS: usize = 60;
+    const CONTROL_BYTES: usize = 40;
+    let ca = CertificateAuthority::create("test").expect("a CA");
+    let net = SimNetwork::new(1, Conditions::default());
+    let mut nodes = [1, 2, 3, 4].map(|port| side(&net, port, &ca, &ca.issue_node(&[]).expect("a node")));
+    for (node, _) in &nodes[..2] {
+        for port in [3, 4] {
+            node.connect(address(port), Protocol::Node, None).await.expect("a connection");
+        }
+    }
+    net.add_bottleneck(&[address(1), address(2)], bottleneck);
+    net.add_bottleneck(&[address(3), address(4)], bottleneck);
+    let mut connections = Vec::new();
+    let mut received_bytes = 0;
+    let mut outages = 0;
+    let mut max_control_delay_ms = 0;
+    for now_ms in (0..1_000 * SECONDS as u64).step_by(100) {
+        for (_, events) in &mut nodes {
+            while let Ok(event) = events.try_recv() {
+                match event {
+                    ConnectionEvent::Established(connection) => connections.push(connection),
+                    ConnectionEvent::Frames { frames, .. } => {
+                        received_bytes += frames.iter().map(|frame| frame.body.len()).sum::<usize>();
+                        for frame in frames.iter().filter(|frame| frame.body.len() == CONTROL_BYTES) {
+                            max_control_delay_ms = max_control_delay_ms.max(now_ms - frame.id);
+                        }
+                    }
+                    ConnectionEvent::Unresponsive(_) | ConnectionEvent::Closed { .. } => outages += 1,
+                    ConnectionEvent::Suspect(_) | ConnectionEvent::Recovered(_) => {}
+                }
+            }
+        }
+        for connection in &connections {
+            try_send(connection, Priority::Control, now_ms, CONTROL_BYTES);
+            if now_ms % 1_000 == 0 {
+                try_send(connection, Priority::Background, 0, 200_000);
+            }
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+    let capacity = 2 * SECONDS * bottleneck.bytes_per_second as usize;
+    Saturation { useful_percent: 100 * received_bytes / capacity, outages, max_control_delay_ms }
+}
+
+#[tokio::test(start_paused = true)]
+async fn saturated_link_carries_data_and_causes_no_outage() {
+    for (queue_ms, min_useful_percent) in [(50, 55), (200, 75)] {
+        let bottleneck = Bottleneck { bytes_per_second: 100_000, max_delay: Duration::from_millis(queue_ms) };
+        let result = saturate(bottleneck).await;
+        assert!(result.max_control_delay_ms < 3_000, "{bottleneck:?}: {result:?}");
+        assert!(
+            result.outages == 0 && result.useful_percent >= min_useful_percent,
+            "{bottleneck:?}: {result:?}"
+        );
+    }
 }
 
 /// Connects two nodes, and pauses both for `seconds`, `offset_ms` after a request.
