@@ -6,6 +6,7 @@ use bytes::Bytes;
 use gramme_api::{HashedKey, Namespace, ScanBound, digest_of};
 use gramme_base::planted;
 use gramme_object::{DecodeError, IncomingObject, Key, Object, ReplyObject, limits};
+use gramme_ring::change::LayoutId;
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_step::{
     CompareScan, DurabilityLevel, Input, LoadFailed, ObjectSnapshot, RangeReadScan, ReadWaiter, ReplyTo,
@@ -20,7 +21,8 @@ use gramme_wire::peer::{
 };
 
 use crate::shard_context::{
-    ShardContext, known_actor_epochs, repair_durability, reply_header, status_if_eligible, to_replica_error,
+    ShardContext, known_actor_epochs, repair_durability, reply_header, request_header, status_if_eligible,
+    to_replica_error,
 };
 use crate::store::to_range_digest;
 
@@ -146,6 +148,20 @@ impl ShardContext<'_> {
             }
             Err(status) => self.respond_write(writer, status, Superseded::default()),
         }
+    }
+
+    /// Merges a row that a peer sent in `epoch`, like a repair that needs no reply.
+    pub fn merge_late_row(&mut self, epoch: LayoutId, key: Key, stored: Bytes) -> Result<(), ReplicaStatus> {
+        let hashed_key = self.cluster.map.hash_key(key);
+        let header = request_header(self.cluster, hashed_key.partition);
+        if epoch != header.epoch {
+            return Err(ReplicaStatus::StaleEpoch);
+        }
+        let incoming = self.admit_state(&header, &hashed_key, stored)?;
+        let level = repair_durability(self.cluster, &hashed_key.key);
+        let write_options = WriteOptions { writer: WriteWaiter::None, level, priority: Priority::Background };
+        self.store.merge(self.cx, &hashed_key, incoming, write_options);
+        Ok(())
     }
 
     /// Checks that a peer's request for a key names the key's partition, is not based on an outdated layout,

@@ -510,8 +510,9 @@ impl AntiEntropy {
         id: RequestId,
         reply: &CompareRangeReply,
     ) {
-        let Some(Exchange { comparisons, requests, full_syncs, .. }) = self.exchange_with(from) else {
-            return;
+        let exchange = self.exchange_with(from).filter(|exchange| exchange.is_pending(id));
+        let Some(Exchange { comparisons, requests, full_syncs, .. }) = exchange else {
+            return self.on_late_page(local, reply);
         };
         let Some((number, None)) = requests.remove(&id) else { return };
         let Some(comparison) = comparisons.get_mut(&number) else {
@@ -543,6 +544,17 @@ impl AntiEntropy {
         charge(&mut self.token_bucket, local.cx, bytes.saturating_sub(compared));
         local.cx.stats.anti_entropy_transferred_bytes += bytes;
         self.advance(local, from, number);
+    }
+
+    /// Merges the rows of a page whose exchange has ended, so that they need not cross a narrow link again.
+    fn on_late_page(&mut self, local: &mut ShardContext<'_>, reply: &CompareRangeReply) {
+        for (key, stored) in &reply.objects {
+            if local.merge_late_row(reply.header.epoch, key.clone(), stored.clone()).is_err() {
+                return;
+            }
+            local.cx.stats.anti_entropy_transferred_bytes += stored.len() as u64;
+            charge(&mut self.token_bucket, local.cx, stored.len() as u64);
+        }
     }
 
     /// Handles a peer's reply to an anti-entropy repair, and drops the local versions that the peer reports

@@ -203,8 +203,8 @@ impl PeerSchedule {
 
     /// Aborts the current exchange because its deadline has passed.
     ///
-    /// A narrow link may need longer for the pages than their timeout, and would then carry only replies that are
-    /// discarded. The next exchange therefore has one page in flight, and waits twice as long for it.
+    /// A narrow link may need longer for the pages than their timeout, and then no exchange would
+    /// complete. The next exchange therefore has one page in flight, and waits twice as long for it.
     pub(super) fn time_out(&mut self, cx: &mut StepContext, store: &mut ShardStore) {
         if self.exchange.as_ref().is_some_and(|exchange| !exchange.requests.is_empty()) {
             self.extension_us = MAX_EXTENSION_US.min(2 * self.extension_us + RESPONSE_TIMEOUT_US);

@@ -152,6 +152,29 @@ fn link_that_needs_longer_than_timeout_for_each_page_carries_few_in_vain() {
     assert!(keys >= PAGES / 2, "{keys} keys");
 }
 
+#[test]
+fn pages_that_arrive_after_brief_outage_are_merged() {
+    let mut harness = without_data(ThrottleConfig::DEFAULT);
+    let rows = rows_for(&harness);
+    let mut pages = Vec::new();
+    harness.drive(5 * SECOND, |_, from, request| {
+        let reply = reply_with(&rows, request).filter(|_| from == B)?;
+        if matches!(reply, PeerMessage::CompareRangeReply(_)) {
+            pages.push(reply);
+            return None;
+        }
+        Some(reply)
+    });
+    harness.step(Input::PeerDown(B));
+    harness.step(Input::PeerUp(B));
+    assert!(!pages.is_empty());
+    for (count, message) in (1..).zip(pages) {
+        harness.step(Input::Message { from: B, id: RequestId(0), message });
+        harness.commit_all();
+        assert_eq!(harness.replica.stats().keys, count);
+    }
+}
+
 /// At this rate, one page in progress reserves all that the token bucket can hold.
 #[test]
 fn unanswered_page_causes_no_busy_timer() {
