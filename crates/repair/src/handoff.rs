@@ -12,10 +12,15 @@
 //! skipped. If the owner is overloaded or unresponsive, the pass ends. It resumes if the owner still stores
 //! the last hint in flight, and otherwise in the next round.
 //!
+//! On a narrow link, hints would time out behind each other, and be sent again for ever. A pass therefore limits
+//! its in-flight bytes to a *window*, which grows only while acknowledgments are prompt. After a timeout, the
+//! deliveries for that node get twice as long, until a pass has ended.
+//!
 //! If the target node no longer owns a hint's partition, the hint is sent to all current owners, possibly
 //! including this node. It is deleted once all of them have stored it.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use bytes::Bytes;
 use gramme_admission::TokenBucket;
@@ -35,8 +40,13 @@ use gramme_wire::peer::{Hint, HintReply, ReplicaStatus};
 const ROUND_INTERVAL_US: u64 = 5_000_000;
 /// The maximum number of in-flight hint deliveries for one target node.
 const MAX_CONCURRENT_DELIVERIES: usize = 32;
-/// The timeout of a hint delivery, in microseconds.
+/// The range of a pass's window, in bytes. The last hint in flight can exceed the window.
+const WINDOW_BYTES: Range<usize> = 64 << 10..32 << 20;
+/// The initial timeout of a hint delivery, and the limit up to which it doubles, in microseconds.
 const DELIVERY_TIMEOUT_US: u64 = 10_000_000;
+const MAX_DELIVERY_TIMEOUT_US: u64 = 160_000_000;
+/// The longest delivery that lets the window grow, in microseconds. The next ones can take twice as long.
+const PROMPT_DELIVERY_US: u64 = DELIVERY_TIMEOUT_US / 3;
 /// The rate limit for all hinted handoff deliveries until the background throttle sets one, in bytes per
 /// second. It is the lowest that an operator can choose.
 const INITIAL_BYTES_PER_SECOND: u64 = 1 << 20;
@@ -46,16 +56,17 @@ const INITIAL_BYTES_PER_SECOND: u64 = 1 << 20;
 pub struct HintedHandoff {
     token_bucket: TokenBucket,
     passes: BTreeMap<NodeId, HandoffPass>,
-    /// The in-flight hint deliveries, by ID. Higher IDs have later deadlines.
+    /// The in-flight hint deliveries, by ID.
     deliveries: BTreeMap<u64, Delivery>,
-    /// The hint delivery that each in-flight request belongs to.
-    requests: BTreeMap<RequestId, u64>,
+    requests: BTreeMap<RequestId, Request>,
     /// The hint at which the last hinted handoff attempt for each target node failed, after which the next
     /// attempt resumes.
     ///
     /// The next pass resumes after that hint and then restarts from the first hint. Hints for a removed node
     /// go to several owners, and one owner that is down must not block delivery to the rest.
     failed_at: BTreeMap<NodeId, HashedKey>,
+    /// The timeout for each target node whose deliveries have timed out, in microseconds.
+    extended_timeouts_us: BTreeMap<NodeId, u64>,
     /// For each target node of hinted handoff, the latest time for which all hints held at that time have
     /// been delivered.
     delivered: BTreeMap<NodeId, Instant>,
@@ -76,6 +87,8 @@ pub struct HandoffPass {
     /// The hints that were read from storage but not yet sent to their target node.
     waiting: VecDeque<(HashedKey, Bytes)>,
     in_flight: usize,
+    in_flight_bytes: usize,
+    window_bytes: usize,
     /// Whether any hint was rejected during this attempt to deliver a node's hints, and so remains stored.
     is_partial: bool,
     /// Whether this attempt to deliver a node's hints resumed where a failed attempt stopped, instead of
@@ -93,6 +106,13 @@ enum ScanState {
     Done,
 }
 
+/// An in-flight request to one owner.
+#[derive(Debug)]
+struct Request {
+    delivery: u64,
+    owner: NodeId,
+}
+
 /// An in-flight delivery of one hint to its target or to the partition's current owners.
 #[derive(Debug)]
 struct Delivery {
@@ -100,12 +120,19 @@ struct Delivery {
     target: NodeId,
     hashed_key: HashedKey,
     stored: Bytes,
-    deadline: Instant,
+    sent_at: Instant,
+    timeout_us: u64,
     /// The number of owners that have not responded to this hint delivery.
     pending_owners: usize,
     /// The result of this hint delivery so far: the first rejection or failure by an owner, or success if
     /// there was none.
     outcome: DeliveryResult,
+}
+
+impl Delivery {
+    fn deadline(&self) -> Instant {
+        self.sent_at + self.timeout_us
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,6 +165,7 @@ impl Default for HintedHandoff {
             deliveries: BTreeMap::new(),
             requests: BTreeMap::new(),
             failed_at: BTreeMap::new(),
+            extended_timeouts_us: BTreeMap::new(),
             delivered: BTreeMap::new(),
             next_target: NodeId(0),
             timer: None,
@@ -162,7 +190,7 @@ impl HintedHandoff {
         let now = local.cx.now.monotonic;
         local.cx.timers.set(now + ROUND_INTERVAL_US, Timer::HandoffRound);
         // Drop the requests whose deliveries have timed out.
-        self.requests.retain(|_, delivery| self.deliveries.contains_key(delivery));
+        self.requests.retain(|_, request| self.deliveries.contains_key(&request.delivery));
         let targets = local.store.hint_backlogs().keys().copied().collect();
         self.start_passes(local, targets);
     }
@@ -179,6 +207,11 @@ impl HintedHandoff {
         self.passes.remove(&node);
         self.failed_at.remove(&node);
         self.deliveries.retain(|_, delivery| delivery.target != node);
+        // The node may also have been receiving the hints for a former owner.
+        let lost = self.requests.iter().filter(|(_, request)| request.owner == node);
+        for id in lost.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.on_outcome(local, id, DeliveryResult::Failed);
+        }
         self.drive(local);
     }
 
@@ -186,9 +219,10 @@ impl HintedHandoff {
     pub fn on_timer(&mut self, local: &mut ShardContext<'_>) {
         self.timer = None;
         let now = local.cx.now.monotonic;
-        while let Some((&number, _)) =
-            self.deliveries.first_key_value().filter(|(_, first)| first.deadline <= now)
-        {
+        let overdue = self.deliveries.iter().filter(|(_, delivery)| delivery.deadline() <= now);
+        for number in overdue.map(|(number, _)| *number).collect::<Vec<_>>() {
+            let Delivery { target, timeout_us, .. } = self.deliveries[&number];
+            self.extended_timeouts_us.insert(target, MAX_DELIVERY_TIMEOUT_US.min(2 * timeout_us));
             self.finish_delivery(local, number, DeliveryResult::Failed);
         }
         self.drive(local);
@@ -218,6 +252,8 @@ impl HintedHandoff {
             started_at: local.cx.now.monotonic,
             waiting: VecDeque::new(),
             in_flight: 0,
+            in_flight_bytes: 0,
+            window_bytes: WINDOW_BYTES.start,
             is_partial: false,
             is_resumed: after.is_some(),
             scan: ScanState::InFlight,
@@ -258,11 +294,11 @@ impl HintedHandoff {
         let round_robin = self.passes.range(self.next_target..).chain(self.passes.range(..self.next_target));
         for target in round_robin.map(|(target, _)| *target).collect::<Vec<_>>() {
             while self.token_bucket.has_tokens()
-                && let Some(pass) =
-                    self.passes.get_mut(&target).filter(|pass| pass.in_flight < MAX_CONCURRENT_DELIVERIES)
+                && let Some(pass) = self.passes.get_mut(&target).filter(|pass| pass.has_room())
                 && let Some(hint) = pass.waiting.pop_front()
             {
                 pass.in_flight += 1;
+                pass.in_flight_bytes += hint.1.len();
                 let pass = pass.number;
                 self.token_bucket.consume(hint.1.len() as u64);
                 self.next_target = NodeId(target.0.wrapping_add(1));
@@ -286,8 +322,10 @@ impl HintedHandoff {
     fn finish_pass(&mut self, local: &mut ShardContext<'_>, target: NodeId) {
         let Some(pass) = self.passes.remove(&target) else { return debug_panic!("the pass has ended") };
         if pass.is_resumed {
-            self.start_pass(local, target);
-        } else if !pass.is_partial {
+            return self.start_pass(local, target);
+        }
+        self.extended_timeouts_us.remove(&target);
+        if !pass.is_partial {
             self.delivered.insert(target, pass.started_at);
             local.cx.notify_global(ShardEvent::HintsDelivered(target));
         }
@@ -308,18 +346,22 @@ impl HintedHandoff {
         if planted!(DeleteHintEarly) && !owners.is_empty() {
             store.delete_hint(cx, &hashed_key, stored.clone());
         }
-        let (number, deadline) = (cx.next_id(), cx.now.monotonic + DELIVERY_TIMEOUT_US);
+        let number = cx.next_id();
+        let sent_at = cx.now.monotonic;
+        let timeout_us = self.extended_timeouts_us.get(&target).copied().unwrap_or(DELIVERY_TIMEOUT_US);
         for &owner in &owners {
             let id = cx.next_request_id();
-            self.requests.insert(id, number);
+            self.requests.insert(id, Request { delivery: number, owner });
             let header = request_header(cluster, hashed_key.partition);
             let hint =
                 PeerMessage::Hint(Hint { header, key: hashed_key.key.clone(), object: stored.clone() });
             cx.send(owner, id, DELIVERY_TIMEOUT_US, hint);
         }
         let (pending_owners, outcome) = (owners.len(), DeliveryResult::Stored);
-        self.deliveries
-            .insert(number, Delivery { pass, target, hashed_key, stored, deadline, pending_owners, outcome });
+        self.deliveries.insert(
+            number,
+            Delivery { pass, target, hashed_key, stored, sent_at, timeout_us, pending_owners, outcome },
+        );
         if pending_owners == 0 {
             self.finish_delivery(local, number, DeliveryResult::Rejected);
         }
@@ -327,7 +369,7 @@ impl HintedHandoff {
 
     /// Handles an owner's reply to a hint delivery.
     pub fn on_reply(&mut self, local: &mut ShardContext<'_>, from: NodeId, id: RequestId, reply: &HintReply) {
-        let delivery = self.requests.get(&id).and_then(|delivery| self.deliveries.get(delivery));
+        let delivery = self.requests.get(&id).and_then(|request| self.deliveries.get(&request.delivery));
         if let Some(delivery) = delivery {
             local.observe_epoch(from, delivery.hashed_key.partition, reply.header.epoch);
         }
@@ -359,7 +401,7 @@ impl HintedHandoff {
     }
 
     fn on_outcome(&mut self, local: &mut ShardContext<'_>, id: RequestId, outcome: DeliveryResult) {
-        let Some(number) = self.requests.remove(&id) else { return };
+        let Some(Request { delivery: number, .. }) = self.requests.remove(&id) else { return };
         let Some(delivery) = self.deliveries.get_mut(&number) else { return };
         if delivery.outcome == DeliveryResult::Stored {
             delivery.outcome = outcome;
@@ -377,6 +419,7 @@ impl HintedHandoff {
             return debug_panic!("the delivery has ended");
         };
         let Delivery { target, hashed_key, stored, .. } = delivery;
+        let bytes = stored.len();
         let ShardContext { cx, store, .. } = local;
         match outcome {
             DeliveryResult::Stored => {
@@ -396,6 +439,10 @@ impl HintedHandoff {
             return;
         };
         pass.in_flight -= 1;
+        pass.in_flight_bytes -= bytes;
+        let is_prompt = local.cx.now.monotonic.since(delivery.sent_at) <= PROMPT_DELIVERY_US;
+        let window_bytes = if is_prompt { pass.window_bytes + bytes } else { pass.window_bytes / 2 };
+        pass.window_bytes = window_bytes.clamp(WINDOW_BYTES.start, WINDOW_BYTES.end);
         pass.delivered += u64::from(outcome == DeliveryResult::Stored);
         pass.is_partial |= outcome == DeliveryResult::Rejected;
         if outcome == DeliveryResult::Failed {
@@ -407,7 +454,7 @@ impl HintedHandoff {
     /// Sets the timer for the next delivery timeout, or for the time at which the rate limit allows another
     /// delivery.
     fn set_timer(&mut self, cx: &mut StepContext) {
-        let next_deadline = self.deliveries.first_key_value().map(|(_, first)| first.deadline);
+        let next_deadline = self.deliveries.values().map(Delivery::deadline).min();
         let is_waiting =
             !self.token_bucket.has_tokens() && self.passes.values().any(|pass| !pass.waiting.is_empty());
         let refill_at = is_waiting.then(|| Instant(self.token_bucket.ready_at()));
@@ -420,6 +467,10 @@ impl HintedHandoff {
 }
 
 impl HandoffPass {
+    const fn has_room(&self) -> bool {
+        self.in_flight < MAX_CONCURRENT_DELIVERIES && self.in_flight_bytes < self.window_bytes
+    }
+
     fn is_complete(&self) -> bool {
         self.waiting.is_empty() && self.in_flight == 0 && matches!(self.scan, ScanState::Done)
     }

@@ -1,5 +1,7 @@
 //! Tests for hinted handoff: the concurrency limit, the rate limit, and isolation of failing hints.
 
+use std::collections::VecDeque;
+
 use gramme_admission::ThrottleConfig;
 use gramme_object::Key;
 use gramme_ring::NodeId;
@@ -127,6 +129,51 @@ fn handoff_times_out_and_late_reply_deletes_no_hint() {
     harness.reply_to_hint(owner, late[0].1, ReplicaStatus::DoneSynced);
     harness.commit_all();
     assert_eq!((harness.hints.len(), harness.replica.stats().hint_delivery_failures), (3, 3));
+}
+
+#[test]
+fn narrow_link_carries_few_hints_twice() {
+    const HINTS: usize = 12;
+    let limits = Limits { hint_bytes: 64 << 20, staged_bytes: 64 << 20, ..LIMITS };
+    let mut harness = start_harness(8, StoredState::default(), limits);
+    harness.verify_startup();
+    let owner = harness.store_hints_for_one_owner(HINTS, &"x".repeat(900_000));
+    assert_eq!(harness.hints.len(), HINTS);
+    let mut link = VecDeque::new();
+    for _ in 0..HINTS + 4 {
+        // A hint takes 20 seconds.
+        for _ in 0..80 {
+            harness.step(Input::PeerUp(owner));
+            harness.advance(SECOND / 4);
+            link.extend(harness.take_sent_hints());
+        }
+        if let Some((_, id, _)) = link.pop_front() {
+            harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
+        }
+        harness.commit_all();
+    }
+    assert_eq!(harness.hints.len(), 0);
+}
+
+#[test]
+fn window_doubles_while_acknowledgments_are_prompt() {
+    let mut harness = start_harness(
+        8,
+        StoredState::default(),
+        Limits { hint_bytes: 64 << 20, staged_bytes: 64 << 20, ..LIMITS },
+    );
+    harness.verify_startup();
+    let owner = harness.store_hints_for_one_owner(7, &"x".repeat(70_000));
+    harness.advance(2 * SECOND);
+    harness.sent.clear();
+    harness.step(Input::PeerUp(owner));
+    for expected in [1, 2, 4] {
+        let sent = harness.take_sent_hints();
+        assert_eq!(sent.len(), expected);
+        for (_, id, _) in sent {
+            harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
+        }
+    }
 }
 
 #[test]

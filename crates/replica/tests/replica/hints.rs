@@ -701,3 +701,14 @@ fn hint_for_former_owner_is_delivered_to_all_new_owners() {
     harness.commit_all();
     assert!(!harness.hints.contains_key(&hashed_key));
 }
+
+#[test]
+fn delivery_for_former_owner_fails_when_recipients_disconnect() {
+    let (mut harness, _, hashed_key, others) = with_hint_for_former_owner();
+    harness.commit_all();
+    for owner in others {
+        harness.step(Input::PeerDown(owner));
+    }
+    assert_eq!(harness.replica.stats().hint_delivery_failures, 1);
+    assert!(harness.hints.contains_key(&hashed_key));
+}
