@@ -12,7 +12,7 @@ use gramme_config::bootstrap::{
     LOST_DISK_MARKER, has_unknown_files, make_empty_directory_private, storage_options, wait_for_node_files,
 };
 use gramme_config::certificates::{self, CertRenewer};
-use gramme_config::config::Config;
+use gramme_config::config::{AUDIT_TARGET, Config};
 use gramme_config::exit::{REJECTED, USAGE, exit_error};
 use gramme_config::files::{create_private_dir, write_private};
 use gramme_config::joining::client;
@@ -26,9 +26,9 @@ use gramme_runtime::metrics::Rejection;
 use gramme_runtime::node_info::NodeInfo;
 use gramme_storage::{Fault, OpenError, Store};
 use gramme_transport::CertificateAuthority;
-use gramme_transport::raw::TlsServer;
-use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
+use gramme_transport::raw::{Endpoint, TlsServer};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::{JoinError, JoinSet};
 
 const PARENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval at which the node records its statistics and checks its threads.
@@ -123,7 +123,7 @@ impl Server {
         mut controls: mpsc::Receiver<Control>,
         on_ready: impl FnOnce(),
     ) -> anyhow::Result<()> {
-        let Self { ref config, mut renewer, mut driver, redis, dev_parent } = self;
+        let Self { ref config, renewer, mut driver, redis, dev_parent } = self;
         let tls = (config.http_tls || config.redis_tls)
             .then(|| certificates::https_server(config))
             .transpose()?
@@ -143,13 +143,22 @@ impl Server {
             [POLL_INTERVAL, CREDENTIAL_CHECK_INTERVAL].map(gramme_runtime::clock::interval);
         let orphaned = watch_dev_parent(dev_parent, config.quic_addr);
         tokio::pin!(orphaned);
+        let watcher = CertWatcher {
+            config: config.clone(),
+            renewer,
+            endpoint: driver.endpoint.clone(),
+            handle: driver.handle.clone(),
+            https: tls,
+        };
+        let reload = Arc::new(Notify::new());
+        let watcher = tokio::spawn(watcher.run(Arc::clone(&reload)));
         on_ready();
         let is_stop_requested = loop {
             tokio::select! {
                 control = controls.recv() => match control.unwrap_or(Control::Stop("the server's owner was dropped")) {
                     Control::Stop(reason) => tracing::info!("{reason}; shutting down"),
                     Control::ReloadCertificates => {
-                        reload_certificates(config, &driver, tls.as_ref());
+                        reload.notify_one();
                         continue;
                     }
                 },
@@ -169,9 +178,6 @@ impl Server {
                 }
                 _ = credential_timer.tick() => {
                     driver.handle.shared.close_revoked_connections();
-                    if renewer.poll(config) {
-                        reload_certificates(config, &driver, tls.as_ref());
-                    }
                     continue;
                 }
                 () = &mut orphaned => tracing::warn!("gramme dev has exited; shutting down"),
@@ -184,6 +190,7 @@ impl Server {
             }
             break true;
         };
+        watcher.abort();
         drop(stop);
         stop_driver(driver, serving, is_stop_requested, controls).await
     }
@@ -360,20 +367,57 @@ fn listen(
     Ok(serving)
 }
 
-/// Reloads all certificates, and publishes the new expiry time to the other nodes.
-fn reload_certificates(config: &Config, driver: &driver::Driver, https: Option<&Arc<TlsServer>>) {
-    driver.reload_certificates(config);
-    let (handle, node_info) = (driver.handle.clone(), NodeInfo::from_config(config));
-    handle.shared.cert_expires_at.store(node_info.first_cert_expiry(), Ordering::Relaxed);
-    tokio::spawn(async move { handle.request(ClientRequest::SetMetadata(node_info.to_metadata())).await });
-    if let Some(https) = https
-        && let Err(error) = certificates::reload_https(config, https)
-    {
-        tracing::error!(
-            "cannot reload a certificate for HTTP and Redis clients; still using the old one: {error:#}"
-        );
+/// Renews the node's certificate, and applies changes of the certificate files.
+struct CertWatcher {
+    config: Config,
+    renewer: CertRenewer,
+    endpoint: Endpoint,
+    handle: driver::Handle,
+    https: Option<Arc<TlsServer>>,
+}
+
+impl CertWatcher {
+    /// Accesses the files on another thread, because a hung disk must block neither new connections nor a stop.
+    async fn run(mut self, reload: Arc<Notify>) -> Result<(), JoinError> {
+        loop {
+            let is_requested =
+                tokio::time::timeout(CREDENTIAL_CHECK_INTERVAL, reload.notified()).await.is_ok();
+            self = tokio::task::spawn_blocking(move || {
+                if self.renewer.poll(&self.config) || is_requested {
+                    self.reload();
+                }
+                self
+            })
+            .await?;
+        }
     }
-    check_redis_address(config, https);
+
+    /// Reloads the certificates. If they are invalid, the current ones stay in use.
+    fn reload(&self) {
+        let Self { config, endpoint, handle, https, .. } = self;
+        if let Some(https) = https
+            && let Err(error) = certificates::reload_https(config, https)
+        {
+            tracing::error!(
+                "cannot reload a certificate for HTTP and Redis clients; still using the old one: {error:#}"
+            );
+        }
+        let reloaded = certificates::read(config)
+            .and_then(|credentials| Ok(endpoint.set_credentials(Arc::new(credentials))?));
+        let node_info = NodeInfo::from_config(config);
+        handle.shared.cert_expires_at.store(node_info.first_cert_expiry(), Ordering::Relaxed);
+        match reloaded {
+            Ok(()) => tracing::info!(target: AUDIT_TARGET, "audit: reloaded the certificates"),
+            Err(error) => {
+                tracing::error!("cannot reload the certificates; still using the old ones: {error:#}");
+            }
+        }
+        let handle = handle.clone();
+        tokio::spawn(
+            async move { handle.request(ClientRequest::SetMetadata(node_info.to_metadata())).await },
+        );
+        check_redis_address(config, https.as_ref());
+    }
 }
 
 /// Logs why Redis clients cannot use the address that this node advertises, if there is a reason.

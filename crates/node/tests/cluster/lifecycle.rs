@@ -188,6 +188,20 @@ fn certificates_reload_on_sighup() -> anyhow::Result<()> {
 }
 
 #[test]
+fn node_serves_and_stops_while_read_of_certificate_hangs() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::start(1)?;
+    let pipe = cluster.node_dir(0).join("pipe");
+    let certificate = cluster.node_dir(0).join("node.pem");
+    ensure!(Command::new("mkfifo").arg(&pipe).status()?.success(), "cannot create a pipe");
+    std::fs::rename(pipe, &certificate)?;
+    // This returns when the node has opened the pipe, whose read then waits for data.
+    let _writer = std::fs::File::options().write(true).open(certificate)?;
+    cluster.http(0).put("/buckets/b/keys/k", &[], b"x")?.assert_status(204)?;
+    cluster.stop(0, Signal::TERM)
+}
+
+#[test]
 fn files_must_be_private() -> anyhow::Result<()> {
     supervise!();
     let parent = log_directory()?;
