@@ -142,6 +142,7 @@ pub(crate) struct HttpClient {
     preferred: AtomicUsize,
     /// Whether any request of this HTTP client has received a response.
     has_response: AtomicBool,
+    timeout: Duration,
     probe_timeout: Duration,
     agent: ureq::Agent,
 }
@@ -233,7 +234,6 @@ impl HttpClient {
             None => RootCerts::WebPki,
         };
         let config = ureq::Agent::config_builder()
-            .timeout_global(Some(timeout + TIMEOUT_GRACE))
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .http_status_as_error(false)
             .max_redirects(0)
@@ -253,6 +253,7 @@ impl HttpClient {
             auth,
             preferred: AtomicUsize::new(NO_PREFERRED_NODE),
             has_response: AtomicBool::new(false),
+            timeout,
             probe_timeout: PROBE_TIMEOUT,
             agent,
         })
@@ -287,6 +288,15 @@ impl HttpClient {
     /// Sends a request to the first node that is reachable and not stopping. A write that may have been executed is never
     /// retried on another node.
     pub(crate) fn send(&self, request: &HttpRequest<'_>) -> anyhow::Result<HttpResponse> {
+        self.send_within(request, self.timeout)
+    }
+
+    /// Sends a request like [`Self::send`], but with another timeout.
+    pub(crate) fn send_within(
+        &self,
+        request: &HttpRequest<'_>,
+        timeout: Duration,
+    ) -> anyhow::Result<HttpResponse> {
         // Without a leading slash, the path could change the host. Some paths are read from files.
         ensure!(request.path.starts_with('/'), "invalid request path '{}'", request.path);
         let mut failures: Vec<anyhow::Error> = Vec::new();
@@ -308,7 +318,7 @@ impl HttpClient {
                     continue;
                 }
             };
-            match self.send_to(address, authorization, request) {
+            match self.send_to(address, authorization, request, timeout) {
                 Ok(response) => {
                     self.preferred.store(at, Ordering::Relaxed);
                     self.has_response.store(true, Ordering::Relaxed);
@@ -376,9 +386,15 @@ impl HttpClient {
 
     fn probe(&self, address: &str) -> Result<(), ureq::Error> {
         let request = self.request_to(address, "/livez").body(())?;
-        self.agent
-            .run(self.agent.configure_request(request).timeout_global(Some(self.probe_timeout)).build())
-            .map(drop)
+        self.run(request, self.probe_timeout).map(drop)
+    }
+
+    fn run(
+        &self,
+        request: ureq::http::Request<impl ureq::AsSendBody>,
+        timeout: Duration,
+    ) -> Result<ureq::http::Response<ureq::Body>, ureq::Error> {
+        self.agent.run(self.agent.configure_request(request).timeout_global(Some(timeout)).build())
     }
 
     /// Probes a node before a write, so that DNS and TLS failures occur before it is sent.
@@ -436,8 +452,12 @@ impl HttpClient {
         };
         let nonce = random_nonce();
         let path = format!("/admin/auth/challenge/{nonce}");
-        let response =
-            self.send_to(address, None, &HttpRequest { method: "GET", path, ..HttpRequest::default() })?;
+        let response = self.send_to(
+            address,
+            None,
+            &HttpRequest { method: "GET", path, ..HttpRequest::default() },
+            self.timeout,
+        )?;
         let proof = serde_json::from_slice(&response.body).ok();
         let signed =
             proof.and_then(|proof| key.sign((&nonce, &proof), request.method, &request.path, &request.body));
@@ -449,6 +469,7 @@ impl HttpClient {
         address: &str,
         authorization: Option<String>,
         http_request: &HttpRequest<'_>,
+        timeout: Duration,
     ) -> Result<HttpResponse, ureq::Error> {
         let mut request = self.request_to(address, &http_request.path).method(http_request.method);
         if let Some(authorization) = authorization {
@@ -458,9 +479,9 @@ impl HttpClient {
             request = request.header(*name, value);
         }
         let mut response = if matches!(http_request.method, "PUT" | "POST") {
-            self.agent.run(request.body(&http_request.body[..])?)?
+            self.run(request.body(&http_request.body[..])?, timeout + TIMEOUT_GRACE)?
         } else {
-            self.agent.run(request.body(())?)?
+            self.run(request.body(())?, timeout + TIMEOUT_GRACE)?
         };
         let status = response.status().as_u16();
         let headers = response.headers().clone();

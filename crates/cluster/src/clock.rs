@@ -257,6 +257,11 @@ impl ClockMonitor {
         (!is_disputed).then(|| self.now_ms(now))
     }
 
+    /// Returns the earliest of the times between which [`Self::agreed_ms`] cannot decide, in Unix milliseconds.
+    pub fn earliest_ms(&self, now: Now) -> u64 {
+        now.wall_clock_us.saturating_add_signed(self.skew(now).unwrap_or_default().min(0)) / 1_000
+    }
+
     /// Returns the offset of a peer's clock from this node's skew-corrected time, in microseconds, if it
     /// exceeds the tolerated skew.
     pub fn peer_skew(&self, node: NodeId, now: Now) -> Option<i64> {
@@ -280,12 +285,13 @@ impl ClockMonitor {
     /// Returns the time for the timestamps of new writes, in Unix microseconds.
     ///
     /// A TTL starts at the timestamp, so a slow clock would end locks early at all other nodes. The time therefore
-    /// follows the clocks that are ahead within the tolerated skew, as far as half of all nodes have reached.
+    /// follows the clocks that are ahead within the tolerated skew, as far as a majority of all nodes has reached.
+    /// In a tie, the other half may be wrong, and must not affect this node's writes.
     pub fn write_time_us(&self, now: Now) -> u64 {
         let is_ahead = |offset: &i64| *offset > SYNCHRONIZED_US && !exceeds_max_skew(*offset);
         let mut ahead: Vec<i64> = self.offsets(now).filter(is_ahead).collect();
         ahead.sort_unstable();
-        match ahead.iter().nth_back(self.peers.len() / 2) {
+        match ahead.iter().nth_back(self.peers.len().div_ceil(2)) {
             Some(offset) => now.wall_clock_us.saturating_add_signed(*offset),
             None => self.now_us(now),
         }

@@ -98,12 +98,14 @@ fn partition(uri: &Uri) -> Result<PartitionId, HttpError> {
 pub(crate) async fn start(handle: &Handle, parts: &Parts) -> Result<Response, HttpError> {
     let timeout = Duration::from_millis(Params::parse(&parts.uri)?.get.timeout_ms.into());
     let deadline = tokio::time::Instant::now() + timeout;
+    let is_partial = bool_param(&parts.uri, "partial")?;
     let mut first_status_times = None;
     loop {
         let Some(NodeResponse::Status(status)) = handle.request(ClientRequest::Status).await else {
             return Err(HttpError::shutting_down(false));
         };
-        let Some(unix_ms) = status.unix_ms else {
+        // By the earliest time, no live value counts as expired.
+        let Some(unix_ms) = status.unix_ms.or(is_partial.then_some(status.earliest_unix_ms)) else {
             let message = "this node's clock is skewed against half of the members, so it is unknown which values have \
                  expired. Correct the clocks, and try again";
             return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "clock-skew", message));

@@ -535,6 +535,8 @@ paths:
       operationId: startBackup
       tags: [cluster]
       summary: "Wait until the owners have all acknowledged writes, for backups"
+      parameters:
+        - { name: partial, in: query, description: Whether the earliest time is used if the clocks disagree, schema: { type: boolean } }
       responses:
         "200": { description: "The start time, and the members that still hold writes for others", content: { application/json: { schema: { type: object } } } }
         default: { $ref: "#/components/responses/error" }

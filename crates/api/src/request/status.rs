@@ -22,6 +22,8 @@ pub struct ClusterStatus {
     pub monotonic_us: u64,
     /// The same time in Unix milliseconds, or `None` if the node's clock is skewed and no majority corrects it.
     pub unix_ms: Option<u64>,
+    /// The earliest of the disputed times, if `unix_ms` is `None`.
+    pub earliest_unix_ms: u64,
     /// The replication factor N.
     pub replicas: u8,
     /// The read quorum R of the default bucket type.

@@ -169,8 +169,8 @@ fn unknown_outcome_at_fast_clock_affects_only_its_key() {
 }
 
 #[test]
-fn timestamps_follow_half_of_nodes_if_they_are_ahead() {
-    for (peers_ahead, expected) in [(&[3, 2][..], 2), (&[3, 0], 0), (&[3], 3)] {
+fn timestamps_follow_majority_of_nodes_if_it_is_ahead() {
+    for (peers_ahead, expected) in [(&[3, 2][..], 2), (&[3, 0], 0), (&[3], 0)] {
         let mut harness = harness(1 + peers_ahead.len() as u64);
         for (peer, seconds) in [B, C].into_iter().zip(peers_ahead) {
             harness.receive_heartbeat(peer, None, WALL_CLOCK_US + seconds * SECOND);
@@ -187,6 +187,7 @@ fn status_has_no_time_until_skewed_clock_is_outvoted_or_corrected() {
         let mut harness = harness(nodes);
         harness.skew = 3_600_000_000;
         assert_eq!(harness.status().unix_ms, expected);
+        assert_eq!(harness.status().earliest_unix_ms, WALL_CLOCK_US / 1_000);
         harness.skew = 0;
         assert_eq!(harness.status().unix_ms, Some(WALL_CLOCK_US / 1_000));
     }

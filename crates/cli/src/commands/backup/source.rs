@@ -29,6 +29,7 @@ use crate::http_client::{HttpClient, HttpRequest, HttpResponse, parse_json};
 use crate::logging::print_stderr;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_PAGE_TIMEOUT: Duration = Duration::from_secs(240);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The time after which the reason for a wait is printed.
 const QUIET_WAIT: Duration = Duration::from_secs(3);
@@ -62,6 +63,7 @@ pub(super) struct Source {
     /// The property `allow_mult` of the bucket types and of the buckets that override it, by the path of their properties.
     allow_mult: BTreeMap<String, bool>,
     bytes_read: AtomicU64,
+    page_timeout: PageTimeout,
 }
 
 impl Source {
@@ -69,7 +71,7 @@ impl Source {
     pub(super) fn start(endpoint: &Endpoint, is_partial: bool, max_wait: Duration) -> anyhow::Result<Self> {
         let client = HttpClient::new(endpoint, REQUEST_TIMEOUT)?;
         let patience = if is_partial { Duration::ZERO } else { max_wait };
-        let (start, started_at) = wait_for_handoff(&client, patience, max_wait)?;
+        let (start, started_at) = wait_for_handoff(&client, is_partial, patience, max_wait)?;
         let status: StatusResponse = get_json(&client, "/admin/status", patience)?;
         let names = NodeNames::from_status(&status);
         for node in status.nodes.iter().filter(|node| node.degraded.is_some()) {
@@ -105,12 +107,14 @@ impl Source {
             properties,
             allow_mult: all.into_iter().filter_map(allow_mult).collect(),
             bytes_read: AtomicU64::new(0),
+            page_timeout: PageTimeout::default(),
         })
     }
 
     /// Reads the node's clock, in Unix milliseconds. An estimate could be later than the time at which the command exits.
     pub(super) fn read_clock(&self) -> anyhow::Result<u64> {
-        let start: StartResponse = get_json(&self.client, "/admin/backup/start?timeout=1", self.patience)?;
+        let start: StartResponse =
+            get_json(&self.client, "/admin/backup/start?timeout=1&partial=true", self.patience)?;
         Ok(start.started_at_ms.max(self.started_at_ms))
     }
 
@@ -233,17 +237,16 @@ impl Source {
         partition: u32,
         query: &str,
     ) -> anyhow::Result<Option<HttpResponse>> {
-        let (count, timeout, is_partial) = (self.partitions, REQUEST_TIMEOUT.as_millis(), self.is_partial);
+        let Self { partitions: count, is_partial, .. } = *self;
         let path = format!(
-            "/admin/backup/{resource}?partition={partition:x}&partition_count={count:x}{query}&timeout={timeout}\
-             &partial={is_partial}"
+            "/admin/backup/{resource}?partition={partition:x}&partition_count={count:x}{query}&partial={is_partial}"
         );
         let mut wait = Wait::new(self.patience);
         // A degraded owner that is already a gap must not delay every page. If another one is skipped, the retry waits for it.
         let mut skips_degraded = !lock(&self.gaps).missing_nodes.is_empty();
         loop {
-            let response =
-                self.get(&format!("{path}&skip_degraded={}", std::mem::take(&mut skips_degraded)))?;
+            let response = self
+                .get_page(&format!("{path}&skip_degraded={}", std::mem::take(&mut skips_degraded)), &wait)?;
             if response.status == UNAVAILABLE {
                 let mut gaps = lock(&self.gaps);
                 gaps.missing_partitions.insert(partition);
@@ -272,6 +275,17 @@ impl Source {
         }
     }
 
+    fn get_page(&self, path: &str, wait: &Wait) -> anyhow::Result<HttpResponse> {
+        retry(&self.client, self.patience, || {
+            let timeout = self.page_timeout.get(wait.patience.saturating_sub(wait.began.elapsed()));
+            let request = get_request(&format!("{path}&timeout={}", timeout.as_millis()));
+            let sent_at = Instant::now();
+            let response = self.client.send_within(&request, timeout)?;
+            self.page_timeout.record(sent_at.elapsed());
+            Ok(response)
+        })
+    }
+
     fn get(&self, path: &str) -> anyhow::Result<HttpResponse> {
         with_retries(&self.client, self.patience, &get_request(path))
     }
@@ -279,6 +293,24 @@ impl Source {
     /// Returns `true` if the partitions have been split since the backup started.
     pub(super) fn is_split(&self) -> bool {
         self.client.status().is_ok_and(|status| status.partitions != self.partitions)
+    }
+}
+
+/// The timeout of requests to a partition's owners. If it were fixed, a narrow link could carry only late replies.
+#[derive(Default)]
+struct PageTimeout {
+    longest_response: Mutex<Duration>,
+}
+
+impl PageTimeout {
+    /// Returns the timeout, which is extended only within the remaining `patience`.
+    fn get(&self, patience: Duration) -> Duration {
+        (2 * *lock(&self.longest_response)).min(patience).clamp(REQUEST_TIMEOUT, MAX_PAGE_TIMEOUT)
+    }
+
+    fn record(&self, response_time: Duration) {
+        let mut longest = lock(&self.longest_response);
+        *longest = response_time.max(*longest);
     }
 }
 
@@ -312,11 +344,12 @@ impl Wait {
 /// unreachable for `patience`. Returns the last response, and the time of its request.
 pub(super) fn wait_for_handoff(
     client: &HttpClient,
+    is_partial: bool,
     patience: Duration,
     max_wait: Duration,
 ) -> anyhow::Result<(StartResponse, Instant)> {
-    let (path, mut wait) =
-        (format!("/admin/backup/start?timeout={}", START_TIMEOUT.as_millis()), Wait::new(max_wait));
+    let path = format!("/admin/backup/start?timeout={}&partial={is_partial}", START_TIMEOUT.as_millis());
+    let mut wait = Wait::new(max_wait);
     loop {
         let sent_at = Instant::now();
         let start: StartResponse = get_json(client, &path, patience)?;
@@ -357,9 +390,17 @@ pub(super) fn with_retries(
     patience: Duration,
     request: &HttpRequest<'_>,
 ) -> anyhow::Result<HttpResponse> {
+    retry(client, patience, || client.send(request))
+}
+
+fn retry(
+    client: &HttpClient,
+    patience: Duration,
+    send: impl Fn() -> anyhow::Result<HttpResponse>,
+) -> anyhow::Result<HttpResponse> {
     let (mut wait, mut overload) = (Wait::new(patience), Wait::new(patience.max(SHORT_PATIENCE)));
     loop {
-        let result = client.send(request);
+        let result = send();
         let retry = |wait: &mut Wait, error: &anyhow::Error| {
             is_unavailable(error) && wait.pause(|| format!("the cluster: {error:#}"))
         };
@@ -372,5 +413,20 @@ pub(super) fn with_retries(
         if !is_retried {
             return result;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn page_timeout_doubles_after_each_timeout_within_patience() {
+        let timeout = PageTimeout::default();
+        for expected in [30, 60, 120, 240, 240].map(Duration::from_secs) {
+            assert_eq!(timeout.get(Duration::MAX), expected);
+            timeout.record(expected);
+        }
+        assert_eq!(timeout.get(Duration::ZERO), REQUEST_TIMEOUT);
     }
 }
