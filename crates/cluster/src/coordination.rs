@@ -108,10 +108,14 @@ struct Link {
     probes: BTreeMap<NodeId, u64>,
     unknown_since: Option<Instant>,
     behind_since: Option<Instant>,
-    /// The time since which the peer's network has been degraded.
-    lossy_since: Option<Instant>,
-    /// The peer's process to which that applies.
-    lossy_process: Option<u64>,
+    lossy: Option<Lossy>,
+}
+
+/// A peer's process whose network is degraded.
+#[derive(Clone, Copy, Debug)]
+struct Lossy {
+    process: u64,
+    since: Instant,
 }
 
 impl Link {
@@ -331,9 +335,10 @@ impl Coordination {
                 path = Path::None;
             }
             let is_lossy = peers.degradation(*node) == Some(Degradation::Network);
-            link.lossy_process =
-                peers.heartbeat(*node).filter(|_| is_lossy).map(|heartbeat| heartbeat.process);
-            let is_ignored = has_lasted(&mut link.lossy_since, is_lossy, now, LOSSY_TIMEOUT_US);
+            let since = link.lossy.map_or(now, |lossy| lossy.since);
+            let lossy_heartbeat = peers.heartbeat(*node).filter(|_| is_lossy);
+            link.lossy = lossy_heartbeat.map(|heartbeat| Lossy { process: heartbeat.process, since });
+            let is_ignored = is_lossy && now.since(since) >= LOSSY_TIMEOUT_US;
             // A claim toward an earlier process of this node may have been raised since.
             let (claim, claimed_layout) = match link.peer_state().filter(|_| link.has_acked(cx, 0)) {
                 _ if path != Path::Direct || is_ignored => (Claim::Nothing, layout.id()),
@@ -455,7 +460,7 @@ impl Coordination {
                 is_asking,
                 relays: link.probes.iter().filter_map(relay).collect(),
                 awaits_reply: awaited.contains(node),
-                lossy_process: link.lossy_process,
+                lossy_process: link.lossy.map(|lossy| lossy.process),
             }
         };
         let states: Vec<CoordinationState> = self.links.iter().map(state_toward).collect();
@@ -472,7 +477,7 @@ impl Coordination {
                 (link.state, link.sequence) = (state, self.sequence);
             }
             is_pending |= link.route.path == Path::Unknown || link.route.layout < self.layout;
-            is_pending |= link.lossy_since.is_some() && link.route.claim != Claim::Nothing;
+            is_pending |= link.lossy.is_some() && link.route.claim != Claim::Nothing;
             if !link.is_connected {
                 continue;
             }

@@ -35,6 +35,8 @@ const SLOW_FACTOR: u64 = 4;
 const DISK_FLOOR_US: u64 = 100_000;
 /// The write latency above which a disk is compared with the fastest other one, in microseconds. Its node then rejects puts.
 const STALLED_DISK_US: u64 = 1_000_000;
+/// The time for which a member's disk may seem fast because the member has only just returned, in microseconds.
+const WARM_UP_US: u64 = 5_000_000;
 /// The delay below which a link does not become slow, in microseconds. A routed put needs three round trips.
 const LINK_FLOOR_US: u64 = 50_000;
 /// The first quiet period, and the limit up to which it doubles, in microseconds.
@@ -184,12 +186,15 @@ impl ClusterState {
     fn judge_disk(&mut self, cx: &StepContext, samples: &LatencySamples, is_needed: bool) {
         // The disk of a member without weight is always idle.
         let owners = self.map.members().iter().filter(|member| member.weight > 0);
-        let reports = owners.filter_map(|member| self.recent_report(cx, member.id));
+        let reports = owners.clone().filter_map(|member| self.recent_report(cx, member.id));
         let writes_us = reports.clone().map(|report| report.write_us);
-        let against_most = upper_median(writes_us.clone()).map(|usual_us| limit_us(DISK_FLOOR_US, usual_us));
+        let against_most = upper_median(writes_us).map(|usual_us| limit_us(DISK_FLOOR_US, usual_us));
         // Stalled disks must not hide each other. This would not work for reads, because one node may have none.
-        let against_fastest = writes_us.min().map(|fastest_us| limit_us(STALLED_DISK_US, fastest_us));
-        let write_limit_us = against_most.min(against_fastest);
+        let warm =
+            owners.filter(|member| cx.now.monotonic.since(self.peers.times(member.id).0) >= WARM_UP_US);
+        let fastest_us = warm.filter_map(|member| Some(self.recent_report(cx, member.id)?.write_us)).min();
+        let against_fastest = fastest_us.map(|fastest_us| limit_us(STALLED_DISK_US, fastest_us));
+        let write_limit_us = against_most.into_iter().chain(against_fastest).min();
         let usual_read_us = upper_median(reports.map(|report| report.read_us));
         let read_limit_us = usual_read_us.map(|usual_us| limit_us(DISK_FLOOR_US, usual_us));
         let LatencyMonitor { writes, reads, .. } = &mut self.latencies;

@@ -127,6 +127,11 @@ impl Broker {
         lock(&self.outgoing).set_links(links);
     }
 
+    /// Sets the nodes whose network is degraded. Publishers do not wait for them.
+    pub fn set_lossy(&self, nodes: &[NodeId]) {
+        lock(&self.outgoing).lossy = nodes.to_vec();
+    }
+
     /// Recovers lost fragments, and detects the loss of nodes. `members` are the cluster's other members.
     ///
     /// It must be called several times per second.

@@ -156,6 +156,8 @@ pub(crate) struct Outgoing {
     /// The size at which the log is full, in bytes. One message of any size can exceed it.
     max_bytes: usize,
     cursors: BTreeMap<NodeId, Cursor>,
+    /// The nodes for which publishers do not wait.
+    pub(crate) lossy: Vec<NodeId>,
     /// The number of fragments that were discarded although a connected node needed them.
     pub(crate) dropped: u64,
 }
@@ -165,7 +167,7 @@ impl Outgoing {
         let (now, entries) = (Instant::now(), VecDeque::new());
         let log =
             Log { run, started_at: now, finished_at: None, entries, first: 0, discarded_at: now, bytes: 0 };
-        Self { log, max_bytes, cursors: BTreeMap::new(), dropped: 0 }
+        Self { log, max_bytes, cursors: BTreeMap::new(), lossy: Vec::new(), dropped: 0 }
     }
 
     pub(crate) fn links(&self) -> BTreeMap<NodeId, Arc<dyn Link>> {
@@ -219,17 +221,15 @@ impl Outgoing {
         let log = &mut self.log;
         while let Some(entry) = log.entries.front() {
             let (is_full, is_old) = (log.bytes >= max_bytes, entry.published_at.elapsed() >= PATIENCE);
-            let (mut is_needed, mut is_awaited) = (false, false);
-            for cursor in self.cursors.values().filter(|cursor| cursor.acked <= log.first) {
-                is_needed = true;
-                is_awaited |= cursor.link.is_some();
-            }
-            if is_awaited {
-                if !(is_full && is_old) {
+            let mut behind = self.cursors.iter().filter(|(_, cursor)| cursor.acked <= log.first);
+            let mut connected = behind.clone().filter(|(_, cursor)| cursor.link.is_some()).peekable();
+            if connected.peek().is_some() {
+                let is_awaited = !is_old && connected.any(|(node, _)| !self.lossy.contains(node));
+                if !is_full || is_awaited {
                     return;
                 }
                 self.dropped += 1;
-            } else if is_needed && !is_full && !is_old {
+            } else if behind.next().is_some() && !is_full && !is_old {
                 return;
             }
             self.cursors.values_mut().for_each(|cursor| cursor.on_discard(log.first, &entry.part));

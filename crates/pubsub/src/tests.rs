@@ -261,6 +261,21 @@ async fn publisher_stops_waiting_for_unreachable_node() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn publisher_does_not_wait_for_lossy_node_whose_subscribers_are_told() {
+    let ([here, there], link) = pair().await;
+    start(&there);
+    let subscriber = subscribe(&there, Channel, "a");
+    link.lose(usize::MAX);
+    here.publish(message("a", vec![0; 2 << 20])).await;
+    let mut waiting = std::pin::pin!(here.publish(message("a", "next")));
+    assert!(timeout(TICK, &mut waiting).await.is_err());
+    here.set_lossy(&[NodeId(1)]);
+    assert_eq!(timeout(TICK, waiting).await, Ok(0));
+    link.lose(0);
+    assert_eq!(gaps([&subscriber]).await, [true]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn partition_closes_subscribers_once_and_afterward_only_affected_ones() {
     // The sender cannot list 1,000 channels.
     for (channels, is_other_closed) in [(1, false), (1_000, true)] {

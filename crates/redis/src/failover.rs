@@ -47,7 +47,9 @@ impl Monitor {
         let before = self.routes.replace(Arc::clone(&routes))?;
         let has_failed = |old: &&ClientRoute| {
             let new = routes.others.iter().find(|new| new.node == old.node);
-            new.is_none_or(|new| old.is_healthy && !new.is_healthy)
+            // Across a lossy network, members come and go all the time.
+            let is_flapping = routes.is_only_lossy_member() || before.lossy_peers.contains(&old.node);
+            !is_flapping && new.is_none_or(|new| old.is_healthy && !new.is_healthy)
         };
         // A client with one Sentinel connection listens at its master.
         let has_local_failed = before.local.is_healthy && !routes.local.is_healthy;
@@ -86,6 +88,7 @@ mod tests {
         monitor
             .poll(Some(Arc::new(ClientRoutes {
                 degradation: None,
+                lossy_peers: Vec::new(),
                 forbids_copies: false,
                 is_connected: true,
                 is_departing: false,
@@ -113,6 +116,16 @@ mod tests {
         let mut routes = monitor.routes.as_deref().cloned().expect("routes");
         routes.local.is_healthy = false;
         assert_eq!(monitor.poll(Some(Arc::new(routes))).map(|failed| failed.node), Some(NodeId(1)));
+    }
+
+    #[test]
+    fn interruptions_of_lossy_peer_are_not_announced() {
+        let mut monitor = Monitor::default();
+        announces(&mut monitor, Some(false));
+        let mut routes = monitor.routes.as_deref().cloned().expect("routes");
+        routes.lossy_peers.push(NodeId(2));
+        monitor.poll(Some(Arc::new(routes)));
+        assert!(!announces(&mut monitor, None));
     }
 
     #[test]

@@ -154,6 +154,7 @@ mod tests {
         };
         let routes = ClientRoutes {
             degradation: None,
+            lossy_peers: Vec::new(),
             forbids_copies: false,
             is_connected: true,
             is_departing: false,

@@ -27,6 +27,8 @@ pub struct ClientRoutes {
     pub is_departing: bool,
     /// The reason that this node is degraded, if it is.
     pub degradation: Option<Degradation>,
+    /// The other members whose network is degraded.
+    pub lossy_peers: Vec<NodeId>,
     /// Whether reads may come from a provisional replica, whose values must not be copied to other keys.
     pub forbids_copies: bool,
     pub local: ClientRoute,
@@ -39,7 +41,13 @@ impl ClientRoutes {
     #[must_use]
     pub fn should_shed_clients(&self) -> bool {
         let healthy = self.others.iter().filter(|other| other.is_healthy).count();
-        self.degradation.is_some() && 2 * healthy > self.others.len() + 1
+        self.is_only_lossy_member() || self.degradation.is_some() && 2 * healthy > self.others.len() + 1
+    }
+
+    /// Returns `true` if this node's own network explains why other members seem to fail.
+    #[must_use]
+    pub fn is_only_lossy_member(&self) -> bool {
+        self.degradation == Some(Degradation::Network) && self.lossy_peers.is_empty()
     }
 }
 
@@ -83,6 +91,7 @@ impl GlobalStep<'_> {
         let reachable = others.len() + 1;
         let is_connected = 2 * reachable >= layout.members().len() || self.has_any_redis_quorum(reachable);
         let degradation = cluster.peers.degradation(cx.local_id());
+        let is_lossy = |node: &NodeId| cluster.peers.degradation(*node) == Some(Degradation::Network);
         // Without a response from any peer, the replicas can become provisional before these routes are replaced.
         let may_be_provisional = self.has_provisional_replicas() || !cluster.clock.has_samples();
         let forbids_copies = may_be_provisional && !cx.config.allow_provisional_updates;
@@ -90,6 +99,7 @@ impl GlobalStep<'_> {
             is_connected,
             is_departing: self.is_departing(),
             degradation,
+            lossy_peers: cluster.map.others(cx.local_id()).filter(is_lossy).collect(),
             forbids_copies,
             local,
             others,

@@ -73,12 +73,45 @@ fn stalled_disk_of_peer_does_not_hide_own() {
     for _ in 0..24 {
         for (peer, write_us) in [(B, 0), (C, 60 * SECOND)] {
             harness.step(Input::PeerUp(peer));
-            harness.receive_report(peer, LatencyReport { write_us, ..LatencyReport::default() });
+            harness.receive_report(
+                peer,
+                LatencyReport { write_us, read_us: write_us, ..LatencyReport::default() },
+            );
         }
         harness.now += SECOND / 4;
         harness.step(Input::Timer);
     }
     assert_eq!(harness.replica.stats().degraded, 1);
+}
+
+#[test]
+fn returning_peer_does_not_make_equally_slow_disk_stand_out() {
+    let mut harness = harness(3);
+    harness.put(1, client_put("v"));
+    harness.run_beside_peers(6, 60 * SECOND);
+    harness.step(Input::PeerDown(B));
+    for _ in 0..8 {
+        for (peer, write_us) in [(B, 0), (C, 60 * SECOND)] {
+            harness.step(Input::PeerUp(peer));
+            harness.receive_report(
+                peer,
+                LatencyReport { write_us, read_us: write_us, ..LatencyReport::default() },
+            );
+        }
+        harness.now += SECOND / 4;
+        harness.step(Input::Timer);
+    }
+    assert_eq!(harness.replica.stats().degradations, 0);
+}
+
+#[test]
+fn lossy_node_sheds_clients_although_it_suspects_peer() {
+    let mut harness = in_zones("aaa");
+    for reporter in [B, C] {
+        harness.receive_report(reporter, slow_link(LOCAL_ID, harness.replica.process()));
+    }
+    harness.step(Input::PeerSuspect(B));
+    assert!(harness.replica.client_routes().should_shed_clients());
 }
 
 #[test]

@@ -112,6 +112,8 @@ pub(super) struct MainWorker {
     pub(super) is_recovering: bool,
     pub(super) degradation: Option<Degradation>,
     pub(super) has_clock_skew: bool,
+    /// Whether some replicas were provisional at the last check.
+    pub(super) is_provisional: bool,
     /// The stop signal for the other workers. Each drops its receiver once it no longer uses the store.
     pub(super) stop_workers: watch::Sender<bool>,
 }
@@ -296,6 +298,7 @@ impl MainWorker {
                 None => tracing::info!("this node is no longer degraded"),
             }
         }
+        self.worker.shared.pubsub.set_lossy(&routes.lossy_peers);
         self.worker.shared.set_client_routes(routes);
     }
 
@@ -359,9 +362,24 @@ impl MainWorker {
         self.worker.disk.set_live_bytes(&stats);
         self.publish_client_routes();
         self.worker.shared.set_member_metadata(self.worker.replica.member_metadata());
-        let is_serving = stats.partitions_recovering == 0
-            && (stats.partitions_unverified == 0 || self.worker.replica.has_provisional_replicas());
+        self.update_provisional(
+            stats.partitions_unverified > 0 && self.worker.replica.has_provisional_replicas(),
+        );
+        let is_serving =
+            stats.partitions_recovering == 0 && (stats.partitions_unverified == 0 || self.is_provisional);
         self.worker.shared.publish(stats, self.worker.disk.stats(), is_ready && is_serving);
+    }
+
+    fn update_provisional(&mut self, is_provisional: bool) {
+        if is_provisional && !self.is_provisional {
+            tracing::warn!(
+                "replicas are provisional, because no other owner has responded since the start; \
+                 they serve only quorums of one, and may be stale"
+            );
+        } else if !is_provisional && self.is_provisional {
+            tracing::info!("replicas are no longer provisional");
+        }
+        self.is_provisional = is_provisional;
     }
 }
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use gramme_api::{HostStatus, NodeTooOld};
 use gramme_config::bootstrap::{LOST_DISK_MARKER, storage_options};
 use gramme_config::certificates;
-use gramme_config::config::{AUDIT_TARGET, Config};
+use gramme_config::config::Config;
 use gramme_config::ring_file::RingFile;
 use gramme_connections::registry::max_connections;
 use gramme_connections::turns;
@@ -62,18 +62,6 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Reloads the node's certificates. If they are invalid, the current ones stay in use.
-    pub fn reload_certificates(&self, config: &Config) {
-        let renewed = certificates::read(config)
-            .and_then(|credentials| Ok(self.endpoint.set_credentials(Arc::new(credentials))?));
-        match renewed {
-            Ok(()) => tracing::info!(target: AUDIT_TARGET, "audit: reloaded the certificates"),
-            Err(error) => {
-                tracing::error!("cannot reload the certificates; still using the old ones: {error:#}");
-            }
-        }
-    }
-
     /// Returns the local address of the QUIC endpoint used by other nodes and native clients.
     pub fn address(&self) -> std::io::Result<SocketAddr> {
         self.endpoint.local_address()
@@ -335,6 +323,7 @@ impl MainWorker {
             is_recovering: false,
             degradation: None,
             has_clock_skew: false,
+            is_provisional: false,
             stop_workers: watch::Sender::new(false),
         };
         main_worker.worker.perform_startup_effects(effects);

@@ -112,6 +112,9 @@ fn node_that_restarts_alone_serves_quorums_of_one() -> anyhow::Result<()> {
     wait_until_master(&cluster, 0)?;
     let http = cluster.http(0);
     wait_for("the node is ready", || http.get("/readyz").and_then(|reply| reply.assert_status(200)).is_ok())?;
+    wait_for("the log names the state", || {
+        std::fs::read_to_string(cluster.log(0)).is_ok_and(|log| log.contains("replicas are provisional"))
+    })?;
     http.put("/buckets/b/keys/k", &[], b"x")?.assert_status(204)?;
     http.get("/buckets/b/keys/k")?.assert_body(b"x")?;
     http.get("/buckets/b/keys/k?r=2")?.assert_error(503, "unavailable")?;
