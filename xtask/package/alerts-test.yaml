@@ -84,6 +84,15 @@ tests:
         eval_time: 20m
         exp_samples: [{ labels: '{alertname="GrammeNodeDegraded",severity="warning"}', value: 1 }]
 
+  - name: a degraded node relapses
+    interval: 15s
+    input_series:
+      - { series: 'gramme_degraded{instance="n1"}', values: 1x10 0 0 1x9 0 0 1x9 0 0 1x9 }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="GrammeNodeDegraded",alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{ labels: "{}", value: 1 }]
+
   - name: half of the writes fail
     interval: 1m
     input_series:

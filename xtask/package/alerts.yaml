@@ -86,9 +86,9 @@ groups:
           severity: warning
         annotations:
           summary: The last complete backup is too old
-      # Every node reports the check `node-degraded`, but only the slow one sets this gauge.
+      # Every node reports the check `node-degraded`, but only the slow one sets this gauge. The range covers brief recoveries.
       - alert: GrammeNodeDegraded
-        expr: gramme_degraded == 1
+        expr: max_over_time(gramme_degraded[1m]) == 1
         for: 5m
         labels:
           severity: warning

@@ -323,10 +323,17 @@ fn degraded_node(status: &StatusResponse, node: &MemberStatus) -> Option<HealthC
         Degradation::Network => ("network responses", "its network and its CPU load"),
     };
     let name = &node.id;
-    let remedy = if has_spare_owner(status) { "stop or replace" } else { "replace" };
+    let remedy = if has_spare_owner(status) {
+        format!(
+            "stop or replace {name}. Requests with a quorum of all {} replicas fail while it is stopped",
+            status.n
+        )
+    } else {
+        format!("replace {name}")
+    };
     let message = format!(
         "the {operations} of {name} are, or recently were, much slower than those of its peers. Other nodes are \
-         preferred until it has recovered. Check {suspects}. If the fault persists, {remedy} {name}."
+         preferred until it has recovered. Check {suspects}. If the fault persists, {remedy}."
     );
     Some(HealthCheck::new(CheckCode::NodeDegraded, message))
 }
@@ -887,7 +894,7 @@ mod tests {
             status.nodes[1].state = state;
             status.nodes[2].degraded = Some(Degradation::DiskWrites);
             evaluate(&mut status, false);
-            for advice in ["stop or replace n3", "other than n3"] {
+            for advice in ["stop or replace n3", "quorum of all 3 replicas fail", "other than n3"] {
                 let has_advice = status.checks.iter().any(|check| check.message.contains(advice));
                 assert_eq!(has_advice, is_advised, "{status:?}");
             }
