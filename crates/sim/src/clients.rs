@@ -18,6 +18,7 @@ use gramme_step::ClientRequestId;
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 
+use crate::cluster::node_of;
 use crate::history::{BucketKind, History, ReadRecord, WriteId, WriteOutcome, WriteRecord};
 use crate::interpreter::unpack_replies;
 use crate::random::Rng;
@@ -394,13 +395,14 @@ impl Client {
         };
         let last_response = pending.responses.iter().rev().find(|(from, _)| *from == node);
         let Some(response) = last_response.map(|(_, response)| response.as_ref()) else { return false };
-        self.record_response(now, &pending, response, partition_of, history)
+        self.record_response(now, &pending, node, response, partition_of, history)
     }
 
     fn record_response(
         &mut self,
         now: u64,
         pending: &PendingOp,
+        node: NodeId,
         response: &Response,
         partition_of: impl Fn(usize) -> u32,
         history: &mut History,
@@ -423,7 +425,7 @@ impl Client {
                     key,
                     r,
                     by_fallbacks,
-                    by_one_owner: found.owners == 1,
+                    single_reply_at: (found.owners == 1).then(|| node_of(node)),
                     session,
                     values,
                     sent,

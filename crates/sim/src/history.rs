@@ -125,9 +125,9 @@ pub struct ReadRecord {
     /// Fallbacks may lack causal information that the owners have already garbage-collected.
     #[serde(default)]
     pub by_fallbacks: bool,
-    /// Whether exactly one owner counted toward the read.
+    /// The node that coordinated the read, if exactly one owner counted toward it.
     #[serde(default)]
-    pub by_one_owner: bool,
+    pub single_reply_at: Option<usize>,
     /// The IDs of the writes that the client's session had already seen or made, which this read must
     /// reflect.
     #[serde(default)]

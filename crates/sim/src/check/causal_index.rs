@@ -193,11 +193,12 @@ impl<'a> CausalIndex<'a> {
         let is_open = |loss: &DataLoss| {
             let is_whole_disk = loss.synced && loss.key.is_none();
             is_whole_disk
+                && read.single_reply_at == Some(loss.node)
                 && owners.contains(&loss.node)
                 && loss.at <= read.responded
                 && !is_repaired(loss, read)
         };
-        read.by_one_owner && owners.len() > 1 && self.history.data_losses.iter().any(is_open)
+        owners.len() > 1 && self.history.data_losses.iter().any(is_open)
     }
 
     /// Returns `true` if a replica of `id` may have been lost by `end`, through a disk loss or power failure.

@@ -511,7 +511,7 @@ impl Cluster {
                     key,
                     r,
                     by_fallbacks,
-                    by_one_owner: found.owners == 1,
+                    single_reply_at: None,
                     session: Vec::new(),
                     values,
                     sent,

@@ -529,6 +529,6 @@ pub(crate) const fn id_of(node: usize) -> NodeId {
     NodeId(node as u64 + 1)
 }
 
-const fn node_of(id: NodeId) -> usize {
+pub(crate) const fn node_of(id: NodeId) -> usize {
     id.0 as usize - 1
 }
