@@ -109,7 +109,10 @@ pub(super) fn run(gramme: &Path, options: &Options) -> anyhow::Result<()> {
         let version = output(text(&etcd)?, &["--version"])?;
         println!("\n{}\n{ETCD_NOTES}", version.lines().next().unwrap_or_default());
     }
-    result
+    result?;
+    let missed = rows.iter().filter(|row| row.server == "Gramme" && !row.meets_target(&rows)).count();
+    anyhow::ensure!(missed == 0, "Gramme missed the target in {missed} rows");
+    Ok(())
 }
 
 /// Appends the rows for one cluster size. Only one cluster runs at a time.
