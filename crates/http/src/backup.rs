@@ -104,8 +104,9 @@ pub(crate) async fn start(handle: &Handle, parts: &Parts) -> Result<Response, Ht
         let Some(NodeResponse::Status(status)) = handle.request(ClientRequest::Status).await else {
             return Err(HttpError::shutting_down(false));
         };
-        // By the earliest time, no live value counts as expired.
-        let Some(unix_ms) = status.unix_ms.or(is_partial.then_some(status.earliest_unix_ms)) else {
+        // By the earliest time, no live value counts as expired. It may be wrong, so it must not date a complete backup.
+        let is_incomplete = is_partial && status.nodes.iter().any(|node| node.state != MemberState::Alive);
+        let Some(unix_ms) = status.unix_ms.or(is_incomplete.then_some(status.earliest_unix_ms)) else {
             let message = "this node's clock is skewed against half of the members, so it is unknown which values have \
                  expired. Correct the clocks, and try again";
             return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "clock-skew", message));

@@ -536,7 +536,7 @@ paths:
       tags: [cluster]
       summary: "Wait until the owners have all acknowledged writes, for backups"
       parameters:
-        - { name: partial, in: query, description: Whether the earliest time is used if the clocks disagree, schema: { type: boolean } }
+        - { name: partial, in: query, description: Whether the earliest time is used if the clocks disagree and a member is unreachable, schema: { type: boolean } }
       responses:
         "200": { description: "The start time, and the members that still hold writes for others", content: { application/json: { schema: { type: object } } } }
         default: { $ref: "#/components/responses/error" }

@@ -127,7 +127,7 @@ impl Broker {
         lock(&self.outgoing).set_links(links);
     }
 
-    /// Sets the nodes whose network is degraded. Publishers do not wait for them.
+    /// Sets the nodes whose network is degraded. Publishers wait only briefly for them.
     pub fn set_lossy(&self, nodes: &[NodeId]) {
         lock(&self.outgoing).lossy = nodes.to_vec();
     }

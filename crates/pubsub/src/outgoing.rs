@@ -30,6 +30,8 @@ const FRAGMENT_BYTES: usize = 16 << 10;
 const MAX_LISTED_BYTES: usize = 48 << 10;
 /// The number of unacknowledged fragments that even a congested connection gets, so that repairs cannot stop the stream.
 const MIN_WINDOW: u64 = 2 * FRAGMENTS_PER_ACK;
+/// Replaces `PATIENCE` for a node whose network is degraded. It is enough for one that has already recovered.
+const LOSSY_PATIENCE: Duration = Duration::from_millis(200);
 /// The maximum time for which a stopping node waits for acknowledgments.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -156,7 +158,7 @@ pub(crate) struct Outgoing {
     /// The size at which the log is full, in bytes. One message of any size can exceed it.
     max_bytes: usize,
     cursors: BTreeMap<NodeId, Cursor>,
-    /// The nodes for which publishers do not wait.
+    /// The nodes whose network is degraded.
     pub(crate) lossy: Vec<NodeId>,
     /// The number of fragments that were discarded although a connected node needed them.
     pub(crate) dropped: u64,
@@ -220,16 +222,18 @@ impl Outgoing {
     fn discard(&mut self, max_bytes: usize) {
         let log = &mut self.log;
         while let Some(entry) = log.entries.front() {
-            let (is_full, is_old) = (log.bytes >= max_bytes, entry.published_at.elapsed() >= PATIENCE);
+            let is_full = log.bytes >= max_bytes;
+            let age = entry.published_at.elapsed();
             let mut behind = self.cursors.iter().filter(|(_, cursor)| cursor.acked <= log.first);
             let mut connected = behind.clone().filter(|(_, cursor)| cursor.link.is_some()).peekable();
             if connected.peek().is_some() {
-                let is_awaited = !is_old && connected.any(|(node, _)| !self.lossy.contains(node));
+                let patience = |node| if self.lossy.contains(node) { LOSSY_PATIENCE } else { PATIENCE };
+                let is_awaited = connected.any(|(node, _)| age < patience(node));
                 if !is_full || is_awaited {
                     return;
                 }
                 self.dropped += 1;
-            } else if behind.next().is_some() && !is_full && !is_old {
+            } else if behind.next().is_some() && !is_full && age < PATIENCE {
                 return;
             }
             self.cursors.values_mut().for_each(|cursor| cursor.on_discard(log.first, &entry.part));

@@ -261,15 +261,15 @@ async fn publisher_stops_waiting_for_unreachable_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn publisher_does_not_wait_for_lossy_node_whose_subscribers_are_told() {
+async fn publisher_waits_briefly_for_lossy_node_whose_subscribers_are_told() {
     let ([here, there], link) = pair().await;
     start(&there);
     let subscriber = subscribe(&there, Channel, "a");
     link.lose(usize::MAX);
     here.publish(message("a", vec![0; 2 << 20])).await;
     let mut waiting = std::pin::pin!(here.publish(message("a", "next")));
-    assert!(timeout(TICK, &mut waiting).await.is_err());
     here.set_lossy(&[NodeId(1)]);
+    assert!(timeout(TICK / 2, &mut waiting).await.is_err());
     assert_eq!(timeout(TICK, waiting).await, Ok(0));
     link.lose(0);
     assert_eq!(gaps([&subscriber]).await, [true]);

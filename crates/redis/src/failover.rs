@@ -27,13 +27,27 @@ pub(crate) struct Monitor {
     /// The last usable routes.
     routes: Option<Arc<ClientRoutes>>,
     unusable_polls: u32,
-    repetition: Option<Repetition>,
+    repetition: Option<Delayed>,
+    /// The members that have disappeared across a lossy network. They are announced unless they return in time.
+    absences: Vec<Delayed>,
 }
 
-/// An announcement that has yet to be repeated.
-struct Repetition {
+/// An announcement that is due later.
+struct Delayed {
     failed: ClientRoute,
     remaining_polls: u32,
+}
+
+impl Delayed {
+    fn new(failed: &ClientRoute) -> Self {
+        Self { failed: failed.clone(), remaining_polls: REPEAT_POLLS }
+    }
+
+    /// Counts one poll. Returns `true` if the announcement is due.
+    const fn count_down(&mut self) -> bool {
+        self.remaining_polls -= 1;
+        self.remaining_polls == 0
+    }
 }
 
 impl Monitor {
@@ -45,24 +59,27 @@ impl Monitor {
         };
         self.unusable_polls = 0;
         let before = self.routes.replace(Arc::clone(&routes))?;
-        let has_failed = |old: &&ClientRoute| {
-            let new = routes.others.iter().find(|new| new.node == old.node);
-            // Across a lossy network, members come and go all the time.
-            let is_flapping = routes.is_only_lossy_member() || before.lossy_peers.contains(&old.node);
-            !is_flapping && new.is_none_or(|new| old.is_healthy && !new.is_healthy)
-        };
+        let find = |node| routes.others.iter().find(|new| new.node == node);
         // A client with one Sentinel connection listens at its master.
-        let has_local_failed = before.local.is_healthy && !routes.local.is_healthy;
-        let local = has_local_failed.then_some(&before.local);
-        if let Some(failed) = local.or_else(|| before.others.iter().find(has_failed)) {
-            self.repetition = Some(Repetition { failed: failed.clone(), remaining_polls: REPEAT_POLLS });
+        let mut failed = (before.local.is_healthy && !routes.local.is_healthy).then_some(&before.local);
+        for old in &before.others {
+            if find(old.node).is_some_and(|new| new.is_healthy || !old.is_healthy) {
+                continue;
+            }
+            // Across a lossy network, members come and go all the time.
+            if routes.is_only_lossy_member() || before.lossy_peers.contains(&old.node) {
+                self.absences.push(Delayed::new(old));
+            } else {
+                failed.get_or_insert(old);
+            }
+        }
+        self.absences.retain(|absence| find(absence.failed.node).is_none());
+        if let Some(failed) = failed {
+            self.repetition = Some(Delayed::new(failed));
             return Some(failed.clone());
         }
-        let due = self.repetition.take_if(|repetition| {
-            repetition.remaining_polls -= 1;
-            repetition.remaining_polls == 0
-        });
-        due.map(|repetition| repetition.failed)
+        let absent = self.absences.extract_if(.., Delayed::count_down).last();
+        self.repetition.take_if(Delayed::count_down).or(absent).map(|delayed| delayed.failed)
     }
 
     pub(crate) fn should_be_open(&self) -> bool {
@@ -119,13 +136,15 @@ mod tests {
     }
 
     #[test]
-    fn interruptions_of_lossy_peer_are_not_announced() {
+    fn only_long_absence_of_lossy_peer_is_announced() {
         let mut monitor = Monitor::default();
         announces(&mut monitor, Some(false));
         let mut routes = monitor.routes.as_deref().cloned().expect("routes");
         routes.lossy_peers.push(NodeId(2));
-        monitor.poll(Some(Arc::new(routes)));
-        assert!(!announces(&mut monitor, None));
+        for (polls, expected) in [(REPEAT_POLLS - 1, 0), (REPEAT_POLLS - 1, 0), (3 * REPEAT_POLLS, 1)] {
+            assert!(monitor.poll(Some(Arc::new(routes.clone()))).is_none());
+            assert_eq!((0..polls).filter(|_| announces(&mut monitor, None)).count(), expected);
+        }
     }
 
     #[test]

@@ -37,11 +37,15 @@ pub struct ClientRoutes {
 }
 
 impl ClientRoutes {
-    /// Returns `true` if this node is degraded, and most reachable members are healthy and can take its clients.
+    /// Returns `true` if this node is degraded, and enough members are healthy to take its clients.
     #[must_use]
     pub fn should_shed_clients(&self) -> bool {
         let healthy = self.others.iter().filter(|other| other.is_healthy).count();
-        self.is_only_lossy_member() || self.degradation.is_some() && 2 * healthy > self.others.len() + 1
+        if self.is_only_lossy_member() {
+            // This node often misses the heartbeats of healthy members.
+            return healthy > 0;
+        }
+        self.degradation.is_some() && 2 * healthy > self.others.len() + 1
     }
 
     /// Returns `true` if this node's own network explains why other members seem to fail.

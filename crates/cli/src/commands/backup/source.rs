@@ -113,8 +113,8 @@ impl Source {
 
     /// Reads the node's clock, in Unix milliseconds. An estimate could be later than the time at which the command exits.
     pub(super) fn read_clock(&self) -> anyhow::Result<u64> {
-        let start: StartResponse =
-            get_json(&self.client, "/admin/backup/start?timeout=1&partial=true", self.patience)?;
+        let path = format!("/admin/backup/start?timeout=1&partial={}", self.is_partial);
+        let start: StartResponse = get_json(&self.client, &path, self.patience)?;
         Ok(start.started_at_ms.max(self.started_at_ms))
     }
 
