@@ -51,6 +51,8 @@ const REPORT_TTL_US: u64 = 15_000_000;
 #[derive(Debug, Default)]
 pub struct LatencySamples {
     pub write_us: u64,
+    /// The age of the oldest unfinished write.
+    pub pending_write_us: u64,
     pub read_us: u64,
     /// The delay of each probed link beyond what its distance explains.
     pub links_us: BTreeMap<NodeId, u64>,
@@ -142,6 +144,9 @@ struct Link {
 #[derive(Debug, Default)]
 pub(crate) struct LatencyMonitor {
     writes: Resource,
+    /// The latest sample of a finished write. A slow disk must not seem fast while it is idle because puts fail, or when
+    /// its next write has only just begun.
+    last_write_us: u64,
     reads: Resource,
     links: BTreeMap<NodeId, Link>,
     report: Option<LatencyReport>,
@@ -169,12 +174,15 @@ impl ClusterState {
         let is_needed = 2 * self.peers.degraded_count() > self.map.members().len();
         self.judge_disk(cx, samples, is_needed);
         self.judge_links(cx, samples, is_needed);
-        let LatencyMonitor { writes, reads, links, report } = &mut self.latencies;
+        let LatencyMonitor { writes, last_write_us, reads, links, report } = &mut self.latencies;
+        if samples.write_us > samples.pending_write_us {
+            *last_write_us = samples.write_us;
+        }
         let slow_writes = writes.is_marked().then_some(Degradation::DiskWrites);
         let slow_reads = reads.is_marked().then_some(Degradation::DiskReads);
         let slow_links = links.iter().filter(|(_, link)| link.resource.is_marked());
         *report = Some(LatencyReport {
-            write_us: writes.worst_us(),
+            write_us: writes.worst_us().max(*last_write_us),
             read_us: reads.worst_us(),
             disk: slow_writes.or(slow_reads),
             slow_links: slow_links.map(|(&node, link)| SlowLink { node, process: link.process }).collect(),

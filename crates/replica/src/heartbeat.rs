@@ -68,6 +68,7 @@ impl GlobalStep<'_> {
             LatencySamples { links_us: self.shard.probes.take_samples(now), ..LatencySamples::default() };
         self.for_each_shard(|_, shard| {
             samples.write_us = samples.write_us.max(shard.cx.take_write_latency());
+            samples.pending_write_us = samples.pending_write_us.max(shard.cx.commit_lag_us());
             samples.read_us = samples.read_us.max(shard.store.take_read_latency(now));
             samples.is_active |= std::mem::take(&mut shard.is_active);
         });

@@ -3,6 +3,7 @@
 use gramme_api::CoordinatorScope;
 use gramme_ring::{Member, NodeId, PlanRequest, plan};
 use gramme_step::{Input, StoredState};
+use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Degradation, Heartbeat, LatencyReport, SlowLink};
 
 use crate::harness::*;
@@ -102,6 +103,22 @@ fn returning_peer_does_not_make_equally_slow_disk_stand_out() {
         harness.step(Input::Timer);
     }
     assert_eq!(harness.replica.stats().degradations, 0);
+}
+
+#[test]
+fn disk_reports_its_last_write_until_next_one_ends() {
+    let mut harness = harness(3);
+    harness.put(1, client_put("v"));
+    harness.run_beside_peers(3, 3 * SECOND);
+    harness.commit_all();
+    harness.run_beside_peers(8, 3 * SECOND);
+    harness.put(2, client_put("w"));
+    harness.run_beside_peers(2, 3 * SECOND);
+    let reported_us = harness.sent.iter().rev().find_map(|(_, _, message)| match message {
+        PeerMessage::Heartbeat(heartbeat) => Some(heartbeat.latencies.as_ref()?.write_us),
+        _ => None,
+    });
+    assert_eq!(reported_us, Some(3 * SECOND));
 }
 
 #[test]
