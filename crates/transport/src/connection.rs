@@ -7,6 +7,7 @@
 //! On a slow link, megabytes of foreground data can wait for many seconds. Connections between nodes therefore have a
 //! third stream for control messages. QUIC sends it first, and it shares no buffer or memory pool with the data.
 
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -51,9 +52,8 @@ pub const EXPIRED_REASON: &str = "the certificate has expired";
 pub const RETIRED_CA_REASON: &str = "the certificate's CA is no longer trusted";
 /// The close reason for a client that does not read its replies.
 const SLOW_READER_REASON: &str = "the client is not reading its replies";
-/// The QUIC priorities of large frames. A partial frame is useless, so each has a lower one than its predecessor. Disabling
-/// quinn's `send_fairness` would not do: it then finishes the current stream even before one of a higher priority.
-const LARGE_FRAME_PRIORITIES: std::ops::Range<i32> = 0..1 << 30;
+/// The number of QUIC priorities for the large frames of one [`Priority`].
+const LARGE_FRAME_PRIORITIES: i32 = 1 << 29;
 
 /// A large frame queued for sending, with its permits from the connection's memory pool and the pool shared
 /// with other connections, and the sender's guard.
@@ -68,6 +68,17 @@ pub enum Priority {
     Foreground,
     /// The frame is sent after all pending foreground frames.
     Background,
+}
+
+impl Priority {
+    /// Returns the QUIC priority of the long-lived stream. Large frames use the priorities just below it.
+    const fn quic_priority(self) -> i32 {
+        match self {
+            Self::Control => LARGE_FRAME_PRIORITIES + 2,
+            Self::Foreground => LARGE_FRAME_PRIORITIES + 1,
+            Self::Background => 0,
+        }
+    }
 }
 
 /// A connection identifier that is unique within this process.
@@ -128,7 +139,8 @@ struct Inner {
     control: SendBuffer,
     foreground: SendBuffer,
     background: SendBuffer,
-    large: mpsc::UnboundedSender<QueuedLargeFrame>,
+    large_foreground: mpsc::UnboundedSender<QueuedLargeFrame>,
+    large_background: mpsc::UnboundedSender<QueuedLargeFrame>,
     /// The memory pool for large frames that are queued for sending.
     large_send_memory: ByteSemaphore,
     /// The limits shared by all client connections. `None` unless this is an inbound client connection.
@@ -229,7 +241,7 @@ impl Connection {
         if frame.body.len() <= LARGE_FRAME_THRESHOLD_BYTES {
             return self.inner.foreground.push(&frame);
         }
-        self.send_on_own_stream(frame, None)
+        self.send_on_own_stream(Priority::Foreground, frame, None)
     }
 
     /// Queues a frame for sending at the given priority, letting `encode` write the body directly into the
@@ -274,7 +286,7 @@ impl Connection {
     ) -> Result<(), SendError> {
         self.inner.is_used.store(true, Ordering::Relaxed);
         match self.send_buffer(priority).push_with(header, &mut guard, encode)? {
-            Some(large) => self.send_on_own_stream(large, guard),
+            Some(large) => self.send_on_own_stream(priority, large, guard),
             None => Ok(()),
         }
     }
@@ -296,7 +308,12 @@ impl Connection {
     }
 
     /// Sends a large frame on its own stream.
-    fn send_on_own_stream(&self, frame: Frame, guard: Option<SendGuard>) -> Result<(), SendError> {
+    fn send_on_own_stream(
+        &self,
+        priority: Priority,
+        frame: Frame,
+        guard: Option<SendGuard>,
+    ) -> Result<(), SendError> {
         if frame.size() > MAX_FRAME_BYTES {
             return Err(SendError::TooLarge);
         }
@@ -314,7 +331,11 @@ impl Connection {
             }
             (None, None) => None,
         };
-        self.inner.large.send((frame, (own, shared, guard))).map_err(|_| SendError::Closed)
+        let queue = match priority {
+            Priority::Control | Priority::Foreground => &self.inner.large_foreground,
+            Priority::Background => &self.inner.large_background,
+        };
+        queue.send((frame, (own, shared, guard))).map_err(|_| SendError::Closed)
     }
 
     /// Returns how long the peer has left sent data unacknowledged.
@@ -415,7 +436,8 @@ pub(crate) async fn establish(
         }
         Err(_) => return Err(ConnectError::TimedOut),
     };
-    let (large, large_frames) = mpsc::unbounded_channel();
+    let (large_foreground, foreground_frames) = mpsc::unbounded_channel();
+    let (large_background, background_frames) = mpsc::unbounded_channel();
     let send_buffer = |shared| match peer_pools {
         Some(pools) => SendBuffer::for_peer(pools),
         None => SendBuffer::new(SEND_BUFFER_BYTES, SEND_BUFFER_FRAMES, shared),
@@ -432,7 +454,8 @@ pub(crate) async fn establish(
         control: SendBuffer::new(CONTROL_BUFFER_BYTES, SEND_BUFFER_FRAMES, None),
         foreground: send_buffer(client_limits.map(|client_limits| client_limits.send_memory.clone())),
         background: send_buffer(None),
-        large,
+        large_foreground,
+        large_background,
         large_send_memory: ByteSemaphore::new(
             peer_pools.map_or(MAX_QUEUED_LARGE_BYTES, |pools| pools.large_bytes),
         ),
@@ -457,7 +480,9 @@ pub(crate) async fn establish(
     if sink.events.send(ConnectionEvent::Established(connection.clone())).await.is_err() {
         connection.close("going away");
     }
-    start_tasks(&connection, streams, large_frames, sink);
+    tokio::spawn(send_large(connection.clone(), Priority::Foreground, foreground_frames));
+    tokio::spawn(send_large(connection.clone(), Priority::Background, background_frames));
+    start_tasks(&connection, streams, sink);
     Ok(connection)
 }
 
@@ -477,12 +502,12 @@ async fn open_streams(quic: &quinn::Connection, protocol: Protocol) -> Result<Ve
             Side::Server => quic.accept_bi().await,
         }
         .map_err(|error| error.to_string())?;
-        let (type_byte, quic_priority) = match priority {
-            Priority::Foreground => (1, LARGE_FRAME_PRIORITIES.end),
-            Priority::Background => (2, LARGE_FRAME_PRIORITIES.start - 1),
-            Priority::Control => (3, LARGE_FRAME_PRIORITIES.end + 1),
+        let type_byte = match priority {
+            Priority::Foreground => 1,
+            Priority::Background => 2,
+            Priority::Control => 3,
         };
-        let _ = send.set_priority(quic_priority);
+        let _ = send.set_priority(priority.quic_priority());
         let mut preface = PREFACE.to_vec();
         preface.push(type_byte);
         send.write_all(&preface).await.map_err(|error| error.to_string())?;
@@ -496,19 +521,13 @@ async fn open_streams(quic: &quinn::Connection, protocol: Protocol) -> Result<Ve
     Ok(streams)
 }
 
-fn start_tasks(
-    connection: &Connection,
-    streams: Vec<Stream>,
-    large: mpsc::UnboundedReceiver<QueuedLargeFrame>,
-    sink: EventSink,
-) {
+fn start_tasks(connection: &Connection, streams: Vec<Stream>, sink: EventSink) {
     let events = &sink.events;
     connection.inner.quic.set_max_concurrent_bi_streams(VarInt::from_u32(streams.len() as u32));
     for Stream { priority, send, receive } in streams {
         tokio::spawn(write_stream(connection.clone(), send, priority));
         tokio::spawn(read_stream(connection.clone(), receive, priority, events.clone()));
     }
-    tokio::spawn(send_large(connection.clone(), large));
     tokio::spawn(receive_large(connection.clone(), events.clone()));
     tokio::spawn(monitor_liveness(connection.clone(), sink));
 }
@@ -615,8 +634,23 @@ fn handle_control_frame(connection: &Connection, frame: &Frame) -> bool {
     }
 }
 
-async fn send_large(connection: Connection, mut frames: mpsc::UnboundedReceiver<QueuedLargeFrame>) {
-    for priority in LARGE_FRAME_PRIORITIES.rev().cycle() {
+/// Sends the large frames of one priority in order.
+///
+/// A partial frame is useless, so each has a lower QUIC priority than its predecessor. Disabling quinn's `send_fairness`
+/// would not do: it then finishes the current stream even before one of a higher priority.
+async fn send_large(
+    connection: Connection,
+    priority: Priority,
+    mut frames: mpsc::UnboundedReceiver<QueuedLargeFrame>,
+) {
+    let mut in_flight = VecDeque::new();
+    for position in (1..=LARGE_FRAME_PRIORITIES).cycle() {
+        // Background frames leave one of the peer's streams for foreground frames.
+        if in_flight.len() == MAX_CONCURRENT_LARGE_FRAMES - 1
+            && let Some(oldest) = in_flight.pop_front()
+        {
+            let _ = SendStream::stopped(&oldest).await;
+        }
         // This task holds the connection, which holds the channel's sender, so the channel alone never ends
         // this loop.
         let frame = tokio::select! {
@@ -633,12 +667,12 @@ async fn send_large(connection: Connection, mut frames: mpsc::UnboundedReceiver<
         let mut stream = None;
         let sent = tokio::time::timeout(
             large_frame_timeout(&connection),
-            send_one(&connection, &mut stream, priority, &bytes),
+            send_one(&connection, &mut stream, priority.quic_priority() - position, &bytes),
         )
         .await;
         if !matches!(sent, Ok(Ok(()))) {
             // A dropped stream ends normally, and the peer would take the partial frame for a protocol violation.
-            let _ = stream.map(|mut stream| stream.reset(CLOSED));
+            let _ = stream.take().map(|mut stream| stream.reset(CLOSED));
             if connection.is_closed() {
                 return;
             }
@@ -648,6 +682,9 @@ async fn send_large(connection: Connection, mut frames: mpsc::UnboundedReceiver<
         }
         if sent.is_err() {
             tracing::warn!(role = ?connection.inner.role, bytes = bytes.len(), "timed out while sending a large message");
+        }
+        if priority == Priority::Background {
+            in_flight.extend(stream);
         }
     }
 }

@@ -127,6 +127,33 @@ async fn control_frame_arrives_while_data_fills_all_buffers_and_windows() {
     drop(unhandled);
 }
 
+#[tokio::test(start_paused = true)]
+async fn frames_overtake_large_background_frames() {
+    for backlog_frame_bytes in [300_000, 3 << 20] {
+        let ca = CertificateAuthority::create("test").expect("a CA");
+        let net = SimNetwork::new(1, Conditions::default());
+        let [(_receiver, mut received), (sender, _events)] =
+            [1, 2].map(|port| side(&net, port, &ca, &ca.issue_node(&[]).expect("a node")));
+        let connection = sender.connect(address(1), Protocol::Node, None).await.expect("a connection");
+        let bottleneck = Bottleneck { bytes_per_second: 100_000, max_delay: Duration::from_millis(200) };
+        net.add_bottleneck(&[address(2)], bottleneck);
+        for id in 10..18 {
+            assert!(try_send(&connection, Priority::Background, id, backlog_frame_bytes));
+        }
+        sleep(Duration::from_millis(500)).await;
+        assert!(try_send(&connection, Priority::Background, 2, 50_000));
+        assert!(try_send(&connection, Priority::Foreground, 1, 200_000));
+
+        let mut ids = Vec::new();
+        while ids.len() < 4 {
+            if let ConnectionEvent::Frames { frames, .. } = received.recv().await.expect("an event") {
+                ids.extend(frames.iter().map(|frame| frame.id));
+            }
+        }
+        assert_eq!(ids, [1, 2, 10, 11], "{backlog_frame_bytes} bytes");
+    }
+}
+
 /// What the nodes of two sites observe while they saturate the link between them.
 #[derive(Debug)]
 struct Saturation {
