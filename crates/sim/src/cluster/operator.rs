@@ -71,7 +71,9 @@ impl Cluster {
             if self.nodes[node].is_removed || self.nodes[node].replica.is_none() {
                 continue;
             }
-            let losses = self.peer_data_losses(node);
+            let mut losses = self.peer_data_losses(node);
+            // Health does not wait for non-members. When one reconnects, it can report a timeline that was really lost.
+            losses.retain(|&(peer, _), _| self.is_connected_to_all_non_members(peer));
             self.restart_with_disk(node, restart_disk);
             if !self.wait_until_healthy() {
                 return;
@@ -122,6 +124,16 @@ impl Cluster {
         };
         let members = self.layout.members().iter().map(|member| node_of(member.id));
         members.filter(|other| *other != node).filter_map(losses).collect()
+    }
+
+    fn is_connected_to_all_non_members(&self, node: usize) -> bool {
+        let is_non_member = |other: &usize| {
+            self.nodes[*other].replica.is_some() && self.layout.member(self.id(*other)).is_none()
+        };
+        self.live_nodes()
+            .into_iter()
+            .filter(is_non_member)
+            .all(|other| self.network.is_connected(node, other))
     }
 
     /// Polls the status every second until the cluster is healthy. Returns `false` on timeout.
