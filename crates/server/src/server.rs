@@ -151,7 +151,7 @@ impl Server {
             https: tls,
         };
         let reload = Arc::new(Notify::new());
-        let watcher = tokio::spawn(watcher.run(Arc::clone(&reload)));
+        let mut watcher = tokio::spawn(watcher.run(Arc::clone(&reload)));
         on_ready();
         let is_stop_requested = loop {
             tokio::select! {
@@ -181,6 +181,12 @@ impl Server {
                     continue;
                 }
                 () = &mut orphaned => tracing::warn!("gramme dev has exited; shutting down"),
+                // Without renewals, the node would fail only when its certificate expires.
+                Ok(Err(error)) = &mut watcher => {
+                    drop(stop);
+                    stop_driver(driver, serving, true, controls).await?;
+                    anyhow::bail!("cannot renew or reload certificates: {error}. Start the node again");
+                }
                 // In these two cases, stopping the driver returns the cause.
                 () = driver.handle.shared.reopen_due.notified() => {
                     tracing::warn!("the store needs a repair; shutting down");
