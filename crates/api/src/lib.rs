@@ -22,11 +22,12 @@ pub use properties::{
     USERS,
 };
 pub use request::{
-    ClientGet, ClientListKeys, ClientPut, ClientRequest, ClientWatch, ClusterStatus, Cursor, DataLossReport,
-    ExchangeProgress, ExplainResult, ExportPage, ExportSources, GcBlocker, GetResult, HintBacklog,
-    HostStatus, INDEXES, IndexItem, IndexResult, IndexStatus, KeysPage, LeafDigests, MAX_PLAN_CHANGES,
-    MAX_WAIT_MS, NodeStatus, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, PutResult, RangeResult,
-    RecoveringPartition, ReplicaContent, ReplicaInfo, Response, ScrubProgress, TransferNode, TransfersView,
+    ClientGet, ClientListKeys, ClientPut, ClientRequest, ClientWatch, ClusterStatus, ClusterTime, Cursor,
+    DataLossReport, ExchangeProgress, ExplainResult, ExportPage, ExportSources, GcBlocker, GetResult,
+    HintBacklog, HostStatus, INDEXES, IndexItem, IndexResult, IndexStatus, KeysPage, LeafDigests,
+    MAX_PLAN_CHANGES, MAX_WAIT_MS, NodeStatus, PlanChange, PlanCommand, PlanError, PlanNode, PlanView,
+    PutResult, RangeResult, RecoveringPartition, ReplicaContent, ReplicaInfo, Response, ScrubProgress,
+    TransferNode, TransfersView,
 };
 pub use signing::SigningKeys;
 pub use stats::Stats;

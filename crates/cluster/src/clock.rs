@@ -19,6 +19,7 @@
 
 use std::collections::BTreeMap;
 
+use gramme_api::ClusterTime;
 use gramme_base::{DecodeError, planted};
 use gramme_object::TimeBounds;
 use gramme_ring::NodeId;
@@ -251,15 +252,14 @@ impl ClockMonitor {
         self.skewed_median(now, None)
     }
 
-    /// Returns the result of [`Self::now_ms`], or `None` if the clock is skewed and no majority corrects it.
-    pub fn agreed_ms(&self, now: Now) -> Option<u64> {
-        let is_disputed = self.skew(now).is_some() && self.skewed_median(now, Some(0)).is_none();
-        (!is_disputed).then(|| self.now_ms(now))
-    }
-
-    /// Returns the earliest of the times between which [`Self::agreed_ms`] cannot decide, in Unix milliseconds.
-    pub fn earliest_ms(&self, now: Now) -> u64 {
-        now.wall_clock_us.saturating_add_signed(self.skew(now).unwrap_or_default().min(0)) / 1_000
+    /// Returns the result of [`Self::now_ms`], unless the clock is skewed and no majority corrects it.
+    pub fn cluster_time(&self, now: Now) -> ClusterTime {
+        match self.skew(now) {
+            Some(skew_us) if self.skewed_median(now, Some(0)).is_none() => ClusterTime::Disputed {
+                earliest_ms: now.wall_clock_us.saturating_add_signed(skew_us.min(0)) / 1_000,
+            },
+            _ => ClusterTime::Agreed { unix_ms: self.now_ms(now) },
+        }
     }
 
     /// Returns the offset of a peer's clock from this node's skew-corrected time, in microseconds, if it
@@ -284,14 +284,26 @@ impl ClockMonitor {
 
     /// Returns the time for the timestamps of new writes, in Unix microseconds.
     ///
-    /// A TTL starts at the timestamp, so a slow clock would end locks early at all other nodes. The time therefore
-    /// follows the clocks that are ahead within the tolerated skew, as far as a majority of all nodes has reached.
-    /// In a tie, the other half may be wrong, and must not affect this node's writes.
+    /// The time follows the clocks that are ahead, as far as a majority of all nodes has reached. In a tie, the other
+    /// half may be wrong, and a write with its time would treat live keys as expired.
     pub fn write_time_us(&self, now: Now) -> u64 {
+        self.time_reached_by(self.peers.len().div_ceil(2) + 1, now)
+    }
+
+    /// Returns the time at which the TTLs of new writes start, in Unix milliseconds.
+    ///
+    /// In a tie, this is the later clock. It is unknown which one is right, and a lock must not end early at either.
+    pub fn ttl_start_ms(&self, now: Now) -> u64 {
+        self.time_reached_by(self.peers.len() / 2 + 1, now) / 1_000
+    }
+
+    /// Returns the latest time that the clocks of `peer_count` peers have reached, in Unix microseconds. Returns the local
+    /// time if fewer are ahead within the tolerated skew.
+    fn time_reached_by(&self, peer_count: usize, now: Now) -> u64 {
         let is_ahead = |offset: &i64| *offset > SYNCHRONIZED_US && !exceeds_max_skew(*offset);
         let mut ahead: Vec<i64> = self.offsets(now).filter(is_ahead).collect();
         ahead.sort_unstable();
-        match ahead.iter().nth_back(self.peers.len().div_ceil(2)) {
+        match ahead.iter().nth_back(peer_count - 1) {
             Some(offset) => now.wall_clock_us.saturating_add_signed(*offset),
             None => self.now_us(now),
         }

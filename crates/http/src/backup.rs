@@ -13,7 +13,7 @@ use gramme_admin::backup::{
 use gramme_admin::rows::{LAST_HASH_HEADER, MISSING_REPLICAS_HEADER, NEXT_AFTER_HEADER, Row};
 use gramme_admin::sanitize::encode_segment;
 use gramme_api::{
-    ClientRequest, ExportSources, NodeStatus, PropertiesPatch, Response as NodeResponse, Scope,
+    ClientRequest, ClusterTime, ExportSources, NodeStatus, PropertiesPatch, Response as NodeResponse, Scope,
 };
 use gramme_gossip::MemberState;
 use gramme_object::{Key, limits};
@@ -106,10 +106,14 @@ pub(crate) async fn start(handle: &Handle, parts: &Parts) -> Result<Response, Ht
         };
         // By the earliest time, no live value counts as expired. It may be wrong, so it must not date a complete backup.
         let is_incomplete = is_partial && status.nodes.iter().any(|node| node.state != MemberState::Alive);
-        let Some(unix_ms) = status.unix_ms.or(is_incomplete.then_some(status.earliest_unix_ms)) else {
-            let message = "this node's clock is skewed against half of the members, so it is unknown which values have \
-                 expired. Correct the clocks, and try again";
-            return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "clock-skew", message));
+        let unix_ms = match status.time {
+            ClusterTime::Agreed { unix_ms } => unix_ms,
+            ClusterTime::Disputed { earliest_ms } if is_incomplete => earliest_ms,
+            ClusterTime::Disputed { .. } => {
+                let message = "this node's clock is skewed against half of the members, so it is unknown which values have \
+                     expired. Correct the clocks, and try again";
+                return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "clock-skew", message));
+            }
         };
         // Wall clocks can be wrong or jump, so only monotonic time proves that a confirmation follows the start.
         let (start_us, started_at_ms) = *first_status_times.get_or_insert((status.monotonic_us, unix_ms));

@@ -250,6 +250,7 @@ fn run(object: &Object, at: usize, now: u64, has_patches: bool, command: Command
         is_replicated: true,
         stable_before_ms: 0,
         ttl: 0,
+        ttl_start_ms: 0,
         max_collection_bytes: 1_000,
         max_string_bytes: 1_000,
         patches: has_patches.then_some(PatchPolicy {

@@ -56,6 +56,7 @@ impl Replicas {
             is_replicated: true,
             stable_before_ms: 0,
             ttl: self.ttl,
+            ttl_start_ms: 0,
             max_collection_bytes: self.max_bytes.unwrap_or(1_000),
             max_string_bytes: self.max_bytes.unwrap_or(1_000),
             patches: self.has_patches.then_some(PatchPolicy {

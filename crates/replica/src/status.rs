@@ -73,8 +73,7 @@ impl GlobalStep<'_> {
         ClusterStatus {
             node: cx.local_id(),
             monotonic_us: now.0,
-            unix_ms: cluster.clock.agreed_ms(cx.now),
-            earliest_unix_ms: cluster.clock.earliest_ms(cx.now),
+            time: cluster.clock.cluster_time(cx.now),
             replicas: layout.replication_factor(),
             r: default.map(|properties| properties.r).unwrap_or_default(),
             w: default.map(|properties| properties.w).unwrap_or_default(),

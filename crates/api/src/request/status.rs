@@ -14,16 +14,27 @@ use gramme_wire::peer::{
 
 use crate::Scope;
 
+/// The wall-clock time according to a node and its peers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterTime {
+    Agreed {
+        unix_ms: u64,
+    },
+    /// The node's clock is skewed, and no majority corrects it.
+    Disputed {
+        /// The earliest of the disputed times, in Unix milliseconds.
+        earliest_ms: u64,
+    },
+}
+
 /// The status of the cluster as seen by one node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClusterStatus {
     pub node: NodeId,
     /// The time of this status on the node's monotonic clock, in microseconds.
     pub monotonic_us: u64,
-    /// The same time in Unix milliseconds, or `None` if the node's clock is skewed and no majority corrects it.
-    pub unix_ms: Option<u64>,
-    /// The earliest of the disputed times, if `unix_ms` is `None`.
-    pub earliest_unix_ms: u64,
+    /// The same time on the wall clock.
+    pub time: ClusterTime,
     /// The replication factor N.
     pub replicas: u8,
     /// The read quorum R of the default bucket type.

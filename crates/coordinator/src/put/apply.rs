@@ -253,6 +253,7 @@ fn command_context(
         is_replicated: w.is_ok_and(|w| w <= copies.max(1)),
         stable_before_ms: if object.versions().is_empty() { received_before_ms(local, partition) } else { 0 },
         ttl: params.properties.policy().ttl,
+        ttl_start_ms: cluster.clock.ttl_start_ms(cx.now),
         max_collection_bytes: cx.limits.collection_bytes,
         max_string_bytes: cx.limits.string_bytes,
         patches: (object.collection_bytes() >= cx.limits.patch_base_bytes)

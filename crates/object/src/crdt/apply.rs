@@ -41,6 +41,8 @@ pub struct CommandContext {
     pub stable_before_ms: u64,
     /// The bucket's default TTL for new keys, in seconds. 0 means no expiry.
     pub ttl: u32,
+    /// The time at which TTLs start if it is later than the write's timestamp, in Unix milliseconds.
+    pub ttl_start_ms: u64,
     /// The maximum size of a hash, set or sorted set, in bytes.
     pub max_collection_bytes: usize,
     /// The maximum size of a string that a command extends, in bytes.
@@ -258,6 +260,7 @@ impl Object {
             is_replicated,
             stable_before_ms,
             ttl,
+            ttl_start_ms,
             max_collection_bytes,
             max_string_bytes,
             patches,
@@ -299,6 +302,7 @@ impl Object {
         let executor = CommandExecutor {
             node,
             ttl,
+            ttl_start: ttl_start_ms.max(now),
             may_take_over,
             is_changed,
             max_string_bytes,

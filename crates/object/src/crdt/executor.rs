@@ -38,7 +38,9 @@ pub(crate) struct CommandExecutor {
     pub(crate) node: u64,
     /// The bucket's default TTL for new keys, in seconds. 0 means no expiry.
     pub(crate) ttl: u32,
-    /// The current time from which CRDT commands compute expiry times, in Unix milliseconds.
+    /// The time at which TTLs start, in Unix milliseconds. It is not before `now`.
+    pub(crate) ttl_start: u64,
+    /// The current time, in Unix milliseconds.
     pub(crate) now: u64,
     /// Whether the state includes all acknowledged writes by this node's earlier actors.
     pub(crate) may_take_over: bool,
@@ -57,6 +59,7 @@ impl CommandExecutor {
             origin,
             node: 0,
             ttl: 0,
+            ttl_start: now,
             now,
             may_take_over,
             wants_takeover,
@@ -237,7 +240,9 @@ impl CommandExecutor {
     }
 
     fn resolve_expiry(&self, expiry: Expiry) -> u64 {
-        expiry.expires_at(self.ttl, self.now).unwrap_or(NEVER)
+        // A TTL of zero deletes the key at once.
+        let start = if expiry == Expiry::After(0) { self.now } else { self.ttl_start };
+        expiry.expires_at(self.ttl, start).unwrap_or(NEVER)
     }
 
     /// Returns the deadline that a new value of an existing key inherits. The retention of a drained counter is not one.

@@ -1,7 +1,7 @@
 //! Tests that delay is not taken for clock skew, and that a wrong clock does not affect other nodes' writes.
 
-use gramme_api::{ClientPut, LWW_TYPE};
-use gramme_object::{Key, Object, Sibling, Timestamp};
+use gramme_api::{ClientPut, ClusterTime, LWW_TYPE};
+use gramme_object::{Command, Content, Expiry, Key, Object, Sibling, Timestamp};
 use gramme_quorum::{PutError, ReplicaPosition};
 use gramme_ring::NodeId;
 use gramme_step::{Input, RequestId, StoredState};
@@ -180,15 +180,36 @@ fn timestamps_follow_majority_of_nodes_if_it_is_ahead() {
     }
 }
 
+#[test]
+fn ttl_starts_at_time_that_half_of_nodes_have_reached() {
+    for (peers_ahead, expected) in [(&[3, 2][..], 2), (&[3, 0], 0), (&[3], 3), (&[0], 0)] {
+        let mut harness = harness(1 + peers_ahead.len() as u64);
+        for (peer, seconds) in [B, C].into_iter().zip(peers_ahead) {
+            harness.receive_heartbeat(peer, None, WALL_CLOCK_US + seconds * SECOND);
+        }
+        let set = Command::Set {
+            content: Content::from_body(b"holder"),
+            expiry: Some(Expiry::After(2_000)),
+            if_exists: None,
+            return_previous: false,
+        };
+        harness.put(1, commands(vec![set]));
+        let (_, _, write) = harness.take_writes().pop().expect("a write");
+        let expires_at_ms = Object::decode(&write.object).expect("an object").fully_expires_at();
+        assert_eq!(expires_at_ms, Some(WALL_CLOCK_US / 1_000 + expected * 1_000 + 2_000), "{peers_ahead:?}");
+    }
+}
+
 /// A backup leaves out the values that have expired by this time.
 #[test]
-fn status_has_no_time_until_skewed_clock_is_outvoted_or_corrected() {
-    for (nodes, expected) in [(2, None), (3, Some(WALL_CLOCK_US / 1_000))] {
+fn time_is_disputed_until_skewed_clock_is_outvoted_or_corrected() {
+    let agreed = ClusterTime::Agreed { unix_ms: WALL_CLOCK_US / 1_000 };
+    let disputed = ClusterTime::Disputed { earliest_ms: WALL_CLOCK_US / 1_000 };
+    for (nodes, expected) in [(2, disputed), (3, agreed)] {
         let mut harness = harness(nodes);
         harness.skew = 3_600_000_000;
-        assert_eq!(harness.status().unix_ms, expected);
-        assert_eq!(harness.status().earliest_unix_ms, WALL_CLOCK_US / 1_000);
+        assert_eq!(harness.status().time, expected);
         harness.skew = 0;
-        assert_eq!(harness.status().unix_ms, Some(WALL_CLOCK_US / 1_000));
+        assert_eq!(harness.status().time, agreed);
     }
 }

@@ -67,11 +67,8 @@ fn stalled_disk_degrades_node_only_if_its_peers_are_fast() {
     }
 }
 
-#[test]
-fn stalled_disk_of_peer_does_not_hide_own() {
-    let mut harness = harness(3);
-    harness.put(1, client_put("v"));
-    for _ in 0..24 {
+fn run_beside_fast_and_stalled_peer(harness: &mut Harness, seconds: u64) {
+    for _ in 0..4 * seconds {
         for (peer, write_us) in [(B, 0), (C, 60 * SECOND)] {
             harness.step(Input::PeerUp(peer));
             harness.receive_report(
@@ -82,6 +79,13 @@ fn stalled_disk_of_peer_does_not_hide_own() {
         harness.now += SECOND / 4;
         harness.step(Input::Timer);
     }
+}
+
+#[test]
+fn stalled_disk_of_peer_does_not_hide_own() {
+    let mut harness = harness(3);
+    harness.put(1, client_put("v"));
+    run_beside_fast_and_stalled_peer(&mut harness, 6);
     assert_eq!(harness.replica.stats().degraded, 1);
 }
 
@@ -91,17 +95,7 @@ fn returning_peer_does_not_make_equally_slow_disk_stand_out() {
     harness.put(1, client_put("v"));
     harness.run_beside_peers(6, 60 * SECOND);
     harness.step(Input::PeerDown(B));
-    for _ in 0..8 {
-        for (peer, write_us) in [(B, 0), (C, 60 * SECOND)] {
-            harness.step(Input::PeerUp(peer));
-            harness.receive_report(
-                peer,
-                LatencyReport { write_us, read_us: write_us, ..LatencyReport::default() },
-            );
-        }
-        harness.now += SECOND / 4;
-        harness.step(Input::Timer);
-    }
+    run_beside_fast_and_stalled_peer(&mut harness, 2);
     assert_eq!(harness.replica.stats().degradations, 0);
 }
 

@@ -80,6 +80,7 @@ impl Remote {
             is_replicated: true,
             stable_before_ms: 0,
             ttl: 0,
+            ttl_start_ms: 0,
             max_collection_bytes: LIMITS.collection_bytes,
             max_string_bytes: LIMITS.string_bytes,
             patches,
