@@ -163,17 +163,7 @@ impl Server {
                     }
                 },
                 _ = poll_timer.tick() => {
-                    let shared = Arc::clone(&driver.handle.shared);
-                    shared.history.record(Instant::now(), &shared.stats().replica);
-                    let rejected = driver.endpoint.take_rejected_clients();
-                    shared.rejections.record_many(Rejection::MaxConnections, rejected, &"native");
-                    // This thread only accepts connections, so check that the worker threads are responsive
-                    // too.
-                    let runtimes = Arc::clone(&driver.runtimes);
-                    tokio::spawn(async move {
-                        runtimes.ping_all().await;
-                        shared.mark_serving();
-                    });
+                    poll_driver(&driver);
                     continue;
                 }
                 _ = credential_timer.tick() => {
@@ -200,6 +190,20 @@ impl Server {
         drop(stop);
         stop_driver(driver, serving, is_stop_requested, controls).await
     }
+}
+
+/// Records the driver's statistics, and checks that it is responsive.
+fn poll_driver(driver: &driver::Driver) {
+    let shared = Arc::clone(&driver.handle.shared);
+    shared.history.record(Instant::now(), &shared.stats().replica);
+    let rejected = driver.endpoint.take_rejected_clients();
+    shared.rejections.record_many(Rejection::MaxConnections, rejected, &"native");
+    // This thread only accepts connections, so check that the worker threads are responsive too.
+    let runtimes = Arc::clone(&driver.runtimes);
+    tokio::spawn(async move {
+        runtimes.ping_all().await;
+        shared.mark_serving();
+    });
 }
 
 /// Waits for the client ports to drain, and stops the driver. A stop command takes precedence over a reopen request,
