@@ -287,23 +287,26 @@ impl ClockMonitor {
     /// The time follows the clocks that are ahead, as far as a majority of all nodes has reached. In a tie, the other
     /// half may be wrong, and a write with its time would treat live keys as expired.
     pub fn write_time_us(&self, now: Now) -> u64 {
-        self.time_reached_by(self.peers.len().div_ceil(2) + 1, now)
+        self.time_reached_by(self.peers.len().div_ceil(2) + 1, self.offsets(now), now)
     }
 
     /// Returns the time at which the TTLs of new writes start, in Unix milliseconds.
     ///
     /// In a tie, this is the later clock. It is unknown which one is right, and a lock must not end early at either.
-    pub fn ttl_start_ms(&self, now: Now) -> u64 {
-        self.time_reached_by(self.peers.len() / 2 + 1, now) / 1_000
+    /// Only reachable peers count, so that stopping the node with the wrong clock ends its effect.
+    pub fn ttl_start_ms(&self, now: Now, is_reachable: impl Fn(NodeId) -> bool) -> u64 {
+        let reachable = self.peers.iter().filter(|(node, _)| is_reachable(**node));
+        let offsets = reachable.map(|(_, sample)| sample.offset(now));
+        self.time_reached_by(self.peers.len() / 2 + 1, offsets, now) / 1_000
     }
 
-    /// Returns the latest time that the clocks of `peer_count` peers have reached, in Unix microseconds. Returns the local
-    /// time if fewer are ahead within the tolerated skew.
-    fn time_reached_by(&self, peer_count: usize, now: Now) -> u64 {
+    /// Returns the latest time that `count` of the clocks with `offsets` have reached, in Unix microseconds. Returns
+    /// the local time if fewer are ahead within the tolerated skew.
+    fn time_reached_by(&self, count: usize, offsets: impl Iterator<Item = i64>, now: Now) -> u64 {
         let is_ahead = |offset: &i64| *offset > SYNCHRONIZED_US && !exceeds_max_skew(*offset);
-        let mut ahead: Vec<i64> = self.offsets(now).filter(is_ahead).collect();
+        let mut ahead: Vec<i64> = offsets.filter(is_ahead).collect();
         ahead.sort_unstable();
-        match ahead.iter().nth_back(peer_count - 1) {
+        match ahead.iter().nth_back(count - 1) {
             Some(offset) => now.wall_clock_us.saturating_add_signed(*offset),
             None => self.now_us(now),
         }
@@ -370,6 +373,13 @@ mod tests {
             monitor_with(&[NOW.wall_clock_us + HOUR_US, NOW.wall_clock_us]).range(NOW),
             (NOW.wall_clock_us / 1_000, NOW.wall_clock_us / 1_000)
         );
+    }
+
+    #[test]
+    fn unreachable_peer_does_not_extend_ttls() {
+        let clock = monitor_with(&[NOW.wall_clock_us + 3 * SECOND_US]);
+        assert_eq!(clock.ttl_start_ms(NOW, |_| true), NOW.wall_clock_us / 1_000 + 3_000);
+        assert_eq!(clock.ttl_start_ms(NOW, |_| false), NOW.wall_clock_us / 1_000);
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use gramme_api::HashedKey;
 use gramme_base::{debug_panic, planted};
 use gramme_cluster::{ClusterState, MAX_WRITE_DELAY_MS};
+use gramme_gossip::MemberState;
 use gramme_object::{
     CommandContext, CommandOutcome, CrdtOutcome, CrdtWrite, Freshness, Key, Mutation, MutationError,
     MutationResult, NewVersion, Object, PatchPolicy, Replies, TimeBounds, Timestamp,
@@ -253,7 +254,9 @@ fn command_context(
         is_replicated: w.is_ok_and(|w| w <= copies.max(1)),
         stable_before_ms: if object.versions().is_empty() { received_before_ms(local, partition) } else { 0 },
         ttl: params.properties.policy().ttl,
-        ttl_start_ms: cluster.clock.ttl_start_ms(cx.now),
+        ttl_start_ms: cluster
+            .clock
+            .ttl_start_ms(cx.now, |node| cluster.peers.state(node) != MemberState::Down),
         max_collection_bytes: cx.limits.collection_bytes,
         max_string_bytes: cx.limits.string_bytes,
         patches: (object.collection_bytes() >= cx.limits.patch_base_bytes)

@@ -112,10 +112,11 @@ pub struct CrdtVersion {
 }
 
 impl CrdtWrite {
-    /// Returns the time at which the commands run, in Unix milliseconds.
+    /// Returns the time that scripts see, in Unix milliseconds. TTLs start at this time, so a script that sets a TTL
+    /// to its remaining length does not extend it.
     #[must_use]
     pub const fn now_ms(&self) -> u64 {
-        self.executor.now
+        self.executor.ttl_start
     }
 
     /// Returns the current value and its expiry time in Unix milliseconds, or `None` if the key is absent.
